@@ -1,40 +1,41 @@
-# Alerts on a gate, for Prometheus (rule_files). Tested by alerts_test.yaml: promtool test rules docker/alerts_test.yaml
+# Prometheus alerting rules for oncegate. Add this file to `rule_files`; see docs/guides/monitoring.md.
 #
-# severity "page": somebody's payment may be at stake, or requests are refused. "ticket": look at it today.
+# severity "page": an operation may be stuck or duplicated, or requests are being rejected.
+# severity "ticket": investigate within a working day.
 groups:
   - name: oncegate
     rules:
       - alert: OncegateOutcomeUnknown
-        expr: sum by (job, instance, route, doubt) (increase(oncegate_unknown_outcomes_total[10m])) > 0
+        expr: sum by (job, instance, route, reason) (increase(oncegate_unknown_outcomes_total[10m])) > 0
         labels:
           severity: page
         annotations:
-          summary: "Nobody knows whether an operation of {{ $labels.route }} was executed ({{ $labels.doubt }})"
-          description: "Its retries get 409 until somebody finds out, or until its retention ends. `oncegate keys list --state unknown` names it; the README says what to look for (When an outcome is unknown)."
+          summary: "A request on route {{ $labels.route }} has an unknown outcome ({{ $labels.reason }})"
+          description: "The API may or may not have executed it. By default, retries get 409 until the record is resolved or expires. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
 
       - alert: OncegateRetriesBlocked
         expr: sum by (job, instance, route) (increase(oncegate_requests_total{outcome="unknown_blocked"}[10m])) > 0
         labels:
           severity: page
         annotations:
-          summary: "A client of {{ $labels.route }} retries an operation of unknown outcome, and is refused"
-          description: "Somebody waits for an answer that only a person or a probe can give: `oncegate keys list --state unknown`, then `oncegate keys resolve`."
+          summary: "Retries on route {{ $labels.route }} are blocked by an unknown outcome"
+          description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then run `oncegate keys resolve`."
 
       - alert: OncegateMayHaveRunTwice
         expr: sum by (job, instance, route) (increase(oncegate_fence_rejections_total[10m])) > 0
         labels:
           severity: page
         annotations:
-          summary: "An outcome of {{ $labels.route }} came after its claim had been taken over or resolved"
-          description: "The gate's log says, at that time, what is on record instead and whether the operation may have run twice."
+          summary: "A request on route {{ $labels.route }} finished after its claim was taken over or resolved"
+          description: "The operation may have executed twice. The oncegate log has the record ID and the stored outcome. Check your API for a duplicate."
 
-      - alert: OncegateStoreForgot
+      - alert: OncegateStoreLostRecord
         expr: sum by (job, instance, route) (increase(oncegate_records_recreated_total[10m])) > 0
         labels:
           severity: page
         annotations:
-          summary: "The store had lost a record of {{ $labels.route }} while its execution ran"
-          description: "It may have lost others: look at its persistence, its eviction policy and its restarts (README, A store that forgets)."
+          summary: "The store lost the record of a running request on route {{ $labels.route }}"
+          description: "Unless an operator released it, other records may be lost too. Check the store for restarts, and its persistence and eviction settings (docs/guides/redis.md)."
 
       - alert: OncegateStoreDown
         expr: oncegate_store_up == 0
@@ -42,50 +43,50 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "The {{ $labels.backend }} store of {{ $labels.instance }} does not answer"
-          description: "Requests with a key are answered 503, and nothing is executed for them; routes with `store_down = \"bypass\"` forward unprotected."
+          summary: "The {{ $labels.backend }} store of {{ $labels.instance }} is not responding"
+          description: "Requests with a key get 503 and are not executed, or are forwarded unprotected on routes with `store_down = \"bypass\"`. Run `oncegate doctor`."
 
       - alert: OncegateStoreFrozen
         expr: sum by (job, instance) (increase(oncegate_store_errors_total{kind="frozen"}[5m])) > 0
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} writes nothing to its store any more, until it is restarted"
-          description: "A write or sync of the file failed (a full or broken disk), or the file was replaced. New keys are refused, and outcomes are not written down. Make room or repair the disk, then restart the gate (README, When new keys are refused)."
+          summary: "{{ $labels.instance }} has stopped writing to its store and needs a restart"
+          description: "A write to the store file failed, or the file was replaced. New keys are rejected and outcomes are not stored. Free up space or repair the disk, then restart oncegate."
 
-      - alert: OncegateNewKeysRefused
-        expr: oncegate_store_door_closed{reason!="adoption"} == 1
+      - alert: OncegateNewKeysSuspended
+        expr: oncegate_store_claims_suspended{reason!="config_changing"} == 1
         for: 1m
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} takes no new keys ({{ $labels.reason }})"
-          description: "Kept answers are still replayed. The gate's log says at `error` what to change (README, When new keys are refused)."
+          summary: "{{ $labels.instance }} is rejecting new keys ({{ $labels.reason }})"
+          description: "Requests with a new key get 503. Check the oncegate log for the cause, and see docs/reference/admin-api.md#readiness-reasons."
 
       - alert: OncegateBypassInUse
         expr: sum by (job, instance, route) (increase(oncegate_requests_total{outcome="bypassed"}[5m])) > 0
         labels:
           severity: page
         annotations:
-          summary: "Requests of {{ $labels.route }} are forwarded unprotected"
-          description: "The store cannot be asked, and the route says `store_down = \"bypass\"`: a retry runs its operation again."
+          summary: "Requests on route {{ $labels.route }} are being forwarded unprotected"
+          description: "The store is unavailable and the route has `store_down = \"bypass\"`. Retries will execute again until the store recovers."
 
-      - alert: OncegateSpoolGrowing
-        expr: oncegate_spool_entries > 0
+      - alert: OncegateOutcomeWritesPending
+        expr: oncegate_pending_outcome_writes > 0
         for: 2m
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $value }} outcomes of {{ $labels.instance }} wait to be written down"
-          description: "They are lost, and read as unknown, if the gate ends before the store is there again. Do not restart it now."
+          summary: "{{ $value }} outcomes on {{ $labels.instance }} are waiting to be stored"
+          description: "Restore the store before restarting this instance. If it exits first, these outcomes become unknown."
 
       - alert: OncegateLeasesLost
         expr: sum by (job, instance, route) (increase(oncegate_leases_lost_total[10m])) > 0
         labels:
           severity: ticket
         annotations:
-          summary: "A claim of {{ $labels.route }} lapsed or was taken over while its execution ran"
-          description: "The gate or its store was stopped or too slow for a whole lease: look at its CPU limit, at the store's latency, at `lease`."
+          summary: "A lease on route {{ $labels.route }} expired or was taken over during execution"
+          description: "oncegate could not renew the lease in time. Check for CPU throttling and store latency, or increase `lease`."
 
       - alert: OncegateLimitReached
         expr: sum by (job, instance, limit) (increase(oncegate_limits_reached_total[5m])) > 0
@@ -93,8 +94,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "Requests to {{ $labels.instance }} are turned away by the limit {{ $labels.limit }}"
-          description: "They get 503 overloaded (waiters: 409 at once). Raise the limit, add gates, or find out who sends so many."
+          summary: "{{ $labels.instance }} is rejecting requests because of the {{ $labels.limit }} limit"
+          description: "Clients get 503 overloaded, or 409 for the waiters limit. Raise the limit, add instances, or find the source of the load."
 
       - alert: OncegateWaitersSaturated
         expr: sum by (job, instance) (oncegate_waiters) > 0.8 * sum by (job, instance) (oncegate_waiters_limit)
@@ -102,8 +103,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} has few places left for waiting duplicates"
-          description: "The API is slow, or a client sends the same key many times over. Beyond limits.waiters duplicates get 409 at once."
+          summary: "Waiting duplicates on {{ $labels.instance }} exceed 80% of limits.waiters"
+          description: "Check for a slow API or a client that retries too aggressively. At the limit, further duplicates get 409 without waiting."
 
       - alert: OncegateUpstreamUnreachable
         expr: sum by (job, instance) (rate(oncegate_upstream_failures_total{phase="connect"}[5m])) > 0
@@ -112,7 +113,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.instance }} cannot connect to the API"
-          description: "Requests get 502 upstream-unreachable; nothing is executed, and keys stay free."
+          description: "Requests get 502 upstream-unreachable and are safe to retry. Check upstream.url and that the API is running."
 
       - alert: OncegateOverheadHigh
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(oncegate_overhead_seconds_bucket{outcome=~"executed|replayed"}[10m]))) > 0.005
@@ -120,17 +121,17 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} adds more than 5 ms to one protected request in a hundred"
-          description: "Mostly it is the store: compare oncegate_store_operation_seconds. An embedded store on a disk that syncs slowly is above that by nature."
+          summary: "p99 proxy overhead on {{ $labels.instance }} is above 5 ms"
+          description: "The usual cause is store latency: check oncegate_store_operation_seconds. Raise this threshold if you use the embedded store on a slow disk."
 
-      - alert: OncegateTokenKeysFailing
-        expr: oncegate_token_keys_failing == 1
+      - alert: OncegateJwksRefreshFailing
+        expr: oncegate_jwks_refresh_failing == 1
         for: 15m
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} cannot get the keys for tokens anew"
-          description: "What it has is used for a day; then requests whose caller a token names are refused (503 identity-unavailable), and the gate is not ready. Its log says why (jwt.jwks)."
+          summary: "{{ $labels.instance }} cannot refresh its JWT signing keys"
+          description: "Cached keys are used for up to a day. After that, the instance is not ready and routes with a JWT scope return 503 identity-unavailable. Check the log and jwt.jwks."
 
       - alert: OncegateConfigReloadFailed
         expr: oncegate_config_last_reload_successful == 0
@@ -138,15 +139,15 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} runs with an old configuration: the last reload was refused"
-          description: "The log says why, with the line; `oncegate check FILE` says it too. The next start would fail."
+          summary: "The last configuration reload on {{ $labels.instance }} failed"
+          description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate check FILE`."
 
-      # A week is for certificates that last for months; lower it for those that are renewed every few days.
+      # Lower the 7-day threshold if you use short-lived certificates.
       - alert: OncegateCertificateExpiresSoon
         expr: oncegate_tls_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         for: 1h
         labels:
           severity: ticket
         annotations:
-          summary: "The certificate of {{ $labels.certificate }} at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Clients (server.tls), the API (upstream.tls) or Redis (store.tls) will refuse it. The listener takes a new file over by itself, the API's needs a reload, that of Redis a restart."
+          summary: "The {{ $labels.certificate }} certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "Replace the certificate. A new server.tls file is loaded automatically, upstream.tls needs SIGHUP, and store.tls needs a restart."

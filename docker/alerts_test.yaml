@@ -1,4 +1,4 @@
-# Each alert of alerts.yaml fires when it should, and ends when that is over: promtool test rules docker/alerts_test.yaml
+# Unit tests for alerts.yaml. Run them with: promtool test rules docker/alerts_test.yaml
 rule_files:
   - alerts.yaml
 evaluation_interval: 1m
@@ -6,7 +6,7 @@ evaluation_interval: 1m
 tests:
   - interval: 1m
     input_series:
-      - series: 'oncegate_unknown_outcomes_total{job="gate",instance="g1",route="pay",doubt="answer-lost"}'
+      - series: 'oncegate_unknown_outcomes_total{job="oncegate",instance="proxy-1",route="pay",reason="response_lost"}'
         values: '0 0 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1'
     alert_rule_test:
       - eval_time: 0m
@@ -16,23 +16,23 @@ tests:
         alertname: OncegateOutcomeUnknown
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               route: pay
-              doubt: answer-lost
+              reason: response_lost
               severity: page
             exp_annotations:
-              summary: "Nobody knows whether an operation of pay was executed (answer-lost)"
-              description: "Its retries get 409 until somebody finds out, or until its retention ends. `oncegate keys list --state unknown` names it; the README says what to look for (When an outcome is unknown)."
+              summary: "A request on route pay has an unknown outcome (response_lost)"
+              description: "The API may or may not have executed it. By default, retries get 409 until the record is resolved or expires. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
       - eval_time: 20m
         alertname: OncegateOutcomeUnknown
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_requests_total{job="gate",instance="g1",route="pay",mode="enforce",outcome="unknown_blocked"}'
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",mode="enforce",outcome="unknown_blocked"}'
         values: '0 0 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1'
-      - series: 'oncegate_requests_total{job="gate",instance="g1",route="pay",mode="enforce",outcome="executed"}'
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",mode="enforce",outcome="executed"}'
         values: '0+10x20'
     alert_rule_test:
       - eval_time: 0m
@@ -42,20 +42,20 @@ tests:
         alertname: OncegateRetriesBlocked
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               route: pay
               severity: page
             exp_annotations:
-              summary: "A client of pay retries an operation of unknown outcome, and is refused"
-              description: "Somebody waits for an answer that only a person or a probe can give: `oncegate keys list --state unknown`, then `oncegate keys resolve`."
+              summary: "Retries on route pay are blocked by an unknown outcome"
+              description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then run `oncegate keys resolve`."
       - eval_time: 20m
         alertname: OncegateRetriesBlocked
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_fence_rejections_total{job="gate",instance="g1",route="pay"}'
+      - series: 'oncegate_fence_rejections_total{job="oncegate",instance="proxy-1",route="pay"}'
         values: '0 0 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1'
     alert_rule_test:
       - eval_time: 0m
@@ -65,43 +65,43 @@ tests:
         alertname: OncegateMayHaveRunTwice
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               route: pay
               severity: page
             exp_annotations:
-              summary: "An outcome of pay came after its claim had been taken over or resolved"
-              description: "The gate's log says, at that time, what is on record instead and whether the operation may have run twice."
+              summary: "A request on route pay finished after its claim was taken over or resolved"
+              description: "The operation may have executed twice. The oncegate log has the record ID and the stored outcome. Check your API for a duplicate."
       - eval_time: 20m
         alertname: OncegateMayHaveRunTwice
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_records_recreated_total{job="gate",instance="g1",route="pay"}'
+      - series: 'oncegate_records_recreated_total{job="oncegate",instance="proxy-1",route="pay"}'
         values: '0 0 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1'
     alert_rule_test:
       - eval_time: 0m
-        alertname: OncegateStoreForgot
+        alertname: OncegateStoreLostRecord
         exp_alerts: []
       - eval_time: 5m
-        alertname: OncegateStoreForgot
+        alertname: OncegateStoreLostRecord
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               route: pay
               severity: page
             exp_annotations:
-              summary: "The store had lost a record of pay while its execution ran"
-              description: "It may have lost others: look at its persistence, its eviction policy and its restarts (README, A store that forgets)."
+              summary: "The store lost the record of a running request on route pay"
+              description: "Unless an operator released it, other records may be lost too. Check the store for restarts, and its persistence and eviction settings (docs/guides/redis.md)."
       - eval_time: 20m
-        alertname: OncegateStoreForgot
+        alertname: OncegateStoreLostRecord
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_store_up{job="gate",instance="g1",backend="redis"}'
+      - series: 'oncegate_store_up{job="oncegate",instance="proxy-1",backend="redis"}'
         values: '1 1 0 0 0 0 1 1 1'
     alert_rule_test:
       - eval_time: 0m
@@ -111,22 +111,22 @@ tests:
         alertname: OncegateStoreDown
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               backend: redis
               severity: page
             exp_annotations:
-              summary: "The redis store of g1 does not answer"
-              description: "Requests with a key are answered 503, and nothing is executed for them; routes with `store_down = \"bypass\"` forward unprotected."
+              summary: "The redis store of proxy-1 is not responding"
+              description: "Requests with a key get 503 and are not executed, or are forwarded unprotected on routes with `store_down = \"bypass\"`. Run `oncegate doctor`."
       - eval_time: 8m
         alertname: OncegateStoreDown
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_store_errors_total{job="gate",instance="g1",op="claim",backend="file",kind="frozen"}'
+      - series: 'oncegate_store_errors_total{job="oncegate",instance="proxy-1",op="claim",backend="file",kind="frozen"}'
         values: '0 0 0 4 8 0 0 0 0 0 0 0 0'
-      - series: 'oncegate_store_errors_total{job="gate",instance="g1",op="claim",backend="file",kind="in_doubt"}'
+      - series: 'oncegate_store_errors_total{job="oncegate",instance="proxy-1",op="claim",backend="file",kind="indeterminate"}'
         values: '0 9 9 9 9 9 9 9 9 9 9 9 9'
     alert_rule_test:
       - eval_time: 2m
@@ -136,44 +136,44 @@ tests:
         alertname: OncegateStoreFrozen
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               severity: page
             exp_annotations:
-              summary: "g1 writes nothing to its store any more, until it is restarted"
-              description: "A write or sync of the file failed (a full or broken disk), or the file was replaced. New keys are refused, and outcomes are not written down. Make room or repair the disk, then restart the gate (README, When new keys are refused)."
+              summary: "proxy-1 has stopped writing to its store and needs a restart"
+              description: "A write to the store file failed, or the file was replaced. New keys are rejected and outcomes are not stored. Free up space or repair the disk, then restart oncegate."
       - eval_time: 11m
         alertname: OncegateStoreFrozen
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_store_door_closed{job="gate",instance="g1",reason="full"}'
+      - series: 'oncegate_store_claims_suspended{job="oncegate",instance="proxy-1",reason="full"}'
         values: '0 0 1 1 1 1 0 0 0'
-      - series: 'oncegate_store_door_closed{job="gate",instance="g1",reason="adoption"}'
+      - series: 'oncegate_store_claims_suspended{job="oncegate",instance="proxy-1",reason="config_changing"}'
         values: '1x8'
     alert_rule_test:
       - eval_time: 0m
-        alertname: OncegateNewKeysRefused
+        alertname: OncegateNewKeysSuspended
         exp_alerts: []
       - eval_time: 5m
-        alertname: OncegateNewKeysRefused
+        alertname: OncegateNewKeysSuspended
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               reason: full
               severity: page
             exp_annotations:
-              summary: "g1 takes no new keys (full)"
-              description: "Kept answers are still replayed. The gate's log says at `error` what to change (README, When new keys are refused)."
+              summary: "proxy-1 is rejecting new keys (full)"
+              description: "Requests with a new key get 503. Check the oncegate log for the cause, and see docs/reference/admin-api.md#readiness-reasons."
       - eval_time: 8m
-        alertname: OncegateNewKeysRefused
+        alertname: OncegateNewKeysSuspended
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_requests_total{job="gate",instance="g1",route="pay",mode="enforce",outcome="bypassed"}'
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",mode="enforce",outcome="bypassed"}'
         values: '0 0 0 1 2 3 3 3 3 3 3 3 3 3 3 3'
     alert_rule_test:
       - eval_time: 0m
@@ -183,64 +183,64 @@ tests:
         alertname: OncegateBypassInUse
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               route: pay
               severity: page
             exp_annotations:
-              summary: "Requests of pay are forwarded unprotected"
-              description: "The store cannot be asked, and the route says `store_down = \"bypass\"`: a retry runs its operation again."
+              summary: "Requests on route pay are being forwarded unprotected"
+              description: "The store is unavailable and the route has `store_down = \"bypass\"`. Retries will execute again until the store recovers."
       - eval_time: 14m
         alertname: OncegateBypassInUse
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_token_keys_failing{job="gate",instance="g1"}'
+      - series: 'oncegate_jwks_refresh_failing{job="oncegate",instance="proxy-1"}'
         values: '0 1x20 0 0'
     alert_rule_test:
       - eval_time: 10m
-        alertname: OncegateTokenKeysFailing
+        alertname: OncegateJwksRefreshFailing
         exp_alerts: []
       - eval_time: 20m
-        alertname: OncegateTokenKeysFailing
+        alertname: OncegateJwksRefreshFailing
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               severity: page
             exp_annotations:
-              summary: "g1 cannot get the keys for tokens anew"
-              description: "What it has is used for a day; then requests whose caller a token names are refused (503 identity-unavailable), and the gate is not ready. Its log says why (jwt.jwks)."
+              summary: "proxy-1 cannot refresh its JWT signing keys"
+              description: "Cached keys are used for up to a day. After that, the instance is not ready and routes with a JWT scope return 503 identity-unavailable. Check the log and jwt.jwks."
       - eval_time: 23m
-        alertname: OncegateTokenKeysFailing
+        alertname: OncegateJwksRefreshFailing
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_spool_entries{job="gate",instance="g1"}'
+      - series: 'oncegate_pending_outcome_writes{job="oncegate",instance="proxy-1"}'
         values: '0 2 2 2 2 2 2 0 0'
     alert_rule_test:
       - eval_time: 0m
-        alertname: OncegateSpoolGrowing
+        alertname: OncegateOutcomeWritesPending
         exp_alerts: []
       - eval_time: 5m
-        alertname: OncegateSpoolGrowing
+        alertname: OncegateOutcomeWritesPending
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               severity: ticket
             exp_annotations:
-              summary: "2 outcomes of g1 wait to be written down"
-              description: "They are lost, and read as unknown, if the gate ends before the store is there again. Do not restart it now."
+              summary: "2 outcomes on proxy-1 are waiting to be stored"
+              description: "Restore the store before restarting this instance. If it exits first, these outcomes become unknown."
       - eval_time: 8m
-        alertname: OncegateSpoolGrowing
+        alertname: OncegateOutcomeWritesPending
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_leases_lost_total{job="gate",instance="g1",route="pay"}'
+      - series: 'oncegate_leases_lost_total{job="oncegate",instance="proxy-1",route="pay"}'
         values: '0 0 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1'
     alert_rule_test:
       - eval_time: 0m
@@ -250,22 +250,22 @@ tests:
         alertname: OncegateLeasesLost
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               route: pay
               severity: ticket
             exp_annotations:
-              summary: "A claim of pay lapsed or was taken over while its execution ran"
-              description: "The gate or its store was stopped or too slow for a whole lease: look at its CPU limit, at the store's latency, at `lease`."
+              summary: "A lease on route pay expired or was taken over during execution"
+              description: "oncegate could not renew the lease in time. Check for CPU throttling and store latency, or increase `lease`."
       - eval_time: 20m
         alertname: OncegateLeasesLost
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_limits_reached_total{job="gate",instance="g1",limit="max_executions"}'
+      - series: 'oncegate_limits_reached_total{job="oncegate",instance="proxy-1",limit="max_executions"}'
         values: '0+5x12 60x20'
-      - series: 'oncegate_limits_reached_total{job="gate",instance="g1",limit="waiters"}'
+      - series: 'oncegate_limits_reached_total{job="oncegate",instance="proxy-1",limit="waiters"}'
         values: '0x30'
     alert_rule_test:
       - eval_time: 0m
@@ -275,24 +275,24 @@ tests:
         alertname: OncegateLimitReached
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               limit: max_executions
               severity: ticket
             exp_annotations:
-              summary: "Requests to g1 are turned away by the limit max_executions"
-              description: "They get 503 overloaded (waiters: 409 at once). Raise the limit, add gates, or find out who sends so many."
+              summary: "proxy-1 is rejecting requests because of the max_executions limit"
+              description: "Clients get 503 overloaded, or 409 for the waiters limit. Raise the limit, add instances, or find the source of the load."
       - eval_time: 30m
         alertname: OncegateLimitReached
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_waiters{job="gate",instance="g1",route="pay"}'
+      - series: 'oncegate_waiters{job="oncegate",instance="proxy-1",route="pay"}'
         values: '600x4 10x8'
-      - series: 'oncegate_waiters{job="gate",instance="g1",route="refund"}'
+      - series: 'oncegate_waiters{job="oncegate",instance="proxy-1",route="refund"}'
         values: '300x4 10x8'
-      - series: 'oncegate_waiters_limit{job="gate",instance="g1"}'
+      - series: 'oncegate_waiters_limit{job="oncegate",instance="proxy-1"}'
         values: '1024x12'
     alert_rule_test:
       - eval_time: 0m
@@ -302,21 +302,21 @@ tests:
         alertname: OncegateWaitersSaturated
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               severity: ticket
             exp_annotations:
-              summary: "g1 has few places left for waiting duplicates"
-              description: "The API is slow, or a client sends the same key many times over. Beyond limits.waiters duplicates get 409 at once."
+              summary: "Waiting duplicates on proxy-1 exceed 80% of limits.waiters"
+              description: "Check for a slow API or a client that retries too aggressively. At the limit, further duplicates get 409 without waiting."
       - eval_time: 10m
         alertname: OncegateWaitersSaturated
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_upstream_failures_total{job="gate",instance="g1",upstream="default",phase="connect"}'
+      - series: 'oncegate_upstream_failures_total{job="oncegate",instance="proxy-1",upstream="default",phase="connect"}'
         values: '0+3x12 36x20'
-      - series: 'oncegate_upstream_failures_total{job="gate",instance="g1",upstream="default",phase="headers"}'
+      - series: 'oncegate_upstream_failures_total{job="oncegate",instance="proxy-1",upstream="default",phase="headers"}'
         values: '0+3x30'
     alert_rule_test:
       - eval_time: 0m
@@ -326,23 +326,23 @@ tests:
         alertname: OncegateUpstreamUnreachable
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               severity: page
             exp_annotations:
-              summary: "g1 cannot connect to the API"
-              description: "Requests get 502 upstream-unreachable; nothing is executed, and keys stay free."
+              summary: "proxy-1 cannot connect to the API"
+              description: "Requests get 502 upstream-unreachable and are safe to retry. Check upstream.url and that the API is running."
       - eval_time: 30m
         alertname: OncegateUpstreamUnreachable
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_overhead_seconds_bucket{job="gate",instance="g1",route="pay",outcome="executed",le="0.005"}'
+      - series: 'oncegate_overhead_seconds_bucket{job="oncegate",instance="proxy-1",route="pay",outcome="executed",le="0.005"}'
         values: '0+90x25'
-      - series: 'oncegate_overhead_seconds_bucket{job="gate",instance="g1",route="pay",outcome="executed",le="0.01"}'
+      - series: 'oncegate_overhead_seconds_bucket{job="oncegate",instance="proxy-1",route="pay",outcome="executed",le="0.01"}'
         values: '0+100x25'
-      - series: 'oncegate_overhead_seconds_bucket{job="gate",instance="g1",route="pay",outcome="executed",le="+Inf"}'
+      - series: 'oncegate_overhead_seconds_bucket{job="oncegate",instance="proxy-1",route="pay",outcome="executed",le="+Inf"}'
         values: '0+100x25'
     alert_rule_test:
       - eval_time: 0m
@@ -352,16 +352,16 @@ tests:
         alertname: OncegateOverheadHigh
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               severity: ticket
             exp_annotations:
-              summary: "g1 adds more than 5 ms to one protected request in a hundred"
-              description: "Mostly it is the store: compare oncegate_store_operation_seconds. An embedded store on a disk that syncs slowly is above that by nature."
+              summary: "p99 proxy overhead on proxy-1 is above 5 ms"
+              description: "The usual cause is store latency: check oncegate_store_operation_seconds. Raise this threshold if you use the embedded store on a slow disk."
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_config_last_reload_successful{job="gate",instance="g1"}'
+      - series: 'oncegate_config_last_reload_successful{job="oncegate",instance="proxy-1"}'
         values: '1 0 0 0 0 0 0 0 1 1'
     alert_rule_test:
       - eval_time: 0m
@@ -371,22 +371,22 @@ tests:
         alertname: OncegateConfigReloadFailed
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               severity: ticket
             exp_annotations:
-              summary: "g1 runs with an old configuration: the last reload was refused"
-              description: "The log says why, with the line; `oncegate check FILE` says it too. The next start would fail."
+              summary: "The last configuration reload on proxy-1 failed"
+              description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate check FILE`."
       - eval_time: 9m
         alertname: OncegateConfigReloadFailed
         exp_alerts: []
 
   - interval: 1m
     input_series:
-      # It ends after nine days, and is renewed on the fourth.
-      - series: 'oncegate_tls_certificate_expiry_timestamp_seconds{job="gate",instance="g1",certificate="server.tls"}'
+      # The certificate is valid for nine days and is renewed after four.
+      - series: 'oncegate_tls_certificate_expiry_timestamp_seconds{job="oncegate",instance="proxy-1",certificate="server.tls"}'
         values: '777600+0x5760 9000000+0x240'
-      - series: 'oncegate_tls_certificate_expiry_timestamp_seconds{job="gate",instance="g1",certificate="upstream.tls"}'
+      - series: 'oncegate_tls_certificate_expiry_timestamp_seconds{job="oncegate",instance="proxy-1",certificate="upstream.tls"}'
         values: '9000000+0x6000'
     alert_rule_test:
       - eval_time: 47h
@@ -396,13 +396,13 @@ tests:
         alertname: OncegateCertificateExpiresSoon
         exp_alerts:
           - exp_labels:
-              job: gate
-              instance: g1
+              job: oncegate
+              instance: proxy-1
               certificate: server.tls
               severity: ticket
             exp_annotations:
-              summary: "The certificate of server.tls at g1 expires in 6d 0h 0m 0s"
-              description: "Clients (server.tls), the API (upstream.tls) or Redis (store.tls) will refuse it. The listener takes a new file over by itself, the API's needs a reload, that of Redis a restart."
+              summary: "The server.tls certificate on proxy-1 expires in 6d 0h 0m 0s"
+              description: "Replace the certificate. A new server.tls file is loaded automatically, upstream.tls needs SIGHUP, and store.tls needs a restart."
       - eval_time: 97h
         alertname: OncegateCertificateExpiresSoon
         exp_alerts: []

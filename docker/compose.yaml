@@ -1,17 +1,18 @@
-# A legacy API, oncegate as its sidecar, and Redis to remember. From this folder:
+# An example payments API with oncegate as its sidecar and Redis as the store. From this directory:
 #
 #   docker compose up --build
 #   curl -i http://localhost:8080/api/payments -H 'Authorization: Bearer demo' -H 'Idempotency-Key: order-1' -d '{"amount": 4200}'
 #
-# Twice the same request: the second answer says `Idempotent-Replayed: true`, and the ledger
-# (curl http://localhost:8080/api/payments) has one payment.
+# Send the request twice. The second response has `Idempotent-Replayed: true`, and
+# `curl http://localhost:8080/api/payments` lists one payment.
 #
-# When Docker itself was restarted, `docker compose up -d` again: it does not wait for `pod` before what shares its network.
+# Run `docker compose up -d` after the Docker daemon restarts. The daemon ignores dependency order, so services that
+# use the network of `pod` may fail to start.
 name: oncegate
 
 services:
-  # The network namespace that the API and its sidecar share, as in a pod of Kubernetes. It does nothing else, so that
-  # a restart of either leaves the other its network. Its one port is the sidecar's.
+  # Owns the network namespace that the API and oncegate share, like the pause container of a Kubernetes pod. Either
+  # service can then restart without disconnecting the other. Only oncegate's port is published.
   pod:
     image: python:3.13-slim-bookworm
     command: ["sleep", "infinity"]
@@ -24,7 +25,7 @@ services:
     security_opt: ["no-new-privileges:true"]
     restart: unless-stopped
 
-  # The API, unchanged. It listens on the loopback address of the namespace only: there is no way around the gate.
+  # The unmodified API. It listens on loopback only, so clients cannot bypass oncegate.
   api:
     image: python:3.13-slim-bookworm
     command: ["python3", "/srv/legacy_api.py"]
@@ -44,7 +45,7 @@ services:
       retries: 5
     restart: unless-stopped
 
-  # The gate, with the configuration of the image (config/sidecar.toml) and the variables that it takes.
+  # Uses the image's built-in configuration, config/sidecar.toml, which reads the variables below.
   oncegate:
     image: oncegate
     build:
@@ -56,7 +57,7 @@ services:
       ONCEGATE_LISTEN: 0.0.0.0:8080
       ONCEGATE_UPSTREAM: http://127.0.0.1:9000
       ONCEGATE_STORE: redis://redis:6379/0
-      # For `docker compose exec oncegate /oncegate keys …`; without one nobody may ask. From .env beside this file.
+      # Required for `docker compose exec oncegate /oncegate keys ...`. Set it in a .env file in this directory.
       ONCEGATE_ADMIN_TOKEN: "${ONCEGATE_ADMIN_TOKEN:-}"
     depends_on:
       api:
@@ -72,11 +73,11 @@ services:
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    # shutdown_grace (25s) and some.
+    # Must exceed server.shutdown_grace (25s).
     stop_grace_period: 30s
     restart: unless-stopped
 
-  # What it must not do is forget: every write is on disk before it is acknowledged, and nothing is ever evicted.
+  # A lost record lets a retry execute again, so Redis syncs every write before replying and never evicts.
   redis:
     image: redis:7.2-bookworm
     command:
@@ -89,7 +90,7 @@ services:
       - 256mb
       - --maxmemory-policy
       - noeviction
-      # Only this file's network reaches it.
+      # Redis is reachable only from this project's network. Add a password if you share the network.
       - --protected-mode
       - "no"
     volumes:

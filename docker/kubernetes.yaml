@@ -1,13 +1,12 @@
-# A legacy API with oncegate as its sidecar, and Redis to remember. Kubernetes 1.33 or later (native sidecars), for a
-# namespace with the `restricted` Pod Security Standard.
+# An API with oncegate as its sidecar and Redis as the store. Requires Kubernetes 1.33 or later (native sidecars).
+# All pods meet the `restricted` Pod Security Standard.
 #
 #   kubectl create secret generic oncegate --from-literal=redis-password="$(openssl rand -hex 32)" \
 #       --from-literal=encryption-key="$(openssl rand -base64 32)" --from-literal=admin-token="$(openssl rand -hex 32)"
 #   kubectl apply -f docker/kubernetes.yaml
 #
-# Yours to change: the two images `example.com/…`, the port of the API, and that it listens on 127.0.0.1.
-# Pods come and go, so the memory is in Redis: an embedded store per pod would forget with its pod, and know nothing of
-# the others.
+# Before applying, replace the two example.com images, set your API's port, and make the API listen on 127.0.0.1.
+# The store must be Redis: an embedded store is not shared between pods and is deleted with its pod.
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -23,13 +22,13 @@ spec:
       labels: { app: legacy-api }
     spec:
       automountServiceAccountToken: false
-      # preStop of the API (37s), its own end (10s), and some.
+      # Must exceed the API's preStop hook (37s) plus the API's own shutdown time (10s).
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
         seccompProfile: { type: RuntimeDefault }
       initContainers:
-        # `Always` makes it a sidecar: it is started before the API.
+        # `restartPolicy: Always` makes this init container a sidecar, which starts before the API.
         - name: oncegate
           image: example.com/oncegate:0.1.0
           restartPolicy: Always
@@ -38,7 +37,7 @@ spec:
               value: 0.0.0.0:8080
             - name: ONCEGATE_UPSTREAM
               value: http://127.0.0.1:9000
-            # Not ready, and served, until no balancer sends to this pod any more.
+            # On shutdown, fail readiness but keep serving until load balancers have removed this pod.
             - name: ONCEGATE_SHUTDOWN_DELAY
               value: 10s
             - name: REDIS_PASSWORD
@@ -52,7 +51,7 @@ spec:
           ports:
             - { name: http, containerPort: 8080 }
             - { name: health, containerPort: 9180 }
-          # The API is started once the gate serves. Without a store it serves 503, and is not ready.
+          # The API starts after this probe passes. /livez does not depend on Redis.
           startupProbe:
             httpGet: { path: /livez, port: health }
             periodSeconds: 1
@@ -66,13 +65,13 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          # The hooks of a pod run at one time: the gate drains into an API that still lives.
+          # The preStop hooks of a pod run concurrently, so oncegate drains while the API is still running.
           lifecycle:
             preStop:
               exec: { command: [/oncegate, drain, --wait] }
           resources:
             requests: { cpu: 50m, memory: 64Mi }
-            # limits.body_memory (256MiB), and the rest.
+            # limits.body_memory (256MiB) plus overhead.
             limits: { memory: 384Mi }
           securityContext:
             runAsUser: 65532
@@ -84,11 +83,11 @@ spec:
         - name: api
           image: example.com/legacy-api:1
           env:
-            # Loopback is the pod's: only the sidecar gets there.
+            # Listen on the pod's loopback interface, so that clients cannot bypass the sidecar.
             - { name: HOST, value: 127.0.0.1 }
             - { name: PORT, value: "9000" }
           lifecycle:
-            # While the gate drains: its delay (10s), server.shutdown_grace (25s), and some.
+            # Keep the API running while oncegate drains: shutdown_delay (10s) + shutdown_grace (25s) + margin.
             preStop: { sleep: { seconds: 37 } }
           securityContext:
             runAsUser: 65534
@@ -103,7 +102,7 @@ metadata:
 spec:
   selector: { app: legacy-api }
   ports:
-    # The gate's.
+    # Targets the sidecar, not the API.
     - { name: http, port: 80, targetPort: http }
 ---
 apiVersion: policy/v1
@@ -115,8 +114,8 @@ spec:
   selector:
     matchLabels: { app: legacy-api }
 ---
-# From outside of the pod only the gate's port can be reached, whatever the API listens on, and by the metrics' scraper its
-# admin port. (The kubelet's probes pass in any case.)
+# Allows traffic to oncegate's proxy port from anywhere, and to its admin port from the monitoring namespace.
+# Kubelet probes are exempt from network policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -134,8 +133,7 @@ spec:
       ports:
         - { port: health }
 ---
-# One Redis that writes each command to disk before it answers, and never evicts. For one that fails over see "Redis
-# topologies" in the README.
+# A single Redis that syncs every write before replying and never evicts. For failover, see docs/guides/redis.md.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -174,7 +172,7 @@ spec:
           env:
             - name: REDIS_PASSWORD
               valueFrom: { secretKeyRef: { name: oncegate, key: redis-password } }
-            # redis-cli's.
+            # Used by redis-cli in the readiness probe.
             - name: REDISCLI_AUTH
               valueFrom: { secretKeyRef: { name: oncegate, key: redis-password } }
           ports:
@@ -187,7 +185,7 @@ spec:
             - { name: data, mountPath: /data }
           resources:
             requests: { cpu: 50m, memory: 128Mi }
-            # maxmemory twice: while the file is written anew, changed pages are there twice.
+            # Twice maxmemory, because an AOF rewrite forks Redis and copies modified pages.
             limits: { memory: 512Mi }
           securityContext:
             allowPrivilegeEscalation: false
@@ -210,7 +208,7 @@ spec:
   ports:
     - { name: redis, port: 6379, targetPort: redis }
 ---
-# Redis is reached by the gates only.
+# Only the application pods may connect to Redis.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

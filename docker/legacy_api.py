@@ -1,14 +1,17 @@
-"""A payments API as many are: it books every POST it gets and has never heard of an Idempotency-Key.
+"""An example payments API without Idempotency-Key support: every POST creates a payment.
 
-For docker/compose.yaml and for trying oncegate by hand; needs nothing but Python. It listens on loopback only, so
-that nothing gets around the gate beside it; HOST and PORT in the environment move it from 127.0.0.1:9000, and with
-LEDGER, the path of a file, what is booked outlives the process.
+Used by the quick start and docker/compose.yaml. Needs only the Python standard library.
 
-    POST /api/payments     books a payment, answers 201 (/payments is the same)
-    GET  /api/payments     the ledger: what was really booked
+    POST /api/payments     creates a payment and returns 201 (/payments is an alias)
+    GET  /api/payments     lists all payments
 
-A payment with "lose_answer": true is booked, and the connection then closed without an answer; one with
-"seconds": 3 is booked, and answered three seconds later.
+Two optional members of the request body simulate failures after the payment is created:
+
+    "drop_response": true  closes the connection without responding
+    "seconds": 3           delays the response by three seconds
+
+Environment: HOST and PORT set the listen address (default 127.0.0.1:9000). LEDGER names a file that keeps the
+payments across restarts.
 """
 
 import json
@@ -23,7 +26,7 @@ LEDGER = []
 LOCK = threading.Lock()
 
 
-def book(amount):
+def create_payment(amount):
     with LOCK:
         payment = {"id": f"pay_{len(LEDGER) + 1}", "amount": amount}
         if FILE:
@@ -42,28 +45,28 @@ class Payments(BaseHTTPRequestHandler):
     def do_POST(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if self.path not in PATHS:
-            return self.answer(404, {"error": "no such resource"})
+            return self.respond(404, {"error": "no such resource"})
         try:
             order = json.loads(body)
             amount = int(order["amount"])
             seconds = float(order.get("seconds", 0))
         except (ValueError, KeyError, TypeError):
-            return self.answer(400, {"error": "amount is missing"})
-        payment = book(amount)
+            return self.respond(400, {"error": "amount is missing"})
+        payment = create_payment(amount)
         time.sleep(seconds)
-        if order.get("lose_answer"):
+        if order.get("drop_response"):
             self.close_connection = True
             return None
-        return self.answer(201, payment, {"Location": f"/api/payments/{payment['id']}"})
+        return self.respond(201, payment, {"Location": f"/api/payments/{payment['id']}"})
 
     def do_GET(self):
         if self.path not in PATHS:
-            return self.answer(404, {"error": "no such resource"})
+            return self.respond(404, {"error": "no such resource"})
         with LOCK:
             ledger = list(LEDGER)
-        return self.answer(200, {"booked": len(ledger), "payments": ledger})
+        return self.respond(200, {"count": len(ledger), "payments": ledger})
 
-    def answer(self, status, document, headers=None):
+    def respond(self, status, document, headers=None):
         body = (json.dumps(document) + "\n").encode()
         self.send_response(status)
         self.send_header("Content-Type", "application/json")

@@ -1,16 +1,16 @@
-//! Wiring: open the store, bind, serve, reload, drain. The only room that knows all the others.
+//! The process lifecycle: startup, configuration reload and graceful shutdown.
 //!
-//! Not here: what a request meets (`proxy`), where settings are written (`config`), exit codes (`cli`).
+//! [`App`] connects the store, the proxy and the admin API. [`run`] drives it in response to signals.
 
-mod certificates;
-pub mod checkup;
-mod descriptors;
-mod notify;
-mod observe;
+mod certificate_reload;
+pub mod config_source;
+pub mod doctor_checks;
+mod fd_limit;
 mod reload;
+mod scrape_metrics;
 mod signals;
-pub mod source;
-mod start;
+mod startup;
+mod systemd;
 
 use std::{
     fmt,
@@ -22,134 +22,135 @@ use std::{
 use tokio::{sync::Notify, task::JoinHandle};
 
 use self::{
-    certificates::Watch,
-    notify::Manager,
-    signals::{Ask, Signals},
+    certificate_reload::CertificateWatcher,
+    signals::{ControlEvent, Signals},
+    systemd::SystemdNotifier,
 };
-pub use self::{source::Source, start::Failure};
+pub use self::{config_source::ConfigSource, startup::AppError};
 use crate::{
     admin::Admin,
-    config::{Loaded, Problem, Settings, Severity},
-    identity::Verifier,
-    proxy::Proxy,
-    sabotage,
-    shutdown::{Phase, Shutdown},
+    config::{Diagnostic, LoadedConfig, Settings, Severity},
+    failpoint,
+    jwt::Verifier,
+    runtime::shutdown::{Phase, Shutdown},
+    server::Server,
     store::Store,
     telemetry::{log::Log, metrics::Metrics, otlp::Tracer},
     upstream::Upstream,
 };
 pub use crate::{
+    runtime::workers::{self, Workers},
     telemetry::log,
-    workers::{self, Workers},
 };
 
-/// How long what is over may take to be written down, beyond `server.shutdown_grace`. The process is promised to end
-/// within a second of that; the admin, the store's file and the log take their share of it after this one.
-const FAREWELL: Duration = Duration::from_millis(450);
+/// Extra time after `server.shutdown_grace` for persisting the last outcomes. The rest of [`EXIT_MARGIN`] is needed to
+/// stop the admin API, close the store and flush the log.
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_millis(450);
 
-/// Within this the process has ended, beyond `server.shutdown_delay` and `shutdown_grace` (CONTRACT §7).
-const WITHIN: Duration = Duration::from_secs(1);
+/// The process exits within `server.shutdown_delay` + `server.shutdown_grace` + this margin.
+const EXIT_MARGIN: Duration = Duration::from_secs(1);
 
-/// What becomes of a store that goes by another configuration, as far as names are concerned (CONTRACT §6).
+/// How to handle a store whose record IDs were derived under a different configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigChange {
-    /// Nothing: keyed requests are refused.
+    /// Leave the store unchanged and reject requests that have a key.
     Refused,
-    /// It goes by this gate's from now on (`--accept-config-change`).
+    /// Switch the store to this instance's configuration (`--accept-config-change`).
     Accepted,
 }
 
-/// A gate that runs. Dropping it does not stop it; [`App::stop`] does.
+/// A running oncegate instance. Dropping it does not stop it: call [`App::stop`].
 pub struct App {
     settings: Settings,
     store: Arc<dyn Store>,
     upstream: Arc<Upstream>,
     verifier: Option<Arc<Verifier>>,
-    proxy: Arc<Proxy>,
+    server: Arc<Server>,
     tracer: Tracer,
     admin: Arc<Admin>,
     shutdown: Shutdown,
     metrics: Arc<Metrics>,
-    /// Somebody asked for a drain at the admin listener.
+    /// Notified by `POST /drain`.
     drain: Arc<Notify>,
-    /// The data plane is gone: the admin, which goes last, may go too.
-    gone: Arc<Notify>,
-    serving: JoinHandle<()>,
-    admin_serving: Option<JoinHandle<()>>,
+    /// Notified after the proxy has stopped, so that health checks and metrics stay available while draining.
+    stop_admin: Arc<Notify>,
+    proxy_task: JoinHandle<()>,
+    admin_task: Option<JoinHandle<()>>,
     address: String,
     admin_address: Option<SocketAddr>,
 }
 
 impl App {
-    /// Opens the store, binds the listeners and serves.
+    /// Opens the store, binds the listeners and starts serving with one worker.
     ///
     /// # Errors
-    /// What prevents it; then nothing is left behind.
-    pub async fn start(settings: Settings) -> Result<Self, Failure> {
-        let here = Workers::start(1).map_err(|error| Failure::Internal(format!("workers: {error}")))?;
-        start::start(settings, ConfigChange::Refused, &Arc::new(here)).await
+    /// Fails if the store cannot be used or a listener cannot be bound. Resources opened so far are released.
+    pub async fn start(settings: Settings) -> Result<Self, AppError> {
+        let workers =
+            Workers::start(1).map_err(|error| AppError::Internal(format!("cannot start worker threads: {error}")))?;
+        startup::start(settings, ConfigChange::Refused, &Arc::new(workers)).await
     }
 
-    /// Where clients connect, as bound: `127.0.0.1:8080` or `unix:/path`.
+    /// Returns the proxy's bound address, such as `127.0.0.1:8080` or `unix:/path`.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Where the admin listener is, as bound.
+    /// Returns the admin API's bound address, or `None` if it is disabled.
     #[must_use]
     pub fn admin_address(&self) -> Option<SocketAddr> {
         self.admin_address
     }
 
-    /// Stops without delay: what runs gets `grace` to finish and is written down as unknown after it.
+    /// Shuts down, skipping `server.shutdown_delay`. Executions still running after `grace` are recorded as unknown.
     ///
     /// # Errors
-    /// The data plane failed.
-    pub async fn stop(mut self, grace: Duration) -> Result<(), Failure> {
-        self.leave(Duration::ZERO, grace);
-        let began = Instant::now();
-        let result = self.ended().await;
-        self.tracer.flush(last_traces(grace.saturating_sub(began.elapsed()))).await;
-        self.farewell().await;
+    /// Fails if the proxy task panicked or stopped unexpectedly.
+    pub async fn stop(mut self, grace: Duration) -> Result<(), AppError> {
+        self.begin_shutdown(Duration::ZERO, grace);
+        let started = Instant::now();
+        let result = self.wait_for_proxy().await;
+        self.tracer.flush(trace_flush_timeout(grace.saturating_sub(started.elapsed()))).await;
+        self.shut_down_admin().await;
         result
     }
 
-    /// Begins to leave. Returns at once.
-    fn leave(&self, delay: Duration, grace: Duration) {
+    /// Starts the shutdown sequence in the background.
+    fn begin_shutdown(&self, delay: Duration, grace: Duration) {
         let shutdown = self.shutdown.clone();
         tokio::spawn(async move { shutdown.run(delay, grace).await });
     }
 
-    /// Waits for the data plane to end, however long that takes; but not longer than [`FAREWELL`] once the grace
-    /// is over. Cancel-safe; not to be called again after it returned.
-    async fn ended(&mut self) -> Result<(), Failure> {
+    /// Waits for the proxy task to finish, giving up [`FINAL_WRITE_TIMEOUT`] after the grace period ends. Cancel-safe,
+    /// but must not be called again after it has returned.
+    async fn wait_for_proxy(&mut self) -> Result<(), AppError> {
         let shutdown = self.shutdown.clone();
         let overdue = async {
-            shutdown.reached(Phase::Over).await;
-            tokio::time::sleep(FAREWELL).await;
+            shutdown.reached(Phase::GraceExpired).await;
+            tokio::time::sleep(FINAL_WRITE_TIMEOUT).await;
         };
         tokio::select! {
             biased;
-            ended = &mut self.serving => match ended {
+            result = &mut self.proxy_task => match result {
                 Ok(()) if self.shutdown.phase() == Phase::Running => {
-                    Err(Failure::Internal("the data plane ended by itself".to_owned()))
+                    Err(AppError::Internal("the proxy stopped unexpectedly".to_owned()))
                 }
-                ended => ended.map_err(Failure::task),
+                result => result.map_err(AppError::from_join_error),
             },
             () = overdue => {
-                // It says itself what it could not write down; this is for a data plane that does not even end.
-                tracing::error!("the data plane does not end: what it has not written down lapses to unknown");
+                // The proxy logs failed outcome writes itself. This branch covers a proxy task that hangs.
+                tracing::error!("proxy did not stop in time; unsaved outcomes become unknown when their leases expire");
                 Ok(())
             }
         }
     }
 
-    /// Ends the admin, once the data plane is gone.
-    async fn farewell(mut self) {
-        self.shutdown.advance(Phase::Over);
-        self.gone.notify_one();
-        if let Some(admin) = self.admin_serving.take() {
+    /// Stops the admin API. Call this after the proxy has stopped.
+    async fn shut_down_admin(mut self) {
+        self.shutdown.advance(Phase::GraceExpired);
+        self.stop_admin.notify_one();
+        if let Some(admin) = self.admin_task.take() {
             let _ = admin.await;
         }
     }
@@ -164,121 +165,125 @@ impl fmt::Debug for App {
     }
 }
 
-/// Runs a gate, whose connections are served by `workers`, until a signal, or the admin, ends it. They are still to be stopped
-/// afterwards.
+/// Runs oncegate until a signal or `POST /drain` shuts it down. The caller must stop `workers` afterwards.
 ///
 /// # Errors
-/// Why it cannot run, or ceased to.
+/// Fails if startup fails or the proxy stops unexpectedly.
 pub async fn run(
-    source: Source,
-    loaded: Loaded,
+    source: ConfigSource,
+    loaded: LoadedConfig,
     change: ConfigChange,
     workers: &Arc<Workers>,
     log: Log,
-) -> Result<(), Failure> {
-    let mut signals = Signals::take().map_err(|error| Failure::Internal(format!("signals: {error}")))?;
-    tracing::info!(version = env!("CARGO_PKG_VERSION"), pid = std::process::id(), "oncegate starts");
-    sabotage::announce();
-    log_problems(&loaded.warnings);
-    if matches!(source, Source::Quick(_)) {
+) -> Result<(), AppError> {
+    let mut signals =
+        Signals::install().map_err(|error| AppError::Internal(format!("cannot install signal handlers: {error}")))?;
+    tracing::info!(version = env!("CARGO_PKG_VERSION"), pid = std::process::id(), "oncegate starting");
+    failpoint::announce();
+    log_diagnostics(&loaded.warnings);
+    if matches!(source, ConfigSource::Flags(_)) {
         tracing::info!(
-            "without a configuration file anonymous = \"share\": all requests without a credential (and without a cookie) \
-             are one caller"
+            "no configuration file, using anonymous = \"share\": requests with no credentials or cookies count as \
+             one caller"
         );
     }
-    descriptors::provide(&loaded.settings);
+    fd_limit::raise(&loaded.settings);
     let mut app = tokio::select! {
-        started = start::start(loaded.settings, change, workers) => started?,
-        // Nothing is served yet: there is nothing to drain.
-        () = stop_asked(&mut signals) => return Ok(()),
+        started = startup::start(loaded.settings, change, workers) => started?,
+        // No requests have been accepted yet, so exit without draining.
+        () = wait_for_stop_signal(&mut signals) => return Ok(()),
     };
-    app.announce();
-    let manager = Manager::from_environment();
-    manager.ready(&app.address);
-    let alive = manager.keep_alive();
+    app.log_startup();
+    let systemd = SystemdNotifier::from_environment();
+    systemd.ready(&app.address);
+    let watchdog = systemd.spawn_watchdog();
 
     let drain = Arc::clone(&app.drain);
-    let mut leaving = None;
+    let mut draining = None;
     let mut signalled = false;
-    let mut certificates = Watch::new();
-    // What came while a reload was waited for.
-    let mut came = None;
+    let mut certificates = CertificateWatcher::new();
+    // A signal that interrupted a reload, to be handled in the next iteration.
+    let mut pending_event = None;
     let result = loop {
         let tls = app.settings.proxy.tls.clone();
-        let ask = match came.take() {
-            Some(ask) => ask,
+        let event = match pending_event.take() {
+            Some(event) => event,
             None => tokio::select! {
-                ask = signals.next() => ask,
+                event = signals.next() => event,
                 new = certificates.changed(tls) => {
                     app.replace_certificate(new);
                     continue;
                 }
-                () = drain.notified() => Ask::Drain,
-                result = app.ended() => break result,
+                () = drain.notified() => ControlEvent::Drain,
+                result = app.wait_for_proxy() => break result,
             },
         };
-        match ask {
-            Ask::Reload if leaving.is_some() => tracing::warn!("not reloaded: the gate is draining"),
-            Ask::Reload => {
-                manager.reloading();
+        match event {
+            ControlEvent::Reload if draining.is_some() => tracing::warn!("not reloaded: shutdown is in progress"),
+            ControlEvent::Reload => {
+                systemd.reloading();
                 tokio::select! {
-                    () = app.reload(&source, &log) => manager.ready(&app.address),
-                    // What it waits for may take long, and nothing has changed yet.
-                    ask = signals.next() => came = Some(ask),
+                    () = app.reload(&source, &log) => systemd.ready(&app.address),
+                    // A reload can be slow. Cancelling it is safe because it changes nothing before its last await.
+                    event = signals.next() => pending_event = Some(event),
                 }
             }
-            // Only a second *signal* hurries: an orchestrator asks the admin first and signals later.
-            Ask::Stop if signalled => {
-                tracing::warn!("second signal: what still runs is written down as unknown");
-                app.shutdown.advance(Phase::Over);
+            // `POST /drain` does not count as the first signal: orchestrators call it from a preStop hook and then send
+            // SIGTERM.
+            ControlEvent::Stop if signalled => {
+                tracing::warn!("second signal received, stopping now; running executions are recorded as unknown");
+                app.shutdown.advance(Phase::GraceExpired);
             }
-            Ask::Stop | Ask::Drain => {
-                signalled |= ask == Ask::Stop;
-                if leaving.is_none() {
+            ControlEvent::Stop | ControlEvent::Drain => {
+                signalled |= event == ControlEvent::Stop;
+                if draining.is_none() {
                     let (delay, grace) = (app.settings.proxy.shutdown_delay, app.settings.proxy.shutdown_grace);
-                    leaving = Some((Instant::now(), delay.saturating_add(grace)));
-                    tracing::info!(delay = delay.as_secs_f64(), grace = grace.as_secs_f64(), "draining");
-                    manager.stopping(delay.saturating_add(grace).saturating_add(WITHIN));
-                    app.leave(delay, grace);
+                    draining = Some((Instant::now(), delay.saturating_add(grace)));
+                    tracing::info!(
+                        delay_seconds = delay.as_secs_f64(),
+                        grace_seconds = grace.as_secs_f64(),
+                        "draining"
+                    );
+                    systemd.stopping(delay.saturating_add(grace).saturating_add(EXIT_MARGIN));
+                    app.begin_shutdown(delay, grace);
                 }
             }
         }
     };
-    let left =
-        leaving.map_or(Duration::ZERO, |(since, until): (Instant, Duration)| until.saturating_sub(since.elapsed()));
+    let remaining =
+        draining.map_or(Duration::ZERO, |(since, budget): (Instant, Duration)| budget.saturating_sub(since.elapsed()));
     tokio::select! {
-        () = app.tracer.flush(last_traces(left)) => {}
-        () = stop_asked(&mut signals) => {}
+        () = app.tracer.flush(trace_flush_timeout(remaining)) => {}
+        () = wait_for_stop_signal(&mut signals) => {}
     }
-    app.farewell().await;
-    if let Some(alive) = alive {
-        alive.abort();
+    app.shut_down_admin().await;
+    if let Some(watchdog) = watchdog {
+        watchdog.abort();
     }
-    tracing::info!(seconds = leaving.map(|(since, _)| since.elapsed().as_secs_f64()), "oncegate ended");
+    tracing::info!(drain_seconds = draining.map(|(since, _)| since.elapsed().as_secs_f64()), "oncegate stopped");
     result
 }
 
-/// How long the last traces may take, where so much of the grace is left: a collector that is gone holds nobody up for
-/// longer, and one that is there needs far less.
-fn last_traces(left: Duration) -> Duration {
-    const LEAST: Duration = Duration::from_millis(250);
-    const MOST: Duration = Duration::from_secs(2);
-    left.clamp(LEAST, MOST)
+/// Returns the timeout for the final span export, given the remaining grace period. It is capped so that an unreachable
+/// collector cannot delay the exit for long.
+fn trace_flush_timeout(remaining: Duration) -> Duration {
+    const MIN: Duration = Duration::from_millis(250);
+    const MAX: Duration = Duration::from_secs(2);
+    remaining.clamp(MIN, MAX)
 }
 
-async fn stop_asked(signals: &mut Signals) {
-    while signals.next().await == Ask::Reload {}
+async fn wait_for_stop_signal(signals: &mut Signals) {
+    while signals.next().await == ControlEvent::Reload {}
 }
 
-/// Logs what there is to say about a configuration.
-fn log_problems(problems: &[Problem]) {
-    for problem in problems {
-        let (file, line, column) = (&problem.file, problem.line, problem.column);
-        let hint = problem.hint.as_deref();
-        match problem.severity {
-            Severity::Note => tracing::info!(file, line, column, hint, "{}", problem.message),
-            Severity::Warning => tracing::warn!(file, line, column, hint, "{}", problem.message),
-            Severity::Error => tracing::error!(file, line, column, hint, "{}", problem.message),
+fn log_diagnostics(diagnostics: &[Diagnostic]) {
+    for diagnostic in diagnostics {
+        let (file, line, column) = (&diagnostic.file, diagnostic.line, diagnostic.column);
+        let hint = diagnostic.hint.as_deref();
+        match diagnostic.severity {
+            Severity::Note => tracing::info!(file, line, column, hint, "{}", diagnostic.message),
+            Severity::Warning => tracing::warn!(file, line, column, hint, "{}", diagnostic.message),
+            Severity::Error => tracing::error!(file, line, column, hint, "{}", diagnostic.message),
         }
     }
 }

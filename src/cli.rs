@@ -1,67 +1,70 @@
-//! The command line: one file per command. Help texts are documentation: each option names its default and its
-//! key in the configuration.
+//! The command-line interface, with one module per subcommand.
 //!
-//! Not here: what a gate does (`app`), what a file may say (`config`).
+//! Doc comments on the clap types become `--help` and the man page. An option's help should state its default and its
+//! configuration key.
 
-mod ask;
+mod admin_client;
+mod admin_http;
 mod check;
 mod completions;
+mod config_lookup;
 mod demo;
+mod derive_id;
 mod doctor;
 mod drain;
-mod exit;
+mod error;
+mod exit_code;
 mod explain;
-mod failure;
-mod gate;
 mod healthcheck;
 mod init;
 mod keys;
-mod lookup;
 mod man;
-mod naming;
 mod openapi;
 mod output;
 mod policy;
-mod report;
 mod run;
 mod schema;
+mod shadow_report;
 mod top;
 
 use clap::{Parser, Subcommand};
 
-pub use self::exit::Exit;
-use crate::sabotage::VERSION;
+pub use self::exit_code::Exit;
+use crate::failpoint::VERSION;
 
-/// The memory of Idempotency-Key: a reverse proxy that makes any HTTP API idempotent.
+/// A reverse proxy that adds Idempotency-Key support to any HTTP API
 ///
-/// Put it in front of an API that must not be changed. One caller and one Idempotency-Key: one execution at the
-/// upstream, and the same answer on every retry, however many times, through however many gates.
+/// Run oncegate in front of your API, with no changes to the API. It forwards the first request for each caller and
+/// Idempotency-Key, stores the response, and replays that response to retries.
 #[derive(Debug, Parser)]
-#[command(name = "oncegate", version = VERSION, max_term_width = 100, after_long_help = AFTER)]
+#[command(name = "oncegate", version = VERSION, max_term_width = 100, after_long_help = AFTER_HELP)]
 pub struct Cli {
     #[command(subcommand)]
     command: Command,
 }
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
 Exit codes:
-  0   ok
-  1   failed (a check did not hold, a gate is not healthy)
-  2   usage
-  69  store, upstream or gate unreachable or refused
+  0   success
+  1   the command or check failed
+  2   invalid arguments
+  69  the store, upstream or admin API is unreachable or refused the request
   71  cannot bind a listener
-  73  the store's file is in use or cannot be opened
-  78  the configuration is not valid
+  73  the store file is in use or cannot be opened
+  78  the configuration is missing or invalid
+
+Configuration file (first match wins):
+  --config FILE, $ONCEGATE_CONFIG, ./oncegate.toml, /etc/oncegate/oncegate.toml
 
 Signals (run):
-  SIGTERM, SIGINT  drain and end; a second one hurries
+  SIGTERM, SIGINT  shut down gracefully; a second signal stops immediately
   SIGHUP           reload the configuration file
 
 Environment (run):
-  OTEL_*           where traces go and in whose name (OpenTelemetry); OTEL_EXPORTER_OTLP_ENDPOINT wins over
+  OTEL_*           OpenTelemetry trace export; OTEL_EXPORTER_OTLP_ENDPOINT overrides
                    telemetry.otlp_endpoint
 
-Start here:
+Getting started:
   oncegate demo
   oncegate run --upstream http://127.0.0.1:9000";
 
@@ -78,7 +81,7 @@ enum Command {
     Top(top::Args),
     Doctor(doctor::Args),
     Policy(policy::Args),
-    Report(report::Args),
+    Report(shadow_report::Args),
     Openapi(openapi::Args),
     Schema(schema::Args),
     Completions(completions::Args),
@@ -86,17 +89,17 @@ enum Command {
 }
 
 impl Cli {
-    /// Does what the arguments of this process ask for, to its end.
+    /// Parses the process arguments, runs the command and returns its exit code.
     #[must_use]
     pub fn run() -> Exit {
         match Self::try_parse() {
             Ok(cli) => cli.execute(),
-            // Help and version are what was asked for; anything else is a usage error.
-            Err(answer) if answer.use_stderr() => {
-                let _ = answer.print();
+            // clap also reports `--help` and `--version` as errors, but prints those to stdout.
+            Err(error) if error.use_stderr() => {
+                let _ = error.print();
                 Exit::Usage
             }
-            Err(answer) => output::printed(answer.print()),
+            Err(error) => output::exit_for_write(error.print()),
         }
     }
 
@@ -113,7 +116,7 @@ impl Cli {
             Command::Top(args) => top::execute(&args),
             Command::Doctor(args) => doctor::execute(&args),
             Command::Policy(args) => policy::execute(&args),
-            Command::Report(args) => report::execute(&args),
+            Command::Report(args) => shadow_report::execute(&args),
             Command::Openapi(args) => openapi::execute(&args),
             Command::Schema(args) => schema::execute(&args),
             Command::Completions(args) => completions::execute(&args),

@@ -1,11 +1,11 @@
-//! The program: arguments in, exit code out. What happens between is `cli`'s.
+//! The `oncegate` binary's entry point.
 
 use std::process::ExitCode;
 
 use mimalloc::MiMalloc;
 use oncegate::cli::Cli;
 
-/// A request takes a hundred pieces of memory, many of them longer than what glibc's own keeps at hand.
+/// A request makes about 100 allocations, many of them too large for glibc's per-thread cache.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 

@@ -1,18 +1,19 @@
-//! Which route a request takes: method, host and canonical path → name and policy. Pure.
+//! Selects the route for a request by method, host and path.
 //!
-//! The most specific path template that lists the method wins, then the order of the file (CONTRACT §3.1). A
-//! route whose `methods` do not list the request's method is no match: the next one or the `[defaults]` decide.
-//! `host` decides whether a route matches at all, never which of two matching routes is better. Where an encoded slash
-//! makes two paths of one, a key that either of them requires is required.
+//! Among the routes that match all three, the most specific path template wins, and ties go to the first in the file.
+//! The host pattern does not affect precedence. If no route matches, `[defaults]` applies.
 //!
-//! Not here: what is forwarded. The upstream gets the bytes that were sent; the canonical path is only looked at.
+//! Paths are [canonicalized](canonical) for matching, so that an alternative spelling cannot avoid a route. The
+//! upstream still receives the path exactly as the client sent it.
 
 mod host;
 mod path;
 
 use std::{cell::OnceCell, sync::Arc};
 
+pub use host::{HostError, HostPattern};
 use http::{HeaderMap, Method};
+pub use path::{PathTemplate, TemplateError, canonical};
 
 use crate::idempotency::{
     Admission, NamingDigest, Policy, RouteName, decide,
@@ -20,67 +21,64 @@ use crate::idempotency::{
     policy::Mode,
 };
 
-pub use host::{HostError, HostPattern};
-pub use path::{PathTemplate, TemplateError, canonical};
-
 /// One `[[route]]`, or the `[defaults]`.
 #[derive(Clone, Debug)]
 pub struct Route {
-    /// Its name.
+    /// The name used in logs, metrics and records.
     pub name: RouteName,
-    /// What it matches.
+    /// The path and host to match.
     pub matcher: Matcher,
-    /// Its rules.
+    /// The idempotency settings, including the methods to match.
     pub policy: Policy,
-    /// Its place in [`RouteTable::routes`]; that of the defaults is behind the last.
-    pub place: usize,
+    /// The index in [`RouteTable::routes`], or the number of routes for the defaults.
+    pub index: usize,
 }
 
-/// What a route matches, besides the methods of its policy.
+/// The path and host conditions of a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Matcher {
-    /// `path`
+    /// The path template.
     pub path: PathTemplate,
-    /// `host`; `None` matches any.
+    /// The host pattern, or `None` for any host.
     pub host: Option<HostPattern>,
-    /// `ignore_case`
+    /// Whether the path is matched case-insensitively.
     pub ignore_case: bool,
 }
 
 impl Matcher {
-    /// Matches every path of every host.
+    /// Returns a matcher for every path on every host.
     #[must_use]
     pub fn any() -> Self {
         Self { path: PathTemplate::any(), host: None, ignore_case: false }
     }
 
-    /// Whether everything that `other` matches is matched by `self`, with a path template just as specific.
+    /// Returns whether `self` matches every request that `other` does, with an equally specific template.
     fn covers(&self, other: &Self) -> bool {
         let host = match (&self.host, &other.host) {
             (None, _) => true,
             (Some(_), None) => false,
             (Some(ours), Some(theirs)) => ours.covers(theirs),
         };
-        // A template that minds the case covers no template that does not.
-        host && (self.ignore_case || !other.ignore_case) && self.path.is_twin(&other.path, self.ignore_case)
+        // A case-sensitive template cannot cover a case-insensitive one.
+        host && (self.ignore_case || !other.ignore_case) && self.path.is_equivalent(&other.path, self.ignore_case)
     }
 }
 
 impl Route {
-    /// The path template, which says nothing of a request; `None` for the defaults, which have none.
+    /// Returns the path template, or `None` for the defaults. Unlike a request path, it contains no client data.
     #[must_use]
     pub fn template(&self) -> Option<&str> {
         (&*self.name.0 != RouteName::DEFAULTS).then(|| self.matcher.path.as_str())
     }
 
-    /// Whether clients meet its rules at all.
+    /// Returns whether the route enforces idempotency for at least one method.
     #[must_use]
-    pub fn protects(&self) -> bool {
+    pub fn is_enforcing(&self) -> bool {
         self.policy.mode == Mode::Enforce && !self.policy.methods.is_empty()
     }
 
-    /// Whether some request may match both.
-    fn may_compete_with(&self, other: &Self) -> bool {
+    /// Returns whether a request could match both routes.
+    fn overlaps(&self, other: &Self) -> bool {
         let hosts = match (&self.matcher.host, &other.matcher.host) {
             (Some(one), Some(other)) => one.covers(other) || other.covers(one),
             (None, _) | (_, None) => true,
@@ -90,118 +88,120 @@ impl Route {
             && self.policy.methods.iter().any(|method| other.policy.methods.contains(method))
     }
 
-    /// Whether some request may match both, and the order of the file decides which of them takes it.
+    /// Returns whether the routes overlap and are equally specific, so that file order decides between them.
     fn ties_with(&self, other: &Self) -> bool {
         let (one, another) = (&self.matcher.path, &other.matcher.path);
-        self.may_compete_with(other) && !one.is_more_specific_than(another) && !another.is_more_specific_than(one)
+        self.overlaps(other) && !one.is_more_specific_than(another) && !another.is_more_specific_than(one)
     }
 }
 
 /// All routes of a configuration.
 #[derive(Clone, Debug)]
 pub struct RouteTable {
-    /// In file order.
+    /// The routes, in file order.
     pub routes: Vec<Arc<Route>>,
-    /// What decides where no route matches.
+    /// The fallback for requests that match no route.
     pub defaults: Arc<Route>,
-    /// The authority that the upstream is told where a request names none: the host of a route is not walked around by
-    /// leaving it out.
+    /// The authority sent upstream for a request that has none. It is also used for matching, so that omitting `Host`
+    /// cannot avoid a route.
     pub authority: String,
 }
 
-/// A route that no request can take.
+/// A route that can never be selected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unreachable {
-    /// Its place in [`RouteTable::routes`].
+pub struct UnreachableRoute {
+    /// The route's index in [`RouteTable::routes`].
     pub route: usize,
-    /// The earlier routes that take its requests, by their places; none where the route lists no method.
-    pub taken_by: Vec<usize>,
+    /// The indices of the earlier routes that match its requests. Empty if the route has no methods.
+    pub hidden_by: Vec<usize>,
 }
 
 impl RouteTable {
-    /// The routes that protect something, in the order of the file, then the `[defaults]`.
-    pub fn protecting(&self) -> impl Iterator<Item = &Route> {
-        self.routes.iter().chain([&self.defaults]).map(AsRef::as_ref).filter(|route| route.protects())
+    /// Returns the enforcing routes in file order, followed by the defaults if they enforce.
+    pub fn enforcing(&self) -> impl Iterator<Item = &Route> {
+        self.routes.iter().chain([&self.defaults]).map(AsRef::as_ref).filter(|route| route.is_enforcing())
     }
 
-    /// The route of a request, the `[defaults]` where none matches.
+    /// Returns the route for a request, or the defaults (for any method) if none matches.
     ///
-    /// `authority` is the effective one, with or without a port, or empty; `path` is the path as sent (a query is ignored).
-    /// The defaults are returned whatever the method: whether they protect it is theirs to say.
+    /// `authority` may include a port or be empty. `path` is the path as sent; a query is ignored.
     ///
-    /// An encoded slash is a slash to some upstreams and a character of its segment to others. The route is found by the
-    /// first reading, unless only what the second one leads to requires a key: that cannot be walked around by `%2F`.
+    /// Some upstreams treat `%2F` as a separator and others as part of a segment. It is matched as a separator, unless
+    /// only the other interpretation selects a route that requires a key. A client therefore cannot use `%2F` to avoid
+    /// that requirement.
     #[must_use]
     pub fn find(&self, method: &Method, authority: &str, path: &str) -> &Arc<Route> {
         let route = self.find_canonical(method, authority, &canonical(path));
-        if demands_key(route, method) {
+        if requires_key(route, method) {
             route
         } else {
-            self.other_that_demands(method, authority, path).unwrap_or(route)
+            self.alternate_requiring_key(method, authority, path).unwrap_or(route)
         }
     }
 
-    /// The route of a request with these fields, and what it says of it. What the first reading of its path guards is guarded so,
-    /// whether or not another route requires a key: that must not decide under which names it is looked for. Only what would
-    /// pass otherwise takes the other route.
+    /// Returns the route for a request and its admission decision.
+    ///
+    /// Unlike [`find`](Self::find), this tries the alternate interpretation of `%2F` only if the request would
+    /// otherwise be unprotected. The record ID of a protected request must not depend on another route's
+    /// `key.required`.
     #[must_use]
     pub fn admit(&self, method: &Method, authority: &str, path: &str, headers: &HeaderMap) -> (&Arc<Route>, Admission) {
         let route = self.find_canonical(method, authority, &canonical(path));
         let admission = decide::admit(&route.policy, method, headers);
         match admission {
-            Admission::Bypass(_) | Admission::Watch(_)
-                if let Some(other) = self.other_that_demands(method, authority, path) =>
+            Admission::Bypass(_) | Admission::Shadow(_)
+                if let Some(other) = self.alternate_requiring_key(method, authority, path) =>
             {
                 (other, decide::admit(&other.policy, method, headers))
             }
-            Admission::Bypass(_) | Admission::Watch(_) | Admission::Refuse(_) | Admission::Guard(_) => {
+            Admission::Bypass(_) | Admission::Shadow(_) | Admission::Reject(_) | Admission::Protect(_) => {
                 (route, admission)
             }
         }
     }
 
-    /// The route by the second reading of a path that has two, if it requires a key.
-    fn other_that_demands(&self, method: &Method, authority: &str, path: &str) -> Option<&Arc<Route>> {
-        let other = self.find_canonical(method, authority, &path::canonical_of_pieces(path)?);
-        demands_key(other, method).then_some(other)
+    /// Returns the route selected when `%2F` is part of a segment, if the path contains `%2F` and that route requires a
+    /// key.
+    fn alternate_requiring_key(&self, method: &Method, authority: &str, path: &str) -> Option<&Arc<Route>> {
+        let other = self.find_canonical(method, authority, &path::canonical_with_encoded_slashes(path)?);
+        requires_key(other, method).then_some(other)
     }
 
     fn find_canonical(&self, method: &Method, authority: &str, path: &str) -> &Arc<Route> {
         let authority = if authority.is_empty() { &self.authority } else { authority };
-        let request = Request { host: host::of_authority(authority), path, folded: OnceCell::new() };
+        let request = MatchInput { host: host::from_authority(authority), path, folded: OnceCell::new() };
         let mut best: Option<&Arc<Route>> = None;
         for route in &self.routes {
             let better = || best.is_none_or(|best| route.matcher.path.is_more_specific_than(&best.matcher.path));
-            if route.policy.lists(method) && better() && request.is_for(&route.matcher) {
+            if route.policy.has_method(method) && better() && request.matches(&route.matcher) {
                 best = Some(route);
             }
         }
         best.unwrap_or(&self.defaults)
     }
 
-    /// Whether a request would, sent with the method `overridden` and not with its own, take another route, which enforces,
-    /// lists that method and requires a key (CONTRACT §8).
+    /// Returns whether a method override would avoid a route that requires a key for the `overridden` method.
     ///
-    /// Such a request walks around the requirement: the upstream may act on the override, the gate on the method.
+    /// The proxy selects a route by the actual method, whereas the upstream may act on the override.
     #[must_use]
-    pub fn is_walked_around(&self, method: &Method, authority: &str, path: &str, overridden: &Method) -> bool {
+    pub fn override_bypasses_key(&self, method: &Method, authority: &str, path: &str, overridden: &Method) -> bool {
         let (own, required) = (self.find(method, authority, path), self.find(overridden, authority, path));
-        let is_kept = required.place == own.place && demands_key(own, method);
-        demands_key(required, overridden) && !is_kept
+        let is_still_required = required.index == own.index && requires_key(own, method);
+        requires_key(required, overridden) && !is_still_required
     }
 
-    /// The digest of what decides the names of cells under these routes (CONTRACT §6).
+    /// Returns the digest of the settings that determine record IDs.
     ///
-    /// A route that names as the `[defaults]` do counts only where it takes requests from one that does not.
+    /// A route that derives IDs like `[defaults]` is included only if it overlaps with a route that does not.
     #[must_use]
-    pub fn naming(&self, namespace: &str, key_id: Option<&[u8]>) -> NamingDigest {
+    pub fn naming_digest(&self, namespace: &str, key_id: Option<&[u8]>) -> NamingDigest {
         let defaults = &self.defaults.policy;
-        let (others, alike): (Vec<_>, Vec<_>) =
+        let (custom, like_defaults): (Vec<_>, Vec<_>) =
             self.routes.iter().enumerate().partition(|(_, route)| naming::differs(&route.policy, defaults));
-        let in_the_way = |route: &Route| others.iter().any(|(_, other)| route.may_compete_with(other));
-        let mut routes: Vec<_> = alike.into_iter().filter(|(_, route)| in_the_way(route)).collect();
-        routes.extend(&others);
-        routes.sort_unstable_by_key(|(place, _)| *place);
+        let overlaps_custom = |route: &Route| custom.iter().any(|(_, other)| route.overlaps(other));
+        let mut routes: Vec<_> = like_defaults.into_iter().filter(|(_, route)| overlaps_custom(route)).collect();
+        routes.extend(&custom);
+        routes.sort_unstable_by_key(|(index, _)| *index);
 
         let mut ties = Vec::new();
         for (second, (_, route)) in routes.iter().enumerate() {
@@ -211,7 +211,7 @@ impl RouteTable {
                 }
             }
         }
-        let named: Vec<_> = routes
+        let naming_routes: Vec<_> = routes
             .iter()
             .map(|(_, route)| NamingRoute {
                 host: route.matcher.host.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -220,44 +220,43 @@ impl RouteTable {
                 policy: &route.policy,
             })
             .collect();
-        NamingDigest::of(namespace, key_id, defaults, &named, &ties)
+        NamingDigest::compute(namespace, key_id, defaults, &naming_routes, &ties)
     }
 
-    /// The routes that can never match, because earlier ones take all their requests.
+    /// Returns the routes that can never be selected, because earlier routes match all their requests.
     #[must_use]
-    pub fn unreachable(&self) -> Vec<Unreachable> {
-        let dead = |(index, route): (usize, &Arc<Route>)| {
+    pub fn unreachable(&self) -> Vec<UnreachableRoute> {
+        let check = |(index, route): (usize, &Arc<Route>)| {
             let methods = &route.policy.methods;
-            let takes = |other: &Route| {
+            let hides = |other: &Route| {
                 other.matcher.covers(&route.matcher) && other.policy.methods.iter().any(|one| methods.contains(one))
             };
             let earlier = self.routes.iter().take(index).enumerate();
-            let taken_by: Vec<usize> = earlier.filter(|(_, other)| takes(other)).map(|(index, _)| index).collect();
-            let taken = |method| taken_by.iter().any(|&other| self.routes[other].policy.methods.contains(method));
-            methods.iter().all(taken).then_some(Unreachable { route: index, taken_by })
+            let hidden_by: Vec<usize> = earlier.filter(|(_, other)| hides(other)).map(|(index, _)| index).collect();
+            let is_hidden = |method| hidden_by.iter().any(|&other| self.routes[other].policy.methods.contains(method));
+            methods.iter().all(is_hidden).then_some(UnreachableRoute { route: index, hidden_by })
         };
-        self.routes.iter().enumerate().filter_map(dead).collect()
+        self.routes.iter().enumerate().filter_map(check).collect()
     }
 }
 
-/// Whether a request with this method that takes this route is refused without a key.
-fn demands_key(route: &Route, method: &Method) -> bool {
+fn requires_key(route: &Route, method: &Method) -> bool {
     let policy = &route.policy;
-    policy.mode == Mode::Enforce && policy.key.required && policy.lists(method)
+    policy.mode == Mode::Enforce && policy.key.required && policy.has_method(method)
 }
 
-/// What of a request is looked at.
-struct Request<'a> {
+/// The host and canonical path of the request being matched.
+struct MatchInput<'a> {
     host: &'a str,
     path: &'a str,
-    /// `path` without its letter case, made when the first route asks for it.
+    /// The case-folded path, computed on first use.
     folded: OnceCell<String>,
 }
 
-impl Request<'_> {
-    fn is_for(&self, matcher: &Matcher) -> bool {
+impl MatchInput<'_> {
+    fn matches(&self, matcher: &Matcher) -> bool {
         let path = if matcher.ignore_case {
-            matcher.path.matches_folded(self.folded.get_or_init(|| path::fold(self.path)))
+            matcher.path.matches_folded(self.folded.get_or_init(|| path::fold_case(self.path)))
         } else {
             matcher.path.matches(self.path)
         };

@@ -1,8 +1,7 @@
-//! TLS: as a client here, as a server in [`server`]. Whom to trust, what to present, and what a failed handshake means
-//! for the operator.
+//! The TLS client, PEM parsing and handshake diagnostics. The listener side is in [`server`].
 //!
-//! One provider of cryptography for the whole binary (ring), TLS 1.2 and 1.3, no early data: a request that TLS may
-//! deliver twice is not one that a gate may send. Not here: reading configuration, sockets.
+//! All connections use rustls with the ring provider, and TLS 1.2 or 1.3. Early data (0-RTT) is disabled because it can
+//! be replayed, which could execute a request twice.
 
 mod certificate;
 pub mod server;
@@ -31,32 +30,32 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-pub use self::certificate::{Identity, Standing, Validity};
+pub use self::certificate::{ExpiryStatus, Identity, Validity};
 
-/// HTTP/2, as ALPN calls it.
+/// The ALPN protocol ID of HTTP/2.
 pub const ALPN_H2: &[u8] = b"h2";
-/// HTTP/1.1, as ALPN calls it.
+/// The ALPN protocol ID of HTTP/1.1.
 pub const ALPN_H1: &[u8] = b"http/1.1";
 
-/// What TLS is spoken with, as PEM. Nothing is checked yet.
+/// Unvalidated settings for a TLS [`Client`]. Certificates and keys are PEM.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Material {
-    /// The certificates of those who may sign the server's; `None`: the system's.
+pub struct ClientSettings {
+    /// Trusted CA certificates, or `None` for the system trust store.
     pub ca: Option<Vec<u8>>,
-    /// The client's certificate, its chain behind it.
+    /// The client certificate, followed by its chain.
     pub cert: Option<Vec<u8>>,
     /// The client's private key.
     pub key: Option<Vec<u8>>,
-    /// The name that the server's certificate must be for; `None`: the host that is connected to.
+    /// The name expected in the server's certificate. Defaults to the host being connected to.
     pub server_name: Option<String>,
-    /// Whether any certificate will do.
+    /// Whether to skip verification of the server's certificate.
     pub unverified: bool,
 }
 
-impl fmt::Debug for Material {
-    /// Without the key.
+impl fmt::Debug for ClientSettings {
+    /// Redacts the private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Material")
+        f.debug_struct("ClientSettings")
             .field("ca", &self.ca.is_some())
             .field("cert", &self.cert.is_some())
             .field("key", &self.key.as_ref().map(|_| "***"))
@@ -66,44 +65,43 @@ impl fmt::Debug for Material {
     }
 }
 
-/// Which part of a [`Material`] or a [`server::ServerMaterial`] cannot be used, and why.
+/// An invalid value in [`ClientSettings`] or [`server::ServerSettings`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unusable {
-    /// The part.
-    pub part: Part,
-    /// Why.
+pub struct SettingsError {
+    /// The setting that is invalid.
+    pub setting: Setting,
+    /// A description of the error for the operator.
     pub reason: String,
 }
 
-/// A part of a [`Material`] or a [`server::ServerMaterial`].
+/// Identifies the setting that a [`SettingsError`] refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
-    /// The certificates that are trusted.
+pub enum Setting {
+    /// The trusted CA certificates.
     Ca,
-    /// The own certificate.
+    /// The local certificate chain.
     Cert,
-    /// The own key.
+    /// The local private key.
     Key,
-    /// The server's name.
+    /// The expected server name.
     ServerName,
 }
 
-/// A client that is ready to shake hands.
+/// A validated TLS client configuration. Two clients are equal if their settings are.
 #[derive(Clone)]
 pub struct Client {
-    /// What it was made of: two clients are the same if this is.
-    material: Material,
-    /// When its own certificate counts; `None` without one.
+    settings: ClientSettings,
+    /// The validity period of the client certificate, if there is one.
     validity: Option<Validity>,
     name: Option<ServerName<'static>>,
     config: Arc<ClientConfig>,
-    /// Whether a server has ever asked for a certificate.
-    asked: Arc<AtomicBool>,
+    /// Whether any handshake so far has requested a client certificate.
+    cert_requested: Arc<AtomicBool>,
 }
 
 impl PartialEq for Client {
     fn eq(&self, other: &Self) -> bool {
-        self.material == other.material
+        self.settings == other.settings
     }
 }
 
@@ -111,57 +109,58 @@ impl Eq for Client {}
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.material.fmt(f)
+        self.settings.fmt(f)
     }
 }
 
 impl Client {
-    /// Makes a client.
+    /// Creates a client.
     ///
     /// # Errors
-    /// The part that is no PEM of its kind, or does not fit the others.
-    pub fn new(material: Material) -> Result<Self, Unusable> {
-        let unusable = |part, reason: String| Unusable { part, reason };
+    /// Fails if a setting cannot be parsed, or the certificate and key do not form a pair.
+    pub fn new(settings: ClientSettings) -> Result<Self, SettingsError> {
+        let invalid = |setting, reason: String| SettingsError { setting, reason };
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
-            .map_err(|error| unusable(Part::Ca, error.to_string()))?;
-        let builder = if material.unverified {
+            .map_err(|error| invalid(Setting::Ca, error.to_string()))?;
+        let builder = if settings.unverified {
             unverified::accept_any(builder, provider())
         } else {
-            builder.with_root_certificates(roots(material.ca.as_deref())?)
+            builder.with_root_certificates(roots(settings.ca.as_deref())?)
         };
         let mut validity = None;
-        let mut config = match (&material.cert, &material.key) {
+        let mut config = match (&settings.cert, &settings.key) {
             (None, None) => builder.with_no_client_auth(),
-            (Some(_), None) => return Err(unusable(Part::Key, "a certificate goes with its key".to_owned())),
-            (None, Some(_)) => return Err(unusable(Part::Cert, "a key goes with its certificate".to_owned())),
+            (Some(_), None) => return Err(invalid(Setting::Key, "`key` is required when `cert` is set".to_owned())),
+            (None, Some(_)) => return Err(invalid(Setting::Cert, "`cert` is required when `key` is set".to_owned())),
             (Some(cert), Some(key)) => {
-                let chain = certificates(cert).map_err(|reason| unusable(Part::Cert, reason))?;
+                let chain = certificates(cert).map_err(|reason| invalid(Setting::Cert, reason))?;
                 validity = chain.first().and_then(|leaf| certificate::validity(leaf));
-                let key = private_key(key).map_err(|reason| unusable(Part::Key, reason))?;
-                builder.with_client_auth_cert(chain, key).map_err(|error| unusable(Part::Key, error.to_string()))?
+                let key = private_key(key).map_err(|reason| invalid(Setting::Key, reason))?;
+                builder.with_client_auth_cert(chain, key).map_err(|error| invalid(Setting::Key, error.to_string()))?
             }
         };
-        let name = match &material.server_name {
-            Some(name) => Some(server_name(name).map_err(|error| unusable(Part::ServerName, error.to_string()))?),
+        let name = match &settings.server_name {
+            Some(name) => Some(server_name(name).map_err(|error| invalid(Setting::ServerName, error.to_string()))?),
             None => None,
         };
-        let asked = Arc::new(AtomicBool::new(false));
+        let cert_requested = Arc::new(AtomicBool::new(false));
         let resolver = Arc::clone(&config.client_auth_cert_resolver);
-        config.client_auth_cert_resolver = Arc::new(Noted { resolver, asked: Arc::clone(&asked) });
-        Ok(Self { material, validity, name, config: Arc::new(config), asked })
+        config.client_auth_cert_resolver =
+            Arc::new(RecordingResolver { resolver, cert_requested: Arc::clone(&cert_requested) });
+        Ok(Self { settings, validity, name, config: Arc::new(config), cert_requested })
     }
 
-    /// When its own certificate counts, as far as that can be told; `None` without one.
+    /// Returns the validity period of the client certificate, or `None` if it is absent or cannot be parsed.
     #[must_use]
     pub fn validity(&self) -> Option<Validity> {
         self.validity
     }
 
-    /// Shakes hands over `stream`, which leads to `host`.
+    /// Performs a TLS handshake with `host` over `stream`.
     ///
     /// # Errors
-    /// The handshake failed: see [`remedy`].
+    /// Returns the handshake error. [`explain_error`] turns it into advice.
     pub async fn connect<S>(&self, host: &str, stream: S) -> io::Result<TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -169,12 +168,13 @@ impl Client {
         self.connect_with(host, stream, &[]).await
     }
 
-    /// Shakes hands over `stream`, which leads to `host`, and offers these protocols (ALPN). Returns only when the server
-    /// has had the time to say what it makes of the client's certificate: with TLS 1.3 that comes behind the handshake,
-    /// where it could be taken for the fate of a request.
+    /// Like [`connect`](Self::connect), and offers the protocols in `alpn`.
+    ///
+    /// A TLS 1.3 server rejects a client certificate only after the client has finished its handshake. This function
+    /// waits briefly for that rejection, so that it is not mistaken for a request that was sent and got no response.
     ///
     /// # Errors
-    /// The handshake failed: see [`remedy`].
+    /// Returns the handshake error. [`explain_error`] turns it into advice.
     pub async fn connect_with<S>(&self, host: &str, stream: S, alpn: &[&[u8]]) -> io::Result<TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -184,26 +184,27 @@ impl Client {
             None => server_name(host).map_err(io::Error::other)?,
         };
         let connector = TlsConnector::from(Arc::clone(&self.config));
-        let began = Instant::now();
+        let started = Instant::now();
         let protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
         let mut stream = connector.with_alpn(protocols).connect(name, stream).await?;
-        if self.asked.load(Relaxed) && stream.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_3) {
-            // The verdict takes one way there and back, as the handshake did.
-            let patience = VERDICT.max(began.elapsed().saturating_mul(2));
-            if let Ok(verdict) = tokio::time::timeout(patience, verdict(&mut stream)).await {
-                verdict?;
+        if self.cert_requested.load(Relaxed) && stream.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_3)
+        {
+            // A rejection takes one round trip, about as long as the handshake did.
+            let timeout = MIN_CERT_ACCEPTANCE_WAIT.max(started.elapsed().saturating_mul(2));
+            if let Ok(result) = tokio::time::timeout(timeout, wait_for_cert_acceptance(&mut stream)).await {
+                result?;
             }
         }
         Ok(stream)
     }
 }
 
-/// The least time that a server has for its verdict on a certificate, where it says nothing that implies it.
-const VERDICT: Duration = Duration::from_millis(100);
+/// Minimum time to wait for a silent TLS 1.3 server to reject the client certificate.
+const MIN_CERT_ACCEPTANCE_WAIT: Duration = Duration::from_millis(100);
 
-/// Waits until the server has said something behind the handshake: tickets, or words of the protocol above. Both come only
-/// once it is content with the client's certificate.
-async fn verdict<S: AsyncRead + Unpin>(stream: &mut TlsStream<S>) -> io::Result<()> {
+/// Waits for a session ticket or application data, either of which implies that the server accepted the client
+/// certificate.
+async fn wait_for_cert_acceptance<S: AsyncRead + Unpin>(stream: &mut TlsStream<S>) -> io::Result<()> {
     let (io, session) = stream.get_mut();
     let mut buffer = [0; 4096];
     loop {
@@ -211,27 +212,27 @@ async fn verdict<S: AsyncRead + Unpin>(stream: &mut TlsStream<S>) -> io::Result<
         if state.plaintext_bytes_to_read() > 0 || session.tls13_tickets_received() > 0 {
             return Ok(());
         }
-        let mut arrived = match io.read(&mut buffer).await? {
+        let mut input = match io.read(&mut buffer).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            arrived => &buffer[..arrived],
+            input => &buffer[..input],
         };
-        while !arrived.is_empty() {
-            session.read_tls(&mut arrived)?;
+        while !input.is_empty() {
+            session.read_tls(&mut input)?;
             session.process_new_packets().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         }
     }
 }
 
-/// Notes that a server asks for a certificate.
+/// Wraps a certificate resolver to record that a server requested a client certificate.
 #[derive(Debug)]
-struct Noted {
+struct RecordingResolver {
     resolver: Arc<dyn ResolvesClientCert>,
-    asked: Arc<AtomicBool>,
+    cert_requested: Arc<AtomicBool>,
 }
 
-impl ResolvesClientCert for Noted {
+impl ResolvesClientCert for RecordingResolver {
     fn resolve(&self, hints: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.asked.store(true, Relaxed);
+        self.cert_requested.store(true, Relaxed);
         self.resolver.resolve(hints, schemes)
     }
 
@@ -248,19 +249,21 @@ fn server_name(text: &str) -> Result<ServerName<'static>, InvalidDnsNameError> {
     ServerName::try_from(text.to_owned())
 }
 
-fn roots(ca: Option<&[u8]>) -> Result<RootCertStore, Unusable> {
+fn roots(ca: Option<&[u8]>) -> Result<RootCertStore, SettingsError> {
     let mut roots = RootCertStore::empty();
-    let unusable = |reason: String| Unusable { part: Part::Ca, reason };
+    let invalid = |reason: String| SettingsError { setting: Setting::Ca, reason };
     let Some(ca) = ca else {
-        // One that cannot be read is one that nobody's certificate is from.
+        // Skip unparsable system certificates, since they could not verify any server.
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         if roots.is_empty() {
-            return Err(unusable("this system has no CA certificates: install them, or name one here".to_owned()));
+            return Err(invalid(
+                "no system CA certificates found; install them or configure a CA certificate".to_owned(),
+            ));
         }
         return Ok(roots);
     };
-    for certificate in certificates(ca).map_err(unusable)? {
-        roots.add(certificate).map_err(|error| unusable(error.to_string()))?;
+    for certificate in certificates(ca).map_err(invalid)? {
+        roots.add(certificate).map_err(|error| invalid(error.to_string()))?;
     }
     Ok(roots)
 }
@@ -268,9 +271,9 @@ fn roots(ca: Option<&[u8]>) -> Result<RootCertStore, Unusable> {
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem)
         .collect::<Result<_, _>>()
-        .map_err(|error| format!("it is not PEM: {error}"))?;
+        .map_err(|error| format!("invalid PEM: {error}"))?;
     if certificates.is_empty() {
-        return Err("there is no certificate in it".to_owned());
+        return Err("no PEM certificate found".to_owned());
     }
     Ok(certificates)
 }
@@ -278,52 +281,60 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
 fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|error| {
         if memmem::find(pem, b"ENCRYPTED").is_some() {
-            "it has a passphrase, and nobody is there to type it: `openssl pkey` takes it off".to_owned()
+            "the private key is protected by a passphrase, which is not supported; decrypt it with `openssl pkey`"
+                .to_owned()
         } else {
-            format!("there is no private key in it: {error}")
+            format!("no PEM private key found: {error}")
         }
     })
 }
 
-/// Whom the first certificate in `pem` names, as a [`server::Server`] would of a client that shows it; `None`: nobody.
-/// Nothing is verified here.
+/// Returns the identity that a [`server::Server`] would derive from the first certificate in `pem`, without verifying
+/// it. Returns `None` if the certificate has neither a URI nor a subject.
 ///
 /// # Errors
-/// There is no certificate in it.
+/// Fails if `pem` contains no parsable certificate.
 pub fn identity(pem: &[u8]) -> Result<Option<Identity>, String> {
     let certificates = certificates(pem)?;
     let leaf = certificates.first().filter(|leaf| certificate::validity(leaf).is_some());
-    Ok(certificate::identity(leaf.ok_or("what is in it is no certificate")?))
+    Ok(certificate::identity(leaf.ok_or("the PEM data is not a valid X.509 certificate")?))
 }
 
-/// What of a failed handshake an operator must change; `None` where it was not TLS that failed.
+/// Describes a failed handshake and how to fix it. Returns `None` if `error` is not a TLS error.
 ///
-/// `keys` is the table of the configuration, such as `store.tls`.
+/// `config_table` is the table to mention in the advice, such as `store.tls`.
 #[must_use]
-pub fn remedy(error: &(dyn std::error::Error + 'static), keys: &str) -> Option<String> {
-    let error = tls_error(error)?;
-    let to_do = if let Error::InvalidCertificate(reason) = error {
+pub fn explain_error(error: &(dyn std::error::Error + 'static), config_table: &str) -> Option<String> {
+    let error = find_tls_error(error)?;
+    let advice = if let Error::InvalidCertificate(reason) = error {
         if matches!(reason, CertificateError::UnknownIssuer | CertificateError::BadSignature) {
-            format!("{keys}.ca must hold the certificate of the CA that signed the server's")
+            format!(
+                "the server's certificate is not trusted; set {config_table}.ca to the CA certificate that signed it"
+            )
         } else if matches!(reason, CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. })
         {
-            format!("the server's certificate is for another name: {keys}.server_name says which to expect")
+            format!(
+                "the server's certificate does not match the host name; set {config_table}.server_name to a name in \
+                 the certificate"
+            )
         } else {
-            "the server's certificate cannot be accepted: see its dates and usage".to_owned()
+            "the server's certificate is invalid; check its validity period and key usage".to_owned()
         }
     } else if let Error::AlertReceived(alert) = error
-        && is_about_the_client(*alert)
+        && is_client_cert_alert(*alert)
     {
-        format!("the server wants a client certificate that it knows: {keys}.cert and {keys}.key")
+        format!(
+            "the server requires a client certificate that it trusts; check {config_table}.cert and {config_table}.key"
+        )
     } else if matches!(error, Error::InvalidMessage(_)) {
-        "what answers does not speak TLS: is this its TLS port?".to_owned()
+        "the server did not respond with TLS; check that this is its TLS port".to_owned()
     } else {
         "the TLS handshake failed".to_owned()
     };
-    Some(format!("{to_do} ({error})"))
+    Some(format!("{advice} ({error})"))
 }
 
-fn is_about_the_client(alert: AlertDescription) -> bool {
+fn is_client_cert_alert(alert: AlertDescription) -> bool {
     matches!(
         alert,
         AlertDescription::CertificateRequired
@@ -339,13 +350,13 @@ fn is_about_the_client(alert: AlertDescription) -> bool {
     )
 }
 
-/// The error of TLS in what is wrapped around it.
-fn tls_error<'e>(mut error: &'e (dyn std::error::Error + 'static)) -> Option<&'e Error> {
+/// Finds a rustls error in the chain of error sources.
+fn find_tls_error<'e>(mut error: &'e (dyn std::error::Error + 'static)) -> Option<&'e Error> {
     loop {
         if let Some(found) = error.downcast_ref::<Error>() {
             return Some(found);
         }
-        // An IO error hides what it was made of, and one that is shared hides the IO error.
+        // `source()` skips the error wrapped by an `io::Error` or an `Arc`, so unwrap those explicitly.
         error = if let Some(shared) = error.downcast_ref::<Arc<dyn std::error::Error + Send + Sync>>() {
             &**shared
         } else if let Some(inner) = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {

@@ -1,4 +1,4 @@
-//! A client of one connection that sends what it is given and reads one answer for each.
+//! A minimal blocking HTTP/1.1 client on one connection.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -6,48 +6,53 @@ use std::{
     time::Duration,
 };
 
-use crate::{Result, quiet::Quiet};
+use crate::{Result, idle::IdleWaiter};
 
 pub(crate) struct Client {
     stream: BufReader<TcpStream>,
-    quiet: Option<Quiet>,
+    idle_waiter: Option<IdleWaiter>,
 }
 
 impl Client {
-    pub(crate) fn connect(address: &str, quiet: Option<Quiet>) -> Result<Self> {
+    pub(crate) fn connect(address: &str, idle_waiter: Option<IdleWaiter>) -> Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        // Against hanging: under valgrind a request takes milliseconds.
+        // Only guards against a hang. Requests take milliseconds, even under Valgrind.
         stream.set_read_timeout(Some(Duration::from_secs(60)))?;
-        Ok(Self { stream: BufReader::new(stream), quiet })
+        Ok(Self { stream: BufReader::new(stream), idle_waiter })
     }
 
     pub(crate) fn send(&mut self, request: &str) -> Result<()> {
-        if let Some(quiet) = self.quiet {
-            quiet.wait();
+        if let Some(idle_waiter) = self.idle_waiter {
+            idle_waiter.wait();
         }
         Ok(self.stream.get_mut().write_all(request.as_bytes())?)
     }
 
-    /// Sends, and says what came instead of this status (and, where it is asked for, this `Idempotency-Status`).
-    pub(crate) fn expect(&mut self, request: &str, status: u16, mark: Option<&str>) -> Result<()> {
+    /// Sends `request` and checks the response's status and, if given, its `Idempotency-Status`.
+    pub(crate) fn expect(&mut self, request: &str, status: u16, idempotency_status: Option<&str>) -> Result<()> {
         self.send(request)?;
-        self.answer(status, mark)
+        self.expect_response(status, idempotency_status)
     }
 
-    pub(crate) fn answer(&mut self, status: u16, mark: Option<&str>) -> Result<()> {
+    pub(crate) fn expect_response(&mut self, status: u16, idempotency_status: Option<&str>) -> Result<()> {
         let (head, body) = self.read()?;
-        let said = field(&head, "idempotency-status");
-        let right = head.starts_with(&format!("HTTP/1.1 {status} ")) && (mark.is_none() || said == mark);
-        right.then_some(()).ok_or_else(|| {
-            format!("expected {status} {}, got {head}{}", mark.unwrap_or_default(), String::from_utf8_lossy(&body))
-                .into()
+        let actual = header_value(&head, "idempotency-status");
+        let is_expected = head.starts_with(&format!("HTTP/1.1 {status} "))
+            && (idempotency_status.is_none() || actual == idempotency_status);
+        is_expected.then_some(()).ok_or_else(|| {
+            format!(
+                "expected {status} {}, got {head}{}",
+                idempotency_status.unwrap_or_default(),
+                String::from_utf8_lossy(&body)
+            )
+            .into()
         })
     }
 
-    /// Whether a GET is answered with 200.
+    /// Returns whether a GET of `path` returns 200.
     pub(crate) fn is_ok(&mut self, path: &str) -> Result<bool> {
-        self.send(&format!("GET {path} HTTP/1.1\r\nHost: gate\r\n\r\n"))?;
+        self.send(&format!("GET {path} HTTP/1.1\r\nHost: proxy\r\n\r\n"))?;
         Ok(self.read()?.0.starts_with("HTTP/1.1 200 "))
     }
 
@@ -55,19 +60,18 @@ impl Client {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             if self.stream.read_line(&mut head)? == 0 {
-                return Err(format!("the gate hung up after {head:?}").into());
+                return Err(format!("the proxy closed the connection after {head:?}").into());
             }
         }
-        let length = field(&head, "content-length").ok_or("an answer without a length")?.parse()?;
+        let length = header_value(&head, "content-length").ok_or("the response has no Content-Length")?.parse()?;
         let mut body = vec![0; length];
         self.stream.read_exact(&mut body)?;
         Ok((head, body))
     }
 }
 
-/// The value of a field; `name` in small letters.
-pub(crate) fn field<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+pub(crate) fn header_value<'a>(head: &'a str, name: &str) -> Option<&'a str> {
     head.lines()
         .filter_map(|line| line.split_once(": "))
-        .find_map(|(field, value)| field.eq_ignore_ascii_case(name).then_some(value))
+        .find_map(|(header, value)| header.eq_ignore_ascii_case(name).then_some(value))
 }

@@ -1,4 +1,4 @@
-//! A Redis of our own, on a socket file, that ends with us.
+//! Starts a temporary Redis server on a Unix socket and kills it on drop.
 
 use std::{
     os::unix::net::UnixStream,
@@ -16,22 +16,22 @@ pub(crate) struct Redis {
 }
 
 impl Redis {
-    pub(crate) fn start(folder: &Path) -> Result<Self> {
-        let socket = folder.join("redis.sock");
+    pub(crate) fn start(directory: &Path) -> Result<Self> {
+        let socket = directory.join("redis.sock");
         let child = Command::new("redis-server")
             .args(["--port", "0", "--save", "", "--appendonly", "no", "--maxmemory-policy", "noeviction"])
             .arg("--dir")
-            .arg(folder)
+            .arg(directory)
             .arg("--unixsocket")
             .arg(&socket)
             .stdout(Stdio::null())
             .spawn()
-            .map_err(|error| format!("redis-server: {error}"))?;
+            .map_err(|error| format!("cannot start redis-server: {error}"))?;
         let redis = Self { child, socket };
-        let patience = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + Duration::from_secs(10);
         while UnixStream::connect(&redis.socket).is_err() {
-            if Instant::now() > patience {
-                return Err("redis-server does not start".into());
+            if Instant::now() > deadline {
+                return Err("timed out waiting for redis-server to start".into());
             }
             thread::sleep(Duration::from_millis(20));
         }
@@ -45,7 +45,7 @@ impl Redis {
 
 impl Drop for Redis {
     fn drop(&mut self) {
-        // It may be gone already.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,4 +1,4 @@
-//! The API behind the gate: 200 bytes for whatever is asked, at once, or when it is told to.
+//! A stub API that returns a 200-byte body. Requests to `/held` block until they are released.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -7,71 +7,70 @@ use std::{
     thread,
 };
 
-use crate::{Result, client::field, quiet::Quiet};
+use crate::{Result, client::header_value, idle::IdleWaiter};
 
 #[derive(Clone)]
 pub(crate) struct Upstream {
     pub(crate) address: SocketAddr,
-    seen: Arc<(Mutex<Seen>, Condvar)>,
+    state: Arc<(Mutex<State>, Condvar)>,
 }
 
 #[derive(Default)]
-struct Seen {
-    quiet: Option<Quiet>,
-    asked: u32,
+struct State {
+    idle_waiter: Option<IdleWaiter>,
+    request_count: u32,
     released: u32,
 }
 
 impl Upstream {
     pub(crate) fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let upstream = Self { address: listener.local_addr()?, seen: Arc::default() };
-        let serving = upstream.clone();
+        let upstream = Self { address: listener.local_addr()?, state: Arc::default() };
+        let server = upstream.clone();
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let serving = serving.clone();
-                // Ends with the gate's connection.
-                thread::spawn(move || serving.serve(stream));
+                let server = server.clone();
+                // The thread exits when the proxy closes the connection.
+                thread::spawn(move || server.serve(stream));
             }
         });
         Ok(upstream)
     }
 
-    /// From now on it answers when the gate sleeps.
-    pub(crate) fn answers_when(&self, quiet: Quiet) {
-        self.change(|seen| seen.quiet = Some(quiet));
+    /// Delays each later response until the proxy is idle.
+    pub(crate) fn set_idle_waiter(&self, idle_waiter: IdleWaiter) {
+        self.update(|state| state.idle_waiter = Some(idle_waiter));
     }
 
-    /// Requests so far.
-    pub(crate) fn asked(&self) -> u32 {
-        self.seen.0.lock().unwrap_or_else(PoisonError::into_inner).asked
+    pub(crate) fn request_count(&self) -> u32 {
+        self.state.0.lock().unwrap_or_else(PoisonError::into_inner).request_count
     }
 
-    /// Waits until so many have come.
-    pub(crate) fn wait_for(&self, asked: u32) {
-        self.wait(|seen| seen.asked >= asked);
+    /// Blocks until `request_count` requests have arrived.
+    pub(crate) fn wait_for(&self, request_count: u32) {
+        self.wait(|state| state.request_count >= request_count);
     }
 
-    /// Lets one that is held be answered.
+    /// Releases the request blocked on `/held`.
     pub(crate) fn release(&self) {
-        self.change(|seen| seen.released += 1);
+        self.update(|state| state.released += 1);
     }
 
-    fn wait(&self, until: impl Fn(&Seen) -> bool) {
-        let (seen, changed) = &*self.seen;
-        let seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
-        drop(changed.wait_while(seen, |seen| !until(seen)));
+    fn wait(&self, until: impl Fn(&State) -> bool) {
+        let (state, changed) = &*self.state;
+        let state = state.lock().unwrap_or_else(PoisonError::into_inner);
+        drop(changed.wait_while(state, |state| !until(state)));
     }
 
-    fn change(&self, change: impl FnOnce(&mut Seen)) {
-        change(&mut self.seen.0.lock().unwrap_or_else(PoisonError::into_inner));
-        self.seen.1.notify_all();
+    fn update(&self, update: impl FnOnce(&mut State)) {
+        update(&mut self.state.0.lock().unwrap_or_else(PoisonError::into_inner));
+        self.state.1.notify_all();
     }
 
     fn serve(&self, stream: TcpStream) -> Result<()> {
         stream.set_nodelay(true)?;
         let mut stream = BufReader::new(stream);
-        let answer = format!(
+        let response = format!(
             "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nDate: Tue, 01 Dec 2026 00:00:00 GMT\r\n\
              Server: api\r\nContent-Length: 200\r\n\r\n{{\"id\":\"{}\"}}",
             "x".repeat(191)
@@ -83,20 +82,20 @@ impl Upstream {
                     return Ok(());
                 }
             }
-            let length = field(&head, "content-length").map_or(Ok(0), str::parse)?;
+            let length = header_value(&head, "content-length").map_or(Ok(0), str::parse)?;
             stream.read_exact(&mut vec![0; length])?;
-            let (mut quiet, mut released) = (None, 0);
-            self.change(|seen| {
-                (quiet, released) = (seen.quiet, seen.released);
-                seen.asked += 1;
+            let (mut idle_waiter, mut released) = (None, 0);
+            self.update(|state| {
+                (idle_waiter, released) = (state.idle_waiter, state.released);
+                state.request_count += 1;
             });
             if head.starts_with("POST /held ") {
-                self.wait(|seen| seen.released > released);
+                self.wait(|state| state.released > released);
             }
-            if let Some(quiet) = quiet {
-                quiet.wait();
+            if let Some(idle_waiter) = idle_waiter {
+                idle_waiter.wait();
             }
-            stream.get_mut().write_all(answer.as_bytes())?;
+            stream.get_mut().write_all(response.as_bytes())?;
         }
     }
 }

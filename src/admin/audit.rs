@@ -1,6 +1,7 @@
-//! Who did what: one log line for every act of an operator, and for those that were refused, at every log level.
+//! The audit log: one line for each operator action, successful or not, regardless of `log.level`.
 //!
-//! The log escapes and shortens what is in a field; keys, callers and answers are never given to it.
+//! The logger escapes and truncates field values. Idempotency keys, caller credentials and stored responses are never
+//! logged.
 
 use std::{
     net::SocketAddr,
@@ -10,85 +11,83 @@ use std::{
 
 use http::StatusCode;
 
-use crate::{idempotency::RecordKey, telemetry::log::AUDIT};
+use crate::{idempotency::RecordId, telemetry::log::AUDIT_TARGET};
 
-/// Refused requests that are logged one by one in each [`WINDOW`]; more are counted.
-const REFUSALS: u32 = 10;
+/// How many unauthorized requests are logged per [`WINDOW`]. The rest are only counted.
+const MAX_REJECTIONS_PER_WINDOW: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(1);
 
 /// Writes the audit lines.
 #[derive(Debug, Default)]
-pub(super) struct Audit {
-    refusals: Mutex<Refusals>,
+pub(super) struct AuditLog {
+    limiter: Mutex<RejectionLimiter>,
 }
 
 #[derive(Debug, Default)]
-struct Refusals {
-    since: Option<Instant>,
+struct RejectionLimiter {
+    window_start: Option<Instant>,
     logged: u32,
-    unlogged: u64,
+    suppressed: u64,
 }
 
-/// What was done to a record.
-pub(super) struct Act<'a> {
+/// An operator's attempt to change a record.
+pub(super) struct AuditEntry<'a> {
     pub(super) peer: SocketAddr,
     /// `resolve` or `release`.
-    pub(super) what: &'static str,
-    pub(super) cell: RecordKey,
-    /// Where it is known.
+    pub(super) action: &'static str,
+    pub(super) record_id: RecordId,
+    /// The record's route, if the record could be read.
     pub(super) route: Option<&'a str>,
-    /// The state before.
+    /// The record's state before the action.
     pub(super) before: &'static str,
-    /// The state after, in words.
+    /// The record's state after the action.
     pub(super) after: &'a str,
-    /// Whether it was done by force.
+    /// Whether the operator set `force`.
     pub(super) force: bool,
-    /// The operator's.
+    /// The justification supplied by the operator.
     pub(super) reason: &'a str,
 }
 
-impl Audit {
-    /// A record was changed.
-    pub(super) fn done(&self, act: &Act<'_>) {
-        let Act { peer, what, cell, route, before, after, force, reason } = act;
+impl AuditLog {
+    pub(super) fn record_changed(&self, entry: &AuditEntry<'_>) {
+        let AuditEntry { peer, action, record_id, route, before, after, force, reason } = entry;
         tracing::info!(
-            target: AUDIT, audit = true, %peer, act = what, %cell, route, before, after, force, reason,
-            "an operator changed a record"
+            target: AUDIT_TARGET, audit = true, %peer, action, %record_id, route, before, after, force, reason,
+            "record changed by operator"
         );
     }
 
-    /// An act on a record was not possible, or its outcome is not known.
-    pub(super) fn denied(&self, act: &Act<'_>, why: &str) {
-        let Act { peer, what, cell, route, before, after: _, force, reason } = act;
+    /// Logs a change that was rejected, or that the store did not confirm.
+    pub(super) fn change_failed(&self, entry: &AuditEntry<'_>, error: &str) {
+        let AuditEntry { peer, action, record_id, route, before, after: _, force, reason } = entry;
         tracing::info!(
-            target: AUDIT, audit = true, %peer, act = what, %cell, route, before, force, reason, why,
-            "an operator's act was refused"
+            target: AUDIT_TARGET, audit = true, %peer, action, %record_id, route, before, force, reason, error,
+            "operator action failed"
         );
     }
 
-    /// The gate was told to drain.
-    pub(super) fn drain(&self, peer: SocketAddr) {
-        tracing::info!(target: AUDIT, audit = true, %peer, act = "drain", "drain requested");
+    pub(super) fn drain_requested(&self, peer: SocketAddr) {
+        tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action = "drain", "drain requested");
     }
 
-    /// Someone was not let in. Whoever keeps trying does not fill the log.
-    pub(super) fn turned_away(&self, peer: SocketAddr, method: &http::Method, path: &str, status: StatusCode) {
+    /// Logs a request that failed authorization. Rate-limited so that an attacker cannot flood the log.
+    pub(super) fn request_unauthorized(&self, peer: SocketAddr, method: &http::Method, path: &str, status: StatusCode) {
         let now = Instant::now();
-        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
-        if refusals.since.is_none_or(|since| now.duration_since(since) >= WINDOW) {
-            *refusals = Refusals { since: Some(now), logged: 0, unlogged: refusals.unlogged };
+        let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        if limiter.window_start.is_none_or(|window_start| now.duration_since(window_start) >= WINDOW) {
+            *limiter = RejectionLimiter { window_start: Some(now), logged: 0, suppressed: limiter.suppressed };
         }
-        if refusals.logged >= REFUSALS {
-            refusals.unlogged += 1;
+        if limiter.logged >= MAX_REJECTIONS_PER_WINDOW {
+            limiter.suppressed += 1;
             return;
         }
-        refusals.logged += 1;
-        let more = std::mem::take(&mut refusals.unlogged);
-        drop(refusals);
+        limiter.logged += 1;
+        let suppressed_lines = std::mem::take(&mut limiter.suppressed);
+        drop(limiter);
         let path = path.get(..path.floor_char_boundary(200)).unwrap_or_default();
         tracing::info!(
-            target: AUDIT, audit = true, %peer, %method, path, status = status.as_u16(), unlogged_before = more,
-            "an admin request was turned away"
+            target: AUDIT_TARGET, audit = true, %peer, %method, path, status = status.as_u16(), suppressed_lines,
+            "unauthorized admin request"
         );
     }
 }

@@ -1,11 +1,11 @@
-//! Records, for operators: listed in pages, shown one by one, resolved and released.
+//! The `/records` endpoints: list, show, resolve and release.
 //!
-//! What is shown never helps to guess: no key, caller, fingerprint, token, header or body. Not here: who is let in
-//! (`admin`), and what may be done to a record (`idempotency::operator`).
+//! Responses never include the key, caller, fingerprint, fencing token, or stored headers and body. The rules for which
+//! changes are allowed are in `idempotency::operator`.
 
-mod act;
-mod query;
-mod show;
+mod list_query;
+mod resolve_release;
+mod to_json;
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -13,161 +13,166 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use self::query::Query;
-use super::{Answer, audit::Audit, not_allowed, not_found, reading};
+use self::list_query::ListQuery;
+use super::{AdminResponse, audit::AuditLog, get_only, method_not_allowed, not_found};
 use crate::{
-    idempotency::RecordKey,
-    store::{Store, StoreError, listing::Listed},
+    idempotency::RecordId,
+    store::{Store, StoreError, listing::ListedRecord},
     telemetry::{metrics::Metrics, timestamp},
 };
 
-/// Pages of the store that one request for a list looks at: a search for few among many takes several requests.
-const PAGES: usize = 8;
-/// For them together.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How many store pages one list request scans. With a selective filter, the client continues using the cursor.
+const MAX_STORE_PAGES: usize = 8;
+/// A list request fetches no further pages after this time.
+const LIST_TIME_BUDGET: Duration = Duration::from_secs(1);
 
-/// The records of one store.
-pub(super) struct Records {
+/// Handles requests under `/records`.
+pub(super) struct RecordsApi {
     store: Arc<dyn Store>,
     metrics: Arc<Metrics>,
 }
 
-impl fmt::Debug for Records {
+impl fmt::Debug for RecordsApi {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Records").finish_non_exhaustive()
+        f.debug_struct("RecordsApi").finish_non_exhaustive()
     }
 }
 
-/// A request below `/records`.
-pub(super) struct Asked<'a> {
+pub(super) struct RecordsRequest<'a> {
     pub(super) peer: SocketAddr,
     pub(super) method: &'a Method,
-    /// What follows `/records`.
-    pub(super) rest: &'a str,
+    /// The part of the path after `/records`.
+    pub(super) subpath: &'a str,
     pub(super) query: Option<&'a str>,
-    /// `None`: too large.
+    /// `None` if the body was too large or incomplete.
     pub(super) body: Option<&'a Bytes>,
 }
 
-impl Records {
+impl RecordsApi {
     pub(super) fn new(store: Arc<dyn Store>, metrics: Arc<Metrics>) -> Self {
         Self { store, metrics }
     }
 
-    /// Answers a request of someone who was let in.
-    pub(super) async fn answer(&self, audit: &Audit, asked: &Asked<'_>) -> Answer {
-        let Some(path) = asked.rest.strip_prefix('/') else {
-            return match asked.method {
-                &Method::GET | &Method::HEAD => self.list(asked.query).await,
-                _ => not_allowed("GET, HEAD"),
+    /// Handles a request that has already been authorized.
+    pub(super) async fn handle(&self, audit: &AuditLog, request: &RecordsRequest<'_>) -> AdminResponse {
+        let Some(path) = request.subpath.strip_prefix('/') else {
+            return match request.method {
+                &Method::GET | &Method::HEAD => self.list(request.query).await,
+                _ => method_not_allowed("GET, HEAD"),
             };
         };
-        let (cell, verb) = path.split_once('/').map_or((path, None), |(cell, verb)| (cell, Some(verb)));
-        let what = match verb {
+        let (record_id, verb) = path.split_once('/').map_or((path, None), |(record_id, verb)| (record_id, Some(verb)));
+        let action = match verb {
             None => None,
-            Some("resolve") => Some(act::What::Resolve),
-            Some("release") => Some(act::What::Release),
+            Some("resolve") => Some(resolve_release::ActionKind::Resolve),
+            Some("release") => Some(resolve_release::ActionKind::Release),
             Some(_) => return not_found(),
         };
-        let cell: RecordKey = match cell.parse() {
-            Ok(cell) => cell,
+        let record_id = match record_id.parse::<RecordId>() {
+            Ok(record_id) => record_id,
             Err(error) => {
-                let error: crate::idempotency::scope::NotACell = error;
-                return bad_request(&format!("This is not a cell: {error}."));
+                return bad_request(&format!("Invalid record ID: {error}."));
             }
         };
-        if let Some(query) = asked.query.filter(|query| !query.is_empty()) {
-            return bad_request(&format!("This path takes no parameters, and was given `{}`.", brief(query)));
+        if let Some(query) = request.query.filter(|query| !query.is_empty()) {
+            return bad_request(&format!(
+                "Unexpected query `{}`. This endpoint takes no query parameters.",
+                truncate(query)
+            ));
         }
-        match what {
-            None => match asked.method {
-                &Method::GET | &Method::HEAD => self.show(&cell).await,
-                _ => reading(asked.method, not_found),
+        match action {
+            None => match request.method {
+                &Method::GET | &Method::HEAD => self.show(&record_id).await,
+                _ => get_only(request.method, not_found),
             },
-            Some(what) if asked.method == Method::POST => {
-                act::perform(&*self.store, audit, &self.metrics, asked, what, cell).await
+            Some(action) if request.method == Method::POST => {
+                resolve_release::handle(&*self.store, audit, &self.metrics, request, action, record_id).await
             }
-            Some(_) => not_allowed("POST"),
+            Some(_) => method_not_allowed("POST"),
         }
     }
 
-    async fn list(&self, query: Option<&str>) -> Answer {
-        let query = match Query::parse(query.unwrap_or_default()) {
+    async fn list(&self, query: Option<&str>) -> AdminResponse {
+        let query = match ListQuery::parse(query.unwrap_or_default()) {
             Ok(query) => query,
-            Err(problem) => return bad_request(&problem),
+            Err(detail) => return bad_request(&detail),
         };
-        let began = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         let now = timestamp::now();
         let mut records: Vec<Value> = Vec::new();
         let mut cursor = query.cursor.clone();
-        for _ in 0..PAGES {
+        for _ in 0..MAX_STORE_PAGES {
             let page = match self.store.list(&cursor, query.limit - records.len()).await {
                 Ok(Some(page)) => page,
-                Ok(None) => return bad_request("`cursor` is not one that this gate's store has given out."),
-                // What was found already is good; the rest is asked for with the cursor.
+                Ok(None) => {
+                    return bad_request("`cursor` is not valid for this store. Use the cursor from the previous page.");
+                }
+                // Return the partial result. The client can resume from the cursor.
                 Err(_) if !records.is_empty() => break,
-                Err(error) => return store_failed(&error),
+                Err(error) => return store_error_response(&error),
             };
             records.extend(
-                page.cells
+                page.records
                     .iter()
-                    .filter(|cell| !is_shadows(cell) && query.wants(&cell.found))
-                    .map(|cell| show::listed(cell, now)),
+                    .filter(|entry| !is_shadow_record(entry) && query.matches(&entry.summary))
+                    .map(|entry| to_json::list_entry(entry, now)),
             );
             let Some(next) = page.next else {
-                return Answer::json(StatusCode::OK, &json!({ "records": records, "cursor": null }));
+                return AdminResponse::json(StatusCode::OK, &json!({ "records": records, "cursor": null }));
             };
             cursor = next;
-            // A store may return a little less than it is asked for; towards the end that would be many small steps.
-            if records.len() * 2 >= query.limit || began.elapsed() >= PATIENCE {
+            // Stop when half full. Stores may return short pages, so reaching the exact limit would take many small
+            // reads.
+            if records.len() * 2 >= query.limit || started.elapsed() >= LIST_TIME_BUDGET {
                 break;
             }
         }
-        Answer::json(StatusCode::OK, &json!({ "records": records, "cursor": cursor.to_string() }))
+        AdminResponse::json(StatusCode::OK, &json!({ "records": records, "cursor": cursor.to_string() }))
     }
 
-    async fn show(&self, cell: &RecordKey) -> Answer {
+    async fn show(&self, record_id: &RecordId) -> AdminResponse {
         let now = timestamp::now();
-        match self.store.read(cell).await {
-            Ok(Some(occupant)) => Answer::json(StatusCode::OK, &show::record(cell, &occupant, now)),
-            Ok(None) => unknown_cell(),
-            Err(StoreError::Corrupt(error)) => Answer::json(StatusCode::OK, &show::unreadable(cell, error)),
-            Err(error) => store_failed(&error),
+        match self.store.read(record_id).await {
+            Ok(Some(stored)) => AdminResponse::json(StatusCode::OK, &to_json::record(record_id, &stored, now)),
+            Ok(None) => record_not_found(),
+            Err(StoreError::Corrupt(error)) => {
+                AdminResponse::json(StatusCode::OK, &to_json::unreadable(record_id, error))
+            }
+            Err(error) => store_error_response(&error),
         }
     }
 }
 
-/// What shadow writes down is counted elsewhere, and nothing there waits for an operator.
-fn is_shadows(cell: &Listed) -> bool {
-    cell.found.as_ref().is_ok_and(|found| found.route.is_shadow())
+/// Shadow records are not listed: they never need resolving, and `/shadow` summarizes them.
+fn is_shadow_record(entry: &ListedRecord) -> bool {
+    entry.summary.as_ref().is_ok_and(|summary| summary.route.is_shadow())
 }
 
-fn bad_request(detail: &str) -> Answer {
-    Answer::problem(StatusCode::BAD_REQUEST, detail)
+fn bad_request(detail: &str) -> AdminResponse {
+    AdminResponse::problem(StatusCode::BAD_REQUEST, detail)
 }
 
-fn unknown_cell() -> Answer {
-    let detail = "There is no record in this cell: nothing was claimed under this key, it was released, or its retention \
-                  is over.";
-    Answer::problem(StatusCode::NOT_FOUND, detail)
+fn record_not_found() -> AdminResponse {
+    let detail = "No record has this ID. The key was never used, was released, or has expired.";
+    AdminResponse::problem(StatusCode::NOT_FOUND, detail)
 }
 
-/// Nobody else is told what the store said; who has the token may have to act on it.
-fn store_failed(error: &StoreError) -> Answer {
+/// Returns a 503 that includes the store's error message. Only authorized operators see this level of detail.
+fn store_error_response(error: &StoreError) -> AdminResponse {
     let cause = match error {
-        StoreError::NotSent(cause) | StoreError::InDoubt(cause) => format!(": {cause}"),
+        StoreError::NotSent(cause) | StoreError::Indeterminate(cause) => format!(": {cause}"),
         StoreError::Corrupt(cause) => format!(": {cause}"),
         StoreError::Refused(_)
-        | StoreError::Closed(_)
+        | StoreError::Suspended(_)
         | StoreError::Frozen(_)
-        | StoreError::NoRoom
+        | StoreError::MemoryLimit
         | StoreError::Busy => String::new(),
     };
-    Answer::problem(StatusCode::SERVICE_UNAVAILABLE, &format!("{error}{cause}"))
+    AdminResponse::problem(StatusCode::SERVICE_UNAVAILABLE, &format!("{error}{cause}"))
 }
 
-/// What someone wrote, for a message about it.
-fn brief(text: &str) -> String {
+/// Shortens client input for quoting in an error message.
+fn truncate(text: &str) -> String {
     let short: String = text.chars().take(60).collect();
     if short.len() < text.len() { format!("{short}…") } else { short }
 }

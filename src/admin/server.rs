@@ -1,5 +1,6 @@
-//! The admin listener: small limits, one request a connection, and when it is full, whoever has been sending its
-//! request for the longest time makes way, so that no idle client can keep a probe out.
+//! The admin API's HTTP server, which serves one request per connection.
+//!
+//! At the connection limit it closes the oldest incomplete request, so slow clients cannot block health probes.
 
 use std::{
     collections::BTreeMap,
@@ -20,20 +21,19 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 
-use super::{Admin, answer::Answer};
+use super::{Admin, response::AdminResponse};
 
-/// Connections at one time; for more, unfinished requests make way, oldest first.
-const CONNECTIONS: usize = 64;
-/// For a request head.
-const HEAD: Duration = Duration::from_secs(2);
-/// For a connection, from accept to close.
-const CONNECTION: Duration = Duration::from_secs(10);
-/// For the answers that are on their way when the listener stops.
-const FAREWELL: Duration = Duration::from_millis(150);
-/// Request line and header fields; hyper's smallest.
-const HEAD_BYTES: usize = 16 * 1024;
-/// Of a body that is too large, so much is read on, in multiples of its limit, to be refused in peace.
-const PATIENCE: usize = 4;
+const MAX_CONNECTIONS: usize = 64;
+const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum lifetime of a connection.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long pending responses may take after the listener stops.
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(150);
+/// The maximum size of the request line and headers.
+const MAX_HEAD_BYTES: usize = 16 * 1024;
+/// An oversized body is read and discarded up to this multiple of its limit, so that the client receives the error
+/// response instead of a connection reset.
+const BODY_DISCARD_FACTOR: usize = 4;
 
 /// See [`Admin::serve`].
 pub(super) async fn serve(admin: Arc<Admin>, listener: TcpListener, stop: impl Future<Output = ()>) {
@@ -43,102 +43,102 @@ pub(super) async fn serve(admin: Arc<Admin>, listener: TcpListener, stop: impl F
         () = stop => {}
     }
     tracker.close();
-    let _ = timeout(FAREWELL, tracker.wait()).await;
+    let _ = timeout(SHUTDOWN_GRACE, tracker.wait()).await;
 }
 
 async fn accept(admin: Arc<Admin>, listener: TcpListener, tracker: &TaskTracker) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS));
-    let arrivals = Arc::new(Arrivals::default());
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let incomplete = Arc::new(IncompleteRequests::default());
     loop {
         match listener.accept().await {
             Ok((stream, peer)) => {
-                if places.available_permits() == 0 {
-                    arrivals.close_oldest();
+                if permits.available_permits() == 0 {
+                    incomplete.evict_oldest();
                 }
-                let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
+                let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
                 let admin = Arc::clone(&admin);
-                let arriving = Arrivals::begin(&arrivals);
+                let guard = IncompleteRequests::register(&incomplete);
                 tracker.spawn(async move {
-                    let closed = Arc::clone(&arriving.closed);
+                    let evicted = Arc::clone(&guard.evicted);
                     tokio::select! {
-                        _ = timeout(CONNECTION, connection(admin, stream, peer, &arriving)) => {}
-                        () = closed.notified() => tracing::debug!(%peer, "an unfinished admin request made way"),
+                        _ = timeout(CONNECTION_TIMEOUT, serve_connection(admin, stream, peer, &guard)) => {}
+                        () = evicted.notified() => tracing::debug!(%peer, "admin connection limit reached, closed the oldest incomplete request"),
                     }
-                    drop(place);
+                    drop(permit);
                 });
             }
             Err(error) => {
-                // Out of descriptors, mostly: it passes, and asking again at once would only burn a core.
-                tracing::warn!(error = &error as &dyn std::error::Error, "the admin listener cannot accept");
+                // Usually the process is temporarily out of file descriptors. Back off to avoid a busy loop.
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to accept an admin connection");
                 sleep(Duration::from_millis(100)).await;
             }
         }
     }
 }
 
-/// The connections whose requests have not arrived in full.
+/// The connections that have not yet sent a complete request.
 #[derive(Debug, Default)]
-struct Arrivals(Mutex<Queue>);
+struct IncompleteRequests(Mutex<Queue>);
 
-/// Numbers grow, so that the first is the oldest.
+/// IDs increase, so the first entry is the oldest.
 #[derive(Debug, Default)]
 struct Queue {
-    next: u64,
+    next_id: u64,
     waiting: BTreeMap<u64, Arc<Notify>>,
 }
 
-impl Arrivals {
-    fn begin(arrivals: &Arc<Self>) -> Arriving {
-        let closed = Arc::new(Notify::new());
-        let mut queue = arrivals.queue();
-        let number = queue.next;
-        queue.next += 1;
-        queue.waiting.insert(number, Arc::clone(&closed));
+impl IncompleteRequests {
+    fn register(incomplete: &Arc<Self>) -> IncompleteRequestGuard {
+        let evicted = Arc::new(Notify::new());
+        let mut queue = incomplete.queue();
+        let id = queue.next_id;
+        queue.next_id += 1;
+        queue.waiting.insert(id, Arc::clone(&evicted));
         drop(queue);
-        Arriving { arrivals: Arc::clone(arrivals), number, closed }
+        IncompleteRequestGuard { incomplete: Arc::clone(incomplete), id, evicted }
     }
 
-    /// Ends the connection that has been at it for the longest time. With none, all places answer, and soon end.
-    fn close_oldest(&self) {
-        if let Some((_, closed)) = self.queue().waiting.pop_first() {
-            closed.notify_one();
+    /// Closes the oldest connection. If there is none, all connections are being served and a permit will be free soon.
+    fn evict_oldest(&self) {
+        if let Some((_, evicted)) = self.queue().waiting.pop_first() {
+            evicted.notify_one();
         }
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        // Nothing under the lock leaves a queue half changed.
+        // Poisoning is harmless: no critical section can leave the queue inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// One connection whose request may not have arrived in full.
-struct Arriving {
-    arrivals: Arc<Arrivals>,
-    number: u64,
-    closed: Arc<Notify>,
+/// Keeps a connection in [`IncompleteRequests`] until its request is complete or the guard is dropped.
+struct IncompleteRequestGuard {
+    incomplete: Arc<IncompleteRequests>,
+    id: u64,
+    evicted: Arc<Notify>,
 }
 
-impl Arriving {
-    /// The request is here: from now on its connection stays until it is answered.
-    fn finish(&self) {
-        self.arrivals.queue().waiting.remove(&self.number);
+impl IncompleteRequestGuard {
+    /// Exempts the connection from eviction.
+    fn mark_complete(&self) {
+        self.incomplete.queue().waiting.remove(&self.id);
     }
 }
 
-impl Drop for Arriving {
+impl Drop for IncompleteRequestGuard {
     fn drop(&mut self) {
-        self.finish();
+        self.mark_complete();
     }
 }
 
-/// A body of at most `limit` bytes.
-async fn read(mut body: Incoming, limit: usize) -> Option<Bytes> {
+/// Returns the body, or `None` if it is incomplete or exceeds `limit` bytes.
+async fn read_body(mut body: Incoming, limit: usize) -> Option<Bytes> {
     let mut collected = BytesMut::new();
     let mut length = 0_usize;
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame.ok()?.into_data() else { continue };
         length = length.saturating_add(data.len());
-        if length > limit.saturating_mul(PATIENCE) {
+        if length > limit.saturating_mul(BODY_DISCARD_FACTOR) {
             return None;
         }
         if length <= limit {
@@ -148,29 +148,32 @@ async fn read(mut body: Incoming, limit: usize) -> Option<Bytes> {
     (length <= limit).then(|| collected.freeze())
 }
 
-async fn connection(admin: Arc<Admin>, stream: TcpStream, peer: SocketAddr, arriving: &Arriving) {
+async fn serve_connection(admin: Arc<Admin>, stream: TcpStream, peer: SocketAddr, guard: &IncompleteRequestGuard) {
     let service = service_fn(move |request: Request<Incoming>| {
         let admin = Arc::clone(&admin);
         async move {
             let (head, body) = request.into_parts();
-            let body = read(body, admin.body_limit(&head.headers)).await;
-            arriving.finish();
-            // In a task of its own: what somebody has done is carried out, and told in the log, also where he has hung up.
-            let answering = tokio::spawn(async move { admin.answer(peer, &head, body.as_ref()).await });
-            let answer = answering.await.unwrap_or_else(|_panicked| {
-                Answer::problem(StatusCode::INTERNAL_SERVER_ERROR, "This failed. The log of the gate says why.")
+            let body = read_body(body, admin.body_limit(&head.headers)).await;
+            guard.mark_complete();
+            // Spawned so that an operator's change is completed and audited even if the client disconnects.
+            let handler = tokio::spawn(async move { admin.handle(peer, &head, body.as_ref()).await });
+            let response = handler.await.unwrap_or_else(|_panicked| {
+                AdminResponse::problem(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    "The request handler panicked. See the oncegate log.",
+                )
             });
-            Ok::<_, Infallible>(answer.into_response())
+            Ok::<_, Infallible>(response.into_response())
         }
     });
-    let served = http1::Builder::new()
+    let result = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD)
-        .max_buf_size(HEAD_BYTES)
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(MAX_HEAD_BYTES)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service)
         .await;
-    if let Err(error) = served {
-        tracing::debug!(%peer, error = &error as &dyn std::error::Error, "an admin connection failed");
+    if let Err(error) = result {
+        tracing::debug!(%peer, error = &error as &dyn std::error::Error, "admin connection failed");
     }
 }

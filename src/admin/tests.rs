@@ -1,4 +1,4 @@
-//! Tests of `admin`.
+//! Tests for admin routing, authorization, readiness and connection limits.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -13,58 +13,58 @@ use tokio::{
 
 use super::*;
 use crate::{
-    idempotency::{Expect, NamingDigest, Occupant, Record, RecordKey, Swapped, Write, codec::DecodeError},
-    store::{Agreement, Cursor, Page, Reply, StoreError, door::Reason},
+    idempotency::{Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError},
+    store::{Cursor, Page, StoreError, StoreFuture, StoreStatus, admission::SuspendReason},
 };
 
-/// A store that is only ever asked how it is.
+/// A stub store that implements only `ping`.
 #[derive(Default)]
-struct Patient {
-    ill: std::sync::Mutex<Option<fn() -> StoreError>>,
-    looks: AtomicUsize,
+struct PingOnlyStore {
+    ping_error: std::sync::Mutex<Option<fn() -> StoreError>>,
+    pings: AtomicUsize,
 }
 
-impl Store for Patient {
-    fn swap<'a>(&'a self, _: &'a RecordKey, _: Expect, _: &'a Write) -> Reply<'a, Swapped> {
-        unreachable!("the admin never writes")
+impl Store for PingOnlyStore {
+    fn swap<'a>(&'a self, _: &'a RecordId, _: Expect, _: &'a Write) -> StoreFuture<'a, SwapResult> {
+        unreachable!("unexpected swap")
     }
 
-    fn read<'a>(&'a self, _: &'a RecordKey) -> Reply<'a, Option<Occupant>> {
-        unreachable!("the admin never reads")
+    fn read<'a>(&'a self, _: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
+        unreachable!("unexpected read")
     }
 
-    fn missed<'a>(&'a self, _: &'a RecordKey, _: &'a Record, _: Duration) -> Reply<'a, ()> {
-        unreachable!("the admin misses nothing")
+    fn check_missing<'a>(&'a self, _: &'a RecordId, _: &'a Record, _: Duration) -> StoreFuture<'a, ()> {
+        unreachable!("unexpected missing-record report")
     }
 
-    fn is_parted(&self) -> bool {
+    fn is_sharded(&self) -> bool {
         false
     }
 
-    fn agree<'a>(&'a self, _: &'a [NamingDigest], _: bool) -> Reply<'a, Agreement> {
-        unreachable!("the admin has no configuration to compare")
+    fn check_config<'a>(&'a self, _: &'a [NamingDigest], _: bool) -> StoreFuture<'a, StoreStatus> {
+        unreachable!("unexpected config check")
     }
 
-    fn list<'a>(&'a self, _: &'a Cursor, _: usize) -> Reply<'a, Option<Page>> {
-        unreachable!("the admin never lists")
+    fn list<'a>(&'a self, _: &'a Cursor, _: usize) -> StoreFuture<'a, Option<Page>> {
+        unreachable!("unexpected list")
     }
 
-    fn ping(&self) -> Reply<'_, ()> {
-        self.looks.fetch_add(1, Ordering::Relaxed);
-        let ill = *self.ill.lock().expect("no panic under the lock");
-        Box::pin(async move { ill.map_or(Ok(()), |error| Err(error())) })
+    fn ping(&self) -> StoreFuture<'_, ()> {
+        self.pings.fetch_add(1, Ordering::Relaxed);
+        let ping_error = *self.ping_error.lock().expect("lock is not poisoned");
+        Box::pin(async move { ping_error.map_or(Ok(()), |error| Err(error())) })
     }
 }
 
-struct Room {
+struct Fixture {
     admin: Arc<Admin>,
-    store: Arc<Patient>,
+    store: Arc<PingOnlyStore>,
     shutdown: Shutdown,
     drain: Arc<Notify>,
 }
 
-fn room(token: Option<&str>) -> Room {
-    let store = Arc::new(Patient::default());
+fn fixture(token: Option<&str>) -> Fixture {
+    let store = Arc::new(PingOnlyStore::default());
     let (shutdown, drain) = (Shutdown::new(), Arc::new(Notify::new()));
     let settings = Settings { listen: None, token: token.map(str::to_owned) };
     let admin = Admin::new(
@@ -75,74 +75,74 @@ fn room(token: Option<&str>) -> Room {
         Arc::clone(&drain),
         Metrics::new(),
     );
-    Room { admin, store, shutdown, drain }
+    Fixture { admin, store, shutdown, drain }
 }
 
-impl Room {
-    async fn ask(&self, method: Method, path: &str, authorization: &[&str]) -> Answer {
+impl Fixture {
+    async fn request(&self, method: Method, path: &str, authorization: &[&str]) -> AdminResponse {
         let (mut head, ()) = http::Request::new(()).into_parts();
         head.method = method;
-        head.uri = path.parse().expect("a path");
+        head.uri = path.parse().expect("valid path");
         for line in authorization {
-            head.headers.append(header::AUTHORIZATION, HeaderValue::from_str(line).expect("a value"));
+            head.headers.append(header::AUTHORIZATION, HeaderValue::from_str(line).expect("valid header value"));
         }
-        self.admin.answer(([127, 0, 0, 1], 1).into(), &head, Some(&Bytes::new())).await
+        self.admin.handle(([127, 0, 0, 1], 1).into(), &head, Some(&Bytes::new())).await
     }
 }
 
 #[tokio::test]
-async fn health_is_open_and_says_why_a_gate_is_not_ready() {
-    let room = room(None);
-    assert_eq!(room.ask(Method::GET, "/livez", &[]).await.body, "ok\n");
-    let ready = room.ask(Method::GET, "/readyz", &[]).await;
+async fn draining_fails_readiness_but_not_liveness() {
+    let fixture = fixture(None);
+    assert_eq!(fixture.request(Method::GET, "/livez", &[]).await.body, "ok\n");
+    let ready = fixture.request(Method::GET, "/readyz", &[]).await;
     assert_eq!((ready.status, ready.body.as_str()), (StatusCode::OK, "{\"ready\":true,\"reasons\":[]}\n"));
-    room.shutdown.advance(Phase::Leaving);
-    let ready = room.ask(Method::GET, "/readyz", &[]).await;
+    fixture.shutdown.advance(Phase::NotReady);
+    let ready = fixture.request(Method::GET, "/readyz", &[]).await;
     assert_eq!(ready.status, StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(ready.body, "{\"ready\":false,\"reasons\":[\"draining\"]}\n");
-    assert_eq!(room.ask(Method::GET, "/livez", &[]).await.status, StatusCode::OK);
+    assert_eq!(fixture.request(Method::GET, "/livez", &[]).await.status, StatusCode::OK);
 }
 
 #[tokio::test]
-async fn readiness_shows_nothing_of_what_the_store_said() {
+async fn readiness_hides_store_error_details() {
     let cases = [
         ((|| StoreError::NotSent("redis://:hunter2@db:6379".into())) as fn() -> StoreError, "store: unreachable"),
         (|| StoreError::Refused("WRONGPASS hunter2".to_owned()), "store: refused"),
-        (|| StoreError::InDoubt("hunter2".into()), "store: no answer"),
-        (|| StoreError::Closed(Reason::Amnesia), "store: it has forgotten"),
+        (|| StoreError::Indeterminate("hunter2".into()), "store: no response"),
+        (|| StoreError::Suspended(SuspendReason::DataLoss), "store: data loss detected, new keys suspended"),
     ];
     for (error, reason) in cases {
-        let room = room(None);
-        *room.store.ill.lock().expect("no panic under the lock") = Some(error);
-        let answer = room.ask(Method::GET, "/readyz", &[]).await;
-        assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(answer.body, format!("{{\"ready\":false,\"reasons\":[\"{reason}\"]}}\n"));
+        let fixture = fixture(None);
+        *fixture.store.ping_error.lock().expect("lock is not poisoned") = Some(error);
+        let response = fixture.request(Method::GET, "/readyz", &[]).await;
+        assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(response.body, format!("{{\"ready\":false,\"reasons\":[\"{reason}\"]}}\n"));
     }
 }
 
-#[tokio::test]
-async fn many_probes_are_one_look_at_the_store() {
-    let room = room(None);
+#[tokio::test(start_paused = true)]
+async fn readiness_caches_store_ping() {
+    let fixture = fixture(None);
     for _ in 0..20 {
-        room.ask(Method::GET, "/readyz", &[]).await;
+        fixture.request(Method::GET, "/readyz", &[]).await;
     }
-    assert_eq!(room.store.looks.load(Ordering::Relaxed), 1);
+    assert_eq!(fixture.store.pings.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
-async fn without_a_configured_token_nothing_else_is_served() {
-    let room = room(None);
+async fn protected_endpoints_return_403_without_configured_token() {
+    let fixture = fixture(None);
     for path in ["/drain", "/records", "/nothing"] {
-        let answer = room.ask(Method::POST, path, &["Bearer "]).await;
-        assert_eq!(answer.status, StatusCode::FORBIDDEN, "{path}");
-        assert_eq!(answer.content_type, "application/problem+json");
+        let response = fixture.request(Method::POST, path, &["Bearer "]).await;
+        assert_eq!(response.status, StatusCode::FORBIDDEN, "{path}");
+        assert_eq!(response.content_type, "application/problem+json");
     }
-    assert_eq!(room.shutdown.phase(), Phase::Running);
+    assert_eq!(fixture.shutdown.phase(), Phase::Running);
 }
 
 #[tokio::test]
-async fn only_the_exact_token_in_one_line_is_let_in() {
-    let room = room(Some("s3cret"));
+async fn authorization_requires_single_exact_bearer_token() {
+    let fixture = fixture(Some("s3cret"));
     for lines in [
         &[][..],
         &["Bearer wrong"],
@@ -153,131 +153,136 @@ async fn only_the_exact_token_in_one_line_is_let_in() {
         &["Bearer"],
         &["Bearer s3cret", "Bearer s3cret"],
     ] {
-        let answer = room.ask(Method::POST, "/drain", lines).await;
-        assert_eq!(answer.status, StatusCode::UNAUTHORIZED, "{lines:?}");
-        assert_eq!(answer.headers, [("WWW-Authenticate", "Bearer realm=\"oncegate\"")]);
-        assert_eq!(room.ask(Method::POST, "/nothing", lines).await.status, StatusCode::UNAUTHORIZED);
+        let response = fixture.request(Method::POST, "/drain", lines).await;
+        assert_eq!(response.status, StatusCode::UNAUTHORIZED, "{lines:?}");
+        assert_eq!(response.headers, [("WWW-Authenticate", "Bearer realm=\"oncegate\"")]);
+        assert_eq!(fixture.request(Method::POST, "/nothing", lines).await.status, StatusCode::UNAUTHORIZED);
     }
-    assert_eq!(room.shutdown.phase(), Phase::Running);
-    assert_eq!(room.ask(Method::POST, "/nothing", &["bearer s3cret"]).await.status, StatusCode::NOT_FOUND);
-    let answer = room.ask(Method::POST, "/drain", &["Bearer  s3cret"]).await;
-    assert_eq!((answer.status, answer.body.as_str()), (StatusCode::ACCEPTED, "{\"draining\":true}\n"));
-    assert_eq!(room.shutdown.phase(), Phase::Leaving);
-    room.drain.notified().await;
+    assert_eq!(fixture.shutdown.phase(), Phase::Running);
+    assert_eq!(fixture.request(Method::POST, "/nothing", &["bearer s3cret"]).await.status, StatusCode::NOT_FOUND);
+    let response = fixture.request(Method::POST, "/drain", &["Bearer  s3cret"]).await;
+    assert_eq!((response.status, response.body.as_str()), (StatusCode::ACCEPTED, "{\"draining\":true}\n"));
+    assert_eq!(fixture.shutdown.phase(), Phase::NotReady);
+    fixture.drain.notified().await;
 }
 
 #[tokio::test]
-async fn a_reload_changes_the_token_at_once() {
-    let room = room(Some("old"));
-    room.admin.reload(&Settings { listen: None, token: Some("new".to_owned()) });
-    assert_eq!(room.ask(Method::POST, "/x", &["Bearer old"]).await.status, StatusCode::UNAUTHORIZED);
-    assert_eq!(room.ask(Method::POST, "/x", &["Bearer new"]).await.status, StatusCode::NOT_FOUND);
-    room.admin.reload(&Settings { listen: None, token: None });
-    assert_eq!(room.ask(Method::POST, "/x", &["Bearer new"]).await.status, StatusCode::FORBIDDEN);
+async fn reload_replaces_token() {
+    let fixture = fixture(Some("old"));
+    fixture.admin.reload(&Settings { listen: None, token: Some("new".to_owned()) });
+    assert_eq!(fixture.request(Method::POST, "/x", &["Bearer old"]).await.status, StatusCode::UNAUTHORIZED);
+    assert_eq!(fixture.request(Method::POST, "/x", &["Bearer new"]).await.status, StatusCode::NOT_FOUND);
+    fixture.admin.reload(&Settings { listen: None, token: None });
+    assert_eq!(fixture.request(Method::POST, "/x", &["Bearer new"]).await.status, StatusCode::FORBIDDEN);
 }
 
 #[tokio::test]
-async fn a_wrong_method_is_told_the_right_one() {
-    let room = room(Some("t"));
+async fn wrong_method_returns_allow_header() {
+    let fixture = fixture(Some("t"));
     for (method, path, allow) in [
         (Method::POST, "/livez", "GET, HEAD"),
         (Method::PUT, "/readyz", "GET, HEAD"),
         (Method::PUT, "/metrics", "GET, HEAD"),
         (Method::GET, "/drain", "POST"),
     ] {
-        let answer = room.ask(method, path, &["Bearer t"]).await;
-        assert_eq!(answer.status, StatusCode::METHOD_NOT_ALLOWED);
-        assert_eq!(answer.headers, [("Allow", allow)]);
+        let response = fixture.request(method, path, &["Bearer t"]).await;
+        assert_eq!(response.status, StatusCode::METHOD_NOT_ALLOWED);
+        assert_eq!(response.headers, [("Allow", allow)]);
     }
 }
 
 #[test]
-fn the_settings_do_not_show_the_token() {
+fn settings_debug_redacts_token() {
     let settings = Settings { listen: None, token: Some("s3cret".to_owned()) };
     assert!(!format!("{settings:?}").contains("s3cret"));
 }
 
 #[tokio::test]
-async fn answers_on_their_way_are_written_before_the_listener_ends() {
-    let room = room(Some("t"));
+async fn pending_response_is_written_before_shutdown() {
+    let fixture = fixture(Some("t"));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("an address");
-    let drain = Arc::clone(&room.drain);
-    let serving = tokio::spawn(Arc::clone(&room.admin).serve(listener, async move { drain.notified().await }));
+    let drain = Arc::clone(&fixture.drain);
+    let serving = tokio::spawn(Arc::clone(&fixture.admin).serve(listener, async move { drain.notified().await }));
     let mut client = TcpStream::connect(address).await.expect("a connection");
     client
         .write_all(b"POST /drain HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer t\r\nContent-Length: 2\r\n\r\n{}")
         .await
         .expect("written");
-    let mut answer = String::new();
-    client.read_to_string(&mut answer).await.expect("an answer, and the end of the connection");
-    assert!(answer.starts_with("HTTP/1.1 202 Accepted\r\n"), "{answer}");
-    assert!(answer.ends_with("\r\n\r\n{\"draining\":true}\n"), "{answer}");
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.expect("response followed by EOF");
+    assert!(response.starts_with("HTTP/1.1 202 Accepted\r\n"), "{response}");
+    assert!(response.ends_with("\r\n\r\n{\"draining\":true}\n"), "{response}");
     serving.await.expect("no panic");
     assert!(TcpStream::connect(address).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_client_is_shown_the_door() {
-    let room = room(None);
+async fn stalled_client_is_disconnected() {
+    let fixture = fixture(None);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("an address");
-    tokio::spawn(Arc::clone(&room.admin).serve(listener, std::future::pending()));
+    tokio::spawn(Arc::clone(&fixture.admin).serve(listener, std::future::pending()));
     let mut client = TcpStream::connect(address).await.expect("a connection");
     client.write_all(b"GET /livez HTTP/1.1\r\n").await.expect("written");
-    let mut answer = Vec::new();
-    let ended = tokio::time::timeout(Duration::from_secs(3), client.read_to_end(&mut answer)).await;
-    assert!(ended.is_ok(), "the connection ends within its time");
+    let mut response = Vec::new();
+    let ended = tokio::time::timeout(Duration::from_secs(3), client.read_to_end(&mut response)).await;
+    assert!(ended.is_ok(), "connection should close after the header timeout");
 }
 
-#[tokio::test]
-async fn a_probe_gets_through_a_crowd_of_half_sent_requests() {
-    let room = room(None);
+#[tokio::test(start_paused = true)]
+async fn incomplete_requests_do_not_block_health_probe() {
+    // A running blocking task stops tokio from advancing the paused clock, so no timeout fires for 30 real seconds.
+    let (_hold_clock, released) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || released.recv_timeout(Duration::from_secs(30)));
+    let fixture = fixture(None);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("an address");
-    tokio::spawn(Arc::clone(&room.admin).serve(listener, std::future::pending()));
-    for half in ["GET /livez HTTP/1.1\r\nHost:", "POST /drain HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{", ""] {
-        let mut crowd = Vec::new();
+    tokio::spawn(Arc::clone(&fixture.admin).serve(listener, std::future::pending()));
+    for partial_request in
+        ["GET /livez HTTP/1.1\r\nHost:", "POST /drain HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{", ""]
+    {
+        let mut slow_clients = Vec::new();
         for _ in 0..200 {
             let mut client = TcpStream::connect(address).await.expect("a connection");
-            client.write_all(half.as_bytes()).await.expect("written");
-            crowd.push(client);
+            client.write_all(partial_request.as_bytes()).await.expect("written");
+            slow_clients.push(client);
         }
         let mut probe = TcpStream::connect(address).await.expect("a connection");
         probe.write_all(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("written");
-        let mut answer = String::new();
-        // Sooner than any limit of theirs ends.
-        let read = tokio::time::timeout(Duration::from_millis(1500), probe.read_to_string(&mut answer)).await;
-        read.expect("in time").expect("an answer");
-        assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-        // The oldest made way; the newest are still listened to.
+        let mut response = String::new();
+        // Shorter than the header timeout, so only eviction can free a connection in time.
+        let read = tokio::time::timeout(Duration::from_millis(1500), probe.read_to_string(&mut response)).await;
+        read.expect("probe does not time out").expect("read response");
+        assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
+        // The oldest connection was evicted and the newest is still open.
         let mut end = Vec::new();
-        crowd[0].read_to_end(&mut end).await.ok();
+        slow_clients[0].read_to_end(&mut end).await.ok();
         assert_eq!(end, b"");
-        let newest = crowd.last_mut().expect("a crowd");
-        assert!(tokio::time::timeout(Duration::ZERO, newest.read_u8()).await.is_err());
+        let newest = slow_clients.last_mut().expect("at least one slow client");
+        assert!(newest.try_read(&mut [0]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock));
     }
 }
 
 #[tokio::test]
-async fn every_reason_for_not_being_ready_is_explained_in_the_readme() {
+async fn all_readiness_reasons_are_documented() {
     let errors: [fn() -> StoreError; 6] = [
         || StoreError::NotSent("".into()),
         || StoreError::Refused(String::new()),
         || StoreError::Frozen(String::new()),
-        || StoreError::InDoubt("".into()),
-        || StoreError::NoRoom,
-        || StoreError::Corrupt(DecodeError::Damaged("")),
+        || StoreError::Indeterminate("".into()),
+        || StoreError::MemoryLimit,
+        || StoreError::Corrupt(DecodeError::Corrupt("")),
     ];
-    let mut reasons: Vec<String> = Reason::ALL.iter().map(ToString::to_string).collect();
-    reasons.push(crate::identity::NO_KEYS.to_owned());
+    let mut reasons: Vec<String> = SuspendReason::ALL.iter().map(ToString::to_string).collect();
+    reasons.push(crate::jwt::NO_KEYS.to_owned());
     for error in errors {
-        let room = room(None);
-        *room.store.ill.lock().expect("no panic under the lock") = Some(error);
-        let answer = room.ask(Method::GET, "/readyz", &[]).await.body;
-        reasons.push(answer.split('"').nth(5).expect("a reason").to_owned());
+        let fixture = fixture(None);
+        *fixture.store.ping_error.lock().expect("lock is not poisoned") = Some(error);
+        let response = fixture.request(Method::GET, "/readyz", &[]).await.body;
+        reasons.push(response.split('"').nth(5).expect("a reason").to_owned());
     }
     for reason in reasons {
-        assert!(include_str!("../../README.md").contains(&format!("\n| `{reason}` | ")), "{reason}");
+        assert!(include_str!("../../docs/reference/admin-api.md").contains(&format!("\n| `{reason}` | ")), "{reason}");
     }
 }

@@ -1,21 +1,21 @@
-//! Signals, as what they ask for.
+//! Maps Unix signals to stop and reload events.
 
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// What a signal, or the admin, asks for.
+/// A request to stop or reload the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum ControlEvent {
     /// SIGTERM, SIGINT
     Stop,
-    /// `POST /drain`; never a signal.
+    /// `POST /drain` on the admin API
     Drain,
     /// SIGHUP
     Reload,
 }
 
-/// The signals of this process, from the moment it was made.
+/// Receives SIGTERM, SIGINT and SIGHUP.
 #[derive(Debug)]
 pub(super) struct Signals {
     terminate: Signal,
@@ -24,8 +24,8 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    /// Takes the signals over: from now on none of them ends the process by itself.
-    pub(super) fn take() -> io::Result<Self> {
+    /// Installs the handlers, after which these signals no longer terminate the process.
+    pub(super) fn install() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -33,13 +33,13 @@ impl Signals {
         })
     }
 
-    /// The next one. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Ask {
-        // `recv` returns `None` only when the runtime is gone, and then nobody polls this.
+    /// Waits for the next signal. Cancel-safe.
+    pub(super) async fn next(&mut self) -> ControlEvent {
+        // `recv` returns `None` only after runtime shutdown, when this future is no longer polled.
         tokio::select! {
-            _ = self.terminate.recv() => Ask::Stop,
-            _ = self.interrupt.recv() => Ask::Stop,
-            _ = self.hangup.recv() => Ask::Reload,
+            _ = self.terminate.recv() => ControlEvent::Stop,
+            _ = self.interrupt.recv() => ControlEvent::Stop,
+            _ = self.hangup.recv() => ControlEvent::Reload,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `oncegate check`: every problem of configuration files, without starting anything.
+//! `oncegate check`: validates configuration files.
 
 use std::path::PathBuf;
 
@@ -6,22 +6,22 @@ use clap::ValueEnum;
 
 use super::{Exit, output};
 use crate::{
-    app::Source,
-    config::{self, Problem, Severity},
+    app::ConfigSource,
+    config::{self, Diagnostic, Severity},
 };
 
-/// Check configuration files
+/// Validate configuration files
 ///
-/// Shows everything that is wrong with a file at once, each with its line and a hint; opens no store and no port.
-/// `${VAR}` and `${file:…}` are filled in as `run` does it. Ends with 0 if all files are valid, with 78 if not.
+/// Reports all errors and warnings with line numbers and hints. Expands `${VAR}` and `${file:…}` as `run` does, but
+/// does not open the store or bind ports. Exits with 0 if all files are valid, otherwise 78.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The configuration files
+    /// Files to validate [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
 
-    /// How problems are shown: text for people (on standard error), json for programs (an array of {file, line,
-    /// column, severity, message, hint} on standard output)
+    /// Diagnostic format: text goes to standard error; json goes to standard output as an array of {file, line, column,
+    /// severity, message, hint}
     #[arg(long, value_enum, default_value_t = Format::Text)]
     format: Format,
 }
@@ -33,21 +33,21 @@ enum Format {
 }
 
 pub(super) fn execute(args: &Args) -> Exit {
-    let mut all: Vec<Problem> = Vec::new();
+    let mut all: Vec<Diagnostic> = Vec::new();
     let mut exit = Exit::Ok;
     for file in &args.files {
-        let (problems, routes) = match Source::File(file.clone()).load() {
+        let (diagnostics, routes) = match ConfigSource::File(file.clone()).load() {
             Ok(loaded) => (loaded.warnings, Some(loaded.settings.routes.routes.len())),
-            Err(problems) => (problems.0, None),
+            Err(diagnostics) => (diagnostics.0, None),
         };
         if routes.is_none() {
             exit = Exit::Config;
         }
         match args.format {
-            Format::Json => all.extend(problems),
+            Format::Json => all.extend(diagnostics),
             Format::Text => {
-                output::complain(&config::render(&problems, output::stderr_colour()));
-                let printed = output::print(&format!("{}: {}\n", file.display(), verdict(routes, &problems)));
+                output::print_stderr(&config::render(&diagnostics, output::stderr_has_color()));
+                let printed = output::print(&format!("{}: {}\n", file.display(), summary(routes, &diagnostics)));
                 exit = exit.or(printed);
             }
         }
@@ -58,15 +58,15 @@ pub(super) fn execute(args: &Args) -> Exit {
     }
 }
 
-fn verdict(routes: Option<usize>, problems: &[Problem]) -> String {
-    let count = |severity| problems.iter().filter(|problem| problem.severity == severity).count();
+fn summary(routes: Option<usize>, diagnostics: &[Diagnostic]) -> String {
+    let count = |severity| diagnostics.iter().filter(|diagnostic| diagnostic.severity == severity).count();
     let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
     let warnings = match warnings {
         0 => String::new(),
-        _ => format!(", {}", output::counted(warnings, "warning")),
+        _ => format!(", {}", output::pluralize(warnings, "warning")),
     };
     match routes {
-        Some(routes) => format!("valid, {}{warnings}", output::counted(routes, "route")),
-        None => format!("not valid, {}{warnings}", output::counted(errors, "error")),
+        Some(routes) => format!("valid, {}{warnings}", output::pluralize(routes, "route")),
+        None => format!("not valid, {}{warnings}", output::pluralize(errors, "error")),
     }
 }

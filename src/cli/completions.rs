@@ -1,16 +1,16 @@
-//! `oncegate completions`: what a shell needs to complete our command line.
+//! `oncegate completions`: generates shell completion scripts.
 
 use clap::CommandFactory;
 use clap_complete::Shell;
 
 use super::{Cli, Exit, output};
 
-/// Print the completion script of a shell
+/// Print a shell completion script
 ///
-/// For example: oncegate completions bash > /usr/share/bash-completion/completions/oncegate
+/// Example: oncegate completions bash > /usr/share/bash-completion/completions/oncegate
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The shell
+    /// Shell to generate the script for
     shell: Shell,
 }
 

@@ -1,80 +1,78 @@
-//! `oncegate demo`: the reason for this program, played on one machine in a few seconds. Every line is checked.
+//! `oncegate demo`: shows how a retry causes a duplicate payment, and how oncegate prevents it.
 //!
-//! A toy payment API (`api`), a shop that calls it (`shop`), a real gate on a real store between them, real HTTP on
-//! loopback. Not here: anything a gate does; the demo only starts one, as `run` does.
+//! Runs a sample payment API, a client and a real oncegate instance in one process, connected over loopback HTTP.
 
-mod acts;
-mod api;
-mod folder;
-mod shop;
-mod stage;
+mod client;
+mod payment_api;
+mod printer;
+mod scenarios;
+mod temp_dir;
 
 use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::{api::Api, folder::Folder, stage::Stage};
+use self::{payment_api::PaymentApi, printer::Printer, temp_dir::TempDir};
 use super::{Exit, output};
 use crate::{
-    app::{App, Source, source::Quick},
+    app::{App, ConfigSource, config_source::ConfigFlags},
     config,
 };
 
-/// The show must end, whatever hangs.
-const LONGEST: Duration = Duration::from_secs(25);
+const DEMO_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Show what the gate does, with a toy payment API
+/// Demonstrate oncegate with a sample payment API
 ///
-/// Starts a payment API that loses answers, a shop that retries, and a gate between them, all on free ports of this
-/// machine. Without the gate the shop pays twice, with it once. Every line is checked against the API's own ledger.
-/// Ends with 0 only if all checks hold, and leaves nothing behind.
+/// Starts a payment API and oncegate on free local ports, then retries payments whose responses were lost. The customer
+/// is charged twice without oncegate and once with it. Each step is checked against the API's ledger. Exits with 0 if
+/// all checks pass, and removes its temporary files.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Keep API and gate running after the show, to be tried by hand, until Ctrl-C
+    /// Keep the API and oncegate running until Ctrl-C, so that you can send your own requests
     #[arg(long)]
-    stay: bool,
+    keep_running: bool,
 }
 
 pub(super) fn execute(args: &Args) -> Exit {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return failed(&error),
+        Err(error) => return report_error(&error),
     };
-    let outcome = runtime.block_on(show(args.stay));
+    let outcome = runtime.block_on(run_demo(args.keep_running));
     runtime.shutdown_timeout(Duration::from_secs(1));
     match outcome {
         Ok(true) => Exit::Ok,
         Ok(false) => Exit::Failed,
-        Err(error) => failed(&*error),
+        Err(error) => report_error(&*error),
     }
 }
 
-/// What went wrong with the show itself.
-type ShowError = Box<dyn std::error::Error + Send + Sync>;
+/// An error that prevented the demo from running, as opposed to a failed check.
+type DemoError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Plays all acts; returns whether every check held.
-async fn show(stay: bool) -> Result<bool, ShowError> {
-    let folder = Folder::create()?;
-    let api = Api::start().await?;
-    let gate = start_gate(&api, &folder).await?;
-    let mut stage = Stage::new(output::stdout_colour());
-    stage.open(api.address(), gate.address());
+/// Runs all scenarios and returns whether every check passed.
+async fn run_demo(keep_running: bool) -> Result<bool, DemoError> {
+    let dir = TempDir::create()?;
+    let api = PaymentApi::start().await?;
+    let proxy = start_proxy(&api, &dir).await?;
+    let mut printer = Printer::new(output::stdout_has_color());
+    printer.intro(api.address(), proxy.address());
     tokio::select! {
-        played = acts::play(&mut stage, &api, gate.address()) => played?,
-        () = tokio::time::sleep(LONGEST) => return Err(format!("it took longer than {} s", LONGEST.as_secs()).into()),
-        // Whichever way we leave, the folder is dropped: nothing is left behind.
-        interrupted = interruption() => return interrupted.and(Err("interrupted".into())),
+        result = scenarios::run_all(&mut printer, &api, proxy.address()) => result?,
+        () = tokio::time::sleep(DEMO_TIMEOUT) => return Err(format!("timed out after {} s", DEMO_TIMEOUT.as_secs()).into()),
+        // Handle signals so that the temporary directory is removed on Ctrl-C too.
+        interrupted = wait_for_interrupt() => return interrupted.and(Err("interrupted".into())),
     }
-    stage.close(stay.then_some((api.address(), gate.address())));
-    if stay {
-        interruption().await?;
+    printer.finish(keep_running.then_some((api.address(), proxy.address())));
+    if keep_running {
+        wait_for_interrupt().await?;
     }
-    gate.stop(Duration::from_secs(1)).await?;
-    Ok(stage.all_held())
+    proxy.stop(Duration::from_secs(1)).await?;
+    Ok(printer.all_passed())
 }
 
-/// Somebody has seen enough.
-async fn interruption() -> Result<(), ShowError> {
+/// Waits for Ctrl-C or SIGTERM.
+async fn wait_for_interrupt() -> Result<(), DemoError> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         interrupted = tokio::signal::ctrl_c() => interrupted?,
@@ -83,22 +81,22 @@ async fn interruption() -> Result<(), ShowError> {
     Ok(())
 }
 
-async fn start_gate(api: &Api, folder: &Folder) -> Result<App, ShowError> {
-    let quick = Quick {
+async fn start_proxy(api: &PaymentApi, dir: &TempDir) -> Result<App, DemoError> {
+    let flags = ConfigFlags {
         upstream: format!("http://{}", api.address()),
         listen: Some("127.0.0.1:0".to_owned()),
         admin: Some("off".to_owned()),
-        store: Some(format!("file:{}", folder.path().join("oncegate.redb").display())),
+        store: Some(format!("file:{}", dir.path().join("oncegate.redb").display())),
         require: vec!["POST /payments".to_owned()],
     };
-    let mut loaded = Source::Quick(quick).load().map_err(|problems| config::render(&problems.0, false))?;
-    // A disk that is busy, as after a first build, must not spoil the show: a gate would say 503 until it is heard from.
+    let mut loaded = ConfigSource::Flags(flags).load().map_err(|diagnostics| config::render(&diagnostics.0, false))?;
+    // The disk is often busy right after a build. With the default timeout, a slow sync would cause 503s.
     loaded.settings.store.timeout = Duration::from_secs(5);
     Ok(App::start(loaded.settings).await?)
 }
 
-fn failed(error: &dyn std::fmt::Display) -> Exit {
-    output::complain(&format!("error: the demo failed: {error}\n"));
+fn report_error(error: &dyn std::fmt::Display) -> Exit {
+    output::print_stderr(&format!("error: the demo failed: {error}\n"));
     Exit::Failed
 }
 

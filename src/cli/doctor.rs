@@ -1,4 +1,4 @@
-//! `oncegate doctor`: everything that an operator wants to know before production, and at three in the morning.
+//! `oncegate doctor`: checks a deployment's dependencies and prints the results.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -8,30 +8,34 @@ use serde_json::json;
 
 use super::{
     Exit,
-    ask::{self, Limits, Silence},
-    lookup, output,
+    admin_http::{self, Limits, RequestError},
+    config_lookup, output,
 };
 use crate::{
-    app::checkup::{Finding, Verdict, checkup},
-    config::{Problem, Settings, Severity},
+    app::doctor_checks::{CheckStatus, Finding, run_checks},
+    config::{Diagnostic, Settings, Severity},
 };
 
-const LIMITS: Limits = Limits { patience: Duration::from_secs(3), bytes: 64 * 1024 };
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(3), max_body_bytes: 64 * 1024 };
 
-/// Look at everything that a gate needs
+/// Check the configuration, upstream, store and system limits
 ///
-/// The configuration, the API (connects, sends no request), the store (version, role, eviction, persistence, replicas, clock,
-/// memory, rights, latency, of every Redis that has cells or would have them after a failover; or disk, file and the time of
-/// a sync), the limits of this machine, and the gate itself where one runs. One line for each, with what to change. Nothing
-/// is left behind: the time of a write is that of a trial value. Run it as the user of the gate. Ends with 0 if
-/// nothing fails, 1 if something does, 69 if store or API cannot be reached, 78 if the configuration is not valid.
+/// Prints one line per check and suggests a fix for each problem. Run it as the same user as oncegate.
+///
+/// Connects to the upstream without sending a request. For Redis, checks the version, role, eviction policy,
+/// persistence, replicas, clock, memory, ACL and latency, including on failover candidates. For the embedded store,
+/// checks the file, free space and sync time. Test writes are removed afterwards. Also checks certificates and the
+/// readiness of a running instance.
+///
+/// Exits with 0 if no check fails, 1 if one does, 69 if the store or upstream is unreachable, and 78 if the
+/// configuration is invalid.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The configuration file [default: $ONCEGATE_CONFIG, else /etc/oncegate/oncegate.toml]
+    /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// How it is shown: text for people, json for programs (an array of {check, verdict, message, remedy})
+    /// Output format; json is an array of {check, verdict, message, remedy}
     #[arg(long, value_enum, default_value_t = Format::Text)]
     format: Format,
 }
@@ -43,103 +47,111 @@ enum Format {
 }
 
 pub(super) fn execute(args: &Args) -> Exit {
-    let (file, loaded) = match lookup::load(args.config.as_deref(), "look at") {
+    let (file, loaded) = match config_lookup::load(args.config.as_deref(), "check") {
         Ok(loaded) => loaded,
         Err(failure) => return failure.report(),
     };
-    let mut findings = configuration(&file.display().to_string(), &loaded.warnings);
+    let mut results = check_config(&file.display().to_string(), &loaded.warnings);
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            output::complain(&format!("error: the runtime cannot be started: {error}\n"));
+            output::print_stderr(&format!("error: cannot start the async runtime: {error}\n"));
             return Exit::Failed;
         }
     };
-    findings.extend(runtime.block_on(async {
-        let mut found = Box::pin(checkup(&loaded.settings)).await;
-        found.extend(gate(&loaded.settings).await);
-        found
+    results.extend(runtime.block_on(async {
+        let mut results = Box::pin(run_checks(&loaded.settings)).await;
+        results.extend(check_running_instance(&loaded.settings).await);
+        results
     }));
-    // A name that is still being resolved must not hold the verdict back.
+    // Do not wait for a pending DNS lookup.
     runtime.shutdown_background();
     let printed = output::print(&match args.format {
-        Format::Text => text(&findings),
-        Format::Json => as_json(&findings),
+        Format::Text => render_text(&results),
+        Format::Json => render_json(&results),
     });
-    match findings.iter().map(|finding| finding.verdict).max() {
-        Some(Verdict::Unreachable) => Exit::Unavailable,
-        Some(Verdict::Wrong) => Exit::Failed,
-        Some(Verdict::Fine | Verdict::Unwise) | None => printed,
+    match results.iter().map(|result| result.severity).max() {
+        Some(CheckStatus::Unreachable) => Exit::Unavailable,
+        Some(CheckStatus::Error) => Exit::Failed,
+        Some(CheckStatus::Ok | CheckStatus::Warning) | None => printed,
     }
 }
 
-fn configuration(name: &str, warnings: &[Problem]) -> Vec<Finding> {
-    let warnings = warnings.iter().filter(|problem| problem.severity == Severity::Warning);
-    let mut findings = vec![Finding::fine("configuration", format!("{name} is valid"))];
-    findings.extend(warnings.map(|problem| {
-        let says = format!("{}:{}: {}", problem.line, problem.column, problem.message);
-        Finding::bad(Verdict::Unwise, "configuration", says, problem.hint.clone().unwrap_or_default())
+fn check_config(name: &str, warnings: &[Diagnostic]) -> Vec<Finding> {
+    let warnings = warnings.iter().filter(|diagnostic| diagnostic.severity == Severity::Warning);
+    let mut results = vec![Finding::ok("configuration", format!("{name} is valid"))];
+    results.extend(warnings.map(|diagnostic| {
+        let message = format!("{}:{}: {}", diagnostic.line, diagnostic.column, diagnostic.message);
+        Finding::problem(CheckStatus::Warning, "configuration", message, diagnostic.hint.clone().unwrap_or_default())
     }));
-    findings
+    results
 }
 
-/// The gate itself, if one runs.
-async fn gate(settings: &Settings) -> Option<Finding> {
-    let what = "gate";
-    let address = ask::reachable(settings.admin.listen.as_deref()?);
+/// Queries `/readyz`. Returns `None` if the admin API is disabled.
+async fn check_running_instance(settings: &Settings) -> Option<Finding> {
+    let check = "instance";
+    let address = admin_http::connect_address(settings.admin.listen.as_deref()?);
     let mut request = Request::new(Full::default());
     *request.uri_mut() = http::Uri::from_static("/readyz");
-    Some(match ask::ask(&address, request, LIMITS).await {
-        Ok((StatusCode::OK, _)) => Finding::fine(what, format!("ready, says {address}")),
+    Some(match admin_http::send(&address, request, LIMITS).await {
+        Ok((StatusCode::OK, _)) => Finding::ok(check, format!("ready (admin API at {address})")),
         Ok((status, body)) => {
-            let says = format!("not ready, says {address}: {} {}", status.as_u16(), body.trim());
-            Finding::bad(Verdict::Wrong, what, says, "the reasons are in the README, \"When new keys are refused\"")
+            let message = format!("not ready (admin API at {address}): {} {}", status.as_u16(), body.trim());
+            Finding::problem(
+                CheckStatus::Error,
+                check,
+                message,
+                "see \"Readiness reasons\" in docs/reference/admin-api.md",
+            )
         }
-        Err(Silence::Nobody(_)) => Finding::fine(what, format!("none runs here: nobody answers at {address}")),
-        Err(Silence::Broken(why)) => {
-            Finding::bad(Verdict::Wrong, what, format!("no answer from {address}: {why}"), "admin.listen")
-        }
+        Err(RequestError::Connect(_)) => Finding::ok(check, format!("not running (cannot connect to {address})")),
+        Err(RequestError::Response(reason)) => Finding::problem(
+            CheckStatus::Error,
+            check,
+            format!("no valid response from {address}: {reason}"),
+            "check admin.listen",
+        ),
     })
 }
 
-fn word(verdict: Verdict) -> &'static str {
-    match verdict {
-        Verdict::Fine => "ok",
-        Verdict::Unwise => "warn",
-        Verdict::Wrong | Verdict::Unreachable => "fail",
+fn status_label(status: CheckStatus) -> &'static str {
+    match status {
+        CheckStatus::Ok => "ok",
+        CheckStatus::Warning => "warn",
+        CheckStatus::Error | CheckStatus::Unreachable => "fail",
     }
 }
 
-fn text(findings: &[Finding]) -> String {
-    let width = findings.iter().map(|finding| finding.what.chars().count()).max().unwrap_or_default();
-    let colour = output::stdout_colour();
+fn render_text(results: &[Finding]) -> String {
+    let width = results.iter().map(|result| result.check.chars().count()).max().unwrap_or_default();
+    let color = output::stdout_has_color();
     let mut text = String::new();
-    for finding in findings {
-        let word = format!("{:<4}", word(finding.verdict));
-        let word = match finding.verdict {
-            _ if !colour => word,
-            Verdict::Fine => format!("\u{1b}[32m{word}\u{1b}[0m"),
-            Verdict::Unwise => format!("\u{1b}[33m{word}\u{1b}[0m"),
-            Verdict::Wrong | Verdict::Unreachable => format!("\u{1b}[31m{word}\u{1b}[0m"),
+    for result in results {
+        let label = format!("{:<4}", status_label(result.severity));
+        let label = match result.severity {
+            _ if !color => label,
+            CheckStatus::Ok => format!("\u{1b}[32m{label}\u{1b}[0m"),
+            CheckStatus::Warning => format!("\u{1b}[33m{label}\u{1b}[0m"),
+            CheckStatus::Error | CheckStatus::Unreachable => format!("\u{1b}[31m{label}\u{1b}[0m"),
         };
-        text += &format!("{word}  {:<width$}  {}", finding.what, finding.says);
-        if !finding.remedy.is_empty() {
-            text += &format!(" -> {}", finding.remedy);
+        text += &format!("{label}  {:<width$}  {}", result.check, result.message);
+        if !result.remedy.is_empty() {
+            text += &format!(" -> {}", result.remedy);
         }
         text.push('\n');
     }
     text
 }
 
-fn as_json(findings: &[Finding]) -> String {
-    let rows: Vec<_> = findings
+fn render_json(results: &[Finding]) -> String {
+    let rows: Vec<_> = results
         .iter()
-        .map(|finding| {
+        .map(|result| {
             json!({
-                "check": finding.what,
-                "verdict": word(finding.verdict),
-                "message": finding.says,
-                "remedy": finding.remedy,
+                "check": result.check,
+                "verdict": status_label(result.severity),
+                "message": result.message,
+                "remedy": result.remedy,
             })
         })
         .collect();

@@ -1,4 +1,4 @@
-//! `oncegate drain`: a gate is sent home, and perhaps waited for. For images without a shell, as a preStop hook.
+//! `oncegate drain`: starts a graceful shutdown through the admin API, for example from a Kubernetes preStop hook.
 
 use std::{
     thread,
@@ -10,64 +10,71 @@ use http_body_util::Full;
 
 use super::{
     Exit,
-    ask::{self, Limits, Silence},
-    failure::Failure,
-    gate::Gate,
+    admin_client::AdminArgs,
+    admin_http::{self, Limits, RequestError},
+    error::CliError,
     output,
 };
 use crate::config;
 
-/// How often it is looked whether the gate is gone.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const LIMITS: Limits = Limits { patience: Duration::from_secs(1), bytes: 64 * 1024 };
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(1), max_body_bytes: 64 * 1024 };
 
-/// Drain a running gate
+/// Gracefully shut down a running instance
 ///
-/// As SIGTERM does: not ready and still serving for server.shutdown_delay, then no new connections, and what runs gets
-/// server.shutdown_grace to end. Asks the gate at its admin listener, with the token of admin.token. Ends with 0 once the
-/// gate drains (with --wait: is gone), 1 if it is still there after --wait=TIME, 69 if nobody is there or it does not let
-/// us in. For example, as a preStop hook: oncegate drain --wait
+/// Works like SIGTERM, through the admin API. The instance reports not ready and keeps serving for
+/// server.shutdown_delay. It then stops accepting connections and gives running requests server.shutdown_grace to
+/// finish. Requires the admin token.
+///
+/// Exits with 0 once draining starts (with --wait, once the instance has stopped), 1 if --wait=TIME expires, and 69 if
+/// the admin API is unreachable or rejects the token.
+///
+/// Example preStop hook: oncegate drain --wait
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
-    gate: Gate,
+    connection: AdminArgs,
 
-    /// Return only when the gate is gone; with =TIME (30s, 2m) at most so long
-    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, value_parser = patience)]
+    /// Wait until the instance has stopped, optionally with a timeout such as --wait=30s
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, value_parser = parse_timeout)]
     wait: Option<Option<Duration>>,
 }
 
-fn patience(text: &str) -> Result<Duration, String> {
-    config::duration(text)
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    config::parse_duration(text)
 }
 
 pub(super) fn execute(args: &Args) -> Exit {
     match drain(args) {
-        Ok(said) => output::print(&said),
+        Ok(message) => output::print(&message),
         Err(failure) => failure.report(),
     }
 }
 
-fn drain(args: &Args) -> Result<String, Failure> {
-    let gate = args.gate.find(false)?;
-    gate.ask(Method::POST, "/drain", None)?;
-    let address = gate.address();
-    let Some(patience) = args.wait else { return Ok(format!("the gate at {address} drains\n")) };
-    let began = Instant::now();
+fn drain(args: &Args) -> Result<String, CliError> {
+    let client = args.connection.client(false)?;
+    client.request(Method::POST, "/drain", None)?;
+    let address = client.address();
+    let Some(timeout) = args.wait else { return Ok(format!("oncegate at {address} is draining\n")) };
+    let started = Instant::now();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::new(Exit::Failed, &format!("no runtime: {error}")))?;
+    let runtime =
+        runtime.map_err(|error| CliError::new(Exit::Failed, &format!("cannot start the async runtime: {error}")))?;
     loop {
         let mut request = Request::new(Full::default());
         *request.uri_mut() = http::Uri::from_static("/livez");
-        // An answer that breaks off is one of a gate that is just going.
-        if let Err(Silence::Nobody(_)) = runtime.block_on(ask::ask(address, request, LIMITS)) {
-            return Ok(format!("the gate at {address} is gone, after {:.1} s\n", began.elapsed().as_secs_f64()));
+        // Only a failed connection means that the instance has stopped. A broken response means it is still stopping.
+        if let Err(RequestError::Connect(_)) = runtime.block_on(admin_http::send(address, request, LIMITS)) {
+            return Ok(format!("oncegate at {address} stopped after {:.1} s\n", started.elapsed().as_secs_f64()));
         }
-        if patience.is_some_and(|patience| began.elapsed() >= patience) {
+        if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
             let hint =
-                "it ends by itself within server.shutdown_delay and server.shutdown_grace; a second SIGTERM hurries";
-            return Err(Failure::new(Exit::Failed, &format!("the gate at {address} is still there\n  hint: {hint}")));
+                "it will exit within server.shutdown_delay + server.shutdown_grace; send SIGTERM twice to stop it now";
+            return Err(CliError::new(
+                Exit::Failed,
+                &format!("oncegate at {address} is still running\n  hint: {hint}"),
+            ));
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }

@@ -1,61 +1,61 @@
-//! `oncegate explain`: what a gate would make of one request. Sends nothing, asks no store.
+//! `oncegate explain`: shows how a request would be handled, without contacting the upstream or the store.
 
+mod parse_request;
 mod report;
-mod request;
 
 use std::path::PathBuf;
 
-use self::request::Described;
-use super::{Exit, lookup, naming, output};
+use self::parse_request::ExplainRequest;
+use super::{Exit, config_lookup, derive_id, output};
 
-/// Explain what the gate would do with a request
+/// Show how oncegate would handle a request
 ///
-/// Prints the route it takes, that route's policy, whether it is protected and why, how the caller is named, the
-/// fingerprint and what it covers, and the cell in the store. Sends nothing. Neither key nor credential is printed.
+/// Prints the matching route and its policy, whether the request is protected, how the caller is identified, the
+/// fingerprint and the record ID. Does not send the request or print the key or credentials.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The configuration file [default: $ONCEGATE_CONFIG, else /etc/oncegate/oncegate.toml]
+    /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// The method, in capital letters as it is sent
+    /// HTTP method, such as POST (case-sensitive)
     #[arg(value_name = "METHOD")]
     method: String,
 
-    /// The path with its query, or a URL whose authority then stands for the Host field
+    /// Path and query, or a full URL, whose host replaces the Host header
     #[arg(value_name = "PATH")]
     target: String,
 
-    /// A header line, 'Name: value'; can be repeated. Host counts in the fingerprint
-    #[arg(short = 'H', long = "header", value_name = "LINE")]
+    /// Request header as 'Name: value' (repeatable). Host is part of the fingerprint
+    #[arg(short = 'H', long = "header", value_name = "HEADER")]
     headers: Vec<String>,
 
-    /// The client's certificate, a PEM file, for the scope client-cert. It is read, not verified
+    /// Client certificate (PEM) for the client-cert scope. It is not verified
     #[arg(long, value_name = "FILE")]
     client_cert: Option<PathBuf>,
 
-    /// The body, or @FILE for what is in a file (@- for standard input)
+    /// Request body, or @FILE to read it from a file (@- for standard input)
     #[arg(short, long, value_name = "BODY|@FILE")]
     data: Option<String>,
 }
 
 pub(super) fn execute(args: &Args) -> Exit {
-    let certificate = match args.client_cert.as_deref().map(naming::certificate).transpose() {
+    let certificate = match args.client_cert.as_deref().map(derive_id::read_certificate_name).transpose() {
         Ok(certificate) => certificate.flatten(),
         Err(error) => {
-            output::complain(&format!("error: {error}\n"));
+            output::print_stderr(&format!("error: {error}\n"));
             return Exit::Failed;
         }
     };
-    let described = match Described::parse(&args.method, &args.target, &args.headers, args.data.as_deref()) {
-        Ok(described) => Described { certificate, ..described },
+    let request = match ExplainRequest::parse(&args.method, &args.target, &args.headers, args.data.as_deref()) {
+        Ok(request) => ExplainRequest { certificate, ..request },
         Err(error) => {
-            output::complain(&format!("error: {error}\n"));
+            output::print_stderr(&format!("error: {error}\n"));
             return if error.is_usage() { Exit::Usage } else { Exit::Failed };
         }
     };
-    match lookup::load(args.config.as_deref(), "explain by") {
-        Ok((_, loaded)) => output::print(&report::explain(&loaded.settings, &described)),
+    match config_lookup::load(args.config.as_deref(), "explain the request with") {
+        Ok((_, loaded)) => output::print(&report::explain(&loaded.settings, &request)),
         Err(failure) => failure.report(),
     }
 }

@@ -1,4 +1,4 @@
-//! `oncegate healthcheck`: asks a gate on this machine how it is. For images without a shell.
+//! `oncegate healthcheck`: queries `/livez` or `/readyz`, for container images without a shell or curl.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -6,36 +6,36 @@ use http::{Request, StatusCode};
 use http_body_util::Full;
 
 use super::{
-    Exit,
-    ask::{self, Limits, Silence},
-    gate, output,
+    Exit, admin_client,
+    admin_http::{self, Limits, RequestError},
+    output,
 };
 
-/// A probe must say no before its caller loses patience.
-const LIMITS: Limits = Limits { patience: Duration::from_millis(1400), bytes: 64 * 1024 };
+/// Short enough to report a failure before the container runtime's own probe timeout.
+const LIMITS: Limits = Limits { timeout: Duration::from_millis(1400), max_body_bytes: 64 * 1024 };
 
-/// Ask a running gate whether it is healthy
+/// Check whether a running instance is healthy
 ///
-/// Ends with 0 if so, 1 if not, 69 if nobody is there. For the HEALTHCHECK of an image and for exec probes. Without
-/// a flag the configuration is looked for as `run` does it; where there is none, or a broken one, 127.0.0.1:9180 is
-/// asked.
+/// For Docker HEALTHCHECK and Kubernetes exec probes. Exits with 0 if healthy, 1 if not, and 69 if the admin API is
+/// unreachable. Without --config or --admin, finds the configuration as `run` does, and uses 127.0.0.1:9180 if there is
+/// none or it is invalid.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The gate's configuration file; its admin.listen is asked
+    /// Configuration file to read admin.listen from
     #[arg(long, short, value_name = "FILE", conflicts_with = "admin")]
     config: Option<PathBuf>,
 
-    /// The gate's admin listener, HOST:PORT
-    #[arg(long, value_name = "ADDR", value_parser = ask::place)]
+    /// Admin API address as HOST:PORT
+    #[arg(long, value_name = "ADDR", value_parser = admin_http::parse_address)]
     admin: Option<String>,
 
-    /// Ask whether it should get requests (/readyz) instead of whether it lives (/livez)
+    /// Check readiness (/readyz) instead of liveness (/livez)
     #[arg(long)]
     ready: bool,
 }
 
 pub(super) fn execute(args: &Args) -> Exit {
-    let address = match gate::address(args.config.as_deref(), args.admin.as_deref()) {
+    let address = match admin_client::resolve_address(args.config.as_deref(), args.admin.as_deref()) {
         Ok(address) => address,
         Err(exit) => return exit,
     };
@@ -43,48 +43,48 @@ pub(super) fn execute(args: &Args) -> Exit {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            output::complain(&format!("error: the runtime cannot be started: {error}\n"));
+            output::print_stderr(&format!("error: cannot start the async runtime: {error}\n"));
             return Exit::Failed;
         }
     };
-    let verdict = runtime.block_on(ask(&address, path));
-    // A name that is still being resolved must not hold the verdict back.
+    let health = runtime.block_on(probe(&address, path));
+    // Do not wait for a pending DNS lookup.
     runtime.shutdown_background();
-    match verdict {
-        Verdict::Healthy(body) => {
-            // A full disk does not make a gate ill: it must not be restarted for it.
+    match health {
+        Health::Healthy(body) => {
+            // Ignore write errors: a full disk behind stdout must not get a healthy instance restarted.
             let _ = output::print(&body);
             Exit::Ok
         }
-        Verdict::Unhealthy(why) => {
-            output::complain(&format!("not healthy: {why}\n"));
+        Health::Unhealthy(reason) => {
+            output::print_stderr(&format!("not healthy: {reason}\n"));
             Exit::Failed
         }
-        Verdict::Nobody(why) => {
-            output::complain(&format!("nobody answers at {address}: {why}\n"));
+        Health::Unreachable(reason) => {
+            output::print_stderr(&format!("cannot connect to the admin API at {address}: {reason}\n"));
             Exit::Unavailable
         }
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum Health {
     Healthy(String),
     Unhealthy(String),
-    Nobody(String),
+    Unreachable(String),
 }
 
-async fn ask(address: &str, path: &str) -> Verdict {
+async fn probe(address: &str, path: &str) -> Health {
     let mut request = Request::new(Full::default());
     match path.parse() {
         Ok(target) => *request.uri_mut() = target,
-        Err(_) => return Verdict::Unhealthy("that cannot be asked for".to_owned()),
+        Err(_) => return Health::Unhealthy("invalid admin API request path".to_owned()),
     }
-    match ask::ask(address, request, LIMITS).await {
-        Ok((StatusCode::OK, body)) => Verdict::Healthy(body),
-        Ok((status, body)) => Verdict::Unhealthy(format!("{status} {}", body.trim_end())),
-        Err(Silence::Nobody(why)) => Verdict::Nobody(why),
-        Err(Silence::Broken(why)) => Verdict::Unhealthy(why),
+    match admin_http::send(address, request, LIMITS).await {
+        Ok((StatusCode::OK, body)) => Health::Healthy(body),
+        Ok((status, body)) => Health::Unhealthy(format!("{status} {}", body.trim_end())),
+        Err(RequestError::Connect(reason)) => Health::Unreachable(reason),
+        Err(RequestError::Response(reason)) => Health::Unhealthy(reason),
     }
 }
 

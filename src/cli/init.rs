@@ -1,4 +1,4 @@
-//! `oncegate init`: a first configuration. Asks nothing, and never overwrites a file.
+//! `oncegate init`: generates a starter configuration.
 
 use std::{
     fs::{self, File},
@@ -7,31 +7,32 @@ use std::{
 };
 
 use super::{Exit, output};
-use crate::publish::{openapi, starter};
+use crate::generate::{openapi, starter_config};
 
-/// Write a first configuration
+/// Generate a starter configuration
 ///
-/// Commented, with safe defaults, to standard output or into a file that is not there yet. With --from-openapi it has a
-/// route for each POST and PATCH operation of an OpenAPI document; what cannot be carried over is said on standard
-/// error. For example: oncegate init > oncegate.toml, or oncegate init --from-openapi openapi.yaml --out oncegate.toml
+/// Writes a commented configuration with safe defaults. With --from-openapi, adds a route for each POST and PATCH
+/// operation and warns about any that cannot be converted. Never overwrites a file.
+///
+/// Example: oncegate init --from-openapi openapi.yaml --out oncegate.toml
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// An OpenAPI document, 3.0 or later, YAML or JSON; - for standard input
+    /// OpenAPI document (3.0 or later, YAML or JSON) to generate routes from, or - for standard input
     #[arg(long, value_name = "FILE")]
     from_openapi: Option<PathBuf>,
 
-    /// The file to write, which must not be there yet; - for standard output
+    /// File to create, or - for standard output
     #[arg(long, short, value_name = "FILE|-", default_value = "-")]
     out: PathBuf,
 }
 
 pub(super) fn execute(args: &Args) -> Exit {
     let text = match &args.from_openapi {
-        None => starter::plain(),
-        Some(file) => match imported(file) {
+        None => starter_config::without_routes(),
+        Some(file) => match config_from_openapi(file) {
             Ok(text) => text,
-            Err(why) => {
-                output::complain(&format!("error: {why}"));
+            Err(reason) => {
+                output::print_stderr(&format!("error: {reason}"));
                 return Exit::Failed;
             }
         },
@@ -42,37 +43,37 @@ pub(super) fn execute(args: &Args) -> Exit {
     let file = args.out.display();
     match write_new(&args.out, &text) {
         Ok(()) => {
-            output::complain(&format!("{file} is written; next: oncegate check {file}\n"));
+            output::print_stderr(&format!("created {file}; validate it with: oncegate check {file}\n"));
             Exit::Ok
         }
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            output::complain(&format!(
-                "error: {file} is there already, and is not overwritten\n  hint: name another file with --out, or remove it\n"
+            output::print_stderr(&format!(
+                "error: {file} already exists\n  hint: remove it, or choose another file with --out\n"
             ));
             Exit::Failed
         }
         Err(error) => {
-            output::complain(&format!("error: {file} cannot be written: {error}\n"));
+            output::print_stderr(&format!("error: cannot write {file}: {error}\n"));
             Exit::Failed
         }
     }
 }
 
-fn imported(file: &Path) -> Result<String, String> {
+fn config_from_openapi(file: &Path) -> Result<String, String> {
     let name = file.display().to_string();
-    let text = output::document(file).map_err(|error| format!("{name} cannot be read: {error}\n"))?;
-    let operations = openapi::operations(&text).map_err(|problem| output::place(&name, &problem))?;
+    let text = output::read_document(file).map_err(|error| format!("cannot read {name}: {error}\n"))?;
+    let operations = openapi::operations(&text).map_err(|problem| output::format_diagnostic(&name, &problem))?;
     for note in &operations.notes {
-        output::complain(&format!("warning: {}", output::place(&name, note)));
+        output::print_stderr(&format!("warning: {}", output::format_diagnostic(&name, note)));
     }
-    let (text, missed) = starter::from_operations(&operations.found, &name);
-    for missed in &missed {
-        output::complain(&format!("warning: {missed}\n"));
+    let (text, warnings) = starter_config::from_operations(&operations.found, &name);
+    for warning in &warnings {
+        output::print_stderr(&format!("warning: {warning}\n"));
     }
     Ok(text)
 }
 
-/// Writes a file that is not there, or nothing; says so where it is, even if it is a link that leads nowhere.
+/// Creates a file, removing it again if the write fails. Fails if `path` exists, even as a dangling symlink.
 fn write_new(path: &Path, text: &str) -> io::Result<()> {
     File::create_new(path)?;
     output::overwrite(path, text).inspect_err(|_| drop(fs::remove_file(path)))

@@ -1,20 +1,17 @@
-//! `oncegate keys`: records of a running gate, for operators. All of it goes through the admin listener.
-//!
-//! Not here: what may be done to a record (`idempotency::operator`); the gate decides, and writes it into its log.
+//! `oncegate keys`: manages records through the admin API, which validates and audits each change.
 
-mod act;
-mod cell;
 mod list;
+mod record_commands;
+mod record_selector;
 
 use clap::Subcommand;
 
-use super::{Exit, failure::Failure, gate::Gate};
+use super::{Exit, admin_client::AdminArgs, error::CliError};
 
-/// Look at keys, and resolve those whose outcome is unknown
+/// Inspect records and resolve unknown outcomes
 ///
-/// Asks a running gate at its admin listener, with the token of admin.token: `list` shows which operations are
-/// unknown, `show` what is known of one, `resolve` writes down what you have found out about it, `release` makes the
-/// gate forget it. Neither keys, callers nor answers are shown.
+/// oncegate stores one record for each caller and idempotency key. These commands access the records through the admin
+/// API of a running instance and require the admin token. They never show keys, credentials or response bodies.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(subcommand)]
@@ -24,27 +21,27 @@ pub(super) struct Args {
 #[derive(Debug, Subcommand)]
 enum Command {
     List(list::Args),
-    Show(act::Show),
-    Resolve(act::Resolve),
-    Release(act::Release),
+    Show(record_commands::Show),
+    Resolve(record_commands::Resolve),
+    Release(record_commands::Release),
 }
 
 pub(super) fn execute(args: &Args) -> Exit {
-    let done = match &args.command {
+    let result = match &args.command {
         Command::List(args) => list::execute(args),
         Command::Show(args) => args.execute(),
         Command::Resolve(args) => args.execute(),
         Command::Release(args) => args.execute(),
     };
-    done.unwrap_or_else(Failure::report)
+    result.unwrap_or_else(CliError::report)
 }
 
-/// How results are printed.
+/// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Format {
-    /// For people
+    /// Human-readable text
     Text,
-    /// For programs: one JSON document
+    /// A single JSON document
     Json,
 }
 

@@ -1,65 +1,66 @@
-//! `oncegate openapi`: an API's document with what the gate makes of it.
+//! `oncegate openapi`: adds the idempotency header and error responses to an OpenAPI document.
 
 use std::path::{Path, PathBuf};
 
-use super::{Exit, lookup, output};
-use crate::publish::{
-    Subject,
+use super::{Exit, config_lookup, output};
+use crate::generate::{
+    ApiConfig,
     openapi::{self, Augmented, Server},
 };
 
-/// Add keys and their problems to an OpenAPI document
+/// Add the idempotency header and errors to an OpenAPI document
 ///
-/// Each operation that the gate protects gets the key as a header parameter, and the answers that the gate gives itself
-/// (400, 409, 422, 503) as problem documents. Everything else stays as it is, comments and formatting included; what is
-/// there already is left alone, so a second run changes nothing. OpenAPI 3.0 to 3.2, YAML or JSON. For example: oncegate
-/// openapi --config oncegate.toml openapi.yaml --out openapi.yaml
+/// Adds the key header and oncegate's error responses (400, 409, 422, 503) to each protected operation. Existing
+/// definitions, comments and formatting are preserved, so a second run changes nothing. Supports OpenAPI 3.0 to 3.2 in
+/// YAML or JSON.
+///
+/// Example: oncegate openapi --config oncegate.toml openapi.yaml --out openapi.yaml
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The document; - for standard input
+    /// OpenAPI document, or - for standard input
     #[arg(value_name = "SPEC")]
     spec: PathBuf,
 
-    /// The configuration file [default: $ONCEGATE_CONFIG, else /etc/oncegate/oncegate.toml]
+    /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Where the gate sees the API, such as `https://api.example.com/v1`, instead of the servers that the document
-    /// names; can be repeated
+    /// Base URL used to match operations to routes, such as `https://api.example.com/v1` (repeatable) [default: the
+    /// document's servers]
     #[arg(long, value_name = "URL")]
     server: Vec<String>,
 
-    /// The file to write, which may be the document itself; - for standard output
+    /// Output file, which may be SPEC itself, or - for standard output
     #[arg(long, short, value_name = "FILE|-", default_value = "-")]
     out: PathBuf,
 }
 
 pub(super) fn execute(args: &Args) -> Exit {
-    let settings = match lookup::load(args.config.as_deref(), "go by") {
+    let settings = match config_lookup::load(args.config.as_deref(), "read routes from") {
         Ok((_, loaded)) => loaded.settings,
         Err(failure) => return failure.report(),
     };
-    let subject = Subject { routes: &settings.routes, problem_base: &settings.proxy.problem_base };
+    let input = ApiConfig { routes: &settings.routes, problem_base: &settings.proxy.problem_base };
     let name = args.spec.display().to_string();
-    let done =
-        output::document(&args.spec).map_err(|error| format!("{name} cannot be read: {error}\n")).and_then(|text| {
+    let result =
+        output::read_document(&args.spec).map_err(|error| format!("cannot read {name}: {error}\n")).and_then(|text| {
             let servers: Vec<Server> = args.server.iter().map(|url| Server::parse(url)).collect();
-            openapi::augment(subject, &text, &servers).map_err(|problem| output::place(&name, &problem))
+            openapi::augment(input, &text, &servers).map_err(|problem| output::format_diagnostic(&name, &problem))
         });
-    match done {
+    match result {
         Ok(augmented) => {
             let written = write(&args.out, &augmented.text);
             if written != Exit::Ok {
                 return written;
             }
             for note in &augmented.notes {
-                output::complain(&format!("warning: {}", output::place(&name, note)));
+                output::print_stderr(&format!("warning: {}", output::format_diagnostic(&name, note)));
             }
-            output::complain(&summary(&name, &augmented));
+            output::print_stderr(&summary(&name, &augmented));
             Exit::Ok
         }
-        Err(why) => {
-            output::complain(&format!("error: {why}"));
+        Err(reason) => {
+            output::print_stderr(&format!("error: {reason}"));
             Exit::Failed
         }
     }
@@ -72,7 +73,7 @@ fn write(out: &Path, text: &str) -> Exit {
     match output::overwrite(out, text) {
         Ok(()) => Exit::Ok,
         Err(error) => {
-            output::complain(&format!("error: {} cannot be written: {error}\n", out.display()));
+            output::print_stderr(&format!("error: cannot write {}: {error}\n", out.display()));
             Exit::Failed
         }
     }
@@ -80,11 +81,12 @@ fn write(out: &Path, text: &str) -> Exit {
 
 fn summary(name: &str, augmented: &Augmented) -> String {
     let Augmented { protected, changed, operations, .. } = augmented;
-    let of = output::counted(*operations, "operation");
+    let total = output::pluralize(*operations, "operation");
     let hint = if *protected == 0 && *operations > 0 {
-        "\n  hint: `oncegate explain METHOD PATH` says which route a request takes; --server URL says where the gate sees the API"
+        "\n  hint: check route matching with `oncegate explain METHOD PATH`, or set the API's base URL with --server \
+         URL"
     } else {
         ""
     };
-    format!("{name}: {of}, {protected} protected, {changed} changed{hint}\n")
+    format!("{name}: {total}, {protected} protected, {changed} changed{hint}\n")
 }

@@ -1,49 +1,50 @@
-//! `oncegate policy`: what clients have to know, for the API's documentation.
+//! `oncegate policy`: generates idempotency documentation for an API's clients.
 
 use std::path::PathBuf;
 
-use super::{Exit, lookup, output};
-use crate::publish::{Subject, policy};
+use super::{Exit, config_lookup, output};
+use crate::generate::{ApiConfig, policy_markdown};
 
-/// Print the policy of keys for your API's documentation
+/// Generate idempotency documentation for your API's clients
 ///
-/// As Markdown, from what the configuration says: which operations take a key, its form and life, whose it is, what is
-/// compared, what is replayed, every error and when to retry. For example: oncegate policy --config oncegate.toml >
-/// retrying.md
+/// Prints Markdown based on the configuration: which operations accept a key, the key's format, scope and retention,
+/// how requests are compared and replayed, and which errors can be retried.
+///
+/// Example: oncegate policy --config oncegate.toml > retrying.md
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The configuration file [default: $ONCEGATE_CONFIG, else /etc/oncegate/oncegate.toml]
+    /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Only about this route
+    /// Only document this route
     #[arg(long, value_name = "NAME")]
     route: Option<String>,
 }
 
 pub(super) fn execute(args: &Args) -> Exit {
-    let settings = match lookup::load(args.config.as_deref(), "publish") {
+    let settings = match config_lookup::load(args.config.as_deref(), "document") {
         Ok((_, loaded)) => loaded.settings,
         Err(failure) => return failure.report(),
     };
     let routes = &settings.routes;
-    let subject = Subject { routes, problem_base: &settings.proxy.problem_base };
+    let input = ApiConfig { routes, problem_base: &settings.proxy.problem_base };
     if let Some(name) = &args.route {
         let mut all = routes.routes.iter().chain([&routes.defaults]);
         let Some(route) = all.find(|route| *route.name.0 == *name) else {
-            let names: Vec<&str> = subject.protecting().map(|route| &*route.name.0).collect();
-            output::complain(&format!("error: there is no route named {name:?}; there is {}\n", names.join(", ")));
+            let names: Vec<&str> = input.protected_routes().map(|route| &*route.name.0).collect();
+            output::print_stderr(&format!("error: no route named {name:?}; protected routes: {}\n", names.join(", ")));
             return Exit::Usage;
         };
-        if !route.protects() {
-            output::complain(&format!(
-                "error: nothing is protected by {name:?}: its `mode` is not \"enforce\", or `methods` is empty\n"
+        if !route.is_enforcing() {
+            output::print_stderr(&format!(
+                "error: route {name:?} is not protected: its `mode` is not \"enforce\", or `methods` is empty\n"
             ));
             return Exit::Failed;
         }
-    } else if subject.protecting().next().is_none() {
-        output::complain("error: no route protects anything: `mode` is not \"enforce\", or `methods` is empty\n");
+    } else if input.protected_routes().next().is_none() {
+        output::print_stderr("error: no routes are protected: `mode` is not \"enforce\", or `methods` is empty\n");
         return Exit::Failed;
     }
-    output::print(&policy::markdown(subject, args.route.as_deref()))
+    output::print(&policy_markdown::markdown(input, args.route.as_deref()))
 }

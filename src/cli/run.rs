@@ -1,4 +1,4 @@
-//! `oncegate run`: the gate itself. Settings are complete before anything is opened.
+//! `oncegate run`: validates the configuration, sets up logging and worker threads, and runs the proxy.
 
 use std::{
     path::PathBuf,
@@ -11,96 +11,95 @@ use tokio::runtime::Runtime;
 
 use super::{
     Exit,
-    lookup::{self, Place},
+    config_lookup::{self, ConfigPath},
     output,
 };
 use crate::{
-    app::{self, ConfigChange, Source, Workers, log, source::Quick, workers},
+    app::{self, ConfigChange, ConfigSource, Workers, config_source::ConfigFlags, log, workers},
     config,
 };
 
-/// Run the gate
+/// Run the proxy
 ///
-/// With a configuration file, or without any: `oncegate run --upstream http://127.0.0.1:9000` protects every POST
-/// and PATCH that carries a key, with an embedded store in the working directory.
+/// Uses a configuration file, or only flags: `oncegate run --upstream http://127.0.0.1:9000` protects every POST and
+/// PATCH that has an Idempotency-Key, and stores responses in a file in the working directory.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The configuration file [default: $ONCEGATE_CONFIG, else /etc/oncegate/oncegate.toml]
+    /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE", conflicts_with = "upstream")]
     config: Option<PathBuf>,
 
-    /// Run without a file, in front of this API: http://HOST:PORT, https://HOST:PORT or unix:PATH
-    /// (upstream.url)
+    /// Proxy to this API without a configuration file: http://HOST:PORT, https://HOST:PORT or unix:PATH (upstream.url)
     ///
-    /// Requests without any credential share one scope (anonymous = "share"); with a configuration file the default
-    /// is to refuse them.
+    /// In this mode, requests without credentials count as one caller (anonymous = "share"). With a configuration file,
+    /// they are rejected by default if they have a key.
     #[arg(long, value_name = "URL")]
     upstream: Option<String>,
 
-    /// Where clients connect: HOST:PORT or unix:PATH (server.listen) [default: 127.0.0.1:8080]
+    /// Address for client connections: HOST:PORT or unix:PATH (server.listen) [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR", requires = "upstream", conflicts_with = "config")]
     listen: Option<String>,
 
-    /// Where health and control are served: HOST:PORT, or "off" (admin.listen); control needs the token that is in
-    /// $ONCEGATE_ADMIN_TOKEN [default: 127.0.0.1:9180]
+    /// Admin API address: HOST:PORT or "off" (admin.listen). Set $ONCEGATE_ADMIN_TOKEN to enable more than health
+    /// checks and metrics [default: 127.0.0.1:9180]
     #[arg(long, value_name = "ADDR|off", requires = "upstream", conflicts_with = "config")]
     admin: Option<String>,
 
-    /// Where answers are remembered: file:PATH, memory: or redis://HOST:PORT/DB (store.url) [default:
-    /// file:oncegate.redb]
+    /// Record store: file:PATH, memory: or redis://HOST:PORT/DB (store.url) [default: file:oncegate.redb]
     #[arg(long, value_name = "URL", requires = "upstream", conflicts_with = "config")]
     store: Option<String>,
 
-    /// Refuse requests without a key here, e.g. 'POST /payments'; can be repeated (key.required of a route)
+    /// Require a key for a method and path, such as 'POST /payments' (key.required; repeatable)
     #[arg(long, value_name = "METHOD PATH", requires = "upstream", conflicts_with = "config")]
     require: Vec<String>,
 
-    /// Let the store go by this configuration from now on, although what names keys has changed
+    /// Accept a configuration change that alters record IDs
     ///
-    /// That is `scope`, `key.header`, `store.namespace`, and which requests go to a route that has a scope or header of its
-    /// own: old keys are not found any more, and their retries are executed again. Gates
-    /// with the old configuration stop claiming within 10 seconds, and this one does not claim before that. Needed once,
-    /// on one gate; then start the others with the same configuration.
+    /// Record IDs depend on `scope`, `key.header`, `store.namespace`, and the matchers of routes with their own scope
+    /// or key header. After such a change, existing records are not found, so their retries execute again.
+    ///
+    /// Use this flag once, on one instance, then restart the others with the same configuration. Instances with the old
+    /// configuration stop accepting new keys within 10 seconds, and this one waits that long before accepting any.
     #[arg(long)]
     accept_config_change: bool,
 }
 
-/// How long tasks and the store's file may take to be closed.
-const CLOSING: Duration = Duration::from_millis(250);
+/// How long to wait for tasks to stop and the store file to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(super) fn execute(args: &Args) -> Exit {
     let Some(source) = source(args) else {
-        output::complain(&format!(
-            "error: there is no configuration: {} does not exist\n  \
-             hint: name a file with --config FILE or ${}, or run without one: oncegate run --upstream \
-             http://127.0.0.1:9000\n",
-            lookup::SYSTEM,
-            lookup::VARIABLE,
+        output::print_stderr(&format!(
+            "error: no configuration file found at ./oncegate.toml or {}\n  hint: pass --config FILE, set ${}, or \
+             run without a file: oncegate run --upstream http://127.0.0.1:9000\n",
+            config_lookup::SYSTEM_PATH,
+            config_lookup::ENV_VAR,
         ));
         return Exit::Config;
     };
     let loaded = match source.load() {
         Ok(loaded) => loaded,
-        Err(problems) => {
-            output::complain(&config::render(&problems.0, output::stderr_colour()));
+        Err(diagnostics) => {
+            output::print_stderr(&config::render(&diagnostics.0, output::stderr_has_color()));
             return Exit::Config;
         }
     };
     let log = match log::install(loaded.settings.log) {
         Ok(log) => log,
-        Err(error) => return failed(&format!("logging: {error}")),
+        Err(error) => return report_error(&format!("cannot set up logging: {error}")),
     };
-    let (runtime, workers) = match workers::runtime().and_then(|own| Ok((own, Workers::start(workers::usual())?))) {
-        Ok((runtime, workers)) => (runtime, Arc::new(workers)),
-        Err(error) => return failed(&format!("the threads cannot be started: {error}")),
-    };
+    let (runtime, workers) =
+        match workers::build_runtime().and_then(|runtime| Ok((runtime, Workers::start(workers::default_count())?))) {
+            Ok((runtime, workers)) => (runtime, Arc::new(workers)),
+            Err(error) => return report_error(&format!("cannot start worker threads: {error}")),
+        };
     let change = if args.accept_config_change { ConfigChange::Accepted } else { ConfigChange::Refused };
     let result = runtime.block_on(app::run(source, loaded, change, &workers, log.clone()));
     close(runtime, workers);
     let exit = match &result {
         Ok(()) => Exit::Ok,
         Err(failure) => {
-            tracing::error!(error = failure as &dyn std::error::Error, "the gate cannot run");
+            tracing::error!(error = failure as &dyn std::error::Error, "fatal error, exiting");
             Exit::from(failure)
         }
     };
@@ -108,23 +107,23 @@ pub(super) fn execute(args: &Args) -> Exit {
     exit
 }
 
-/// Drops what is left, and with it the last handle of the store: its file is closed then. Whatever hangs longer is not worth
-/// waiting for: what matters was settled, or has been written down.
+/// Drops the runtimes, which drops the last store handle and closes the store file. Giving up after [`CLOSE_TIMEOUT`]
+/// is safe because shutdown has already persisted all the outcomes it could.
 fn close(runtime: Runtime, workers: Arc<Workers>) {
     let (closing, closed) = mpsc::channel::<()>();
-    // On another thread, which can be left behind. Without one it takes as long as it takes.
+    // Use a thread that can be abandoned on timeout. If spawning fails, the runtime is dropped here with no timeout.
     let _ = thread::Builder::new().name("oncegate-close".to_owned()).spawn(move || {
         workers.stop();
         drop(runtime);
         drop(closing);
     });
-    // Nobody sends.
-    let _ = closed.recv_timeout(CLOSING);
+    // Returns when the thread drops the sender.
+    let _ = closed.recv_timeout(CLOSE_TIMEOUT);
 }
 
-fn source(args: &Args) -> Option<Source> {
+fn source(args: &Args) -> Option<ConfigSource> {
     if let Some(upstream) = &args.upstream {
-        return Some(Source::Quick(Quick {
+        return Some(ConfigSource::Flags(ConfigFlags {
             upstream: upstream.clone(),
             listen: args.listen.clone(),
             admin: args.admin.clone(),
@@ -132,13 +131,13 @@ fn source(args: &Args) -> Option<Source> {
             require: args.require.clone(),
         }));
     }
-    match lookup::place(args.config.as_deref()) {
-        Place::Named(file) | Place::System(file) => Some(Source::File(file)),
-        Place::Nowhere => None,
+    match config_lookup::locate(args.config.as_deref()) {
+        ConfigPath::Explicit(file) | ConfigPath::Default(file) => Some(ConfigSource::File(file)),
+        ConfigPath::NotFound => None,
     }
 }
 
-fn failed(why: &str) -> Exit {
-    output::complain(&format!("error: {why}\n"));
+fn report_error(reason: &str) -> Exit {
+    output::print_stderr(&format!("error: {reason}\n"));
     Exit::Failed
 }

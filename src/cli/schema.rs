@@ -1,12 +1,12 @@
-//! `oncegate schema`: the JSON Schema of the configuration, for editors.
+//! `oncegate schema`: prints the JSON Schema of the configuration file.
 
 use super::{Exit, output};
 use crate::config;
 
 /// Print the JSON Schema of the configuration file
 ///
-/// For completion and hover texts in an editor: save it and put `#:schema ./oncegate.schema.json` into the first
-/// line of the configuration.
+/// For completion and inline help in your editor, save the output as oncegate.schema.json and add `#:schema
+/// ./oncegate.schema.json` as the first line of your configuration.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {}
 

@@ -4,24 +4,24 @@ use clap::{CommandFactory, error::ErrorKind};
 
 use super::*;
 
-fn refused(arguments: &[&str]) -> ErrorKind {
+fn parse_error(arguments: &[&str]) -> ErrorKind {
     let arguments = std::iter::once("oncegate").chain(arguments.iter().copied());
     Cli::try_parse_from(arguments).expect_err("a usage error").kind()
 }
 
 #[test]
-fn the_definition_is_consistent() {
+fn clap_definition_is_valid() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn a_file_and_quick_mode_exclude_each_other() {
+fn config_file_conflicts_with_config_flags() {
     let both = ["run", "--config", "x.toml", "--upstream", "http://127.0.0.1:9000"];
-    assert_eq!(refused(&both), ErrorKind::ArgumentConflict);
+    assert_eq!(parse_error(&both), ErrorKind::ArgumentConflict);
     for flag in [["--listen", "127.0.0.1:1"], ["--admin", "off"], ["--store", "memory:"], ["--require", "POST /"]] {
         let with_file = ["run", "--config", "x.toml", flag[0], flag[1]];
-        assert_eq!(refused(&with_file), ErrorKind::ArgumentConflict, "{flag:?}");
-        assert_eq!(refused(&["run", flag[0], flag[1]]), ErrorKind::MissingRequiredArgument, "{flag:?}");
+        assert_eq!(parse_error(&with_file), ErrorKind::ArgumentConflict, "{flag:?}");
+        assert_eq!(parse_error(&["run", flag[0], flag[1]]), ErrorKind::MissingRequiredArgument, "{flag:?}");
     }
 }
 
@@ -40,9 +40,9 @@ fn every_command_and_option_has_a_help_text() {
 }
 
 #[test]
-fn the_exit_codes_of_the_help_are_those_of_the_program() {
+fn help_lists_all_exit_codes() {
     let codes =
         [Exit::Ok, Exit::Failed, Exit::Usage, Exit::Unavailable, Exit::CannotBind, Exit::StoreFile, Exit::Config];
-    let listed: Vec<u8> = AFTER.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect();
+    let listed: Vec<u8> = AFTER_HELP.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect();
     assert_eq!(listed, codes.map(|code| code as u8));
 }

@@ -1,8 +1,7 @@
-//! `${VAR}`, `${VAR:-default}` and `${file:/path}` inside string values, filled in after parsing.
+//! Expands `${VAR}`, `${VAR:-default}` and `${file:/path}` in string values.
 //!
-//! So a value can never change the structure of a file, and an unset variable in a comment is no error. A dollar
-//! sign that is not followed by a brace is a dollar sign; `$${` stands for a plain `${`. Keys are left alone, and
-//! what is filled in is not looked at again.
+//! Expansion runs after TOML parsing, so a variable cannot change the structure of the file, and references in comments
+//! and keys are ignored. Expanded text is not expanded again. `$${` is an escape for a literal `${`.
 
 use std::{
     io::Read,
@@ -11,57 +10,59 @@ use std::{
 
 use toml::de::{DeTable, DeValue};
 
-use super::read::{Complaint, Filled, Reader};
+use super::de::{Interpolation, ParseError, Reader};
 
-/// The most that is read from a file: it holds a secret, not a document.
-const LARGEST_FILE: u64 = 64 * 1024;
+/// Size limit for `${file:PATH}`, which is intended for secrets.
+const MAX_FILE_BYTES: u64 = 64 * 1024;
 
-/// Where values come from.
-pub(super) struct Values<'a> {
+/// The environment and directory used to resolve references.
+pub(super) struct Context<'a> {
     pub(super) env: &'a dyn Fn(&str) -> Option<String>,
-    /// What relative paths are relative to.
+    /// Base directory for relative `${file:PATH}` references.
     pub(super) base_dir: &'a Path,
 }
 
-/// Fills in every string of `table`. What cannot be is reported, and its value is not looked at any more.
-pub(super) fn fill(table: &mut DeTable<'_>, values: &Values<'_>, reader: &mut Reader<'_>) {
+/// Expands every string in `table`. A string that fails to expand is reported and marked, so that it causes no further
+/// errors.
+pub(super) fn interpolate_table(table: &mut DeTable<'_>, context: &Context<'_>, reader: &mut Reader<'_>) {
     for (_, value) in table.iter_mut() {
-        fill_value(value, values, reader);
+        interpolate_value(value, context, reader);
     }
 }
 
-fn fill_value(value: &mut toml::Spanned<DeValue<'_>>, values: &Values<'_>, reader: &mut Reader<'_>) {
+fn interpolate_value(value: &mut toml::Spanned<DeValue<'_>>, context: &Context<'_>, reader: &mut Reader<'_>) {
     let span = value.span();
     match value.get_mut() {
-        DeValue::String(text) if text.contains("${") => match expand(text, values) {
-            Ok(Expanded { text: filled, first }) => {
-                *text = filled.into();
-                if let Some(first) = first {
-                    reader.mark(span.start, Filled::From(first));
+        DeValue::String(text) if text.contains("${") => match expand(text, context) {
+            Ok(Expanded { text: expanded, first_expression }) => {
+                *text = expanded.into();
+                if let Some(first_expression) = first_expression {
+                    reader.record_interpolation(span.start, Interpolation::Expanded(first_expression));
                 }
             }
-            Err((expression, complaint)) => {
-                // The expression itself where it stands in the text as it is, else the whole value.
-                let at = reader.source().slice(&span).find(&expression);
-                let place = at.map_or(span.clone(), |at| span.start + at..span.start + at + expression.len());
-                reader.error(place, complaint.message, complaint.hint);
-                reader.mark(span.start, Filled::Failed);
+            Err((expression, error)) => {
+                // Point at the expression if it appears verbatim in the source, otherwise at the whole value.
+                let offset = reader.source().slice(&span).find(&expression);
+                let error_span =
+                    offset.map_or(span.clone(), |offset| span.start + offset..span.start + offset + expression.len());
+                reader.error(error_span, error.message, error.hint);
+                reader.record_interpolation(span.start, Interpolation::Failed);
             }
         },
-        DeValue::Array(values_of) => values_of.iter_mut().for_each(|value| fill_value(value, values, reader)),
-        DeValue::Table(table) => fill(table, values, reader),
+        DeValue::Array(elements) => elements.iter_mut().for_each(|value| interpolate_value(value, context, reader)),
+        DeValue::Table(table) => interpolate_table(table, context, reader),
         DeValue::String(_) | DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => {}
     }
 }
 
 struct Expanded {
     text: String,
-    /// The first expression in it; `None` where there were only escapes.
-    first: Option<String>,
+    /// The first reference, used in error messages. `None` if the string contained only escapes.
+    first_expression: Option<String>,
 }
 
-fn expand(text: &str, values: &Values<'_>) -> Result<Expanded, (String, Complaint)> {
-    let mut expanded = Expanded { text: String::with_capacity(text.len()), first: None };
+fn expand(text: &str, context: &Context<'_>) -> Result<Expanded, (String, ParseError)> {
+    let mut expanded = Expanded { text: String::with_capacity(text.len()), first_expression: None };
     let mut rest = text;
     while let Some(start) = rest.find("${") {
         if let Some(before) = rest[..start].strip_suffix('$') {
@@ -72,66 +73,66 @@ fn expand(text: &str, values: &Values<'_>) -> Result<Expanded, (String, Complain
         }
         expanded.text.push_str(&rest[..start]);
         let Some(end) = rest[start..].find('}').map(|end| start + end) else {
-            let hint = "write `$${` for a plain `${`";
-            return Err((rest[start..].to_owned(), Complaint::new("`${` has no closing brace").hint(hint)));
+            let hint = "write `$${` for a literal `${`";
+            return Err((rest[start..].to_owned(), ParseError::new("`${` has no closing brace").hint(hint)));
         };
         let expression = &rest[start..=end];
-        let value = evaluate(&rest[start + 2..end], values).map_err(|complaint| (expression.to_owned(), complaint))?;
+        let value = evaluate(&rest[start + 2..end], context).map_err(|error| (expression.to_owned(), error))?;
         expanded.text.push_str(&value);
-        // Without the default: it may be as secret as what it stands in for.
+        // Omit the default value, which may be a secret.
         let source = expression.split(":-").next().unwrap_or_default().trim_end_matches('}');
-        expanded.first.get_or_insert_with(|| format!("{source}}}"));
+        expanded.first_expression.get_or_insert_with(|| format!("{source}}}"));
         rest = &rest[end + 1..];
     }
     expanded.text.push_str(rest);
     Ok(expanded)
 }
 
-/// The value of what stands between the braces.
-fn evaluate(inner: &str, values: &Values<'_>) -> Result<String, Complaint> {
+/// Resolves the text between `${` and `}`.
+fn evaluate(inner: &str, context: &Context<'_>) -> Result<String, ParseError> {
     if let Some(path) = inner.strip_prefix("file:") {
-        return read_file(path, values.base_dir);
+        return read_file(path, context.base_dir);
     }
     let (name, default) = match inner.split_once(":-") {
         Some((name, default)) => (name, Some(default)),
         None => (inner, None),
     };
     let mut bytes = name.bytes();
-    let proper = bytes.next().is_some_and(|first| first.is_ascii_alphabetic() || first == b'_')
+    let is_valid = bytes.next().is_some_and(|first| first.is_ascii_alphabetic() || first == b'_')
         && bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    if !proper {
-        let hint = "the forms are `${VAR}`, `${VAR:-default}` and `${file:/path}`; write `$${` for a plain `${`";
-        return Err(Complaint::new(format!("`{name}` is not the name of a variable")).hint(hint));
+    if !is_valid {
+        let hint = "use `${VAR}`, `${VAR:-default}` or `${file:/path}`; write `$${` for a literal `${`";
+        return Err(ParseError::new(format!("`{name}` is not a valid variable name")).hint(hint));
     }
     if default.is_some_and(|default| default.contains("${")) {
-        return Err(Complaint::new(format!("the default of `{name}` cannot itself hold `${{`")));
+        return Err(ParseError::new(format!("the default value of `{name}` cannot contain `${{`")));
     }
-    match ((values.env)(name), default) {
+    match ((context.env)(name), default) {
         (Some(value), None) => Ok(value),
-        // As in a shell, an empty variable counts as unset where there is a default.
+        // As in a POSIX shell, the default also replaces an empty variable.
         (Some(value), Some(_)) if !value.is_empty() => Ok(value),
         (_, Some(default)) => Ok(default.to_owned()),
         (None, None) => {
             let hint = format!("set it, or give a default: `${{{name}:-…}}`");
-            Err(Complaint::new(format!("the environment variable `{name}` is not set")).hint(hint))
+            Err(ParseError::new(format!("the environment variable `{name}` is not set")).hint(hint))
         }
     }
 }
 
-/// The content of a file, without the newline at its end.
-fn read_file(path: &str, base_dir: &Path) -> Result<String, Complaint> {
+/// Reads a UTF-8 file and strips one trailing line ending.
+fn read_file(path: &str, base_dir: &Path) -> Result<String, ParseError> {
     if path.is_empty() {
-        return Err(Complaint::new("`${file:}` names no file"));
+        return Err(ParseError::new("`${file:}` requires a path"));
     }
     let path: PathBuf = base_dir.join(path);
-    let cannot = |why: String| Complaint::new(format!("cannot read the file {}: {why}", path.display()));
-    let file = std::fs::File::open(&path).map_err(|error| cannot(error.to_string()))?;
+    let read_error = |reason: String| ParseError::new(format!("cannot read the file {}: {reason}", path.display()));
+    let file = std::fs::File::open(&path).map_err(|error| read_error(error.to_string()))?;
     let mut content = Vec::new();
-    file.take(LARGEST_FILE + 1).read_to_end(&mut content).map_err(|error| cannot(error.to_string()))?;
-    if u64::try_from(content.len()).is_ok_and(|length| length > LARGEST_FILE) {
-        return Err(cannot(format!("it is larger than {} KiB", LARGEST_FILE / 1024)));
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut content).map_err(|error| read_error(error.to_string()))?;
+    if u64::try_from(content.len()).is_ok_and(|length| length > MAX_FILE_BYTES) {
+        return Err(read_error(format!("it is larger than {} KiB", MAX_FILE_BYTES / 1024)));
     }
-    let mut content = String::from_utf8(content).map_err(|_| cannot("it is not UTF-8".to_owned()))?;
+    let mut content = String::from_utf8(content).map_err(|_| read_error("it is not UTF-8".to_owned()))?;
     if content.ends_with('\n') {
         content.pop();
         if content.ends_with('\r') {

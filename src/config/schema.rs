@@ -1,31 +1,31 @@
-//! What a configuration may look like, as data: for hints on unknown keys and for editors (JSON Schema).
+//! Describes the configuration keys as data, to generate the JSON Schema and suggestions for unknown keys.
 
 use serde_json::{Map, Value, json};
 
-use super::{raw, read::Table};
+use super::{de::Table, file};
 
-/// One key of a table.
+/// The declaration of one configuration key.
 #[derive(Clone, Debug)]
 pub(super) struct Field {
     pub(super) name: &'static str,
-    /// What it does; lines joined by spaces.
+    /// The key's doc comment, joined into one line.
     pub(super) doc: &'static str,
-    /// TOML; `None` for tables and for what must be given.
+    /// The default as TOML text. `None` for tables and required keys.
     pub(super) default: Option<&'static str>,
     pub(super) required: bool,
     pub(super) shape: Shape,
 }
 
-/// What a value looks like.
+/// The type of a configuration value.
 #[derive(Clone, Debug)]
 pub(super) enum Shape {
     Boolean,
-    Whole {
+    Integer {
         min: u64,
         max: u64,
     },
-    /// One of these numbers.
-    Numbers(&'static [u64]),
+    /// One of the listed integers.
+    IntegerEnum(&'static [u64]),
     Text {
         expected: &'static str,
         choices: &'static [&'static str],
@@ -36,44 +36,45 @@ pub(super) enum Shape {
     Table(Vec<Field>),
 }
 
-/// What may help with the unknown key `name` of a table that has `fields`.
-pub(super) fn hint_for(name: &str, fields: &[Field]) -> Option<String> {
-    if let Some(meant) = closest(name, fields.iter().map(|field| field.name)) {
-        return Some(format!("did you mean `{meant}`?"));
+/// Suggests a fix for the unknown key `name` in a table that declares `fields`.
+pub(super) fn unknown_key_hint(name: &str, fields: &[Field]) -> Option<String> {
+    if let Some(suggestion) = closest_match(name, fields.iter().map(|field| field.name)) {
+        return Some(format!("did you mean `{suggestion}`?"));
     }
-    let everywhere = all_keys();
-    let owners = |name: &str| {
-        let owners = everywhere.iter().filter(|(_, key)| *key == name).map(|(table, _)| format!("`{table}`"));
-        owners.collect::<Vec<_>>().join(" or ")
+    let declared_keys = all_keys();
+    let tables_with = |name: &str| {
+        let tables = declared_keys.iter().filter(|(_, key)| *key == name).map(|(table, _)| format!("`{table}`"));
+        tables.collect::<Vec<_>>().join(" or ")
     };
-    if everywhere.iter().any(|(_, key)| *key == name) {
-        return Some(format!("`{name}` belongs in {}", owners(name)));
+    if declared_keys.iter().any(|(_, key)| *key == name) {
+        return Some(format!("`{name}` belongs in {}", tables_with(name)));
     }
-    if let Some(meant) = closest(name, everywhere.iter().map(|(_, key)| *key)) {
-        return Some(format!("did you mean `{meant}`? It belongs in {}", owners(meant)));
+    if let Some(suggestion) = closest_match(name, declared_keys.iter().map(|(_, key)| *key)) {
+        return Some(format!("did you mean `{suggestion}`? It belongs in {}", tables_with(suggestion)));
     }
     let known: Vec<_> = fields.iter().map(|field| format!("`{}`", field.name)).collect();
-    // More than that is a manual, not a hint.
-    (known.len() <= 8).then(|| format!("the keys here are {}", known.join(", ")))
+    // A longer list would not be readable as a hint.
+    (known.len() <= 8).then(|| format!("valid keys are {}", known.join(", ")))
 }
 
-/// The known name that `name` is most likely a slip of: a few letters apart, or one the beginning of the other.
-pub(super) fn closest<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
-    let folded = name.to_ascii_lowercase().replace('-', "_");
-    // Names are compared whole: quadratic work is not spent on a text that is no name.
+/// Returns the known name that `name` most likely misspells: one within a small edit distance, or a prefix of `name`.
+pub(super) fn closest_match<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
+    let normalized = name.to_ascii_lowercase().replace('-', "_");
+    // Edit distance takes quadratic time, so skip long input.
     if name.len() > 64 {
         return None;
     }
-    let distance = |known: &str| strsim::damerau_levenshtein(&folded, &known.to_ascii_lowercase().replace('-', "_"));
-    let near = |known: &str| {
-        let far = distance(known);
-        let begins = known.len() >= 4 && folded.starts_with(known);
-        begins || (far <= known.chars().count().div_ceil(3).min(3) && far < folded.chars().count())
+    let distance =
+        |known: &str| strsim::damerau_levenshtein(&normalized, &known.to_ascii_lowercase().replace('-', "_"));
+    let is_similar = |known: &str| {
+        let edits = distance(known);
+        let is_prefix = known.len() >= 4 && normalized.starts_with(known);
+        is_prefix || (edits <= known.chars().count().div_ceil(3).min(3) && edits < normalized.chars().count())
     };
-    known.into_iter().filter(|known| near(known)).min_by_key(|known| distance(known))
+    known.into_iter().filter(|known| is_similar(known)).min_by_key(|known| distance(known))
 }
 
-/// Every key and the table that has it, as its header is written. Keys of rules are named by `[defaults]` alone.
+/// Returns `(table header, key)` for every key. Route rules are listed under `[defaults]` only.
 pub(super) fn all_keys() -> Vec<(String, &'static str)> {
     fn collect(fields: &[Field], path: &str, keys: &mut Vec<(String, &'static str)>) {
         for field in fields {
@@ -87,26 +88,26 @@ pub(super) fn all_keys() -> Vec<(String, &'static str)> {
         }
     }
     let mut keys = Vec::new();
-    collect(&raw::Document::fields(), "", &mut keys);
-    keys.extend(raw::Head::fields().iter().map(|field| ("[[route]]".to_owned(), field.name)));
+    collect(&file::Document::fields(), "", &mut keys);
+    keys.extend(file::RouteSelector::fields().iter().map(|field| ("[[route]]".to_owned(), field.name)));
     keys
 }
 
-/// The JSON Schema (draft-07) of a configuration file: for editors (`#:schema` of Taplo and others).
+/// Returns the JSON Schema (draft-07) of the configuration file, for editor completion and validation.
 #[must_use]
 pub fn schema() -> Value {
-    let mut properties = properties(&raw::Document::fields());
-    let route: Vec<_> = raw::Head::fields().into_iter().chain(raw::Rules::fields()).collect();
-    let mut items = table(&route);
-    // What a route does not say is as in `[defaults]`: a default of its own would mislead.
+    let mut properties = properties(&file::Document::fields());
+    let route: Vec<_> = file::RouteSelector::fields().into_iter().chain(file::Rules::fields()).collect();
+    let mut items = table_schema(&route);
+    // Routes inherit from `[defaults]`, so showing the built-in default would be misleading.
     if let Some(Value::Object(keys)) = items.get_mut("properties") {
-        for field in raw::Rules::fields() {
+        for field in file::Rules::fields() {
             if let Some(Value::Object(key)) = keys.get_mut(field.name) {
                 key.remove("default");
             }
         }
     }
-    properties.insert("route".to_owned(), json!({ "type": "array", "items": items, "description": raw::ROUTE_DOC }));
+    properties.insert("route".to_owned(), json!({ "type": "array", "items": items, "description": file::ROUTE_DOC }));
     json!({
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "oncegate configuration",
@@ -117,7 +118,7 @@ pub fn schema() -> Value {
     })
 }
 
-fn table(fields: &[Field]) -> Value {
+fn table_schema(fields: &[Field]) -> Value {
     let required: Vec<_> = fields.iter().filter(|field| field.required).map(|field| field.name).collect();
     let mut table = json!({ "type": "object", "properties": properties(fields), "additionalProperties": false });
     if !required.is_empty() {
@@ -128,9 +129,9 @@ fn table(fields: &[Field]) -> Value {
 
 fn properties(fields: &[Field]) -> Map<String, Value> {
     let property = |field: &Field| {
-        let mut property = value(&field.shape);
+        let mut property = value_schema(&field.shape);
         property["description"] = json!(field.doc);
-        if let Some(default) = field.default.and_then(default_of) {
+        if let Some(default) = field.default.and_then(default_to_json) {
             property["default"] = default;
         }
         (field.name.to_owned(), property)
@@ -138,28 +139,27 @@ fn properties(fields: &[Field]) -> Map<String, Value> {
     fields.iter().map(property).collect()
 }
 
-fn value(shape: &Shape) -> Value {
-    /// A string that is filled in from elsewhere can stand for anything.
-    fn or_filled(value: Value) -> Value {
+fn value_schema(shape: &Shape) -> Value {
+    /// Also accepts a `${…}` string, which can expand to any value.
+    fn or_interpolated(value: Value) -> Value {
         json!({ "anyOf": [value, { "type": "string", "pattern": r"\$\{.*\}" }] })
     }
     match shape {
-        Shape::Boolean => or_filled(json!({ "type": "boolean" })),
-        Shape::Whole { min, max } => or_filled(json!({ "type": "integer", "minimum": min, "maximum": max })),
-        Shape::Numbers(numbers) => or_filled(json!({ "type": "integer", "enum": numbers })),
+        Shape::Boolean => or_interpolated(json!({ "type": "boolean" })),
+        Shape::Integer { min, max } => or_interpolated(json!({ "type": "integer", "minimum": min, "maximum": max })),
+        Shape::IntegerEnum(numbers) => or_interpolated(json!({ "type": "integer", "enum": numbers })),
         Shape::Text { expected, choices: [], pattern: "" } => json!({ "type": "string", "title": expected }),
         Shape::Text { expected, choices: [], pattern } => {
-            or_filled(json!({ "type": "string", "title": expected, "pattern": pattern }))
+            or_interpolated(json!({ "type": "string", "title": expected, "pattern": pattern }))
         }
-        Shape::Text { choices, .. } => or_filled(json!({ "type": "string", "enum": choices })),
-        Shape::List(element) => json!({ "type": "array", "items": value(element) }),
-        Shape::Either(one, other) => json!({ "anyOf": [value(one), value(other)] }),
-        Shape::Table(fields) => table(fields),
+        Shape::Text { choices, .. } => or_interpolated(json!({ "type": "string", "enum": choices })),
+        Shape::List(element) => json!({ "type": "array", "items": value_schema(element) }),
+        Shape::Either(one, other) => json!({ "anyOf": [value_schema(one), value_schema(other)] }),
+        Shape::Table(fields) => table_schema(fields),
     }
 }
 
-/// A default as JSON.
-fn default_of(toml: &str) -> Option<Value> {
+fn default_to_json(toml: &str) -> Option<Value> {
     fn convert(value: &toml::de::DeValue<'_>) -> Option<Value> {
         use toml::de::DeValue;
         Some(match value {

@@ -1,4 +1,4 @@
-//! The corpus of broken files, and properties of loading as a whole.
+//! Snapshot, default-value and property tests for loading a whole configuration.
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     idempotency::policy::{self, Anonymous, InFlight, StatusClass},
-    proxy::Listen,
+    proxy::ListenAddress,
     store::{Location, RedisEndpoint},
 };
 
@@ -28,25 +28,26 @@ fn env(name: &str) -> Option<String> {
     Some(value.to_owned())
 }
 
-fn load_text(text: &str) -> Result<Loaded, Problems> {
+fn load_text(text: &str) -> Result<LoadedConfig, Diagnostics> {
     parse(text, "test.toml", Path::new("/etc/oncegate"), &no_env)
 }
 
 fn settings(text: &str) -> Settings {
-    load_text(text).unwrap_or_else(|problems| panic!("{problems}")).settings
+    load_text(text).unwrap_or_else(|diagnostics| panic!("{diagnostics}")).settings
 }
 
 fn messages(text: &str) -> Vec<String> {
     load_text(text)
-        .map_or_else(|problems| problems.0, |loaded| loaded.warnings)
+        .map_or_else(|diagnostics| diagnostics.0, |loaded| loaded.warnings)
         .iter()
         .map(ToString::to_string)
         .collect()
 }
 
-/// `tests/fixtures/config/NAME.toml` renders as `NAME.txt`. `ONCEGATE_BLESS=1` writes the latter anew.
+/// Compares the diagnostics for `tests/fixtures/config/NAME.toml` with `NAME.txt`. Set `ONCEGATE_BLESS=1` to update the
+/// snapshots.
 #[test]
-fn every_file_of_the_corpus_is_reported_word_for_word() {
+fn fixture_diagnostics_match_snapshots() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/config");
     let mut names = BTreeSet::new();
     for entry in std::fs::read_dir(&folder).unwrap() {
@@ -56,8 +57,8 @@ fn every_file_of_the_corpus_is_reported_word_for_word() {
     assert!(names.len() > 15, "{names:?}");
     for name in names {
         let file = folder.join(format!("{name}.toml"));
-        let problems = load(&file, &env).map_or_else(|problems| problems.0, |loaded| loaded.warnings);
-        let rendered = render(&problems, false).replace(&format!("{}/", folder.display()), "");
+        let diagnostics = load(&file, &env).map_or_else(|diagnostics| diagnostics.0, |loaded| loaded.warnings);
+        let rendered = render(&diagnostics, false).replace(&format!("{}/", folder.display()), "");
         assert!(!rendered.contains("top-secret"), "{name} shows a secret:\n{rendered}");
         let expected = folder.join(format!("{name}.txt"));
         if std::env::var_os("ONCEGATE_BLESS").is_some() {
@@ -69,15 +70,15 @@ fn every_file_of_the_corpus_is_reported_word_for_word() {
 
 const UPSTREAM: &str = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n";
 
-fn with(rest: &str) -> String {
+fn with_upstream(rest: &str) -> String {
     format!("{UPSTREAM}{rest}")
 }
 
 #[test]
-fn the_least_file_has_every_default_of_the_contract() {
+fn minimal_config_has_documented_defaults() {
     let settings = settings(UPSTREAM);
     let proxy = &settings.proxy;
-    assert_eq!(proxy.listen, Listen::Tcp("127.0.0.1:8080".to_owned()));
+    assert_eq!(proxy.listen, ListenAddress::Tcp("127.0.0.1:8080".to_owned()));
     assert_eq!(proxy.trusted_proxies, []);
     assert_eq!((proxy.max_connections, proxy.max_header_bytes), (10_000, 65_536));
     let seconds = Duration::from_secs;
@@ -101,7 +102,7 @@ fn the_least_file_has_every_default_of_the_contract() {
 
     assert_eq!(settings.store.location, Location::File("/etc/oncegate/oncegate.redb".into()));
     assert_eq!((settings.store.namespace.as_str(), settings.store.allow_eviction), ("oncegate", false));
-    assert_eq!((settings.store.max_size, settings.store.fence), (8 << 30, Duration::from_secs(60)));
+    assert_eq!((settings.store.max_size, settings.store.quarantine), (8 << 30, Duration::from_secs(60)));
     assert_eq!(settings.store.timeout, Duration::from_millis(250));
     assert_eq!((settings.admin.listen.as_deref(), settings.admin.token), (Some("127.0.0.1:9180"), None));
     assert_eq!(settings.log, log::Settings { level: tracing::Level::INFO, format: log::Format::Auto });
@@ -120,7 +121,7 @@ fn the_least_file_has_every_default_of_the_contract() {
     let sources: Vec<_> = policy.scope.sources.iter().map(ToString::to_string).collect();
     assert_eq!(sources, ["header:authorization", "header:x-api-key"]);
     assert_eq!(policy.scope.anonymous, Anonymous::Reject);
-    assert_eq!(policy.fingerprint.body, policy::BodyForm::Raw);
+    assert_eq!(policy.fingerprint.body, policy::BodyFormat::Raw);
     assert!(policy.fingerprint.ignore.is_empty() && policy.fingerprint.headers.is_empty());
     assert_eq!(policy.in_flight, InFlight::Reject);
     assert_eq!((policy.lease, policy.retention), (seconds(30), seconds(86_400)));
@@ -131,23 +132,23 @@ fn the_least_file_has_every_default_of_the_contract() {
     assert!(policy.replay.drop_headers.is_empty() && policy.replay.keep_headers.is_empty());
 }
 
-/// The settings of the shipped file with every key are those of the least file, but for its one route.
+/// Apart from its example route, `config/oncegate.toml` must be equivalent to a minimal file.
 #[test]
-fn the_commented_file_shows_the_defaults() {
-    let shown = load_text(include_str!("../../config/oncegate.toml")).unwrap().settings;
-    let least = settings(UPSTREAM);
-    assert_eq!(shown.needs_restart(&least), Vec::<&str>::new());
-    assert_eq!((&shown.proxy, &shown.upstream), (&least.proxy, &least.upstream));
-    assert_eq!((&shown.store, &shown.admin, &shown.log), (&least.store, &least.admin, &least.log));
-    assert_eq!(shown.routes.defaults.policy, least.routes.defaults.policy);
-    let [route] = shown.routes.routes.as_slice() else { panic!("one route") };
+fn reference_config_shows_defaults() {
+    let reference = load_text(include_str!("../../config/oncegate.toml")).unwrap().settings;
+    let minimal = settings(UPSTREAM);
+    assert_eq!(reference.needs_restart(&minimal), Vec::<&str>::new());
+    assert_eq!((&reference.proxy, &reference.upstream), (&minimal.proxy, &minimal.upstream));
+    assert_eq!((&reference.store, &reference.admin, &reference.log), (&minimal.store, &minimal.admin, &minimal.log));
+    assert_eq!(reference.routes.defaults.policy, minimal.routes.defaults.policy);
+    let [route] = reference.routes.routes.as_slice() else { panic!("one route") };
     assert_eq!(route.matcher.host, None);
     assert!(!route.matcher.ignore_case);
 }
 
 #[test]
-fn a_route_overrides_single_fields_also_within_tables() {
-    let settings = settings(&with(
+fn route_overrides_individual_nested_keys() {
+    let settings = settings(&with_upstream(
         r#"
 [defaults]
 retention = "2d"
@@ -183,39 +184,40 @@ outcome = "stripe"
     assert!(a.matcher.ignore_case);
     let policy = &a.policy;
     assert_eq!((policy.lease, policy.retention), (Duration::from_secs(10), Duration::from_secs(172_800)));
-    assert_eq!(policy.in_flight, InFlight::Wait { at_most: Duration::from_secs(3) });
+    assert_eq!(policy.in_flight, InFlight::Wait { timeout: Duration::from_secs(3) });
     assert_eq!((policy.key.required, policy.key.max_length), (true, 10));
-    assert_eq!(policy.fingerprint.body, policy::BodyForm::Json);
+    assert_eq!(policy.fingerprint.body, policy::BodyFormat::Json);
     assert_eq!(
         (policy.fingerprint.ignore.as_slice(), policy.fingerprint.headers.len()),
         (["/a".to_owned()].as_slice(), 1)
     );
     assert_eq!((policy.replay.drop_headers.len(), policy.replay.keep_headers.len()), (1, 0));
     let class = |status| policy.outcome.class(http::StatusCode::from_u16(status).unwrap(), false);
-    assert_eq!(class(404), StatusClass::Store, "taken over");
-    assert_eq!(class(501), StatusClass::Release, "its own");
+    assert_eq!(class(404), StatusClass::Store, "inherited from the defaults");
+    assert_eq!(class(501), StatusClass::Release, "set by the route");
     assert_eq!(class(500), StatusClass::Store, "a list is replaced as a whole");
     assert_eq!(b.policy.outcome, policy::StatusClasses::stripe());
     assert_eq!(b.policy.methods, [http::Method::POST, http::Method::PUT]);
-    assert_eq!(b.policy.fingerprint.body, policy::BodyForm::Raw);
+    assert_eq!(b.policy.fingerprint.body, policy::BodyFormat::Raw);
 }
 
 #[test]
-fn a_preset_over_a_table_replaces_it_and_a_table_over_a_preset_is_an_error() {
+fn preset_replaces_lists_but_lists_cannot_extend_preset() {
     let route = "[[route]]\nname = \"a\"\npath = \"/a\"\n";
-    let settings = settings(&with(&format!("[defaults]\noutcome = {{ store = [401] }}\n{route}outcome = \"stripe\"")));
+    let settings =
+        settings(&with_upstream(&format!("[defaults]\noutcome = {{ store = [401] }}\n{route}outcome = \"stripe\"")));
     assert_eq!(settings.routes.routes[0].policy.outcome, policy::StatusClasses::stripe());
-    let text = with(&format!("[defaults]\noutcome = \"success-only\"\n{route}"));
+    let text = with_upstream(&format!("[defaults]\noutcome = \"success-only\"\n{route}"));
     assert_eq!(self::settings(&text).routes.routes[0].policy.outcome, policy::StatusClasses::success_only());
     assert_eq!(
         messages(&format!("{text}outcome = {{ store = [401] }}")),
-        ["test.toml:8:11: a table of statuses over a preset (a preset is complete: name presets in the routes that \
-          want them, not in `[defaults]`)"]
+        ["test.toml:8:11: status lists cannot extend an inherited `outcome` preset (move the preset from \
+             `[defaults]` to the routes that need it)"]
     );
 }
 
 #[test]
-fn strings_are_filled_in_and_may_then_be_numbers() {
+fn interpolated_strings_convert_to_numbers_and_booleans() {
     let env = |name: &str| match name {
         "PORT" => Some("9001".to_owned()),
         "MANY" => Some("7".to_owned()),
@@ -241,45 +243,48 @@ outcome = { store = ["${S:-404}"] }
     let policy = &settings.routes.defaults.policy;
     assert_eq!(policy.key.pattern.as_ref().unwrap().source(), "^[a-z]+$");
     assert_eq!(policy.mismatch_status, http::StatusCode::CONFLICT);
-    // A string that was not filled in is no number.
-    assert_eq!(messages(&with("max_connections = \"7\"")), ["test.toml:3:19: expected a whole number, found string"]);
+    // A literal string is not converted to a number.
+    assert_eq!(
+        messages(&with_upstream("max_connections = \"7\"")),
+        ["test.toml:3:19: expected an integer, found string"]
+    );
 }
 
 #[test]
-fn relative_paths_are_relative_to_the_folder_of_the_file() {
+fn relative_paths_resolve_against_config_directory() {
     let text = r#"
 [server]
-listen = "unix:gate.sock"
+listen = "unix:proxy.sock"
 [upstream]
 url = "unix:../app.sock"
 [store]
 url = "redis+unix:redis.sock"
 "#;
     let settings = settings(text);
-    assert_eq!(settings.proxy.listen, Listen::Unix("/etc/oncegate/gate.sock".into()));
+    assert_eq!(settings.proxy.listen, ListenAddress::Unix("/etc/oncegate/proxy.sock".into()));
     assert_eq!(settings.upstream.target, upstream::Target::Unix("/etc/oncegate/../app.sock".into()));
     let Location::Redis(address) = settings.store.location else { panic!("Redis") };
     assert_eq!(address.endpoint, RedisEndpoint::Unix("/etc/oncegate/redis.sock".into()));
-    let absolute = self::settings(&with("[store]\nurl = \"file:/var/lib/a.redb\""));
+    let absolute = self::settings(&with_upstream("[store]\nurl = \"file:/var/lib/a.redb\""));
     assert_eq!(absolute.store.location, Location::File("/var/lib/a.redb".into()));
 }
 
 #[test]
-fn secrets_print_as_stars() {
-    let text = with("[admin]\ntoken = \"hunter2\"\n[store]\nurl = \"redis://:hunter3@redis\"");
+fn debug_output_redacts_secrets() {
+    let text = with_upstream("[admin]\ntoken = \"hunter2\"\n[store]\nurl = \"redis://:hunter3@redis\"");
     let loaded = load_text(&text).unwrap();
-    let shown = format!("{loaded:?}");
-    assert!(shown.contains("***"), "{shown}");
-    assert!(!shown.contains("hunter"), "{shown}");
+    let output = format!("{loaded:?}");
+    assert!(output.contains("***"), "{output}");
+    assert!(!output.contains("hunter"), "{output}");
     assert_eq!(loaded.settings.admin.token.as_deref(), Some("hunter2"));
-    let problems = load_text(&(text + "x")).unwrap_err();
-    assert!(!format!("{problems:?} {problems} {}", problems.render(false)).contains("hunter"));
+    let diagnostics = load_text(&(text + "x")).unwrap_err();
+    assert!(!format!("{diagnostics:?} {diagnostics} {}", diagnostics.render(false)).contains("hunter"));
 }
 
 #[test]
 fn only_listeners_and_the_store_need_a_restart() {
     let old = settings(UPSTREAM);
-    let new = |rest: &str| settings(&with(rest));
+    let new = |rest: &str| settings(&with_upstream(rest));
     assert_eq!(old.needs_restart(&new("[server]\nlisten = \"127.0.0.1:1\"")), ["server.listen"]);
     assert_eq!(old.needs_restart(&new("[admin]\nlisten = \"off\"")), ["admin.listen"]);
     let key = format!("encryption_key = \"{}\"", "A".repeat(43));
@@ -294,36 +299,36 @@ fn only_listeners_and_the_store_need_a_restart() {
 }
 
 #[test]
-fn a_file_that_is_none_is_a_problem_of_its_own() {
+fn reports_missing_file_and_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let refused = |path: &Path| {
-        let problems = load(path, &no_env).unwrap_err();
-        assert_eq!(problems.0.len(), 1);
-        assert_eq!(problems.0[0].span, None);
-        problems.to_string().replace(&dir.path().display().to_string(), "DIR")
+    let load_error = |path: &Path| {
+        let diagnostics = load(path, &no_env).unwrap_err();
+        assert_eq!(diagnostics.0.len(), 1);
+        assert_eq!(diagnostics.0[0].span, None);
+        diagnostics.to_string().replace(&dir.path().display().to_string(), "DIR")
     };
     assert_eq!(
-        refused(&dir.path().join("absent.toml")),
+        load_error(&dir.path().join("absent.toml")),
         "DIR/absent.toml: cannot read the file: No such file or directory (os error 2)"
     );
-    assert_eq!(refused(dir.path()), "DIR: this is a folder, not a configuration file");
+    assert_eq!(load_error(dir.path()), "DIR: expected a configuration file, found a directory");
     std::fs::write(dir.path().join("oncegate.toml"), UPSTREAM).unwrap();
     assert_eq!(
-        refused(dir.path()),
-        "DIR: this is a folder, not a configuration file (did you mean DIR/oncegate.toml?)"
+        load_error(dir.path()),
+        "DIR: expected a configuration file, found a directory (did you mean DIR/oncegate.toml?)"
     );
     assert!(load(&dir.path().join("oncegate.toml"), &no_env).is_ok());
 }
 
 #[test]
-fn a_route_inherits_what_is_wrong_with_the_defaults_only_once() {
+fn inherited_error_is_reported_once() {
     let route = |name: &str| format!("[[route]]\nname = \"{name}\"\npath = \"/{name}\"\n");
-    let text = with(&format!("[defaults]\nretention = \"1m\"\n{}{}", route("a"), route("b")));
+    let text = with_upstream(&format!("[defaults]\nretention = \"1m\"\n{}{}", route("a"), route("b")));
     assert_eq!(messages(&text).len(), 1, "{:?}", messages(&text));
 }
 
 #[test]
-fn what_is_missing_hides_nothing_else() {
+fn missing_key_does_not_hide_other_errors() {
     let text = "[server]\nlisten = \"127.0.0.1:1\"\n[admin]\nlisten = \"127.0.0.1:1\"\n[store]\nwait_replicas = 1\n\
                 [defaults]\nscope = [\"jwt:sub\"]\n[[route]]\npath = \"/x\"";
     let messages = messages(text).join("\n");
@@ -333,7 +338,7 @@ fn what_is_missing_hides_nothing_else() {
 }
 
 #[test]
-fn what_is_wrong_is_not_said_to_be_missing_too() {
+fn invalid_value_is_not_also_reported_missing() {
     let cases = [
         "[defaults]\nprobe = { path = \"/x\" }\nunknown = \"probe\"",
         "[defaults]\nprobe = { path = \"${UNSET}\" }\n[[route]]\nname = \"a\"\npath = \"/a\"\nunknown = \"probe\"",
@@ -345,13 +350,13 @@ fn what_is_wrong_is_not_said_to_be_missing_too() {
         "[store]\nurl = \"redis//redis:6379\"\nwait_replicas = 1",
     ];
     for case in cases {
-        let said = messages(&with(case));
-        assert_eq!(said.len(), 1, "{case}: {said:#?}");
+        let errors = messages(&with_upstream(case));
+        assert_eq!(errors.len(), 1, "{case}: {errors:#?}");
     }
 }
 
-/// Texts near to configurations: whole lines of them, in any order, and mutilated.
-fn nearly() -> impl Strategy<Value = String> {
+/// Generates configurations from randomly selected and corrupted lines of the example files.
+fn mutated_config() -> impl Strategy<Value = String> {
     let lines: Vec<&'static str> = include_str!("../../config/oncegate.toml")
         .lines()
         .chain(include_str!("../../config/payments.toml").lines())
@@ -359,52 +364,55 @@ fn nearly() -> impl Strategy<Value = String> {
         .collect();
     let line =
         (prop::sample::select(lines), any::<prop::sample::Index>(), "[\"'\\[\\]{}=.,${}a-z0-9é\\\\ -]{0,3}", 0..4u8)
-            .prop_map(|(line, at, insert, cut)| {
-                let at = at.index(line.len() + 1);
-                if !line.is_char_boundary(at) || cut == 0 {
+            .prop_map(|(line, offset, insert, cut)| {
+                let offset = offset.index(line.len() + 1);
+                if !line.is_char_boundary(offset) || cut == 0 {
                     return line.to_owned();
                 }
-                let rest = line.get(at + usize::from(cut) - 1..).unwrap_or_default();
-                format!("{}{insert}{rest}", &line[..at])
+                let rest = line.get(offset + usize::from(cut) - 1..).unwrap_or_default();
+                format!("{}{insert}{rest}", &line[..offset])
             });
     prop::collection::vec(line, 0..25).prop_map(|lines| lines.join("\n"))
 }
 
-fn never_panics(text: &str) -> Result<(), TestCaseError> {
-    let problems = match load_text(text) {
+fn check_diagnostics(text: &str) -> Result<(), TestCaseError> {
+    let diagnostics = match load_text(text) {
         Ok(loaded) => loaded.warnings,
-        Err(problems) => {
-            prop_assert!(problems.0.iter().any(|problem| problem.severity == Severity::Error), "an error without one");
-            problems.0
+        Err(diagnostics) => {
+            prop_assert!(
+                diagnostics.0.iter().any(|diagnostic| diagnostic.severity == Severity::Error),
+                "loading failed without an error diagnostic"
+            );
+            diagnostics.0
         }
     };
-    for problem in &problems {
-        prop_assert!(problem.line >= 1 && problem.column >= 1);
-        if let Some(span) = &problem.span {
+    for diagnostic in &diagnostics {
+        prop_assert!(diagnostic.line >= 1 && diagnostic.column >= 1);
+        if let Some(span) = &diagnostic.span {
             prop_assert!(span.start <= span.end && span.end <= text.len());
-            // The header of the rendering and the fields agree on the place.
-            let place = format!("test.toml:{}:{}\n", problem.line, problem.column);
-            let rendered = problem.render(false);
-            prop_assert!(rendered.contains(&place), "{place:?} not in {rendered}");
+            // The rendered location must match the `line` and `column` fields.
+            let location = format!("test.toml:{}:{}\n", diagnostic.line, diagnostic.column);
+            let rendered = diagnostic.render(false);
+            prop_assert!(rendered.contains(&location), "{location:?} not in {rendered}");
         }
     }
-    prop_assert_eq!(to_json(&problems).as_array().map(Vec::len), Some(problems.len()));
+    prop_assert_eq!(to_json(&diagnostics).as_array().map(Vec::len), Some(diagnostics.len()));
     Ok(())
 }
 
 proptest! {
     #[test]
-    fn any_text_loads_or_is_refused(text in any::<String>()) {
-        never_panics(&text)?;
+    fn arbitrary_text_never_panics(text in any::<String>()) {
+        check_diagnostics(&text)?;
     }
 
     #[test]
-    fn any_text_of_toml_marks_loads_or_is_refused(text in "[\\[\\]{}=.,\"'#a\n\r\té0-9:$_-]{0,80}") {
-        never_panics(&text)?;
+    fn toml_punctuation_never_panics(text in "[\\[\\]{}=.,\"'#a\n\r\té0-9:$_-]{0,80}") {
+        check_diagnostics(&text)?;
     }
 
     #[test]
-    fn any_text_near_to_a_configuration_loads_or_is_refused(text in nearly()) {
-        never_panics(&text)?;
+    fn mutated_config_never_panics(text in mutated_config()) {
+        check_diagnostics(&text)?;
     }
 }

@@ -1,13 +1,28 @@
-//! Record ⇄ bytes: a version byte, a fixed header that the Redis script can read, total decode.
+//! The binary record format.
+//!
+//! A record starts with a fixed-size header, so that the Redis script can read it by offset:
 //!
 //! ```text
-//!   0  version (1)          18  lease, ms u64       50  fingerprint (32)     122  route: length, UTF-8
-//!   1  state, I | C | U     26  retention, ms u64   82  caller tag (32)           C: answer
-//!   2  token (16)           34  cell tag (16)      114  began, ms u64            U: doubt, 0 | 1 answer
+//! 0..1      version
+//! 1..2      state: I (claimed), C (completed) or U (unknown)
+//! 2..18     claim token
+//! 18..26    lease in ms
+//! 26..34    retention in ms
+//! 34..50    record ID prefix
+//! 50..82    fingerprint
+//! 82..114   caller tag
+//! 114..122  start time in ms since the Unix epoch
+//! 122..     route name (length, UTF-8)
+//! if C      response
+//! if U      unknown reason, then 0, or 1 and a response
 //! ```
-//! An answer is its status (u16, 0: none), its header lines, the kind of its body, and for a whole body its bytes and trailer
-//! lines. Fixed integers are big-endian, lengths and counts LEB128. Each record has exactly one encoding. Version 2 is the
-//! same with a sealed answer, version 3 with a packed one. Not here: both of these, and the time of the last write (`store`).
+//!
+//! A response consists of the status (`u16`, 0 for none), the headers, the body kind and, for a full body, its bytes
+//! and trailers. Fixed-size integers are big-endian; lengths and counts are LEB128. Each record has exactly one
+//! encoding.
+//!
+//! This module implements version 1. Versions 2 and 3 differ only in that the response is encrypted or compressed,
+//! which `store::encoding` handles. Each store tracks the time of the last write separately.
 
 use std::time::Duration;
 
@@ -16,77 +31,81 @@ use http::{HeaderName, HeaderValue, StatusCode};
 
 use super::{
     fingerprint::Fingerprint,
-    glance::{Glance, Stage},
-    record::{CallerTag, ClaimToken, Doubt, Record, RouteName, State, WallMillis},
-    response::{HeaderList, NotKept, StoredBody, StoredResponse},
-    scope::RecordKey,
-    secret::KeyId,
+    keyring::KeyId,
+    record::{CallerTag, ClaimToken, Record, RouteName, State, UnknownReason, WallMillis},
+    response::{HeaderList, NotStored, StoredBody, StoredResponse},
+    scope::RecordId,
+    summary::{RecordSummary, StateKind},
 };
 
-/// The first byte of every record that is neither sealed nor packed.
+/// Version byte of a record that is neither encrypted nor compressed.
 pub const VERSION: u8 = 1;
 
-/// The first byte of every record whose answer is sealed. Everything before the answer stays as it is and where it is.
-pub const SEALED: u8 = 2;
+/// Version byte of a record with an encrypted response. The layout before the response is the same as in version 1.
+pub const VERSION_ENCRYPTED: u8 = 2;
 
-/// The first byte of every record whose answer is packed. Everything before the answer stays, too.
-pub const PACKED: u8 = 3;
+/// Version byte of a record with a compressed response. The layout before the response is the same as in version 1.
+pub const VERSION_COMPRESSED: u8 = 3;
 
-/// Length of the fixed part, which a store may read without decoding the rest.
+/// Length in bytes of the fixed header, which a store may read without decoding the rest.
 pub const HEADER_LEN: usize = 122;
 
-/// Length of the part of a cell's name that a record carries, so that it is not taken for another cell's.
-pub const CELL_TAG_LEN: usize = 16;
+/// Number of record ID bytes embedded in a record, to detect a record stored under the wrong ID.
+pub const ID_PREFIX_LEN: usize = 16;
 
-/// The longest lease and retention that can be written, about 8,900 years: exact in a Lua number, and far from
-/// where adding it to a clock overflows. Longer ones are written as this.
+/// The maximum lease or retention, about 8,900 years. Longer durations are clamped.
+///
+/// A Lua number represents this value exactly, and adding it to a timestamp cannot overflow.
 pub const MAX_MILLIS: u64 = 1 << 48;
 
-/// Header lines, and trailer lines, of a record that can be read. No answer from an upstream has more: of HTTP/1.1 500, and of HTTP/2
-/// what 256 KiB are enough for, of which each takes 32 bytes and more.
-const MAX_LINES: usize = 8192;
+/// The maximum number of headers, or of trailers, in a record. No upstream response exceeds it: HTTP/1.1 is limited to
+/// 500 headers, and HTTP/2 to 256 KiB at a minimum of 32 bytes each.
+const MAX_HEADERS: usize = 8192;
 
-/// Why bytes are not a record of this cell.
+/// An error from decoding a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Written by another version of the format.
-    #[error("record format {0} is not known to this version of oncegate")]
+    /// The version byte is not supported.
+    #[error("record format {0} is not supported by this version of oncegate")]
     Version(u8),
-    /// The bytes end too early, go on too long or hold values out of range.
-    #[error("the record is damaged: {0}")]
-    Damaged(&'static str),
-    /// A record of another cell.
-    #[error("the record belongs to another cell")]
-    Foreign,
-    /// Its answer is sealed under a key that is not at hand.
-    #[error("its answer is sealed under the key {0}, which store.encryption_key does not list")]
-    NoKey(KeyId),
-    /// Its seal is not what the key would have made of it in this cell.
-    #[error("its seal under the key {0} is broken: it was changed, or belongs to another cell")]
-    BrokenSeal(KeyId),
-    /// Its answer is not sealed, although answers must be.
+    /// The record is truncated, has trailing bytes, or contains an invalid value.
+    #[error("the record is corrupt: {0}")]
+    Corrupt(&'static str),
+    /// The embedded ID prefix does not match the record ID.
+    #[error("the record was written for a different record ID")]
+    WrongId,
+    /// The response is encrypted with a key that is not configured.
+    #[error("the stored response is encrypted with key {0}, which is not listed in store.encryption_key")]
+    MissingKey(KeyId),
+    /// The encrypted response failed authentication.
     #[error(
-        "its answer is not sealed, although store.encryption_key is set (an empty string at the end of its list accepts such records)"
+        "cannot decrypt the stored response with key {0}: the record was modified or written for a different record ID"
     )]
-    Unsealed,
+    DecryptionFailed(KeyId),
+    /// The response is in plaintext, but the configuration requires encryption.
+    #[error(
+        "the stored response is not encrypted, but store.encryption_key is set (add an empty string to the end of \
+         that list to accept unencrypted records)"
+    )]
+    NotEncrypted,
 }
 
-/// What a record under `key` carries of its name.
+/// Returns the part of `id` that is embedded in the record.
 #[must_use]
-pub fn cell_tag(key: &RecordKey) -> &[u8] {
-    &key.0[..CELL_TAG_LEN]
+pub fn id_prefix(id: &RecordId) -> &[u8] {
+    &id.0[..ID_PREFIX_LEN]
 }
 
-/// A duration as a record holds it: whole milliseconds, rounded up, at least one, at most [`MAX_MILLIS`].
+/// Converts a duration to milliseconds, rounded up and clamped between 1 and [`MAX_MILLIS`].
 #[must_use]
 pub fn millis(duration: Duration) -> u64 {
-    let up = duration.as_nanos().div_ceil(1_000_000);
-    u64::try_from(up).unwrap_or(MAX_MILLIS).clamp(1, MAX_MILLIS)
+    let rounded_up = duration.as_nanos().div_ceil(1_000_000);
+    u64::try_from(rounded_up).unwrap_or(MAX_MILLIS).clamp(1, MAX_MILLIS)
 }
 
-/// The bytes of `record` in the cell `key`.
+/// Encodes `record` for storage under `id`.
 #[must_use]
-pub fn encode(key: &RecordKey, record: &Record) -> Vec<u8> {
+pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_LEN + 64 + payload_size(&record.state));
     out.push(VERSION);
     out.push(match record.state {
@@ -97,18 +116,18 @@ pub fn encode(key: &RecordKey, record: &Record) -> Vec<u8> {
     out.extend_from_slice(&record.token.0);
     out.extend_from_slice(&millis(record.lease).to_be_bytes());
     out.extend_from_slice(&millis(record.retention).to_be_bytes());
-    out.extend_from_slice(cell_tag(key));
+    out.extend_from_slice(id_prefix(id));
     out.extend_from_slice(&record.fingerprint.0);
     out.extend_from_slice(&record.caller.0);
-    out.extend_from_slice(&record.began.0.to_be_bytes());
+    out.extend_from_slice(&record.started_at.0.to_be_bytes());
     put_bytes(&mut out, record.route.0.as_bytes());
     match &record.state {
         State::Claimed => {}
         State::Completed(response) => put_response(&mut out, response),
-        State::Unknown { doubt, kept } => {
-            put_doubt(&mut out, *doubt);
-            out.push(u8::from(kept.is_some()));
-            if let Some(response) = kept {
+        State::Unknown { reason, response } => {
+            put_unknown_reason(&mut out, *reason);
+            out.push(u8::from(response.is_some()));
+            if let Some(response) = response {
                 put_response(&mut out, response);
             }
         }
@@ -116,112 +135,119 @@ pub fn encode(key: &RecordKey, record: &Record) -> Vec<u8> {
     out
 }
 
-/// The record in `bytes`, found in the cell `key`. Bodies and header values share the memory of `bytes`.
+/// Decodes the record stored under `id`. The body and header values share memory with `bytes`.
+///
+/// Safe for untrusted input: it never panics, and allocates at most a small multiple of the input length.
 ///
 /// # Errors
-/// Why the bytes are not a record of that cell. Never panics, whatever the bytes, and allocates no more than a
-/// small multiple of their length.
-pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, DecodeError> {
-    if let Some(&version @ (SEALED | PACKED)) = bytes.first() {
+/// Fails if `bytes` is not a valid version 1 record for `id`.
+pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
+    if let Some(&version @ (VERSION_ENCRYPTED | VERSION_COMPRESSED)) = bytes.first() {
         return Err(DecodeError::Version(version));
     }
-    let (head, mut reader) = head(key, bytes)?;
-    let state = match head.state {
+    let (metadata, mut reader) = decode_metadata(id, bytes)?;
+    let state = match metadata.state {
         STATE_CLAIMED => State::Claimed,
         STATE_COMPLETED => State::Completed(reader.response()?),
         STATE_UNKNOWN => {
-            let doubt = reader.doubt()?;
-            let kept = if reader.keeps_answer()? { Some(reader.response()?) } else { None };
-            State::Unknown { doubt, kept }
+            let reason = reader.unknown_reason()?;
+            let response = if reader.response_flag()? { Some(reader.response()?) } else { None };
+            State::Unknown { reason, response }
         }
-        _ => return Err(STRANGE_STATE),
+        _ => return Err(INVALID_STATE),
     };
     if reader.rest.has_remaining() {
-        return Err(GOES_ON);
+        return Err(TRAILING_BYTES);
     }
-    let Head { state: _, token, fingerprint, caller, lease, retention, began, route } = head;
-    Ok(Record { token, fingerprint, caller, lease, retention, began, route, state })
+    let Metadata { state: _, token, fingerprint, caller, lease, retention, started_at, route } = metadata;
+    Ok(Record { token, fingerprint, caller, lease, retention, started_at, route, state })
 }
 
-/// The record in the cell `key` that begins with `start` and goes on, sealed, packed or neither, without its answer
-/// ([`StoredBody::Unread`]).
+/// Decodes a record of any version from a prefix of its bytes, leaving the response as [`StoredBody::NotLoaded`].
 ///
 /// # Errors
-/// As for [`decode`], for everything before the answer, and where there is none: then the record should have ended.
-pub fn abridged(key: &RecordKey, start: &Bytes) -> Result<Record, DecodeError> {
-    let (head, mut reader) = head(key, start)?;
-    let unread = || StoredResponse { status: None, headers: Vec::new(), body: StoredBody::Unread };
-    let state = match head.state {
-        STATE_CLAIMED => return Err(GOES_ON),
-        STATE_COMPLETED => State::Completed(unread()),
+/// Fails if the bytes before the response are invalid. Also fails if the record has no response, because such a record
+/// cannot be longer than `prefix`.
+pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
+    let (metadata, mut reader) = decode_metadata(id, prefix)?;
+    let not_loaded = || StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotLoaded };
+    let state = match metadata.state {
+        STATE_CLAIMED => return Err(TRAILING_BYTES),
+        STATE_COMPLETED => State::Completed(not_loaded()),
         STATE_UNKNOWN => {
-            let doubt = reader.doubt()?;
-            if !reader.keeps_answer()? {
-                return Err(GOES_ON);
+            let reason = reader.unknown_reason()?;
+            if !reader.response_flag()? {
+                return Err(TRAILING_BYTES);
             }
-            State::Unknown { doubt, kept: Some(unread()) }
+            State::Unknown { reason, response: Some(not_loaded()) }
         }
-        _ => return Err(STRANGE_STATE),
+        _ => return Err(INVALID_STATE),
     };
-    let Head { state: _, token, fingerprint, caller, lease, retention, began, route } = head;
-    Ok(Record { token, fingerprint, caller, lease, retention, began, route, state })
+    let Metadata { state: _, token, fingerprint, caller, lease, retention, started_at, route } = metadata;
+    Ok(Record { token, fingerprint, caller, lease, retention, started_at, route, state })
 }
 
-/// Where the answer begins in the bytes of a record of the cell `key`, whatever its version; `None` where it has none.
+/// Returns the offset of the response in a record of any version, or `None` if the record has no response.
 ///
 /// # Errors
-/// As for [`decode`], for everything before the answer.
-pub fn answer_at(key: &RecordKey, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
-    let (head, mut reader) = head(key, bytes)?;
-    let has_answer = match head.state {
+/// Fails if the bytes before the response are invalid.
+pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
+    let (metadata, mut reader) = decode_metadata(id, bytes)?;
+    let has_response = match metadata.state {
         STATE_CLAIMED => false,
         STATE_COMPLETED => true,
         STATE_UNKNOWN => {
-            reader.doubt()?;
-            reader.keeps_answer()?
+            reader.unknown_reason()?;
+            reader.response_flag()?
         }
-        _ => return Err(STRANGE_STATE),
+        _ => return Err(INVALID_STATE),
     };
-    Ok(has_answer.then(|| bytes.len() - reader.rest.len()))
+    Ok(has_response.then(|| bytes.len() - reader.rest.len()))
 }
 
-/// Bytes that are enough for [`glance`]: the header, a route's name (100 characters at most), a doubt, and some to spare.
-pub const GLANCE_LEN: usize = 256;
+/// A prefix length that is sufficient for [`decode_summary`]. It covers the header, a route name (at most 100
+/// characters) and an unknown reason.
+pub const SUMMARY_LEN: usize = 256;
 
-/// What the record in the cell `key` is about, of which `bytes` are all, or the first [`GLANCE_LEN`]. `idle` tells the
-/// time since its last write, given its retention.
+/// Decodes a summary from a whole record or its first [`SUMMARY_LEN`] bytes.
+///
+/// `idle` receives the record's retention and returns the time since its last write.
 ///
 /// # Errors
-/// As for [`decode`], but for what is behind the doubt: what can be glanced at may turn out to be damaged.
-pub fn glance(key: &RecordKey, bytes: &Bytes, idle: impl FnOnce(Duration) -> Duration) -> Result<Glance, DecodeError> {
-    let (head, mut reader) = head(key, bytes)?;
-    let stage = match head.state {
-        STATE_CLAIMED => Stage::Claimed,
-        STATE_COMPLETED => Stage::Completed,
-        STATE_UNKNOWN => Stage::Unknown(reader.doubt()?),
-        _ => return Err(STRANGE_STATE),
+/// Fails if the metadata or the unknown reason is invalid. The response is not validated.
+pub fn decode_summary(
+    id: &RecordId,
+    bytes: &Bytes,
+    idle: impl FnOnce(Duration) -> Duration,
+) -> Result<RecordSummary, DecodeError> {
+    let (metadata, mut reader) = decode_metadata(id, bytes)?;
+    let state = match metadata.state {
+        STATE_CLAIMED => StateKind::Claimed,
+        STATE_COMPLETED => StateKind::Completed,
+        STATE_UNKNOWN => StateKind::Unknown(reader.unknown_reason()?),
+        _ => return Err(INVALID_STATE),
     };
-    let Head { lease, retention, began, route, .. } = head;
-    Ok(Glance { stage, lease, retention, began, route, idle: idle(retention) })
+    let Metadata { lease, retention, started_at, route, .. } = metadata;
+    Ok(RecordSummary { state, lease, retention, started_at, route, idle: idle(retention) })
 }
 
-/// What every record begins with.
-struct Head {
+/// The fields that are present in every state.
+struct Metadata {
     state: u8,
     token: ClaimToken,
     fingerprint: Fingerprint,
     caller: CallerTag,
     lease: Duration,
     retention: Duration,
-    began: WallMillis,
+    started_at: WallMillis,
     route: RouteName,
 }
 
-/// The beginning of the record in `bytes`, and the reader of the rest.
-fn head(key: &RecordKey, bytes: &Bytes) -> Result<(Head, Reader), DecodeError> {
+/// Returns the metadata and a reader for the remaining bytes.
+fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Metadata, Reader), DecodeError> {
     match bytes.first() {
-        None => return Err(DecodeError::Damaged("it is empty")),
-        Some(&(VERSION | SEALED | PACKED)) => {}
+        None => return Err(DecodeError::Corrupt("empty value")),
+        Some(&(VERSION | VERSION_ENCRYPTED | VERSION_COMPRESSED)) => {}
         Some(&other) => return Err(DecodeError::Version(other)),
     }
     let mut reader = Reader { rest: bytes.slice(1..) };
@@ -229,92 +255,92 @@ fn head(key: &RecordKey, bytes: &Bytes) -> Result<(Head, Reader), DecodeError> {
     let token = ClaimToken(reader.array()?);
     let lease = reader.duration()?;
     let retention = reader.duration()?;
-    if reader.array::<CELL_TAG_LEN>()? != cell_tag(key) {
-        return Err(DecodeError::Foreign);
+    if reader.array::<ID_PREFIX_LEN>()? != id_prefix(id) {
+        return Err(DecodeError::WrongId);
     }
     let fingerprint = Fingerprint(reader.array()?);
     let caller = CallerTag(reader.array()?);
-    let began = WallMillis(u64::from_be_bytes(reader.array()?));
+    let started_at = WallMillis(u64::from_be_bytes(reader.array()?));
     let route = reader.bytes()?;
-    let route = std::str::from_utf8(&route).map_err(|_| DecodeError::Damaged("the route's name is not UTF-8"))?;
+    let route = std::str::from_utf8(&route).map_err(|_| DecodeError::Corrupt("route name is not UTF-8"))?;
     let route = RouteName::from(route);
-    Ok((Head { state, token, fingerprint, caller, lease, retention, began, route }, reader))
+    Ok((Metadata { state, token, fingerprint, caller, lease, retention, started_at, route }, reader))
 }
 
-const GOES_ON: DecodeError = DecodeError::Damaged("it goes on after its end");
-const STRANGE_STATE: DecodeError = DecodeError::Damaged("the state is not known");
+const TRAILING_BYTES: DecodeError = DecodeError::Corrupt("trailing bytes");
+const INVALID_STATE: DecodeError = DecodeError::Corrupt("invalid state");
 
 const STATE_CLAIMED: u8 = b'I';
 const STATE_COMPLETED: u8 = b'C';
 const STATE_UNKNOWN: u8 = b'U';
 
-const BODY_WHOLE: u8 = 0;
+const BODY_FULL: u8 = 0;
 const BODY_TOO_LARGE: u8 = 1;
 const BODY_STREAMED: u8 = 2;
 const BODY_BROKEN: u8 = 3;
 const BODY_RESOLVED: u8 = 4;
 
-const DOUBT_ANSWER_LOST: u8 = 1;
-const DOUBT_TIMED_OUT: u8 = 2;
-const DOUBT_SAID: u8 = 3;
-const DOUBT_LAPSED: u8 = 4;
-const DOUBT_SHUTDOWN: u8 = 5;
-const DOUBT_GATE_FAILED: u8 = 6;
+const REASON_RESPONSE_LOST: u8 = 1;
+const REASON_UPSTREAM_TIMEOUT: u8 = 2;
+const REASON_UPSTREAM_STATUS: u8 = 3;
+const REASON_LEASE_EXPIRED: u8 = 4;
+const REASON_SHUTDOWN: u8 = 5;
+const REASON_INTERNAL_ERROR: u8 = 6;
 
-/// Roughly the bytes that a state takes: enough that a body is not copied again while a buffer grows, and good
-/// enough to weigh a write by.
+/// Estimates the encoded size of `state` in bytes, for preallocating buffers and accounting for writes.
 #[must_use]
 pub fn payload_size(state: &State) -> usize {
     let response = match state {
         State::Claimed => None,
         State::Completed(response) => Some(response),
-        State::Unknown { kept, .. } => kept.as_ref(),
+        State::Unknown { response, .. } => response.as_ref(),
     };
     response.map_or(0, |response| {
-        let lines = |list: &HeaderList| list.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
-        let headers: usize = lines(&response.headers);
+        let headers_size =
+            |list: &HeaderList| list.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
+        let headers: usize = headers_size(&response.headers);
         let body = match &response.body {
-            StoredBody::Whole { bytes, trailers } => bytes.len() + lines(trailers) + 16,
-            StoredBody::NotKept(_) | StoredBody::Unread => 1,
+            StoredBody::Full { bytes, trailers } => bytes.len() + headers_size(trailers) + 16,
+            StoredBody::NotStored(_) | StoredBody::NotLoaded => 1,
         };
         headers + body + 16
     })
 }
 
-fn put_doubt(out: &mut Vec<u8>, doubt: Doubt) {
-    match doubt {
-        Doubt::AnswerLost => out.push(DOUBT_ANSWER_LOST),
-        Doubt::UpstreamTimedOut => out.push(DOUBT_TIMED_OUT),
-        Doubt::UpstreamSaid(status) => {
-            out.push(DOUBT_SAID);
+fn put_unknown_reason(out: &mut Vec<u8>, reason: UnknownReason) {
+    match reason {
+        UnknownReason::ResponseLost => out.push(REASON_RESPONSE_LOST),
+        UnknownReason::UpstreamTimeout => out.push(REASON_UPSTREAM_TIMEOUT),
+        UnknownReason::UpstreamStatus(status) => {
+            out.push(REASON_UPSTREAM_STATUS);
             out.extend_from_slice(&status.as_u16().to_be_bytes());
         }
-        Doubt::ClaimLapsed => out.push(DOUBT_LAPSED),
-        Doubt::Shutdown => out.push(DOUBT_SHUTDOWN),
-        Doubt::GateFailed => out.push(DOUBT_GATE_FAILED),
+        UnknownReason::LeaseExpired => out.push(REASON_LEASE_EXPIRED),
+        UnknownReason::Shutdown => out.push(REASON_SHUTDOWN),
+        UnknownReason::InternalError => out.push(REASON_INTERNAL_ERROR),
     }
 }
 
 fn put_response(out: &mut Vec<u8>, response: &StoredResponse) {
     out.extend_from_slice(&response.status.map_or(0, |status| status.as_u16()).to_be_bytes());
-    put_lines(out, &response.headers);
+    put_headers(out, &response.headers);
     match &response.body {
-        StoredBody::Whole { bytes, trailers } => {
-            out.push(BODY_WHOLE);
+        StoredBody::Full { bytes, trailers } => {
+            out.push(BODY_FULL);
             put_bytes(out, bytes);
-            put_lines(out, trailers);
+            put_headers(out, trailers);
         }
-        StoredBody::NotKept(NotKept::TooLarge) => out.push(BODY_TOO_LARGE),
-        StoredBody::NotKept(NotKept::Streamed) => out.push(BODY_STREAMED),
-        // What was not read is not written either; were it, it would say that there is no answer to replay.
-        StoredBody::NotKept(NotKept::Broken) | StoredBody::Unread => out.push(BODY_BROKEN),
-        StoredBody::NotKept(NotKept::Resolved) => out.push(BODY_RESOLVED),
+        StoredBody::NotStored(NotStored::TooLarge) => out.push(BODY_TOO_LARGE),
+        StoredBody::NotStored(NotStored::Streamed) => out.push(BODY_STREAMED),
+        // `NotLoaded` should never be written. If it is, it must not decode as a replayable response.
+        StoredBody::NotStored(NotStored::Broken) | StoredBody::NotLoaded => out.push(BODY_BROKEN),
+        StoredBody::NotStored(NotStored::Resolved) => out.push(BODY_RESOLVED),
     }
 }
 
-fn put_lines(out: &mut Vec<u8>, lines: &HeaderList) {
-    put_length(out, lines.len());
-    for (name, value) in lines {
+fn put_headers(out: &mut Vec<u8>, headers: &HeaderList) {
+    put_length(out, headers.len());
+    for (name, value) in headers {
         put_bytes(out, name.as_str().as_bytes());
         put_bytes(out, value.as_bytes());
     }
@@ -333,12 +359,12 @@ fn put_length(out: &mut Vec<u8>, mut length: usize) {
     out.push(length as u8);
 }
 
-/// What is left of the bytes. Every step checks that there is enough.
+/// A bounds-checked cursor over the remaining bytes.
 struct Reader {
     rest: Bytes,
 }
 
-const SHORT: DecodeError = DecodeError::Damaged("it ends too early");
+const TRUNCATED: DecodeError = DecodeError::Corrupt("unexpected end of data");
 
 impl Reader {
     fn byte(&mut self) -> Result<u8, DecodeError> {
@@ -346,7 +372,7 @@ impl Reader {
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        let array = *self.rest.first_chunk::<N>().ok_or(SHORT)?;
+        let array = *self.rest.first_chunk::<N>().ok_or(TRUNCATED)?;
         self.rest.advance(N);
         Ok(array)
     }
@@ -354,32 +380,32 @@ impl Reader {
     fn duration(&mut self) -> Result<Duration, DecodeError> {
         match u64::from_be_bytes(self.array()?) {
             millis @ 1..=MAX_MILLIS => Ok(Duration::from_millis(millis)),
-            _ => Err(DecodeError::Damaged("a duration is out of range")),
+            _ => Err(DecodeError::Corrupt("duration out of range")),
         }
     }
 
-    /// A length or a count. Only the shortest form is one.
+    /// Reads a LEB128 length or count. Only the shortest encoding is accepted.
     fn length(&mut self) -> Result<usize, DecodeError> {
-        const BAD: DecodeError = DecodeError::Damaged("a length is not well-formed");
+        const INVALID_LENGTH: DecodeError = DecodeError::Corrupt("invalid length");
         let mut length: u64 = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
             let bits = u64::from(byte & 0x7F);
             if (bits << shift) >> shift != bits || (byte == 0 && shift > 0) {
-                return Err(BAD);
+                return Err(INVALID_LENGTH);
             }
             length |= bits << shift;
             if byte & 0x80 == 0 {
-                return usize::try_from(length).map_err(|_| BAD);
+                return usize::try_from(length).map_err(|_| INVALID_LENGTH);
             }
         }
-        Err(BAD)
+        Err(INVALID_LENGTH)
     }
 
     fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.length()?;
         if length > self.rest.len() {
-            return Err(SHORT);
+            return Err(TRUNCATED);
         }
         Ok(self.rest.split_to(length))
     }
@@ -387,69 +413,71 @@ impl Reader {
     fn status(&mut self) -> Result<Option<StatusCode>, DecodeError> {
         match u16::from_be_bytes(self.array()?) {
             0 => Ok(None),
-            code if code < 200 => Err(DecodeError::Damaged("a status is not a final one")),
-            code => StatusCode::from_u16(code).map(Some).map_err(|_| DecodeError::Damaged("a status is out of range")),
+            code if code < 200 => Err(DecodeError::Corrupt("status below 200")),
+            code => StatusCode::from_u16(code).map(Some).map_err(|_| DecodeError::Corrupt("status out of range")),
         }
     }
 
-    fn doubt(&mut self) -> Result<Doubt, DecodeError> {
+    fn unknown_reason(&mut self) -> Result<UnknownReason, DecodeError> {
         match self.byte()? {
-            DOUBT_ANSWER_LOST => Ok(Doubt::AnswerLost),
-            DOUBT_TIMED_OUT => Ok(Doubt::UpstreamTimedOut),
-            DOUBT_SAID => self.status()?.map(Doubt::UpstreamSaid).ok_or(DecodeError::Damaged("a doubt has no status")),
-            DOUBT_LAPSED => Ok(Doubt::ClaimLapsed),
-            DOUBT_SHUTDOWN => Ok(Doubt::Shutdown),
-            DOUBT_GATE_FAILED => Ok(Doubt::GateFailed),
-            _ => Err(DecodeError::Damaged("the doubt is not known")),
+            REASON_RESPONSE_LOST => Ok(UnknownReason::ResponseLost),
+            REASON_UPSTREAM_TIMEOUT => Ok(UnknownReason::UpstreamTimeout),
+            REASON_UPSTREAM_STATUS => {
+                self.status()?.map(UnknownReason::UpstreamStatus).ok_or(DecodeError::Corrupt("missing upstream status"))
+            }
+            REASON_LEASE_EXPIRED => Ok(UnknownReason::LeaseExpired),
+            REASON_SHUTDOWN => Ok(UnknownReason::Shutdown),
+            REASON_INTERNAL_ERROR => Ok(UnknownReason::InternalError),
+            _ => Err(DecodeError::Corrupt("invalid reason for an unknown outcome")),
         }
     }
 
-    fn keeps_answer(&mut self) -> Result<bool, DecodeError> {
+    fn response_flag(&mut self) -> Result<bool, DecodeError> {
         match self.byte()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(DecodeError::Damaged("the flag of a kept answer is neither 0 nor 1")),
+            _ => Err(DecodeError::Corrupt("invalid response flag")),
         }
     }
 
     fn response(&mut self) -> Result<StoredResponse, DecodeError> {
         let status = self.status()?;
-        let headers = self.lines()?;
+        let headers = self.headers()?;
         let body = match self.byte()? {
-            BODY_WHOLE => StoredBody::Whole { bytes: self.bytes()?, trailers: self.lines()? },
-            BODY_TOO_LARGE => StoredBody::NotKept(NotKept::TooLarge),
-            BODY_STREAMED => StoredBody::NotKept(NotKept::Streamed),
-            BODY_BROKEN => StoredBody::NotKept(NotKept::Broken),
-            BODY_RESOLVED => StoredBody::NotKept(NotKept::Resolved),
-            _ => return Err(DecodeError::Damaged("the kind of body is not known")),
+            BODY_FULL => StoredBody::Full { bytes: self.bytes()?, trailers: self.headers()? },
+            BODY_TOO_LARGE => StoredBody::NotStored(NotStored::TooLarge),
+            BODY_STREAMED => StoredBody::NotStored(NotStored::Streamed),
+            BODY_BROKEN => StoredBody::NotStored(NotStored::Broken),
+            BODY_RESOLVED => StoredBody::NotStored(NotStored::Resolved),
+            _ => return Err(DecodeError::Corrupt("invalid body kind")),
         };
         Ok(StoredResponse { status, headers, body })
     }
 
-    /// Header or trailer lines, each checked as if it came from the network: whoever can write to the store must
-    /// not be able to put a line break into a replay.
-    fn lines(&mut self) -> Result<HeaderList, DecodeError> {
-        // A line takes at least three bytes, so that a count beyond that is a lie.
+    /// Reads headers or trailers. They are validated like network input, so that an attacker with write access to the
+    /// store cannot inject a line break into a replay.
+    fn headers(&mut self) -> Result<HeaderList, DecodeError> {
+        // Each header takes at least three bytes. Check the count before allocating for it.
         let count = self.length()?;
         if count > self.rest.len() / 3 {
-            return Err(SHORT);
+            return Err(TRUNCATED);
         }
-        if count > MAX_LINES {
-            return Err(DecodeError::Damaged("no answer has so many header lines"));
+        if count > MAX_HEADERS {
+            return Err(DecodeError::Corrupt("too many headers"));
         }
-        let mut lines = Vec::with_capacity(count);
+        let mut headers = Vec::with_capacity(count);
         for _ in 0..count {
-            const NO_NAME: DecodeError = DecodeError::Damaged("a header name is not one");
-            let name = HeaderName::from_lowercase(&self.bytes()?).map_err(|_| NO_NAME)?;
-            // The type lets a quote pass, which no name has (RFC 9110 §5.6.2).
+            const INVALID_NAME: DecodeError = DecodeError::Corrupt("invalid header name");
+            let name = HeaderName::from_lowercase(&self.bytes()?).map_err(|_| INVALID_NAME)?;
+            // `from_lowercase` accepts a double quote, which RFC 9110 §5.6.2 forbids.
             if name.as_str().contains('"') {
-                return Err(NO_NAME);
+                return Err(INVALID_NAME);
             }
             let value = HeaderValue::from_maybe_shared(self.bytes()?)
-                .map_err(|_| DecodeError::Damaged("a header value is not one"))?;
-            lines.push((name, value));
+                .map_err(|_| DecodeError::Corrupt("invalid header value"))?;
+            headers.push((name, value));
         }
-        Ok(lines)
+        Ok(headers)
     }
 }
 

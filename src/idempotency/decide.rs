@@ -1,91 +1,95 @@
-//! All the rules there are: `admit`, `arbitrate`, `settle`, `degrade`. Pure; the shell matches what they return.
+//! The idempotency rules, as pure functions whose results the proxy carries out.
+//!
+//! - [`admit`] decides whether a request is protected.
+//! - [`arbitrate`] handles a request whose key already has a record.
+//! - [`settle`] maps the result of the upstream call to a change of the record.
+//! - [`on_store_failure`] handles a claim attempt that failed in the store.
 
 use std::time::Duration;
 
 use http::{HeaderMap, Method, StatusCode, header};
 
 use super::{
-    cell::Expect,
     fingerprint::is_method_override,
     key::IdempotencyKey,
     policy::{InFlight, Mode, OnStoreDown, OnUnknown, Policy, ScopeSource, StatusClass},
-    record::{Claim, ClaimToken, Doubt, Occupant, State, WallMillis},
-    refusal::{InvalidRequest, Overload, Refusal},
-    response::{NotKept, StoredBody, StoredResponse},
+    record::{Claim, ClaimToken, State, StoredRecord, UnknownReason, WallMillis},
+    rejection::{InvalidRequest, Overload, Rejection},
+    response::{NotStored, StoredBody, StoredResponse},
+    swap::Expect,
 };
 
-/// What is done with a request, judged by its head alone.
+/// How to handle a request, based on its method and headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Forwarded unprotected; nothing is added or removed.
+    /// Forward the request without idempotency protection.
     Bypass(BypassReason),
-    /// Protected under this key.
-    Guard(IdempotencyKey),
-    /// Refused.
-    Refuse(Refusal),
-    /// Forwarded unprotected and watched: under this key it would be protected, or for this reason refused.
-    Watch(Result<IdempotencyKey, Refusal>),
+    /// Protect the request with this key.
+    Protect(IdempotencyKey),
+    /// Reject the request.
+    Reject(Rejection),
+    /// Forward the request unprotected, in shadow mode. Contains the key or rejection that enforce mode would produce.
+    Shadow(Result<IdempotencyKey, Rejection>),
 }
 
-/// Why a request is not protected.
+/// The reason a request is forwarded without protection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BypassReason {
-    /// `mode = "off"`.
+    /// The route has `mode = "off"`.
     Off,
-    /// The method is not listed.
+    /// The method is not in the route's `methods`.
     Method,
-    /// A CORS preflight (Fetch §3.2.2), which a browser sends without credentials and headers.
+    /// A CORS preflight (Fetch §3.2.2), which browsers send without credentials or custom headers.
     Preflight,
-    /// `application/grpc*`: its outcome is in the trailers, its body streams.
+    /// A gRPC request. gRPC streams its bodies and reports the outcome in trailers, so it is not supported.
     Grpc,
-    /// There is no key, and none is required.
+    /// The request has no key and the route does not require one.
     NoKey,
 }
 
-/// Decides by its head whether a request is protected (CONTRACT §3.2).
+/// Decides from the method and headers whether a request is protected.
 #[must_use]
 pub fn admit(policy: &Policy, method: &Method, headers: &HeaderMap) -> Admission {
     match policy.mode {
         Mode::Off => Admission::Bypass(BypassReason::Off),
-        Mode::Enforce => judge(policy, method, headers),
-        Mode::Shadow => match judge(policy, method, headers) {
-            Admission::Guard(key) => Admission::Watch(Ok(key)),
-            Admission::Refuse(refusal) => Admission::Watch(Err(refusal)),
-            admission @ (Admission::Bypass(_) | Admission::Watch(_)) => admission,
+        Mode::Enforce => admit_enforcing(policy, method, headers),
+        Mode::Shadow => match admit_enforcing(policy, method, headers) {
+            Admission::Protect(key) => Admission::Shadow(Ok(key)),
+            Admission::Reject(rejection) => Admission::Shadow(Err(rejection)),
+            admission @ (Admission::Bypass(_) | Admission::Shadow(_)) => admission,
         },
     }
 }
 
-/// [`admit`], as if the route enforced.
-fn judge(policy: &Policy, method: &Method, headers: &HeaderMap) -> Admission {
-    if !policy.lists(method) {
+fn admit_enforcing(policy: &Policy, method: &Method, headers: &HeaderMap) -> Admission {
+    if !policy.has_method(method) {
         return Admission::Bypass(BypassReason::Method);
     }
     if is_preflight(method, headers) {
         return Admission::Bypass(BypassReason::Preflight);
     }
-    // Before the content type is looked at: the gate must not judge by a field that the upstream will not see.
-    if connection_names(headers, |name| is_identifying(policy, name)) {
-        return Admission::Refuse(Refusal::RequestInvalid(InvalidRequest::HopByHopAbuse));
+    // Check this before reading `Content-Type`: no decision may depend on a header that the upstream will not receive.
+    if connection_lists(headers, |name| is_essential_header(policy, name)) {
+        return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse));
     }
-    // An upstream may go by either line; what one of them means for the key is anyone's guess.
+    // The upstream could use either value, so the meaning of the body is ambiguous.
     if headers.get_all(header::CONTENT_TYPE).iter().count() > 1
         && (policy.key.required || headers.contains_key(&policy.key.header))
     {
-        return Admission::Refuse(Refusal::RequestInvalid(InvalidRequest::Http("more than one Content-Type line")));
+        return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Http("more than one Content-Type header")));
     }
     if is_grpc(headers) {
         return if policy.key.required {
-            Admission::Refuse(Refusal::RequestInvalid(InvalidRequest::Grpc))
+            Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Grpc))
         } else {
             Admission::Bypass(BypassReason::Grpc)
         };
     }
-    match IdempotencyKey::find(headers, &policy.key) {
-        Ok(Some(key)) => Admission::Guard(key),
-        Ok(None) if policy.key.required => Admission::Refuse(Refusal::KeyMissing),
+    match IdempotencyKey::from_headers(headers, &policy.key) {
+        Ok(Some(key)) => Admission::Protect(key),
+        Ok(None) if policy.key.required => Admission::Reject(Rejection::KeyMissing),
         Ok(None) => Admission::Bypass(BypassReason::NoKey),
-        Err(error) => Admission::Refuse(Refusal::KeyInvalid(error)),
+        Err(error) => Admission::Reject(Rejection::KeyInvalid(error)),
     }
 }
 
@@ -95,8 +99,11 @@ fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
         && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-/// Whether the content is gRPC (`application/grpc`, `application/grpc+proto`, `application/grpc-web`, …), beyond doubt:
-/// the only line says so, and it is not a list, which is what an intermediary makes of several lines (RFC 9110 §5.3).
+/// Returns whether the content type is unambiguously gRPC (`application/grpc`, `application/grpc+proto`,
+/// `application/grpc-web` and so on).
+///
+/// Repeated headers are ambiguous, as is a comma-separated list, which an intermediary may produce from them (RFC 9110
+/// §5.3).
 #[must_use]
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     const PREFIX: &[u8] = b"application/grpc";
@@ -106,20 +113,20 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
     value.get(..PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(PREFIX)) && !value.contains(&b',')
 }
 
-/// Whether any `Connection` line names a field for which `which` holds. The name is given in lower case.
+/// Returns whether any `Connection` header lists a name that satisfies `predicate`. Names are passed in lowercase.
 ///
-/// Works on bytes, so that a stray non-ASCII byte does not hide the rest of the line.
-pub fn connection_names(headers: &HeaderMap, which: impl Fn(&str) -> bool) -> bool {
+/// The value is split as bytes, so that a non-ASCII byte cannot hide the other names.
+pub fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
     headers.get_all(header::CONNECTION).iter().any(|line| {
         line.as_bytes()
             .split(|&byte| byte == b',')
-            .any(|name| which(&String::from_utf8_lossy(name.trim_ascii()).to_ascii_lowercase()))
+            .any(|name| predicate(&String::from_utf8_lossy(name.trim_ascii()).to_ascii_lowercase()))
     })
 }
 
-/// Whether the gate depends on the field `name`: a client that has it removed as hop-by-hop hides the key, the
-/// caller, which request it is, or where it goes and ends.
-fn is_identifying(policy: &Policy, name: &str) -> bool {
+/// Returns whether the header `name` affects the key, caller, fingerprint, routing or framing. A client must not be
+/// able to strip such a header by declaring it hop-by-hop.
+fn is_essential_header(policy: &Policy, name: &str) -> bool {
     const ALWAYS: [&str; 5] = ["host", "content-length", "transfer-encoding", "content-type", "content-encoding"];
     name == policy.key.header.as_str()
         || ALWAYS.contains(&name)
@@ -133,187 +140,203 @@ fn is_identifying(policy: &Policy, name: &str) -> bool {
         })
 }
 
-/// What a bidder does after a look at the occupant of its cell.
+/// The next step after a claim attempt conflicts with the current record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The earlier bid did land; its reply was lost.
-    Own,
-    /// Gone meanwhile, or doubtful and re-executable: bid again, expecting this.
-    Bid(Expect),
-    /// In flight elsewhere, and the route has patience.
+    /// This request already holds the claim: an earlier write was applied, but the store's reply was lost.
+    AlreadyClaimed,
+    /// Claim again with this precondition. The record is gone, or its outcome is unknown and the route allows a
+    /// takeover.
+    TryClaim(Expect),
+    /// Wait for the execution in progress (`in_flight = "wait"`).
     Wait,
-    /// The answer is known.
+    /// Replay the stored response.
     Replay(StoredResponse),
-    /// No.
-    Refuse(Refusal),
-    /// Lapsed and not re-executable: write the doubt down under this token, then refuse.
-    Declare {
-        /// Whose claim lapsed.
-        from: ClaimToken,
+    /// Reject the request.
+    Reject(Rejection),
+    /// The lease expired and the route does not allow a takeover. Mark the record unknown, then reject the request.
+    MarkUnknown {
+        /// The token of the expired claim.
+        holder: ClaimToken,
     },
-    /// Doubtful, and the route lets the gate ask the upstream.
+    /// The outcome is unknown. Query the upstream with the route's probe.
     Probe {
-        /// Whose outcome it is.
-        from: ClaimToken,
-        /// For how long it has been doubtful, if that is long enough for "not executed" to be believed: the upstream can
-        /// be at work on it no more.
-        settled: Option<Duration>,
+        /// The token of the record with the unknown outcome.
+        holder: ClaimToken,
+        /// How long the outcome has been unknown, or `None` if less than `probe.settle`. Until then the upstream may
+        /// still be processing the request, so a "not executed" result cannot be trusted.
+        unknown_for: Option<Duration>,
     },
 }
 
-/// Decides what a bid meets that did not win, in the order of CONTRACT §3.7.
+/// Decides the next step for a claim attempt that conflicted with `current`.
+///
+/// The credential is compared first, then the fingerprint. The record's state matters only if both match.
 #[must_use]
-pub fn arbitrate(policy: &Policy, claim: &Claim, occupant: Option<&Occupant>) -> Decision {
-    let Some(occupant) = occupant else {
-        return Decision::Bid(Expect::Absent);
+pub fn arbitrate(policy: &Policy, claim: &Claim, current: Option<&StoredRecord>) -> Decision {
+    let Some(current) = current else {
+        return Decision::TryClaim(Expect::Absent);
     };
-    let record = &occupant.record;
+    let record = &current.record;
     if record.token == claim.token {
-        return Decision::Own;
+        return Decision::AlreadyClaimed;
     }
     if record.caller != claim.caller {
-        return Decision::Refuse(Refusal::CallerChanged);
+        return Decision::Reject(Rejection::CallerChanged);
     }
     if record.fingerprint != claim.fingerprint {
-        return Decision::Refuse(Refusal::KeyReused);
+        return Decision::Reject(Rejection::KeyReused);
     }
     match &record.state {
         State::Completed(response) => match response.body {
-            StoredBody::Whole { .. } if response.status.is_some() => Decision::Replay(response.clone()),
-            StoredBody::Whole { .. } | StoredBody::NotKept(_) | StoredBody::Unread => {
-                Decision::Refuse(Refusal::AnswerNotKept { original_status: response.status })
+            StoredBody::Full { .. } if response.status.is_some() => Decision::Replay(response.clone()),
+            StoredBody::Full { .. } | StoredBody::NotStored(_) | StoredBody::NotLoaded => {
+                Decision::Reject(Rejection::ResponseNotStored { original_status: response.status })
             }
         },
-        State::Claimed if !occupant.is_doubtful() => in_flight(policy, record.began),
+        State::Claimed if !current.is_outcome_unknown() => on_in_flight(policy, record.started_at),
         State::Claimed | State::Unknown { .. } => match &policy.unknown {
-            OnUnknown::Hold if record.state == State::Claimed => Decision::Declare { from: record.token },
-            OnUnknown::Hold => Decision::Refuse(Refusal::OutcomeUnknown { since: Some(record.began) }),
-            OnUnknown::Retry => Decision::Bid(Expect::Doubtful(record.token)),
-            // A lapse is not written down here: that would begin the time anew in which the upstream comes to rest.
+            OnUnknown::Hold if record.state == State::Claimed => Decision::MarkUnknown { holder: record.token },
+            OnUnknown::Hold => Decision::Reject(Rejection::OutcomeUnknown { since: Some(record.started_at) }),
+            OnUnknown::Retry => Decision::TryClaim(Expect::OutcomeUnknown(record.token)),
+            // Do not mark an expired lease as unknown here: that write would restart the `probe.settle` period.
             OnUnknown::Probe(plan) => Decision::Probe {
-                from: record.token,
-                settled: occupant.doubtful_for().filter(|time| *time >= plan.settle),
+                holder: record.token,
+                unknown_for: current.unknown_for().filter(|time| *time >= plan.settle),
             },
         },
     }
 }
 
-/// Decides what meets an operation that runs, or whose outcome is known and not on record yet.
-fn in_flight(policy: &Policy, began: WallMillis) -> Decision {
+/// Handles a duplicate of a request that is executing, or whose outcome has not been stored yet.
+fn on_in_flight(policy: &Policy, started_at: WallMillis) -> Decision {
     match policy.in_flight {
         InFlight::Wait { .. } => Decision::Wait,
-        InFlight::Reject => Decision::Refuse(Refusal::InProgress { began }),
+        InFlight::Reject => Decision::Reject(Rejection::InProgress { started_at }),
     }
 }
 
 impl Decision {
-    /// The same where a flight of this very gate holds the cell, whose claim has lapsed while the store was away. Nobody runs its
-    /// operation again for that. If it `knows` the outcome, and only has to write it down, there is no doubt at all.
+    /// Adjusts the decision for a key that this instance is still executing, although its lease expired during a store
+    /// outage.
+    ///
+    /// Such a claim is never taken over. If `outcome_known` is set, only the final write is pending, so the request is
+    /// treated as in progress rather than unknown.
     #[must_use]
-    pub fn beside_flight(self, policy: &Policy, occupant: Option<&Occupant>, knows: bool) -> Self {
-        let is_doubt = match &self {
-            Self::Bid(Expect::Doubtful(_)) => true,
-            Self::Declare { .. } | Self::Probe { .. } | Self::Refuse(Refusal::OutcomeUnknown { .. }) => knows,
-            Self::Own | Self::Bid(_) | Self::Wait | Self::Replay(_) | Self::Refuse(_) => false,
+    pub fn with_local_execution(self, policy: &Policy, current: Option<&StoredRecord>, outcome_known: bool) -> Self {
+        let is_in_progress = match &self {
+            Self::TryClaim(Expect::OutcomeUnknown(_)) => true,
+            Self::MarkUnknown { .. } | Self::Probe { .. } | Self::Reject(Rejection::OutcomeUnknown { .. }) => {
+                outcome_known
+            }
+            Self::AlreadyClaimed | Self::TryClaim(_) | Self::Wait | Self::Replay(_) | Self::Reject(_) => false,
         };
-        match occupant {
-            Some(occupant) if is_doubt => in_flight(policy, occupant.record.began),
+        match current {
+            Some(current) if is_in_progress => on_in_flight(policy, current.record.started_at),
             Some(_) | None => self,
         }
     }
 }
 
-/// What is known at the end of an exchange.
+/// The result of forwarding a request to the upstream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A final head came, and with it or without it a body.
-    Answered {
-        /// The status.
+    /// The upstream sent a final status and headers. The body may be incomplete.
+    Responded {
+        /// The response status.
         status: StatusCode,
-        /// Whether the head carries `Retry-After`.
+        /// Whether the response has a `Retry-After` header.
         retry_after: bool,
-        /// What there is to keep. Its `status` is the one above.
-        answer: StoredResponse,
+        /// The storable part of the response, with the same status.
+        response: StoredResponse,
     },
-    /// Proof that the upstream never saw the request.
+    /// The request provably never reached the upstream.
     NotSent,
-    /// The upstream may have acted, and no final head came.
-    Lost(Doubt),
+    /// No final response arrived, and the upstream may have executed the request.
+    Lost(UnknownReason),
 }
 
-/// What is written down at the end of an exchange.
+/// The change to make to the record when an execution ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Settlement {
-    /// Executed, with this answer.
+    /// The request was executed. Store this response.
     Complete(StoredResponse),
-    /// Not executed; the key is free again.
+    /// The request was not executed. Release the claim.
     Release,
-    /// Unknown.
-    Doubt {
-        /// Why.
-        doubt: Doubt,
-        /// What the upstream said, for the operator.
-        kept: Option<StoredResponse>,
+    /// The request may have been executed. Mark the outcome as unknown.
+    Unknown {
+        /// Why the outcome is unknown.
+        reason: UnknownReason,
+        /// The upstream's response, if any, stored for the operator to inspect.
+        response: Option<StoredResponse>,
     },
 }
 
-/// Decides what is written down (CONTRACT §4). The status class comes first: size, streaming and completeness
-/// matter only where the answer is to be stored.
+/// Decides how to record the outcome of an execution.
+///
+/// A response is classified by its status, even if its body is too large, streamed or incomplete.
 #[must_use]
 pub fn settle(policy: &Policy, outcome: Outcome) -> Settlement {
     match outcome {
         Outcome::NotSent => Settlement::Release,
-        Outcome::Lost(doubt) => Settlement::Doubt { doubt, kept: None },
-        Outcome::Answered { status, retry_after, answer } => match policy.outcome.class(status, retry_after) {
-            StatusClass::Store => Settlement::Complete(answer),
+        Outcome::Lost(reason) => Settlement::Unknown { reason, response: None },
+        Outcome::Responded { status, retry_after, response } => match policy.outcome.class(status, retry_after) {
+            StatusClass::Store => Settlement::Complete(response),
             StatusClass::Release => Settlement::Release,
-            StatusClass::Unknown => Settlement::Doubt { doubt: Doubt::UpstreamSaid(status), kept: Some(answer) },
+            StatusClass::Unknown => {
+                Settlement::Unknown { reason: UnknownReason::UpstreamStatus(status), response: Some(response) }
+            }
         },
     }
 }
 
-/// Whether an answer must not be held back until it is complete: its stream has no end to wait for.
+/// Returns [`NotStored::Streamed`] if the response is an event stream, which may never end and must not be buffered.
 #[must_use]
-pub fn streams(headers: &HeaderMap) -> Option<NotKept> {
+pub fn streaming_reason(headers: &HeaderMap) -> Option<NotStored> {
     const EVENT_STREAM: &[u8] = b"text/event-stream";
     let value = headers.get(header::CONTENT_TYPE)?.as_bytes();
     let media_type = value.split(|&byte| byte == b';').next()?.trim_ascii();
-    media_type.eq_ignore_ascii_case(EVENT_STREAM).then_some(NotKept::Streamed)
+    media_type.eq_ignore_ascii_case(EVENT_STREAM).then_some(NotStored::Streamed)
 }
 
-/// How a store failed, as far as it matters to a bid.
+/// A store failure, classified by its effect on a claim attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreFailure {
-    /// The bid was refused by the store or never left the gate: certainly nothing was claimed.
+    /// No claim was created: the write was never sent, or the store rejected it.
     NotApplied,
-    /// Nothing was claimed, and old keys may be out of sight: whoever runs unprotected now may run one of them again.
-    Closed,
-    /// The bid may have landed.
-    InDoubt,
-    /// There is a record, and it cannot be read.
+    /// No claim was created, and existing records may be missing. Bypassing the store could repeat an earlier
+    /// execution.
+    ClaimsSuspended,
+    /// The claim may or may not have been written.
+    Indeterminate,
+    /// A record exists but cannot be decoded.
     Unreadable,
-    /// There is a record, and its answer has no room in memory at present.
-    NoRoom,
+    /// A record exists, but its response does not fit in the available memory budget.
+    MemoryLimit,
 }
 
-/// What a bidder does without a verdict of the store.
+/// How to handle a request after a store failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Degraded {
-    /// Refuse.
-    Refuse(Refusal),
-    /// Forward unprotected, and say so.
+pub enum Fallback {
+    /// Reject the request.
+    Reject(Rejection),
+    /// Forward the request unprotected, and mark the response as bypassed.
     Bypass,
 }
 
-/// Decides what a request meets whose claim could not be judged. Unreadable is never executed over.
+/// Decides how to handle a request whose claim attempt failed.
+///
+/// `store_down = "bypass"` applies only to [`StoreFailure::NotApplied`]. In particular, a key with an unreadable record
+/// is never executed.
 #[must_use]
-pub fn degrade(policy: &Policy, failure: StoreFailure) -> Degraded {
+pub fn on_store_failure(policy: &Policy, failure: StoreFailure) -> Fallback {
     match (failure, policy.store_down) {
-        (StoreFailure::NoRoom, _) => Degraded::Refuse(Refusal::Overloaded(Overload::BodyMemory)),
-        (StoreFailure::Unreadable, _) => Degraded::Refuse(Refusal::OutcomeUnknown { since: None }),
-        (StoreFailure::NotApplied, OnStoreDown::Bypass) => Degraded::Bypass,
-        (StoreFailure::NotApplied, OnStoreDown::Reject) | (StoreFailure::Closed | StoreFailure::InDoubt, _) => {
-            Degraded::Refuse(Refusal::StoreUnavailable)
+        (StoreFailure::MemoryLimit, _) => Fallback::Reject(Rejection::Overloaded(Overload::BodyMemory)),
+        (StoreFailure::Unreadable, _) => Fallback::Reject(Rejection::OutcomeUnknown { since: None }),
+        (StoreFailure::NotApplied, OnStoreDown::Bypass) => Fallback::Bypass,
+        (StoreFailure::NotApplied, OnStoreDown::Reject)
+        | (StoreFailure::ClaimsSuspended | StoreFailure::Indeterminate, _) => {
+            Fallback::Reject(Rejection::StoreUnavailable)
         }
     }
 }

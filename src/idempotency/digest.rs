@@ -1,37 +1,37 @@
-//! `Digest`: SHA-256 over a domain and length-prefixed parts, the one way in which the core hashes.
+//! Unambiguous SHA-256 hashing of structured data.
 //!
-//! Two different sequences of parts never feed the hash the same bytes: every part carries its length, every
-//! list its number of parts, and every use its own domain, which ends in a version. A change to what is hashed
-//! under a domain changes that version.
+//! Every part is prefixed with its length and every list with its count, so different sequences of parts never produce
+//! the same input. Each use has its own domain string ending in a version. Change that version when changing the data
+//! hashed under it.
 
 use sha2::{Digest as _, Sha256};
 
-/// A hash in the making.
+/// An incremental hash over length-prefixed parts.
 #[derive(Clone)]
 pub(crate) struct Digest(Sha256);
 
 impl Digest {
-    /// Starts a hash for one use, named by `domain`: `oncegate/cell/v1`, say.
+    /// Starts a hash with a domain separation string, such as `oncegate/fingerprint/v1`.
     pub(crate) fn new(domain: &str) -> Self {
         let mut digest = Self(Sha256::new());
         digest.part(domain.as_bytes());
         digest
     }
 
-    /// Adds one part.
+    /// Adds a length-prefixed byte string.
     pub(crate) fn part(&mut self, bytes: &[u8]) -> &mut Self {
         self.number(bytes.len());
         self.0.update(bytes);
         self
     }
 
-    /// Adds a number: how many parts follow, or which of several forms they have.
+    /// Adds a count or a variant tag.
     pub(crate) fn number(&mut self, number: usize) -> &mut Self {
         self.0.update((number as u64).to_be_bytes());
         self
     }
 
-    /// Adds a part that may be absent, which is something else than empty.
+    /// Adds an optional part. `None` hashes differently from an empty part.
     pub(crate) fn optional(&mut self, bytes: Option<&[u8]>) -> &mut Self {
         match bytes {
             Some(bytes) => self.number(1).part(bytes),
@@ -39,12 +39,12 @@ impl Digest {
         }
     }
 
-    /// Adds one part by its own hash: for what is large, and may one day be hashed while it streams past.
+    /// Adds the hash of `bytes` as a part. This format would allow a large body to be hashed while streaming.
     pub(crate) fn hashed(&mut self, bytes: &[u8]) -> &mut Self {
         self.part(&Sha256::digest(bytes))
     }
 
-    /// Adds a list of parts, its length first.
+    /// Adds the number of parts, then each part.
     pub(crate) fn list<'a>(&mut self, parts: impl ExactSizeIterator<Item = &'a [u8]>) -> &mut Self {
         self.number(parts.len());
         for part in parts {
@@ -53,7 +53,6 @@ impl Digest {
         self
     }
 
-    /// The hash.
     pub(crate) fn finish(self) -> [u8; 32] {
         self.0.finalize().into()
     }

@@ -1,4 +1,4 @@
-//! Bytes as people and stores read them.
+//! Fast lowercase hexadecimal formatting.
 
 use std::fmt;
 
@@ -12,23 +12,24 @@ const PAIRS: [[u8; 2]; 256] = {
     pairs
 };
 
-/// Bytes that are displayed in hex, lower case. Every operation on a store names its cell so, several times: the formatter of
-/// the standard library takes a hundred times as long.
+/// Displays bytes as lowercase hexadecimal.
+///
+/// Every store operation formats its record ID several times, and `{:02x}` is about a hundred times slower.
 #[derive(Clone, Copy, Debug)]
 pub struct Hex<'a>(pub &'a [u8]);
 
 impl Hex<'_> {
-    /// Writes them behind what is in `out`.
+    /// Appends the hexadecimal digits to `out`.
     ///
     /// # Errors
-    /// Those of `out`; a string has none.
+    /// Returns any error from `out`. Writing to a `String` cannot fail.
     pub fn write_to(self, out: &mut impl fmt::Write) -> fmt::Result {
         for bytes in self.0.chunks(32) {
             let mut text = [0; 64];
             for (pair, byte) in text.as_chunks_mut::<2>().0.iter_mut().zip(bytes) {
                 *pair = PAIRS[usize::from(*byte)];
             }
-            // It is ASCII.
+            // Hexadecimal digits are ASCII, so the conversion cannot fail.
             out.write_str(std::str::from_utf8(&text[..2 * bytes.len()]).unwrap_or_default())?;
         }
         Ok(())

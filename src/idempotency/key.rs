@@ -1,24 +1,25 @@
-//! `IdempotencyKey`: the key a client sent, parsed (CONTRACT §3.2, RFC 9651 §4.2.5). Cannot exist invalid.
+//! Parsing and validation of the `Idempotency-Key` header.
 
 use std::fmt;
 
 use http::HeaderMap;
 use sfv::{BareItemFromInput, KeyRef, Parser, visitor::ParameterVisitor};
 
-use super::{field::trim_ows, policy::KeyRules};
+use super::{header_value::trim_ows, policy::KeyRules};
 
-/// A valid key, unquoted. A secret: `Debug` does not show it.
+/// A validated, unquoted idempotency key. Keys are treated as secrets, so `Debug` omits the value.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct IdempotencyKey(String);
 
-/// Why a header is not a key.
+/// The reason a key header is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum KeyError {
-    /// More than one header line.
-    Twice,
-    /// A list, or a bare key with `" , ; \` in it, or a string with parameters or broken quoting.
+    /// The header appears more than once.
+    DuplicateHeader,
+    /// The value is a list, an unquoted key containing one of `" , ; \`, or a string with parameters or invalid
+    /// quoting.
     Malformed,
-    /// Nothing in it, or nothing but white space.
+    /// The key is empty or only whitespace.
     Empty,
     /// Longer than the route's `key.max_length`.
     TooLong {
@@ -32,23 +33,23 @@ pub enum KeyError {
 }
 
 impl IdempotencyKey {
-    /// The key of a request, `None` where the header is absent.
+    /// Returns the request's key, or `None` if the header is absent.
     ///
     /// # Errors
-    /// Why the header is not a key under `rules`.
-    pub fn find(headers: &HeaderMap, rules: &KeyRules) -> Result<Option<Self>, KeyError> {
-        let mut lines = headers.get_all(&rules.header).iter();
-        let Some(line) = lines.next() else { return Ok(None) };
-        if lines.next().is_some() {
-            return Err(KeyError::Twice);
+    /// Fails if the header is repeated, is malformed or violates `rules`.
+    pub fn from_headers(headers: &HeaderMap, rules: &KeyRules) -> Result<Option<Self>, KeyError> {
+        let mut values = headers.get_all(&rules.header).iter();
+        let Some(value) = values.next() else { return Ok(None) };
+        if values.next().is_some() {
+            return Err(KeyError::DuplicateHeader);
         }
-        Self::parse(line.as_bytes(), rules).map(Some)
+        Self::parse(value.as_bytes(), rules).map(Some)
     }
 
-    /// Parses one header value: a structured-field string, or a bare key with the same meaning.
+    /// Parses a header value: either a structured field string (RFC 9651 §4.2.5) or the same key without quotes.
     ///
     /// # Errors
-    /// Why it is not a key under `rules`.
+    /// Fails if the value is malformed or violates `rules`.
     pub fn parse(value: &[u8], rules: &KeyRules) -> Result<Self, KeyError> {
         let value = trim_ows(value);
         if !value.iter().all(|byte| matches!(byte, b' '..=b'~')) {
@@ -56,10 +57,10 @@ impl IdempotencyKey {
         }
         let key = match value.first() {
             None => return Err(KeyError::Empty),
-            Some(b'"') => quoted(value)?,
-            Some(_) => bare(value)?,
+            Some(b'"') => parse_quoted(value)?,
+            Some(_) => parse_bare(value)?,
         };
-        // A string of blanks tells no two operations apart; it is what an unfilled template sends.
+        // A blank key usually comes from an unfilled template, and would be shared by unrelated requests.
         if key.trim_ascii().is_empty() {
             return Err(KeyError::Empty);
         }
@@ -72,7 +73,7 @@ impl IdempotencyKey {
         Ok(Self(key))
     }
 
-    /// The key itself. For hashing and for the probe's path; never for a log.
+    /// Returns the key, for hashing and for the probe path. Do not log it.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -85,9 +86,9 @@ impl fmt::Debug for IdempotencyKey {
     }
 }
 
-/// A bare key: visible ASCII without the characters that would make it a list, a string or parameters.
-fn bare(value: &[u8]) -> Result<String, KeyError> {
-    // The reserved ones first: `a, b` is a list, not a key with a blank in it.
+/// Parses an unquoted key: visible ASCII except for the structured field delimiters.
+fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
+    // Check delimiters first, so that `a, b` is reported as a list and not for its space.
     if value.iter().any(|byte| matches!(byte, b'"' | b',' | b';' | b'\\')) {
         return Err(KeyError::Malformed);
     }
@@ -97,9 +98,9 @@ fn bare(value: &[u8]) -> Result<String, KeyError> {
     String::from_utf8(value.to_vec()).map_err(|_| KeyError::Charset)
 }
 
-/// The contents of a structured-field string without parameters (RFC 9651 §4.2.5). Parameters are refused and not
-/// dropped: a client that sends `"a";v=1` and `"a";v=2` may mean two keys.
-fn quoted(value: &[u8]) -> Result<String, KeyError> {
+/// Parses a structured field string (RFC 9651 §4.2.5). Parameters are rejected rather than ignored, because a client
+/// may intend `"a";v=1` and `"a";v=2` to be different keys.
+fn parse_quoted(value: &[u8]) -> Result<String, KeyError> {
     let string = |item: BareItemFromInput<'_>| match item {
         BareItemFromInput::String(text) => Ok(NoParameters(text.as_str().to_owned())),
         BareItemFromInput::Decimal(_)
@@ -113,7 +114,7 @@ fn quoted(value: &[u8]) -> Result<String, KeyError> {
     Parser::new(value).parse_item_with_visitor(string).map_err(|_| KeyError::Malformed)
 }
 
-/// An item's value, on the condition that no parameter follows.
+/// A visitor that returns the item's value, and fails if the item has parameters.
 struct NoParameters(String);
 
 impl<'de> ParameterVisitor<'de> for NoParameters {

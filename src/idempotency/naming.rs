@@ -1,8 +1,8 @@
-//! What decides the names of cells, as a digest: gates that share a store must agree on it (CONTRACT §6).
+//! A digest of the settings that determine record IDs.
 //!
-//! Two gates that name cells differently do not find each other's keys, and a retry that comes to the other one is
-//! executed again. The fingerprint is not part of it: a change there is a 422, never an execution. Not here: what
-//! follows from a disagreement (`store::agreement`).
+//! Instances that share a store must derive the same ID for the same request. Otherwise a retry that reaches another
+//! instance finds no record and executes again. `store::config_check` compares digests to detect this. Fingerprint
+//! settings are excluded, because a difference there causes a 422 and never a second execution.
 
 use std::fmt;
 
@@ -16,28 +16,28 @@ use super::{
 const DOMAIN: &str = "oncegate/naming/v1";
 const ROUTE_DOMAIN: &str = "oncegate/naming-route/v1";
 
-/// A digest of everything that decides names.
+/// A hash of every setting that affects record IDs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct NamingDigest(pub [u8; 32]);
 
 impl fmt::Debug for NamingDigest {
-    /// The first four bytes in hex: enough to tell two configurations apart in a log.
+    /// Shows the first four bytes, which is enough to distinguish configurations in a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [a, b, c, d, ..] = self.0;
         write!(f, "naming:{a:02x}{b:02x}{c:02x}{d:02x}")
     }
 }
 
-/// What of one route's rules decides names: whose key it is, and where the key is.
+/// The route settings that affect record IDs: the scope sources and the key header.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Rules<'a> {
-    /// Sorted, each once: the order in a configuration does not count.
+struct NamingRules<'a> {
+    /// Sorted and deduplicated, so that the order in the configuration is irrelevant.
     scope: Vec<(&'static str, &'a str)>,
     header: &'a str,
 }
 
-impl<'a> Rules<'a> {
-    fn of(policy: &'a Policy) -> Self {
+impl<'a> NamingRules<'a> {
+    fn from_policy(policy: &'a Policy) -> Self {
         fn pair(source: &ScopeSource) -> (&'static str, &str) {
             (source.kind(), source.name())
         }
@@ -56,32 +56,33 @@ impl<'a> Rules<'a> {
     }
 }
 
-/// One route, as far as it decides which requests are named by its rules.
+/// A route's input to the [`NamingDigest`]: the requests it matches and its policy.
 #[derive(Clone, Debug)]
 pub struct NamingRoute<'a> {
-    /// `host` as written; empty for any.
+    /// The host pattern, or an empty string for any host.
     pub host: String,
-    /// `path` as written.
+    /// The path template, as configured.
     pub path: &'a str,
-    /// `ignore_case`
+    /// Whether the path is matched case-insensitively.
     pub ignore_case: bool,
-    /// The methods, and the rules.
+    /// The policy, which supplies the methods, scope sources and key header.
     pub policy: &'a Policy,
 }
 
-/// Whether a key that comes under `one` would have another name under `other`.
+/// Returns whether the two policies can derive different record IDs for the same request.
 #[must_use]
 pub fn differs(one: &Policy, other: &Policy) -> bool {
-    Rules::of(one) != Rules::of(other)
+    NamingRules::from_policy(one) != NamingRules::from_policy(other)
 }
 
 impl NamingDigest {
-    /// The digest of a configuration: its namespace, the rules of its `[defaults]`, and `routes`, all that keep any
-    /// request from being named by the defaults or from being kept from it. Their order does not count, but where it
-    /// decides which of two takes a request: `ties` has the places of such pairs, the one that comes first first.
-    /// `key_id` is of the key under which names are hashed, if there is one.
+    /// Computes the digest of a configuration.
+    ///
+    /// `routes` holds the routes that derive IDs differently from `defaults`, and the routes that overlap with those.
+    /// Their order is ignored, except for `ties`: the `(earlier, later)` index pairs for which file order decides the
+    /// match. `key_id` identifies the key with which record IDs are hashed, if any.
     #[must_use]
-    pub fn of(
+    pub fn compute(
         namespace: &str,
         key_id: Option<&[u8]>,
         defaults: &Policy,
@@ -90,7 +91,7 @@ impl NamingDigest {
     ) -> Self {
         let mut digest = Digest::new(DOMAIN);
         digest.part(namespace.as_bytes()).optional(key_id);
-        Rules::of(defaults).add_to(&mut digest);
+        NamingRules::from_policy(defaults).add_to(&mut digest);
 
         let hashes: Vec<_> = routes.iter().map(NamingRoute::hash).collect();
         let mut sorted = hashes.clone();
@@ -116,7 +117,7 @@ impl NamingRoute<'_> {
         methods.sort_unstable();
         methods.dedup();
         digest.list(methods.into_iter());
-        Rules::of(self.policy).add_to(&mut digest);
+        NamingRules::from_policy(self.policy).add_to(&mut digest);
         digest.finish()
     }
 }

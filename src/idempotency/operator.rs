@@ -1,158 +1,168 @@
-//! What an operator may do to a record, and how a verdict of theirs, or of a probe, is told apart from a claimant's later.
+//! Rules for resolving and releasing records by hand, and for checking a late outcome against a resolution.
 //!
-//! Only what is doubtful can be resolved. What is completed or doubtful can be released; a live claim, and what cannot
-//! be read, only by force. Not here: who is an operator, and what they are told (`admin`).
+//! Only an unknown outcome can be resolved. Completed and unknown records can be released. Releasing a live claim or an
+//! unreadable record requires `force`.
 
 use super::{
-    cell::{Expect, Write},
-    record::{ClaimToken, Occupant, Record, State},
-    response::{NotKept, StoredBody, StoredResponse},
+    record::{ClaimToken, Record, State, StoredRecord},
+    response::{NotStored, StoredBody, StoredResponse},
+    swap::{Expect, Write},
 };
 
-/// What an operator wants.
+/// A change that an operator requests through the admin API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Act {
-    /// Say what became of a doubtful operation.
-    Resolve(Finding),
-    /// Free the key, whatever became of the operation.
+pub enum OperatorAction {
+    /// Sets the result of an operation whose outcome is unknown.
+    Resolve(Resolution),
+    /// Deletes the record, so that the key can execute again.
     Release {
-        /// Even from a live claim, or what cannot be read.
+        /// Whether to also release a live claim or an unreadable record.
         force: bool,
     },
 }
 
-/// What an operator has found out.
+/// The actual outcome of an operation, as determined by an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Finding {
-    /// The upstream has not acted, and will not: the key is free again.
+pub enum Resolution {
+    /// The upstream did not and will not execute the request. The key becomes free.
     NotExecuted,
-    /// The upstream has acted. Retries get this answer, or are told that there is none.
+    /// The upstream executed the request. Retries receive this response, or `answer-not-kept` if there is none.
     Executed(Option<StoredResponse>),
 }
 
-/// What is in the cell.
+/// The result of reading the record that an action applies to.
 #[derive(Clone, Copy, Debug)]
-pub enum Found<'a> {
-    /// Nothing.
-    Nothing,
-    /// Something that cannot be read.
-    Unreadable,
-    /// This.
-    Record(&'a Occupant),
-}
-
-/// Why an act is not possible.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Denied {
+pub enum Lookup<'a> {
     /// There is no record.
-    Nothing,
-    /// The claim is alive: its gate will write the outcome down. Only a release by force ends it.
-    Running,
-    /// The outcome is known: there is nothing to resolve.
-    Known,
-    /// It cannot be read. Only a release by force removes it.
+    NotFound,
+    /// The record cannot be decoded.
+    Unreadable,
+    /// The current record.
+    Record(&'a StoredRecord),
+}
+
+/// The reason an operator action is not allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ActionError {
+    /// There is no record.
+    NotFound,
+    /// The claim is live and its holder will store the outcome. Only a forced release is allowed.
+    InProgress,
+    /// The record is completed, so there is nothing to resolve.
+    AlreadyCompleted,
+    /// The record cannot be decoded. Only a forced release is allowed.
     Unreadable,
 }
 
-/// The swap that does what is wanted, or why there is none. A live claim that is to be released by force is first put into
-/// doubt, which its claimant does not renew; then it is emptied as what it is. `token` is a fresh
-/// [`ClaimToken::of_judge`]: under it a late outcome of the claimant meets somebody else's record, and shows whether the
-/// operator was right.
+/// Returns the swap that performs `action`.
+///
+/// A forced release of a live claim takes two calls. The first marks the record unknown, which stops its holder from
+/// renewing it, and the second deletes it.
+///
+/// `token` must be a fresh [`ClaimToken::for_resolver`]. It is stored in a resolved record, so that a late outcome from
+/// the original holder conflicts and can be compared with the resolution.
 ///
 /// # Errors
-/// See [`Denied`].
-pub fn decide(act: &Act, found: Found<'_>, token: ClaimToken) -> Result<(Expect, Write), Denied> {
-    let occupant = match found {
-        Found::Nothing => return Err(Denied::Nothing),
-        Found::Unreadable => {
-            return match act {
-                Act::Release { force: true } => Ok((Expect::Unreadable, Write::Clear)),
-                Act::Release { force: false } | Act::Resolve(_) => Err(Denied::Unreadable),
+/// Fails if the record's state does not allow the action.
+pub fn decide(action: &OperatorAction, lookup: Lookup<'_>, token: ClaimToken) -> Result<(Expect, Write), ActionError> {
+    let current = match lookup {
+        Lookup::NotFound => return Err(ActionError::NotFound),
+        Lookup::Unreadable => {
+            return match action {
+                OperatorAction::Release { force: true } => Ok((Expect::Unreadable, Write::Delete)),
+                OperatorAction::Release { force: false } | OperatorAction::Resolve(_) => Err(ActionError::Unreadable),
             };
         }
-        Found::Record(occupant) => occupant,
+        Lookup::Record(current) => current,
     };
-    let record = &occupant.record;
-    // The expectation says no more than what was seen: an outcome that came in between is not covered.
-    let doubtful = occupant.is_doubtful();
-    match (act, &record.state) {
-        (Act::Resolve(Finding::NotExecuted), _) if doubtful => Ok((Expect::Doubtful(record.token), Write::Clear)),
-        (Act::Resolve(Finding::Executed(answer)), _) if doubtful => {
-            let answer = answer.clone().unwrap_or(StoredResponse {
+    let record = &current.record;
+    // Each precondition matches the state that was read, so a response stored in the meantime is never overwritten.
+    let outcome_unknown = current.is_outcome_unknown();
+    match (action, &record.state) {
+        (OperatorAction::Resolve(Resolution::NotExecuted), _) if outcome_unknown => {
+            Ok((Expect::OutcomeUnknown(record.token), Write::Delete))
+        }
+        (OperatorAction::Resolve(Resolution::Executed(response)), _) if outcome_unknown => {
+            let response = response.clone().unwrap_or(StoredResponse {
                 status: None,
                 headers: Vec::new(),
-                body: StoredBody::NotKept(NotKept::Resolved),
+                body: StoredBody::NotStored(NotStored::Resolved),
             });
-            Ok((Expect::Doubtful(record.token), Write::Complete(record.resolved(token, answer))))
+            Ok((Expect::OutcomeUnknown(record.token), Write::Complete(record.resolved(token, response))))
         }
-        (Act::Resolve(_), State::Completed(_)) => Err(Denied::Known),
-        (Act::Resolve(_), State::Claimed | State::Unknown { .. }) => Err(Denied::Running),
-        (Act::Release { .. }, State::Completed(_)) => Ok((Expect::Occupied(record.token), Write::Clear)),
-        (Act::Release { .. }, _) if doubtful => Ok((Expect::Doubtful(record.token), Write::Clear)),
-        (Act::Release { force: true }, State::Claimed | State::Unknown { .. }) => {
-            Ok((Expect::HeldBy(record.token), Write::Doubt(record.lapsed())))
+        (OperatorAction::Resolve(_), State::Completed(_)) => Err(ActionError::AlreadyCompleted),
+        (OperatorAction::Resolve(_), State::Claimed | State::Unknown { .. }) => Err(ActionError::InProgress),
+        (OperatorAction::Release { .. }, State::Completed(_)) => Ok((Expect::AnyState(record.token), Write::Delete)),
+        (OperatorAction::Release { .. }, _) if outcome_unknown => {
+            Ok((Expect::OutcomeUnknown(record.token), Write::Delete))
         }
-        (Act::Release { force: false }, State::Claimed | State::Unknown { .. }) => Err(Denied::Running),
+        (OperatorAction::Release { force: true }, State::Claimed | State::Unknown { .. }) => {
+            Ok((Expect::HeldBy(record.token), Write::MarkUnknown(record.with_lease_expired())))
+        }
+        (OperatorAction::Release { force: false }, State::Claimed | State::Unknown { .. }) => {
+            Err(ActionError::InProgress)
+        }
     }
 }
 
-/// What an outcome shows that comes when somebody else has changed the cell meanwhile.
+/// The significance of an outcome that arrives after its record was resolved or claimed by another request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Late {
-    /// Nothing that contradicts what is on record.
+pub enum LateOutcome {
+    /// The outcome does not contradict the record.
     Consistent,
-    /// Nothing was executed, and this judge had said that it was: retries are told so, wrongly.
-    NotExecutedAfterAll(Judge),
-    /// Executed, but with another answer than this judge had written down and retries were given.
-    AnsweredOtherwise(Judge),
-    /// Somebody else has claimed the key, and this execution ran, or may have: the operation may have run twice.
+    /// The request was not executed, but the record was resolved as executed. Retries receive the wrong result.
+    WronglyMarkedExecuted(Resolver),
+    /// The request was executed, but its response differs from the resolved response that retries receive.
+    ResponseDiffers(Resolver),
+    /// Another request claimed the key, and this one was or may have been executed too.
     MayHaveRunTwice,
 }
 
-/// Compares the outcome that a claimant would have `written` with what it found in its cell instead.
+/// Compares a claim holder's final `write` with the `current` record that it conflicted with.
 #[must_use]
-pub fn judge_late(written: &Write, instead: &Record) -> Late {
-    let judge = instead.token.judge();
-    match (written, judge) {
-        (Write::Clear, Some(judge)) => Late::NotExecutedAfterAll(judge),
-        // This one was not executed: whoever claimed the key meanwhile runs it for the first time.
-        (Write::Clear | Write::Restore(_) | Write::Hold(_) | Write::Renew(_), _) => Late::Consistent,
-        // Its own record, if others have found out about it.
-        (Write::Doubt(_), Some(_)) => Late::Consistent,
-        (Write::Doubt(record), None) if record.token == instead.token => Late::Consistent,
-        (Write::Complete(record), Some(judge)) => match (&record.state, &instead.state) {
-            (State::Completed(real), State::Completed(told)) if told.status.is_some() && !is_same(real, told) => {
-                Late::AnsweredOtherwise(judge)
+pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
+    let resolver = current.token.resolver();
+    match (write, resolver) {
+        (Write::Delete, Some(resolver)) => LateOutcome::WronglyMarkedExecuted(resolver),
+        // This request was not executed, so it cannot duplicate a later claim's execution.
+        (Write::Delete | Write::Restore(_) | Write::Claim(_) | Write::Renew(_), _) => LateOutcome::Consistent,
+        // An unknown outcome cannot contradict a resolution.
+        (Write::MarkUnknown(_), Some(_)) => LateOutcome::Consistent,
+        (Write::MarkUnknown(record), None) if record.token == current.token => LateOutcome::Consistent,
+        (Write::Complete(record), Some(resolver)) => match (&record.state, &current.state) {
+            (State::Completed(actual), State::Completed(resolved))
+                if resolved.status.is_some() && !same_status_and_body(actual, resolved) =>
+            {
+                LateOutcome::ResponseDiffers(resolver)
             }
-            _ => Late::Consistent,
+            _ => LateOutcome::Consistent,
         },
-        (Write::Doubt(_) | Write::Complete(_), None) => Late::MayHaveRunTwice,
+        (Write::MarkUnknown(_) | Write::Complete(_), None) => LateOutcome::MayHaveRunTwice,
     }
 }
 
-/// Whether a client cannot tell the two apart but by their header lines, of which an operator gives one at most, and a
-/// probe those of another resource.
-fn is_same(real: &StoredResponse, told: &StoredResponse) -> bool {
+/// Headers are ignored: an operator supplies at most one, and a probe's headers belong to a different resource.
+fn same_status_and_body(actual: &StoredResponse, resolved: &StoredResponse) -> bool {
     let body = |response: &StoredResponse| match &response.body {
-        StoredBody::Whole { bytes, .. } => Some(bytes.clone()),
-        StoredBody::NotKept(_) | StoredBody::Unread => None,
+        StoredBody::Full { bytes, .. } => Some(bytes.clone()),
+        StoredBody::NotStored(_) | StoredBody::NotLoaded => None,
     };
-    real.status == told.status && body(real) == body(told)
+    actual.status == resolved.status && body(actual) == body(resolved)
 }
 
-/// Who finds out about an operation in its claimant's place.
+/// The source of a resolution for an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Judge {
-    /// A person, through the admin listener.
+pub enum Resolver {
+    /// An operator, through the admin API.
     Operator,
-    /// The upstream, when a probe asked it.
+    /// A probe of the upstream.
     Probe,
 }
 
-impl Judge {
-    /// What the token of a record begins with that they have decided about. One claimant in 2^32 draws it, too: no rule
-    /// goes by it, only what a late outcome is called in the log.
-    fn mark(self) -> [u8; 4] {
+impl Resolver {
+    /// Returns the prefix that marks this resolver's tokens. A random token matches it with probability 2^-32, so it is
+    /// used only for reporting and never for a safety decision.
+    fn token_prefix(self) -> [u8; 4] {
         match self {
             Self::Operator => *b"oper",
             Self::Probe => *b"prob",
@@ -160,8 +170,8 @@ impl Judge {
     }
 }
 
-impl std::fmt::Display for Judge {
-    /// With its article, as a sentence needs it.
+impl std::fmt::Display for Resolver {
+    /// Includes the article, for use in log messages.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Operator => "an operator",
@@ -171,20 +181,20 @@ impl std::fmt::Display for Judge {
 }
 
 impl ClaimToken {
-    /// A token for a record that `judge` has decided about. `random` makes it unlike every other.
+    /// Returns a token for a record resolved by `resolver`. `random` makes it unique.
     #[must_use]
-    pub fn of_judge(judge: Judge, random: [u8; 12]) -> Self {
+    pub fn for_resolver(resolver: Resolver, random: [u8; 12]) -> Self {
         let mut token = [0; 16];
-        let (mark, rest) = token.split_at_mut(judge.mark().len());
-        mark.copy_from_slice(&judge.mark());
+        let (prefix, rest) = token.split_at_mut(resolver.token_prefix().len());
+        prefix.copy_from_slice(&resolver.token_prefix());
         rest.copy_from_slice(&random);
         Self(token)
     }
 
-    /// Whose it is, if it is one of those.
+    /// Returns the resolver, if the token was created by [`for_resolver`](Self::for_resolver).
     #[must_use]
-    pub fn judge(self) -> Option<Judge> {
-        [Judge::Operator, Judge::Probe].into_iter().find(|judge| self.0.starts_with(&judge.mark()))
+    pub fn resolver(self) -> Option<Resolver> {
+        [Resolver::Operator, Resolver::Probe].into_iter().find(|resolver| self.0.starts_with(&resolver.token_prefix()))
     }
 }
 

@@ -1,4 +1,4 @@
-//! `Policy`: one route's rules as plain, resolved data. Parsed by `config`, obeyed everywhere else.
+//! Per-route idempotency settings, as resolved from the configuration.
 
 use std::{fmt, time::Duration};
 
@@ -7,48 +7,50 @@ use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
 use super::probe::ProbePlan;
 pub use super::status::{StatusClass, StatusClasses, StatusConflict, StatusPattern};
 
-/// One route's rules.
+/// The idempotency settings of one route.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
-    /// Whether anything is protected at all.
+    /// Whether the route is enforced, observed or unprotected.
     pub mode: Mode,
     /// The methods that are protected.
     pub methods: Vec<Method>,
-    /// What a key is.
+    /// Where to find the key and how to validate it.
     pub key: KeyRules,
-    /// Whose key it is.
+    /// How to identify the caller.
     pub scope: ScopeRules,
-    /// Which request it is.
+    /// Which parts of a request must match in a retry.
     pub fingerprint: FingerprintRules,
-    /// What a duplicate meets while the first request runs.
+    /// How to handle a duplicate while the first request is executing.
     pub in_flight: InFlight,
-    /// How long a claim holds without renewal.
+    /// How long a claim stays valid without renewal.
     pub lease: Duration,
-    /// How long a record lives.
+    /// How long a record is stored after its last write.
     pub retention: Duration,
-    /// What a retry of an operation with unknown outcome meets.
+    /// How to handle a retry when the outcome is unknown.
     pub unknown: OnUnknown,
-    /// What an answer's status proves.
+    /// Which response statuses store the response, release the key or leave the outcome unknown.
     pub outcome: StatusClasses,
-    /// The status of `key-reused`: 422, or 409 where the API documented that.
+    /// The status of a `key-reused` response: 422 or 409.
     pub mismatch_status: StatusCode,
     /// The largest protected request body, in bytes.
     pub max_request_body: u64,
-    /// The largest answer that is kept for replay, in bytes.
+    /// The largest response body that is stored for replay, in bytes.
     pub max_response_body: u64,
-    /// Which header fields a replay repeats.
+    /// Header filtering and authorization for replays.
     pub replay: ReplayRules,
-    /// How many executions may run at one time; 0 is no limit.
+    /// The maximum number of concurrent executions, or 0 for no limit.
     pub max_executions: usize,
-    /// What to do when the store cannot be asked.
+    /// How to handle requests while the store is unavailable.
     pub store_down: OnStoreDown,
 }
 
 impl Policy {
-    /// Whether `method` is among the protected ones. Methods are told apart by their letters (RFC 9110 §9.1); but there are
-    /// servers for which `post` is `POST`, and it must not walk around a key there.
+    /// Returns whether `method` is one of the protected methods, ignoring case.
+    ///
+    /// Methods are case-sensitive (RFC 9110 §9.1), but some servers treat `post` as `POST`, which must not bypass
+    /// protection.
     #[must_use]
-    pub fn lists(&self, method: &Method) -> bool {
+    pub fn has_method(&self, method: &Method) -> bool {
         self.methods.iter().any(|listed| listed.as_str().eq_ignore_ascii_case(method.as_str()))
     }
 }
@@ -56,18 +58,18 @@ impl Policy {
 /// Whether a route is protected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// CONTRACT §3 in full.
+    /// Deduplicate requests by key.
     Enforce,
-    /// Nothing is added or removed; what would have happened is counted ([`shadow`](super::shadow)).
+    /// Forward every request, and count the decisions that enforce mode would make. See [`shadow`](super::shadow).
     Shadow,
-    /// Nothing is added, removed or remembered.
+    /// Forward every request and store nothing.
     Off,
 }
 
 impl Mode {
-    /// The word for it, as a configuration spells it.
+    /// Returns the value used in the configuration.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Enforce => "enforce",
             Self::Shadow => "shadow",
@@ -76,20 +78,20 @@ impl Mode {
     }
 }
 
-/// What is accepted as a key (CONTRACT §3.2).
+/// The location and format of the idempotency key.
 #[derive(Clone, Debug, PartialEq)]
 pub struct KeyRules {
-    /// The header field that carries it.
+    /// The header that contains the key.
     pub header: HeaderName,
-    /// Whether a request without a key is refused.
+    /// Whether a request without a key is rejected.
     pub required: bool,
     /// The longest key, in bytes after unquoting.
     pub max_length: usize,
-    /// What the whole key must match, if anything.
+    /// An optional pattern that the whole key must match.
     pub pattern: Option<KeyPattern>,
 }
 
-/// A regular expression that a key must match as a whole.
+/// A regular expression that must match the whole key.
 #[derive(Clone, Debug)]
 pub struct KeyPattern {
     source: String,
@@ -97,26 +99,27 @@ pub struct KeyPattern {
 }
 
 impl KeyPattern {
-    /// Compiles `source` (syntax of the `regex` crate), anchored at both ends.
+    /// Compiles `source` (in `regex` crate syntax), anchored at both ends.
     ///
     /// # Errors
-    /// The regular expression's own error, which shows the place in `source`.
+    /// Fails if `source` is not a valid regular expression.
     pub fn new(source: &str) -> Result<Self, regex::Error> {
-        // Compiled alone first: `a)(b` is only valid inside the anchoring group.
+        // Validate the pattern alone first, because `a)(b` would be valid inside the anchoring group.
         regex::Regex::new(source)?;
-        // A comment in verbose mode (`(?x) … # …`) would swallow the closing bracket: there it needs its own line.
+        // In verbose mode (`(?x)`), a trailing `#` comment would include the closing parenthesis. Retry with a newline
+        // before it.
         let anchored = regex::Regex::new(&format!(r"\A(?:{source})\z"))
             .or_else(|_| regex::Regex::new(&format!("\\A(?:{source}\n)\\z")))?;
         Ok(Self { source: source.to_owned(), anchored })
     }
 
-    /// Whether the whole of `key` matches.
+    /// Returns whether the whole of `key` matches.
     #[must_use]
     pub fn matches(&self, key: &str) -> bool {
         self.anchored.is_match(key)
     }
 
-    /// The expression as configured.
+    /// Returns the pattern as configured.
     #[must_use]
     pub fn source(&self) -> &str {
         &self.source
@@ -129,36 +132,35 @@ impl PartialEq for KeyPattern {
     }
 }
 
-/// Who the caller is (CONTRACT §3.4).
+/// How a route identifies callers. Each caller has a separate key space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScopeRules {
-    /// The sources of identity, all that are present taken together. Empty: one scope for all.
+    /// The sources of identity. All that are present are combined. If the list is empty, all requests share one scope.
     pub sources: Vec<ScopeSource>,
-    /// What a request without any source is.
+    /// How to handle a request that has none of the sources.
     pub anonymous: Anonymous,
 }
 
 impl ScopeRules {
-    /// Whether a caller is named by a token that must be verified.
+    /// Returns whether the scope requires a verified JWT.
     #[must_use]
-    pub fn want_a_token(&self) -> bool {
+    pub fn requires_jwt(&self) -> bool {
         self.sources.iter().any(|source| matches!(source, ScopeSource::Jwt(_)))
     }
 }
 
-/// One place where a caller's credential may be.
+/// A part of a request that identifies the caller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ScopeSource {
-    /// `header:NAME`
+    /// `header:NAME`: a credential in a request header.
     Header(HeaderNameOrd),
     /// `cookie:NAME`; cookie names are case-sensitive (RFC 6265).
     Cookie(String),
-    /// `trusted-header:NAME`: a user's name, set by a proxy in front. What anybody else says there is taken away before
-    /// a request is judged.
+    /// `trusted-header:NAME`: a user ID set by a trusted proxy. The header is removed if any other peer sends it.
     TrustedHeader(HeaderNameOrd),
-    /// `jwt:CLAIM`: a claim of the Bearer token, once that is verified.
+    /// `jwt:CLAIM`: a claim of the verified Bearer token.
     Jwt(String),
-    /// `client-cert`: whom the verified certificate of the client's connection names.
+    /// `client-cert`: the identity in the verified TLS client certificate.
     ClientCert,
 }
 
@@ -179,7 +181,7 @@ impl Ord for HeaderNameOrd {
 }
 
 impl ScopeSource {
-    /// Its kind: what stands before the colon in a configuration.
+    /// Returns the part before the colon in the configuration, such as `header`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -191,7 +193,7 @@ impl ScopeSource {
         }
     }
 
-    /// Its name; that of a header in lower case.
+    /// Returns the header, cookie or claim name. Header names are lowercase.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -203,7 +205,7 @@ impl ScopeSource {
 }
 
 impl fmt::Display for ScopeSource {
-    /// As the configuration spells it.
+    /// Uses the configuration syntax.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ClientCert => f.write_str(self.kind()),
@@ -214,105 +216,106 @@ impl fmt::Display for ScopeSource {
     }
 }
 
-/// What a request is that carries none of the scope sources.
+/// How to handle a request that has none of the scope sources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Anonymous {
-    /// Refused: 400 `caller-unknown`.
+    /// Respond with 400 `caller-unknown`.
     Reject,
-    /// All such requests are one caller, unless they carry a cookie.
+    /// Treat all such requests as one caller. Requests with a cookie are still rejected, because it may identify a
+    /// user.
     Share,
 }
 
-/// Which parts of a request make it the same request (CONTRACT §3.5).
+/// The configurable parts of the request fingerprint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FingerprintRules {
-    /// How the body is read.
-    pub body: BodyForm,
-    /// Parts of the body that do not count: JSON Pointers for `Json`, field names for `Form`.
+    /// How the body is normalized before hashing.
+    pub body: BodyFormat,
+    /// Parts of the body to exclude: JSON Pointers for `Json`, field names for `Form`.
     pub ignore: Vec<String>,
-    /// Further header fields that count.
+    /// Additional headers to include.
     pub headers: Vec<HeaderName>,
 }
 
 /// How a body is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BodyForm {
+pub enum BodyFormat {
     /// Byte for byte.
     Raw,
-    /// Member order and white space ignored, number tokens byte for byte.
+    /// Ignores member order and whitespace. Numbers must match byte for byte.
     Json,
-    /// Decoded pairs, stable-sorted by name.
+    /// Compares decoded fields, stably sorted by name.
     Form,
-    /// Parts without the boundary.
+    /// Compares the parts and ignores the boundary.
     Multipart,
-    /// Not at all.
+    /// Ignores the body.
     None,
 }
 
-/// What a duplicate meets while the first request runs.
+/// How to handle a duplicate while the first request is executing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InFlight {
-    /// 409 at once.
+    /// Respond with 409 immediately.
     Reject,
-    /// Waits for the first request's end.
+    /// Wait for the first request to finish.
     Wait {
-        /// At most this long, then 409.
-        at_most: Duration,
+        /// How long to wait before responding with 409.
+        timeout: Duration,
     },
 }
 
 impl InFlight {
-    /// How long a duplicate may wait; zero where it may not.
+    /// Returns how long a duplicate may wait, which is zero for `Reject`.
     #[must_use]
-    pub fn patience(self) -> Duration {
+    pub fn wait_timeout(self) -> Duration {
         match self {
             Self::Reject => Duration::ZERO,
-            Self::Wait { at_most } => at_most,
+            Self::Wait { timeout } => timeout,
         }
     }
 }
 
-/// What a retry of a doubtful operation meets.
+/// How to handle a retry when the outcome of the first request is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OnUnknown {
-    /// 409 `outcome-unknown`.
+    /// Respond with 409 `outcome-unknown`.
     Hold,
-    /// The retry takes the claim over.
+    /// Take over the claim and execute again.
     Retry,
-    /// The upstream is asked what became of it.
+    /// Query the upstream for the outcome.
     Probe(ProbePlan),
 }
 
-/// What to do when the store cannot be asked and nothing was claimed.
+/// How to handle a request when the store is unavailable and no claim was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnStoreDown {
-    /// 503 `store-unavailable`.
+    /// Respond with 503 `store-unavailable`.
     Reject,
-    /// Forward unprotected, and say so.
+    /// Forward the request unprotected, and mark the response as bypassed.
     Bypass,
 }
 
-/// Which header fields a replay repeats, on top of the built-in rules.
+/// Header filtering and authorization for replayed responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplayRules {
-    /// Not repeated.
+    /// Headers to omit, in addition to the built-in list.
     pub drop_headers: Vec<HeaderName>,
-    /// Repeated although the built-in rules would drop them.
+    /// Headers to replay even though the built-in list omits them.
     pub keep_headers: Vec<HeaderName>,
-    /// What the upstream is asked first, in the caller's name; `None`: nothing.
-    pub authorize: Option<Question>,
+    /// An optional upstream request that checks the caller's credentials before each replay.
+    pub authorize: Option<AuthorizeRequest>,
 }
 
-/// A request without a body, whose status says yes (2xx) or no (`GET /me`).
+/// A bodiless request, such as `GET /me`, that authorizes a replay if the upstream responds with 2xx.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct AuthorizeRequest {
     /// `GET` or `HEAD`.
     pub method: Method,
     /// Path and query.
     pub target: PathAndQuery,
 }
 
-impl fmt::Display for Question {
+impl fmt::Display for AuthorizeRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.target)
     }

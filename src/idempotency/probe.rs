@@ -1,5 +1,6 @@
-//! `ProbePlan`: how the upstream is asked about an operation whose outcome nobody knows, and what its word is worth
-//! (CONTRACT §4). Pure; the asking is the proxy's.
+//! Probe settings: how to query the upstream about an unknown outcome, and how to interpret the response.
+//!
+//! `proxy::probe` sends the request.
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -7,86 +8,87 @@ use http::StatusCode;
 
 use super::{key::IdempotencyKey, policy::StatusPattern};
 
-/// How the upstream is asked (`probe`).
+/// A route's `probe` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbePlan {
-    /// What is asked for, with `GET`.
+    /// The target of the `GET` request.
     pub path: ProbePath,
-    /// The statuses that say: it was executed, and this is its answer.
+    /// Statuses meaning that the operation was executed. The probe's response is stored for replay.
     pub executed: Vec<StatusPattern>,
-    /// The statuses that say: it was not executed. Believed once the record has been doubtful for `settle`.
+    /// Statuses meaning that the operation was not executed. They are trusted only after the outcome has been unknown
+    /// for `settle`.
     pub not_executed: Vec<StatusPattern>,
-    /// The longest time the upstream may still work on a request whose connection is gone.
+    /// The longest time for which the upstream may keep processing a request after its connection closes.
     pub settle: Duration,
 }
 
-/// What a status says of the operation.
+/// The meaning of a probe's response status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Word {
-    /// It was executed.
+pub enum ProbeResult {
+    /// The operation was executed.
     Executed,
-    /// It was not, as far as the upstream knows at this moment.
+    /// The operation has not been executed so far.
     NotExecuted,
-    /// Nothing.
-    Nothing,
+    /// The status is in neither list.
+    Inconclusive,
 }
 
 impl ProbePlan {
-    /// What an answer with `status` says.
+    /// Returns the meaning of a probe response with `status`.
     #[must_use]
-    pub fn word(&self, status: StatusCode) -> Word {
-        let says = |list: &[StatusPattern]| list.iter().any(|pattern| pattern.covers(status.as_u16()));
-        if says(&self.executed) {
-            Word::Executed
-        } else if says(&self.not_executed) {
-            Word::NotExecuted
+    pub fn classify(&self, status: StatusCode) -> ProbeResult {
+        let is_listed = |list: &[StatusPattern]| list.iter().any(|pattern| pattern.covers(status.as_u16()));
+        if is_listed(&self.executed) {
+            ProbeResult::Executed
+        } else if is_listed(&self.not_executed) {
+            ProbeResult::NotExecuted
         } else {
-            Word::Nothing
+            ProbeResult::Inconclusive
         }
     }
 }
 
-/// A path, with or without a query, in which `{key}` stands for the key.
+/// A path and optional query containing one or more `{key}` placeholders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbePath {
-    /// What is around the keys: one more than there are keys.
+    /// The template, split at each `{key}`.
     pieces: Vec<String>,
 }
 
-/// Why a text is no [`ProbePath`].
+/// An error from parsing a [`ProbePath`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProbePathError {
-    /// It is not a path.
-    #[error("the path does not begin with `/`")]
+    /// The path is not absolute.
+    #[error("the path must start with `/`")]
     Relative,
-    /// Every operation would be asked about with the same question.
-    #[error("the path has no `{{key}}`")]
+    /// The path has no placeholder, so every key would get the same probe.
+    #[error("the path must contain `{{key}}`")]
     NoKey,
-    /// Only `{key}` can be filled in.
-    #[error("`{{key}}` is the only thing in braces that is filled in")]
+    /// The path has braces other than `{key}`.
+    #[error("`{{key}}` is the only supported placeholder")]
     Braces,
     /// A character that must be percent-encoded, or a fragment.
-    #[error("`{0}` cannot stand in a path")]
+    #[error("`{0}` is not allowed in a path; percent-encode it")]
     Character(char),
-    /// `.` and `..` are resolved by whoever reads the path, so that it is another one.
-    #[error("the path has a segment `.` or `..`")]
+    /// The path has a `.` or `..` segment, which the upstream would resolve to a different path.
+    #[error("the path must not contain a `.` or `..` segment")]
     DotSegment,
 }
 
-const KEY: &str = "{key}";
+const KEY_PLACEHOLDER: &str = "{key}";
 
 impl ProbePath {
-    /// Parses `/payments/{key}`, `/payments?reference={key}`.
+    /// Parses a template such as `/payments/{key}` or `/payments?reference={key}`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if `text` is not a valid absolute path containing `{key}`.
     pub fn parse(text: &str) -> Result<Self, ProbePathError> {
         if !text.starts_with('/') {
             return Err(ProbePathError::Relative);
         }
-        let pieces: Vec<String> = text.split(KEY).map(str::to_owned).collect();
+        let pieces: Vec<String> = text.split(KEY_PLACEHOLDER).map(str::to_owned).collect();
         for piece in &pieces {
-            match piece.chars().find(|&c| !is_proper(c)) {
+            match piece.chars().find(|&c| !is_allowed_in_target(c)) {
                 Some('{' | '}') => return Err(ProbePathError::Braces),
                 Some(other) => return Err(ProbePathError::Character(other)),
                 None => {}
@@ -101,24 +103,26 @@ impl ProbePath {
         Ok(Self { pieces })
     }
 
-    /// The target of the probe for `key`, which is percent-encoded as one segment. `None` for the keys `.` and `..`
-    /// where they would be a whole segment: they cannot be encoded (RFC 3986 §6.2.2.2), and the path would be another.
+    /// Returns the request target for `key`, which is percent-encoded as a single segment.
+    ///
+    /// Returns `None` if the key would form a `.` or `..` segment. Encoding does not neutralize those (RFC 3986
+    /// §6.2.2.2), so the probe would reach a different resource.
     #[must_use]
     pub fn target(&self, key: &IdempotencyKey) -> Option<String> {
-        let target = self.pieces.join(&encoded(key.as_str()));
+        let target = self.pieces.join(&percent_encode(key.as_str()));
         (!has_dot_segment(&target)).then_some(target)
     }
 }
 
 impl std::fmt::Display for ProbePath {
-    /// As the configuration spells it.
+    /// Uses the configuration syntax.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.pieces.join(KEY))
+        f.write_str(&self.pieces.join(KEY_PLACEHOLDER))
     }
 }
 
-/// Whether a character may stand in a path or query as it is (RFC 3986 §3.3, §3.4).
-fn is_proper(c: char) -> bool {
+/// Returns whether `c` may appear unescaped in a path or query (RFC 3986 §3.3, §3.4).
+fn is_allowed_in_target(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(c)
 }
 
@@ -130,14 +134,14 @@ fn has_dot_segment(target: &str) -> bool {
     })
 }
 
-/// Every byte but the unreserved ones percent-encoded (RFC 3986 §2.3): `/` as well, so that a key is one segment.
-fn encoded(key: &str) -> String {
+/// Encodes all but the unreserved characters (RFC 3986 §2.3). That includes `/`, so the key stays one segment.
+fn percent_encode(key: &str) -> String {
     let mut text = String::with_capacity(key.len());
     for byte in key.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             text.push(char::from(byte));
         } else {
-            // Writing into a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(text, "%{byte:02X}");
         }
     }

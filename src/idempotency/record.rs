@@ -1,50 +1,51 @@
-//! What a cell holds: the record, its three states, and the claim that leads to it.
+//! The idempotency record, its three states, and the claim that creates it.
 //!
-//! Not here: how a record may change (`cell`), what a change means for a client (`decide`), its bytes (`codec`).
+//! See [`swap`](super::swap) for the allowed transitions and [`codec`](super::codec) for the storage format.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use http::StatusCode;
 
-use super::{cell::Write, decide::Settlement, fingerprint::Fingerprint, response::StoredResponse, scope::RecordKey};
+use super::{decide::Settlement, fingerprint::Fingerprint, response::StoredResponse, scope::RecordId, swap::Write};
 
-/// A point in time as the store tells it, since an epoch of its own. The only clock that decides anything.
+/// A time on the store's clock, from a store-specific epoch. Leases and retention expire by this clock only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct StoreTime(pub Duration);
 
 impl StoreTime {
-    /// The time that passed from `earlier` until `self`; zero if the store's clock went back.
+    /// Returns the time elapsed since `earlier`, or zero if the clock went backwards.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// Wall-clock time in milliseconds since the Unix epoch: for people (`since`, `Retry-After`), never for safety.
+/// Wall-clock time in milliseconds since the Unix epoch. Used for display and `Retry-After`, never for safety.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct WallMillis(pub u64);
 
 impl WallMillis {
-    /// Milliseconds from `earlier` until `self`; zero if the clock went back.
+    /// Returns the time elapsed since `earlier`, or zero if the clock went backwards.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Names one claimant. Whoever changes a held cell must present it. Drawn at random by the shell.
+/// A random fencing token that identifies one claim. Every change to an existing record must present its token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClaimToken(pub [u8; 16]);
 
 impl fmt::Debug for ClaimToken {
-    /// The first four bytes in hex: enough to tell two claimants apart in a log.
+    /// Shows the first four bytes, which is enough to distinguish claims in a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [a, b, c, d, ..] = self.0;
         write!(f, "token:{a:02x}{b:02x}{c:02x}{d:02x}")
     }
 }
 
-/// A hash of the caller's whole credential. Two credentials of one subject share a cell but not this tag.
+/// A hash of the caller's full credentials. Two unverified JWTs for the same subject produce the same record ID but
+/// different tags.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CallerTag(pub [u8; 32]);
 
@@ -54,12 +55,12 @@ impl fmt::Debug for CallerTag {
     }
 }
 
-/// The name of the route that a request matched, as the configuration spells it. Cheap to clone.
+/// The configured name of a route. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RouteName(pub Arc<str>);
 
 impl RouteName {
-    /// What requests are called that no `[[route]]` matched: the `[defaults]` decided.
+    /// The route name for requests that match no `[[route]]` and use `[defaults]`.
     pub const DEFAULTS: &'static str = "_defaults";
 }
 
@@ -75,112 +76,111 @@ impl fmt::Display for RouteName {
     }
 }
 
-/// What a cell holds.
+/// The stored state of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Who claimed the cell. Kept in every state, so that a late completion can be told from a stranger's.
+    /// The claim's token. It is retained in every state, so that the holder can still store a late outcome.
     pub token: ClaimToken,
-    /// Which request it was.
+    /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
-    /// Whose credential it was.
+    /// The hash of the credentials that the request carried.
     pub caller: CallerTag,
-    /// How long the claim holds without a renewal. What *this* record was written with; a reader's own
-    /// settings do not count.
+    /// How long the claim stays valid without renewal. Readers use this value, regardless of their own configuration.
     pub lease: Duration,
-    /// How long the record lives after its last write, likewise.
+    /// How long the record is stored after its last write, also regardless of the reader's configuration.
     pub retention: Duration,
-    /// When the first claim was made, by the claimant's wall clock.
-    pub began: WallMillis,
-    /// Which route it was.
+    /// When the request arrived, by the claim holder's wall clock.
+    pub started_at: WallMillis,
+    /// The route that the request matched.
     pub route: RouteName,
-    /// How far the operation got.
+    /// The state of the operation.
     pub state: State,
 }
 
-/// How far an operation got.
+/// The state of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Someone is on the way to the upstream and back, and answers for it while renewing.
+    /// An instance is executing the request and renewing its lease.
     Claimed,
-    /// The upstream answered; this is what it said.
+    /// The request was executed and produced this response.
     Completed(StoredResponse),
-    /// The upstream may have acted. Only the claimant or an operator can tell.
+    /// The upstream may have executed the request. The claim holder, a probe or an operator can resolve this state.
     Unknown {
-        /// Why nobody knows.
-        doubt: Doubt,
-        /// What the upstream did say, if it said something that proves nothing (a 502, say). For the operator.
-        kept: Option<StoredResponse>,
+        /// Why the outcome is unknown.
+        reason: UnknownReason,
+        /// An inconclusive upstream response, such as a 502, stored for the operator to inspect.
+        response: Option<StoredResponse>,
     },
 }
 
 /// Why the outcome of an operation is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Doubt {
-    /// The request was written, wholly or in part, and no complete answer came back.
-    AnswerLost,
-    /// `max_execution` ended before the upstream answered.
-    UpstreamTimedOut,
-    /// The upstream answered with a status that proves nothing about the execution.
-    UpstreamSaid(StatusCode),
-    /// The claimant stopped renewing: it died, hangs, or cannot reach the store.
-    ClaimLapsed,
-    /// The gate was shut down before the upstream answered.
+pub enum UnknownReason {
+    /// The request was at least partly sent, and no complete response arrived.
+    ResponseLost,
+    /// `max_execution` elapsed before the upstream responded.
+    UpstreamTimeout,
+    /// The response status does not show whether the request was executed.
+    UpstreamStatus(StatusCode),
+    /// The claim holder stopped renewing its lease because it crashed, hung or could not reach the store.
+    LeaseExpired,
+    /// The proxy shut down before the upstream responded.
     Shutdown,
-    /// The claimant's own task failed; a bug, recorded instead of guessed about.
-    GateFailed,
+    /// The execution task failed because of a bug in oncegate.
+    InternalError,
 }
 
-impl Doubt {
-    /// The word for logs and metrics.
+impl UnknownReason {
+    /// Returns the name used in logs, metrics and the admin API.
     #[must_use]
     pub fn label(self) -> &'static str {
         match self {
-            Self::AnswerLost => "answer-lost",
-            Self::UpstreamTimedOut => "upstream-timed-out",
-            Self::UpstreamSaid(_) => "upstream-said",
-            Self::ClaimLapsed => "claim-lapsed",
+            Self::ResponseLost => "response_lost",
+            Self::UpstreamTimeout => "upstream_timeout",
+            Self::UpstreamStatus(_) => "upstream_status",
+            Self::LeaseExpired => "lease_expired",
             Self::Shutdown => "shutdown",
-            Self::GateFailed => "gate-failed",
+            Self::InternalError => "internal_error",
         }
     }
 }
 
 /// A record and the time since it was last written or renewed, by the store's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Occupant {
+pub struct StoredRecord {
     /// The record.
     pub record: Record,
     /// Time since the last write or renewal.
     pub idle: Duration,
 }
 
-impl Occupant {
-    /// Whether nobody can be counted on to settle this record: it is `Unknown`, or its claim has lapsed.
+impl StoredRecord {
+    /// Returns whether the record is marked `Unknown`, or is a claim with an expired lease.
     #[must_use]
-    pub fn is_doubtful(&self) -> bool {
-        self.record.is_doubtful_after(self.idle)
+    pub fn is_outcome_unknown(&self) -> bool {
+        self.record.is_outcome_unknown_after(self.idle)
     }
 
-    /// Whether its retention may be over when it was seen `ago`.
+    /// Returns whether the record's retention may have ended, given the time `elapsed` since it was read.
     #[must_use]
-    pub fn may_have_ended(&self, ago: Duration) -> bool {
-        /// What two clocks may make of one moment.
+    pub fn may_have_expired(&self, elapsed: Duration) -> bool {
+        /// Allows for drift between the local clock and the store's clock.
         const TOLERANCE: Duration = Duration::from_secs(1);
-        self.idle.saturating_add(ago).saturating_add(TOLERANCE) >= self.record.retention
+        self.idle.saturating_add(elapsed).saturating_add(TOLERANCE) >= self.record.retention
     }
 
-    /// For how long it has been so; `None` while it is not doubtful. See [`Record::doubtful_for`].
+    /// Returns how long the outcome has been unknown. See [`Record::unknown_for`].
     #[must_use]
-    pub fn doubtful_for(&self) -> Option<Duration> {
-        self.record.doubtful_for(self.idle)
+    pub fn unknown_for(&self) -> Option<Duration> {
+        self.record.unknown_for(self.idle)
     }
 }
 
 impl Record {
-    /// Whether the record is doubtful when it was last written `idle` ago. A claim lapses when *more* than
-    /// its lease has passed.
+    /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease expires when `idle`
+    /// is strictly greater than its duration.
     #[must_use]
-    pub fn is_doubtful_after(&self, idle: Duration) -> bool {
+    pub fn is_outcome_unknown_after(&self, idle: Duration) -> bool {
         match self.state {
             State::Claimed => idle > self.lease,
             State::Completed(_) => false,
@@ -188,72 +188,71 @@ impl Record {
         }
     }
 
-    /// For how long it has been so: since the doubt was written down, or since the claim's lease lapsed. `None` while it
-    /// is not doubtful.
+    /// Returns the time since the record was marked unknown or its lease expired, or `None` if neither has happened.
     #[must_use]
-    pub fn doubtful_for(&self, idle: Duration) -> Option<Duration> {
+    pub fn unknown_for(&self, idle: Duration) -> Option<Duration> {
         let since = match self.state {
             State::Claimed => self.lease,
             State::Completed(_) | State::Unknown { .. } => Duration::ZERO,
         };
-        self.is_doubtful_after(idle).then(|| idle.saturating_sub(since))
+        self.is_outcome_unknown_after(idle).then(|| idle.saturating_sub(since))
     }
 }
 
-/// What a request wants to claim. Each bid for it is a [`Claim`] with a token of its own.
+/// The data needed to claim a key for a request. Each claim attempt adds its own token to form a [`Claim`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Intent {
-    /// See [`Claim::key`].
-    pub key: RecordKey,
+pub struct ClaimRequest {
+    /// See [`Claim::id`].
+    pub id: RecordId,
     /// See [`Claim::fingerprint`].
     pub fingerprint: Fingerprint,
     /// See [`Claim::caller`].
     pub caller: CallerTag,
     /// See [`Claim::route`].
     pub route: RouteName,
-    /// See [`Claim::began`].
-    pub began: WallMillis,
+    /// See [`Claim::started_at`].
+    pub started_at: WallMillis,
     /// See [`Record::lease`].
     pub lease: Duration,
     /// See [`Record::retention`].
     pub retention: Duration,
 }
 
-impl Intent {
-    /// A bid for it, under a token that no other bid has had; `over` is [`Claim::over`].
+impl ClaimRequest {
+    /// Creates a claim attempt. `token` must never have been used before. See also [`Claim::previous`].
     #[must_use]
-    pub fn bid(&self, token: ClaimToken, over: Option<Box<Record>>) -> Claim {
-        let Self { key, fingerprint, caller, ref route, began, lease, retention } = *self;
-        Claim { key, token, fingerprint, caller, route: route.clone(), began, lease, retention, over }
+    pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
+        let Self { id, fingerprint, caller, ref route, started_at, lease, retention } = *self;
+        Claim { id, token, fingerprint, caller, route: route.clone(), started_at, lease, retention, previous }
     }
 }
 
-/// One bid for a cell: made before bidding, kept until settled.
+/// One attempt to claim a key. It builds every write for that claim, from acquisition to the final outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
-    /// The cell.
-    pub key: RecordKey,
-    /// The bidder.
+    /// The ID of the record to claim.
+    pub id: RecordId,
+    /// The fencing token of this attempt.
     pub token: ClaimToken,
-    /// The request.
+    /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
-    /// The credential.
+    /// The hash of the credentials that the request carried.
     pub caller: CallerTag,
-    /// The route, whose policy gave `lease` and `retention`.
+    /// The route that the request matched.
     pub route: RouteName,
     /// When the request arrived.
-    pub began: WallMillis,
+    pub started_at: WallMillis,
     /// See [`Record::lease`].
     pub lease: Duration,
     /// See [`Record::retention`].
     pub retention: Duration,
-    /// The doubt that this bid is to take the cell over from. It comes back if the claim ends as if it had never been
-    /// made. `None` for an empty cell, and where it is known that the former claimant's request was not executed.
-    pub over: Option<Box<Record>>,
+    /// The record that this claim takes over, which is restored if the claim is released. `None` if there was no
+    /// record, or if the earlier request is known not to have executed.
+    pub previous: Option<Box<Record>>,
 }
 
 impl Claim {
-    /// The record of this claim in `state`.
+    /// Returns this claim's record in `state`.
     #[must_use]
     pub fn record(&self, state: State) -> Record {
         Record {
@@ -262,83 +261,89 @@ impl Claim {
             caller: self.caller,
             lease: self.lease,
             retention: self.retention,
-            began: self.began,
+            started_at: self.started_at,
             route: self.route.clone(),
             state,
         }
     }
 
-    /// The bid itself.
+    /// Returns the write that acquires the claim.
     #[must_use]
-    pub fn hold(&self) -> Write {
-        Write::Hold(self.record(State::Claimed))
+    pub fn acquire(&self) -> Write {
+        Write::Claim(self.record(State::Claimed))
     }
 
-    /// The write that keeps a held claim alive.
+    /// Returns the write that renews the lease.
     #[must_use]
     pub fn renew(&self) -> Write {
         Write::Renew(self.record(State::Claimed))
     }
 
-    /// The write that puts `settlement` down.
+    /// Returns the write that applies `settlement`.
     #[must_use]
     pub fn settle(&self, settlement: Settlement) -> Write {
         match settlement {
             Settlement::Complete(response) => Write::Complete(self.record(State::Completed(response))),
-            Settlement::Release => self.give_up(),
-            Settlement::Doubt { doubt, kept } => Write::Doubt(self.record(State::Unknown { doubt, kept })),
+            Settlement::Release => self.release(),
+            Settlement::Unknown { reason, response } => {
+                Write::MarkUnknown(self.record(State::Unknown { reason, response }))
+            }
         }
     }
 
-    /// The write that makes this claim as if it had never been: nothing was executed under it. A doubt that it was made
-    /// over is not settled by that.
+    /// Returns the write that releases a claim whose request was not executed. After a takeover it restores the
+    /// previous record, whose outcome is still unknown.
     #[must_use]
-    pub fn give_up(&self) -> Write {
-        match &self.over {
-            None => Write::Clear,
-            Some(former) => Write::Restore(former.in_doubt()),
+    pub fn release(&self) -> Write {
+        match &self.previous {
+            None => Write::Delete,
+            Some(previous) => Write::Restore(previous.to_unknown()),
         }
     }
 }
 
 impl Record {
-    /// Whether it stays in its cell until its retention ends, unless an operator takes it away: an outcome is there. Of a
-    /// claim, also a lapsed one, the claimant may still find out that nothing was sent.
+    /// Returns whether an outcome was stored, so that the record remains until it expires or an operator releases it.
+    ///
+    /// This is false for a claim, even after its lease expires: the holder may still find that the request was not
+    /// sent, and delete the record.
     #[must_use]
-    pub fn stays(&self) -> bool {
+    pub fn has_recorded_outcome(&self) -> bool {
         match self.state {
-            State::Claimed | State::Unknown { doubt: Doubt::ClaimLapsed, .. } => false,
+            State::Claimed | State::Unknown { reason: UnknownReason::LeaseExpired, .. } => false,
             State::Completed(_)
             | State::Unknown {
-                doubt:
-                    Doubt::AnswerLost
-                    | Doubt::UpstreamTimedOut
-                    | Doubt::UpstreamSaid(_)
-                    | Doubt::Shutdown
-                    | Doubt::GateFailed,
+                reason:
+                    UnknownReason::ResponseLost
+                    | UnknownReason::UpstreamTimeout
+                    | UnknownReason::UpstreamStatus(_)
+                    | UnknownReason::Shutdown
+                    | UnknownReason::InternalError,
                 ..
             } => true,
         }
     }
 
-    /// The same record, its outcome written down as unknown because its claim lapsed.
+    /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`].
     #[must_use]
-    pub fn lapsed(&self) -> Self {
-        Self { state: State::Unknown { doubt: Doubt::ClaimLapsed, kept: None }, ..self.clone() }
+    pub fn with_lease_expired(&self) -> Self {
+        Self { state: State::Unknown { reason: UnknownReason::LeaseExpired, response: None }, ..self.clone() }
     }
 
-    /// The same record as its doubt reads: as it is, or lapsed.
-    fn in_doubt(&self) -> Self {
+    /// Returns a copy in which the `Claimed` state is replaced by `Unknown`.
+    fn to_unknown(&self) -> Self {
         match self.state {
-            State::Claimed => self.lapsed(),
+            State::Claimed => self.with_lease_expired(),
             State::Completed(_) | State::Unknown { .. } => self.clone(),
         }
     }
 
-    /// The same record, its outcome found out by others than its claimant. It has a `token` of theirs
-    /// ([`ClaimToken::of_judge`]), so that the claimant's own late outcome meets it, and shows whether they were right.
+    /// Returns a copy completed with a `response` from an operator or probe.
+    ///
+    /// `token` comes from [`ClaimToken::for_resolver`]. Changing the token makes a late outcome from the original
+    /// holder conflict, so that it can be compared with the resolution.
     #[must_use]
-    pub fn resolved(&self, token: ClaimToken, answer: StoredResponse) -> Self {
-        Self { token, state: State::Completed(answer), ..self.clone() }
+    pub fn resolved(&self, token: ClaimToken, response: StoredResponse) -> Self {
+        Self { token, state: State::Completed(response), ..self.clone() }
     }
 }

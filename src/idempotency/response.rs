@@ -1,4 +1,4 @@
-//! The stored answer: which head and body are kept, what is stripped, what a replay repeats (CONTRACT §5).
+//! Stored responses, and the rules for which headers are replayed.
 
 use std::fmt;
 
@@ -7,54 +7,54 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::policy::ReplayRules;
 
-/// Header or trailer lines in order, repeated ones kept.
+/// Headers or trailers in order, including repeated names.
 pub type HeaderList = Vec<(HeaderName, HeaderValue)>;
 
-/// What the upstream answered, as far as it is kept.
+/// An upstream response as stored in a record.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StoredResponse {
-    /// The status; `None` where an operator resolved the operation without an answer.
+    /// The status, or `None` if an operator resolved the record without a response.
     pub status: Option<StatusCode>,
-    /// The header lines that a replay repeats.
+    /// The headers to replay.
     pub headers: HeaderList,
     /// The body.
     pub body: StoredBody,
 }
 
-/// The body of a stored answer.
+/// The body of a stored response.
 #[derive(Clone, PartialEq, Eq)]
 pub enum StoredBody {
-    /// All of it, as the upstream sent it.
-    Whole {
+    /// The complete body, as the upstream sent it.
+    Full {
         /// The bytes, without transfer coding.
         bytes: Bytes,
-        /// The trailer fields.
+        /// The trailers.
         trailers: HeaderList,
     },
-    /// It was executed, but cannot be replayed.
-    NotKept(NotKept),
-    /// The store has the whole answer and did not bring it along: whoever asked had no use for it ([`Write::reads`]).
-    /// Status and header lines are missing as well. Such an answer is never written.
+    /// The body was not stored, so the response cannot be replayed.
+    NotStored(NotStored),
+    /// The store has the response but did not load it, because the caller does not need it ([`Write::needs_response`]).
+    /// The status and headers are missing too. This variant is never written.
     ///
-    /// [`Write::reads`]: super::Write::reads
-    Unread,
+    /// [`Write::needs_response`]: super::Write::needs_response
+    NotLoaded,
 }
 
-/// Why a body is not there.
+/// The reason a response body was not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum NotKept {
-    /// Larger than `max_response_body`, or there was no memory for it.
+pub enum NotStored {
+    /// The body exceeded `max_response_body` or the available memory budget.
     TooLarge,
-    /// `text/event-stream`.
+    /// The response was a `text/event-stream`.
     Streamed,
-    /// It broke off.
+    /// The body ended prematurely.
     Broken,
-    /// An operator said that it was executed.
+    /// An operator marked the operation as executed without supplying a response.
     Resolved,
 }
 
-impl NotKept {
-    /// The word for logs and metrics.
+impl NotStored {
+    /// Returns the name used in logs and metrics.
     #[must_use]
     pub fn label(self) -> &'static str {
         match self {
@@ -66,25 +66,25 @@ impl NotKept {
     }
 }
 
-/// A longer body has most of the buffer that it is in.
-const SHORT: usize = 64 << 10;
+/// Larger bodies fill most of their buffer, so copying them would save little memory.
+const MAX_DETACHED_BODY: usize = 64 << 10;
 
 impl StoredResponse {
-    /// Moves what it holds into memory of its own. What has come from a connection is a part of the buffer that was read
-    /// into, and all of that would be kept with it.
+    /// Copies header values and small bodies into their own allocations. Otherwise they would keep the connection's
+    /// entire read buffer alive.
     pub fn detach(&mut self) {
-        let own = |lines: &mut HeaderList| {
-            for (_, value) in lines {
-                // What was a value is one.
+        let copy_values = |headers: &mut HeaderList| {
+            for (_, value) in headers {
+                // Cannot fail, because the bytes come from a valid header value.
                 if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
                     *value = copy;
                 }
             }
         };
-        own(&mut self.headers);
-        if let StoredBody::Whole { bytes, trailers } = &mut self.body {
-            own(trailers);
-            if bytes.len() <= SHORT {
+        copy_values(&mut self.headers);
+        if let StoredBody::Full { bytes, trailers } = &mut self.body {
+            copy_values(trailers);
+            if bytes.len() <= MAX_DETACHED_BODY {
                 *bytes = Bytes::copy_from_slice(bytes);
             }
         }
@@ -92,7 +92,7 @@ impl StoredResponse {
 }
 
 impl fmt::Debug for StoredResponse {
-    /// Sizes only: answers are stored, never logged.
+    /// Shows only the status and sizes, to keep response contents out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StoredResponse")
             .field("status", &self.status)
@@ -105,25 +105,29 @@ impl fmt::Debug for StoredResponse {
 impl fmt::Debug for StoredBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Whole { bytes, trailers } => write!(f, "{} bytes, {} trailers", bytes.len(), trailers.len()),
-            Self::NotKept(why) => write!(f, "NotKept({})", why.label()),
-            Self::Unread => f.write_str("Unread"),
+            Self::Full { bytes, trailers } => write!(f, "{} bytes, {} trailers", bytes.len(), trailers.len()),
+            Self::NotStored(reason) => write!(f, "NotStored({})", reason.label()),
+            Self::NotLoaded => f.write_str("NotLoaded"),
         }
     }
 }
 
-/// The lines of `headers` that a replay will repeat under `rules`, in order.
+/// Returns the headers to store for replay, in order.
 ///
-/// Hop-by-hop fields are expected to be gone already (the upstream room removes them from every message).
+/// The `upstream` module must already have removed hop-by-hop headers.
 #[must_use]
-pub fn replayable(headers: &HeaderMap, rules: &ReplayRules) -> HeaderList {
-    headers.iter().filter(|(name, _)| repeats(name, rules)).map(|(name, value)| (name.clone(), value.clone())).collect()
+pub fn replayable_headers(headers: &HeaderMap, rules: &ReplayRules) -> HeaderList {
+    headers
+        .iter()
+        .filter(|(name, _)| is_replayable(name, rules))
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect()
 }
 
-/// Whether a replay repeats the field `name` under `rules`.
+/// Returns whether the header `name` is included in replays.
 #[must_use]
-pub fn repeats(name: &HeaderName, rules: &ReplayRules) -> bool {
-    // The connection, the framing and the two markers are the gate's own, whatever the route says.
+pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
+    // The proxy sets connection, framing and idempotency headers itself, so `keep_headers` cannot override this list.
     const NEVER: [&str; 10] = [
         "connection",
         "keep-alive",
@@ -133,40 +137,40 @@ pub fn repeats(name: &HeaderName, rules: &ReplayRules) -> bool {
         "transfer-encoding",
         "upgrade",
         "content-length",
-        STATUS_FIELD,
-        REPLAYED_FIELD,
+        STATUS_HEADER,
+        REPLAYED_HEADER,
     ];
     if NEVER.contains(&name.as_str()) || rules.drop_headers.contains(name) {
         return false;
     }
-    rules.keep_headers.contains(name) || !is_momentary(name.as_str())
+    rules.keep_headers.contains(name) || !is_per_response(name.as_str())
 }
 
-/// The line that a stored answer begins with where the request that it answered was traced: the `traceparent` of its
-/// span, for replays to link to.
+/// The name of the first stored header when the original request was traced. Its value is that request's `traceparent`,
+/// which replay spans link to.
 ///
-/// It bears the name of a field that no replay has ever repeated, and that is never stored from an upstream's answer:
-/// whoever reads records, of whichever version, takes it for a line to be left out.
-pub const ORIGIN_FIELD: &str = REPLAYED_FIELD;
+/// It reuses a name that is never stored from the upstream and never replayed, so every version of oncegate omits it
+/// from replays.
+pub const TRACE_LINK_HEADER: &str = REPLAYED_HEADER;
 
-/// Puts the [`ORIGIN_FIELD`] before the other lines.
-pub fn with_origin(headers: &mut HeaderList, traceparent: HeaderValue) {
-    headers.insert(0, (HeaderName::from_static(ORIGIN_FIELD), traceparent));
+/// Inserts [`TRACE_LINK_HEADER`] as the first header.
+pub fn set_trace_link(headers: &mut HeaderList, traceparent: HeaderValue) {
+    headers.insert(0, (HeaderName::from_static(TRACE_LINK_HEADER), traceparent));
 }
 
-/// The [`ORIGIN_FIELD`] of a stored answer, if it has one. Whoever can write to the store can write anything there.
+/// Returns the stored [`TRACE_LINK_HEADER`], if any. The value comes from the store and must be treated as untrusted.
 #[must_use]
-pub fn origin(headers: &HeaderList) -> Option<&HeaderValue> {
-    headers.first().filter(|(name, _)| name == ORIGIN_FIELD).map(|(_, value)| value)
+pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
+    headers.first().filter(|(name, _)| name == TRACE_LINK_HEADER).map(|(_, value)| value)
 }
 
-/// The field that says what became of a keyed request.
-pub const STATUS_FIELD: &str = "idempotency-status";
-/// The field that marks a replay.
-pub const REPLAYED_FIELD: &str = "idempotent-replayed";
+/// The response header that reports how a keyed request was handled.
+pub const STATUS_HEADER: &str = "idempotency-status";
+/// The response header that marks a replay.
+pub const REPLAYED_HEADER: &str = "idempotent-replayed";
 
-/// Whether a field speaks of one exchange only, so that repeating it later would be wrong (CONTRACT §5).
-fn is_momentary(name: &str) -> bool {
+/// Returns whether a header applies to a single response only, and would be wrong in a later replay.
+fn is_per_response(name: &str) -> bool {
     const EXACT: [&str; 11] = [
         "age",
         "date",

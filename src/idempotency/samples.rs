@@ -1,4 +1,4 @@
-//! A policy, a claim and a record for the tests of the core; not what `config` would resolve, but close to its defaults.
+//! Sample policies, claims and records for unit tests.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use http::{HeaderName, Method, StatusCode, header};
 use super::{
     Fingerprint,
     policy::{
-        Anonymous, BodyForm, FingerprintRules, HeaderNameOrd, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown, Policy,
-        ReplayRules, ScopeRules, ScopeSource, StatusClasses,
+        Anonymous, BodyFormat, FingerprintRules, HeaderNameOrd, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown,
+        Policy, ReplayRules, ScopeRules, ScopeSource, StatusClasses,
     },
-    record::{CallerTag, Claim, ClaimToken, Intent, Record, RouteName, State, WallMillis},
-    scope::RecordKey,
+    record::{CallerTag, Claim, ClaimRequest, ClaimToken, Record, RouteName, State, WallMillis},
+    scope::RecordId,
 };
 
-/// The defaults of CONTRACT §6.
+/// Returns a policy close to the configuration defaults.
 pub(crate) fn policy() -> Policy {
     Policy {
         mode: Mode::Enforce,
@@ -31,7 +31,7 @@ pub(crate) fn policy() -> Policy {
                 .to_vec(),
             anonymous: Anonymous::Reject,
         },
-        fingerprint: FingerprintRules { body: BodyForm::Raw, ignore: Vec::new(), headers: Vec::new() },
+        fingerprint: FingerprintRules { body: BodyFormat::Raw, ignore: Vec::new(), headers: Vec::new() },
         in_flight: InFlight::Reject,
         lease: Duration::from_secs(30),
         retention: Duration::from_secs(24 * 3600),
@@ -46,25 +46,24 @@ pub(crate) fn policy() -> Policy {
     }
 }
 
-/// What a request under `policy` wants to claim.
-pub(super) fn intent(policy: &Policy) -> Intent {
-    Intent {
-        key: RecordKey([7; 32]),
+pub(super) fn claim_request(policy: &Policy) -> ClaimRequest {
+    ClaimRequest {
+        id: RecordId([7; 32]),
         fingerprint: Fingerprint([8; 32]),
         caller: CallerTag([9; 32]),
         route: RouteName::from("create-payment"),
-        began: WallMillis(1_700_000_000_000),
+        started_at: WallMillis(1_700_000_000_000),
         lease: policy.lease,
         retention: policy.retention,
     }
 }
 
-/// A claim of that, by the claimant number `of`.
-pub(super) fn claim(of: u8, policy: &Policy) -> Claim {
-    intent(policy).bid(ClaimToken([of; 16]), None)
+/// Returns a claim whose token repeats the byte `owner`.
+pub(super) fn claim(owner: u8, policy: &Policy) -> Claim {
+    claim_request(policy).to_claim(ClaimToken([owner; 16]), None)
 }
 
-/// The record of the golden files (`tests/fixtures/records`), in the cell `A5…`.
+/// Returns the record that the golden files in `tests/fixtures/records` encode under the ID `A5…`.
 pub(crate) fn record(state: State) -> Record {
     Record {
         token: ClaimToken(*b"0123456789abcdef"),
@@ -72,7 +71,7 @@ pub(crate) fn record(state: State) -> Record {
         caller: CallerTag([0x22; 32]),
         lease: Duration::from_secs(30),
         retention: Duration::from_secs(86_400),
-        began: WallMillis(1_796_000_000_123),
+        started_at: WallMillis(1_796_000_000_123),
         route: RouteName::from("create-payment"),
         state,
     }

@@ -1,97 +1,100 @@
-//! Whose key is it: the caller, and the name of the cell (CONTRACT §3.4).
+//! Identifies the caller of a request and derives the record ID.
 //!
-//! A caller is named by every scope source that is present. A credential is a secret that only its owner can present,
-//! and whoever presents another one is another caller. Nothing is verified here: what was, comes as a [`Proof`].
+//! Keys are scoped to a caller, so that one client cannot receive another's stored response. The caller is a hash of
+//! every configured scope source that the request contains. Credentials are treated as secrets and compared without
+//! verification. JWTs and client certificates that were verified elsewhere are passed in as a [`VerifiedIdentity`].
 
 mod jwt;
-mod proof;
-mod trusted;
+mod trusted_header;
+mod verified;
 
 use std::{borrow::Cow, fmt, str::FromStr};
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use self::jwt::{Issuer, Jwt};
+use self::jwt::{Issuer, UnverifiedJwt};
 pub use self::{
-    proof::{CertificateName, ClaimValue, Proof, Verified},
-    trusted::without_foreign,
+    trusted_header::strip_untrusted_headers,
+    verified::{CertificateName, ClaimValue, VerifiedIdentity, VerifiedToken},
 };
 use super::{
     digest::Digest,
-    field::trim_ows,
+    header_value::trim_ows,
     hex::Hex,
     key::IdempotencyKey,
     policy::{Anonymous, ScopeRules, ScopeSource},
     record::CallerTag,
 };
 
-/// Who owns a key: a digest over the scope sources that are present, and the tag of the credential.
+/// The client that an idempotency key is scoped to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// Digest of the identity: of the credentials, or of `iss` and `sub` where one is a JWT.
+    /// Determines the record ID. Covers the credentials, but only `iss` and `sub` of an unverified JWT.
     identity: Identity,
-    /// Hash of the whole credentials: of a JWT the token, of any other its value as sent.
+    /// Must match for a replay. Covers the credentials, including the whole of an unverified JWT.
     tag: CallerTag,
-    /// Whether an unverified JWT named the caller.
     by_unverified_jwt: bool,
 }
 
-/// Why a request has no caller.
+/// The reason a caller cannot be identified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallerError {
-    /// None of the sources is there.
+    /// None of the scope sources is present.
     Unknown,
-    /// One source is there twice.
-    Twice,
-    /// A `jwt:` source, and no verified token that has the claim.
-    Unproved,
+    /// A scope source appears more than once.
+    DuplicateCredential,
+    /// The scope has a `jwt:` source, but there is no verified token with that claim.
+    Unverified,
 }
 
 impl Caller {
-    /// The caller of a request under `rules`; `proof` is what was verified about the request.
+    /// Identifies the caller of a request.
     ///
-    /// The order in which the configuration lists the sources does not count, nor does white space around a value
-    /// (RFC 9110 §5.5). An empty value, or the scheme `Bearer` or `Basic` with nothing behind it, names nobody and is
-    /// as good as absent; twice is twice even then. Several `Cookie` lines are one list of cookies (RFC 9113 §8.2.3).
+    /// The order of the sources and whitespace around values (RFC 9110 §5.5) are ignored. An empty value, or `Bearer`
+    /// or `Basic` without credentials, is treated as absent, but still counts when checking for duplicates. Multiple
+    /// `Cookie` headers form one list (RFC 9113 §8.2.3).
     ///
     /// # Errors
-    /// Why there is none.
-    pub fn of(rules: &ScopeRules, headers: &HeaderMap, proof: &Proof) -> Result<Self, CallerError> {
+    /// Fails if the required sources are missing, repeated or unverified.
+    pub fn identify(rules: &ScopeRules, headers: &HeaderMap, verified: &VerifiedIdentity) -> Result<Self, CallerError> {
         if rules.sources.is_empty() {
-            return Ok(Self::fixed("everyone"));
+            return Ok(Self::shared("everyone"));
         }
         let mut sources: Vec<&ScopeSource> = rules.sources.iter().collect();
         sources.sort_unstable_by_key(|source| (source.kind(), source.name()));
         sources.dedup();
         let mut present = Vec::with_capacity(sources.len());
         for source in sources {
-            if let Some(credential) = credential(source, headers, proof)? {
+            if let Some(credential) = credential(source, headers, verified)? {
                 present.push((source, credential));
             }
         }
         if present.is_empty() {
             return match rules.anonymous {
-                // A cookie that is no scope source may be a session: two users who are logged in are not one caller.
-                Anonymous::Share if !headers.contains_key(header::COOKIE) => Ok(Self::fixed("anonymous")),
+                // An unrecognized cookie may be a session, and logged-in users must not share a scope.
+                Anonymous::Share if !headers.contains_key(header::COOKIE) => Ok(Self::shared("anonymous")),
                 Anonymous::Share | Anonymous::Reject => Err(CallerError::Unknown),
             };
         }
-        Ok(Self::with(&present))
+        Ok(Self::from_credentials(&present))
     }
 
-    /// The caller that every request without a credential is, for one reason or another.
-    fn fixed(reason: &str) -> Self {
+    /// Returns a constant caller, for requests that share a scope.
+    fn shared(name: &str) -> Self {
         let digest = |domain| {
             let mut digest = Digest::new(domain);
-            digest.part(reason.as_bytes());
+            digest.part(name.as_bytes());
             digest.finish()
         };
-        Self { identity: Identity(digest(IDENTITY)), tag: CallerTag(digest(CREDENTIAL)), by_unverified_jwt: false }
+        Self {
+            identity: Identity(digest(IDENTITY_DOMAIN)),
+            tag: CallerTag(digest(CREDENTIAL_DOMAIN)),
+            by_unverified_jwt: false,
+        }
     }
 
-    /// The caller that these credentials name.
-    fn with(present: &[(&ScopeSource, Credential<'_>)]) -> Self {
-        let (mut identity, mut tag) = (Digest::new(IDENTITY), Digest::new(CREDENTIAL));
+    fn from_credentials(present: &[(&ScopeSource, Credential<'_>)]) -> Self {
+        let (mut identity, mut tag) = (Digest::new(IDENTITY_DOMAIN), Digest::new(CREDENTIAL_DOMAIN));
         let mut by_unverified_jwt = false;
         identity.part(b"sources").number(present.len());
         tag.part(b"sources").number(present.len());
@@ -100,16 +103,16 @@ impl Caller {
                 digest.part(source.kind().as_bytes()).part(source.name().as_bytes());
             }
             let credential = match credential {
-                Credential::AsSent(credential) => credential,
+                Credential::Raw(credential) => credential,
                 Credential::Certificate(name) => {
-                    // Not of the certificate: a renewed one is the same credential.
+                    // Hash the name rather than the certificate, so that renewal does not change the caller.
                     for digest in [&mut identity, &mut tag] {
                         digest.part(b"certificate").part(&name.0);
                     }
                     continue;
                 }
-                Credential::Proved(issuer, claim) => {
-                    // Not of the token: a refreshed one is the same credential.
+                Credential::VerifiedClaim(issuer, claim) => {
+                    // Hash the claim rather than the token, so that a refresh does not change the caller.
                     for digest in [&mut identity, &mut tag] {
                         digest.part(b"proved").part(issuer.as_bytes());
                         digest.part(claim.kind().as_bytes()).part(claim.text().as_bytes());
@@ -117,15 +120,15 @@ impl Caller {
                     continue;
                 }
             };
-            match is_authorization(source).then(|| jwt::read(credential)).flatten() {
-                Some(Jwt { issuer, subject, token }) => {
+            match is_authorization(source).then(|| jwt::parse_unverified(credential)).flatten() {
+                Some(UnverifiedJwt { issuer, subject, token }) => {
                     by_unverified_jwt = true;
                     match &issuer {
                         Issuer::Text(text) => identity.part(b"jwt").part(text.as_bytes()),
                         Issuer::Other(json) => identity.part(b"jwt of an issuer in JSON").part(json.as_bytes()),
                     };
                     identity.part(subject.as_bytes());
-                    // How the scheme is spelled and what stands between it and the token makes no other credential.
+                    // Hash only the token, ignoring the case of `Bearer` and the spaces after it.
                     tag.part(b"jwt").part(token);
                 }
                 None => {
@@ -137,49 +140,48 @@ impl Caller {
         Self { identity: Identity(identity.finish()), tag: CallerTag(tag.finish()), by_unverified_jwt }
     }
 
-    /// Who it is. Two credentials of one JWT subject are one caller.
+    /// Returns the caller's ID, which is the same for all JWTs with the same issuer and subject.
     #[must_use]
     pub fn id(&self) -> CallerId {
         CallerId(self.identity.0)
     }
 
-    /// See [`CallerTag`].
+    /// Returns the hash of the caller's full credentials.
     #[must_use]
     pub fn tag(&self) -> CallerTag {
         self.tag
     }
 
-    /// Whether an unverified JWT named the caller: worth one warning per process (CONTRACT §6).
+    /// Returns whether the caller was identified by an unverified JWT. The proxy warns about this once per process.
     #[must_use]
-    pub fn is_by_unverified_jwt(&self) -> bool {
+    pub fn uses_unverified_jwt(&self) -> bool {
         self.by_unverified_jwt
     }
 }
 
-/// The lines that name a request's caller, for another request in its name: those of the sources that are there, and of
-/// its cookies only the ones that are sources.
+/// Returns the headers and cookies that are scope sources, for sending another request on the caller's behalf.
 #[must_use]
-pub fn credentials(rules: &ScopeRules, headers: &HeaderMap) -> HeaderMap {
-    let mut lines = HeaderMap::new();
+pub fn credential_headers(rules: &ScopeRules, headers: &HeaderMap) -> HeaderMap {
+    let mut selected = HeaderMap::new();
     let mut cookies: Vec<Vec<u8>> = Vec::new();
     for source in &rules.sources {
         match source {
             ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => {
                 for value in headers.get_all(&name.0) {
-                    lines.append(name.0.clone(), value.clone());
+                    selected.append(name.0.clone(), value.clone());
                 }
             }
-            // It is of the connection, and cannot be shown on another.
+            // A client certificate belongs to the TLS connection and cannot be forwarded.
             ScopeSource::ClientCert => {}
             ScopeSource::Jwt(_) => {
-                // Several claims are of one token.
+                // Use `insert`, because several `jwt:` sources share one token.
                 if let Some(value) = headers.get(header::AUTHORIZATION) {
-                    lines.insert(header::AUTHORIZATION, value.clone());
+                    selected.insert(header::AUTHORIZATION, value.clone());
                 }
             }
             ScopeSource::Cookie(name) => {
-                // A caller with two cookies of one name was refused.
-                if let Ok(Some(value)) = only_cookie(headers, name.as_bytes()) {
+                // A request with a duplicate cookie has already been rejected.
+                if let Ok(Some(value)) = single_cookie(headers, name.as_bytes()) {
                     cookies.push([name.as_bytes(), b"=", value].concat());
                 }
             }
@@ -188,12 +190,12 @@ pub fn credentials(rules: &ScopeRules, headers: &HeaderMap) -> HeaderMap {
     if !cookies.is_empty()
         && let Ok(value) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
     {
-        lines.append(header::COOKIE, value);
+        selected.append(header::COOKIE, value);
     }
-    lines
+    selected
 }
 
-/// Names a caller, whatever its key: for limits. A digest.
+/// A hash that identifies a caller across keys, for per-caller limits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CallerId(pub [u8; 32]);
 
@@ -203,12 +205,12 @@ impl fmt::Debug for CallerId {
     }
 }
 
-/// The domains of what is hashed here.
-const IDENTITY: &str = "oncegate/caller/v1";
-const CREDENTIAL: &str = "oncegate/credential/v1";
-const CELL: &str = "oncegate/cell/v1";
+/// Hash domains. Changing them makes existing records unreachable or unusable.
+const IDENTITY_DOMAIN: &str = "oncegate/caller/v1";
+const CREDENTIAL_DOMAIN: &str = "oncegate/credential/v1";
+const RECORD_ID_DOMAIN: &str = "oncegate/cell/v1";
 
-/// The digest that names a caller.
+/// The hash of a caller's identity.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Identity([u8; 32]);
 
@@ -218,43 +220,43 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// What names a caller in one source.
+/// The value of one scope source.
 enum Credential<'a> {
-    AsSent(Cow<'a, [u8]>),
-    /// Whom the certificate of the connection names.
+    Raw(Cow<'a, [u8]>),
     Certificate(&'a CertificateName),
-    /// Who issued the token, and what it claims.
-    Proved(&'a str, &'a ClaimValue),
+    /// The token's issuer and the claim's value.
+    VerifiedClaim(&'a str, &'a ClaimValue),
 }
 
-/// What `source` holds in a request, `None` where that names nobody.
+/// Returns the value of `source`, or `None` if it is absent or blank.
 fn credential<'a>(
     source: &ScopeSource,
     headers: &'a HeaderMap,
-    proof: &'a Proof,
+    verified: &'a VerifiedIdentity,
 ) -> Result<Option<Credential<'a>>, CallerError> {
     let value = match source {
-        ScopeSource::ClientCert => return Ok(proof.certificate.as_ref().map(Credential::Certificate)),
+        ScopeSource::ClientCert => return Ok(verified.certificate.as_ref().map(Credential::Certificate)),
         ScopeSource::Jwt(claim) => {
-            let token = proof.token.as_ref().ok_or(CallerError::Unproved)?;
-            let claim = token.claim(claim).ok_or(CallerError::Unproved)?;
-            return Ok(Some(Credential::Proved(&token.issuer, claim)));
+            let token = verified.token.as_ref().ok_or(CallerError::Unverified)?;
+            let claim = token.claim(claim).ok_or(CallerError::Unverified)?;
+            return Ok(Some(Credential::VerifiedClaim(&token.issuer, claim)));
         }
         ScopeSource::Header(name) if name.0 == header::COOKIE => all_cookies(headers),
-        ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => only_line(headers, &name.0)?.map(Cow::Borrowed),
-        ScopeSource::Cookie(name) => only_cookie(headers, name.as_bytes())?.map(Cow::Borrowed),
+        ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => {
+            single_header(headers, &name.0)?.map(Cow::Borrowed)
+        }
+        ScopeSource::Cookie(name) => single_cookie(headers, name.as_bytes())?.map(Cow::Borrowed),
     };
-    let names_nobody = |value: &[u8]| value.is_empty() || is_authorization(source) && is_lone_scheme(value);
-    Ok(value.filter(|value| !names_nobody(value)).map(Credential::AsSent))
+    let is_blank = |value: &[u8]| value.is_empty() || is_authorization(source) && is_lone_scheme(value);
+    Ok(value.filter(|value| !is_blank(value)).map(Credential::Raw))
 }
 
-/// The Bearer token of a request; `None` where its `Authorization` holds none. With other schemes, and without any, there
-/// is nothing to verify.
+/// Returns the request's Bearer token, or `None` if `Authorization` is absent, has another scheme or has no token.
 ///
 /// # Errors
-/// There are two lines of it.
+/// Fails if there is more than one `Authorization` header.
 pub fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, CallerError> {
-    Ok(only_line(headers, &header::AUTHORIZATION)?.and_then(jwt::bearer).filter(|token| !token.is_empty()))
+    Ok(single_header(headers, &header::AUTHORIZATION)?.and_then(jwt::bearer).filter(|token| !token.is_empty()))
 }
 
 fn is_authorization(source: &ScopeSource) -> bool {
@@ -264,26 +266,27 @@ fn is_authorization(source: &ScopeSource) -> bool {
     }
 }
 
-/// What a client sends that has lost its token. Other lone words may be keys of an API that needs no scheme.
+/// Detects a scheme without credentials, as sent by a client whose token is unset. Any other single word may be an API
+/// key.
 fn is_lone_scheme(value: &[u8]) -> bool {
     value.eq_ignore_ascii_case(b"bearer") || value.eq_ignore_ascii_case(b"basic")
 }
 
-/// The value of a field that must not have two lines.
-fn only_line<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a [u8]>, CallerError> {
-    let mut lines = headers.get_all(name).iter();
-    let first = lines.next();
-    match lines.next() {
-        Some(_) => Err(CallerError::Twice),
+/// Returns the value of a header, and fails if it is repeated.
+fn single_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a [u8]>, CallerError> {
+    let mut values = headers.get_all(name).iter();
+    let first = values.next();
+    match values.next() {
+        Some(_) => Err(CallerError::DuplicateCredential),
         None => Ok(first.map(|line| trim_ows(line.as_bytes()))),
     }
 }
 
-/// The value of a cookie that must not be there twice, on any `Cookie` line (RFC 6265 §4.2).
+/// Returns the value of a cookie (RFC 6265 §4.2), and fails if it is repeated in any `Cookie` header.
 ///
-/// A name without `=` counts as that cookie with an empty value, and white space before `=` does not hide a name:
-/// some servers read them so, and a second cookie must not get past.
-fn only_cookie<'a>(headers: &'a HeaderMap, name: &[u8]) -> Result<Option<&'a [u8]>, CallerError> {
+/// A name without `=`, or with whitespace before `=`, also matches. Some servers accept those forms, so a duplicate
+/// must not go undetected.
+fn single_cookie<'a>(headers: &'a HeaderMap, name: &[u8]) -> Result<Option<&'a [u8]>, CallerError> {
     let mut found = None;
     for pair in headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|&byte| byte == b';')) {
         let pair = trim_ows(pair);
@@ -293,72 +296,72 @@ fn only_cookie<'a>(headers: &'a HeaderMap, name: &[u8]) -> Result<Option<&'a [u8
             continue;
         }
         if found.replace(right.get(1..).unwrap_or_default()).is_some() {
-            return Err(CallerError::Twice);
+            return Err(CallerError::DuplicateCredential);
         }
     }
     Ok(found)
 }
 
-/// All cookies as one line, for the source `header:Cookie`: HTTP/2 may cut that line into several.
+/// Joins all `Cookie` headers for the `header:Cookie` source, because HTTP/2 may split the header.
 fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
-    let mut lines = headers.get_all(header::COOKIE).iter().map(|line| trim_ows(line.as_bytes()));
-    let first = lines.next()?;
-    Some(lines.fold(Cow::Borrowed(first), |joined, line| Cow::Owned([&joined, line].join(&b"; "[..]))))
+    let mut values = headers.get_all(header::COOKIE).iter().map(|line| trim_ows(line.as_bytes()));
+    let first = values.next()?;
+    Some(values.fold(Cow::Borrowed(first), |joined, line| Cow::Owned([&joined, line].join(&b"; "[..]))))
 }
 
-/// The name of a cell: a digest of namespace, caller and key.
+/// The ID of a record: a hash of the namespace, caller and idempotency key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RecordKey(pub [u8; 32]);
+pub struct RecordId(pub [u8; 32]);
 
-impl RecordKey {
-    /// Names the cell of `key` under `caller`.
+impl RecordId {
+    /// Derives the record ID for a caller's key.
     #[must_use]
     pub fn derive(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> Self {
-        let mut digest = Digest::new(CELL);
+        let mut digest = Digest::new(RECORD_ID_DOMAIN);
         digest.part(namespace.as_bytes()).part(&caller.identity.0).part(key.as_str().as_bytes());
         Self(digest.finish())
     }
 }
 
-impl fmt::Display for RecordKey {
-    /// All of it, in hex: how operators name a cell.
+impl fmt::Display for RecordId {
+    /// Writes 64 hexadecimal digits, as used by the admin API and the CLI.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         Hex(&self.0).fmt(f)
     }
 }
 
-/// A text that is not the name of a cell.
+/// An error from parsing a [`RecordId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the name of a cell is 64 hexadecimal digits, in lower case")]
-pub struct NotACell;
+#[error("a record ID must be 64 lowercase hexadecimal digits")]
+pub struct ParseRecordIdError;
 
-impl FromStr for RecordKey {
-    type Err = NotACell;
+impl FromStr for RecordId {
+    type Err = ParseRecordIdError;
 
-    /// Reads what `Display` writes, and nothing else: a cell has one name.
-    fn from_str(text: &str) -> Result<Self, NotACell> {
+    /// Accepts only the output of `Display`, so that each ID has exactly one text form.
+    fn from_str(text: &str) -> Result<Self, ParseRecordIdError> {
         let digit = |byte: u8| match byte {
             b'0'..=b'9' => Ok(byte - b'0'),
             b'a'..=b'f' => Ok(byte - b'a' + 10),
-            _ => Err(NotACell),
+            _ => Err(ParseRecordIdError),
         };
-        let mut name = [0; 32];
-        let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return Err(NotACell) };
-        if pairs.len() != name.len() {
-            return Err(NotACell);
+        let mut bytes = [0; 32];
+        let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return Err(ParseRecordIdError) };
+        if pairs.len() != bytes.len() {
+            return Err(ParseRecordIdError);
         }
-        for (byte, [high, low]) in name.iter_mut().zip(pairs) {
+        for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
             *byte = digit(*high)? << 4 | digit(*low)?;
         }
-        Ok(Self(name))
+        Ok(Self(bytes))
     }
 }
 
-impl fmt::Debug for RecordKey {
-    /// The first four bytes in hex.
+impl fmt::Debug for RecordId {
+    /// Shows the first four bytes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [a, b, c, d, ..] = self.0;
-        write!(f, "cell:{a:02x}{b:02x}{c:02x}{d:02x}")
+        write!(f, "record:{a:02x}{b:02x}{c:02x}{d:02x}")
     }
 }
 

@@ -1,6 +1,7 @@
-//! Mode `shadow`: what would have happened to a request that was let through, and how such findings add up.
+//! Decisions and statistics for shadow mode.
 //!
-//! Pure. Not here: watching a request without touching it (`proxy::shadow`), and who asks for the sums (`admin`).
+//! A shadow route forwards every request and records the decision that enforce mode would have made. `proxy::shadow`
+//! observes the requests, and the admin API and `oncegate report` show the totals.
 
 use std::collections::BTreeMap;
 
@@ -10,53 +11,56 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     RequestHead,
-    cell::Expect,
     decide::Decision,
     digest::Digest,
     fingerprint::Fingerprint,
     key::IdempotencyKey,
-    policy::{BodyForm, FingerprintRules, Policy},
-    record::{Intent, RouteName},
-    refusal::Refusal,
-    response::{NotKept, StoredBody, StoredResponse},
-    scope::{Caller, RecordKey},
+    policy::{BodyFormat, FingerprintRules, Policy},
+    record::{ClaimRequest, RouteName},
+    rejection::Rejection,
+    response::{NotStored, StoredBody, StoredResponse},
+    scope::{Caller, RecordId},
+    swap::Expect,
 };
 
-/// What a route that enforces would have done.
+/// The decision that enforce mode would have made for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Executed: it is the first of its key, or the first did not count.
+pub enum ShadowDecision {
+    /// Execute the request, because its key is new, was released or may be taken over.
     Execute,
-    /// Replayed an answer; this one reached the upstream again.
+    /// Replay the first response.
     Replay {
-        /// The status of the first answer.
-        first: Option<StatusCode>,
+        /// The status of the first response.
+        first_status: Option<StatusCode>,
     },
-    /// Held back, for the first still ran.
+    /// Wait or reject, because the first request was still executing.
     Block,
-    /// Refused, for this reason ([`Refusal::label`]).
+    /// Reject the request, with this [`Rejection::label`].
     Reject(&'static str),
 }
 
-impl Verdict {
-    /// The verdict of [`decide::arbitrate`](super::decide::arbitrate); `None`: ask again, the record went away.
+impl ShadowDecision {
+    /// Converts the result of [`arbitrate`](super::decide::arbitrate). Returns `None` if the record has disappeared and
+    /// the claim must be retried.
     #[must_use]
-    pub fn of(decision: &Decision) -> Option<Self> {
+    pub fn from_decision(decision: &Decision) -> Option<Self> {
         Some(match decision {
-            Decision::Own => Self::Execute,
-            Decision::Bid(Expect::Absent) => return None,
-            // A take-over.
-            Decision::Bid(_) => Self::Execute,
-            Decision::Wait | Decision::Refuse(Refusal::InProgress { .. }) => Self::Block,
-            Decision::Replay(stored) => Self::Replay { first: stored.status },
-            // Shadow keeps no answers, only statuses.
-            Decision::Refuse(Refusal::AnswerNotKept { original_status }) => Self::Replay { first: *original_status },
-            Decision::Refuse(refusal) => Self::Reject(refusal.label()),
-            Decision::Declare { .. } | Decision::Probe { .. } => Self::Reject(OUTCOME_UNKNOWN),
+            Decision::AlreadyClaimed => Self::Execute,
+            Decision::TryClaim(Expect::Absent) => return None,
+            // A takeover.
+            Decision::TryClaim(_) => Self::Execute,
+            Decision::Wait | Decision::Reject(Rejection::InProgress { .. }) => Self::Block,
+            Decision::Replay(stored) => Self::Replay { first_status: stored.status },
+            // Shadow records store only the status, so every completed one ends up here.
+            Decision::Reject(Rejection::ResponseNotStored { original_status }) => {
+                Self::Replay { first_status: *original_status }
+            }
+            Decision::Reject(rejection) => Self::Reject(rejection.label()),
+            Decision::MarkUnknown { .. } | Decision::Probe { .. } => Self::Reject(OUTCOME_UNKNOWN),
         })
     }
 
-    /// The word for logs and metrics.
+    /// Returns the name used in logs and metrics.
     #[must_use]
     pub fn label(&self) -> &'static str {
         match self {
@@ -67,7 +71,7 @@ impl Verdict {
         }
     }
 
-    /// Why it would have been refused; empty where it would not.
+    /// Returns the rejection label, or an empty string if the request would not have been rejected.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -76,12 +80,14 @@ impl Verdict {
         }
     }
 
-    /// What the first request had come to when this one met it: a status, or a word. Empty where none was met that
-    /// asked for the same.
+    /// Returns the first request's outcome as seen by this duplicate: a status, `running` or `unknown`. Returns an
+    /// empty string if the request is not a duplicate.
     #[must_use]
-    pub fn first(&self) -> String {
+    pub fn first_outcome(&self) -> String {
         match self {
-            Self::Replay { first } => first.map_or_else(|| "unknown".to_owned(), |status| status.as_str().to_owned()),
+            Self::Replay { first_status } => {
+                first_status.map_or_else(|| "unknown".to_owned(), |status| status.as_str().to_owned())
+            }
             Self::Block => "running".to_owned(),
             Self::Reject(OUTCOME_UNKNOWN) => "unknown".to_owned(),
             Self::Execute | Self::Reject(_) => String::new(),
@@ -91,51 +97,53 @@ impl Verdict {
 
 const OUTCOME_UNKNOWN: &str = "outcome-unknown";
 
-/// The target of the log lines about findings: written by a gate, read by `oncegate report`.
+/// The log target for shadow decisions, which `oncegate report` filters on.
 pub const LOG_TARGET: &str = concat!(env!("CARGO_CRATE_NAME"), "::shadow");
 
-/// In the place of a verdict: there is none.
-pub const NOT_WATCHED: &str = "not_watched";
+/// The label used in place of a decision when a request could not be observed.
+pub const NOT_OBSERVED: &str = "not_observed";
 
-/// How the findings about one route add up.
+/// Shadow mode counters for one route.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Tally {
-    /// Would have been executed: first of their keys.
+pub struct ShadowStats {
+    /// Requests that would have been executed.
     pub would_execute: u64,
-    /// Would have got the stored answer.
+    /// Requests that would have received the stored response.
     pub would_replay: u64,
-    /// Would have been held back while the first ran.
+    /// Duplicates that arrived while the first request was executing.
     pub would_block: u64,
-    /// Would have been refused, by reason.
+    /// Requests that would have been rejected, by reason.
     pub would_reject: BTreeMap<String, u64>,
-    /// Carried no key, and need none.
+    /// Requests without a key on a route that does not require one.
     pub without_key: u64,
-    /// Could not be watched: the store was slow or away, or too many were watched.
-    pub not_watched: u64,
-    /// Duplicates that reached the upstream, by what the first had come to and what they were answered: `201 -> 201`.
+    /// Requests that were skipped because the store was slow or unavailable, or too many were being observed.
+    pub not_observed: u64,
+    /// Duplicates that reached the upstream, by first outcome and duplicate's status, such as `201 -> 201`.
     pub duplicates: BTreeMap<String, u64>,
 }
 
-/// Different pairs of statuses that are told apart; the rest is `other`. A bound, for statuses come from outside.
-const PAIRS: usize = 64;
+/// Bounds the size of `duplicates`, since the upstream chooses the statuses. Further pairs are counted as `other`.
+const MAX_STATUS_PAIRS: usize = 64;
 
-impl Tally {
-    /// Adds one finding in the words of [`Verdict`], or [`NOT_WATCHED`]; `status` is what the upstream answered. Whether
-    /// the words are known.
-    pub fn add(&mut self, verdict: &str, reason: &str, first: &str, status: Option<u16>) -> bool {
-        match verdict {
+impl ShadowStats {
+    /// Counts one request. `decision` is a [`ShadowDecision::label`] or [`NOT_OBSERVED`], and `status` is the
+    /// upstream's response status.
+    ///
+    /// Returns `false` and counts nothing if `decision` is not recognized.
+    pub fn add(&mut self, decision: &str, reason: &str, first_outcome: &str, status: Option<u16>) -> bool {
+        match decision {
             "would_execute" => self.would_execute += 1,
             "would_replay" => self.would_replay += 1,
             "would_block" => self.would_block += 1,
             "would_reject" => *self.would_reject.entry(reason.to_owned()).or_default() += 1,
-            NOT_WATCHED => self.not_watched += 1,
+            NOT_OBSERVED => self.not_observed += 1,
             _ => return false,
         }
-        if !first.is_empty() {
-            let again = status.map_or_else(|| "no answer".to_owned(), |status| status.to_string());
-            let pair = format!("{first} -> {again}");
-            let pair = if self.duplicates.len() < PAIRS || self.duplicates.contains_key(&pair) {
+        if !first_outcome.is_empty() {
+            let duplicate_status = status.map_or_else(|| "no response".to_owned(), |status| status.to_string());
+            let pair = format!("{first_outcome} -> {duplicate_status}");
+            let pair = if self.duplicates.len() < MAX_STATUS_PAIRS || self.duplicates.contains_key(&pair) {
                 pair
             } else {
                 "other".to_owned()
@@ -145,82 +153,86 @@ impl Tally {
         true
     }
 
-    /// Requests with a key that were watched to a verdict.
+    /// Returns the number of requests for which a decision was recorded.
     #[must_use]
-    pub fn watched(&self) -> u64 {
+    pub fn observed(&self) -> u64 {
         self.would_execute + self.would_replay + self.would_block + self.would_reject.values().sum::<u64>()
     }
 
-    /// Those that asked again for what had been asked for, and reached the upstream.
+    /// Returns the number of duplicates that reached the upstream.
     #[must_use]
-    pub fn duplicates_reached(&self) -> u64 {
+    pub fn total_duplicates(&self) -> u64 {
         self.duplicates.values().sum()
     }
 }
 
 impl RouteName {
-    /// What shadow records have for a route: they are nobody's business but shadow's.
+    /// The route name stored in shadow records, to distinguish them from enforced records.
     pub const SHADOW: &'static str = "_shadow";
 
-    /// Whether it is of a record that shadow wrote.
+    /// Returns whether this is the route name of a shadow record.
     #[must_use]
     pub fn is_shadow(&self) -> bool {
         &*self.0 == Self::SHADOW
     }
 }
 
-/// The namespace of shadow's cells: no configuration can name it, so no enforcing route reads them.
+/// Derives the ID of a shadow record. Its namespace contains a newline, which no configured namespace can, so enforcing
+/// routes never read shadow records.
 #[must_use]
-pub fn cell(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> RecordKey {
-    RecordKey::derive(&format!("{namespace}\n{}", RouteName::SHADOW), caller, key)
+pub fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> RecordId {
+    RecordId::derive(&format!("{namespace}\n{}", RouteName::SHADOW), caller, key)
 }
 
-/// Whether the body must be seen as a whole to be compared under `rules`, and not only hashed while it streams.
+/// Returns whether fingerprinting must buffer the body rather than hash it while streaming.
 #[must_use]
 pub fn needs_whole_body(rules: &FingerprintRules) -> bool {
     match rules.body {
-        BodyForm::Raw | BodyForm::None => false,
-        BodyForm::Json | BodyForm::Form | BodyForm::Multipart => true,
+        BodyFormat::Raw | BodyFormat::None => false,
+        BodyFormat::Json | BodyFormat::Form | BodyFormat::Multipart => true,
     }
 }
 
-/// A body that streams past.
+/// Hashes a request body while it streams to the upstream.
 #[derive(Clone, Debug, Default)]
-pub struct Passing(Sha256);
+pub struct BodyHasher(Sha256);
 
-impl Passing {
-    /// The next bytes of it.
-    pub fn pass(&mut self, bytes: &[u8]) {
+impl BodyHasher {
+    /// Adds the next chunk of the body.
+    pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The fingerprint of a request whose body has passed. Only ever compared with others of shadow.
+    /// Returns the request's fingerprint. It is comparable only with other fingerprints from a `BodyHasher`.
     #[must_use]
     pub fn fingerprint(self, rules: &FingerprintRules, head: &RequestHead<'_>) -> Fingerprint {
-        let bodiless = FingerprintRules { body: BodyForm::None, ..rules.clone() };
+        let bodiless = FingerprintRules { body: BodyFormat::None, ..rules.clone() };
         let mut digest = Digest::new("oncegate/fingerprint/shadow/v1");
-        digest.part(&Fingerprint::of(&bodiless, head, b"").0);
+        digest.part(&Fingerprint::compute(&bodiless, head, b"").0);
         match rules.body {
-            BodyForm::None => digest.number(0),
-            BodyForm::Raw | BodyForm::Json | BodyForm::Form | BodyForm::Multipart => digest.part(&self.0.finalize()),
+            BodyFormat::None => digest.number(0),
+            BodyFormat::Raw | BodyFormat::Json | BodyFormat::Form | BodyFormat::Multipart => {
+                digest.part(&self.0.finalize())
+            }
         };
         Fingerprint(digest.finish())
     }
 }
 
-/// All that shadow keeps of an answer.
+/// Returns the response stored in a shadow record, which has a status but no headers or body.
 #[must_use]
-pub fn only_status(status: StatusCode) -> StoredResponse {
-    StoredResponse { status: Some(status), headers: Vec::new(), body: StoredBody::NotKept(NotKept::TooLarge) }
+pub fn status_only(status: StatusCode) -> StoredResponse {
+    StoredResponse { status: Some(status), headers: Vec::new(), body: StoredBody::NotStored(NotStored::TooLarge) }
 }
 
-/// Turns what an enforcing route would claim into shadow's: it lasts as long as an execution may, for nobody renews it.
+/// Adapts a claim request for shadow mode. Shadow claims are never renewed, so the lease is extended to cover
+/// `max_execution`.
 #[must_use]
-pub fn intent(intent: Intent, policy: &Policy, max_execution: std::time::Duration) -> Intent {
-    Intent {
+pub fn claim_request(request: ClaimRequest, policy: &Policy, max_execution: std::time::Duration) -> ClaimRequest {
+    ClaimRequest {
         lease: max_execution.max(policy.lease).min(policy.retention),
         route: RouteName::from(RouteName::SHADOW),
-        ..intent
+        ..request
     }
 }
 

@@ -1,48 +1,49 @@
-//! What the status of an answer proves about the operation (CONTRACT §4): the default table, the presets, and a
-//! route's own lists laid over them.
+//! Classifies upstream response statuses as executed, not executed or unknown.
+//!
+//! A route uses the default table, a preset, or its own status lists on top of the defaults.
 
 use std::fmt;
 
 use http::StatusCode;
 
-/// What a complete answer with some status proves about the operation.
+/// The effect of a response status on the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StatusClass {
-    /// It was executed, and this is the answer.
+    /// The request was executed. Store the response for replay.
     Store,
-    /// By the upstream's word it was not executed: the key is free again.
+    /// The request was not executed. Release the key.
     Release,
-    /// Nothing.
+    /// The request may have been executed. Mark the outcome as unknown.
     Unknown,
 }
 
-/// The statuses there are (`http::StatusCode`), and how many.
-const FIRST: u16 = 100;
-const LAST: u16 = 999;
-const STATUSES: usize = (LAST - FIRST + 1) as usize;
+/// The range accepted by `http::StatusCode`.
+const MIN_STATUS: u16 = 100;
+const MAX_STATUS: u16 = 999;
+const STATUS_COUNT: usize = (MAX_STATUS - MIN_STATUS + 1) as usize;
 
-/// The class of every status of one route (CONTRACT §4).
+/// A route's mapping from every status to its [`StatusClass`].
 #[derive(Clone, PartialEq, Eq)]
 pub struct StatusClasses {
-    /// Classes of 100 ..= 999.
-    table: Box<[StatusClass; STATUSES]>,
-    /// Whether 503 is as by default: released if it carries `Retry-After`.
+    /// Indexed by `status - MIN_STATUS`.
+    table: Box<[StatusClass; STATUS_COUNT]>,
+    /// Whether the default rule applies that a 503 with `Retry-After` releases the key.
     default_503: bool,
 }
 
-/// A set of statuses as configuration writes it; the more specific wins.
+/// A set of statuses in the configuration. If patterns overlap, the most specific one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StatusPattern {
     /// One status.
     Exact(u16),
-    /// `411-415`, both ends included.
+    /// An inclusive range, such as `411-415`.
     Range(u16, u16),
-    /// `4xx`, by its first digit.
+    /// All statuses with this first digit, such as `4xx`.
     Class(u8),
 }
 
 impl StatusPattern {
-    /// The statuses it covers, both ends included, within 100 ..= 999.
+    /// Returns the lowest and highest matching status.
     #[must_use]
     pub fn bounds(self) -> (u16, u16) {
         match self {
@@ -52,16 +53,16 @@ impl StatusPattern {
         }
     }
 
-    /// Whether it covers `status`.
+    /// Returns whether the pattern matches `status`.
     #[must_use]
     pub fn covers(self, status: u16) -> bool {
         let (first, last) = self.bounds();
         (first..=last).contains(&status)
     }
 
-    /// How specific it is; the larger wins.
+    /// Returns the pattern's precedence. Higher values win.
     #[must_use]
-    pub fn rank(self) -> u8 {
+    pub fn specificity(self) -> u8 {
         match self {
             Self::Class(_) => 1,
             Self::Range(..) => 2,
@@ -71,7 +72,7 @@ impl StatusPattern {
 }
 
 impl fmt::Display for StatusPattern {
-    /// As the configuration spells it.
+    /// Uses the configuration syntax.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Exact(status) => write!(f, "{status}"),
@@ -81,33 +82,33 @@ impl fmt::Display for StatusPattern {
     }
 }
 
-/// Two lists claim one status with equal right.
+/// Two equally specific patterns assign different classes to a status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StatusConflict {
-    /// The status.
+    /// The status that both patterns match.
     pub status: u16,
-    /// One of the two classes.
+    /// The class of the earlier pattern.
     pub first: StatusClass,
-    /// The other one.
+    /// The class of the later pattern.
     pub second: StatusClass,
 }
 
 impl StatusClasses {
-    /// The default classes with the route's own lists laid over them.
+    /// Applies a route's status lists on top of the defaults.
     ///
     /// # Errors
-    /// A status that two different lists claim with patterns of equal rank.
+    /// Fails if the most specific patterns for a status assign it different classes.
     pub fn new(lists: &[(StatusPattern, StatusClass)]) -> Result<Self, StatusConflict> {
         let mut classes = Self::default();
-        for status in FIRST..=LAST {
-            let Some(class) = claimed(lists, status)? else { continue };
-            classes.table[usize::from(status - FIRST)] = class;
+        for status in MIN_STATUS..=MAX_STATUS {
+            let Some(class) = configured_class(lists, status)? else { continue };
+            classes.table[usize::from(status - MIN_STATUS)] = class;
             classes.default_503 &= status != 503;
         }
         Ok(classes)
     }
 
-    /// The preset `stripe`: store everything but 401, 403, 409, 429.
+    /// Returns the `stripe` preset: 401, 403, 409 and 429 release the key, and all other responses are stored.
     #[must_use]
     pub fn stripe() -> Self {
         Self::from_fn(false, |status| match status {
@@ -116,7 +117,7 @@ impl StatusClasses {
         })
     }
 
-    /// The preset `success-only`: store 2xx and 3xx, release 4xx, hold everything else.
+    /// Returns the `success-only` preset: 2xx and 3xx are stored, 4xx releases the key, and all others are unknown.
     #[must_use]
     pub fn success_only() -> Self {
         Self::from_fn(false, |status| match status {
@@ -126,39 +127,43 @@ impl StatusClasses {
         })
     }
 
-    /// What `status` proves; `retry_after` is whether the answer carries that field.
+    /// Returns the class of `status`. `retry_after` is whether the response has a `Retry-After` header.
     #[must_use]
     pub fn class(&self, status: StatusCode, retry_after: bool) -> StatusClass {
         if self.default_503 && retry_after && status == StatusCode::SERVICE_UNAVAILABLE {
             return StatusClass::Release;
         }
-        let index = usize::from(status.as_u16()).checked_sub(usize::from(FIRST));
+        let index = usize::from(status.as_u16()).checked_sub(usize::from(MIN_STATUS));
         index.and_then(|index| self.table.get(index)).copied().unwrap_or(StatusClass::Unknown)
     }
 
     fn from_fn(default_503: bool, class: impl Fn(u16) -> StatusClass) -> Self {
-        let mut table = Box::new([StatusClass::Unknown; STATUSES]);
-        for (status, slot) in (FIRST..=LAST).zip(table.iter_mut()) {
+        let mut table = Box::new([StatusClass::Unknown; STATUS_COUNT]);
+        for (status, slot) in (MIN_STATUS..=MAX_STATUS).zip(table.iter_mut()) {
             *slot = class(status);
         }
         Self { table, default_503 }
     }
 }
 
-/// What `lists` say of `status`: the word of the most specific pattern, if any pattern covers it.
-fn claimed(lists: &[(StatusPattern, StatusClass)], status: u16) -> Result<Option<StatusClass>, StatusConflict> {
+/// Returns the class of the most specific pattern that matches `status`, if any.
+fn configured_class(
+    lists: &[(StatusPattern, StatusClass)],
+    status: u16,
+) -> Result<Option<StatusClass>, StatusConflict> {
     let covering = || lists.iter().filter(|(pattern, _)| pattern.covers(status));
-    let Some(rank) = covering().map(|(pattern, _)| pattern.rank()).max() else { return Ok(None) };
-    let mut words = covering().filter(|(pattern, _)| pattern.rank() == rank).map(|&(_, class)| class);
-    let Some(first) = words.next() else { return Ok(None) };
-    match words.find(|&class| class != first) {
+    let Some(specificity) = covering().map(|(pattern, _)| pattern.specificity()).max() else { return Ok(None) };
+    let mut classes = covering().filter(|(pattern, _)| pattern.specificity() == specificity).map(|&(_, class)| class);
+    let Some(first) = classes.next() else { return Ok(None) };
+    match classes.find(|&class| class != first) {
         Some(second) => Err(StatusConflict { status, first, second }),
         None => Ok(Some(first)),
     }
 }
 
 impl Default for StatusClasses {
-    /// The table of CONTRACT §4.
+    /// Releases the key for statuses that are sent before processing, treats gateway errors as unknown, and stores the
+    /// rest.
     fn default() -> Self {
         Self::from_fn(true, |status| match status {
             307 | 308 | 401 | 403 | 407 | 408 | 409 | 411..=415 | 417 | 421 | 423 | 425 | 426 | 428 | 429 | 431 => {
@@ -166,7 +171,7 @@ impl Default for StatusClasses {
             }
             521 | 523 | 525 | 526 => StatusClass::Release,
             502 | 503 | 504 | 520 | 522 | 524 | 530 | 600.. => StatusClass::Unknown,
-            // Not an answer at all.
+            // Not a final response.
             ..=199 => StatusClass::Unknown,
             _ => StatusClass::Store,
         })
@@ -174,7 +179,7 @@ impl Default for StatusClasses {
 }
 
 impl fmt::Debug for StatusClasses {
-    /// The statuses of each class as ranges: nine hundred entries help nobody.
+    /// Prints ranges instead of 900 entries.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut map = f.debug_map();
         let mut start = 0;

@@ -1,4 +1,4 @@
-//! Bodies: the one type that answers have, collecting with a cap, and holding back. What all held bodies share is the `budget`.
+//! HTTP body types, and functions that buffer a body within size, time and memory limits.
 
 use std::{
     pin::Pin,
@@ -13,62 +13,60 @@ use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use tokio::time::Instant;
 
-pub(super) use crate::budget::{Memory, Reservation};
+pub(super) use crate::runtime::memory_budget::{MemoryBudget, Reservation};
 use crate::{
     idempotency::{
-        HeaderList, Refusal,
-        refusal::{InvalidRequest, Overload},
+        HeaderList, Rejection,
+        rejection::{InvalidRequest, Overload},
     },
-    upstream::{self, headers::members},
+    upstream::{self, headers::list_members},
 };
 
-/// Any error, as hyper wants it of a body.
-pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// What every answer's body is.
-pub(super) type Body = UnsyncBoxBody<Bytes, BoxError>;
+/// The body type of every response sent to a client.
+pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
 
-/// A body that is there as a whole.
-pub(super) fn whole(bytes: Bytes) -> Body {
+/// Returns a body that consists of `bytes`.
+pub(super) fn full(bytes: Bytes) -> Body {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// A body that is there as a whole, with trailers behind it.
+/// Returns a body that consists of `bytes` followed by `trailers`.
 ///
-/// It does not say how long it is: hyper would frame it by its length over HTTP/1.1, and leave the trailers out.
+/// The body reports no length. Otherwise hyper would use `Content-Length` on HTTP/1.1 and omit the trailers.
 pub(super) fn with_trailers(bytes: Bytes, trailers: &HeaderList) -> Body {
-    let mut fields = HeaderMap::new();
+    let mut map = HeaderMap::new();
     for (name, value) in trailers {
-        // Beyond the map's limit (tens of thousands of fields) the rest is left out rather than the gate brought down.
-        let _ = fields.try_append(name.clone(), value.clone());
+        // `append` would panic at the map's size limit (tens of thousands of entries). Drop the excess instead.
+        let _ = map.try_append(name.clone(), value.clone());
     }
-    let frames = [Ok(Frame::data(bytes)), Ok(Frame::trailers(fields))];
+    let frames = [Ok(Frame::data(bytes)), Ok(Frame::trailers(map))];
     StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync()
 }
 
-/// A client's body, known to be whole at its end: see [`upstream::ended`].
+/// A request body that reports an HTTP/2 stream reset as an error instead of a normal end.
 #[derive(Debug)]
-pub(super) struct Intact<B> {
+pub(crate) struct CheckedBody<B> {
     body: B,
     h2: bool,
     ended: bool,
-    /// The last bytes of an announced length, until the stream has really ended: whoever has them takes the body
-    /// for whole.
-    last: Option<Bytes>,
+    /// The chunk that completes `Content-Length`. It is withheld until the stream ends properly, because the upstream
+    /// would treat the request as complete on receiving it.
+    final_chunk: Option<Bytes>,
 }
 
-impl<B> Intact<B> {
-    pub(super) fn new(body: B, version: Version) -> Self {
-        Self { body, h2: version == Version::HTTP_2, ended: false, last: None }
+impl<B> CheckedBody<B> {
+    pub(crate) fn new(body: B, version: Version) -> Self {
+        Self { body, h2: version == Version::HTTP_2, ended: false, final_chunk: None }
     }
 
-    /// The body itself.
-    pub(super) fn get_mut(&mut self) -> &mut B {
+    pub(crate) fn get_mut(&mut self) -> &mut B {
         &mut self.body
     }
 }
 
-impl<B> http_body::Body for Intact<B>
+impl<B> http_body::Body for CheckedBody<B>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
     B::Error: Into<BoxError>,
@@ -88,166 +86,184 @@ where
                         if !is_last || self.body.is_end_stream() {
                             return Poll::Ready(Some(Ok(Frame::data(data))));
                         }
-                        self.last = Some(data);
+                        self.final_chunk = Some(data);
                     }
                     Err(trailers) => {
-                        // Trailers are the end: the stream is complete, whatever is reset behind them. Those of a body
-                        // of announced length have no place behind it.
+                        // Trailers complete the stream, even if a reset follows. They are dropped if the body has a
+                        // `Content-Length`, since that framing cannot carry them.
                         self.ended = true;
-                        let frame = self.last.take().map_or(trailers, Frame::data);
+                        let frame = self.final_chunk.take().map_or(trailers, Frame::data);
                         return Poll::Ready(Some(Ok(frame)));
                     }
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 None => {
-                    if let Err(cut) = upstream::ended(&self.body, self.h2) {
-                        return Poll::Ready(Some(Err(cut)));
+                    if let Err(error) = upstream::check_complete(&self.body, self.h2) {
+                        return Poll::Ready(Some(Err(error)));
                     }
                     self.ended = true;
-                    return Poll::Ready(self.last.take().map(|data| Ok(Frame::data(data))));
+                    return Poll::Ready(self.final_chunk.take().map(|data| Ok(Frame::data(data))));
                 }
             }
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.ended || (self.last.is_none() && self.body.is_end_stream())
+        self.ended || (self.final_chunk.is_none() && self.body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        match &self.last {
+        match &self.final_chunk {
             Some(data) => SizeHint::with_exact(u64::try_from(data.len()).unwrap_or(u64::MAX)),
             None => self.body.size_hint(),
         }
     }
 }
 
-/// Reads a protected request's body completely (CONTRACT §3.3). Its trailers are dropped. Its memory is given back when nobody
-/// holds it any more, wherever it goes.
+/// Reads the whole body of a protected request and discards its trailers. The result counts against `memory` until its
+/// last clone is dropped.
 ///
 /// # Errors
-/// Why the request is refused; nothing was claimed for it.
-pub(super) async fn collect<B>(body: B, limit: u64, timeout: Duration, memory: &Memory) -> Result<Bytes, Refusal>
+/// Fails if the body exceeds `limit` or the memory budget, is truncated, or takes longer than `timeout`.
+pub(super) async fn buffer_request<B>(
+    body: B,
+    limit: u64,
+    timeout: Duration,
+    memory: &MemoryBudget,
+) -> Result<Bytes, Rejection>
 where
     B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin,
 {
     let deadline = Instant::now() + timeout;
     let mut body = body;
-    let mut held = memory.reserve();
+    let mut reservation = memory.reserve();
     if body.size_hint().lower() > limit {
-        return Err(Refusal::RequestTooLarge { limit });
+        return Err(Rejection::RequestTooLarge { limit });
     }
-    let mut parts = Parts::default();
+    let mut buffer = ChunkBuffer::default();
     loop {
         let frame = match tokio::time::timeout_at(deadline, body.frame()).await {
-            Err(_) => return Err(Refusal::RequestTimeout),
-            Ok(None) => return Ok(held.cover(parts.join())),
-            Ok(Some(Err(_))) => return Err(Refusal::RequestInvalid(InvalidRequest::BodyBroken)),
+            Err(_) => return Err(Rejection::RequestTimeout),
+            Ok(None) => return Ok(reservation.attach_to(buffer.into_bytes())),
+            Ok(Some(Err(_))) => return Err(Rejection::RequestInvalid(InvalidRequest::BodyBroken)),
             Ok(Some(Ok(frame))) => frame,
         };
         let Ok(data) = frame.into_data() else { continue };
-        if parts.length() + u64::try_from(data.len()).unwrap_or(u64::MAX) > limit {
-            return Err(Refusal::RequestTooLarge { limit });
+        if buffer.length() + u64::try_from(data.len()).unwrap_or(u64::MAX) > limit {
+            return Err(Rejection::RequestTooLarge { limit });
         }
-        if !held.grow(data.len()) {
-            return Err(Refusal::Overloaded(Overload::BodyMemory));
+        if !reservation.grow(data.len()) {
+            return Err(Rejection::Overloaded(Overload::BodyMemory));
         }
-        parts.push(data);
+        buffer.push(data);
     }
 }
 
-/// Pieces of a body. A body of one piece is never copied.
+/// Accumulates body chunks. A body that arrives as one chunk is not copied.
 #[derive(Debug, Default)]
-struct Parts {
-    only: Option<Bytes>,
-    many: BytesMut,
+struct ChunkBuffer {
+    single: Option<Bytes>,
+    joined: BytesMut,
 }
 
-impl Parts {
+impl ChunkBuffer {
     fn length(&self) -> u64 {
-        let length = self.only.as_ref().map_or(self.many.len(), Bytes::len);
+        let length = self.single.as_ref().map_or(self.joined.len(), Bytes::len);
         u64::try_from(length).unwrap_or(u64::MAX)
     }
 
-    fn push(&mut self, piece: Bytes) {
-        match self.only.take() {
-            None if self.many.is_empty() => self.only = Some(piece),
+    fn push(&mut self, chunk: Bytes) {
+        match self.single.take() {
+            None if self.joined.is_empty() => self.single = Some(chunk),
             first => {
-                self.many.extend_from_slice(&first.unwrap_or_default());
-                self.many.extend_from_slice(&piece);
+                self.joined.extend_from_slice(&first.unwrap_or_default());
+                self.joined.extend_from_slice(&chunk);
             }
         }
     }
 
-    fn join(self) -> Bytes {
-        self.only.unwrap_or_else(|| self.many.freeze())
+    fn into_bytes(self) -> Bytes {
+        self.single.unwrap_or_else(|| self.joined.freeze())
     }
 }
 
-/// What became of an answer's body that was held back.
-pub(super) enum Capture<B> {
-    /// All of it is there.
-    Whole { bytes: Bytes, trailers: HeaderList, held: Reservation },
-    /// It is larger than is kept (or than there is memory for): this much came, and the rest is still to come.
-    TooLarge { start: Bytes, rest: B, held: Reservation },
-    /// It broke off, or stalled.
-    Broken,
+/// The result of [`buffer_response`].
+pub(super) enum Buffered<B> {
+    Complete {
+        bytes: Bytes,
+        trailers: HeaderList,
+        reservation: Reservation,
+    },
+    /// The body exceeds the size limit or the memory budget. `prefix` has been read and `rest` has not.
+    TooLarge {
+        prefix: Bytes,
+        rest: B,
+        reservation: Reservation,
+    },
+    /// The body failed or stalled before its end.
+    Truncated,
 }
 
-/// Holds an answer's body back until it is complete, while it is at most `limit` bytes. A pause of `stall` between
-/// two pieces counts as broken off.
-pub(super) async fn capture<B>(mut body: B, limit: u64, stall: Duration, memory: &Memory) -> Capture<B>
+/// Buffers a response body of up to `limit` bytes. A gap of `stall_timeout` between frames counts as truncation.
+pub(super) async fn buffer_response<B>(
+    mut body: B,
+    limit: u64,
+    stall_timeout: Duration,
+    memory: &MemoryBudget,
+) -> Buffered<B>
 where
     B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin,
 {
-    let mut held = memory.reserve();
-    let mut parts = Parts::default();
+    let mut reservation = memory.reserve();
+    let mut buffer = ChunkBuffer::default();
     let mut trailers = HeaderList::new();
     if body.size_hint().lower() > limit {
-        return Capture::TooLarge { start: Bytes::new(), rest: body, held };
+        return Buffered::TooLarge { prefix: Bytes::new(), rest: body, reservation };
     }
     loop {
-        let frame = match tokio::time::timeout(stall, body.frame()).await {
-            Err(_) | Ok(Some(Err(_))) => return Capture::Broken,
-            Ok(None) => return Capture::Whole { bytes: parts.join(), trailers, held },
+        let frame = match tokio::time::timeout(stall_timeout, body.frame()).await {
+            Err(_) | Ok(Some(Err(_))) => return Buffered::Truncated,
+            Ok(None) => return Buffered::Complete { bytes: buffer.into_bytes(), trailers, reservation },
             Ok(Some(Ok(frame))) => frame,
         };
         match frame.into_data() {
             Ok(data) => {
-                let length = parts.length() + u64::try_from(data.len()).unwrap_or(u64::MAX);
-                let fits = length <= limit && held.grow_for_answer(data.len(), length);
-                parts.push(data);
+                let length = buffer.length() + u64::try_from(data.len()).unwrap_or(u64::MAX);
+                let fits = length <= limit && reservation.grow_for_response(data.len(), length);
+                buffer.push(data);
                 if !fits {
-                    return Capture::TooLarge { start: parts.join(), rest: body, held };
+                    return Buffered::TooLarge { prefix: buffer.into_bytes(), rest: body, reservation };
                 }
             }
             Err(frame) => {
-                if let Ok(fields) = frame.into_trailers() {
-                    trailers.extend(fields.iter().map(|(name, value)| (name.clone(), value.clone())));
+                if let Ok(map) = frame.into_trailers() {
+                    trailers.extend(map.iter().map(|(name, value)| (name.clone(), value.clone())));
                 }
             }
         }
     }
 }
 
-/// Whether a client waits for `100 Continue` before it sends the body of a request with this head: to read it is to ask for it,
-/// which is wrong once the answer is known (RFC 9110 §10.1.1).
-pub(super) fn is_waited_with(headers: &HeaderMap) -> bool {
-    let mut expected = headers.get_all(header::EXPECT).iter().flat_map(members);
-    expected.any(|what| what.eq_ignore_ascii_case(b"100-continue"))
+/// Returns whether the client sent `Expect: 100-continue` (RFC 9110 §10.1.1). Reading such a body makes hyper send `100
+/// Continue`, so it must not be drained when the request is rejected.
+pub(super) fn expects_continue(headers: &HeaderMap) -> bool {
+    let mut expected = headers.get_all(header::EXPECT).iter().flat_map(list_members);
+    expected.any(|expectation| expectation.eq_ignore_ascii_case(b"100-continue"))
 }
 
-/// Reads what is left of a refused request's body, as far as it is cheap, so that closing the connection does not
-/// take the answer with it (RFC 9112 §9.6). Says whether all of it was read: otherwise the connection must close.
+/// Discards a bounded amount of a rejected request's body. Closing with unread input would reset the connection and
+/// could lose the response (RFC 9112 §9.6).
+///
+/// Returns `false` if the end was not reached, in which case the connection must be closed.
 pub(super) async fn drain<B>(mut body: B) -> bool
 where
     B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin,
 {
-    const MOST: usize = 256 * 1024;
-    const LONGEST: Duration = Duration::from_secs(1);
+    const MAX_BYTES: usize = 256 * 1024;
+    const TIMEOUT: Duration = Duration::from_secs(1);
     let reading = async {
         let mut read = 0;
-        while read <= MOST {
+        while read <= MAX_BYTES {
             match body.frame().await {
                 None => return true,
                 Some(Err(_)) => return false,
@@ -256,44 +272,44 @@ where
         }
         false
     };
-    tokio::time::timeout(LONGEST, reading).await.unwrap_or(false)
+    tokio::time::timeout(TIMEOUT, reading).await.unwrap_or(false)
 }
 
-/// What is to live until the last byte of a body is out.
-pub(super) trait Guard: Send + Unpin + 'static {
-    /// So many bytes of it are on their way.
-    fn passes(&mut self, _bytes: usize) {}
+/// A value that must stay alive until a response body has been sent.
+pub(crate) trait BodyGuard: Send + Unpin + 'static {
+    /// Called with the length of each data frame.
+    fn on_data(&mut self, _bytes: usize) {}
 }
 
-impl Guard for Reservation {}
-impl Guard for Arc<Reservation> {}
+impl BodyGuard for Reservation {}
+impl BodyGuard for Arc<Reservation> {}
 
-/// A body with things that must live, or be accounted for, until its last byte is out.
-pub(super) struct Guarded<G> {
+/// A body that owns a [`BodyGuard`].
+pub(crate) struct GuardedBody<G> {
     body: Body,
-    /// An error that waits until what came before it is written: hyper cuts the connection over it at once, and the
-    /// client would not even see the head.
-    cut: Option<BoxError>,
+    /// An error delayed by one poll so that hyper flushes earlier output. hyper aborts the connection on a body error,
+    /// and the client might otherwise not even receive the head.
+    deferred_error: Option<BoxError>,
     guard: G,
 }
 
-impl<G: Guard> Guarded<G> {
-    pub(super) fn boxed(body: Body, guard: G) -> Body {
-        Self { body, cut: None, guard }.boxed_unsync()
+impl<G: BodyGuard> GuardedBody<G> {
+    pub(crate) fn boxed(body: Body, guard: G) -> Body {
+        Self { body, deferred_error: None, guard }.boxed_unsync()
     }
 }
 
-impl<G: Guard> http_body::Body for Guarded<G> {
+impl<G: BodyGuard> http_body::Body for GuardedBody<G> {
     type Data = Bytes;
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        if let Some(error) = self.cut.take() {
+        if let Some(error) = self.deferred_error.take() {
             return Poll::Ready(Some(Err(error)));
         }
         match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             Some(Err(error)) => {
-                self.cut = Some(error);
+                self.deferred_error = Some(error);
                 cx.waker().wake_by_ref();
                 Poll::Pending
             }
@@ -301,7 +317,7 @@ impl<G: Guard> http_body::Body for Guarded<G> {
                 if let Some(Ok(frame)) = &frame
                     && let Some(data) = frame.data_ref()
                 {
-                    self.guard.passes(data.len());
+                    self.guard.on_data(data.len());
                 }
                 Poll::Ready(frame)
             }
@@ -309,7 +325,7 @@ impl<G: Guard> http_body::Body for Guarded<G> {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.cut.is_none() && self.body.is_end_stream()
+        self.deferred_error.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -317,7 +333,7 @@ impl<G: Guard> http_body::Body for Guarded<G> {
     }
 }
 
-/// The names of trailer fields as a `Trailer` value: without it hyper writes no trailers over HTTP/1.1.
+/// Returns the `Trailer` header value for `trailers`. hyper sends no HTTP/1.1 trailers without that header.
 pub(super) fn trailer_names(trailers: &HeaderList) -> Option<HeaderValue> {
     let mut names: Vec<&str> = Vec::new();
     for (name, _) in trailers {

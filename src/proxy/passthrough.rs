@@ -1,4 +1,5 @@
-//! Everything that is not protected: streamed both ways, never buffered, cancelled when its client leaves.
+//! Forwards unprotected requests. Bodies stream in both directions, and the request is cancelled if the client
+//! disconnects.
 
 use std::{
     future::Future,
@@ -15,266 +16,269 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header, request::Parts};
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
-use hyper::{body::Incoming, upgrade::OnUpgrade};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::time::Instant;
 
 use super::{
     Proxy,
-    access::Access,
+    access_log::AccessLog,
     body::{self, Body, BoxError},
-    client::Departure,
-    exchange,
-    intake::Flaw,
-    problem::Problem,
-    received::Received,
+    client::DisconnectWatch,
+    context::RequestContext,
+    error::Problem,
+    execute::upstream_call,
+    validate::ProtocolError,
 };
 use crate::{
-    boxed::boxed,
-    idempotency::decide::connection_names,
-    moment::Moment,
-    shutdown,
+    idempotency::decide::connection_lists,
+    runtime::{atomic_instant::AtomicInstant, boxed::boxed, shutdown},
     telemetry::{
-        metrics::{Outcome, Phase},
-        otlp::Calling,
+        metrics::{Outcome, UpstreamPhase},
+        otlp::UpstreamSpan,
     },
     upstream::{
-        AnswerBody, Connection, Evidence, Freshness, Progress, Purpose, RequestBody, SendError, SendFailure, Slot,
-        Upstream, headers,
+        ConnectError, Connection, Freshness, Purpose, RequestBody, SendError, SendState, Upstream, UpstreamBody,
+        UpstreamPermit, WriteProgress, headers,
     },
 };
 
-/// A protocol change that the client asked for and that may pass (WebSocket and others, never h2c).
-pub(super) struct Upgrade {
+/// A pending protocol upgrade, such as WebSocket.
+pub(crate) struct Upgrade {
     client: OnUpgrade,
 }
 
 impl Upgrade {
-    /// Takes the client's side of the upgrade of a request that has such a field. Nothing is tunnelled until the upstream has
-    /// answered 101.
-    pub(super) fn asked_for(request: &mut Request<Incoming>) -> Option<Self> {
-        // Taken out in any case: whoever had it with the head would hold the client's socket.
+    /// Returns the upgrade if the request validly asks for one. Nothing is tunnelled until the upstream responds with
+    /// 101.
+    pub(super) fn from_request<B>(request: &mut Request<B>) -> Option<Self> {
+        // Always remove the upgrade handle from the request. Otherwise the forwarded head would keep the client's
+        // socket open.
         let client = hyper::upgrade::on(&mut *request);
-        let asked = request.version() == Version::HTTP_11
-            && connection_names(request.headers(), |name| name == "upgrade")
-            && request.headers().get_all(header::UPGRADE).iter().any(names_more_than_h2c);
-        asked.then_some(Self { client })
+        let is_requested = request.version() == Version::HTTP_11
+            && connection_lists(request.headers(), |name| name == "upgrade")
+            && request.headers().get_all(header::UPGRADE).iter().any(has_protocol_other_than_h2c);
+        is_requested.then_some(Self { client })
     }
 }
 
-/// `h2c` never passes (the upstream room takes it out of a list): it would smuggle requests past the gate.
-fn names_more_than_h2c(protocols: &HeaderValue) -> bool {
-    headers::members(protocols).any(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"))
+/// `h2c` upgrades are never forwarded, because requests inside the tunnel would bypass the proxy.
+fn has_protocol_other_than_h2c(protocols: &HeaderValue) -> bool {
+    headers::list_members(protocols).any(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"))
 }
 
-/// How the upstream took a request that nothing guards.
+/// The outcome of forwarding an unprotected request, as recorded in shadow mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
-    /// It answered.
-    Answered {
-        /// With this status.
+pub(super) enum ForwardOutcome {
+    Responded {
         status: StatusCode,
-        /// And with `Retry-After`.
+        /// Whether the response has a `Retry-After` header.
         retry_after: bool,
     },
-    /// It certainly never saw the request.
+    /// The upstream provably did not process the request.
     NotSent,
-    /// It may have seen it, and did not answer.
+    /// The upstream may have received the request, but did not respond.
     Lost,
 }
 
-/// Forwards an unprotected request, and says how the upstream took it.
+/// Forwards an unprotected request and starts a tunnel if the upstream accepts an upgrade.
 pub(super) async fn forward(
-    received: &mut Received,
+    context: &mut RequestContext,
     body: RequestBody,
     upgrade: Option<Upgrade>,
-    access: &mut Access,
-) -> (Response<Body>, Fate) {
-    let kind = headers::Kind::Streamed { upgrade: upgrade.is_some() };
-    let head = match received.outbound_at_last(kind) {
+    access: &mut AccessLog,
+) -> (Response<Body>, ForwardOutcome) {
+    let kind = headers::RequestKind::Streamed { upgrade: upgrade.is_some() };
+    let head = match context.take_outbound_head(kind) {
         Ok(head) => head,
-        Err(flaw) => {
-            let problem = Problem::flaw(flaw);
-            access.has_problem(&problem, Outcome::Invalid);
-            return (problem.into_response(&received.live.settings.problem_base), Fate::NotSent);
+        Err(error) => {
+            let problem = Problem::protocol_error(error);
+            access.set_problem(&problem, Outcome::Invalid);
+            return (problem.into_response(&context.config.settings.problem_base), ForwardOutcome::NotSent);
         }
     };
     access.outcome = Outcome::Passthrough;
-    let (mut response, fate) = boxed(|| exchange(received, head, body, false, access)).await;
+    let (mut response, forward_outcome) = boxed(|| call_upstream(context, head, body, false, access)).await;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
         && let Some(upgrade) = upgrade
     {
-        tunnel(received, upgrade, hyper::upgrade::on(&mut response));
+        tunnel(context, upgrade, hyper::upgrade::on(&mut response));
     }
-    (response, fate)
+    (response, forward_outcome)
 }
 
-/// Sends a request that no claim guards, and hands its answer on as it streams. `keyed` says that a protected
-/// route bypasses its store: such a request counts as one, and outlives its client.
-// Inline, so that its future is made where it stays (`boxed`).
+/// Sends a request without a claim and streams the response. `is_bypass` marks a keyed request forwarded under
+/// `store_down = "bypass"`, which keeps waiting even if an HTTP/1 client disconnects.
+// Inlined so that `boxed` can construct the future in place.
 #[inline(always)]
-pub(super) fn exchange<'a>(
-    received: &'a Received,
+pub(super) fn call_upstream<'a>(
+    context: &'a RequestContext,
     mut head: Parts,
     body: RequestBody,
-    keyed: bool,
-    access: &'a mut Access,
-) -> impl Future<Output = (Response<Body>, Fate)> + Send + 'a {
-    let calling = access.span.trail().call(&head.method, || received.live.upstream.settings().target.address());
-    calling.mark(&mut head.headers);
-    let moved = Arc::new(Moved::now());
-    let body = Moving { body, moved: Arc::clone(&moved) }.boxed_unsync();
-    // Made outside: what a future borrows it has room for until its end.
+    is_bypass: bool,
+    access: &'a mut AccessLog,
+) -> impl Future<Output = (Response<Body>, ForwardOutcome)> + Send + 'a {
+    let span =
+        access.span.as_parent().start_upstream(&head.method, || context.config.upstream.settings().target.address());
+    span.inject_headers(&mut head.headers);
+    let upload = Arc::new(UploadProgress::now());
+    let body = TrackedUpload { body, upload: Arc::clone(&upload) }.boxed_unsync();
+    // Boxed before entering the async function, to keep the request out of its future.
     let request = Box::new(Request::from_parts(head, body));
-    answered(received, request, moved, calling, keyed, access)
+    await_response(context, request, upload, span, is_bypass, access)
 }
 
-async fn answered(
-    received: &Received,
+async fn await_response(
+    context: &RequestContext,
     request: Box<Request<RequestBody>>,
-    moved: Arc<Moved>,
-    mut calling: Calling,
-    keyed: bool,
-    access: &mut Access,
-) -> (Response<Body>, Fate) {
-    let began = Instant::now();
-    let sending = async { send_on(&received.live.upstream, None, request, &moved).await.map_err(Unanswered::Failed) };
-    let silence = moved.silent_for(received.live.upstream.settings().response_timeout);
+    upload: Arc<UploadProgress>,
+    mut span: UpstreamSpan,
+    is_bypass: bool,
+    access: &mut AccessLog,
+) -> (Response<Body>, ForwardOutcome) {
+    let started = Instant::now();
+    let sending =
+        async { send_tracked(&context.config.upstream, None, request, &upload).await.map_err(NoResponse::Failed) };
+    let timed_out = upload.idle_for(context.config.upstream.settings().response_timeout);
     let sent = tokio::select! {
-        // An answer that is there goes out, even to a client that has closed its side.
+        // A response that has arrived is sent even if the client has half-closed.
         biased;
         sent = sending => sent,
-        () = silence => Err(Unanswered::Silent),
-        () = received.client.left(), if !keyed && received.inbound.parts.version != Version::HTTP_2 => {
-            Err(Unanswered::ClientLeft)
+        () = timed_out => Err(NoResponse::TimedOut),
+        () = context.client.disconnected(), if !is_bypass && context.inbound.parts.version != Version::HTTP_2 => {
+            Err(NoResponse::ClientDisconnected)
         }
     };
     match &sent {
-        Ok(answer) => calling.answered(answer.status()),
-        Err(why) => calling.failed(why.label()),
+        Ok(response) => span.end_with_status(response.status()),
+        Err(reason) => span.end_with_error(reason.label()),
     }
-    access.asked_upstream(sent.as_ref().ok().map(Response::status), began.elapsed());
+    access.record_upstream_call(sent.as_ref().ok().map(Response::status), started.elapsed());
     match sent {
-        Err(why) => {
-            let outcome = if matches!(why, Unanswered::ClientLeft) { Outcome::Abandoned } else { Outcome::Passthrough };
-            let cut = moved.broken.load(Relaxed);
-            let fate = if cut { Fate::Lost } else { why.fate() };
-            let mut problem = why.problem(&received.proxy, cut);
-            problem.close &= received.inbound.parts.version != Version::HTTP_2;
+        Err(reason) => {
+            let outcome = if matches!(reason, NoResponse::ClientDisconnected) {
+                Outcome::Abandoned
+            } else {
+                Outcome::Passthrough
+            };
+            let upload_failed = upload.failed.load(Relaxed);
+            let forward_outcome = if upload_failed { ForwardOutcome::Lost } else { reason.forward_outcome() };
+            let mut problem = reason.into_problem(&context.proxy, upload_failed);
+            problem.close &= context.inbound.parts.version != Version::HTTP_2;
             let close = problem.close;
-            access.has_problem(&problem, outcome);
-            let mut response = problem.into_response(&received.live.settings.problem_base);
+            access.set_problem(&problem, outcome);
+            let mut response = problem.into_response(&context.config.settings.problem_base);
             if close {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
-            (response, fate)
+            (response, forward_outcome)
         }
-        Ok(answer) => {
-            let (head, body) = answer.into_parts();
+        Ok(response) => {
+            let (head, body) = response.into_parts();
             let (status, retry_after) = (head.status, head.headers.contains_key(header::RETRY_AFTER));
-            let departure = received.departure(false);
-            let proxy = Arc::clone(&received.proxy);
-            let body = Streamed { body, departure, proxy, upload: moved }.boxed_unsync();
-            (Response::from_parts(head, body), Fate::Answered { status, retry_after })
+            let disconnect = context.watch_disconnect(false);
+            let proxy = Arc::clone(&context.proxy);
+            let body = PassthroughBody { body, disconnect, proxy, upload: upload }.boxed_unsync();
+            (Response::from_parts(head, body), ForwardOutcome::Responded { status, retry_after })
         }
     }
 }
 
-/// Sends, and sends again where that cannot repeat anything: a request that never left, or a safe one without a
-/// body whose pooled connection turned out to be dead (RFC 9110 §9.2.2).
+/// Sends a request, and retries once on a new connection if that cannot duplicate an operation (RFC 9110 §9.2.2). That
+/// applies if nothing was written, or if a safe request without a body was refused or failed on a reused connection.
 ///
 /// # Errors
-/// Why there is no answer.
+/// Fails if no response head arrives.
 pub(super) async fn send(
     upstream: &Upstream,
-    slot: &Slot,
+    permit: &UpstreamPermit,
     request: Box<Request<RequestBody>>,
-) -> Result<Response<AnswerBody>, Failed> {
-    send_on(upstream, Some(slot), request, &Moved::now()).await
+) -> Result<Response<UpstreamBody>, ForwardError> {
+    send_tracked(upstream, Some(permit), request, &UploadProgress::now()).await
 }
 
-/// The same, and `moved` hears how an upload gets on.
-async fn send_on(
+/// Like [`send`], and reports write progress to `upload`.
+async fn send_tracked(
     upstream: &Upstream,
-    slot: Option<&Slot>,
+    permit: Option<&UpstreamPermit>,
     request: Box<Request<RequestBody>>,
-    moved: &Moved,
-) -> Result<Response<AnswerBody>, Failed> {
+    upload: &UploadProgress,
+) -> Result<Response<UpstreamBody>, ForwardError> {
     let safe = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
-    let copy = (safe && request.body().is_end_stream()).then(|| Box::new(head_of(&request)));
-    // A request that must not be repeated is not put on a connection that is likely to be closed under it.
-    let freshness = if safe { Freshness::Any } else { Freshness::Young };
+    let copy = (safe && request.body().is_end_stream()).then(|| Box::new(clone_head(&request)));
+    // An unsafe request cannot be retried, so avoid long-idle connections that the upstream may be about to close.
+    let freshness = if safe { Freshness::Any } else { Freshness::Recent };
     let purpose = if request.headers().contains_key(header::UPGRADE) { Purpose::Upgrade } else { Purpose::Streamed };
-    let under = |connection: Connection| match slot {
-        Some(slot) => connection.under(slot),
+    let attach_permit = |connection: Connection| match permit {
+        Some(permit) => connection.with_permit(permit),
         None => connection,
     };
     let connection = match upstream.checkout(freshness, purpose).await {
-        Ok(connection) => under(connection),
+        Ok(connection) => attach_permit(connection),
         Err(error) => {
-            // Its client keeps its connection if it has sent everything; and is not asked for more than that.
-            if !body::is_waited_with(request.headers()) {
+            // Drain the body so that the client connection stays usable, unless that would trigger `100 Continue`.
+            if !body::expects_continue(request.headers()) {
                 boxed(|| body::drain(request.into_body())).await;
             }
-            return Err(Failed::to_connect(error));
+            return Err(ForwardError::connect_failed(error));
         }
     };
     let reused = connection.is_reused();
     if !request.body().is_end_stream() {
-        moved.on(&connection);
+        upload.track_connection(&connection);
     }
     let (error, request) = match connection.send(request).await {
-        Ok(answer) => return Ok(answer),
-        Err(SendError { evidence, request, source }) => {
-            (Failed { evidence, phase: exchange::failed(evidence), source }, request)
+        Ok(response) => return Ok(response),
+        Err(SendError { state, request, source }) => {
+            (ForwardError { state, phase: upstream_call::failure_phase(state), source }, request)
         }
     };
-    let again = match (error.evidence, request) {
-        (Evidence::NeverWritten, Some(request)) => request,
-        (evidence, _) => match copy {
-            Some(head) if reused || evidence == Evidence::Refused => {
-                Box::new(Request::from_parts(*head, body::whole(Bytes::new())))
+    let retry = match (error.state, request) {
+        (SendState::NeverWritten, Some(request)) => request,
+        (state, _) => match copy {
+            Some(head) if reused || state == SendState::Refused => {
+                Box::new(Request::from_parts(*head, body::full(Bytes::new())))
             }
             Some(_) | None => return Err(error),
         },
     };
-    // What may have been seen once is not unseen for want of another connection.
-    let evidence = error.evidence;
-    // Boxed: few requests come here.
+    // If reconnecting fails, report the first attempt's state, since that attempt may have reached the upstream.
+    let state = error.state;
+    // Boxed to keep this rare path out of the request future.
     boxed(|| async {
         let connection = upstream
             .checkout(Freshness::New, purpose)
             .await
-            .map(under)
-            .map_err(|error| Failed { evidence, ..Failed::to_connect(error) })?;
-        moved.on(&connection);
-        connection.send(again).await.map_err(Failed::from)
+            .map(attach_permit)
+            .map_err(|error| ForwardError { state, ..ForwardError::connect_failed(error) })?;
+        upload.track_connection(&connection);
+        connection.send(retry).await.map_err(ForwardError::from)
     })
     .await
 }
 
-/// An exchange without an answer.
+/// An upstream request that failed before a response head arrived.
 #[derive(Debug, thiserror::Error)]
 #[error("{source}")]
-pub(super) struct Failed {
-    evidence: Evidence,
-    phase: Phase,
+pub(super) struct ForwardError {
+    state: SendState,
+    phase: UpstreamPhase,
     source: BoxError,
 }
 
-impl Failed {
-    fn to_connect(error: SendFailure) -> Self {
-        Self { evidence: Evidence::NeverWritten, phase: Phase::Connect, source: error.into() }
+impl ForwardError {
+    fn connect_failed(error: ConnectError) -> Self {
+        Self { state: SendState::NeverWritten, phase: UpstreamPhase::Connect, source: error.into() }
     }
 }
 
-impl From<SendError> for Failed {
-    fn from(SendError { evidence, source, .. }: SendError) -> Self {
-        Self { evidence, phase: exchange::failed(evidence), source }
+impl From<SendError> for ForwardError {
+    fn from(SendError { state, source, .. }: SendError) -> Self {
+        Self { state, phase: upstream_call::failure_phase(state), source }
     }
 }
 
-fn head_of(request: &Request<RequestBody>) -> Parts {
+fn clone_head(request: &Request<RequestBody>) -> Parts {
     let mut copy = Request::new(());
     *copy.method_mut() = request.method().clone();
     *copy.uri_mut() = request.uri().clone();
@@ -283,121 +287,129 @@ fn head_of(request: &Request<RequestBody>) -> Parts {
     copy.into_parts().0
 }
 
-/// Why there is no answer.
-enum Unanswered {
-    Failed(Failed),
-    /// The upstream says nothing.
-    Silent,
-    ClientLeft,
+/// Why an unprotected request got no upstream response.
+enum NoResponse {
+    Failed(ForwardError),
+    TimedOut,
+    ClientDisconnected,
 }
 
-impl Unanswered {
-    /// The word for traces.
+impl NoResponse {
+    /// Returns the error type recorded on the span.
     fn label(&self) -> &'static str {
         match self {
-            Self::Failed(Failed { evidence: Evidence::NeverWritten | Evidence::Refused, .. }) => "upstream-unreachable",
-            Self::Failed(_) => "answer-lost",
-            Self::Silent => "upstream-timed-out",
-            Self::ClientLeft => "abandoned",
+            Self::Failed(ForwardError { state: SendState::NeverWritten | SendState::Refused, .. }) => {
+                "upstream_unreachable"
+            }
+            Self::Failed(_) => "response_lost",
+            Self::TimedOut => "upstream_timeout",
+            Self::ClientDisconnected => "abandoned",
         }
     }
 
-    /// What the upstream can have seen of the request.
-    fn fate(&self) -> Fate {
+    fn forward_outcome(&self) -> ForwardOutcome {
         match self {
-            Self::Failed(Failed { evidence: Evidence::NeverWritten | Evidence::Refused, .. }) => Fate::NotSent,
-            Self::Failed(_) | Self::Silent | Self::ClientLeft => Fate::Lost,
+            Self::Failed(ForwardError { state: SendState::NeverWritten | SendState::Refused, .. }) => {
+                ForwardOutcome::NotSent
+            }
+            Self::Failed(_) | Self::TimedOut | Self::ClientDisconnected => ForwardOutcome::Lost,
         }
     }
 
-    /// What the client hears; counted, and logged where the upstream is to blame. `cut`: its own upload broke off.
-    fn problem(self, proxy: &Proxy, cut: bool) -> Problem {
+    /// Returns the error for the client, and counts the failure if the upstream caused it.
+    fn into_problem(self, proxy: &Proxy, upload_failed: bool) -> Problem {
         match self {
-            Self::Silent => {
-                proxy.metrics.upstream_failed(Phase::Headers);
+            Self::TimedOut => {
+                proxy.metrics.record_upstream_failure(UpstreamPhase::Headers);
                 Problem::upstream_timeout()
             }
-            Self::ClientLeft => Problem::client_left(),
+            Self::ClientDisconnected => Problem::client_disconnected(),
             Self::Failed(error) => {
-                tracing::warn!(%error, "the upstream did not answer an unprotected request");
-                if cut {
-                    // It never got a whole request to answer.
-                    return Problem::flaw(Flaw::Framing("the body ends before its end, or its framing is broken"));
+                tracing::warn!(%error, "unprotected upstream request failed without a response");
+                if upload_failed {
+                    // The client's body failed, so the upstream never received a complete request.
+                    return Problem::protocol_error(ProtocolError::Framing(
+                        "the body is truncated or its framing is malformed",
+                    ));
                 }
-                proxy.metrics.upstream_failed(error.phase);
+                proxy.metrics.record_upstream_failure(error.phase);
                 Problem::upstream_unreachable(false)
             }
         }
     }
 }
 
-/// Joins client and upstream once both have switched protocols. Counts as running until either side is done.
-fn tunnel(received: &Received, upgrade: Upgrade, upstream: OnUpgrade) {
-    let proxy = Arc::clone(&received.proxy);
-    let tracker = proxy.running.clone();
+/// Copies bytes between client and upstream after an upgrade. Shutdown treats the tunnel as a running request.
+fn tunnel(context: &RequestContext, upgrade: Upgrade, upstream: OnUpgrade) {
+    let proxy = Arc::clone(&context.proxy);
+    let tracker = proxy.requests.clone();
     tokio::spawn(tracker.track_future(async move {
         let (client, upstream) = match tokio::try_join!(upgrade.client, upstream) {
             Ok(both) => both,
-            Err(error) => return tracing::debug!(%error, "an upgrade did not come about"),
+            Err(error) => return tracing::debug!(%error, "protocol upgrade failed"),
         };
         let (mut client, mut upstream) = (TokioIo::new(client), TokioIo::new(upstream));
         tokio::select! {
             _ = tokio::io::copy_bidirectional(&mut client, &mut upstream) => {}
-            () = proxy.shutdown.reached(shutdown::Phase::Over) => {}
+            () = proxy.shutdown.reached(shutdown::Phase::GraceExpired) => {}
         }
     }));
 }
 
-/// When an upload last moved: `response_timeout` is for an upstream that says nothing, not for a long upload.
-struct Moved {
-    last: Moment,
-    /// Whether it ended with an error.
-    broken: AtomicBool,
-    /// Tells how what was taken from the client, and waits to be sent, gets on.
-    sent: Mutex<Option<Progress>>,
+/// Tracks when an upload last made progress, so that a long upload does not trigger `response_timeout`.
+struct UploadProgress {
+    last_read: AtomicInstant,
+    /// Whether reading the client's body failed.
+    failed: AtomicBool,
+    /// Writes to the upstream socket, which can continue after the client's body has been read.
+    write_progress: Mutex<Option<WriteProgress>>,
 }
 
-impl Moved {
+impl UploadProgress {
     fn now() -> Self {
-        Self { last: Moment::now(), broken: AtomicBool::new(false), sent: Mutex::new(None) }
+        Self { last_read: AtomicInstant::now(), failed: AtomicBool::new(false), write_progress: Mutex::new(None) }
     }
 
-    /// It goes on this connection.
-    fn on(&self, connection: &Connection) {
-        *self.sent.lock().unwrap_or_else(PoisonError::into_inner) = connection.progress();
+    fn track_connection(&self, connection: &Connection) {
+        *self.write_progress.lock().unwrap_or_else(PoisonError::into_inner) = connection.progress();
     }
 
-    /// Waits until nothing has moved for `long`.
-    async fn silent_for(&self, long: Duration) {
+    /// Waits until nothing has been read or written for `timeout`.
+    async fn idle_for(&self, timeout: Duration) {
         loop {
-            let last = self.last.last();
-            let sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(Progress::last);
-            let due = sent.map_or(last, |sent| last.max(sent)) + long;
-            if due <= Instant::now() {
+            let last = self.last_read.last();
+            let last_write = self
+                .write_progress
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .as_ref()
+                .map(WriteProgress::last_write);
+            let deadline = last_write.map_or(last, |last_write| last.max(last_write)) + timeout;
+            if deadline <= Instant::now() {
                 return;
             }
-            tokio::time::sleep_until(due).await;
+            tokio::time::sleep_until(deadline).await;
         }
     }
 }
 
-/// An upload that tells when it moves.
-struct Moving {
+/// A request body that reports its reads to [`UploadProgress`].
+struct TrackedUpload {
     body: RequestBody,
-    moved: Arc<Moved>,
+    upload: Arc<UploadProgress>,
 }
 
-impl http_body::Body for Moving {
+impl http_body::Body for TrackedUpload {
     type Data = Bytes;
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if polled.is_ready() {
-            self.moved.last.again();
+            self.upload.last_read.touch();
         }
         if let Poll::Ready(Some(Err(_))) = &polled {
-            self.moved.broken.store(true, Relaxed);
+            self.upload.failed.store(true, Relaxed);
         }
         polled
     }
@@ -411,17 +423,16 @@ impl http_body::Body for Moving {
     }
 }
 
-/// A streamed answer. Ends with an error, which closes both sides, when its client has left while there was nothing
-/// to send.
-struct Streamed {
-    body: AnswerBody,
-    /// `None` on h2, where the stream is reset.
-    departure: Option<Departure>,
+/// A streaming response body. If the client disconnects while it is pending, it fails, which closes both connections.
+struct PassthroughBody {
+    body: UpstreamBody,
+    /// `None` on HTTP/2, where a stream reset drops the body.
+    disconnect: Option<DisconnectWatch>,
     proxy: Arc<Proxy>,
-    upload: Arc<Moved>,
+    upload: Arc<UploadProgress>,
 }
 
-impl http_body::Body for Streamed {
+impl http_body::Body for PassthroughBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -429,20 +440,20 @@ impl http_body::Body for Streamed {
         let this = &mut *self;
         match Pin::new(&mut this.body).poll_frame(cx) {
             Poll::Ready(frame) => {
-                if let Some(departure) = &mut this.departure {
-                    departure.put_off();
+                if let Some(disconnect) = &mut this.disconnect {
+                    disconnect.reset();
                 }
-                // An upload that breaks off takes the answer with it: the upstream is not to blame.
+                // A failed upload also aborts the response, which is not an upstream error.
                 if let Some(Err(error)) = &frame
-                    && !this.upload.broken.load(Relaxed)
+                    && !this.upload.failed.load(Relaxed)
                 {
-                    this.proxy.metrics.upstream_failed(Phase::Body);
-                    tracing::warn!(%error, "the upstream's answer to an unprotected request broke off");
+                    this.proxy.metrics.record_upstream_failure(UpstreamPhase::Body);
+                    tracing::warn!(%error, "upstream response body was truncated on an unprotected request");
                 }
                 Poll::Ready(frame)
             }
-            Poll::Pending => match &mut this.departure {
-                Some(departure) => departure.poll(cx).map(|left| Some(Err(left))),
+            Poll::Pending => match &mut this.disconnect {
+                Some(disconnect) => disconnect.poll(cx).map(|error| Some(Err(error))),
                 None => Poll::Pending,
             },
         }

@@ -1,7 +1,8 @@
-//! `inquire`: asks the upstream what became of an operation whose outcome nobody knows, and puts its word on record.
+//! Resolves an unknown outcome by querying the upstream (`unknown = "probe"`).
 //!
-//! Nothing here is held by a claim: a gate that dies anywhere in between leaves the record as doubtful as it was. What
-//! the upstream's word is worth is decided in the core (`ProbePlan::word`, `Expect::Settled`).
+//! A probe is a GET request whose status shows whether the operation was executed. If it was, the probe's response is
+//! stored and replayed. If not, the retry takes over the record once `probe.settle` has passed. A probe holds no claim,
+//! so a crash during it leaves the record unchanged.
 
 use std::{
     collections::HashMap,
@@ -14,273 +15,287 @@ use http::{HeaderName, Method, Request, Response, Uri};
 use tokio::{sync::watch, time::timeout};
 
 use super::{
-    answer,
-    bid::{self, BootTime},
-    body::{self, BoxError, Capture},
-    ledger::{self, Verdict},
-    passthrough,
-    received::Received,
+    body::{self, BoxError, Buffered},
+    claim,
+    context::RequestContext,
+    passthrough, response,
 };
 use crate::{
+    failpoint::{self, Point},
     idempotency::{
-        ClaimToken, Decision, Degraded, Expect, IdempotencyKey, NotKept, Occupant, ProbePlan, RecordKey, Refusal,
-        StoredBody, StoredResponse, Swapped, Write, decide,
-        operator::Judge,
-        probe::Word,
-        refusal::Overload,
-        response::{repeats, replayable},
+        ClaimToken, Decision, Expect, Fallback, IdempotencyKey, NotStored, ProbePlan, RecordId, Rejection, StoredBody,
+        StoredRecord, StoredResponse, SwapResult, Write, decide,
+        operator::Resolver,
+        probe::ProbeResult,
+        rejection::Overload,
+        response::{is_replayable, replayable_headers},
         scope,
     },
     routes::Route,
-    sabotage::{self, Point},
-    shutdown::Phase,
-    telemetry::metrics::Resolver,
-    upstream::{AnswerBody, RequestBody, headers},
+    runtime::{boot_time::BootTime, shutdown::Phase},
+    store::retry::{RetriedSwap, swap_with_retry},
+    telemetry::metrics::ResolvedBy,
+    upstream::{RequestBody, UpstreamBody, headers},
 };
 
-/// The cells that this gate asks about: one question at a time for each.
+/// Ensures that this process runs at most one probe per record at a time.
 #[derive(Debug, Default)]
-pub(super) struct Probes(Mutex<Asked>);
+pub(super) struct ProbeTable(Mutex<Entries>);
 
 #[derive(Debug, Default)]
-struct Asked {
-    now: HashMap<RecordKey, watch::Receiver<bool>>,
-    /// When the last questions ended.
-    lately: Vec<(RecordKey, BootTime)>,
+struct Entries {
+    running: HashMap<RecordId, watch::Receiver<bool>>,
+    recently_finished: Vec<(RecordId, BootTime)>,
 }
 
-/// For so long it is known that a question has ended: much longer than a bidder takes from its look at a record to here.
-const LATELY: Duration = Duration::from_secs(10);
+/// How long a finished probe stays listed. This far exceeds the time between reading a record and starting its probe.
+const FINISHED_RETENTION: Duration = Duration::from_secs(10);
 
-/// The right to ask about one cell. Its end wakes those who wait for the verdict.
+/// The exclusive right to probe one record. Dropping it wakes the requests that are waiting for the result.
 #[derive(Debug)]
-pub(super) struct Turn<'a> {
-    probes: &'a Probes,
-    key: RecordKey,
-    /// Whether the upstream's word left everything as it is.
-    in_vain: watch::Sender<bool>,
+pub(super) struct ProbeGuard<'a> {
+    probes: &'a ProbeTable,
+    record_id: RecordId,
+    /// Set to `true` if the probe leaves the outcome unknown.
+    inconclusive: watch::Sender<bool>,
 }
 
-impl Probes {
-    /// The right to ask about `key`, or else the verdict of the one who asks already, or has asked since `looked`.
-    fn turn(&self, key: RecordKey, looked: BootTime) -> Result<Turn<'_>, watch::Receiver<bool>> {
-        let mut asked = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(verdict) = asked.now.get(&key) {
-            return Err(verdict.clone());
+impl ProbeTable {
+    /// Returns a guard, or a receiver for the result of another probe that is running or has finished since
+    /// `read_started`.
+    fn try_begin(&self, record_id: RecordId, read_started: BootTime) -> Result<ProbeGuard<'_>, watch::Receiver<bool>> {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(receiver) = entries.running.get(&record_id) {
+            return Err(receiver.clone());
         }
-        let (in_vain, verdict) = watch::channel(false);
-        if asked.lately.iter().any(|(other, ended)| *other == key && *ended >= looked) {
-            return Err(verdict);
+        let (inconclusive, receiver) = watch::channel(false);
+        if entries.recently_finished.iter().any(|(other, ended)| *other == record_id && *ended >= read_started) {
+            return Err(receiver);
         }
-        asked.now.insert(key, verdict);
-        Ok(Turn { probes: self, key, in_vain })
+        entries.running.insert(record_id, receiver);
+        Ok(ProbeGuard { probes: self, record_id, inconclusive })
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for ProbeGuard<'_> {
     fn drop(&mut self) {
-        let mut asked = self.probes.0.lock().unwrap_or_else(PoisonError::into_inner);
-        asked.now.remove(&self.key);
-        asked.lately.retain(|(_, ended)| ended.elapsed() < LATELY);
-        asked.lately.push((self.key, BootTime::now()));
+        let mut entries = self.probes.0.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.running.remove(&self.record_id);
+        entries.recently_finished.retain(|(_, ended)| ended.elapsed() < FINISHED_RETENTION);
+        entries.recently_finished.push((self.record_id, BootTime::now()));
     }
 }
 
-/// What a question led to, as the next decision of the bidder. The turn is given back once that is carried out.
-pub(super) struct Inquiry<'a> {
+/// The next step after a probe. Hold `guard` until that step has been applied to the store.
+pub(super) struct ProbeDecision<'a> {
     pub(super) decision: Decision,
-    pub(super) turn: Option<Turn<'a>>,
+    pub(super) guard: Option<ProbeGuard<'a>>,
 }
 
-/// A doubtful record and what is needed to ask about it.
-pub(super) struct Doubtful<'a> {
-    pub(super) cell: RecordKey,
-    pub(super) occupant: &'a Occupant,
-    pub(super) from: ClaimToken,
+/// A record with an unknown outcome or an expired lease.
+pub(super) struct ProbeTarget<'a> {
+    pub(super) record_id: RecordId,
+    pub(super) current: &'a StoredRecord,
+    pub(super) token: ClaimToken,
     /// See [`Decision::Probe`].
-    pub(super) settled: Option<Duration>,
-    /// Before and after the look at the record.
-    pub(super) looked: BootTime,
-    pub(super) seen: BootTime,
+    pub(super) unknown_for: Option<Duration>,
+    /// The times just before and after the record was read.
+    pub(super) read_started: BootTime,
+    pub(super) read_finished: BootTime,
 }
 
-/// Asks the upstream about a doubtful record, or waits for the verdict of a request that does.
-pub(super) async fn inquire<'a>(
-    received: &'a Received,
+/// Probes the upstream, or waits for another request's probe of the same record.
+pub(super) async fn resolve<'a>(
+    context: &'a RequestContext,
     route: &Route,
     plan: &ProbePlan,
     key: &IdempotencyKey,
-    doubtful: &Doubtful<'_>,
-) -> Inquiry<'a> {
-    let record = &doubtful.occupant.record;
-    let unknown = || Decision::Refuse(Refusal::OutcomeUnknown { since: Some(record.began) });
-    let turn = match received.proxy.probes.turn(doubtful.cell, doubtful.looked) {
-        Ok(turn) => turn,
-        Err(mut verdict) => {
-            // It never says "not in vain": then the record has changed, and is to be looked at; so it may have been where the
-            // question is over.
-            let in_vain = verdict.wait_for(|in_vain| *in_vain).await.is_ok();
-            let decision = if in_vain { unknown() } else { Decision::Bid(Expect::Absent) };
-            return Inquiry { decision, turn: None };
+    target: &ProbeTarget<'_>,
+) -> ProbeDecision<'a> {
+    let record = &target.current.record;
+    let unknown = || Decision::Reject(Rejection::OutcomeUnknown { since: Some(record.started_at) });
+    let guard = match context.proxy.probes.try_begin(target.record_id, target.read_started) {
+        Ok(guard) => guard,
+        Err(mut receiver) => {
+            // If the channel closes without `true`, the other probe may have changed the record, so read it again.
+            let inconclusive = receiver.wait_for(|inconclusive| *inconclusive).await.is_ok();
+            let decision = if inconclusive { unknown() } else { Decision::TryClaim(Expect::Absent) };
+            return ProbeDecision { decision, guard: None };
         }
     };
-    let decision = match (ask(received, route, plan, key, doubtful.cell).await, doubtful.settled) {
-        (Finding::Executed(answer), _) => put_down(received, route, doubtful, answer).await,
-        (Finding::NotExecuted, Some(settled)) => {
+    let decision = match (send_probe(context, route, plan, key, target.record_id).await, target.unknown_for) {
+        (ProbeOutcome::Executed(response), _) => store_response(context, route, target, response).await,
+        (ProbeOutcome::NotExecuted, Some(unknown_for)) => {
             tracing::info!(
-                cell = %doubtful.cell, route = %route.name,
-                "the upstream says that an operation of unknown outcome was not executed: its retry takes over"
+                record_id = %target.record_id, route = %route.name,
+                "probe found that the operation was not executed; the retry will execute it"
             );
-            // If a doubt was written down since then, by a claimant that was still at it, it is younger than that.
-            let least = settled + doubtful.seen.elapsed().saturating_sub(TOLERANCE);
-            Decision::Bid(Expect::Settled(doubtful.from, least))
+            // Require the record to have aged during the probe. If the original execution has rewritten it since, it is
+            // too young and the takeover fails.
+            let min_age = unknown_for + target.read_finished.elapsed().saturating_sub(CLOCK_TOLERANCE);
+            Decision::TryClaim(Expect::UnknownFor(target.token, min_age))
         }
-        (Finding::NotExecuted | Finding::Nothing, _) => {
-            turn.in_vain.send_replace(true);
+        (ProbeOutcome::NotExecuted | ProbeOutcome::Inconclusive, _) => {
+            guard.inconclusive.send_replace(true);
             unknown()
         }
-        (Finding::Overloaded(overload), _) => Decision::Refuse(Refusal::Overloaded(overload)),
+        (ProbeOutcome::Overloaded(overload), _) => Decision::Reject(Rejection::Overloaded(overload)),
     };
-    Inquiry { decision, turn: Some(turn) }
+    ProbeDecision { decision, guard: Some(guard) }
 }
 
-/// By how much two clocks, and what they round, may differ while a probe runs. A doubt younger than the question by no
-/// more than this may be taken for an older one, and only if `settle` is as short.
-const TOLERANCE: Duration = Duration::from_millis(50);
+/// Allowed drift and rounding between the local and store clocks during a probe. It can hide a rewritten record only if
+/// `probe.settle` is equally short.
+const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
 
-/// Makes the probe's answer the record, if that is still as doubtful as it was.
-async fn put_down(received: &Received, route: &Route, doubtful: &Doubtful<'_>, answer: StoredResponse) -> Decision {
-    let store = &*received.proxy.store;
-    let token = bid::draw_token_of(Judge::Probe);
-    let write = Write::Complete(doubtful.occupant.record.resolved(token, answer));
-    let expect = Expect::Doubtful(doubtful.from);
-    match ledger::insist(store, &doubtful.cell, expect, &write, received.live.settings.store_timeout).await {
-        Ok(Verdict { swapped: Swapped::Done | Swapped::Recreated, .. }) => {
+/// Completes the record with the probe's response, provided that its outcome is still unknown.
+async fn store_response(
+    context: &RequestContext,
+    route: &Route,
+    target: &ProbeTarget<'_>,
+    response: StoredResponse,
+) -> Decision {
+    let store = &*context.proxy.store;
+    let token = claim::resolution_token(Resolver::Probe);
+    let write = Write::Complete(target.current.record.resolved(token, response));
+    let expect = Expect::OutcomeUnknown(target.token);
+    match swap_with_retry(store, &target.record_id, expect, &write, context.config.settings.store_timeout).await {
+        Ok(RetriedSwap { swapped: SwapResult::Applied | SwapResult::Recreated, .. }) => {
             tracing::info!(
-                cell = %doubtful.cell, route = %route.name,
-                "the upstream says that an operation of unknown outcome was executed: its answer is on record"
+                record_id = %target.record_id, route = %route.name,
+                "probe found that the operation was executed; stored the probe's response"
             );
-            received.live.series(route).resolved(Resolver::Probe);
+            context.config.route_metrics(route).record_resolved(ResolvedBy::Probe);
         }
-        // Somebody was faster; perhaps the claimant itself, with its late answer. What counts is there.
-        Ok(Verdict { swapped: Swapped::Refused { .. }, .. }) => {}
+        // A concurrent write, such as a late response, changed the record first and takes precedence.
+        Ok(RetriedSwap { swapped: SwapResult::Conflict { .. }, .. }) => {}
         Err(error) => {
-            tracing::warn!(cell = %doubtful.cell, %error, "a probe's answer could not be put on record");
-            return match decide::degrade(&route.policy, error.failure()) {
-                Degraded::Refuse(refusal) => Decision::Refuse(refusal),
-                // The operation is known to be executed: it is not forwarded past its record.
-                Degraded::Bypass => Decision::Refuse(Refusal::StoreUnavailable),
+            tracing::warn!(record_id = %target.record_id, %error, "failed to store the probe's response");
+            return match decide::on_store_failure(&route.policy, error.failure()) {
+                Fallback::Reject(rejection) => Decision::Reject(rejection),
+                // The operation is known to have executed, so bypassing the store would run it twice.
+                Fallback::Bypass => Decision::Reject(Rejection::StoreUnavailable),
             };
         }
     }
-    Decision::Bid(Expect::Absent)
+    Decision::TryClaim(Expect::Absent)
 }
 
-/// What the upstream's answer says.
-enum Finding {
+enum ProbeOutcome {
     Executed(StoredResponse),
     NotExecuted,
-    Nothing,
+    Inconclusive,
     Overloaded(Overload),
 }
 
-/// Asks once, for `response_timeout` at most. Why there is no finding is in the log.
-async fn ask(received: &Received, route: &Route, plan: &ProbePlan, key: &IdempotencyKey, cell: RecordKey) -> Finding {
-    let Some(question) = question(received, route, plan, key) else {
-        tracing::warn!(%cell, route = %route.name, "the upstream cannot be asked: this key does not fit into probe.path");
-        return Finding::Nothing;
+/// Sends the probe and waits up to `response_timeout`. Logs the cause of a failure.
+async fn send_probe(
+    context: &RequestContext,
+    route: &Route,
+    plan: &ProbePlan,
+    key: &IdempotencyKey,
+    record_id: RecordId,
+) -> ProbeOutcome {
+    let Some(request) = build_request(context, route, plan, key) else {
+        tracing::warn!(
+            %record_id, route = %route.name,
+            "cannot probe the upstream: the key does not form a valid path in probe.path"
+        );
+        return ProbeOutcome::Inconclusive;
     };
-    let upstream = &received.live.upstream;
-    let asking = async {
-        let Some(slot) = upstream.slot().await else {
-            return Ok(Finding::Overloaded(Overload::UpstreamConnections));
+    let upstream = &context.config.upstream;
+    let call = async {
+        let Some(permit) = upstream.acquire_permit().await else {
+            return Ok(ProbeOutcome::Overloaded(Overload::UpstreamConnections));
         };
-        sabotage::reach(Point::Question);
-        let answer = passthrough::send(upstream, &slot, Box::new(question)).await?;
-        let found = find(received, route, plan, answer).await;
-        sabotage::reach(Point::Word);
-        found
+        failpoint::hit(Point::ProbeRequest);
+        let response = passthrough::send(upstream, &permit, Box::new(request)).await?;
+        let result = interpret_response(context, route, plan, response).await;
+        failpoint::hit(Point::ProbeResponse);
+        result
     };
-    let asked = tokio::select! {
-        asked = timeout(upstream.settings().response_timeout, asking) => asked,
-        () = received.proxy.shutdown.reached(Phase::Over) => return Finding::Nothing,
+    let result = tokio::select! {
+        result = timeout(upstream.settings().response_timeout, call) => result,
+        () = context.proxy.shutdown.reached(Phase::GraceExpired) => return ProbeOutcome::Inconclusive,
     };
-    let why = match asked {
-        Ok(Ok(finding)) => return finding,
-        Ok(Err(why)) => why,
-        Err(_) => "no whole answer within response_timeout".into(),
+    let error = match result {
+        Ok(Ok(result)) => return result,
+        Ok(Err(error)) => error,
+        Err(_) => "no complete response within upstream.response_timeout".into(),
     };
-    tracing::warn!(%cell, route = %route.name, %why, "a probe says nothing: the outcome stays unknown");
-    Finding::Nothing
+    tracing::warn!(%record_id, route = %route.name, %error, "probe was inconclusive; the outcome remains unknown");
+    ProbeOutcome::Inconclusive
 }
 
-/// `GET` of the plan's path for this key: with the caller's credentials, `Host` and the fields that tell of its way, and
-/// nothing else of the request.
-fn question(
-    received: &Received,
+/// Builds `GET probe.path` for `key`. Copies only scope credentials, `Host` and forwarding headers from the client's
+/// request.
+fn build_request(
+    context: &RequestContext,
     route: &Route,
     plan: &ProbePlan,
     key: &IdempotencyKey,
 ) -> Option<Request<RequestBody>> {
-    let mut head = received.inbound.parts.clone();
+    let mut head = context.inbound.parts.clone();
     head.method = Method::GET;
     head.uri = plan.path.target(key)?.parse::<Uri>().ok()?;
-    head.headers = scope::credentials(&route.policy.scope, &received.inbound.parts.headers);
-    for (name, value) in &received.inbound.parts.headers {
+    head.headers = scope::credential_headers(&route.policy.scope, &context.inbound.parts.headers);
+    for (name, value) in &context.inbound.parts.headers {
         if headers::is_forwarding(name) {
             head.headers.try_append(name.clone(), value.clone()).ok()?;
         }
     }
-    let head = received.outbound_of(head, headers::Kind::Protected).ok()?;
-    Some(Request::from_parts(head, body::whole(Bytes::new())))
+    let head = context.outbound_head_from(head, headers::RequestKind::Protected).ok()?;
+    Some(Request::from_parts(head, body::full(Bytes::new())))
 }
 
-/// What an answer says.
+/// Classifies the probe's response by status. A body too large to store does not change the classification.
 ///
 /// # Errors
-/// It says nothing, or broke off. A body that is too large to be kept does not change what its status says.
-async fn find(
-    received: &Received,
+/// Fails if the status is in neither configured list, or the body is truncated.
+async fn interpret_response(
+    context: &RequestContext,
     route: &Route,
     plan: &ProbePlan,
-    answer: Response<AnswerBody>,
-) -> Result<Finding, BoxError> {
-    let (mut head, body) = answer.into_parts();
-    match plan.word(head.status) {
-        Word::NotExecuted => return Ok(Finding::NotExecuted),
-        Word::Nothing => {
+    response: Response<UpstreamBody>,
+) -> Result<ProbeOutcome, BoxError> {
+    let (mut head, body) = response.into_parts();
+    match plan.classify(head.status) {
+        ProbeResult::NotExecuted => return Ok(ProbeOutcome::NotExecuted),
+        ProbeResult::Inconclusive => {
             return Err(
-                format!("its status, {}, is neither in executed nor in not_executed", head.status.as_u16()).into()
+                format!("status {} is in neither probe.executed nor probe.not_executed", head.status.as_u16()).into()
             );
         }
-        Word::Executed => {}
+        ProbeResult::Executed => {}
     }
-    head.headers = answer::without_markers(head.headers);
-    let not_kept = |why| StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotKept(why) };
-    if let Some(why) = decide::streams(&head.headers) {
-        return Ok(Finding::Executed(not_kept(why)));
+    head.headers = response::strip_idempotency_headers(head.headers);
+    let not_stored = |reason| StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(reason) };
+    if let Some(reason) = decide::streaming_reason(&head.headers) {
+        return Ok(ProbeOutcome::Executed(not_stored(reason)));
     }
     let limit = route.policy.max_response_body;
-    let stall = received.live.upstream.settings().response_timeout;
-    match body::capture(body, limit, stall, &received.proxy.memory).await {
-        Capture::Whole { bytes, trailers, .. } => {
+    let stall_timeout = context.config.upstream.settings().response_timeout;
+    match body::buffer_response(body, limit, stall_timeout, &context.proxy.memory).await {
+        Buffered::Complete { bytes, trailers, .. } => {
             let rules = &route.policy.replay;
-            let headers = replayable(&head.headers, rules);
-            let kept = |name: &HeaderName| repeats(name, rules) && !answer::is_marker(name.as_str());
-            let trailers = trailers.into_iter().filter(|(name, _)| kept(name)).collect();
-            let body = StoredBody::Whole { bytes, trailers };
-            Ok(Finding::Executed(StoredResponse { status: Some(head.status), headers, body }))
+            let headers = replayable_headers(&head.headers, rules);
+            let is_stored =
+                |name: &HeaderName| is_replayable(name, rules) && !response::is_idempotency_header(name.as_str());
+            let trailers = trailers.into_iter().filter(|(name, _)| is_stored(name)).collect();
+            let body = StoredBody::Full { bytes, trailers };
+            Ok(ProbeOutcome::Executed(StoredResponse { status: Some(head.status), headers, body }))
         }
-        Capture::TooLarge { start, .. } => {
-            // Nothing of it was taken: its length was announced. Less than the limit: it was the memory that ended.
-            let length = u64::try_from(start.len()).unwrap_or(u64::MAX);
-            let too_large = start.is_empty() || length > limit;
+        Buffered::TooLarge { prefix, .. } => {
+            // An empty prefix means that `Content-Length` exceeded the limit. Any other prefix within the limit means
+            // that the memory budget ran out.
+            let length = u64::try_from(prefix.len()).unwrap_or(u64::MAX);
+            let too_large = prefix.is_empty() || length > limit;
             Ok(if too_large {
-                Finding::Executed(not_kept(NotKept::TooLarge))
+                ProbeOutcome::Executed(not_stored(NotStored::TooLarge))
             } else {
-                Finding::Overloaded(Overload::BodyMemory)
+                ProbeOutcome::Overloaded(Overload::BodyMemory)
             })
         }
-        Capture::Broken => Err("its body broke off".into()),
+        Buffered::Truncated => Err("response body was truncated".into()),
     }
 }

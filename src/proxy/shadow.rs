@@ -1,8 +1,7 @@
-//! Mode `shadow`: a request passes as an unprotected one does, and is watched on its way: what would have happened to it
-//! under its key is found out beside it, and counted.
+//! Shadow mode: forwards requests unprotected, and reports how enforcement would have handled them.
 //!
-//! Nothing here may change what the client or the upstream sees, or when: the body is hashed as it streams, the store
-//! is asked in a task of its own that nobody waits for, and what cannot be watched is counted as that.
+//! Observation must not change or delay the traffic. The body is hashed as it streams, and the store is accessed from a
+//! detached task. Requests that cannot be observed are counted separately.
 
 use std::{
     pin::Pin,
@@ -13,48 +12,53 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use http::{Response, StatusCode};
-use http_body::{Body as _, Frame, SizeHint};
+use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::{
     Proxy,
-    access::Access,
-    bid,
-    body::{Body, BoxError, Memory, Reservation},
-    fingerprinting,
-    passthrough::{self, Fate, Upgrade},
-    proof,
-    received::{Inbound, Received},
-    service::Upload,
+    access_log::AccessLog,
+    body::{Body, BoxError, MemoryBudget, Reservation},
+    claim,
+    client::Upload,
+    context::{InboundHead, RequestContext},
+    passthrough::{self, ForwardOutcome, Upgrade},
+    protect::{authenticate, fingerprint},
 };
 use crate::{
     idempotency::{
-        BypassReason, Caller, Claim, Expect, Fingerprint, IdempotencyKey, Intent, Outcome, Refusal, Swapped, decide,
+        BypassReason, Caller, Claim, ClaimRequest, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection, SwapResult,
+        decide,
         policy::Mode,
-        record::Doubt,
-        shadow::{self, Passing, Verdict},
+        record::UnknownReason,
+        shadow::{self, BodyHasher, ShadowDecision},
     },
     routes::Route,
-    telemetry::{findings::Findings, timestamp},
+    telemetry::{shadow_stats::ShadowRegistry, timestamp},
 };
 
-/// Requests that are watched at one time; more pass unwatched.
-const WATCHED: usize = 1024;
-/// A store that has no verdict is asked so often.
-const TRIES: u32 = 3;
+/// Maximum number of concurrent observations. Further requests are forwarded without one.
+const MAX_OBSERVED_REQUESTS: usize = 1024;
+/// Attempts per store operation.
+const STORE_ATTEMPTS: u32 = 3;
 
-/// What all watching shares.
-pub(super) struct Watch {
-    findings: Arc<Findings>,
-    places: Arc<Semaphore>,
-    /// For bodies that must be seen as a whole: a share of its own, so that no enforcing route gets less.
-    memory: Memory,
+/// The state shared by all shadow-mode requests.
+pub(super) struct ShadowState {
+    report: Arc<ShadowRegistry>,
+    permits: Arc<Semaphore>,
+    /// For fingerprint modes that need the whole body. It is separate from the main budget so that enforcing routes are
+    /// unaffected.
+    memory: MemoryBudget,
 }
 
-impl Watch {
-    pub(super) fn new(findings: Arc<Findings>, body_memory: u64) -> Self {
-        Self { findings, places: Arc::new(Semaphore::new(WATCHED)), memory: Memory::new(body_memory / 4) }
+impl ShadowState {
+    pub(super) fn new(report: Arc<ShadowRegistry>, body_memory: u64) -> Self {
+        Self {
+            report,
+            permits: Arc::new(Semaphore::new(MAX_OBSERVED_REQUESTS)),
+            memory: MemoryBudget::new(body_memory / 4),
+        }
     }
 
     pub(super) fn resize(&self, body_memory: u64) {
@@ -62,280 +66,290 @@ impl Watch {
     }
 }
 
-/// Counts a request that passes without a key where a key would be looked at.
-pub(super) fn count_unkeyed(received: &Received, route: &Route, reason: BypassReason) {
+/// Counts a request without a key on a shadow route.
+pub(super) fn count_unkeyed(context: &RequestContext, route: &Route, reason: BypassReason) {
     if route.policy.mode == Mode::Shadow && reason == BypassReason::NoKey {
-        received.proxy.watch.findings.unkeyed(&route.name);
+        context.proxy.shadow.report.record_without_key(&route.name);
     }
 }
 
-/// Forwards a request as if it were not protected, and watches it.
+/// Forwards a request unprotected and observes it in the background.
 pub(super) async fn forward(
-    received: &mut Received,
+    context: &mut RequestContext,
     route: Arc<Route>,
-    judged: Result<IdempotencyKey, Refusal>,
-    upload: Upload,
+    key: Result<IdempotencyKey, Rejection>,
+    upload: impl Upload,
     upgrade: Option<Upgrade>,
-    access: &mut Access,
+    access: &mut AccessLog,
 ) -> Response<Body> {
-    let (tell_fate, fate) = oneshot::channel();
-    let upload = begin(received, route, judged, upload, fate);
-    let (response, fate) = passthrough::forward(received, upload, upgrade, access).await;
-    // Nobody listens any more where the request could not be watched.
-    let _ = tell_fate.send(fate);
+    let (outcome_sender, forward_outcome) = oneshot::channel();
+    let upload = start_observer(context, route, key, upload, forward_outcome);
+    let (response, forward_outcome) = passthrough::forward(context, upload, upgrade, access).await;
+    // The receiver is gone if the observation was skipped.
+    let _ = outcome_sender.send(forward_outcome);
     response
 }
 
-/// Starts watching; the body that is returned is to be sent in place of the one given.
-fn begin(
-    received: &Received,
+/// Spawns the observer task and returns the body to forward in place of `upload`.
+fn start_observer(
+    context: &RequestContext,
     route: Arc<Route>,
-    judged: Result<IdempotencyKey, Refusal>,
-    upload: Upload,
-    fate: oneshot::Receiver<Fate>,
+    key: Result<IdempotencyKey, Rejection>,
+    upload: impl Upload,
+    forward_outcome: oneshot::Receiver<ForwardOutcome>,
 ) -> Body {
-    let proxy = &received.proxy;
-    let Ok(place) = Arc::clone(&proxy.watch.places).try_acquire_owned() else {
-        proxy.watch.findings.missed(&route.name, "too many requests are watched already");
+    let proxy = &context.proxy;
+    let Ok(permit) = Arc::clone(&proxy.shadow.permits).try_acquire_owned() else {
+        proxy.shadow.report.record_not_observed(&route.name, "too many concurrent shadow observations");
         return upload.boxed_unsync();
     };
-    let named = judged.and_then(|key| name(received, &route, &key));
-    let (upload, seen) = match &named {
+    let claim_request = key.and_then(|key| build_claim_request(context, &route, &key));
+    let (upload, observed_body) = match &claim_request {
         Ok(_) => {
-            let (upload, seen) = Watched::new(upload, received, &route);
-            (upload.boxed_unsync(), Some(seen))
+            let (upload, observed_body) = ObservedUpload::new(upload, context, &route);
+            (upload.boxed_unsync(), Some(observed_body))
         }
         Err(_) => (upload.boxed_unsync(), None),
     };
     let observer = Observer {
         proxy: Arc::clone(proxy),
-        inbound: Arc::clone(&received.inbound),
-        patience: received.live.settings.store_timeout * 4,
+        inbound: Arc::clone(&context.inbound),
+        timeout: context.config.settings.store_timeout * 4,
         route,
     };
     tokio::spawn(async move {
-        observer.watch(named, seen, fate).await;
-        drop(place);
+        observer.run(claim_request, observed_body, forward_outcome).await;
+        drop(permit);
     });
     upload
 }
 
-/// What would be claimed, but for the fingerprint.
-fn name(received: &Received, route: &Route, key: &IdempotencyKey) -> Result<Intent, Refusal> {
+/// Returns the operation that would be claimed, with a placeholder fingerprint.
+fn build_claim_request(
+    context: &RequestContext,
+    route: &Route,
+    key: &IdempotencyKey,
+) -> Result<ClaimRequest, Rejection> {
     let policy = &route.policy;
-    let proof = proof::prove_at_once(received, policy)?;
-    let caller = Caller::of(&policy.scope, &received.inbound.parts.headers, &proof).map_err(proof::refusal)?;
-    let intent = Intent {
-        key: shadow::cell(&received.live.settings.namespace, &caller, key),
+    let credentials = authenticate::verify_with_cached_keys(context, policy)?;
+    let caller = Caller::identify(&policy.scope, &context.inbound.parts.headers, &credentials)
+        .map_err(authenticate::to_rejection)?;
+    let claim_request = ClaimRequest {
+        id: shadow::record_id(&context.config.settings.namespace, &caller, key),
         fingerprint: Fingerprint([0; 32]),
         caller: caller.tag(),
         route: route.name.clone(),
-        began: timestamp::now(),
+        started_at: timestamp::now(),
         lease: policy.lease,
         retention: policy.retention,
     };
-    Ok(shadow::intent(intent, policy, received.live.upstream.settings().max_execution))
+    Ok(shadow::claim_request(claim_request, policy, context.config.upstream.settings().max_execution))
 }
 
-/// Finds out what would have happened to one request.
+/// Determines how enforcement would have handled one request.
 struct Observer {
     proxy: Arc<Proxy>,
     route: Arc<Route>,
-    inbound: Arc<Inbound>,
-    patience: Duration,
+    inbound: Arc<InboundHead>,
+    timeout: Duration,
 }
 
 impl Observer {
-    async fn watch(
+    async fn run(
         self,
-        named: Result<Intent, Refusal>,
-        seen: Option<oneshot::Receiver<Seen>>,
-        fate: oneshot::Receiver<Fate>,
+        claim_request: Result<ClaimRequest, Rejection>,
+        observed_body: Option<oneshot::Receiver<ObservedBody>>,
+        forward_outcome: oneshot::Receiver<ForwardOutcome>,
     ) {
-        let judged = match (named, seen) {
-            (Ok(intent), Some(seen)) => match seen.await {
-                // The upload broke off, or the upstream did not want it: no claim would have been made.
-                Err(_) => return self.miss("its body did not come to its end"),
-                Ok(seen) => self.claim(intent, seen),
+        let claim = match (claim_request, observed_body) {
+            (Ok(claim_request), Some(observed_body)) => match observed_body.await {
+                // The upload failed or the upstream stopped reading it, so there is no fingerprint.
+                Err(_) => return self.report_skipped("the request body was not read to its end"),
+                Ok(observed_body) => self.build_claim(claim_request, observed_body),
             },
-            (Err(refusal), _) => Err(Miss::Refused(refusal)),
+            (Err(rejection), _) => Err(NoClaim::Rejected(rejection)),
             (Ok(_), None) => return,
         };
-        let claim = match judged {
+        let claim = match claim {
             Ok(claim) => claim,
-            Err(Miss::Refused(refusal)) => {
-                let status = status_of(fate.await.ok());
-                return self.found(None, &Verdict::Reject(refusal.label()), status);
+            Err(NoClaim::Rejected(rejection)) => {
+                let status = status_of(forward_outcome.await.ok());
+                return self.report_prediction(None, &ShadowDecision::Reject(rejection.label()), status);
             }
-            Err(Miss::Memory) => return self.miss("there was no memory for its body (limits.body_memory)"),
+            Err(NoClaim::MemoryLimit) => {
+                return self.report_skipped(
+                    "the request body exceeds the memory available to shadow mode (limits.body_memory)",
+                );
+            }
         };
-        let Ok(Some((verdict, won))) = tokio::time::timeout(self.patience, self.bid(&claim)).await else {
-            return self.miss("the store did not answer, or takes no new keys");
+        let Ok(Some((prediction, owns_claim))) = tokio::time::timeout(self.timeout, self.attempt_claim(&claim)).await
+        else {
+            return self.report_skipped("the store is unavailable or is not accepting new keys");
         };
-        let fate = fate.await.ok();
-        if won {
-            self.settle(&claim, fate.unwrap_or(Fate::Lost)).await;
+        let forward_outcome = forward_outcome.await.ok();
+        if owns_claim {
+            self.store_outcome(&claim, forward_outcome.unwrap_or(ForwardOutcome::Lost)).await;
         }
-        self.found(Some(&claim), &verdict, status_of(fate));
+        self.report_prediction(Some(&claim), &prediction, status_of(forward_outcome));
     }
 
-    fn found(&self, claim: Option<&Claim>, verdict: &Verdict, status: Option<StatusCode>) {
-        let cell = claim.map(|claim| &claim.key);
-        self.proxy.watch.findings.found(&self.route.name, cell, verdict, status);
+    fn report_prediction(&self, claim: Option<&Claim>, prediction: &ShadowDecision, status: Option<StatusCode>) {
+        let record_id = claim.map(|claim| &claim.id);
+        self.proxy.shadow.report.record_verdict(&self.route.name, record_id, prediction, status);
     }
 
-    fn miss(&self, why: &str) {
-        self.proxy.watch.findings.missed(&self.route.name, why);
+    fn report_skipped(&self, reason: &str) {
+        self.proxy.shadow.report.record_not_observed(&self.route.name, reason);
     }
 
-    /// The claim that would be made, with the fingerprint of what was seen and under the name that counts.
-    fn claim(&self, intent: Intent, seen: Seen) -> Result<Claim, Miss> {
+    /// Builds the shadow claim from the observed body and the current naming key.
+    fn build_claim(&self, claim_request: ClaimRequest, observed_body: ObservedBody) -> Result<Claim, NoClaim> {
         let rules = &self.route.policy.fingerprint;
-        let head = fingerprinting::head(&self.inbound);
-        let fingerprint = match seen {
-            Seen::Passed(passing) => passing.fingerprint(rules, &head),
-            Seen::Whole(bytes, _held) => Fingerprint::of(rules, &head, &bytes),
-            Seen::TooLarge => {
+        let head = fingerprint::request_head(&self.inbound);
+        let fingerprint = match observed_body {
+            ObservedBody::Hashed(hasher) => hasher.fingerprint(rules, &head),
+            ObservedBody::Buffered(bytes, _reservation) => Fingerprint::compute(rules, &head, &bytes),
+            ObservedBody::TooLarge => {
                 let limit = self.route.policy.max_request_body;
-                return Err(Miss::Refused(Refusal::RequestTooLarge { limit }));
+                return Err(NoClaim::Rejected(Rejection::RequestTooLarge { limit }));
             }
-            Seen::NoMemory => return Err(Miss::Memory),
+            ObservedBody::MemoryLimit => return Err(NoClaim::MemoryLimit),
         };
-        let plain = Intent { fingerprint, ..intent };
-        let names = &self.proxy.names;
-        let named = match names.keys().get(names.current()) {
-            Some(key) => plain.under(key),
-            None => plain,
+        let unkeyed = ClaimRequest { fingerprint, ..claim_request };
+        let naming_keys = &self.proxy.naming_keys;
+        let keyed = match naming_keys.keys().get(naming_keys.current()) {
+            Some(key) => unkeyed.keyed(key),
+            None => unkeyed,
         };
-        Ok(named.bid(bid::draw_token(), None))
+        Ok(keyed.to_claim(claim::random_token(), None))
     }
 
-    /// What the cell says, and whether it is ours now. `None`: nothing.
-    async fn bid(&self, claim: &Claim) -> Option<(Verdict, bool)> {
-        for _ in 0..TRIES {
-            match self.proxy.store.swap(&claim.key, Expect::Absent, &claim.hold()).await {
-                Ok(Swapped::Done | Swapped::Recreated) => return Some((Verdict::Execute, true)),
-                Ok(Swapped::Refused { occupant }) => {
-                    let decision = decide::arbitrate(&self.route.policy, claim, occupant.as_ref());
-                    let ours = decision == decide::Decision::Own;
-                    if let Some(verdict) = Verdict::of(&decision) {
-                        return Some((verdict, ours));
+    /// Claims the shadow record. Returns the prediction and whether the claim succeeded, or `None` if every attempt
+    /// failed.
+    async fn attempt_claim(&self, claim: &Claim) -> Option<(ShadowDecision, bool)> {
+        for _ in 0..STORE_ATTEMPTS {
+            match self.proxy.store.swap(&claim.id, Expect::Absent, &claim.acquire()).await {
+                Ok(SwapResult::Applied | SwapResult::Recreated) => return Some((ShadowDecision::Execute, true)),
+                Ok(SwapResult::Conflict { current }) => {
+                    let decision = decide::arbitrate(&self.route.policy, claim, current.as_ref());
+                    let is_ours = decision == decide::Decision::AlreadyClaimed;
+                    if let Some(prediction) = ShadowDecision::from_decision(&decision) {
+                        return Some((prediction, is_ours));
                     }
                 }
-                Err(error) => tracing::debug!(cell = %claim.key, %error, "shadow has no verdict"),
+                Err(error) => tracing::debug!(record_id = %claim.id, %error, "failed to claim a shadow record"),
             }
         }
         None
     }
 
-    /// Writes down how it ended. In vain if the store is away: then a retry is taken for a concurrent one.
-    async fn settle(&self, claim: &Claim, fate: Fate) {
-        let outcome = match fate {
-            Fate::Answered { status, retry_after } => {
-                Outcome::Answered { status, retry_after, answer: shadow::only_status(status) }
+    /// Stores the outcome in the shadow record. If this fails, a later retry is reported as a concurrent duplicate.
+    async fn store_outcome(&self, claim: &Claim, forward_outcome: ForwardOutcome) {
+        let outcome = match forward_outcome {
+            ForwardOutcome::Responded { status, retry_after } => {
+                Outcome::Responded { status, retry_after, response: shadow::status_only(status) }
             }
-            Fate::NotSent => Outcome::NotSent,
-            Fate::Lost => Outcome::Lost(Doubt::AnswerLost),
+            ForwardOutcome::NotSent => Outcome::NotSent,
+            ForwardOutcome::Lost => Outcome::Lost(UnknownReason::ResponseLost),
         };
         let write = claim.settle(decide::settle(&self.route.policy, outcome));
-        for _ in 0..TRIES {
-            match self.proxy.store.swap(&claim.key, Expect::HeldBy(claim.token), &write.clone()).await {
+        for _ in 0..STORE_ATTEMPTS {
+            match self.proxy.store.swap(&claim.id, Expect::HeldBy(claim.token), &write.clone()).await {
                 Ok(_) => return,
-                Err(error) => tracing::debug!(cell = %claim.key, %error, "shadow could not write down an end"),
+                Err(error) => tracing::debug!(record_id = %claim.id, %error, "failed to store a shadow outcome"),
             }
         }
     }
 }
 
-/// Why no claim would be made, or none is.
-enum Miss {
-    Refused(Refusal),
-    Memory,
+/// Why no shadow claim is attempted.
+enum NoClaim {
+    Rejected(Rejection),
+    MemoryLimit,
 }
 
-fn status_of(fate: Option<Fate>) -> Option<StatusCode> {
-    match fate {
-        Some(Fate::Answered { status, .. }) => Some(status),
-        Some(Fate::NotSent | Fate::Lost) | None => None,
+fn status_of(forward_outcome: Option<ForwardOutcome>) -> Option<StatusCode> {
+    match forward_outcome {
+        Some(ForwardOutcome::Responded { status, .. }) => Some(status),
+        Some(ForwardOutcome::NotSent | ForwardOutcome::Lost) | None => None,
     }
 }
 
-/// What was seen of a body that has passed as a whole.
-enum Seen {
-    /// Its hash.
-    Passed(Passing),
-    /// All of it, where it is compared by what it says.
-    Whole(Bytes, Reservation),
-    /// More than the route protects.
+/// The result of observing a complete request body.
+enum ObservedBody {
+    Hashed(BodyHasher),
+    /// The whole body, for fingerprint modes that parse it.
+    Buffered(Bytes, Reservation),
+    /// The body exceeds `max_request_body`.
     TooLarge,
-    /// It was to be kept, and there was no memory.
-    NoMemory,
+    /// The body had to be buffered but exceeded the shadow memory budget.
+    MemoryLimit,
 }
 
-/// A body that is seen as it passes.
-struct Watched {
-    body: Upload,
-    so_far: SoFar,
+/// A request body that is hashed or copied while it streams to the upstream.
+struct ObservedUpload<U> {
+    body: U,
+    state: BodyState,
     length: u64,
     limit: u64,
-    tell: Option<oneshot::Sender<Seen>>,
+    sender: Option<oneshot::Sender<ObservedBody>>,
 }
 
-enum SoFar {
-    Hashed(Passing),
-    Kept(BytesMut, Reservation),
-    Lost,
+enum BodyState {
+    Hashing(BodyHasher),
+    Buffering(BytesMut, Reservation),
+    Discarded,
 }
 
-impl Watched {
-    fn new(body: Upload, received: &Received, route: &Route) -> (Self, oneshot::Receiver<Seen>) {
-        let (tell, seen) = oneshot::channel();
-        let so_far = if shadow::needs_whole_body(&route.policy.fingerprint) {
-            SoFar::Kept(BytesMut::new(), received.proxy.watch.memory.reserve())
+impl<U: Upload> ObservedUpload<U> {
+    fn new(body: U, context: &RequestContext, route: &Route) -> (Self, oneshot::Receiver<ObservedBody>) {
+        let (sender, observed_body) = oneshot::channel();
+        let state = if shadow::needs_whole_body(&route.policy.fingerprint) {
+            BodyState::Buffering(BytesMut::new(), context.proxy.shadow.memory.reserve())
         } else {
-            SoFar::Hashed(Passing::default())
+            BodyState::Hashing(BodyHasher::default())
         };
         let limit = route.policy.max_request_body;
-        let mut watched = Self { body, so_far, length: 0, limit, tell: Some(tell) };
-        // Nobody asks an empty body for its end.
-        if watched.body.is_end_stream() {
-            watched.end();
+        let mut upload = Self { body, state, length: 0, limit, sender: Some(sender) };
+        // hyper never polls an empty body.
+        if upload.body.is_end_stream() {
+            upload.finish();
         }
-        (watched, seen)
+        (upload, observed_body)
     }
 
-    fn pass(&mut self, data: &[u8]) {
+    fn update(&mut self, data: &[u8]) {
         self.length += u64::try_from(data.len()).unwrap_or(u64::MAX);
         if self.length > self.limit {
-            self.so_far = SoFar::Lost;
+            self.state = BodyState::Discarded;
         }
-        match &mut self.so_far {
-            SoFar::Hashed(passing) => passing.pass(data),
-            SoFar::Kept(bytes, held) => {
-                if held.grow(data.len()) {
+        match &mut self.state {
+            BodyState::Hashing(hasher) => hasher.update(data),
+            BodyState::Buffering(bytes, reservation) => {
+                if reservation.grow(data.len()) {
                     bytes.extend_from_slice(data);
                 } else {
-                    self.so_far = SoFar::Lost;
+                    self.state = BodyState::Discarded;
                 }
             }
-            SoFar::Lost => {}
+            BodyState::Discarded => {}
         }
     }
 
-    fn end(&mut self) {
-        let Some(tell) = self.tell.take() else { return };
-        let seen = match std::mem::replace(&mut self.so_far, SoFar::Lost) {
-            SoFar::Hashed(passing) => Seen::Passed(passing),
-            SoFar::Kept(bytes, held) => Seen::Whole(bytes.freeze(), held),
-            SoFar::Lost if self.length > self.limit => Seen::TooLarge,
-            SoFar::Lost => Seen::NoMemory,
+    fn finish(&mut self) {
+        let Some(sender) = self.sender.take() else { return };
+        let observed_body = match std::mem::replace(&mut self.state, BodyState::Discarded) {
+            BodyState::Hashing(hasher) => ObservedBody::Hashed(hasher),
+            BodyState::Buffering(bytes, reservation) => ObservedBody::Buffered(bytes.freeze(), reservation),
+            BodyState::Discarded if self.length > self.limit => ObservedBody::TooLarge,
+            BodyState::Discarded => ObservedBody::MemoryLimit,
         };
-        // Whoever watched may have given up.
-        let _ = tell.send(seen);
+        // The observer task may already have ended.
+        let _ = sender.send(observed_body);
     }
 }
 
-impl http_body::Body for Watched {
+impl<U: Upload> http_body::Body for ObservedUpload<U> {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -345,15 +359,15 @@ impl http_body::Body for Watched {
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
-                    this.pass(data);
+                    this.update(data);
                 }
-                // A body of announced length is not asked again behind its last byte.
+                // hyper does not poll a body of known length again after its last byte.
                 if this.body.is_end_stream() {
-                    this.end();
+                    this.finish();
                 }
             }
-            Some(Err(_)) => this.tell = None,
-            None => this.end(),
+            Some(Err(_)) => this.sender = None,
+            None => this.finish(),
         }
         Poll::Ready(frame)
     }

@@ -1,47 +1,47 @@
-//! Host patterns: `api.example.com`, `*.example.com`. Ports, letter case and a trailing dot do not count.
+//! Host patterns, such as `api.example.com` and `*.example.com`. Matching ignores the port, case and a trailing dot.
 
 use std::fmt;
 
-/// An exact host, or every host below a domain.
+/// An exact host, or all subdomains of a domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPattern {
-    /// In lower case, without a trailing dot; the part after the star where `below`.
+    /// Lowercase, without a leading `*.` or trailing dot.
     name: String,
-    /// Whether it is `*.name`: one label or more before it.
-    below: bool,
+    /// Whether the pattern is `*.name`, where `*` matches one or more labels.
+    wildcard: bool,
 }
 
-/// Why a text is not a host pattern.
+/// An error from parsing a [`HostPattern`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HostError {
-    /// `api.example.com:8080`
-    #[error("a host pattern has no port: ports are not compared")]
+    /// The pattern has a port, as in `api.example.com:8080`.
+    #[error("a host pattern must not include a port: ports are ignored when matching")]
     Port,
-    /// `api.*.com`, `*`
-    #[error("a star stands for whole labels at the beginning: `*.example.com`")]
-    Star,
-    /// Empty labels, or characters that cannot be in a host.
-    #[error("`{0}` is not a host name")]
+    /// The wildcard is misplaced, as in `api.*.com` or `*`.
+    #[error("`*` is allowed only as the first label, as in `*.example.com`")]
+    Wildcard,
+    /// The pattern has an empty label or an invalid character.
+    #[error("`{0}` is not a valid host name")]
     Malformed(String),
-    /// Outside ASCII.
-    #[error("`{0}` is not ASCII: requests carry the `xn--` form of such a name")]
+    /// The pattern has non-ASCII characters.
+    #[error("`{0}` is not ASCII: use its Punycode (`xn--`) form")]
     NotAscii(String),
 }
 
 impl HostPattern {
-    /// Parses `host` of a route.
+    /// Parses a route's `host` setting.
     ///
     /// # Errors
-    /// Why it is not a pattern.
+    /// Fails unless `text` is an ASCII host name, an IP address or `*.domain`, without a port.
     pub fn parse(text: &str) -> Result<Self, HostError> {
         if !text.is_ascii() {
             return Err(HostError::NotAscii(text.to_owned()));
         }
-        let (name, below) = text.strip_prefix("*.").map_or((text, false), |name| (name, true));
+        let (name, wildcard) = text.strip_prefix("*.").map_or((text, false), |name| (name, true));
         if name.contains('*') {
-            return Err(HostError::Star);
+            return Err(HostError::Wildcard);
         }
-        let bare = of_authority(name);
+        let bare = from_authority(name);
         if name.strip_prefix(bare).is_some_and(|rest| rest.starts_with(':') || rest.starts_with(".:")) {
             return Err(HostError::Port);
         }
@@ -51,26 +51,26 @@ impl HostPattern {
         };
         let literal = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
         let valid = match literal {
-            Some(address) => !below && address.parse::<std::net::Ipv6Addr>().is_ok(),
+            Some(address) => !wildcard && address.parse::<std::net::Ipv6Addr>().is_ok(),
             None => name.split('.').all(label),
         };
-        if valid { Ok(Self { name, below }) } else { Err(HostError::Malformed(text.to_owned())) }
+        if valid { Ok(Self { name, wildcard }) } else { Err(HostError::Malformed(text.to_owned())) }
     }
 
-    /// Whether `host` (as [`of_authority`] returns it) is one of these.
+    /// Returns whether `host`, as returned by [`from_authority`], matches the pattern.
     pub(super) fn matches(&self, host: &str) -> bool {
-        if !self.below {
+        if !self.wildcard {
             return host.eq_ignore_ascii_case(&self.name);
         }
-        // Compared as bytes: what comes from a client may have any character anywhere.
+        // Compare bytes, because slicing client input as a `str` could panic inside a character.
         let (host, name) = (host.as_bytes(), self.name.as_bytes());
         let Some(dot) = host.len().checked_sub(name.len() + 1) else { return false };
         dot > 0 && host[dot] == b'.' && host[dot + 1..].eq_ignore_ascii_case(name)
     }
 
-    /// Whether every host of `other` is one of these.
+    /// Returns whether this pattern matches every host that `other` matches.
     pub(super) fn covers(&self, other: &Self) -> bool {
-        match (self.below, other.below) {
+        match (self.wildcard, other.wildcard) {
             (_, false) => self.matches(&other.name),
             (true, true) => self.name == other.name || self.matches(&other.name),
             (false, true) => false,
@@ -80,15 +80,15 @@ impl HostPattern {
 
 impl fmt::Display for HostPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.below {
+        if self.wildcard {
             f.write_str("*.")?;
         }
         f.write_str(&self.name)
     }
 }
 
-/// The host of an authority: without the port and without the dot that ends a fully qualified name.
-pub(super) fn of_authority(authority: &str) -> &str {
+/// Returns the host of `authority`, without the port or a trailing dot.
+pub(super) fn from_authority(authority: &str) -> &str {
     let host = match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
         Some(_) | None => authority,

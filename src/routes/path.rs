@@ -1,39 +1,39 @@
-//! The canonical path (CONTRACT §8) and path templates.
+//! Path canonicalization and path templates.
 //!
-//! The canonical form of a path is pure ASCII: what cannot be there as it is, is percent-encoded with upper-case
-//! digits. So two spellings of one path that an upstream may take for the same compare equal.
+//! Canonicalization makes two spellings compare equal if an upstream may treat them as the same path. A canonical path
+//! is ASCII, with all other bytes percent-encoded in uppercase.
 
 use std::{borrow::Cow, fmt};
 
-/// The canonical form of `path`, which may carry a query (dropped).
+/// Returns the canonical form of `path`, without its query.
 ///
-/// In this order: unreserved characters are percent-decoded and `%2F` becomes a slash, `;parameters` of each
-/// segment are dropped, slashes merged, dot segments resolved, a trailing slash dropped. Letter case, backslash,
-/// suffixes and double encoding stay as they are. The asterisk form (`*`) is its own canonical form.
+/// This decodes unreserved characters and `%2F`, removes `;parameters`, merges slashes, resolves dot segments and
+/// removes a trailing slash, in that order. Case, backslashes, suffixes, double encoding and the asterisk form (`*`)
+/// are unchanged.
 #[must_use]
 pub fn canonical(path: &str) -> Cow<'_, str> {
     let path = without_query(path);
     if path == "*" || is_canonical(path) {
         return Cow::Borrowed(path);
     }
-    Cow::Owned(fold_segments(&decode(path, true)))
+    Cow::Owned(normalize_segments(&decode(path, true)))
 }
 
-/// The same path as an upstream reads it that splits it at slashes first and decodes the pieces: the canonical form,
-/// but `%2F` is a part of its segment. `None` where the path has no `%2F`, and there is one reading only.
-pub(super) fn canonical_of_pieces(path: &str) -> Option<String> {
+/// Like [`canonical`], but leaves `%2F` inside its segment, as an upstream does if it splits before decoding. Returns
+/// `None` if the path has no `%2F`.
+pub(super) fn canonical_with_encoded_slashes(path: &str) -> Option<String> {
     let path = without_query(path);
-    let has_slash = path.as_bytes().windows(3).any(|three| three.eq_ignore_ascii_case(b"%2f"));
-    has_slash.then(|| fold_segments(&decode(path, false)))
+    let has_slash = path.as_bytes().windows(3).any(|window| window.eq_ignore_ascii_case(b"%2f"));
+    has_slash.then(|| normalize_segments(&decode(path, false)))
 }
 
 fn without_query(path: &str) -> &str {
-    // A fragment cannot be in a request target; an upstream that finds one will most likely cut it off.
+    // A fragment is invalid in a request target, but most upstreams would strip it.
     path.find(['?', '#']).map_or(path, |end| &path[..end])
 }
 
-/// A decoded path without `;parameters`, empty segments and dot segments.
-fn fold_segments(decoded: &str) -> String {
+/// Removes `;parameters` and empty segments, and resolves dot segments.
+fn normalize_segments(decoded: &str) -> String {
     let mut segments: Vec<&str> = Vec::new();
     for segment in decoded.split('/') {
         let segment = segment.split(';').next().unwrap_or_default();
@@ -56,7 +56,7 @@ fn fold_segments(decoded: &str) -> String {
     canonical
 }
 
-/// Whether `path` is certainly canonical: what nearly every request has, told without an allocation.
+/// A conservative check that lets most requests skip canonicalization and its allocations.
 fn is_canonical(path: &str) -> bool {
     let bytes = path.as_bytes();
     if path == "/" {
@@ -68,9 +68,9 @@ fn is_canonical(path: &str) -> bool {
         && bytes.windows(2).all(|pair| pair[0] != b'/' || !matches!(pair[1], b'/' | b'.'))
 }
 
-/// Decodes unreserved characters (RFC 3986 §2.3) and, where `slashes`, `%2F`; writes everything else in its one ASCII
-/// form.
-fn decode(path: &str, slashes: bool) -> String {
+/// Decodes unreserved characters (RFC 3986 §2.3) and optionally `%2F`. Uppercases other escapes and encodes non-ASCII
+/// bytes.
+fn decode(path: &str, decode_slashes: bool) -> String {
     let bytes = path.as_bytes();
     let mut decoded = String::with_capacity(bytes.len());
     let mut at = 0;
@@ -83,10 +83,10 @@ fn decode(path: &str, slashes: bool) -> String {
         match hex(bytes.get(at)).zip(hex(bytes.get(at + 1))) {
             Some((high, low)) => {
                 let byte = high << 4 | low;
-                push_byte(&mut decoded, byte, (slashes && byte == b'/') || is_unreserved(byte));
+                push_byte(&mut decoded, byte, (decode_slashes && byte == b'/') || is_unreserved(byte));
                 at += 2;
             }
-            // A percent sign that encodes nothing is one itself; left bare it could team up with what follows it.
+            // Encode a stray `%`, so that it cannot form a new escape with the characters decoded after it.
             None => push_byte(&mut decoded, b'%', false),
         }
     }
@@ -115,13 +115,13 @@ fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
-/// A canonical path without its letter case, beyond ASCII too: everything that some upstream may take for equal.
-pub(super) fn fold(canonical: &str) -> String {
+/// Case-folds a canonical path, including non-ASCII letters, which some upstreams also match case-insensitively.
+pub(super) fn fold_case(canonical: &str) -> String {
     let lower = canonical.to_ascii_lowercase();
     if !lower.contains('%') {
         return lower;
     }
-    // Only what is not ASCII is decoded: an encoded slash or percent sign must not change its meaning here.
+    // Decode only non-ASCII bytes, so that an encoded slash or percent sign keeps its meaning.
     let mut bytes = Vec::with_capacity(lower.len());
     let mut rest = lower.as_bytes();
     while let Some((&byte, after)) = rest.split_first() {
@@ -143,59 +143,59 @@ pub(super) fn fold(canonical: &str) -> String {
     }
 }
 
-/// A path template: `/accounts/{id}/transfers`, `/files/{*rest}`.
+/// A path template, such as `/accounts/{id}/transfers` or `/files/{*rest}`.
 ///
-/// `{name}` stands for exactly one segment, `{*name}` for the rest of the path, also an empty one.
+/// `{name}` matches exactly one segment. `{*name}` matches the rest of the path, which may be empty.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PathTemplate {
     source: String,
     segments: Vec<Segment>,
-    /// Whether it ends in `{*name}`.
+    /// Whether the template ends in `{*name}`.
     rest: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Segment {
-    /// One text: canonical, and without its letter case.
+    /// A literal segment, in canonical and case-folded form.
     Literal { text: String, folded: String },
-    /// `{name}`
+    /// A `{name}` parameter.
     Any,
 }
 
-/// Why a text is not a path template.
+/// An error from parsing a [`PathTemplate`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
-    /// It is not an absolute path.
-    #[error("a path template begins with `/`")]
+    /// The template does not start with a slash.
+    #[error("a path template must start with `/`")]
     NotAbsolute,
-    /// It has a query or a fragment.
-    #[error("a path template has no `{0}`: only the path is matched")]
+    /// The template has a query or fragment.
+    #[error("a path template must not contain `{0}`: only the path is matched")]
     Query(char),
-    /// It has `;parameters`.
-    #[error("a path template has no `;parameters`: they are dropped before matching")]
+    /// The template has `;parameters`.
+    #[error("a path template must not contain `;parameters`: they are removed before matching")]
     Parameters,
-    /// `{id}.json`, `{a}{b}`, `{`
-    #[error("`{0}` mixes text and braces: a parameter is a whole segment, `/{{name}}/`")]
+    /// A parameter is not a whole segment, as in `{id}.json` or `{a}{b}`.
+    #[error("`{0}` mixes text and braces: a parameter must be a whole segment, as in `/{{name}}/`")]
     Mixed(String),
-    /// `{}`, `{a b}`
-    #[error("`{0}` has no proper name: letters, digits, `_` and `-`, such as `{{id}}`")]
+    /// A parameter name is empty or has invalid characters.
+    #[error("`{0}` has an invalid parameter name: use letters, digits, `_` and `-`, as in `{{id}}`")]
     Name(String),
-    /// A name twice.
-    #[error("the parameter `{0}` is there twice")]
-    Twice(String),
-    /// `{*rest}` before the end.
-    #[error("`{0}` stands for the rest of the path: nothing can follow it")]
+    /// Two parameters have the same name.
+    #[error("the parameter `{0}` appears more than once")]
+    DuplicateName(String),
+    /// A segment follows `{*name}`.
+    #[error("`{0}` matches the rest of the path, so it must be the last segment")]
     RestNotLast(String),
-    /// Control characters or spaces.
-    #[error("a path template has no white space and no control characters")]
-    Space,
+    /// The template has whitespace or control characters.
+    #[error("a path template must not contain whitespace or control characters")]
+    Whitespace,
 }
 
 impl PathTemplate {
-    /// Parses `path` of a route. Its text is canonicalised as request paths are.
+    /// Parses a route's `path` setting, canonicalizing it like a request path.
     ///
     /// # Errors
-    /// Why it is not a template.
+    /// Fails if `source` is not an absolute path or has an invalid parameter.
     pub fn parse(source: &str) -> Result<Self, TemplateError> {
         if !source.starts_with('/') {
             return Err(TemplateError::NotAbsolute);
@@ -204,7 +204,9 @@ impl PathTemplate {
             match character {
                 '?' | '#' => return Err(TemplateError::Query(character)),
                 ';' => return Err(TemplateError::Parameters),
-                character if character.is_whitespace() || character.is_control() => return Err(TemplateError::Space),
+                character if character.is_whitespace() || character.is_control() => {
+                    return Err(TemplateError::Whitespace);
+                }
                 _ => {}
             }
         }
@@ -214,12 +216,12 @@ impl PathTemplate {
         let mut segments = segments(&path);
         while let Some(segment) = segments.next() {
             let Some(name) = parameter(segment)? else {
-                template.segments.push(Segment::Literal { text: segment.to_owned(), folded: fold(segment) });
+                template.segments.push(Segment::Literal { text: segment.to_owned(), folded: fold_case(segment) });
                 continue;
             };
             let bare = name.strip_prefix('*').unwrap_or(name);
             if names.contains(&bare) {
-                return Err(TemplateError::Twice(bare.to_owned()));
+                return Err(TemplateError::DuplicateName(bare.to_owned()));
             }
             names.push(bare);
             if name.starts_with('*') {
@@ -234,29 +236,29 @@ impl PathTemplate {
         Ok(template)
     }
 
-    /// `/{*rest}`: every path.
+    /// Returns `/{*rest}`, which matches every path.
     #[must_use]
     pub fn any() -> Self {
         Self { source: "/{*rest}".to_owned(), segments: Vec::new(), rest: true }
     }
 
-    /// The template as configured.
+    /// Returns the template as configured.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.source
     }
 
-    /// Whether a canonical path is one of these.
+    /// Returns whether a canonical path matches.
     pub(super) fn matches(&self, path: &str) -> bool {
-        self.walk(path, |text, _, segment| text == segment)
+        self.matches_by(path, |text, _, segment| text == segment)
     }
 
-    /// Whether a canonical path is one of these but for its letter case. `path` is what [`fold`] made of it.
+    /// Returns whether a path matches case-insensitively. `path` must come from [`fold_case`].
     pub(super) fn matches_folded(&self, path: &str) -> bool {
-        self.walk(path, |_, folded, segment| folded == segment)
+        self.matches_by(path, |_, folded, segment| folded == segment)
     }
 
-    fn walk(&self, path: &str, equal: impl Fn(&str, &str, &str) -> bool) -> bool {
+    fn matches_by(&self, path: &str, equal: impl Fn(&str, &str, &str) -> bool) -> bool {
         if !path.starts_with('/') {
             return false;
         }
@@ -269,8 +271,8 @@ impl PathTemplate {
         all && (self.rest || path.next().is_none())
     }
 
-    /// Whether `self` says more about a path that both match: at the first segment where they differ in kind,
-    /// text beats `{name}` beats the end of the template beats `{*rest}`.
+    /// Returns whether `self` takes precedence over `other`. The first segment that differs in kind decides, in this
+    /// order: a literal, `{name}`, the end of the template, `{*rest}`.
     pub(super) fn is_more_specific_than(&self, other: &Self) -> bool {
         self.ranks().gt(other.ranks())
     }
@@ -283,23 +285,23 @@ impl PathTemplate {
         segments.chain(std::iter::once(u8::from(!self.rest)))
     }
 
-    /// Whether some path may match both; letter case is not looked at.
+    /// Returns whether a path could match both templates, ignoring case.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         let (ours, theirs) = (self.segments.len(), other.segments.len());
-        let goes_on = (ours == theirs) || if ours < theirs { self.rest } else { other.rest };
-        let meet = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
+        let lengths_fit = (ours == theirs) || if ours < theirs { self.rest } else { other.rest };
+        let compatible = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
             (Segment::Literal { folded: ours, .. }, Segment::Literal { folded: theirs, .. }) => ours == theirs,
             (Segment::Any, _) | (_, Segment::Any) => true,
         };
-        goes_on && self.segments.iter().zip(&other.segments).all(meet)
+        lengths_fit && self.segments.iter().zip(&other.segments).all(compatible)
     }
 
-    /// Whether both match the same paths, `folded` telling whether letter case counts.
-    pub(super) fn is_twin(&self, other: &Self, folded: bool) -> bool {
+    /// Returns whether both templates match the same paths.
+    pub(super) fn is_equivalent(&self, other: &Self, ignore_case: bool) -> bool {
         let same = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
             (Segment::Any, Segment::Any) => true,
             (Segment::Literal { text: a, folded: a_folded }, Segment::Literal { text: b, folded: b_folded }) => {
-                if folded {
+                if ignore_case {
                     a_folded == b_folded
                 } else {
                     a == b
@@ -325,12 +327,12 @@ impl fmt::Debug for PathTemplate {
     }
 }
 
-/// The segments of a canonical path; the root has none.
+/// Returns the segments of a canonical path. The root has none.
 fn segments(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').skip(1).filter(|segment| !segment.is_empty())
 }
 
-/// The name within the braces of a template's segment, `None` where it is text.
+/// Returns the name inside a segment's braces, or `None` for a literal segment.
 fn parameter(segment: &str) -> Result<Option<&str>, TemplateError> {
     let Some(name) = segment.strip_prefix('{').and_then(|segment| segment.strip_suffix('}')) else {
         let braces = segment.contains(['{', '}']);
@@ -340,8 +342,8 @@ fn parameter(segment: &str) -> Result<Option<&str>, TemplateError> {
         return Err(TemplateError::Mixed(segment.to_owned()));
     }
     let bare = name.strip_prefix('*').unwrap_or(name);
-    let proper = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
-    if bare.is_empty() || !bare.bytes().all(proper) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
+    if bare.is_empty() || !bare.bytes().all(is_allowed) {
         return Err(TemplateError::Name(segment.to_owned()));
     }
     Ok(Some(name))

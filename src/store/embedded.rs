@@ -1,239 +1,239 @@
-//! `file:PATH`: cells in a database on this machine, and in a journal in front of it. Durable before anyone is told.
+//! The embedded store (`file:PATH`): a redb database with a write-ahead journal, used by one process at a time.
 //!
 //! ```text
-//!   request ─▶ writer: judges ─▶ ledger: a group, one sync ─▶ journal    PATH.journal
-//!                                    └─ in time ─▶ merger ─▶ cells, disk    PATH
+//! request --> writer thread --> PATH.journal    one sync per batch, before the reply
+//!                  |
+//!                  +--> merger thread --> PATH  in the background
 //! ```
-//! This file is the handle that requests use. Not here: policy, and sharing: one process per store.
 
-mod cells;
 mod clock;
+mod commit;
 mod disk;
 mod files;
 mod inspect;
 mod journal;
-mod ledger;
 mod merger;
 mod open;
 mod overlay;
-mod room;
 mod row;
+mod space;
+mod tables;
 mod writer;
 
-pub(super) use self::inspect::inspect;
 use std::{
     sync::{
-        Arc, mpsc,
-        mpsc::{RecvTimeoutError, Sender},
+        Arc,
+        mpsc::{self, RecvTimeoutError, Sender},
     },
     time::Duration,
 };
 
+pub(super) use open::open;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     task::spawn_blocking,
     time::{Instant, timeout, timeout_at},
 };
 
-pub(super) use open::open;
-
-use self::{cells::CellError, overlay::Listing, row::Reading};
+pub(super) use self::inspect::inspect;
+use self::{overlay::DeferredListing, row::DeferredRead, tables::AccessError};
 use super::{
-    Agreement, Reply, Store, StoreError,
-    answers::counted,
+    Store, StoreError, StoreFuture, StoreStatus,
     listing::{Cursor, Page},
+    response_memory::charge_to_budget,
 };
 use crate::{
-    boxed::boxed,
-    budget::Memory,
-    idempotency::{Expect, NamingDigest, Occupant, Record, RecordKey, Swapped, Write},
+    idempotency::{Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write},
+    runtime::{boxed::boxed, memory_budget::MemoryBudget},
 };
 
-/// Operations that wait for the writer at one time. More wait outside the queue, and give up there.
-const QUEUE: usize = 4096;
+/// Maximum operations queued for the writer. Further callers wait for a permit until their timeout.
+const QUEUE_CAPACITY: usize = 4096;
 
-/// Long answers that are read at one time: they must not take the processor from claims, nor much memory before they are
-/// counted.
-const READERS: usize = 2;
+/// Limits the CPU used to read large responses, and the memory they hold before it is charged to the budget.
+const MAX_BLOCKING_READS: usize = 2;
 
-/// How long the last handle waits for the file to be closed. A disk that hangs must not keep the process.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
+/// Bounds the wait on drop, so that a hung disk cannot prevent the process from exiting.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The handle of an open file. Dropping the last one closes the file.
+/// A handle to an open embedded store. Dropping it closes the files.
 #[derive(Debug)]
 pub struct EmbeddedStore {
-    /// `None` only while it is being dropped.
+    /// `None` only during drop.
     jobs: Option<Sender<Job>>,
-    slots: Arc<Semaphore>,
-    readers: Arc<Semaphore>,
+    queue_permits: Arc<Semaphore>,
+    read_permits: Arc<Semaphore>,
     timeout: Duration,
-    memory: Memory,
-    /// Disconnected by the writer when the file is closed.
+    memory: MemoryBudget,
+    /// Disconnects once the writer has closed the files.
     closed: std::sync::Mutex<mpsc::Receiver<()>>,
 }
 
-/// One operation on its way to the writer.
+/// An entry in the writer's queue.
 struct Job {
-    task: Task,
-    /// Held until the operation is answered, so that the queue stays bounded whatever callers do. `None` for a claim that was
-    /// delayed.
-    slot: Option<OwnedSemaphorePermit>,
+    command: Command,
+    /// Held until the reply is sent, so the queue stays bounded even if callers time out. `None` for a delayed claim.
+    permit: Option<OwnedSemaphorePermit>,
 }
 
-/// Who waits for the writer's word.
-type Answer<T> = oneshot::Sender<Result<T, StoreError>>;
+type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
 
-/// What the writer is asked for, and whom it answers.
-enum Task {
-    Swap(Box<Change>),
-    Read { key: RecordKey, answer: Answer<Told<Option<Occupant>>> },
-    List { behind: Option<RecordKey>, limit: usize, answer: Answer<Listing> },
-    Agree(Treaty),
-    Ping { answer: Answer<()> },
+/// An operation for the writer thread.
+enum Command {
+    Swap(Box<SwapRequest>),
+    Read { id: RecordId, reply_to: ReplySender<WriterReply<Option<StoredRecord>>> },
+    List { after: Option<RecordId>, limit: usize, reply_to: ReplySender<DeferredListing> },
+    CheckConfig(ConfigCheckRequest),
+    Ping { reply_to: ReplySender<()> },
 }
 
-/// A swap that waits to be carried out.
-struct Change {
-    key: RecordKey,
+struct SwapRequest {
+    id: RecordId,
     expect: Expect,
     write: Write,
-    answer: Answer<Told<Swapped>>,
+    reply_to: ReplySender<WriterReply<SwapResult>>,
 }
 
-/// What the writer says, who must not be kept by long answers.
-enum Told<T> {
-    Known(T),
-    /// A long answer is in the cell, and is what was asked for.
-    Long(Reading),
+/// The result of a read or swap.
+enum WriterReply<T> {
+    Ready(T),
+    /// The record is large. The caller must read it, so that the writer is not blocked.
+    Deferred(DeferredRead),
 }
 
-/// Configurations to be compared with the one that the file goes by.
-struct Treaty {
+/// A request to compare configuration digests with the stored one.
+struct ConfigCheckRequest {
     digests: Vec<NamingDigest>,
-    adopt: bool,
-    answer: Answer<Agreement>,
+    accept_change: bool,
+    reply_to: ReplySender<StoreStatus>,
 }
 
 impl EmbeddedStore {
-    /// The same, its answers held in `memory`.
-    pub(super) fn within(mut self, memory: &Memory) -> Self {
+    /// Charges the responses this store returns to `memory`.
+    pub(super) fn with_memory_budget(mut self, memory: &MemoryBudget) -> Self {
         self.memory = memory.clone();
         self
     }
 
-    /// Hands a task to the writer and waits for its answer, together at most `timeout`.
-    async fn ask<T>(&self, task: impl FnOnce(Answer<T>) -> Task) -> Result<T, StoreError> {
+    /// Queues a command and waits for the reply, within one `store.timeout` overall.
+    async fn submit<T>(&self, command: impl FnOnce(ReplySender<T>) -> Command) -> Result<T, StoreError> {
         let deadline = Instant::now() + self.timeout;
-        let slot = match timeout_at(deadline, Arc::clone(&self.slots).acquire_owned()).await {
-            Ok(Ok(slot)) => slot,
+        let permit = match timeout_at(deadline, Arc::clone(&self.queue_permits).acquire_owned()).await {
+            Ok(Ok(permit)) => permit,
             Ok(Err(closed)) => return Err(StoreError::NotSent(closed.into())),
-            Err(_) => return Err(StoreError::NotSent("the queue of the store is full".into())),
+            Err(_) => return Err(StoreError::NotSent("the embedded store's queue is full".into())),
         };
-        let (answer, reply) = oneshot::channel();
-        let job = Job { task: task(answer), slot: Some(slot) };
+        let (reply_to, reply) = oneshot::channel();
+        let job = Job { command: command(reply_to), permit: Some(permit) };
         match &self.jobs {
             Some(jobs) if jobs.send(job).is_ok() => {}
-            Some(_) | None => return Err(StoreError::NotSent("the writer of the store has ended".into())),
+            Some(_) | None => return Err(StoreError::NotSent("the embedded store's writer thread has stopped".into())),
         }
         match timeout_at(deadline, reply).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(StoreError::InDoubt("the store broke down over the operation".into())),
-            Err(_) => Err(StoreError::InDoubt("the disk is slower than store.timeout".into())),
+            Ok(Err(_)) => Err(StoreError::Indeterminate("the embedded store failed during the operation".into())),
+            Err(_) => Err(StoreError::Indeterminate("the disk operation exceeded store.timeout".into())),
         }
     }
 
-    /// Does what may take long, beside the writer. Something is in the cell, so that a failure says nothing else.
-    async fn beside<T: Send + 'static>(
+    /// Runs `read` on a blocking thread. A record is known to exist, so an error must not suggest that the key is
+    /// unused.
+    async fn read_blocking<T: Send + 'static>(
         &self,
-        read: impl FnOnce() -> Result<T, CellError> + Send + 'static,
+        read: impl FnOnce() -> Result<T, AccessError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let reading = async {
-            let permit = Arc::clone(&self.readers).acquire_owned().await;
+        let task = async {
+            let permit = Arc::clone(&self.read_permits).acquire_owned().await;
             let read = move || {
                 let _permit = permit;
                 read()
             };
             spawn_blocking(read).await
         };
-        match timeout(self.timeout, reading).await {
+        match timeout(self.timeout, task).await {
             Ok(Ok(Ok(found))) => Ok(found),
-            Ok(Ok(Err(CellError::Unreadable(error)))) => Err(StoreError::Corrupt(error)),
-            Ok(Ok(Err(CellError::Database(error)))) => Err(StoreError::InDoubt(error)),
-            Ok(Err(broken)) => Err(StoreError::InDoubt(broken.into())),
-            Err(_) => Err(StoreError::InDoubt("the disk is slower than store.timeout".into())),
+            Ok(Ok(Err(AccessError::Unreadable(error)))) => Err(StoreError::Corrupt(error)),
+            Ok(Ok(Err(AccessError::Database(error)))) => Err(StoreError::Indeterminate(error)),
+            Ok(Err(join_error)) => Err(StoreError::Indeterminate(join_error.into())),
+            Err(_) => Err(StoreError::Indeterminate("the disk operation exceeded store.timeout".into())),
         }
     }
 }
 
 impl Store for EmbeddedStore {
-    fn swap<'a>(&'a self, key: &'a RecordKey, expect: Expect, write: &'a Write) -> Reply<'a, Swapped> {
+    fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
         boxed(|| async move {
-            let change = |answer| Box::new(Change { key: *key, expect, write: write.clone(), answer });
-            let told = self.ask(|answer| Task::Swap(change(answer))).await?;
-            let swapped = match told {
-                Told::Known(swapped) => swapped,
-                Told::Long(reading) => Swapped::Refused { occupant: self.beside(|| reading.read()).await? },
+            let request = |reply_to| Box::new(SwapRequest { id: *id, expect, write: write.clone(), reply_to });
+            let reply = self.submit(|reply_to| Command::Swap(request(reply_to))).await?;
+            let swapped = match reply {
+                WriterReply::Ready(swapped) => swapped,
+                WriterReply::Deferred(deferred) => {
+                    SwapResult::Conflict { current: self.read_blocking(|| deferred.read()).await? }
+                }
             };
             match swapped {
-                Swapped::Refused { occupant: Some(occupant) }
-                    if matches!(write, Write::Hold(_)) && write.reads(&occupant.record) =>
+                SwapResult::Conflict { current: Some(stored) }
+                    if matches!(write, Write::Claim(_)) && write.needs_response(&stored.record) =>
                 {
-                    Ok(Swapped::Refused { occupant: Some(counted(&self.memory, occupant)?) })
+                    Ok(SwapResult::Conflict { current: Some(charge_to_budget(&self.memory, stored)?) })
                 }
-                swapped @ (Swapped::Done | Swapped::Recreated | Swapped::Refused { .. }) => Ok(swapped),
+                swapped @ (SwapResult::Applied | SwapResult::Recreated | SwapResult::Conflict { .. }) => Ok(swapped),
             }
         })
     }
 
-    fn read<'a>(&'a self, key: &'a RecordKey) -> Reply<'a, Option<Occupant>> {
+    fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
         boxed(|| async move {
-            let found = match self.ask(move |answer| Task::Read { key: *key, answer }).await? {
-                Told::Known(found) => found,
-                Told::Long(reading) => self.beside(|| reading.read()).await?,
+            let found = match self.submit(move |reply_to| Command::Read { id: *id, reply_to }).await? {
+                WriterReply::Ready(found) => found,
+                WriterReply::Deferred(deferred) => self.read_blocking(|| deferred.read()).await?,
             };
-            found.map(|occupant| counted(&self.memory, occupant)).transpose()
+            found.map(|stored| charge_to_budget(&self.memory, stored)).transpose()
         })
     }
 
-    /// It loses no single record: whatever is gone was taken away, or is over.
-    fn missed<'a>(&'a self, _key: &'a RecordKey, _seen: &'a Record, _ago: Duration) -> Reply<'a, ()> {
+    /// Does nothing: this store loses no individual records, so a missing one was deleted or has expired.
+    fn check_missing<'a>(&'a self, _id: &'a RecordId, _record: &'a Record, _elapsed: Duration) -> StoreFuture<'a, ()> {
         boxed(|| async { Ok(()) })
     }
 
-    fn is_parted(&self) -> bool {
+    fn is_sharded(&self) -> bool {
         false
     }
 
-    fn agree<'a>(&'a self, digests: &'a [NamingDigest], adopt: bool) -> Reply<'a, Agreement> {
-        boxed(|| self.ask(move |answer| Task::Agree(Treaty { digests: digests.to_vec(), adopt, answer })))
-    }
-
-    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> Reply<'a, Option<Page>> {
-        boxed(|| async move {
-            let behind = match from {
-                Cursor::Start => None,
-                Cursor::Behind(key) => Some(*key),
-                Cursor::Scan { .. } => return Ok(None),
-            };
-            let listing = self.ask(move |answer| Task::List { behind, limit, answer }).await?;
-            self.beside(|| listing.read()).await.map(Some)
+    fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
+        boxed(|| {
+            self.submit(move |reply_to| {
+                Command::CheckConfig(ConfigCheckRequest { digests: digests.to_vec(), accept_change, reply_to })
+            })
         })
     }
 
-    fn ping(&self) -> Reply<'_, ()> {
-        boxed(|| self.ask(|answer| Task::Ping { answer }))
+    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
+        boxed(|| async move {
+            let after = match from {
+                Cursor::Start => None,
+                Cursor::After(id) => Some(*id),
+                Cursor::Scan { .. } => return Ok(None),
+            };
+            let listing = self.submit(move |reply_to| Command::List { after, limit, reply_to }).await?;
+            self.read_blocking(|| listing.read()).await.map(Some)
+        })
+    }
+
+    fn ping(&self) -> StoreFuture<'_, ()> {
+        boxed(|| self.submit(|reply_to| Command::Ping { reply_to }))
     }
 }
 
 impl Drop for EmbeddedStore {
-    /// Lets the writer finish what it was given and close the file, so that the next process finds it free and complete.
+    /// Waits for the writer to finish its queue and close the files, so that the next process can open them without
+    /// recovery.
     fn drop(&mut self) {
         self.jobs = None;
         let closed = self.closed.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner);
-        if let Err(RecvTimeoutError::Timeout) = closed.recv_timeout(CLOSE_PATIENCE) {
-            tracing::error!(
-                "the store's disk does not answer; the file is left as it is and repaired at the next start"
-            );
+        if let Err(RecvTimeoutError::Timeout) = closed.recv_timeout(CLOSE_TIMEOUT) {
+            tracing::error!("timed out closing the embedded store; it will be recovered at the next start");
         }
     }
 }

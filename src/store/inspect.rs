@@ -1,57 +1,60 @@
-//! What an operator should know about a store before it is used, or while it is: looked at from outside, changing nothing.
-//!
-//! Not here: what a running gate notices by itself (`redis::fitness`, `door`), and how findings are shown.
+//! Store diagnostics for `oncegate doctor`. They modify no records and are safe to run on a store in use.
 
 use super::{Location, Settings, embedded, redis};
 
-/// One thing that was looked at.
+/// The result of one diagnostic check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// What it is: `store version`.
-    pub what: String,
-    /// How it is.
-    pub verdict: Verdict,
-    /// What was found.
-    pub says: String,
-    /// What to change, by the name of the setting; may be empty.
+    /// The name of the check, such as `store memory`.
+    pub check: String,
+    /// How serious the result is.
+    pub severity: CheckStatus,
+    /// The observed state.
+    pub message: String,
+    /// The suggested fix. May be empty.
     pub remedy: String,
 }
 
-/// How something is.
+/// The severity of a [`Finding`], in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
-    /// As it should be.
-    Fine,
-    /// It works, and may cost something one day.
-    Unwise,
-    /// It does not work, or promises what it cannot keep.
-    Wrong,
-    /// It does not answer.
+pub enum CheckStatus {
+    /// No problem was found.
+    Ok,
+    /// The setup works but is risky.
+    Warning,
+    /// The setup does not work, or breaks the at-most-once guarantee.
+    Error,
+    /// The target could not be contacted.
     Unreachable,
 }
 
 impl Finding {
-    /// As it should be.
+    /// Creates a finding for a check that passed.
     #[must_use]
-    pub fn fine(what: impl Into<String>, says: impl Into<String>) -> Self {
-        Self { what: what.into(), verdict: Verdict::Fine, says: says.into(), remedy: String::new() }
+    pub fn ok(check: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { check: check.into(), severity: CheckStatus::Ok, message: message.into(), remedy: String::new() }
     }
 
-    /// Anything else.
+    /// Creates a finding for a problem.
     #[must_use]
-    pub fn bad(verdict: Verdict, what: impl Into<String>, says: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { what: what.into(), verdict, says: says.into(), remedy: remedy.into() }
+    pub fn problem(
+        severity: CheckStatus,
+        check: impl Into<String>,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self { check: check.into(), severity, message: message.into(), remedy: remedy.into() }
     }
 }
 
-/// Looks at the store that `settings` name. Blocks for as long as it takes to look at a disk.
+/// Runs the diagnostics for the configured store. Performs blocking I/O for the embedded store.
 pub async fn inspect(settings: &Settings) -> Vec<Finding> {
     match &settings.location {
-        Location::Memory => vec![Finding::bad(
-            Verdict::Unwise,
+        Location::Memory => vec![Finding::problem(
+            CheckStatus::Warning,
             "store",
-            "in memory: keys are forgotten when the gate ends, and their retries run again",
-            "store.url = \"file:oncegate.redb\" is durable",
+            "in memory: records are lost when oncegate exits, and retries then execute again",
+            "set store.url = \"file:oncegate.redb\" for a durable store",
         )],
         Location::File(path) => embedded::inspect(path, settings.max_size),
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => redis::inspect(settings).await,

@@ -1,93 +1,95 @@
-//! Listing what a store holds: pages of bounded work, and the cursor from one to the next.
+//! Pages and cursors for listing records.
 //!
-//! A listing is no snapshot: a cell that is there from its first page to its last is on exactly one page, and on Redis
-//! on at least one; what comes or goes in between may be on one or on none. Not here: which cells are wanted.
+//! A listing is not a snapshot. A record that exists throughout appears exactly once (at least once on Redis). Records
+//! created or deleted during the listing may or may not appear.
 
 use std::{fmt, str::FromStr};
 
-use crate::idempotency::{Glance, RecordKey, codec::DecodeError};
+use crate::idempotency::{RecordId, RecordSummary, codec::DecodeError};
 
-/// Cells in a page at most, whatever a caller asks for.
-pub const LONGEST_PAGE: usize = 500;
+/// Upper bound on the requested number of records per page.
+pub const MAX_PAGE_SIZE: usize = 500;
 
-/// Cells that a cursor carries at most: it travels in the head of a request.
-pub const LONGEST_REST: usize = 100;
+/// Maximum number of record IDs in a cursor, which has to fit in a URL.
+pub const MAX_PENDING_IDS: usize = 100;
 
-/// Where a listing goes on. Opaque to everyone but the store that gave it out.
+/// A position in a listing. Only the store that returned it can interpret it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cursor {
-    /// At the first cell.
+    /// The start of the listing.
     Start,
-    /// Behind this cell, in the order of their names: stores that keep one.
-    Behind(RecordKey),
-    /// Where a scan of that node stands: Redis. A single Redis is node 0.
+    /// After this record ID, for stores that keep records sorted.
+    After(RecordId),
+    /// A Redis `SCAN` position.
     Scan {
-        /// Which node.
+        /// The index of the primary; 0 outside a cluster.
         node: u16,
-        /// What its `SCAN` returned: 0 before the first and after the last.
-        at: u64,
-        /// Cells that it has found on the way there and that did not fit on the page.
-        rest: Vec<RecordKey>,
+        /// The `SCAN` cursor, which is 0 at both the start and the end.
+        position: u64,
+        /// IDs already scanned that did not fit on the previous page.
+        pending: Vec<RecordId>,
     },
 }
 
-/// A part of what a store holds. It may be empty although the listing goes on.
+/// One page of records. An empty page does not imply the end of the listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// The cells, those of a lapsed retention left out.
-    pub cells: Vec<Listed>,
-    /// Where the next page begins; `None` at the end.
+    /// The unexpired records.
+    pub records: Vec<ListedRecord>,
+    /// The cursor for the next page, or `None` at the end.
     pub next: Option<Cursor>,
 }
 
-/// A cell, and what is in it.
+/// One entry of a [`Page`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
-    /// The cell.
-    pub key: RecordKey,
-    /// Its record without the answer, or why that cannot be read.
-    pub found: Result<Glance, DecodeError>,
+pub struct ListedRecord {
+    /// The record ID.
+    pub id: RecordId,
+    /// The record without its response, or the reason it cannot be decoded.
+    pub summary: Result<RecordSummary, DecodeError>,
 }
 
-/// A text that is no cursor.
+/// The error returned when parsing a malformed [`Cursor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is no cursor")]
-pub struct NoCursor;
+#[error("invalid cursor")]
+pub struct InvalidCursor;
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Start => Ok(()),
-            Self::Behind(key) => write!(f, "b{key}"),
-            Self::Scan { node, at, rest } => {
-                write!(f, "s{node}-{at:x}")?;
-                rest.iter().try_for_each(|key| write!(f, "-{key}"))
+            Self::After(id) => write!(f, "b{id}"),
+            Self::Scan { node, position, pending } => {
+                write!(f, "s{node}-{position:x}")?;
+                pending.iter().try_for_each(|id| write!(f, "-{id}"))
             }
         }
     }
 }
 
 impl FromStr for Cursor {
-    type Err = NoCursor;
+    type Err = InvalidCursor;
 
-    /// Takes exactly what `Display` writes.
-    fn from_str(text: &str) -> Result<Self, NoCursor> {
+    /// Accepts only the canonical form produced by `Display`.
+    fn from_str(text: &str) -> Result<Self, InvalidCursor> {
         let cursor = match text.split_at_checked(1) {
             None => Self::Start,
-            Some(("b", name)) => Self::Behind(name.parse().map_err(|_| NoCursor)?),
-            Some(("s", place)) => {
-                let mut parts = place.split('-');
-                let node = parts.next().and_then(|node| node.parse().ok()).ok_or(NoCursor)?;
-                let at = parts.next().and_then(|at| u64::from_str_radix(at, 16).ok()).ok_or(NoCursor)?;
-                let rest: Vec<RecordKey> = parts.map(str::parse).collect::<Result<_, _>>().map_err(|_| NoCursor)?;
-                if rest.len() > LONGEST_REST {
-                    return Err(NoCursor);
+            Some(("b", id)) => Self::After(id.parse().map_err(|_| InvalidCursor)?),
+            Some(("s", scan)) => {
+                let mut parts = scan.split('-');
+                let node = parts.next().and_then(|node| node.parse().ok()).ok_or(InvalidCursor)?;
+                let position =
+                    parts.next().and_then(|position| u64::from_str_radix(position, 16).ok()).ok_or(InvalidCursor)?;
+                let pending: Vec<RecordId> =
+                    parts.map(str::parse).collect::<Result<_, _>>().map_err(|_| InvalidCursor)?;
+                if pending.len() > MAX_PENDING_IDS {
+                    return Err(InvalidCursor);
                 }
-                Self::Scan { node, at, rest }
+                Self::Scan { node, position, pending }
             }
-            Some(_) => return Err(NoCursor),
+            Some(_) => return Err(InvalidCursor),
         };
-        if cursor.to_string() == text { Ok(cursor) } else { Err(NoCursor) }
+        if cursor.to_string() == text { Ok(cursor) } else { Err(InvalidCursor) }
     }
 }
 

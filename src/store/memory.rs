@@ -1,6 +1,6 @@
-//! `memory:`: cells in this process. For tests, the demo and a first try; everything is forgotten at its end.
+//! The in-memory store (`memory:`), for tests and evaluation. Records are lost when the process exits.
 //!
-//! The thinnest shell around [`Cell::swap`], and thereby the specification in motion.
+//! It is a thin wrapper around [`RecordSlot::swap`] and serves as the reference for the other backends.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,35 +10,37 @@ use std::{
 };
 
 use super::{
-    Agreement, Reply, Store,
-    agreement::Kept,
-    listing::{Cursor, LONGEST_PAGE, Listed, Page},
+    Store, StoreFuture, StoreStatus,
+    config_check::StoredConfig,
+    listing::{Cursor, ListedRecord, MAX_PAGE_SIZE, Page},
 };
 use crate::{
-    boxed::boxed,
-    idempotency::{Cell, Expect, Glance, NamingDigest, Occupant, Record, RecordKey, StoreTime, Swapped, Write},
+    idempotency::{
+        Expect, NamingDigest, Record, RecordId, RecordSlot, RecordSummary, StoreTime, StoredRecord, SwapResult, Write,
+    },
+    runtime::boxed::boxed,
 };
 
-/// Independent locks, so that gates with many cores do not queue for one.
+/// Number of independently locked shards, to reduce contention.
 const SHARDS: usize = 16;
 
-/// Expired cells removed per operation: twice what one operation can add, so that garbage cannot pile up.
+/// Expired records removed per swap. A swap adds at most one, so expired records cannot accumulate.
 const SWEPT_PER_SWAP: usize = 2;
 
-/// Cells in this process.
+/// A store that holds records in process memory.
 #[derive(Debug)]
 pub struct MemoryStore {
     start: Instant,
     shards: [Mutex<Shard>; SHARDS],
-    kept: Mutex<Option<Kept>>,
+    config: Mutex<Option<StoredConfig>>,
 }
 
-/// Some of the cells, and when each of them can be forgotten.
+/// The records in one range of IDs.
 #[derive(Debug, Default)]
 struct Shard {
-    cells: BTreeMap<RecordKey, Cell>,
-    /// Exactly one entry per cell.
-    ends: BTreeSet<(StoreTime, RecordKey)>,
+    slots: BTreeMap<RecordId, RecordSlot>,
+    /// Index by expiry time, with exactly one entry per record.
+    expiries: BTreeSet<(StoreTime, RecordId)>,
 }
 
 impl Default for MemoryStore {
@@ -48,87 +50,88 @@ impl Default for MemoryStore {
 }
 
 impl MemoryStore {
-    /// A store without cells, whose clock starts now.
+    /// Creates an empty store.
     #[must_use]
     pub fn new() -> Self {
-        Self { start: Instant::now(), shards: Default::default(), kept: Mutex::default() }
+        Self { start: Instant::now(), shards: Default::default(), config: Mutex::default() }
     }
 
-    /// How many cells are kept, expired ones that are not swept yet included.
+    /// Returns the number of records, including expired ones that have not been removed yet.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.shards.iter().map(|shard| lock(shard).cells.len()).sum()
+        self.shards.iter().map(|shard| lock(shard).slots.len()).sum()
     }
 
-    /// Whether there is no cell.
+    /// Returns whether the store holds no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The shard of a cell, locked, and the time: read under the lock, so that it never goes back for a cell.
-    fn enter(&self, key: &RecordKey) -> (MutexGuard<'_, Shard>, StoreTime) {
-        let shard = lock(&self.shards[shard_of(key)]);
+    /// Locks the record's shard and reads the clock under the lock, so that time is monotonic for each record.
+    fn lock_shard(&self, id: &RecordId) -> (MutexGuard<'_, Shard>, StoreTime) {
+        let shard = lock(&self.shards[shard_of(id)]);
         (shard, StoreTime(self.start.elapsed()))
     }
 
-    /// Up to `limit` cells behind `after`, or from the first one on.
-    fn page(&self, after: Option<RecordKey>, limit: usize) -> Page {
-        let mut cells = Vec::new();
-        let mut behind = after.map_or(Bound::Unbounded, Bound::Excluded);
-        // What has expired and is not swept yet counts, so that garbage costs no more than cells do.
-        let mut left = limit.clamp(1, LONGEST_PAGE);
+    /// Returns up to `limit` records with IDs greater than `after`.
+    fn page(&self, after: Option<RecordId>, limit: usize) -> Page {
+        let mut records = Vec::new();
+        let mut lower_bound = after.map_or(Bound::Unbounded, Bound::Excluded);
+        // Expired records count towards the limit, which bounds the work per page.
+        let mut remaining = limit.clamp(1, MAX_PAGE_SIZE);
         for shard in &self.shards[after.as_ref().map_or(0, shard_of)..] {
             let shard = lock(shard);
             let now = StoreTime(self.start.elapsed());
-            for (key, cell) in shard.cells.range((behind, Bound::Unbounded)) {
-                if left == 0 {
-                    return Page { next: bound_key(behind).map(Cursor::Behind), cells };
+            for (id, slot) in shard.slots.range((lower_bound, Bound::Unbounded)) {
+                if remaining == 0 {
+                    return Page { next: bound_id(lower_bound).map(Cursor::After), records };
                 }
-                left -= 1;
-                behind = Bound::Excluded(*key);
-                if let Some((record, touched)) = cell.inside().filter(|_| !cell.is_vacant(now)) {
-                    cells.push(Listed { key: *key, found: Ok(Glance::at(record, now.since(touched))) });
+                remaining -= 1;
+                lower_bound = Bound::Excluded(*id);
+                if let Some((record, written_at)) = slot.entry().filter(|_| !slot.is_vacant(now)) {
+                    records
+                        .push(ListedRecord { id: *id, summary: Ok(RecordSummary::new(record, now.since(written_at))) });
                 }
             }
         }
-        Page { cells, next: None }
+        Page { records, next: None }
     }
 }
 
-/// Shards follow one another in the order of the names in them.
-fn shard_of(key: &RecordKey) -> usize {
-    usize::from(key.0[0]) * SHARDS / 256
+/// Shards by ID prefix, so that iterating over the shards yields sorted IDs.
+fn shard_of(id: &RecordId) -> usize {
+    usize::from(id.0[0]) * SHARDS / 256
 }
 
-fn bound_key(bound: Bound<RecordKey>) -> Option<RecordKey> {
+fn bound_id(bound: Bound<RecordId>) -> Option<RecordId> {
     match bound {
-        Bound::Included(key) | Bound::Excluded(key) => Some(key),
+        Bound::Included(id) | Bound::Excluded(id) => Some(id),
         Bound::Unbounded => None,
     }
 }
 
-/// A shard is whole between two statements of `swap`, none of which can panic halfway: poison means nothing.
-fn lock<T>(shard: &Mutex<T>) -> MutexGuard<'_, T> {
-    shard.lock().unwrap_or_else(PoisonError::into_inner)
+/// Locks `mutex`, ignoring poisoning: no update can panic halfway through.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shard {
-    fn swap(&mut self, key: &RecordKey, expect: Expect, write: &Write, now: StoreTime) -> Swapped {
+    fn swap(&mut self, id: &RecordId, expect: Expect, write: &Write, now: StoreTime) -> SwapResult {
         self.sweep(now);
-        let cell = self.cells.get(key);
-        let (swapped, after) = cell.unwrap_or(&Cell::default()).after(expect, write, now);
-        // Most bids are refused: for them nothing here is changed.
+        let slot = self.slots.get(id);
+        let (swapped, after) = slot.unwrap_or(&RecordSlot::default()).plan_swap(expect, write, now);
+        // A refused swap leaves both maps untouched.
         if let Some(after) = after {
-            if let Some(end) = cell.and_then(end_of) {
-                self.ends.remove(&(end, *key));
+            if let Some(expiry) = slot.and_then(expiry_of) {
+                self.expiries.remove(&(expiry, *id));
             }
-            match end_of(&after) {
-                Some(end) => {
-                    self.ends.insert((end, *key));
-                    self.cells.insert(*key, after.detached());
+            match expiry_of(&after) {
+                Some(expiry) => {
+                    self.expiries.insert((expiry, *id));
+                    self.slots.insert(*id, after.detached());
                 }
-                None => drop(self.cells.remove(key)),
+                None => drop(self.slots.remove(id)),
             }
         }
         swapped
@@ -136,10 +139,10 @@ impl Shard {
 
     fn sweep(&mut self, now: StoreTime) {
         for _ in 0..SWEPT_PER_SWAP {
-            match self.ends.first() {
-                Some(&(end, key)) if end <= now => {
-                    self.ends.pop_first();
-                    self.cells.remove(&key);
+            match self.expiries.first() {
+                Some(&(expiry, id)) if expiry <= now => {
+                    self.expiries.pop_first();
+                    self.slots.remove(&id);
                 }
                 Some(_) | None => return,
             }
@@ -147,55 +150,56 @@ impl Shard {
     }
 }
 
-/// When the retention of what is in the cell ends.
-fn end_of(cell: &Cell) -> Option<StoreTime> {
-    cell.inside().map(|(record, touched)| StoreTime(touched.0.saturating_add(record.retention)))
+/// Returns the end of the record's retention, or `None` for an empty slot.
+fn expiry_of(slot: &RecordSlot) -> Option<StoreTime> {
+    slot.entry().map(|(record, written_at)| StoreTime(written_at.0.saturating_add(record.retention)))
 }
 
 impl Store for MemoryStore {
-    fn swap<'a>(&'a self, key: &'a RecordKey, expect: Expect, write: &'a Write) -> Reply<'a, Swapped> {
+    fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
         boxed(|| async move {
-            let (mut shard, now) = self.enter(key);
-            Ok(shard.swap(key, expect, write, now))
+            let (mut shard, now) = self.lock_shard(id);
+            Ok(shard.swap(id, expect, write, now))
         })
     }
 
-    fn read<'a>(&'a self, key: &'a RecordKey) -> Reply<'a, Option<Occupant>> {
+    fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
         boxed(|| async move {
-            let (shard, now) = self.enter(key);
-            Ok(shard.cells.get(key).and_then(|cell| cell.occupant(now)))
+            let (shard, now) = self.lock_shard(id);
+            Ok(shard.slots.get(id).and_then(|slot| slot.get(now)))
         })
     }
 
-    /// It loses no single record: whatever is gone was taken away, or is over.
-    fn missed<'a>(&'a self, _key: &'a RecordKey, _seen: &'a Record, _ago: Duration) -> Reply<'a, ()> {
+    /// Always succeeds: this store cannot lose individual records.
+    fn check_missing<'a>(&'a self, _id: &'a RecordId, _seen: &'a Record, _ago: Duration) -> StoreFuture<'a, ()> {
         boxed(|| async { Ok(()) })
     }
 
-    fn is_parted(&self) -> bool {
+    fn is_sharded(&self) -> bool {
         false
     }
 
-    fn agree<'a>(&'a self, digests: &'a [NamingDigest], adopt: bool) -> Reply<'a, Agreement> {
+    fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
         boxed(|| async move {
-            let mut kept = lock(&self.kept);
-            let (next, verdict, settling) = Kept::judge(*kept, digests, adopt, StoreTime(self.start.elapsed()));
-            *kept = next.or(*kept);
-            Ok(Agreement { verdict, settling, amnesia: None, shortage: None })
+            let mut config = lock(&self.config);
+            let (next, config_match, grace_period) =
+                StoredConfig::compare(*config, digests, accept_change, StoreTime(self.start.elapsed()));
+            *config = next.or(*config);
+            Ok(StoreStatus { config: config_match, grace_period, data_loss: None, low_capacity: None })
         })
     }
 
-    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> Reply<'a, Option<Page>> {
+    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
         boxed(|| async move {
             Ok(match from {
                 Cursor::Start => Some(self.page(None, limit)),
-                Cursor::Behind(key) => Some(self.page(Some(*key), limit)),
+                Cursor::After(id) => Some(self.page(Some(*id), limit)),
                 Cursor::Scan { .. } => None,
             })
         })
     }
 
-    fn ping(&self) -> Reply<'_, ()> {
+    fn ping(&self) -> StoreFuture<'_, ()> {
         boxed(|| async { Ok(()) })
     }
 }

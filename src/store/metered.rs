@@ -1,33 +1,31 @@
-//! Any store, measured: how long each operation takes, and why it failed.
+//! A store wrapper that records latency and error metrics.
 //!
-//! Around the store itself and within the door, so that it is the store that is measured. Not here: what the numbers
-//! are called (`telemetry`).
+//! It wraps the backend directly, so claims rejected by the admission layer are not counted as store operations.
 
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use super::{Agreement, Cursor, Location, Page, Reply, Store, StoreError};
+use super::{Cursor, Location, Page, Store, StoreError, StoreFuture, StoreStatus};
 use crate::{
-    boxed::boxed,
-    idempotency::{Expect, NamingDigest, Occupant, Record, RecordKey, Swapped, Write},
-    telemetry::metrics::{StoreErrorKind, StoreOp, StoreSeries},
+    idempotency::{Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write},
+    runtime::boxed::boxed,
+    telemetry::metrics::{StoreErrorKind, StoreMetrics, StoreOp},
 };
 
-/// A store whose every operation is counted.
-struct Metered {
+struct MeteredStore {
     inner: Arc<dyn Store>,
-    series: StoreSeries,
+    series: StoreMetrics,
 }
 
-/// Measures `store`.
-pub fn metered(store: Arc<dyn Store>, series: StoreSeries) -> Arc<dyn Store> {
-    Arc::new(Metered { inner: store, series })
+/// Wraps `store` so that every operation is recorded in `series`.
+pub fn metered(store: Arc<dyn Store>, series: StoreMetrics) -> Arc<dyn Store> {
+    Arc::new(MeteredStore { inner: store, series })
 }
 
 impl Location {
-    /// What kind of store is there: a word for logs and metrics.
+    /// Returns the backend name used in logs and metrics.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -40,76 +38,76 @@ impl Location {
     }
 }
 
-impl Metered {
-    async fn measure<T>(&self, op: StoreOp, reply: Reply<'_, T>) -> Result<T, StoreError> {
-        let began = Instant::now();
-        let result = reply.await;
-        self.note(op, began.elapsed(), result.as_ref().err());
+impl MeteredStore {
+    async fn measure<T>(&self, op: StoreOp, future: StoreFuture<'_, T>) -> Result<T, StoreError> {
+        let started = Instant::now();
+        let result = future.await;
+        self.observe(op, started.elapsed(), result.as_ref().err());
         result
     }
 
-    fn note(&self, op: StoreOp, took: Duration, error: Option<&StoreError>) {
-        self.series.operated(op, took, error.map(kind));
+    fn observe(&self, op: StoreOp, elapsed: Duration, error: Option<&StoreError>) {
+        self.series.record_operation(op, elapsed, error.map(error_kind));
     }
 }
 
-impl Store for Metered {
-    fn swap<'a>(&'a self, key: &'a RecordKey, expect: Expect, write: &'a Write) -> Reply<'a, Swapped> {
+impl Store for MeteredStore {
+    fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
         let op = operation(expect, write);
-        boxed(|| self.measure(op, self.inner.swap(key, expect, write)))
+        boxed(|| self.measure(op, self.inner.swap(id, expect, write)))
     }
 
-    fn read<'a>(&'a self, key: &'a RecordKey) -> Reply<'a, Option<Occupant>> {
-        boxed(|| self.measure(StoreOp::Get, self.inner.read(key)))
+    fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
+        boxed(|| self.measure(StoreOp::Get, self.inner.read(id)))
     }
 
-    fn missed<'a>(&'a self, key: &'a RecordKey, seen: &'a Record, ago: Duration) -> Reply<'a, ()> {
-        boxed(|| self.measure(StoreOp::Get, self.inner.missed(key, seen, ago)))
+    fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
+        boxed(|| self.measure(StoreOp::Get, self.inner.check_missing(id, seen, ago)))
     }
 
-    fn is_parted(&self) -> bool {
-        self.inner.is_parted()
+    fn is_sharded(&self) -> bool {
+        self.inner.is_sharded()
     }
 
-    fn agree<'a>(&'a self, digests: &'a [NamingDigest], adopt: bool) -> Reply<'a, Agreement> {
+    fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
         boxed(|| async move {
-            let agreed = self.measure(StoreOp::Agree, self.inner.agree(digests, adopt)).await;
-            self.series.is_up(agreed.is_ok());
-            agreed
+            let status = self.measure(StoreOp::CheckConfig, self.inner.check_config(digests, accept_change)).await;
+            self.series.set_up(status.is_ok());
+            status
         })
     }
 
-    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> Reply<'a, Option<Page>> {
+    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
         boxed(|| self.measure(StoreOp::List, self.inner.list(from, limit)))
     }
 
-    fn ping(&self) -> Reply<'_, ()> {
+    fn ping(&self) -> StoreFuture<'_, ()> {
         boxed(|| self.measure(StoreOp::Ping, self.inner.ping()))
     }
 }
 
 fn operation(expect: Expect, write: &Write) -> StoreOp {
     match (expect, write) {
-        (Expect::Doubtful(_) | Expect::Settled(..), Write::Hold(_)) => StoreOp::TakeOver,
-        (Expect::Absent | Expect::HeldBy(_) | Expect::Occupied(_) | Expect::Unreadable, Write::Hold(_)) => {
+        (Expect::OutcomeUnknown(_) | Expect::UnknownFor(..), Write::Claim(_)) => StoreOp::Takeover,
+        (Expect::Absent | Expect::HeldBy(_) | Expect::AnyState(_) | Expect::Unreadable, Write::Claim(_)) => {
             StoreOp::Claim
         }
         (_, Write::Renew(_)) => StoreOp::Renew,
         (_, Write::Complete(_)) => StoreOp::Complete,
-        (_, Write::Doubt(_)) => StoreOp::Doubt,
-        (_, Write::Clear | Write::Restore(_)) => StoreOp::Release,
+        (_, Write::MarkUnknown(_)) => StoreOp::MarkUnknown,
+        (_, Write::Delete | Write::Restore(_)) => StoreOp::Release,
     }
 }
 
-fn kind(error: &StoreError) -> StoreErrorKind {
+fn error_kind(error: &StoreError) -> StoreErrorKind {
     match error {
         StoreError::NotSent(_) => StoreErrorKind::NotSent,
         StoreError::Refused(_) => StoreErrorKind::Refused,
         StoreError::Frozen(_) => StoreErrorKind::Frozen,
-        StoreError::Closed(_) => StoreErrorKind::Closed,
+        StoreError::Suspended(_) => StoreErrorKind::Suspended,
         StoreError::Busy => StoreErrorKind::Busy,
-        StoreError::InDoubt(_) => StoreErrorKind::InDoubt,
+        StoreError::Indeterminate(_) => StoreErrorKind::Indeterminate,
         StoreError::Corrupt(_) => StoreErrorKind::Corrupt,
-        StoreError::NoRoom => StoreErrorKind::NoRoom,
+        StoreError::MemoryLimit => StoreErrorKind::MemoryLimit,
     }
 }

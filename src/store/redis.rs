@@ -1,45 +1,20 @@
-//! `redis://`: cells on a Redis that several gates share. A claim is one native `SET … NX PX` with a look behind it, every
-//! other change one script, and every time that decides is Redis' own.
+//! The Redis store, which several instances can share. Supports standalone Redis, Sentinel and Cluster.
 //!
-//! A cell's name is `<namespace>:` and the hex of its [`RecordKey`]; its TTL is its retention, so that
-//! `retention − PTTL` is the time since the last write. `topology` finds the `link` that serves a cell, `supervisor`
-//! keeps one alive, `fitness` says what a Redis must be, `memory` notices when it has forgotten, `marks` whether slots
-//! of a cluster came with their keys, `replicas` waits for them, `crowd` lets commands leave together, `claim` claims,
-//! `cell` speaks the scripts, `fetch` reads what is long, `list` lists, `errors` sorts the failures.
-//! Not here: repeating. One call is one attempt; the caller knows whether to ask again with the same token.
+//! A record is stored under `<namespace>:<hex record ID>`, with its retention as the TTL. The time since the last write
+//! is therefore `retention - PTTL`, so leases depend only on the Redis clock. A new claim is a pipelined `SET NX PX`;
+//! other swaps run a Lua script. Indeterminate writes are never retried here; the caller decides whether to retry.
+//!
+//! - `ops`: commands and scripts that read and write records.
+//! - `conn`: connections to one node, reconnection and replica acknowledgement.
+//! - `topology`: routing to the right node.
+//! - `preflight`: checks of server settings and permissions.
+//! - `monitor`: detection of data loss and configuration mismatches.
 
-mod accord;
-mod cell;
-mod claim;
-mod cluster;
-mod connect;
-mod crowd;
-mod errors;
-mod fetch;
-mod fitness;
-mod freed;
-mod informants;
-mod inspect;
-mod known;
-mod lane;
-mod link;
-mod list;
-mod looking;
-mod loss;
-mod marks;
-mod memory;
-mod missed;
-mod post;
-mod replicas;
-mod rights;
-mod script;
-mod sentinel;
-mod slots;
-mod supervisor;
-mod target;
+mod conn;
+mod monitor;
+mod ops;
+mod preflight;
 mod topology;
-mod unreadable;
-mod watch;
 
 use std::{
     sync::{
@@ -54,179 +29,187 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-pub(super) use self::inspect::inspect;
+pub(super) use self::preflight::inspect::inspect;
 use self::{
-    cell::Outcome,
-    fetch::Fetches,
-    link::Link,
-    memory::Memory,
-    script::Sending,
-    topology::{Topology, Trust},
+    conn::node::NodeConnections,
+    monitor::LossMonitor,
+    ops::{chunked_read::SharedReads, record::SwapOutcome, scripts::EvalMode, tombstone},
+    topology::{Preflight, Topology},
 };
 use super::{
-    Agreement, OpenError, Reply, Sealer, Settings, Store, StoreError,
+    OpenError, RecordEncoder, Settings, Store, StoreError, StoreFuture, StoreStatus,
     listing::{Cursor, Page},
 };
 use crate::{
-    boxed::boxed,
-    budget,
-    idempotency::{ClaimToken, Doubt, Expect, Hex, NamingDigest, Occupant, Record, RecordKey, State, Swapped, Write},
+    idempotency::{
+        ClaimToken, Expect, Hex, NamingDigest, Record, RecordId, State, StoredRecord, SwapResult, UnknownReason, Write,
+    },
+    runtime::{boxed::boxed, memory_budget::MemoryBudget},
 };
 
-/// Cells on a Redis, or on many.
+/// A store backed by standalone Redis, Sentinel or Cluster.
 #[derive(Debug)]
 pub struct RedisStore {
     topology: Topology,
-    sealer: Sealer,
-    memory: Memory,
-    fetches: Fetches,
-    /// Of the answers that are read.
-    bodies: budget::Memory,
+    encoder: RecordEncoder,
+    monitor: LossMonitor,
+    shared_reads: SharedReads,
+    /// The memory budget for responses read from Redis.
+    budget: MemoryBudget,
     namespace: String,
     timeout: Duration,
 }
 
 impl RedisStore {
-    /// Connects to the Redis that `settings` name, for each of `workers` besides.
+    /// Connects to Redis, with an additional connection for each runtime in `workers`.
     ///
     /// # Errors
-    /// [`OpenError::Unfit`]: it answers, and must not be used. One that does not answer is no error.
+    /// Returns [`OpenError::Unusable`] if Redis fails the preflight checks. An unreachable server is not an error.
     pub(super) async fn open(
         settings: &Settings,
-        bodies: &budget::Memory,
+        budget: &MemoryBudget,
         workers: &Arc<[Handle]>,
     ) -> Result<Self, OpenError> {
-        let memory = Memory::new(settings)
-            .map_err(|error| OpenError::Unfit(format!("the system has no randomness to give: {error}")))?;
+        let monitor = LossMonitor::new(settings)
+            .map_err(|error| OpenError::Unusable(format!("the OS random number generator failed: {error}")))?;
         Ok(Self {
             topology: Topology::open(settings, workers).await?,
-            sealer: Sealer::new(&settings.keys),
-            memory,
-            fetches: Fetches::default(),
-            bodies: bodies.clone(),
+            encoder: RecordEncoder::new(&settings.keys),
+            monitor,
+            shared_reads: SharedReads::default(),
+            budget: budget.clone(),
             namespace: settings.namespace.clone(),
             timeout: settings.timeout,
         })
     }
 
-    fn name(&self, key: &RecordKey) -> String {
-        name(&self.namespace, key)
+    fn redis_key(&self, id: &RecordId) -> String {
+        redis_key_for(&self.namespace, id)
     }
 
-    /// Runs `operation` on the link that serves the cell called `name`; finding it and the answer take at most `timeout` together.
-    async fn attempt<T, F>(&self, name: &str, trust: Trust, operation: impl Fn(Link) -> F) -> Result<T, StoreError>
+    /// Runs `operation` on the node that serves `redis_key`. Routing and execution share one `store.timeout`.
+    async fn run_on_node<T, F>(
+        &self,
+        redis_key: &str,
+        preflight: Preflight,
+        operation: impl Fn(NodeConnections) -> F,
+    ) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, StoreError>>,
     {
-        self.topology.run(name, trust, Instant::now() + self.timeout, operation).await
+        self.topology.run(redis_key, preflight, Instant::now() + self.timeout, operation).await
     }
 
-    /// `met` is set where the cell turns out to be occupied, whatever else is found out. What is rare is boxed: the future of every
-    /// operation is moved several times, with room for all that may happen in it.
-    async fn change(
+    /// Performs a swap on one node. Sets `record_exists` as soon as a claim finds a record, even if a later step fails.
+    ///
+    /// Rare paths are boxed to keep this future small, since it is moved several times per operation.
+    async fn swap_on_node(
         &self,
-        link: &Link,
-        (key, name): (&RecordKey, &str),
+        conns: &NodeConnections,
+        (id, redis_key): (&RecordId, &str),
         expect: Expect,
         write: &Write,
-        met: &AtomicBool,
-    ) -> Result<Outcome, StoreError> {
-        let shortage = link.shortage();
+        record_exists: &AtomicBool,
+    ) -> Result<SwapOutcome, StoreError> {
+        let replica_error = conns.replica_error();
         let outcome = match (expect, write) {
-            (Expect::Absent, Write::Hold(record)) if shortage.is_none() => {
-                self.claim(link, (key, name), write, record, met).await?
+            (Expect::Absent, Write::Claim(record)) if replica_error.is_none() => {
+                self.claim(conns, (id, redis_key), write, record, record_exists).await?
             }
             (Expect::HeldBy(_), Write::Renew(_) | Write::Complete(_)) => {
-                cell::swap(link, &self.sealer, key, name, expect, write, Sending::ByHash).await?
+                ops::record::swap(conns, &self.encoder, id, redis_key, expect, write, EvalMode::ByHash).await?
             }
-            _rare => boxed(|| self.change_rarely(link, (key, name), expect, write, shortage)).await?,
+            _rare => boxed(|| self.swap_slow_path(conns, (id, redis_key), expect, write, replica_error)).await?,
         };
         let outcome = match (&outcome, write) {
-            (Outcome::Done, _) | (Outcome::Refused(_), Write::Hold(_)) if !link.waits_for_replicas() => outcome,
-            _any => boxed(|| self.see_to(link, (key, name), expect, write, outcome)).await?,
+            (SwapOutcome::Done, _) | (SwapOutcome::Refused(_), Write::Claim(_)) if !conns.waits_for_replicas() => {
+                outcome
+            }
+            _any => boxed(|| self.finish_swap(conns, (id, redis_key), expect, write, outcome)).await?,
         };
-        if let (Expect::Absent, Write::Hold(record)) = (expect, write)
-            && (matches!(outcome, Outcome::Done) || is_held_by(&outcome, record.token))
+        if let (Expect::Absent, Write::Claim(record)) = (expect, write)
+            && (matches!(outcome, SwapOutcome::Done) || is_held_by(&outcome, record.token))
         {
-            self.memory.claimed(key, record.retention);
+            self.monitor.track_claim(id, record.retention);
         }
         Ok(outcome)
     }
 
-    /// What few requests come to: takeovers, what operators do, and claims that would not count.
-    async fn change_rarely(
+    /// Handles the uncommon swaps: takeovers, releases, unknown outcomes, and claims while replicas are missing.
+    async fn swap_slow_path(
         &self,
-        link: &Link,
-        (key, name): (&RecordKey, &str),
+        conns: &NodeConnections,
+        (id, redis_key): (&RecordId, &str),
         expect: Expect,
         write: &Write,
-        shortage: Option<String>,
-    ) -> Result<Outcome, StoreError> {
-        match (write, shortage) {
-            // It would not count, so it is not made; what is there already still is.
-            (Write::Hold(_), Some(text)) if expect == Expect::Absent => {
-                return self.claim_refused(link, key, StoreError::Refused(text)).await;
+        replica_error: Option<String>,
+    ) -> Result<SwapOutcome, StoreError> {
+        match (write, replica_error) {
+            // A new claim could not be replicated, so skip the write. An existing record is still returned.
+            (Write::Claim(_), Some(text)) if expect == Expect::Absent => {
+                return self.handle_rejected_claim(conns, id, StoreError::Refused(text)).await;
             }
-            (Write::Hold(_), Some(text)) => return Err(StoreError::Refused(text)),
-            (Write::Hold(_), None) => {
-                drop(self.memory.expected(link, name, &self.topology).await?);
-                // Before it is: it may be given back without an answer to this.
-                self.memory.took_over(key);
+            (Write::Claim(_), Some(text)) => return Err(StoreError::Refused(text)),
+            (Write::Claim(_), None) => {
+                drop(self.monitor.admit_claim(conns, redis_key, &self.topology).await?);
+                // Track the takeover before sending it: it may be released even if its reply is lost.
+                self.monitor.track_takeover(id);
             }
-            // Before it is empty: its former claimant may look for it any moment.
-            (Write::Clear, _) => {
-                let was_taken_over = self.memory.released(key);
-                // Only operators empty a cell under the first two.
-                if let Expect::Doubtful(from) | Expect::Occupied(from) = expect {
-                    freed::remember(link, &self.namespace, key, Some(from)).await;
+            // Write the tombstone before deleting, because the former holder may access the record at any time.
+            (Write::Delete, _) => {
+                let was_taken_over = self.monitor.track_release(id);
+                // Only operators delete with these two preconditions.
+                if let Expect::OutcomeUnknown(token) | Expect::AnyState(token) = expect {
+                    tombstone::add(conns, &self.namespace, id, Some(token)).await;
                 } else if was_taken_over {
-                    freed::remember(link, &self.namespace, key, None).await;
+                    tombstone::add(conns, &self.namespace, id, None).await;
                 }
             }
-            // By force: from now on it is doubtful, and may be taken over before it is empty.
-            (Write::Doubt(record), _) if is_forced(expect, record) => {
-                freed::remember(link, &self.namespace, key, Some(record.token)).await;
+            // A forced release marks the record unknown first. It can then be taken over before the deletion, so write
+            // the tombstone now.
+            (Write::MarkUnknown(record), _) if is_forced_release(expect, record) => {
+                tombstone::add(conns, &self.namespace, id, Some(record.token)).await;
             }
-            (Write::Renew(_) | Write::Complete(_) | Write::Doubt(_) | Write::Restore(_), _) => {}
+            (Write::Renew(_) | Write::Complete(_) | Write::MarkUnknown(_) | Write::Restore(_), _) => {}
         }
-        cell::swap(link, &self.sealer, key, name, expect, write, Sending::ByHash).await
+        ops::record::swap(conns, &self.encoder, id, redis_key, expect, write, EvalMode::ByHash).await
     }
 
-    /// What is still to be done for an outcome before anyone relies on it.
-    async fn see_to(
+    /// Reports a lost record, removes an unneeded tombstone, and waits for replicas, as `outcome` requires.
+    async fn finish_swap(
         &self,
-        link: &Link,
-        (key, name): (&RecordKey, &str),
+        conns: &NodeConnections,
+        (id, redis_key): (&RecordId, &str),
         expect: Expect,
         write: &Write,
-        outcome: Outcome,
-    ) -> Result<Outcome, StoreError> {
+        outcome: SwapOutcome,
+    ) -> Result<SwapOutcome, StoreError> {
         match (&outcome, expect, write) {
-            (Outcome::Recreated, Expect::HeldBy(_), _) if !freed::was(link, &self.namespace, key).await => {
-                self.memory.vanished(link, name, &self.topology).await;
+            (SwapOutcome::Recreated, Expect::HeldBy(_), _) if !tombstone::exists(conns, &self.namespace, id).await => {
+                self.monitor.report_missing_record(conns, redis_key, &self.topology).await;
             }
-            // It was noted before; now it is known that nothing was emptied, by nobody: who does the same at the same
-            // time may have come first.
-            (Outcome::Refused(_), Expect::Doubtful(from) | Expect::Occupied(from), Write::Clear)
-                if is_held_by(&outcome, from) =>
+            // The release was refused, so undo its tombstone. Do so only if the holder is unchanged, because a
+            // concurrent release may have succeeded.
+            (SwapOutcome::Refused(_), Expect::OutcomeUnknown(token) | Expect::AnyState(token), Write::Delete)
+                if is_held_by(&outcome, token) =>
             {
-                freed::forget(link, &self.namespace, key, from).await;
+                tombstone::remove(conns, &self.namespace, id, token).await;
             }
-            (Outcome::Refused(_), _, Write::Doubt(record))
-                if is_forced(expect, record) && is_held_by(&outcome, record.token) =>
+            (SwapOutcome::Refused(_), _, Write::MarkUnknown(record))
+                if is_forced_release(expect, record) && is_held_by(&outcome, record.token) =>
             {
-                freed::forget(link, &self.namespace, key, record.token).await;
+                tombstone::remove(conns, &self.namespace, id, record.token).await;
             }
             _ => {}
         }
-        if must_last(write, &outcome) {
-            // It is there, and may be lost: that is no verdict, whatever the reason.
-            link.confirm().await.map_err(|error| match error {
-                StoreError::Refused(text) | StoreError::Frozen(text) => StoreError::InDoubt(text.into()),
+        if needs_replication(write, &outcome) {
+            // The write is on the primary but could be lost in a failover, so a refused wait is indeterminate.
+            conns.wait_for_replicas().await.map_err(|error| match error {
+                StoreError::Refused(text) | StoreError::Frozen(text) => StoreError::Indeterminate(text.into()),
                 error @ (StoreError::NotSent(_)
-                | StoreError::Closed(_)
-                | StoreError::InDoubt(_)
-                | StoreError::NoRoom
+                | StoreError::Suspended(_)
+                | StoreError::Indeterminate(_)
+                | StoreError::MemoryLimit
                 | StoreError::Busy
                 | StoreError::Corrupt(_)) => error,
             })?;
@@ -235,104 +218,114 @@ impl RedisStore {
     }
 }
 
-/// Whether what was found or written must be on the replicas before anyone relies on it: the right to execute, also
-/// where it was won by an earlier attempt, and the outcome. A renewal repeats itself; what a release leaves behind on a
-/// replica lapses.
-fn must_last(write: &Write, outcome: &Outcome) -> bool {
+/// Returns whether replicas must acknowledge the write before the caller relies on it.
+///
+/// This applies to outcomes and claims, including a claim won by an earlier attempt. A lost renewal is repeated anyway,
+/// and a lost release only leaves a claim whose lease expires.
+fn needs_replication(write: &Write, outcome: &SwapOutcome) -> bool {
     match (write, outcome) {
-        (Write::Hold(_) | Write::Complete(_) | Write::Doubt(_), Outcome::Done | Outcome::Recreated) => true,
-        (Write::Hold(record), Outcome::Refused(_)) => is_held_by(outcome, record.token),
-        (Write::Renew(_) | Write::Clear | Write::Restore(_), _) | (_, Outcome::Refused(_)) => false,
+        (Write::Claim(_) | Write::Complete(_) | Write::MarkUnknown(_), SwapOutcome::Done | SwapOutcome::Recreated) => {
+            true
+        }
+        (Write::Claim(record), SwapOutcome::Refused(_)) => is_held_by(outcome, record.token),
+        (Write::Renew(_) | Write::Delete | Write::Restore(_), _) | (_, SwapOutcome::Refused(_)) => false,
     }
 }
 
-/// Whether what was found in the cell is the claimant's with this token.
-fn is_held_by(outcome: &Outcome, token: ClaimToken) -> bool {
-    outcome.found().is_some_and(|found| found.token == token)
+/// Returns whether the swap was refused by a record with this token.
+fn is_held_by(outcome: &SwapOutcome, token: ClaimToken) -> bool {
+    outcome.existing().is_some_and(|found| found.token == token)
 }
 
-/// Whether an operator puts a live claim into doubt, to empty its cell: no claimant says of itself that it has lapsed.
-fn is_forced(expect: Expect, record: &Record) -> bool {
-    matches!((expect, &record.state), (Expect::HeldBy(_), State::Unknown { doubt: Doubt::ClaimLapsed, .. }))
+/// Returns whether this is the first step of a forced release. A claim holder never marks its own lease expired, so
+/// such a write comes from an operator.
+fn is_forced_release(expect: Expect, record: &Record) -> bool {
+    matches!((expect, &record.state), (Expect::HeldBy(_), State::Unknown { reason: UnknownReason::LeaseExpired, .. }))
 }
 
-/// A cell's name in Redis.
-fn name(namespace: &str, key: &RecordKey) -> String {
-    let mut name = String::with_capacity(namespace.len() + ":".len() + 2 * key.0.len());
-    name.push_str(namespace);
-    name.push(':');
-    // A string takes everything.
-    let _ = Hex(&key.0).write_to(&mut name);
-    name
+/// Returns the Redis key of a record.
+fn redis_key_for(namespace: &str, id: &RecordId) -> String {
+    let mut redis_key = String::with_capacity(namespace.len() + ":".len() + 2 * id.0.len());
+    redis_key.push_str(namespace);
+    redis_key.push(':');
+    // Writing to a `String` cannot fail.
+    let _ = Hex(&id.0).write_to(&mut redis_key);
+    redis_key
 }
 
 impl Store for RedisStore {
-    fn swap<'a>(&'a self, key: &'a RecordKey, expect: Expect, write: &'a Write) -> Reply<'a, Swapped> {
-        let trust = if matches!(write, Write::Hold(_)) { Trust::Needed } else { Trust::Needless };
+    fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
+        let preflight = if matches!(write, Write::Claim(_)) { Preflight::Required } else { Preflight::NotRequired };
         boxed(|| async move {
             if expect == Expect::Unreadable {
-                return boxed(|| self.release_unreadable(key, write)).await;
+                return boxed(|| self.release_unreadable(id, write)).await;
             }
-            let met = &AtomicBool::new(false);
-            let name = &*self.name(key);
-            let change = |link| async move { self.change(&link, (key, name), expect, write, met).await };
-            let changed = self.attempt(name, trust, change).await;
-            match changed.map_err(|error| if met.load(Relaxed) { errors::of_occupied(error) } else { error })? {
-                Outcome::Done => Ok(Swapped::Done),
-                Outcome::Recreated => Ok(Swapped::Recreated),
-                Outcome::Refused(Some(sighting)) if write.reads(&sighting.occupant.record) => {
-                    Ok(Swapped::Refused { occupant: boxed(|| self.whole(key, sighting)).await? })
+            let record_exists = &AtomicBool::new(false);
+            let redis_key = &*self.redis_key(id);
+            let operation =
+                |conns| async move { self.swap_on_node(&conns, (id, redis_key), expect, write, record_exists).await };
+            let result = self.run_on_node(redis_key, preflight, operation).await;
+            match result.map_err(|error| {
+                if record_exists.load(Relaxed) { conn::errors::for_existing_record(error) } else { error }
+            })? {
+                SwapOutcome::Done => Ok(SwapResult::Applied),
+                SwapOutcome::Recreated => Ok(SwapResult::Recreated),
+                SwapOutcome::Refused(Some(found)) if write.needs_response(&found.stored.record) => {
+                    Ok(SwapResult::Conflict { current: boxed(|| self.load_response(id, found)).await? })
                 }
-                Outcome::Refused(sighting) => {
-                    Ok(Swapped::Refused { occupant: sighting.map(|sighting| sighting.occupant) })
-                }
+                SwapOutcome::Refused(found) => Ok(SwapResult::Conflict { current: found.map(|found| found.stored) }),
             }
         })
     }
 
-    fn read<'a>(&'a self, key: &'a RecordKey) -> Reply<'a, Option<Occupant>> {
-        boxed(|| self.look(key))
+    fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
+        boxed(|| self.read_record(id))
     }
 
-    fn missed<'a>(&'a self, key: &'a RecordKey, seen: &'a Record, ago: Duration) -> Reply<'a, ()> {
-        let look = move |link: Link| async move { self.look_into(&link, key, seen, ago).await };
-        boxed(|| async move { self.attempt(&self.name(key), Trust::Needless, look).await })
+    fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
+        let operation =
+            move |conns: NodeConnections| async move { self.check_missing_on_node(&conns, id, seen, ago).await };
+        boxed(|| async move { self.run_on_node(&self.redis_key(id), Preflight::NotRequired, operation).await })
     }
 
-    fn agree<'a>(&'a self, digests: &'a [NamingDigest], adopt: bool) -> Reply<'a, Agreement> {
-        boxed(|| self.memory.agree(&self.topology, digests, adopt))
+    fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
+        boxed(|| self.monitor.check_config(&self.topology, digests, accept_change))
     }
 
-    fn is_parted(&self) -> bool {
-        self.memory.is_parted()
+    fn is_sharded(&self) -> bool {
+        self.monitor.is_sharded()
     }
 
-    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> Reply<'a, Option<Page>> {
-        let (node, at, rest) = match from {
+    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
+        let (node, position, pending) = match from {
             Cursor::Start => (0, 0, Vec::new()),
-            Cursor::Scan { node, at, rest } => (*node, *at, rest.clone()),
-            Cursor::Behind(_) => return boxed(|| async { Ok(None) }),
+            Cursor::Scan { node, position, pending } => (*node, *position, pending.clone()),
+            Cursor::After(_) => return boxed(|| async { Ok(None) }),
         };
         let deadline = Instant::now() + self.timeout;
         boxed(|| async move {
-            let Some((link, last)) = self.topology.nth(node, deadline).await? else { return Ok(None) };
-            // A refusal to list says nothing about the right to claim: the link is not doubted for it.
-            let listed = timeout_at(deadline, list::page(&link, &self.namespace, at, rest, limit, deadline)).await;
-            let silent = |_| StoreError::InDoubt("no answer within store.timeout".into());
-            let Page { cells, next } = listed.map_err(silent)??;
+            let Some((conns, is_last_node)) = self.topology.nth_primary(node, deadline).await? else { return Ok(None) };
+            // Bypasses `Topology::run`, so that a missing `SCAN` permission does not hold up claims.
+            let listed =
+                timeout_at(deadline, ops::list::page(&conns, &self.namespace, position, pending, limit, deadline))
+                    .await;
+            let timed_out = |_| StoreError::Indeterminate("no reply within store.timeout".into());
+            let Page { records, next } = listed.map_err(timed_out)??;
             let next = match next {
-                Some(Cursor::Scan { at, rest, .. }) => Some(Cursor::Scan { node, at, rest }),
-                None if !last => Some(Cursor::Scan { node: node.saturating_add(1), at: 0, rest: Vec::new() }),
+                Some(Cursor::Scan { position, pending, .. }) => Some(Cursor::Scan { node, position, pending }),
+                None if !is_last_node => {
+                    Some(Cursor::Scan { node: node.saturating_add(1), position: 0, pending: Vec::new() })
+                }
                 next => next,
             };
-            Ok(Some(Page { cells, next }))
+            Ok(Some(Page { records, next }))
         })
     }
 
-    fn ping(&self) -> Reply<'_, ()> {
+    fn ping(&self) -> StoreFuture<'_, ()> {
         boxed(|| async {
             self.topology.ping(Instant::now() + self.timeout).await?;
-            self.memory.refusal(&self.topology).map_or(Ok(()), |reason| Err(StoreError::Closed(reason)))
+            self.monitor.suspend_reason(&self.topology).map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
         })
     }
 }

@@ -1,12 +1,11 @@
-//! Logs: one line per event on standard error, as text or JSON, level and format changeable while running.
+//! Logging to standard error as text or JSON, with a reloadable level and format.
 //!
-//! Lines are written by a thread of their own: a log collector that stops reading must never stop the tasks
-//! that renew leases. What does not fit in the queue is dropped and counted, and the count is logged.
+//! A dedicated thread does the writing, so that a stalled log collector cannot block lease renewals. When the queue is
+//! full, lines are dropped and the number dropped is logged.
 //!
-//! Only oncegate's own events follow the configured level. Libraries are heard from `warn` on: below it they
-//! print header fields, and a credential is never logged.
+//! Dependencies are limited to `warn` and above, because their verbose logs can include credentials from headers.
 
-mod line;
+mod format;
 mod queue;
 
 use std::{
@@ -26,30 +25,30 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-pub(crate) use self::line::with_sources;
-use self::{line::Style, queue::Queue};
+pub(crate) use self::format::with_sources;
+use self::{format::Style, queue::Queue};
 
-/// How the gate logs (`[log]`).
+/// The `[log]` section of the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// The least severe level that is written.
     pub level: Level,
-    /// How it is written.
+    /// The output format.
     pub format: Format,
 }
 
-/// How a log line looks.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// Text on a terminal, JSON otherwise.
     Auto,
     /// One line of text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// The running log: for changing it and for writing out the rest at the end. Clones share it.
+/// A cloneable handle for reconfiguring and flushing the global logger.
 #[derive(Clone, Debug)]
 pub struct Log {
     filter: reload::Handle<Targets, Registry>,
@@ -57,52 +56,52 @@ pub struct Log {
     queue: Queue,
 }
 
-/// Another log is installed in this process already.
+/// The error returned when a global logger is already installed.
 #[derive(Debug, thiserror::Error)]
-#[error("the log is set up already")]
+#[error("a global logger is already installed")]
 pub struct AlreadyInstalled;
 
-/// Starts logging to standard error, for the whole process, panics included.
+/// Installs the global logger and a panic hook that logs through it.
 ///
 /// # Errors
-/// Only the first call of a process succeeds.
+/// Fails if a global logger is already installed.
 pub fn install(settings: Settings) -> Result<Log, AlreadyInstalled> {
     let queue = Queue::start(|bytes| {
-        // A broken standard error is no reason to stop serving; there is nobody to tell.
+        // Keep serving if stderr is broken. The error cannot be reported anywhere.
         let _ = std::io::stderr().write_all(bytes);
     });
     let (filter, handle) = reload::Layer::new(targets(settings.level));
     let json = Arc::new(AtomicBool::new(is_json(settings.format)));
-    let lines = Lines { json: Arc::clone(&json), colour: wants_colour(), queue: queue.clone() };
-    tracing_subscriber::registry().with(filter).with(lines).try_init().map_err(|_| AlreadyInstalled)?;
+    let layer = LineLayer { json: Arc::clone(&json), color: use_color(), queue: queue.clone() };
+    tracing_subscriber::registry().with(filter).with(layer).try_init().map_err(|_| AlreadyInstalled)?;
     log_panics();
     Ok(Log { filter: handle, json, queue })
 }
 
 impl Log {
-    /// Changes level and format from the next event on.
+    /// Applies a new level and format to subsequent events.
     pub fn reload(&self, settings: Settings) {
         self.json.store(is_json(settings.format), Ordering::Relaxed);
-        // Fails only where the subscriber is gone, and then nobody logs.
+        // Fails only if the subscriber has been dropped.
         let _ = self.filter.reload(targets(settings.level));
     }
 
-    /// Waits until all lines are written, for at most a quarter of a second. Blocks: for the end of the process.
+    /// Blocks for up to 250 ms until queued lines are written. Call this before the process exits.
     pub fn flush(&self) {
         self.queue.flush();
     }
 }
 
 fn targets(level: Level) -> Targets {
-    let own = LevelFilter::from_level(level);
+    let filter = LevelFilter::from_level(level);
     Targets::new()
-        .with_default(own.min(LevelFilter::WARN))
-        .with_target(env!("CARGO_CRATE_NAME"), own)
-        .with_target(AUDIT, own.max(LevelFilter::INFO))
+        .with_default(filter.min(LevelFilter::WARN))
+        .with_target(env!("CARGO_CRATE_NAME"), filter)
+        .with_target(AUDIT_TARGET, filter.max(LevelFilter::INFO))
 }
 
-/// What operators do is written at every level: a log that is kept quiet must not keep quiet about it.
-pub const AUDIT: &str = concat!(env!("CARGO_CRATE_NAME"), "::audit");
+/// The log target for operator actions. Its events are written regardless of `log.level`.
+pub const AUDIT_TARGET: &str = concat!(env!("CARGO_CRATE_NAME"), "::audit");
 
 fn is_json(format: Format) -> bool {
     match format {
@@ -112,36 +111,36 @@ fn is_json(format: Format) -> bool {
     }
 }
 
-fn wants_colour() -> bool {
+fn use_color() -> bool {
     std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-/// Logs where a task panicked. The text only if it is a literal: a formatted one may hold a client's data.
+/// Installs a panic hook. It logs only literal panic messages, because formatted ones may contain client data.
 fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let message = panic.payload().downcast_ref::<&'static str>().copied();
-        let place = panic.location().map(ToString::to_string).unwrap_or_default();
+        let location = panic.location().map(ToString::to_string).unwrap_or_default();
         let backtrace = std::backtrace::Backtrace::capture();
-        let asked_for = backtrace.status() == std::backtrace::BacktraceStatus::Captured;
-        let backtrace = asked_for.then(|| tracing::field::display(&backtrace));
-        tracing::error!(place, reason = message, backtrace, "a task panicked");
+        let captured = backtrace.status() == std::backtrace::BacktraceStatus::Captured;
+        let backtrace = captured.then(|| tracing::field::display(&backtrace));
+        tracing::error!(location, reason = message, backtrace, "a task panicked");
     }));
 }
 
-/// Turns events into lines.
-struct Lines {
+/// A tracing layer that formats events and queues them for the writer thread.
+struct LineLayer {
     json: Arc<AtomicBool>,
-    colour: bool,
+    color: bool,
     queue: Queue,
 }
 
-impl<S: Subscriber> Layer<S> for Lines {
+impl<S: Subscriber> Layer<S> for LineLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let style = match (self.json.load(Ordering::Relaxed), self.colour) {
+        let style = match (self.json.load(Ordering::Relaxed), self.color) {
             (true, _) => Style::Json,
-            (false, colour) => Style::Text { colour },
+            (false, color) => Style::Text { color },
         };
-        self.queue.write(line::render(event, style, super::timestamp::now()));
+        self.queue.write(format::render(event, style, super::timestamp::now()));
     }
 }
 

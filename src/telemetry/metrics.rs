@@ -1,15 +1,14 @@
-//! What the gate counts, and how Prometheus gets it.
+//! The Prometheus metrics registry.
 //!
-//! Labels are names of routes and the words of enums (`words`); never a path, a key, a host or anything else that a
-//! client sends. Whoever counts has a handle ([`RouteSeries`], [`StoreSeries`]) whose series are there already: counting is
-//! a few atomic additions. Not here: what is worth counting where (each room counts what it decides).
+//! Label values are route names or fixed strings, never client input, so cardinality is bounded. The request path uses
+//! [`RouteMetrics`] and [`StoreMetrics`], which hold their series directly and need only atomic additions.
 
+mod collector;
 mod histogram;
+mod label_values;
 mod process;
 mod route;
-mod sampled;
 mod store;
-mod words;
 
 use std::{
     collections::HashMap,
@@ -28,17 +27,20 @@ use prometheus_client::{
 };
 
 pub use self::{
+    collector::Sample,
     histogram::Histogram,
-    route::{Counted, RouteSeries},
-    sampled::Sample,
-    store::StoreSeries,
-    words::{Cause, CertificateOf, CodeClass, Limit, Outcome, Phase, Resolver, StoreErrorKind, StoreOp},
+    label_values::{
+        CertificateRole, CodeClass, Limit, Outcome, ResolvedBy, StoreErrorKind, StoreOp, UnknownReasonLabel,
+        UpstreamPhase,
+    },
+    route::{GaugeGuard, RouteMetrics},
+    store::StoreMetrics,
 };
 use self::{
-    histogram::{Bounds, EXCHANGES, OWN},
+    collector::Sampler,
+    histogram::{Bounds, OVERHEAD_BUCKETS, REQUEST_BUCKETS},
+    label_values::{LabelValue, PerLabel},
     route::labels,
-    sampled::Sampler,
-    words::{Each, Words},
 };
 use crate::{
     idempotency::{RouteName, WallMillis, policy::Mode},
@@ -48,17 +50,17 @@ use crate::{
 type Labels = Vec<(&'static str, String)>;
 
 #[derive(Clone, Copy, Debug)]
-struct Durations(Bounds);
+struct HistogramFactory(Bounds);
 
-impl MetricConstructor<Histogram> for Durations {
+impl MetricConstructor<Histogram> for HistogramFactory {
     fn new_metric(&self) -> Histogram {
         Histogram::new(self.0)
     }
 }
 
-type HistogramFamily = Family<Labels, Histogram, Durations>;
+type HistogramFamily = Family<Labels, Histogram, HistogramFactory>;
 
-/// Everything with labels.
+/// The metric families that have labels.
 #[derive(Debug)]
 struct Families {
     requests: Family<Labels, Counter>,
@@ -81,57 +83,57 @@ struct Families {
     certificates: Family<Labels, Gauge>,
 }
 
-/// All that this process counts. One for each gate; shared by its rooms.
+/// All metrics of one oncegate instance.
 pub struct Metrics {
     registry: Mutex<Registry>,
     families: Families,
-    /// By name and mode. Never removed: a route that a reload takes away may come back, and what still runs under it is
-    /// counted to its end.
-    routes: Mutex<HashMap<(RouteName, &'static str), Arc<RouteSeries>>>,
-    failures: Each<Phase, Counter>,
-    limits: Each<Limit, Counter>,
-    unsaved: Gauge,
-    reloaded: Gauge,
+    /// Keyed by route name and mode. Entries outlive a reload that removes the route, because its requests may still be
+    /// running and the route may be added again.
+    routes: Mutex<HashMap<(RouteName, &'static str), Arc<RouteMetrics>>>,
+    failures: PerLabel<UpstreamPhase, Counter>,
+    limits: PerLabel<Limit, Counter>,
+    pending_writes: Gauge,
+    reload_successful: Gauge,
     reloaded_at: Gauge<f64, std::sync::atomic::AtomicU64>,
 }
 
-/// What requests are called that were refused before a route was looked for.
+/// The `route` label for requests that were rejected before routing.
 const NO_ROUTE: &str = "_none";
 
 impl Metrics {
-    /// Nothing is counted yet. The configuration that the process starts with counts as loaded.
+    /// Creates the registry. The startup configuration counts as a successful reload.
     #[must_use]
     pub fn new() -> Arc<Self> {
         let mut registry = Registry::default();
         let families = Families::register(&mut registry);
-        let failures = Each::new(|phase: &Phase| {
+        let failures = PerLabel::new(|phase: &UpstreamPhase| {
             // One upstream for all routes.
-            families.failures.get_or_create_owned(&labels(&[("upstream", "default"), ("phase", phase.word())]))
+            families.failures.get_or_create_owned(&labels(&[("upstream", "default"), ("phase", phase.as_str())]))
         });
         let limits =
-            Each::new(|limit: &Limit| families.limits.get_or_create_owned(&labels(&[("limit", limit.word())])));
-        let unsaved = Gauge::default();
+            PerLabel::new(|limit: &Limit| families.limits.get_or_create_owned(&labels(&[("limit", limit.as_str())])));
+        let pending_writes = Gauge::default();
         registry.register(
-            "oncegate_spool_entries",
-            "Outcomes that are not written down yet, and are tried again in the background",
-            unsaved.clone(),
+            "oncegate_pending_outcome_writes",
+            "Outcomes whose write to the store is being retried in the background",
+            pending_writes.clone(),
         );
-        let reloaded = Gauge::default();
+        let reload_successful = Gauge::default();
         registry.register(
             "oncegate_config_last_reload_successful",
-            "Whether the last reload of the configuration was taken over",
-            reloaded.clone(),
+            "1 if the last configuration reload succeeded, otherwise 0",
+            reload_successful.clone(),
         );
         let reloaded_at = Gauge::default();
         registry.register(
             "oncegate_config_last_reload_timestamp_seconds",
-            "When the running configuration was taken over",
+            "Unix time at which the running configuration was loaded",
             reloaded_at.clone(),
         );
         let build = Family::<Labels, ConstInfo>::default();
         let commit = option_env!("ONCEGATE_COMMIT").unwrap_or("unknown");
         drop(build.get_or_create(&labels(&[("version", env!("CARGO_PKG_VERSION")), ("commit", commit)])));
-        registry.register("oncegate_build_info", "What this gate was built from; always 1", build);
+        registry.register("oncegate_build_info", "Version and commit of this build; always 1", build);
         registry.register_collector(Box::new(Sampler(process::samples)));
         let metrics = Self {
             registry: Mutex::new(registry),
@@ -139,100 +141,99 @@ impl Metrics {
             routes: Mutex::default(),
             failures,
             limits,
-            unsaved,
-            reloaded,
+            pending_writes,
+            reload_successful,
             reloaded_at,
         };
-        metrics.reloaded(true);
+        metrics.record_reload(true);
         Arc::new(metrics)
     }
 
-    /// The series of a route: those it has already, if it has any.
+    /// Returns the metrics for a route, creating them on first use.
     #[must_use]
-    pub fn route(&self, name: &RouteName, mode: Mode) -> Arc<RouteSeries> {
-        self.named(name, mode.word())
+    pub fn route(&self, name: &RouteName, mode: Mode) -> Arc<RouteMetrics> {
+        self.route_series(name, mode.as_str())
     }
 
-    /// The series of requests that never came to a route.
+    /// Returns the metrics for requests that were rejected before routing.
     #[must_use]
-    pub fn no_route(&self) -> Arc<RouteSeries> {
-        self.named(&RouteName::from(NO_ROUTE), "none")
+    pub fn no_route(&self) -> Arc<RouteMetrics> {
+        self.route_series(&RouteName::from(NO_ROUTE), "none")
     }
 
-    fn named(&self, name: &RouteName, mode: &'static str) -> Arc<RouteSeries> {
+    fn route_series(&self, name: &RouteName, mode: &'static str) -> Arc<RouteMetrics> {
         let mut routes = lock(&self.routes);
-        let make = || Arc::new(RouteSeries::new(&self.families, &name.0, mode));
+        let make = || Arc::new(RouteMetrics::new(&self.families, &name.0, mode));
         Arc::clone(routes.entry((name.clone(), mode)).or_insert_with(make))
     }
 
-    /// The names of the routes that are, or were, in mode `shadow`.
+    /// Returns the sorted names of all routes that have been in shadow mode since startup.
     #[must_use]
-    pub fn shadowed(&self) -> Vec<RouteName> {
+    pub fn shadow_routes(&self) -> Vec<RouteName> {
         let routes = lock(&self.routes);
         let mut names: Vec<_> =
-            routes.keys().filter(|(_, mode)| *mode == Mode::Shadow.word()).map(|(name, _)| name.clone()).collect();
+            routes.keys().filter(|(_, mode)| *mode == Mode::Shadow.as_str()).map(|(name, _)| name.clone()).collect();
         names.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         names
     }
 
-    /// An operator ended a doubt in a record of `route`. A route that this gate does not have counts as none: a name
-    /// from a record never makes a series.
-    pub fn resolved_by_operator(&self, route: Option<&str>) {
+    /// Counts an unknown outcome resolved by an operator. An unrecognized `route` is counted as `_none`, so that stored
+    /// data cannot create new series.
+    pub fn record_operator_resolution(&self, route: Option<&str>) {
         let known = route.and_then(|route| {
             let routes = lock(&self.routes);
             routes.iter().find(|((name, _), _)| &*name.0 == route).map(|(_, series)| Arc::clone(series))
         });
-        known.unwrap_or_else(|| self.no_route()).resolved(Resolver::Operator);
+        known.unwrap_or_else(|| self.no_route()).record_resolved(ResolvedBy::Operator);
     }
 
-    /// The series of a store of this kind.
+    /// Returns the store metrics with the given `backend` label.
     #[must_use]
-    pub fn store(&self, backend: &str) -> StoreSeries {
-        StoreSeries::new(&self.families, backend)
+    pub fn store(&self, backend: &str) -> StoreMetrics {
+        StoreMetrics::new(&self.families, backend)
     }
 
-    /// An exchange with the upstream failed.
-    pub fn upstream_failed(&self, phase: Phase) {
+    /// Counts an upstream request that failed in `phase`.
+    pub fn record_upstream_failure(&self, phase: UpstreamPhase) {
         self.failures.get(phase).inc();
     }
 
-    /// A limit turned a request away.
-    pub fn limited(&self, limit: Limit) {
+    /// Counts a request that was rejected because of `limit`.
+    pub fn record_limit_reached(&self, limit: Limit) {
         self.limits.get(limit).inc();
     }
 
-    /// An outcome waits to be written down, until the returned value is dropped.
+    /// Counts an outcome write as pending until the guard is dropped.
     #[must_use]
-    pub fn unsaved(&self) -> Counted {
-        Counted::one_of(&self.unsaved)
+    pub fn track_pending_write(&self) -> GaugeGuard {
+        GaugeGuard::increment(&self.pending_writes)
     }
 
-    /// A reload was taken over, or not.
-    pub fn reloaded(&self, successful: bool) {
-        self.reloaded.set(i64::from(successful));
+    /// Records the result of a configuration reload.
+    pub fn record_reload(&self, successful: bool) {
+        self.reload_successful.set(i64::from(successful));
         if successful {
             let WallMillis(now) = timestamp::now();
             self.reloaded_at.set(now as f64 / 1000.0);
         }
     }
 
-    /// When the gate's own certificates end, in seconds since 1970; those that there were before count no more.
-    pub fn certificates(&self, ends: &[(CertificateOf, i64)]) {
+    /// Replaces all certificate expiry gauges. Times are in Unix seconds.
+    pub fn set_certificate_expiry(&self, expiry_times: &[(CertificateRole, i64)]) {
         self.families.certificates.clear();
-        for (of, end) in ends {
-            self.families.certificates.get_or_create_owned(&labels(&[("certificate", of.word())])).set(*end);
+        for (role, expires_at) in expiry_times {
+            self.families.certificates.get_or_create_owned(&labels(&[("certificate", role.as_str())])).set(*expires_at);
         }
     }
 
-    /// Numbers that are looked at with each scrape.
-    pub fn sample(&self, look: impl Fn() -> Vec<Sample> + Send + Sync + 'static) {
-        lock(&self.registry).register_collector(Box::new(Sampler(look)));
+    /// Registers a callback that provides samples on each scrape.
+    pub fn register_sampler(&self, sample: impl Fn() -> Vec<Sample> + Send + Sync + 'static) {
+        lock(&self.registry).register_collector(Box::new(Sampler(sample)));
     }
 
-    /// All of it as text, and the media type of that: OpenMetrics if `accept` asks for it, else the format that every
-    /// Prometheus reads.
+    /// Returns the content type and body for `/metrics`: OpenMetrics if `accept` lists it, else Prometheus text.
     #[must_use]
-    pub fn exposition(&self, accept: Option<&str>) -> (&'static str, String) {
+    pub fn encode(&self, accept: Option<&str>) -> (&'static str, String) {
         let registry = lock(&self.registry);
         let mut text = String::with_capacity(16 << 10);
         let open_metrics = accept.is_some_and(|accept| accept.contains("application/openmetrics-text"));
@@ -249,7 +250,7 @@ impl Metrics {
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing under these locks leaves anything half changed.
+    // Poisoning is harmless: no critical section can leave the data inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -259,7 +260,7 @@ impl fmt::Debug for Metrics {
     }
 }
 
-/// Always 1: it is the labels that tell.
+/// An info metric: the value is always 1 and the labels carry the data.
 #[derive(Debug)]
 struct ConstInfo(ConstGauge<u64>);
 
@@ -285,106 +286,116 @@ impl prometheus_client::metrics::TypedMetric for ConstInfo {
 
 impl Families {
     fn register(registry: &mut Registry) -> Self {
-        let histogram = |bounds| HistogramFamily::new_with_constructor(Durations(bounds));
+        let histogram = |bounds| HistogramFamily::new_with_constructor(HistogramFactory(bounds));
         Self {
-            requests: add(registry, "oncegate_requests", "Requests, by what became of them", Family::default()),
+            requests: add(registry, "oncegate_requests", "Requests, by route, mode and outcome", Family::default()),
             prevented: add(
                 registry,
                 "oncegate_duplicates_prevented",
-                "Requests that would have run an operation again without the gate",
+                "Duplicate requests that were replayed or blocked instead of forwarded",
                 Family::default(),
             ),
             durations: add(
                 registry,
                 "oncegate_request_duration_seconds",
-                "From the head of a request to the last byte of its answer",
-                histogram(EXCHANGES),
+                "Time from receiving the request headers to sending the last response byte",
+                histogram(REQUEST_BUCKETS),
             ),
             overheads: add(
                 registry,
                 "oncegate_overhead_seconds",
-                "What the gate itself took of a request, its store included: without the upload, the upstream and waiting for another request",
-                histogram(OWN),
+                "Latency added by oncegate and its store, excluding upload, upstream and duplicate wait time",
+                histogram(OVERHEAD_BUCKETS),
             ),
             upstream: add(
                 registry,
                 "oncegate_upstream_duration_seconds",
-                "Exchanges with the upstream: to the end of an answer that is held back, else to its head",
-                histogram(EXCHANGES),
+                "Upstream latency, to the end of a buffered response or the headers of a streamed one",
+                histogram(REQUEST_BUCKETS),
             ),
             executing: add(
                 registry,
                 "oncegate_executions_in_flight",
-                "Protected executions that run",
+                "Protected requests currently executing",
                 Family::default(),
             ),
             waiting: add(
                 registry,
                 "oncegate_waiters",
-                "Duplicates that wait for the request that runs",
+                "Duplicate requests currently waiting for the original to finish",
                 Family::default(),
             ),
             unknown: add(
                 registry,
                 "oncegate_unknown_outcomes",
-                "Executions whose outcome became unknown, as far as this gate saw it",
+                "Executions with an unknown outcome, as observed by this instance",
                 Family::default(),
             ),
             resolved: add(
                 registry,
                 "oncegate_unknown_resolved",
-                "Unknown outcomes that were resolved through this gate, by a probe, a retry that took over, or an operator",
+                "Unknown outcomes resolved on this instance by a probe, a retry or an operator",
                 Family::default(),
             ),
             leases_lost: add(
                 registry,
                 "oncegate_leases_lost",
-                "Claims that lapsed or were taken over while their execution ran",
+                "Leases that expired or were taken over while the request was still executing",
                 Family::default(),
             ),
             fence_rejections: add(
                 registry,
                 "oncegate_fence_rejections",
-                "Outcomes that found another record in their cell and were not written over it",
+                "Outcome writes rejected because the record had a different fencing token",
                 Family::default(),
             ),
             recreated: add(
                 registry,
                 "oncegate_records_recreated",
-                "Claims and outcomes that the store had forgotten, or an operator had freed, and that were written anew",
+                "Records written again after the store lost them or an operator released them",
                 Family::default(),
             ),
             failures: add(
                 registry,
                 "oncegate_upstream_failures",
-                "Exchanges with the upstream that failed, by how far they got",
+                "Failed upstream requests, by the phase in which they failed",
                 Family::default(),
             ),
-            limits: add(registry, "oncegate_limits_reached", "Requests that a limit turned away", Family::default()),
-            operations: add(registry, "oncegate_store_operation_seconds", "Operations of the store", histogram(OWN)),
+            limits: add(
+                registry,
+                "oncegate_limits_reached",
+                "Requests rejected because a limit was reached",
+                Family::default(),
+            ),
+            operations: add(
+                registry,
+                "oncegate_store_operation_seconds",
+                "Store operation latency",
+                histogram(OVERHEAD_BUCKETS),
+            ),
             store_errors: add(
                 registry,
                 "oncegate_store_errors",
-                "Operations of the store without a verdict",
+                "Failed store operations, by operation and error kind",
                 Family::default(),
             ),
             store_up: add(
                 registry,
                 "oncegate_store_up",
-                "Whether the store answered when it was last asked, once a second",
+                "1 if the store responded to the latest once-per-second check, otherwise 0",
                 Family::default(),
             ),
             certificates: add(
                 registry,
                 "oncegate_tls_certificate_expiry_timestamp_seconds",
-                "When a certificate that the gate shows expires: to clients, to the upstream, to Redis",
+                "Unix time at which a certificate presented to clients, the upstream or Redis expires",
                 Family::default(),
             ),
         }
     }
 }
 
-/// Registers `metric`, and gives back a handle to it.
+/// Registers `metric` and returns a handle to it.
 fn add<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
     registry.register(name, help, metric.clone());
     metric

@@ -1,80 +1,79 @@
-//! What is read in a certificate: when it counts and whom it names. Nothing is verified here.
+//! Reads the validity period and identity from an X.509 certificate, without verifying it.
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer};
 
-/// When a certificate counts, in seconds since 1970.
+/// A certificate's validity period, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// Not before.
-    pub from: i64,
-    /// Not after.
-    pub until: i64,
+    /// The start of the period, inclusive.
+    pub not_before: i64,
+    /// The end of the period, inclusive.
+    pub not_after: i64,
 }
 
-/// How a certificate stands at some time.
+/// A certificate's status at a given time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
-    /// It does not count yet.
-    Early,
-    /// It counts.
-    Good,
-    /// It counts, and should have been renewed: less than a week and less than a third of its time are left.
-    Ending,
-    /// It counts no more.
-    Over,
+pub enum ExpiryStatus {
+    /// The validity period has not started.
+    NotYetValid,
+    /// The certificate is valid and not close to expiry.
+    Valid,
+    /// Less than a week and less than a third of the validity period remain.
+    ExpiringSoon,
+    /// The validity period has ended.
+    Expired,
 }
 
-/// What is left of a certificate that should be renewed soon, in seconds.
-const WEEK: i64 = 7 * 24 * 60 * 60;
+const EXPIRY_WARNING_SECONDS: i64 = 7 * 24 * 60 * 60;
 
 impl Validity {
-    /// How it stands at `now`, in seconds since 1970.
+    /// Returns the status at `now`, in Unix seconds.
     #[must_use]
-    pub fn at(self, now: i64) -> Standing {
-        let left = self.until.saturating_sub(now);
-        if now < self.from {
-            Standing::Early
-        } else if left < 0 {
-            Standing::Over
-        } else if left < WEEK && left < self.until.saturating_sub(self.from) / 3 {
-            Standing::Ending
+    pub fn status_at(self, now: i64) -> ExpiryStatus {
+        let remaining = self.not_after.saturating_sub(now);
+        if now < self.not_before {
+            ExpiryStatus::NotYetValid
+        } else if remaining < 0 {
+            ExpiryStatus::Expired
+        } else if remaining < EXPIRY_WARNING_SECONDS && remaining < self.not_after.saturating_sub(self.not_before) / 3 {
+            ExpiryStatus::ExpiringSoon
         } else {
-            Standing::Good
+            ExpiryStatus::Valid
         }
     }
 }
 
-/// Whom a certificate names: its first URI (`subjectAltName`), else its subject. A name without a value names nobody.
+/// The identity in a certificate: its first URI `subjectAltName` if that is non-empty, and otherwise its subject.
 ///
-/// Two certificates of one name, such as the old and the renewed one, have the same identity.
+/// A renewed certificate with the same name has the same identity.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Identity {
-    /// `spiffe://example.org/payments`
+    /// A URI such as `spiffe://example.org/payments`.
     Uri(String),
-    /// The attributes of the subject in their order: type (an OID such as `2.5.4.3`) and value.
+    /// The subject's attributes in order, as pairs of OID (such as `2.5.4.3`) and value.
     Subject(Vec<(String, Vec<u8>)>),
 }
 
 impl Identity {
-    /// Bytes that no other identity has: every part with its length before it.
+    /// Returns an unambiguous encoding of the identity, in which every part is length-prefixed.
     #[must_use]
     pub fn encoded(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        let mut part = |text: &[u8]| {
+        let mut append = |text: &[u8]| {
             bytes.extend(u64::try_from(text.len()).unwrap_or(u64::MAX).to_be_bytes());
             bytes.extend(text);
         };
         match self {
             Self::Uri(uri) => {
-                part(b"uri");
-                part(uri.as_bytes());
+                append(b"uri");
+                append(uri.as_bytes());
             }
             Self::Subject(attributes) => {
-                part(b"subject");
+                append(b"subject");
                 for (kind, value) in attributes {
-                    part(kind.as_bytes());
-                    part(value);
+                    append(kind.as_bytes());
+                    append(value);
                 }
             }
         }
@@ -82,17 +81,17 @@ impl Identity {
     }
 }
 
-/// When `certificate` counts; `None` if it cannot be read.
+/// Returns the validity period, or `None` if the certificate cannot be parsed.
 pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let validity = certificate.validity();
-    Some(Validity { from: validity.not_before.timestamp(), until: validity.not_after.timestamp() })
+    Some(Validity { not_before: validity.not_before.timestamp(), not_after: validity.not_after.timestamp() })
 }
 
-/// Whom `certificate` names.
+/// Returns the identity, or `None` if the certificate has none or cannot be parsed.
 pub(super) fn identity(certificate: &CertificateDer<'_>) -> Option<Identity> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-    // One that has the extension twice, or broken, is nobody's.
+    // A duplicate or malformed `subjectAltName` extension yields no identity.
     if let Some(names) = certificate.subject_alternative_name().ok()? {
         let uri = names
             .value
@@ -103,7 +102,7 @@ pub(super) fn identity(certificate: &CertificateDer<'_>) -> Option<Identity> {
             return Some(Identity::Uri(uri));
         }
     }
-    // Text by what it says: how a CA encodes it may change with the next certificate.
+    // Use the decoded text, because a CA may choose another ASN.1 string type on renewal.
     let value = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| match attribute.as_str() {
         Ok(text) => text.as_bytes().to_vec(),
         Err(_) => attribute.attr_value().data.to_vec(),

@@ -1,8 +1,7 @@
-//! TLS as a server: the certificate that is shown, the clients that are asked for theirs.
+//! TLS termination for the listener, with optional client certificates and certificate reloading.
 //!
-//! A [`Server`] remembers the files it was made of, so that it can be made again when they change: certificates are
-//! replaced while connections live on. HTTP/2 by ALPN, no early data. Where clients show certificates no session is
-//! resumed: each connection proves its certificate anew. Not here: sockets, when files are looked at.
+//! HTTP/2 is negotiated with ALPN. Session resumption is disabled when client certificates are enabled, so that every
+//! connection's certificate is verified.
 
 use std::{
     fmt, io,
@@ -18,40 +17,40 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use super::{
-    ALPN_H1, ALPN_H2, Part, Unusable,
+    ALPN_H1, ALPN_H2, Setting, SettingsError,
     certificate::{self, Identity, Validity},
     certificates, private_key, provider,
 };
 
-/// Whether clients are asked for a certificate.
+/// Whether clients must present a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// No.
+    /// No certificate is requested.
     None,
-    /// Yes; one that has none is served, too. One whose certificate cannot be verified is not.
+    /// Clients without a certificate are accepted. Clients with an invalid one are rejected.
     Optional,
-    /// Yes; one that has none is not served.
+    /// Only clients with a valid certificate are accepted.
     Required,
 }
 
-/// PEM, and the file it is from.
+/// PEM data and its source.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Pem {
-    /// What it says.
+    /// The PEM text.
     pub bytes: Vec<u8>,
-    /// Where to read it again; `None` for one that stands in the configuration.
+    /// The file to reload from, or `None` if the text is inline in the configuration.
     pub file: Option<PathBuf>,
 }
 
 impl fmt::Debug for Pem {
-    /// Without the text: it may be a key.
+    /// Omits the contents, which may be a private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pem").field("file", &self.file).finish_non_exhaustive()
     }
 }
 
 impl Pem {
-    fn again(&self) -> Result<Self, (&Path, io::Error)> {
+    fn reload(&self) -> Result<Self, (&Path, io::Error)> {
         match &self.file {
             Some(file) => {
                 let bytes = std::fs::read(file).map_err(|error| (file.as_path(), error))?;
@@ -62,31 +61,30 @@ impl Pem {
     }
 }
 
-/// What a server is made of. Nothing is checked yet.
+/// Unvalidated settings for a TLS [`Server`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServerMaterial {
-    /// The certificate, its chain behind it.
+pub struct ServerSettings {
+    /// The server certificate, followed by its chain.
     pub cert: Pem,
-    /// Its private key.
+    /// The server's private key.
     pub key: Pem,
-    /// Who may sign the certificates of clients; needed where they are asked for one.
+    /// CA certificates for verifying clients. Required unless `client_auth` is `None`.
     pub client_ca: Option<Pem>,
-    /// Whether clients are asked for a certificate.
+    /// Whether clients must present a certificate.
     pub client_auth: ClientAuth,
 }
 
-/// A server that is ready to shake hands. Clones share it.
+/// A validated TLS server configuration, cheap to clone. Two servers are equal if their settings are.
 #[derive(Clone)]
 pub struct Server {
-    /// What it was made of: two servers are the same if this is.
-    material: Arc<ServerMaterial>,
+    settings: Arc<ServerSettings>,
     validity: Option<Validity>,
     config: Arc<ServerConfig>,
 }
 
 impl PartialEq for Server {
     fn eq(&self, other: &Self) -> bool {
-        self.material == other.material
+        self.settings == other.settings
     }
 }
 
@@ -94,108 +92,108 @@ impl Eq for Server {}
 
 impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.material.fmt(f)
+        self.settings.fmt(f)
     }
 }
 
-/// Why the files of a server, read again, make none.
+/// An error from [`Server::reload`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Broken {
-    /// The file.
+pub struct ReloadError {
+    /// The file that is unreadable or invalid.
     pub file: PathBuf,
-    /// Why.
+    /// A description of the error for the operator.
     pub reason: String,
 }
 
-/// A connection that has shaken hands.
+/// A connection that has completed the TLS handshake.
 #[derive(Debug)]
 pub struct Accepted<S> {
-    /// The connection.
+    /// The TLS stream.
     pub stream: Box<TlsStream<S>>,
-    /// Whether HTTP/2 was agreed upon.
+    /// Whether ALPN selected HTTP/2.
     pub h2: bool,
-    /// Whom the client's certificate names; it was verified. `None`: it showed none, or one without a name.
+    /// The identity in the verified client certificate. `None` if there is no certificate or it has no name.
     pub identity: Option<Identity>,
 }
 
 impl Server {
-    /// Makes a server.
+    /// Creates a server.
     ///
     /// # Errors
-    /// The part that is no PEM of its kind, or does not fit the others.
-    pub fn new(material: ServerMaterial) -> Result<Self, Unusable> {
-        let unusable = |part, reason: String| Unusable { part, reason };
-        let chain = certificates(&material.cert.bytes).map_err(|reason| unusable(Part::Cert, reason))?;
+    /// Fails if a setting is missing or cannot be parsed, or the key does not match the certificate.
+    pub fn new(settings: ServerSettings) -> Result<Self, SettingsError> {
+        let invalid = |setting, reason: String| SettingsError { setting, reason };
+        let chain = certificates(&settings.cert.bytes).map_err(|reason| invalid(Setting::Cert, reason))?;
         let validity = chain.first().and_then(|leaf| certificate::validity(leaf));
-        let key = private_key(&material.key.bytes).map_err(|reason| unusable(Part::Key, reason))?;
-        let verifier = verifier(&material)?;
+        let key = private_key(&settings.key.bytes).map_err(|reason| invalid(Setting::Key, reason))?;
+        let verifier = verifier(&settings)?;
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
-            .map_err(|error| unusable(Part::Cert, error.to_string()))?
+            .map_err(|error| invalid(Setting::Cert, error.to_string()))?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain, key)
             .map_err(|error| {
                 if matches!(error, rustls::Error::InconsistentKeys(_)) {
-                    unusable(Part::Key, "it is not the key of the certificate".to_owned())
+                    invalid(Setting::Key, "the private key does not match the certificate".to_owned())
                 } else {
-                    unusable(Part::Cert, error.to_string())
+                    invalid(Setting::Cert, error.to_string())
                 }
             })?;
         config.alpn_protocols = vec![ALPN_H2.to_vec(), ALPN_H1.to_vec()];
-        if material.client_auth != ClientAuth::None {
+        if settings.client_auth != ClientAuth::None {
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }
-        Ok(Self { material: Arc::new(material), validity, config: Arc::new(config) })
+        Ok(Self { settings: Arc::new(settings), validity, config: Arc::new(config) })
     }
 
-    /// Whether clients are asked for a certificate.
+    /// Returns whether clients must present a certificate.
     #[must_use]
     pub fn client_auth(&self) -> ClientAuth {
-        self.material.client_auth
+        self.settings.client_auth
     }
 
-    /// When the certificate counts, as far as that can be told.
+    /// Returns the certificate's validity period, or `None` if it cannot be parsed.
     #[must_use]
     pub fn validity(&self) -> Option<Validity> {
         self.validity
     }
 
-    /// Reads the files again; `None` if they say what they said. Blocks.
+    /// Rereads the PEM files with blocking I/O. Returns a new server, or `None` if they are unchanged.
     ///
     /// # Errors
-    /// The file that cannot be read, or does not fit the others.
-    pub fn again(&self) -> Result<Option<Self>, Broken> {
-        let broken = |(file, error): (&Path, io::Error)| Broken {
+    /// Fails if a file is unreadable or invalid, or the key does not match the certificate.
+    pub fn reload(&self) -> Result<Option<Self>, ReloadError> {
+        let read_error = |(file, error): (&Path, io::Error)| ReloadError {
             file: file.to_owned(),
-            reason: format!("it cannot be read: {error}"),
+            reason: format!("cannot read the file: {error}"),
         };
-        let ServerMaterial { cert, key, client_ca, client_auth } = &*self.material;
-        let material = ServerMaterial {
-            cert: cert.again().map_err(broken)?,
-            key: key.again().map_err(broken)?,
-            client_ca: client_ca.as_ref().map(Pem::again).transpose().map_err(broken)?,
+        let ServerSettings { cert, key, client_ca, client_auth } = &*self.settings;
+        let settings = ServerSettings {
+            cert: cert.reload().map_err(read_error)?,
+            key: key.reload().map_err(read_error)?,
+            client_ca: client_ca.as_ref().map(Pem::reload).transpose().map_err(read_error)?,
             client_auth: *client_auth,
         };
-        if material == *self.material {
+        if settings == *self.settings {
             return Ok(None);
         }
-        let files = self.material.clone();
-        Self::new(material).map(Some).map_err(|Unusable { part, reason }| {
-            let pem = match part {
-                Part::Ca => files.client_ca.as_ref(),
-                Part::Key => Some(&files.key),
-                Part::Cert | Part::ServerName => Some(&files.cert),
+        let files = self.settings.clone();
+        Self::new(settings).map(Some).map_err(|SettingsError { setting, reason }| {
+            let pem = match setting {
+                Setting::Ca => files.client_ca.as_ref(),
+                Setting::Key => Some(&files.key),
+                Setting::Cert | Setting::ServerName => Some(&files.cert),
             };
             let file = pem.and_then(|pem| pem.file.clone()).or_else(|| files.cert.file.clone());
-            Broken { file: file.unwrap_or_default(), reason }
+            ReloadError { file: file.unwrap_or_default(), reason }
         })
     }
 
-    /// Shakes hands over `stream`. There is no timeout inside.
+    /// Performs the TLS handshake on `stream`. The caller must apply a timeout.
     ///
     /// # Errors
-    /// The handshake failed; the client has been told why.
+    /// Returns the handshake error, after sending a TLS alert to the client where possible.
     pub async fn accept<S>(&self, stream: S) -> io::Result<Accepted<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -209,19 +207,19 @@ impl Server {
     }
 }
 
-fn verifier(material: &ServerMaterial) -> Result<Arc<dyn ClientCertVerifier>, Unusable> {
-    let unusable = |reason: String| Unusable { part: Part::Ca, reason };
-    let ca = match (material.client_auth, &material.client_ca) {
+fn verifier(settings: &ServerSettings) -> Result<Arc<dyn ClientCertVerifier>, SettingsError> {
+    let invalid = |reason: String| SettingsError { setting: Setting::Ca, reason };
+    let ca = match (settings.client_auth, &settings.client_ca) {
         (ClientAuth::None, _) => return Ok(Arc::new(NoClientAuth)),
         (ClientAuth::Optional | ClientAuth::Required, None) => {
-            return Err(unusable("client certificates can be verified only if it says who may sign them".to_owned()));
+            return Err(invalid("`client_ca` is required to verify client certificates".to_owned()));
         }
         (ClientAuth::Optional | ClientAuth::Required, Some(ca)) => ca,
     };
     let roots = super::roots(Some(&ca.bytes))?;
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-    let builder = if material.client_auth == ClientAuth::Optional { builder.allow_unauthenticated() } else { builder };
-    builder.build().map_err(|error| unusable(error.to_string()))
+    let builder = if settings.client_auth == ClientAuth::Optional { builder.allow_unauthenticated() } else { builder };
+    builder.build().map_err(|error| invalid(error.to_string()))
 }
 
 #[cfg(test)]

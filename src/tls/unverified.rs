@@ -1,6 +1,6 @@
-//! A client that takes any certificate, because an operator said so (`upstream.tls.verify = false`).
+//! A verifier that accepts any server certificate, for `upstream.tls.verify = false`.
 //!
-//! Signatures of the handshake are still verified: the server has the key of the certificate that it shows.
+//! Handshake signatures are still verified, so the server must hold the key of the certificate it presents.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
 
-/// Makes a client that asks nobody who signed a certificate, for whom, and until when.
+/// Disables the issuer, host name and expiry checks on `builder`.
 pub(super) fn accept_any(
     builder: ConfigBuilder<ClientConfig, WantsVerifier>,
     provider: Arc<CryptoProvider>,

@@ -1,4 +1,4 @@
-//! The two bodies of an exchange: the request's, which reports its end, and the answer's, which holds its connection.
+//! Wrappers for the request body sent to the upstream and the response body received from it.
 
 use std::{
     pin::Pin,
@@ -11,43 +11,46 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 
 use super::{
-    BoxError, RequestBody, connection::Link, headers::Nominated, pool::Pool, streams::Seat, trailers, wire::Wire,
+    BoxError, RequestBody,
+    headers::{NominatedHeaders, trailers},
+    http1::{Http1Connection, tracked_io::WriteTracker},
+    http2::Http2Stream,
+    pool::Pool,
 };
-use crate::calm::{self, Reader};
+use crate::runtime::wake_filter::{self, Reader};
 
-/// A request body on its way: tells the wire when it has ended, and filters its trailers.
+/// A request body that filters its trailers and reports its end to the connection's [`WriteTracker`].
 #[derive(Debug)]
 pub(super) struct TrackedBody {
     inner: RequestBody,
-    /// Nobody is told where the connection is shared.
-    end: Option<End>,
-    nominated: Nominated,
+    /// `None` on HTTP/2, where writes are not tracked per request.
+    end_guard: Option<EndGuard>,
+    nominated: NominatedHeaders,
 }
 
-/// Tells the wire that the body has ended: also when it is dropped, which hyper does, without asking for more, once it has
-/// got the length that was announced.
+/// Reports the end of the body on drop. Once hyper has read `Content-Length` bytes, it drops the body without polling
+/// it to the end.
 #[derive(Debug)]
-struct End(Arc<Wire>);
+struct EndGuard(Arc<WriteTracker>);
 
-impl Drop for End {
+impl Drop for EndGuard {
     fn drop(&mut self) {
-        self.0.body_ended();
+        self.0.mark_body_ended();
     }
 }
 
 impl TrackedBody {
-    pub(super) fn new(inner: RequestBody, wire: Arc<Wire>, nominated: Nominated) -> Self {
-        Self { inner, end: Some(End(wire)), nominated }
+    pub(super) fn http1(inner: RequestBody, tracker: Arc<WriteTracker>, nominated: NominatedHeaders) -> Self {
+        Self { inner, end_guard: Some(EndGuard(tracker)), nominated }
     }
 
-    /// One on a connection that is shared.
-    pub(super) fn shared(inner: RequestBody, nominated: Nominated) -> Self {
-        Self { inner, end: None, nominated }
+    pub(super) fn http2(inner: RequestBody, nominated: NominatedHeaders) -> Self {
+        Self { inner, end_guard: None, nominated }
     }
 
-    fn ended(&self) {
-        if let Some(End(wire)) = &self.end {
-            wire.body_ended();
+    fn mark_ended(&self) {
+        if let Some(EndGuard(tracker)) = &self.end_guard {
+            tracker.mark_body_ended();
         }
     }
 
@@ -63,13 +66,13 @@ impl Body for TrackedBody {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
         if frame.is_none() || self.inner.is_end_stream() {
-            self.ended();
+            self.mark_ended();
         }
         Poll::Ready(frame.map(|frame| {
             frame.map(|frame| match frame.into_trailers() {
                 Ok(trailers) => {
-                    self.ended();
-                    Frame::trailers(trailers::outbound(trailers, &self.nominated))
+                    self.mark_ended();
+                    Frame::trailers(trailers::filter_request(trailers, &self.nominated))
                 }
                 Err(data) => data,
             })
@@ -85,50 +88,60 @@ impl Body for TrackedBody {
     }
 }
 
-/// Looks whether a body from which nothing more comes has really ended.
+/// Checks that a body which has yielded its last frame is complete.
 ///
-/// hyper reports an HTTP/2 stream that is reset with `NO_ERROR` in mid-body as a clean end; the stream itself knows
-/// better. Without this a message that was cut would look complete.
+/// hyper reports an HTTP/2 stream that is reset with `NO_ERROR` mid-body as a clean end. Only `is_end_stream`
+/// distinguishes it from a complete message.
 ///
 /// # Errors
-/// It was cut.
-pub fn ended(body: &impl Body, h2: bool) -> Result<(), BoxError> {
-    if h2 && !body.is_end_stream() { Err("the body was cut before its end".into()) } else { Ok(()) }
+/// Returns an error if the body was truncated.
+pub fn check_complete(body: &impl Body, is_http2: bool) -> Result<(), BoxError> {
+    if is_http2 && !body.is_end_stream() {
+        Err("the HTTP/2 stream was reset before the end of the body".into())
+    } else {
+        Ok(())
+    }
 }
 
-/// The body of an answer. Holds the connection; gives it back for reuse at a clean end, closes it when it is dropped
-/// before. Hop-by-hop fields are taken out of the trailers.
+/// The body of an upstream response, with hop-by-hop headers removed from its trailers.
+///
+/// It owns the connection. Reading the body to the end makes the connection available for reuse. Dropping it early
+/// closes an HTTP/1.1 connection or resets an HTTP/2 stream.
 #[derive(Debug)]
-pub struct AnswerBody {
+pub struct UpstreamBody {
     inner: Incoming,
-    /// Until the end of the body, or its failure.
-    held: Option<Held>,
-    nominated: Nominated,
+    /// `None` once the body has ended or failed.
+    held: Option<HeldConnection>,
+    nominated: NominatedHeaders,
 }
 
 #[derive(Debug)]
-enum Held {
-    /// A whole connection.
-    Link {
-        link: Box<Link>,
-        /// Where it goes afterwards; nowhere if it must not be used again.
+enum HeldConnection {
+    Http1 {
+        connection: Box<Http1Connection>,
+        /// The pool to return the connection to, if it is reusable.
         pool: Weak<Pool>,
     },
-    /// A place on a shared one.
-    Seat { seat: Seat },
+    Http2 {
+        stream: Http2Stream,
+    },
 }
 
-impl AnswerBody {
-    pub(super) fn new(inner: Incoming, link: Link, pool: Weak<Pool>, nominated: Nominated) -> Self {
-        Self::holding(inner, Held::Link { link: Box::new(link), pool }, nominated)
+impl UpstreamBody {
+    pub(super) fn http1(
+        inner: Incoming,
+        connection: Http1Connection,
+        pool: Weak<Pool>,
+        nominated: NominatedHeaders,
+    ) -> Self {
+        Self::with_connection(inner, HeldConnection::Http1 { connection: Box::new(connection), pool }, nominated)
     }
 
-    /// The body of an answer on a connection that is shared.
-    pub(super) fn shared(inner: Incoming, seat: Seat, nominated: Nominated) -> Self {
-        Self::holding(inner, Held::Seat { seat }, nominated)
+    pub(super) fn http2(inner: Incoming, stream: Http2Stream, nominated: NominatedHeaders) -> Self {
+        Self::with_connection(inner, HeldConnection::Http2 { stream }, nominated)
     }
 
-    fn holding(inner: Incoming, held: Held, nominated: Nominated) -> Self {
+    fn with_connection(inner: Incoming, held: HeldConnection, nominated: NominatedHeaders) -> Self {
         let mut body = Self { inner, held: Some(held), nominated };
         if body.inner.is_end_stream() {
             body.finish();
@@ -136,42 +149,43 @@ impl AnswerBody {
         body
     }
 
-    /// The empty body of an answer whose connection is no longer ours.
+    /// Wraps the empty body of a 101 response, whose connection now belongs to the upgraded protocol.
     pub(super) fn detached(inner: Incoming) -> Self {
-        Self { inner, held: None, nominated: Nominated::default() }
+        Self { inner, held: None, nominated: NominatedHeaders::default() }
     }
 
-    /// Gives the slot back before the end ([`super::Connection::under`]): for an answer that takes as long as its client does.
+    /// Releases the permit attached by [`super::Connection::with_permit`] early. Use this for a response streamed at
+    /// the client's pace, so that slow clients cannot exhaust the permits.
     #[must_use]
-    pub fn without_slot(mut self) -> Self {
+    pub fn release_permit(mut self) -> Self {
         match &mut self.held {
-            Some(Held::Link { link, .. }) => link.free_slot(),
-            Some(Held::Seat { seat }) => seat.free_slot(),
+            Some(HeldConnection::Http1 { connection, .. }) => connection.release_permit(),
+            Some(HeldConnection::Http2 { stream }) => stream.release_permit(),
             None => {}
         }
         self
     }
 
     fn finish(&mut self) {
-        if let Some(Held::Link { link, pool }) = self.held.take() {
-            link.give_back(pool);
+        if let Some(HeldConnection::Http1 { connection, pool }) = self.held.take() {
+            connection.recycle(pool);
         }
     }
 }
 
-impl Body for AnswerBody {
+impl Body for UpstreamBody {
     type Data = Bytes;
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        match ready!(calm::poll_frame(Pin::new(&mut self.inner), cx, Reader::Another)) {
+        match ready!(wake_filter::poll_frame(Pin::new(&mut self.inner), cx, Reader::OtherTask)) {
             Some(Ok(frame)) => {
-                // Whoever reads a body of known length need not ask again after its last byte.
+                // The reader of a fixed-length body may not poll again after the last byte.
                 if self.inner.is_end_stream() {
                     self.finish();
                 }
                 Poll::Ready(Some(Ok(match frame.into_trailers() {
-                    Ok(trailers) => Frame::trailers(trailers::inbound(trailers, &self.nominated)),
+                    Ok(trailers) => Frame::trailers(trailers::filter_response(trailers, &self.nominated)),
                     Err(data) => data,
                 })))
             }
@@ -180,10 +194,11 @@ impl Body for AnswerBody {
                 Poll::Ready(Some(Err(error.into())))
             }
             None => {
-                // Only HTTP/2 shares connections. What holds nothing any more has had its end.
-                if let Err(cut) = ended(&self.inner, matches!(self.held, Some(Held::Seat { .. }))) {
+                // If `held` is `None`, the body has already ended and needs no check.
+                if let Err(error) = check_complete(&self.inner, matches!(self.held, Some(HeldConnection::Http2 { .. })))
+                {
                     self.held = None;
-                    return Poll::Ready(Some(Err(cut)));
+                    return Poll::Ready(Some(Err(error)));
                 }
                 self.finish();
                 Poll::Ready(None)

@@ -1,5 +1,7 @@
-//! Making a connection: resolve, connect, shake hands, prepare for HTTP. All of it within `connect_timeout`, none of it
-//! sends a byte of a request (no TCP Fast Open, no early data), so every failure here proves that nothing was executed.
+//! Opens upstream connections: DNS lookup, TCP or Unix socket connect, and the TLS and HTTP/1.1 handshakes.
+//!
+//! None of these steps sends request bytes (TCP Fast Open and TLS early data are not used), so a failure here proves
+//! that the request was not executed.
 
 use std::{io, time::Duration};
 
@@ -11,106 +13,114 @@ use tokio::{
 };
 
 use super::{
-    SendFailure, Settings, Target,
-    connection::Link,
-    socket::{Socket, show_progress},
-    wire::Wire,
+    ConnectError, Settings, Target,
+    http1::{Http1Connection, tracked_io::WriteTracker},
+    socket::{Socket, limit_unsent_bytes},
 };
-use crate::{calm::Calm, tls};
+use crate::{runtime::wake_filter::WakeFilter, tls};
 
-/// Response header lines. More than hyper's 100: too many would be an error after the execution.
+/// Maximum number of response headers. Higher than hyper's default of 100, because exceeding it loses the response to a
+/// request that has already executed.
 const MAX_HEADERS: usize = 500;
 
-/// The largest response head, and what is read ahead of a slow reader.
+/// Size limit of hyper's buffer in bytes. Bounds both the response head and the read-ahead for a slow reader.
 const MAX_BUFFER: usize = 512 * 1024;
 
-/// A unix socket whose backlog is full refuses at once instead of queueing: we queue ourselves.
-const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
+/// Connecting to a Unix socket with a full backlog fails immediately instead of waiting, so it is retried after this
+/// delay.
+const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// When a peer is silent for so long the kernel asks whether it is still there; several times, then the connection is
-/// broken. Exchanges may wait for many minutes, and devices in between forget silent connections.
+/// TCP keepalive timing. A request may run for many minutes, and NAT gateways and firewalls drop idle connections.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A new socket, and whether HTTP/2 was agreed upon.
-pub(super) struct Dialled {
+pub(super) struct ConnectedSocket {
     pub(super) socket: Socket,
-    pub(super) h2: bool,
+    pub(super) negotiated_http2: bool,
 }
 
-/// Connects, and shakes hands where TLS is spoken, offering these protocols (ALPN).
-pub(super) async fn dial(settings: &Settings, alpn: &[&[u8]], deadline: Instant) -> Result<Dialled, SendFailure> {
+/// Connects to the upstream. For a TLS target, also performs the handshake, offering the `alpn` protocols.
+pub(super) async fn dial(
+    settings: &Settings,
+    alpn: &[&[u8]],
+    deadline: Instant,
+) -> Result<ConnectedSocket, ConnectError> {
     let Target::Tls { host, port } = &settings.target else {
-        let socket = plain(&settings.target, deadline).await?;
-        return Ok(Dialled { socket, h2: false });
+        let socket = connect_plaintext(&settings.target, deadline).await?;
+        return Ok(ConnectedSocket { socket, negotiated_http2: false });
     };
-    // Every configuration with an https URL has it.
-    let Some(client) = &settings.tls else { return Err(SendFailure::Tls("upstream.tls is not set up".to_owned())) };
-    let stream = tcp(host, *port, deadline).await?;
-    let stream = client
-        .connect_with(host, stream, alpn)
-        .await
-        .map_err(|error| SendFailure::Tls(tls::remedy(&error, "upstream.tls").unwrap_or_else(|| error.to_string())))?;
-    let h2 = stream.get_ref().1.alpn_protocol() == Some(tls::ALPN_H2);
-    Ok(Dialled { socket: Socket::Tls(Box::new(stream)), h2 })
+    // Configuration validation always sets `tls` for an https URL.
+    let Some(client) = &settings.tls else {
+        return Err(ConnectError::Tls("upstream.tls is not configured".to_owned()));
+    };
+    let stream = connect_tcp(host, *port, deadline).await?;
+    let stream = client.connect_with(host, stream, alpn).await.map_err(|error| {
+        ConnectError::Tls(tls::explain_error(&error, "upstream.tls").unwrap_or_else(|| error.to_string()))
+    })?;
+    let negotiated_http2 = stream.get_ref().1.alpn_protocol() == Some(tls::ALPN_H2);
+    Ok(ConnectedSocket { socket: Socket::Tls(Box::new(stream)), negotiated_http2 })
 }
 
-/// Prepares a socket for HTTP/1.1.
-pub(super) async fn link(socket: Socket) -> Result<Link, SendFailure> {
-    let (wire, counted) = Wire::new(socket);
+/// Starts an HTTP/1.1 client on `socket` and spawns the task that drives it.
+pub(super) async fn handshake_http1(socket: Socket) -> Result<Http1Connection, ConnectError> {
+    let (tracker, tracked_io) = WriteTracker::new(socket);
     let (sender, connection) = http1::Builder::new()
         .preserve_header_case(true)
-        // Names whose letters nobody knows, as those of HTTP/2: some old APIs look for `Content-Type` as it stands here.
+        // Applies to names with no original case, such as those from HTTP/2 clients. Some old APIs match `Content-Type`
+        // case-sensitively.
         .title_case_headers(true)
         .max_headers(MAX_HEADERS)
         .max_buf_size(MAX_BUFFER)
-        .handshake(TokioIo::new(counted))
+        .handshake(TokioIo::new(tracked_io))
         .await
-        .map_err(SendFailure::Handshake)?;
+        .map_err(ConnectError::Handshake)?;
     let task = tokio::spawn(async move {
-        if let Err(error) = Calm::new(connection.with_upgrades()).await {
-            tracing::debug!(%error, "upstream connection ended");
+        if let Err(error) = WakeFilter::new(connection.with_upgrades()).await {
+            tracing::debug!(%error, "upstream HTTP/1.1 connection failed");
         }
     });
-    Ok(Link::new(sender, task, wire))
+    Ok(Http1Connection::new(sender, task, tracker))
 }
 
-async fn plain(target: &Target, deadline: Instant) -> Result<Socket, SendFailure> {
+async fn connect_plaintext(target: &Target, deadline: Instant) -> Result<Socket, ConnectError> {
     match target {
-        Target::Tcp { host, port } | Target::Tls { host, port } => tcp(host, *port, deadline).await.map(Socket::Tcp),
+        Target::Tcp { host, port } | Target::Tls { host, port } => {
+            connect_tcp(host, *port, deadline).await.map(Socket::Tcp)
+        }
         Target::Unix(path) => loop {
             match UnixStream::connect(path).await {
                 Ok(stream) => return Ok(Socket::Unix(stream)),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_PAUSE).await,
-                Err(error) => return Err(SendFailure::Connect(error)),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_RETRY_DELAY).await,
+                Err(error) => return Err(ConnectError::Connect(error)),
             }
         },
     }
 }
 
-async fn tcp(host: &str, port: u16, deadline: Instant) -> Result<TcpStream, SendFailure> {
-    let addresses: Vec<_> = lookup_host((host, port)).await.map_err(SendFailure::Resolve)?.collect();
-    let mut failure = SendFailure::Resolve(io::Error::new(io::ErrorKind::NotFound, "the name has no addresses"));
+async fn connect_tcp(host: &str, port: u16, deadline: Instant) -> Result<TcpStream, ConnectError> {
+    let addresses: Vec<_> = lookup_host((host, port)).await.map_err(ConnectError::Resolve)?.collect();
+    let mut failure =
+        ConnectError::Resolve(io::Error::new(io::ErrorKind::NotFound, "the DNS lookup returned no addresses"));
     for (tried, address) in addresses.iter().enumerate() {
-        // An address that swallows packets must leave time for the others.
-        let left = deadline.saturating_duration_since(Instant::now());
-        let share = left / u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
-        match timeout_at(Instant::now() + share, TcpStream::connect(address)).await {
+        // Split the remaining time, so that one unresponsive address cannot use all of it.
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let attempt_timeout = remaining / u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
+        match timeout_at(Instant::now() + attempt_timeout, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
-                prepare(&stream);
+                set_socket_options(&stream);
                 return Ok(stream);
             }
-            Ok(Err(error)) => failure = SendFailure::Connect(error),
-            Err(_elapsed) => failure = SendFailure::ConnectTimeout,
+            Ok(Err(error)) => failure = ConnectError::Connect(error),
+            Err(_elapsed) => failure = ConnectError::ConnectTimeout,
         }
     }
     Err(failure)
 }
 
-/// Options that make a connection better but not usable: a failure to set one is not worth a request.
-fn prepare(stream: &TcpStream) {
+/// Errors are ignored because the connection works without these options.
+fn set_socket_options(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
-    show_progress(stream);
+    limit_unsent_bytes(stream);
     if rustix::net::sockopt::set_socket_keepalive(stream, true).is_ok() {
         let _ = rustix::net::sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE);
         let _ = rustix::net::sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL);

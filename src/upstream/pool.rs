@@ -1,8 +1,7 @@
-//! Idle connections, youngest first. Of those that were used just now, the asking worker's own: another's would have to be
-//! woken for every word.
+//! A bounded pool of idle HTTP/1.1 connections.
 //!
-//! Bounded, and swept now and then until it is empty. A connection comes back only after a clean exchange; one that its peer
-//! has closed, or has spoken on, is never handed out.
+//! The most recently used connection is reused first. Among very recent ones, the current worker thread's own are
+//! preferred, to avoid waking another thread for each read and write. A background task closes expired connections.
 
 use std::{
     collections::VecDeque,
@@ -16,88 +15,87 @@ use std::{
 
 use tokio_util::task::TaskTracker;
 
-use super::connection::Link;
-use crate::workers;
+use super::http1::Http1Connection;
+use crate::runtime::workers;
 
-/// No connection is used after it has been idle for longer.
-pub(super) const IDLE_CAP: Duration = Duration::from_secs(60);
+/// Connections idle for longer are not reused.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Idle connections kept; a further one displaces the one that has been idle longest.
-pub(super) const IDLE_MAX: usize = 256;
+/// When the pool is full, adding a connection evicts the one idle the longest.
+pub(super) const MAX_IDLE_CONNECTIONS: usize = 256;
 
-/// A worker's own connection is preferred for so long. The older one is, the likelier its peer is just closing it: then the
-/// outcome of what is sent would be unknown, which is worse than waking another thread.
-const JUST_NOW: Duration = Duration::from_millis(100);
+/// How long a worker prefers its own idle connection over a more recent one. The upstream is more likely to be closing
+/// an older connection, and the resulting unknown outcome costs more than waking another thread.
+const WORKER_AFFINITY_WINDOW: Duration = Duration::from_millis(100);
 
-/// Idle connections in the order in which they became idle.
+/// Idle connections, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
-    idle: Mutex<VecDeque<Idle>>,
-    /// Whether somebody sweeps it now and then. Changed under the lock of `idle`.
-    is_kept: AtomicBool,
-    /// Requests that were answered before all of them was sent.
-    pub(super) unsent: TaskTracker,
-    /// Those of which all has been sent since, and on which the upstream may still work.
-    pub(super) overtaken: TaskTracker,
+    idle: Mutex<VecDeque<IdleConnection>>,
+    /// Only modified while `idle` is locked.
+    sweeper_running: AtomicBool,
+    /// Request bodies still being sent after an early response.
+    pub(super) pending_uploads: TaskTracker,
+    /// Connections left open after such an upload, because the upstream may still be processing it.
+    pub(super) lingering: TaskTracker,
 }
 
 #[derive(Debug)]
-struct Idle {
-    link: Link,
+struct IdleConnection {
+    connection: Http1Connection,
     since: Instant,
 }
 
 impl Pool {
-    /// The connection that became idle last, if that is at most `patience` ago and its peer still listens.
-    pub(super) fn take(&self, now: Instant, patience: Duration) -> Option<Link> {
+    /// Removes and returns a usable connection that has been idle for at most `max_idle`.
+    pub(super) fn take(&self, now: Instant, max_idle: Duration) -> Option<Http1Connection> {
         loop {
             let mut idle = self.lock();
-            let candidate = youngest(&idle, now, patience).and_then(|place| idle.remove(place));
-            // What is of no use is dropped outside the lock.
+            let candidate = select_connection(&idle, now, max_idle).and_then(|index| idle.remove(index));
+            // Unlock first, so that an unusable connection is dropped outside the lock.
             drop(idle);
             let candidate = candidate?;
-            if candidate.age(now) <= candidate.link.keep_alive() && candidate.link.is_usable() {
-                return Some(candidate.link);
+            if candidate.age(now) <= candidate.connection.keep_alive() && candidate.connection.is_usable() {
+                return Some(candidate.connection);
             }
         }
     }
 
-    /// Keeps a connection that has become idle.
-    pub(super) fn put(self: &Arc<Self>, link: Link, now: Instant) {
+    /// Adds an idle connection, starting the sweeper task if necessary.
+    pub(super) fn put(self: &Arc<Self>, connection: Http1Connection, now: Instant) {
         let mut idle = self.lock();
-        if !self.is_kept.swap(true, Relaxed) {
-            tokio::spawn(sweep_now_and_then(Arc::downgrade(self)));
+        if !self.sweeper_running.swap(true, Relaxed) {
+            tokio::spawn(sweep_periodically(Arc::downgrade(self)));
         }
-        let oldest = if idle.len() == IDLE_MAX { idle.pop_front() } else { None };
-        idle.push_back(Idle { link, since: now });
+        let oldest = if idle.len() == MAX_IDLE_CONNECTIONS { idle.pop_front() } else { None };
+        idle.push_back(IdleConnection { connection, since: now });
         drop(idle);
         drop(oldest);
     }
 
-    /// How many connections are kept.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.lock().len()
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Idle>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<IdleConnection>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Closes what has been idle for too long, with its buffers, until nothing is idle any more.
-async fn sweep_now_and_then(pool: Weak<Pool>) {
+/// Periodically drops expired and closed connections. Exits when the pool is empty.
+async fn sweep_periodically(pool: Weak<Pool>) {
     loop {
-        tokio::time::sleep(IDLE_CAP / 4).await;
+        tokio::time::sleep(IDLE_TIMEOUT / 4).await;
         let Some(pool) = pool.upgrade() else { return };
         let mut idle = pool.lock();
         let now = tokio::time::Instant::now().into_std();
-        let is_stale = |entry: &Idle| entry.age(now) > IDLE_CAP || entry.link.is_closed();
-        let (stale, kept): (VecDeque<_>, _) = mem::take(&mut *idle).into_iter().partition(is_stale);
-        *idle = kept;
+        let is_stale = |entry: &IdleConnection| entry.age(now) > IDLE_TIMEOUT || entry.connection.is_closed();
+        let (stale, retained): (VecDeque<_>, _) = mem::take(&mut *idle).into_iter().partition(is_stale);
+        *idle = retained;
         let is_empty = idle.is_empty();
-        pool.is_kept.store(!is_empty, Relaxed);
-        // What is stale is dropped outside the lock.
+        pool.sweeper_running.store(!is_empty, Relaxed);
+        // Drop the stale connections outside the lock.
         drop(idle);
         drop(stale);
         if is_empty {
@@ -106,17 +104,18 @@ async fn sweep_now_and_then(pool: Weak<Pool>) {
     }
 }
 
-/// Where the youngest is that has been idle for at most `patience`; this worker's youngest, if it was used just now.
-fn youngest(idle: &VecDeque<Idle>, now: Instant, patience: Duration) -> Option<usize> {
-    let mine = workers::mine();
-    let within = |patience: Duration| move |place: &usize| idle[*place].age(now) <= patience;
+/// Returns the index of this worker's newest connection if it is within [`WORKER_AFFINITY_WINDOW`], and otherwise of
+/// the newest overall. Either must be within `max_idle`.
+fn select_connection(idle: &VecDeque<IdleConnection>, now: Instant, max_idle: Duration) -> Option<usize> {
+    let current_worker = workers::current_index();
+    let within = |max_idle: Duration| move |index: &usize| idle[*index].age(now) <= max_idle;
     idle.iter()
-        .rposition(|entry| entry.link.worker() == mine)
-        .filter(within(JUST_NOW.min(patience)))
-        .or_else(|| idle.len().checked_sub(1).filter(within(patience)))
+        .rposition(|entry| entry.connection.worker() == current_worker)
+        .filter(within(WORKER_AFFINITY_WINDOW.min(max_idle)))
+        .or_else(|| idle.len().checked_sub(1).filter(within(max_idle)))
 }
 
-impl Idle {
+impl IdleConnection {
     fn age(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.since)
     }

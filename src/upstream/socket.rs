@@ -1,4 +1,4 @@
-//! A connected socket of any kind: TCP, unix, or TLS over TCP.
+//! A connected TCP, Unix or TLS socket.
 
 use std::{
     io,
@@ -15,12 +15,14 @@ use tokio::{
 };
 use tokio_rustls::client::TlsStream;
 
-/// Lets a slow peer's progress be seen: the kernel takes little more for it than what is on its way. By itself it takes
-/// megabytes, and has room again only once a good part of them has left: a peer that reads steadily would look for minutes
-/// like one that reads nothing. A listener hands it down to its connections. A system that refuses leaves it as it was.
-pub fn show_progress(tcp: &impl AsFd) {
-    const UNSENT: u32 = 128 << 10;
-    let _ = SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT);
+/// Sets `TCP_NOTSENT_LOWAT` so that write progress reflects how fast the peer reads.
+///
+/// By default the kernel buffers megabytes and reports the socket writable only after much of that has drained, so a
+/// slow but steady reader can appear stalled for minutes. Accepted connections inherit the option from their listener.
+/// Errors are ignored.
+pub fn limit_unsent_bytes(tcp: &impl AsFd) {
+    const MAX_UNSENT_BYTES: u32 = 128 << 10;
+    let _ = SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
 }
 
 /// A connected socket.
@@ -32,23 +34,23 @@ pub(super) enum Socket {
 }
 
 impl Socket {
-    /// Asks the kernel, not the event loop, whether an idle connection is still open and silent. A peer that has closed,
-    /// or has spoken out of turn, must not get another request.
-    pub(super) fn is_quiet(&mut self) -> bool {
+    /// Returns whether the socket is open and has no unread data. Uses a system call because the event loop's readiness
+    /// state may be stale.
+    pub(super) fn is_open_and_idle(&mut self) -> bool {
         let mut byte = [0];
         let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
         let peeked = match self {
             Self::Tcp(stream) => rustix::net::recv(stream, &mut byte, flags),
             Self::Unix(stream) => rustix::net::recv(stream, &mut byte, flags),
-            Self::Tls(stream) => return is_quiet_in_plain(stream),
+            Self::Tls(stream) => return tls_is_open_and_idle(stream),
         };
         matches!(peeked, Err(rustix::io::Errno::AGAIN))
     }
 }
 
-/// Under TLS bytes may come that say nothing, such as tickets for later sessions: what has arrived is taken in, and only
-/// what it is in plain counts.
-fn is_quiet_in_plain(stream: &mut TlsStream<TcpStream>) -> bool {
+/// Processes pending TLS records and checks for plaintext or a close. Peeking is not enough, because records such as
+/// session tickets can arrive on an idle connection.
+fn tls_is_open_and_idle(stream: &mut TlsStream<TcpStream>) -> bool {
     let (tcp, session) = stream.get_mut();
     let mut buffer = [0; 4096];
     loop {
@@ -56,22 +58,22 @@ fn is_quiet_in_plain(stream: &mut TlsStream<TcpStream>) -> bool {
             Ok(state) if state.plaintext_bytes_to_read() == 0 && !state.peer_has_closed() => {}
             Ok(_) | Err(_) => return false,
         }
-        let arrived = match rustix::net::recv(&*tcp, &mut buffer, RecvFlags::DONTWAIT) {
-            Ok((_, arrived @ 1..)) => arrived,
+        let received = match rustix::net::recv(&*tcp, &mut buffer, RecvFlags::DONTWAIT) {
+            Ok((_, received @ 1..)) => received,
             Ok(_) => return false,
             Err(error) => return error == rustix::io::Errno::AGAIN,
         };
-        let mut left = &buffer[..arrived];
-        while !left.is_empty() {
-            if session.read_tls(&mut left).is_err() || session.process_new_packets().is_err() {
+        let mut remaining = &buffer[..received];
+        while !remaining.is_empty() {
+            if session.read_tls(&mut remaining).is_err() || session.process_new_packets().is_err() {
                 return false;
             }
         }
     }
 }
 
-/// Calls a method of what is inside.
-macro_rules! inside {
+/// Forwards a method call to the wrapped stream.
+macro_rules! delegate {
     ($socket:ident.$method:ident($($argument:expr),*)) => {
         match &mut *$socket {
             Socket::Tcp(stream) => Pin::new(stream).$method($($argument),*),
@@ -83,13 +85,13 @@ macro_rules! inside {
 
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        inside!(self.poll_read(cx, buf))
+        delegate!(self.poll_read(cx, buf))
     }
 }
 
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        inside!(self.poll_write(cx, buf))
+        delegate!(self.poll_write(cx, buf))
     }
 
     fn poll_write_vectored(
@@ -97,7 +99,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        inside!(self.poll_write_vectored(cx, bufs))
+        delegate!(self.poll_write_vectored(cx, bufs))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -105,10 +107,10 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        inside!(self.poll_flush(cx))
+        delegate!(self.poll_flush(cx))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        inside!(self.poll_shutdown(cx))
+        delegate!(self.poll_shutdown(cx))
     }
 }

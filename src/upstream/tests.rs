@@ -1,8 +1,8 @@
-//! Exchanges with scripted upstreams on real sockets. Here is the scaffolding; the rules are tested below it.
+//! Connection tests, and fixtures for testing the client against scripted servers on real sockets.
 
-mod crossing;
-mod evidence;
+mod forwarding;
 mod reuse;
+mod send_errors;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -14,15 +14,15 @@ use tokio::{
 
 use super::*;
 
-/// Long enough for anything on this machine: it ends a test that would hang.
-const HANG: Duration = Duration::from_secs(20);
+/// Fails a hung test. Generous, so that slow machines do not reach it.
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn settings(target: Target) -> Settings {
     Settings {
         target,
         http: HttpVersion::Auto,
         tls: None,
-        connect_timeout: Duration::from_secs(5),
+        connect_timeout: TEST_TIMEOUT,
         response_timeout: Duration::from_secs(5),
         max_execution: Duration::from_secs(5),
         idle_reuse: Duration::from_secs(2),
@@ -36,18 +36,18 @@ fn loopback(port: u16) -> Target {
     Target::Tcp { host: "127.0.0.1".to_owned(), port }
 }
 
-/// An upstream that the test plays itself, on TCP.
-struct Stage {
+/// A client and the TCP listener it connects to. The test acts as the server.
+struct TcpFixture {
     listener: TcpListener,
     upstream: Upstream,
 }
 
-impl Stage {
+impl TcpFixture {
     async fn new() -> Self {
-        Self::with(|_| {}).await
+        Self::with_settings(|_| {}).await
     }
 
-    async fn with(adjust: impl FnOnce(&mut Settings)) -> Self {
+    async fn with_settings(adjust: impl FnOnce(&mut Settings)) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut settings = settings(loopback(listener.local_addr().unwrap().port()));
         adjust(&mut settings);
@@ -55,42 +55,45 @@ impl Stage {
     }
 
     async fn accept(&self) -> Peer<TcpStream> {
-        let (stream, _) = soon(self.listener.accept()).await.unwrap();
+        let (stream, _) = with_timeout(self.listener.accept()).await.unwrap();
         Peer::new(stream)
     }
 
-    /// A new connection, and the other end of it.
+    /// Opens a connection and returns both ends.
     async fn connect(&self) -> (Connection, Peer<TcpStream>) {
         let (connection, peer) = tokio::join!(self.upstream.checkout(Freshness::New, Purpose::Streamed), self.accept());
         (connection.unwrap(), peer)
     }
 
-    /// A pooled connection after one exchange, and the other end of it.
-    async fn pooled(&self) -> Peer<TcpStream> {
+    /// Completes one request so that its connection enters the pool. Returns the server end.
+    async fn add_pooled_connection(&self) -> Peer<TcpStream> {
         let (connection, mut peer) = self.connect().await;
-        let (answer, ()) = tokio::join!(connection.send(get("/first")), async {
-            peer.head().await;
-            peer.say("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
+        let (response, ()) = tokio::join!(connection.send(get("/first")), async {
+            peer.read_head().await;
+            peer.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
         });
-        assert_eq!(text(answer.unwrap()).await, "ok");
-        idle(&self.upstream, 1).await;
+        assert_eq!(body_text(response.unwrap()).await, "ok");
+        wait_for_idle(&self.upstream, 1).await;
         peer
     }
 }
 
-/// Lets the event loop hear what has come for its sockets: it looks at them whenever it has nothing to do.
-async fn heard() {
+/// Sleeps briefly so that the runtime processes pending socket events.
+async fn poll_event_loop() {
     tokio::time::sleep(Duration::from_millis(1)).await;
+    // An already expired timer completes without yielding, so also let the woken connection tasks run.
+    tokio::task::yield_now().await;
+    tokio::task::yield_now().await;
 }
 
-/// The same on a unix socket, whose buffers are small.
-struct UnixStage {
+/// Like [`TcpFixture`], but on a Unix socket, which has smaller buffers.
+struct UnixFixture {
     listener: UnixListener,
     upstream: Upstream,
     _directory: tempfile::TempDir,
 }
 
-impl UnixStage {
+impl UnixFixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("app.sock");
@@ -105,49 +108,53 @@ impl UnixStage {
     }
 }
 
-/// The other end of a connection.
+/// The end of a connection that the test reads and writes directly.
 struct Peer<S> {
     stream: S,
-    seen: Vec<u8>,
+    received: Vec<u8>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
     fn new(stream: S) -> Self {
-        Self { stream, seen: Vec::new() }
+        Self { stream, received: Vec::new() }
     }
 
-    /// Reads up to the end of a head and returns it; what came after it is kept.
-    async fn head(&mut self) -> String {
+    /// Reads and returns a message head, buffering any bytes after it.
+    async fn read_head(&mut self) -> String {
         loop {
-            if let Some(at) = self.seen.windows(4).position(|window| window == b"\r\n\r\n") {
-                let rest = self.seen.split_off(at + 4);
-                return latin1(&std::mem::replace(&mut self.seen, rest));
+            if let Some(at) = self.received.windows(4).position(|window| window == b"\r\n\r\n") {
+                let rest = self.received.split_off(at + 4);
+                return latin1(&std::mem::replace(&mut self.received, rest));
             }
-            assert!(self.more().await > 0, "the connection ended within a head: {}", latin1(&self.seen));
+            assert!(
+                self.read_more().await > 0,
+                "the connection closed in the middle of a message head: {}",
+                latin1(&self.received)
+            );
         }
     }
 
     /// Reads up to and including `end`.
-    async fn until(&mut self, end: &str) -> String {
-        while !self.seen.ends_with(end.as_bytes()) {
-            assert!(self.more().await > 0, "the connection ended before {end:?}: {}", latin1(&self.seen));
+    async fn read_until(&mut self, end: &str) -> String {
+        while !self.received.ends_with(end.as_bytes()) {
+            assert!(self.read_more().await > 0, "the connection ended before {end:?}: {}", latin1(&self.received));
         }
-        latin1(&std::mem::take(&mut self.seen))
+        latin1(&std::mem::take(&mut self.received))
     }
 
-    async fn more(&mut self) -> usize {
-        soon(self.stream.read_buf(&mut self.seen)).await.unwrap()
+    async fn read_more(&mut self) -> usize {
+        with_timeout(self.stream.read_buf(&mut self.received)).await.unwrap()
     }
 
-    async fn say(&mut self, words: &str) {
-        self.stream.write_all(words.as_bytes()).await.unwrap();
+    async fn write(&mut self, data: &str) {
+        self.stream.write_all(data.as_bytes()).await.unwrap();
         self.stream.flush().await.unwrap();
     }
 
-    /// Waits for the gate to close, orderly or not.
-    async fn closed(&mut self) {
+    /// Waits until the other end closes or resets the connection.
+    async fn wait_closed(&mut self) {
         loop {
-            match soon(self.stream.read_buf(&mut self.seen)).await {
+            match with_timeout(self.stream.read_buf(&mut self.received)).await {
                 Ok(0) | Err(_) => return,
                 Ok(_) => {}
             }
@@ -155,24 +162,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
     }
 }
 
-async fn soon<F: Future>(future: F) -> F::Output {
-    timeout(HANG, future).await.expect("nothing happened")
+async fn with_timeout<F: Future>(future: F) -> F::Output {
+    timeout(TEST_TIMEOUT, future).await.expect("the operation should finish within the test timeout")
 }
 
 fn latin1(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| char::from(*byte)).collect()
 }
 
-fn empty() -> RequestBody {
+fn empty_body() -> RequestBody {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
-fn whole(bytes: impl Into<Bytes>) -> RequestBody {
+fn full_body(bytes: impl Into<Bytes>) -> RequestBody {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// A body of unknown length that the test feeds.
-fn streamed() -> (tokio::sync::mpsc::Sender<http_body::Frame<Bytes>>, RequestBody) {
+/// Returns a body of unknown length and a sender for its frames.
+fn channel_body() -> (tokio::sync::mpsc::Sender<http_body::Frame<Bytes>>, RequestBody) {
     let (sender, mut receiver) = tokio::sync::mpsc::channel(4);
     let frames =
         futures_util::stream::poll_fn(move |cx| receiver.poll_recv(cx).map(|frame| frame.map(Ok::<_, BoxError>)));
@@ -180,20 +187,20 @@ fn streamed() -> (tokio::sync::mpsc::Sender<http_body::Frame<Bytes>>, RequestBod
 }
 
 fn get(path: &str) -> Request<RequestBody> {
-    Request::get(path).header("host", "api.test").body(empty()).unwrap()
+    Request::get(path).header("host", "api.test").body(empty_body()).unwrap()
 }
 
 fn post(path: &str, body: impl Into<Bytes>) -> Request<RequestBody> {
-    Request::post(path).header("host", "api.test").body(whole(body)).unwrap()
+    Request::post(path).header("host", "api.test").body(full_body(body)).unwrap()
 }
 
-async fn text(answer: Response<AnswerBody>) -> String {
-    latin1(&soon(answer.into_body().collect()).await.unwrap().to_bytes())
+async fn body_text(response: Response<UpstreamBody>) -> String {
+    latin1(&with_timeout(response.into_body().collect()).await.unwrap().to_bytes())
 }
 
-/// Waits until the connection that was given back lies in the pool.
-async fn idle(upstream: &Upstream, count: usize) {
-    soon(async {
+/// Waits until the pool holds at least `count` connections.
+async fn wait_for_idle(upstream: &Upstream, count: usize) {
+    with_timeout(async {
         while upstream.pool.len() < count {
             tokio::task::yield_now().await;
         }
@@ -202,33 +209,34 @@ async fn idle(upstream: &Upstream, count: usize) {
 }
 
 #[tokio::test]
-async fn a_refused_connection_sends_nothing() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    drop(listener);
+async fn refused_connection_is_connect_error() {
+    // A bound socket that does not listen refuses connections and keeps other tests off the port.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let port = socket.local_addr().unwrap().port();
     let upstream = Upstream::new(settings(loopback(port)));
     let failure = upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap_err();
-    assert!(matches!(&failure, SendFailure::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused));
+    assert!(matches!(&failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused));
     assert_eq!(failure.to_string(), "cannot connect to the upstream (upstream.url): Connection refused (os error 111)");
 }
 
 #[tokio::test]
-async fn a_name_that_cannot_be_resolved_sends_nothing() {
-    // An empty label is refused before anybody is asked.
+async fn unresolvable_host_is_resolve_error() {
+    // An empty label fails without a DNS query.
     let upstream = Upstream::new(settings(Target::Tcp { host: "no..name".to_owned(), port: 80 }));
-    assert!(matches!(upstream.checkout(Freshness::Any, Purpose::Streamed).await, Err(SendFailure::Resolve(_))));
+    assert!(matches!(upstream.checkout(Freshness::Any, Purpose::Streamed).await, Err(ConnectError::Resolve(_))));
 }
 
 #[tokio::test]
-async fn a_missing_socket_file_sends_nothing() {
+async fn missing_unix_socket_is_connect_error() {
     let upstream = Upstream::new(settings(Target::Unix(PathBuf::from("/nonexistent/app.sock"))));
     let failure = upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap_err();
-    assert!(matches!(failure, SendFailure::Connect(error) if error.kind() == io::ErrorKind::NotFound));
+    assert!(matches!(failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::NotFound));
 }
 
 #[tokio::test]
-async fn a_connection_that_is_not_accepted_in_time_is_given_up() {
-    // A listener that is never served: connections beyond its backlog wait for ever.
+async fn unaccepted_connection_times_out() {
+    // The listener never accepts, so connections beyond its backlog hang.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(1).unwrap();
@@ -243,11 +251,11 @@ async fn a_connection_that_is_not_accepted_in_time_is_given_up() {
             Err(failure) => break failure,
         }
     };
-    assert!(matches!(failure, SendFailure::ConnectTimeout));
+    assert!(matches!(failure, ConnectError::ConnectTimeout));
 }
 
 #[tokio::test]
-async fn a_full_backlog_of_a_unix_socket_is_waited_for() {
+async fn full_unix_socket_backlog_is_retried() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("app.sock");
     let socket = tokio::net::UnixSocket::new_stream().unwrap();
@@ -255,31 +263,32 @@ async fn a_full_backlog_of_a_unix_socket_is_waited_for() {
     let listener = socket.listen(1).unwrap();
     let mut settings = settings(Target::Unix(path));
     settings.connect_timeout = Duration::from_millis(100);
-    let hasty = Upstream::new(settings.clone());
+    let short_timeout = Upstream::new(settings.clone());
     let mut queued = Vec::new();
     let failure = loop {
         assert!(queued.len() < 64, "the backlog never fills");
-        match hasty.checkout(Freshness::New, Purpose::Streamed).await {
+        match short_timeout.checkout(Freshness::New, Purpose::Streamed).await {
             Ok(connection) => queued.push(connection),
             Err(failure) => break failure,
         }
     };
-    assert!(matches!(failure, SendFailure::ConnectTimeout));
-    settings.connect_timeout = HANG;
-    let patient = Upstream::new(settings);
-    let (connection, accepted) = tokio::join!(patient.checkout(Freshness::New, Purpose::Streamed), listener.accept());
+    assert!(matches!(failure, ConnectError::ConnectTimeout));
+    settings.connect_timeout = TEST_TIMEOUT;
+    let long_timeout = Upstream::new(settings);
+    let (connection, accepted) =
+        tokio::join!(long_timeout.checkout(Freshness::New, Purpose::Streamed), listener.accept());
     accepted.unwrap();
     connection.unwrap();
 }
 
 #[tokio::test]
-async fn slots_are_given_up_to_the_limit_and_come_back() {
+async fn permits_are_limited_and_released_on_drop() {
     let mut settings = settings(loopback(1));
     settings.max_connections = 1;
     settings.connect_timeout = Duration::from_millis(30);
     let upstream = Upstream::new(settings);
-    let slot = upstream.slot().await.unwrap();
-    assert!(upstream.slot().await.is_none(), "overloaded");
-    drop(slot);
-    assert!(upstream.slot().await.is_some());
+    let permit = upstream.acquire_permit().await.unwrap();
+    assert!(upstream.acquire_permit().await.is_none(), "the only permit is in use");
+    drop(permit);
+    assert!(upstream.acquire_permit().await.is_some());
 }

@@ -1,8 +1,10 @@
-"""Validates OpenAPI documents: validate.py FILE...
+"""Validates OpenAPI documents. Usage: validate.py FILE...
 
-Prints a line for each, and ends with 1 if one is not valid. The validator's own command reads JSON as YAML, and stumbles
-over surrogate pairs, which JSON allows; here each is read as what its name says. Nor does it follow every reference: those
-within the document are looked up here.
+Prints a result for each file and exits with status 1 if any is invalid.
+
+The openapi-spec-validator command is not enough for two reasons. It parses JSON as YAML, which fails on surrogate
+pairs, so this script chooses the parser by file extension. It also skips some references, so this script checks all
+local ones.
 """
 
 import json
@@ -20,12 +22,12 @@ def references(value):
             yield value["$ref"]
         value = list(value.values())
     if isinstance(value, list):
-        for one in value:
-            yield from references(one)
+        for item in value:
+            yield from references(item)
 
 
-def leads_nowhere(document, reference):
-    """Whether a reference within the document (RFC 6901) names what is not there."""
+def is_dangling(document, reference):
+    """Returns whether a local reference (a JSON Pointer, RFC 6901) has no target."""
     if not reference.startswith("#/"):
         return False
     for token in reference[2:].split("/"):
@@ -47,10 +49,10 @@ for name in sys.argv[1:]:
         code = 1
         print(f"{name}: {error}")
         continue
-    lost = [one for one in references(document) if leads_nowhere(document, one)]
-    if lost:
+    dangling = [item for item in references(document) if is_dangling(document, item)]
+    if dangling:
         code = 1
-        print(f"{name}: nothing is at {', '.join(lost)}")
+        print(f"{name}: unresolved references: {', '.join(dangling)}")
     else:
         print(f"{name}: valid OpenAPI {document['openapi']}")
 sys.exit(code)

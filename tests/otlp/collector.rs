@@ -1,4 +1,4 @@
-//! A collector on a real socket, and a reader of what it is sent: of protobuf's own making, not of the crates that wrote it.
+//! A mock OTLP/HTTP collector. It decodes protobuf by hand, independently of the crates that encode it.
 
 use std::{
     collections::BTreeMap,
@@ -9,10 +9,10 @@ use std::{
 
 use rustls::ServerConfig;
 
-use crate::harness::{
-    gate::{Gate, GateBuilder},
+use crate::support::{
+    http1::DEADLINE,
+    proxy::{Proxy, ProxyBuilder},
     upstream::{Request, Script, Upstream},
-    wire::DEADLINE,
 };
 
 pub(crate) const SERVER: u64 = 2;
@@ -21,69 +21,69 @@ pub(crate) const INTERNAL: u64 = 1;
 
 pub(crate) const PAY: &str = "name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }";
 
-/// What collects. Dropping it closes everything.
+/// The collector's HTTP server, which stops on drop.
 pub(crate) struct Collector(pub(crate) Upstream);
 
 impl Collector {
-    /// Takes everything.
-    pub(crate) fn taking() -> Self {
-        Self::answering(200)
+    /// Starts a collector that accepts every export.
+    pub(crate) fn start() -> Self {
+        Self::with_status(200)
     }
 
-    pub(crate) fn answering(status: u16) -> Self {
-        Self(Upstream::start(Script::on_request(move |exchange| exchange.answer(status, &[], b""))))
+    pub(crate) fn with_status(status: u16) -> Self {
+        Self(Upstream::start(Script::on_request(move |exchange| exchange.respond(status, &[], b""))))
     }
 
     pub(crate) fn over_tls(config: Arc<ServerConfig>) -> Self {
-        Self(Upstream::start_tls(config, Script::on_request(|exchange| exchange.answer(200, &[], b""))))
+        Self(Upstream::start_tls(config, Script::on_request(|exchange| exchange.respond(200, &[], b""))))
     }
 
-    /// A gate that exports to here, at once.
-    pub(crate) fn beside(&self, upstream: &Upstream) -> GateBuilder {
-        exporting(upstream, &self.0.url())
+    /// Configures a proxy that exports to this collector.
+    pub(crate) fn proxy_for(&self, upstream: &Upstream) -> ProxyBuilder {
+        proxy_exporting_to(upstream, &self.0.url())
     }
 
     pub(crate) fn requests(&self) -> Vec<Request> {
         self.0.requests()
     }
 
-    /// All spans that came.
+    /// Returns the spans received so far.
     pub(crate) fn spans(&self) -> Vec<Span> {
-        self.requests().iter().flat_map(|request| read(&request.body.bytes)).collect()
+        self.requests().iter().flat_map(|request| read_spans(&request.body.bytes)).collect()
     }
 
-    /// Waits until as many spans are here.
+    /// Waits until at least `n` spans have been received.
     #[track_caller]
     pub(crate) fn wait_spans(&self, n: usize) -> Vec<Span> {
-        let end = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + DEADLINE;
         loop {
             let spans = self.spans();
             if spans.len() >= n {
                 return spans;
             }
-            assert!(Instant::now() < end, "waited in vain for {n} spans: {spans:#?}");
+            assert!(Instant::now() < deadline, "timed out waiting for {n} spans: {spans:#?}");
             thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// All spans there will ever be of this gate, which ends.
+    /// Shuts the proxy down, which flushes its spans, and returns all spans received.
     #[track_caller]
-    pub(crate) fn all_of(&self, gate: &mut Gate) -> Vec<Span> {
-        gate.sigterm();
-        assert_eq!(gate.wait_exit(DEADLINE), 0, "{}", gate.log_text());
+    pub(crate) fn shut_down_and_collect(&self, proxy: &mut Proxy) -> Vec<Span> {
+        proxy.sigterm();
+        assert_eq!(proxy.wait_exit(DEADLINE), 0, "{}", proxy.log_text());
         self.spans()
     }
 }
 
-/// A gate that exports to `endpoint`, each span at once.
-pub(crate) fn exporting(upstream: &Upstream, endpoint: &str) -> GateBuilder {
-    Gate::before(upstream)
+/// Configures a proxy that exports to `endpoint` every 10 ms.
+pub(crate) fn proxy_exporting_to(upstream: &Upstream, endpoint: &str) -> ProxyBuilder {
+    Proxy::builder(upstream)
         .route(PAY)
         .set("telemetry", &format!("otlp_endpoint = {endpoint:?}"))
         .env("OTEL_BSP_SCHEDULE_DELAY", "10")
 }
 
-/// A span as it came. Ids are hexadecimal, what is not there is empty.
+/// A decoded span. IDs are hexadecimal, and absent fields are empty.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Span {
     pub(crate) trace: String,
@@ -94,11 +94,11 @@ pub(crate) struct Span {
     pub(crate) start: u64,
     pub(crate) end: u64,
     pub(crate) attributes: BTreeMap<String, String>,
-    /// Trace and span.
+    /// The trace ID and span ID of each link.
     pub(crate) links: Vec<(String, String)>,
-    /// 2 is an error.
+    /// The OTLP status code: 0 is unset and 2 is error.
     pub(crate) status: u64,
-    /// Who it is from.
+    /// Resource attributes, such as `service.name`.
     pub(crate) resource: BTreeMap<String, String>,
 }
 
@@ -108,21 +108,21 @@ impl Span {
         self.attributes.get(name).map(String::as_str).unwrap_or_else(|| panic!("no {name} in {self:#?}"))
     }
 
-    /// As `traceparent` has it.
+    /// Formats the span's context as a `traceparent` header.
     pub(crate) fn traceparent(&self) -> String {
         format!("00-{}-{}-01", self.trace, self.id)
     }
 }
 
-/// The one span of this name.
+/// Asserts that exactly one span has this name and returns it.
 #[track_caller]
-pub(crate) fn only<'s>(spans: &'s [Span], name: &str) -> &'s Span {
+pub(crate) fn span_named<'s>(spans: &'s [Span], name: &str) -> &'s Span {
     let found: Vec<_> = spans.iter().filter(|span| span.name == name).collect();
     assert_eq!(found.len(), 1, "spans named {name} among {spans:#?}");
     found[0]
 }
 
-/// The names of spans, sorted.
+/// Returns the span names, sorted.
 pub(crate) fn names(spans: &[Span]) -> Vec<&str> {
     let mut names: Vec<_> = spans.iter().map(|span| span.name.as_str()).collect();
     names.sort_unstable();
@@ -170,7 +170,7 @@ fn varint(bytes: &mut &[u8]) -> u64 {
             return number;
         }
     }
-    panic!("a number without an end")
+    panic!("unterminated varint")
 }
 
 fn take<'b, const N: usize>(bytes: &mut &'b [u8]) -> &'b [u8; N] {
@@ -200,19 +200,20 @@ fn fields(mut bytes: &[u8]) -> Vec<(u64, Field<'_>)> {
     fields
 }
 
-/// All fields of this number.
-fn all(bytes: &[u8], number: u64) -> Vec<Field<'_>> {
+fn fields_numbered(bytes: &[u8], number: u64) -> Vec<Field<'_>> {
     fields(bytes).into_iter().filter(|(found, _)| *found == number).map(|(_, field)| field).collect()
 }
 
-fn read(request: &[u8]) -> Vec<Span> {
+fn read_spans(request: &[u8]) -> Vec<Span> {
     let mut spans = Vec::new();
-    for of_resource in all(request, 1) {
-        let resource =
-            all(of_resource.bytes(), 1).iter().flat_map(|resource| attributes(resource.bytes(), 1)).collect();
+    for resource_spans in fields_numbered(request, 1) {
+        let resource = fields_numbered(resource_spans.bytes(), 1)
+            .iter()
+            .flat_map(|resource| attributes(resource.bytes(), 1))
+            .collect();
         let resource: BTreeMap<_, _> = resource;
-        for of_scope in all(of_resource.bytes(), 2) {
-            for span in all(of_scope.bytes(), 2) {
+        for scope_spans in fields_numbered(resource_spans.bytes(), 2) {
+            for span in fields_numbered(scope_spans.bytes(), 2) {
                 spans.push(Span { resource: resource.clone(), ..read_span(span.bytes()) });
             }
         }
@@ -232,26 +233,26 @@ fn read_span(bytes: &[u8]) -> Span {
             7 => span.start = field.number(),
             8 => span.end = field.number(),
             13 => {
-                let link = |number| all(field.bytes(), number).iter().map(Field::hex).collect::<String>();
+                let link = |number| fields_numbered(field.bytes(), number).iter().map(Field::hex).collect::<String>();
                 span.links.push((link(1), link(2)));
             }
-            15 => span.status = all(field.bytes(), 3).iter().map(Field::number).sum(),
+            15 => span.status = fields_numbered(field.bytes(), 3).iter().map(Field::number).sum(),
             _ => {}
         }
     }
     span
 }
 
-/// The attributes in the fields of this number; values as text.
+/// Decodes the repeated `KeyValue` field `number`, converting values to strings.
 fn attributes(bytes: &[u8], number: u64) -> BTreeMap<String, String> {
     let attribute = |pair: Field<'_>| {
-        let key = all(pair.bytes(), 1)[0].text();
-        let value = all(pair.bytes(), 2).iter().flat_map(|value| fields(value.bytes())).next();
+        let key = fields_numbered(pair.bytes(), 1)[0].text();
+        let value = fields_numbered(pair.bytes(), 2).iter().flat_map(|value| fields(value.bytes())).next();
         let value = value.map_or_else(String::new, |(_, field)| match field {
             Field::Number(number) => number.to_string(),
             Field::Bytes(_) => field.text(),
         });
         (key, value)
     };
-    all(bytes, number).into_iter().map(attribute).collect()
+    fields_numbered(bytes, number).into_iter().map(attribute).collect()
 }

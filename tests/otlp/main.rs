@@ -1,17 +1,22 @@
-//! Traces, exported to a collector that is scripted: what they say, what they cost when nobody takes them, and who says
-//! where they go.
+//! Tests trace export against a mock OTLP collector.
 //!
-//! The binary under test is built with the feature `otlp`. `tests/run` runs this after the ordinary tests.
+//! These tests need a binary built with the `otlp` feature. `tests/run` builds one.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking, also in the helpers that tests share")]
+#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
-#[path = "../it/harness/mod.rs"]
-#[expect(dead_code, unused_macros, unused_imports, reason = "the harness serves more than one test binary")]
-mod harness;
+#[path = "../support/mod.rs"]
+#[allow(dead_code, unused_imports, unused_macros, reason = "each test binary uses only part of the harness")]
+mod support;
+
+/// Selects the stores on which this binary runs `each_store!` and `each_durable_store!` tests.
+macro_rules! tier_stores {
+    (all, $name:ident => $body:ident) => { $crate::support::backend::on_stores!([memory, embedded, redis], $name => $body); };
+    (durable, $name:ident => $body:ident) => { $crate::support::backend::on_stores!([embedded, redis], $name => $body); };
+}
 
 mod collector;
-mod loss;
-mod places;
+mod collector_failures;
+mod configuration;
 mod privacy;
 mod replays;
 mod spans;

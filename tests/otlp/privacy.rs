@@ -1,11 +1,11 @@
-//! Canaries: nothing that a request or an answer carries is in what is exported.
+//! Exported spans must not contain credentials, keys, URLs, headers or bodies.
 
 use crate::{
     collector::{Collector, names},
-    harness::{
+    support::{
         client::Req,
+        http1::find,
         upstream::{Script, Upstream},
-        wire::find,
     },
 };
 
@@ -18,21 +18,25 @@ const CANARIES: [&str; 9] = [
     "canary-query",
     "canary-body",
     "canary-agent",
-    "canary-answer",
+    "canary-response",
 ];
 
 #[test]
-fn nothing_of_a_request_or_an_answer_is_exported_but_its_method_and_status() {
-    let collector = Collector::taking();
+fn request_and_response_data_is_not_exported() {
+    let collector = Collector::start();
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
         if exchange.request.target.ends_with('2') {
             return exchange.close();
         }
-        exchange.answer(201, &[("Set-Cookie", "canary-answer"), ("X-Answer", "canary-answer")], b"canary-answer");
+        exchange.respond(
+            201,
+            &[("Set-Cookie", "canary-response"), ("X-Response", "canary-response")],
+            b"canary-response",
+        );
     }));
     let route = "name = \"items\"\npath = \"/items/{id}\"\nmethods = [\"POST\", \"CANARY-METHOD\"]";
-    let mut gate = collector.beside(&upstream).route(route).start();
+    let mut proxy = collector.proxy_for(&upstream).route(route).start();
     let request = |method: &str, number: usize| {
         Req::new(method, &format!("/items/canary-path?canary-query={number}"))
             .auth("canary-credential")
@@ -45,12 +49,12 @@ fn nothing_of_a_request_or_an_answer_is_exported_but_its_method_and_status() {
             .key(&format!("canary-key-{number}"))
             .body("{\"card\":\"canary-body\"}")
     };
-    gate.send(&request("POST", 1)).expect(201, "", "executed");
-    gate.send(&request("POST", 1)).expect(201, "", "replayed");
-    gate.send(&request("POST", 1).body("canary-body-2")).expect(422, "key-reused", "mismatch");
-    gate.send(&request("POST", 2)).expect(502, "outcome-unknown", "unknown");
-    gate.send(&request("CANARY-METHOD", 3)).expect(201, "", "executed");
-    let spans = collector.all_of(&mut gate);
+    proxy.send(&request("POST", 1)).expect(201, "", "executed");
+    proxy.send(&request("POST", 1)).expect(201, "", "replayed");
+    proxy.send(&request("POST", 1).body("canary-body-2")).expect(422, "key-reused", "mismatch");
+    proxy.send(&request("POST", 2)).expect(502, "outcome-unknown", "unknown");
+    proxy.send(&request("CANARY-METHOD", 3)).expect(201, "", "executed");
+    let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(spans.len(), 4 + 2 + 2 + 4 + 4, "{:?}", names(&spans));
     let sent = collector.0.bytes();
     assert!(find(&sent, b"POST items").is_some() && find(&sent, b"HTTP items").is_some());
@@ -60,14 +64,15 @@ fn nothing_of_a_request_or_an_answer_is_exported_but_its_method_and_status() {
 }
 
 #[test]
-fn a_trace_that_is_called_as_the_key_is_not_continued() {
+fn trace_id_equal_to_the_idempotency_key_is_replaced() {
     const KEY: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
-    let (collector, upstream) = (Collector::taking(), Upstream::paying());
-    let mut gate = collector.beside(&upstream).start();
-    gate.send(&Req::pay(KEY).header("traceparent", &format!("00-{KEY}-00f067aa0ba902b7-01")))
+    let (collector, upstream) = (Collector::start(), Upstream::payments());
+    let mut proxy = collector.proxy_for(&upstream).start();
+    proxy
+        .send(&Req::pay(KEY).header("traceparent", &format!("00-{KEY}-00f067aa0ba902b7-01")))
         .expect(201, "", "executed");
-    let spans = collector.all_of(&mut gate);
+    let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(spans.len(), 4, "{:?}", names(&spans));
     assert!(spans.iter().all(|span| span.trace != KEY && span.trace == spans[0].trace), "{spans:#?}");
-    assert_eq!(gate.log_count(KEY), 0, "{}", gate.log_text());
+    assert_eq!(proxy.log_count(KEY), 0, "{}", proxy.log_text());
 }

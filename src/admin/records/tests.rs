@@ -1,20 +1,23 @@
-//! What is asked for: queries and orders that make sense, and all the others.
+//! Tests for parsing list queries and resolve and release bodies.
 
 use super::*;
 use crate::{
-    admin::records::act::{order_to_release, order_to_resolve},
-    idempotency::{StoredBody, operator::Act, operator::Finding},
+    admin::records::resolve_release::{parse_release, parse_resolve},
+    idempotency::{
+        StoredBody,
+        operator::{OperatorAction, Resolution},
+    },
 };
 
 #[test]
-fn a_query_says_which_part_of_it_is_wrong() {
-    let name = "00".repeat(32);
+fn query_error_names_invalid_parameter() {
+    let id = "00".repeat(32);
     for good in
         ["", "&", "state=unknown", "state=unreadable&limit=500", "route=a+b%2Fc", "cursor=", "cursor=s0-1f&limit=1"]
     {
-        Query::parse(good).unwrap_or_else(|problem| panic!("{good}: {problem}"));
+        ListQuery::parse(good).unwrap_or_else(|error| panic!("{good}: {error}"));
     }
-    Query::parse(&format!("cursor=b{name}")).unwrap();
+    ListQuery::parse(&format!("cursor=b{id}")).unwrap();
     for (bad, part) in [
         ("stat=unknown", "`stat`"),
         ("=x", "``"),
@@ -29,13 +32,13 @@ fn a_query_says_which_part_of_it_is_wrong() {
         ("state=unknown&state=unknown", "twice"),
         ("token=s3cret", "`token`"),
     ] {
-        let problem = Query::parse(bad).expect_err(bad);
-        assert!(problem.contains(part), "{bad}: {problem}");
+        let error = ListQuery::parse(bad).expect_err(bad);
+        assert!(error.contains(part), "{bad}: {error}");
     }
 }
 
 #[test]
-fn an_order_that_makes_no_sense_is_told_why() {
+fn invalid_body_error_names_cause() {
     for (bad, part) in [
         ("", "JSON"),
         ("[]", "JSON"),
@@ -61,8 +64,8 @@ fn an_order_that_makes_no_sense_is_told_why() {
         (r#"{"executed": false, "reason": "r", "status": 200}"#, "not executed"),
         (r#"{"executed": false, "reason": "r", "body": "x"}"#, "status"),
     ] {
-        let problem = order_to_resolve(bad.as_bytes()).map(|_| ()).expect_err(bad);
-        assert!(problem.contains(part), "{bad}: {problem}");
+        let error = parse_resolve(bad.as_bytes()).map(|_| ()).expect_err(bad);
+        assert!(error.contains(part), "{bad}: {error}");
     }
     for (bad, part) in [
         ("{}", "reason"),
@@ -71,33 +74,39 @@ fn an_order_that_makes_no_sense_is_told_why() {
         (r#"{"reason": "r", "force": "yes"}"#, "JSON"),
         (r#"[true, "r"]"#, "JSON object"),
     ] {
-        let problem = order_to_release(bad.as_bytes()).map(|_| ()).expect_err(bad);
-        assert!(problem.contains(part), "{bad}: {problem}");
+        let error = parse_release(bad.as_bytes()).map(|_| ()).expect_err(bad);
+        assert!(error.contains(part), "{bad}: {error}");
     }
     let long = format!(r#"{{"reason": "{}"}}"#, "r".repeat(501));
-    assert!(order_to_release(long.as_bytes()).is_err());
+    assert!(parse_release(long.as_bytes()).is_err());
 }
 
 #[test]
-fn an_order_becomes_the_answer_that_retries_will_get() {
-    let order = r#"{"executed": true, "status": 201, "body": "{\"id\":1}", "content_type": "application/json", "reason": " seen in the ledger\n"}"#;
-    let order = order_to_resolve(order.as_bytes()).unwrap();
-    assert_eq!(order.reason, "seen in the ledger");
-    let Act::Resolve(Finding::Executed(Some(answer))) = order.act else { panic!("{:?}", order.act) };
-    assert_eq!(answer.status, Some(StatusCode::CREATED));
-    assert_eq!(answer.headers.len(), 1);
-    assert_eq!(answer.headers[0].1, "application/json");
-    assert_eq!(answer.body, StoredBody::Whole { bytes: r#"{"id":1}"#.into(), trailers: Vec::new() });
+fn valid_body_parses_to_action() {
+    let change = r#"{"executed": true, "status": 201, "body": "{\"id\":1}", "content_type": "application/json", "reason": " seen in the ledger\n"}"#;
+    let change = parse_resolve(change.as_bytes()).unwrap();
+    assert_eq!(change.reason, "seen in the ledger");
+    let OperatorAction::Resolve(Resolution::Executed(Some(response))) = change.action else {
+        panic!("{:?}", change.action)
+    };
+    assert_eq!(response.status, Some(StatusCode::CREATED));
+    assert_eq!(response.headers.len(), 1);
+    assert_eq!(response.headers[0].1, "application/json");
+    assert_eq!(response.body, StoredBody::Full { bytes: r#"{"id":1}"#.into(), trailers: Vec::new() });
 
-    let plain = |text: &str| order_to_resolve(text.as_bytes()).unwrap().act;
-    assert_eq!(plain(r#"{"executed": true, "reason": "r"}"#), Act::Resolve(Finding::Executed(None)));
-    assert_eq!(plain(r#"{"executed": false, "reason": "r"}"#), Act::Resolve(Finding::NotExecuted));
-    let Act::Resolve(Finding::Executed(Some(empty))) = plain(r#"{"executed": true, "status": 204, "reason": "r"}"#)
+    let parse_action = |text: &str| parse_resolve(text.as_bytes()).unwrap().action;
+    assert_eq!(
+        parse_action(r#"{"executed": true, "reason": "r"}"#),
+        OperatorAction::Resolve(Resolution::Executed(None))
+    );
+    assert_eq!(parse_action(r#"{"executed": false, "reason": "r"}"#), OperatorAction::Resolve(Resolution::NotExecuted));
+    let OperatorAction::Resolve(Resolution::Executed(Some(empty))) =
+        parse_action(r#"{"executed": true, "status": 204, "reason": "r"}"#)
     else {
-        panic!("no answer")
+        panic!("expected a stored response")
     };
     assert_eq!((empty.status, empty.headers.len()), (Some(StatusCode::NO_CONTENT), 0));
     for (text, force) in [(r#"{"reason": "r"}"#, false), (r#"{"reason": "r", "force": true}"#, true)] {
-        assert_eq!(order_to_release(text.as_bytes()).unwrap().act, Act::Release { force });
+        assert_eq!(parse_release(text.as_bytes()).unwrap().action, OperatorAction::Release { force });
     }
 }

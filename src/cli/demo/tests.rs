@@ -3,15 +3,15 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_show_holds_and_leaves_nothing_behind() {
-    assert!(show(false).await.expect("the show goes on"));
+async fn demo_checks_pass() {
+    assert!(run_demo(false).await.expect("demo runs"));
 }
 
 #[test]
-fn the_folder_goes_when_we_go() {
-    let folder = Folder::create().expect("a folder");
-    let path = folder.path().to_owned();
+fn temp_dir_is_removed_on_drop() {
+    let dir = TempDir::create().expect("a folder");
+    let path = dir.path().to_owned();
     std::fs::write(path.join("x"), "x").expect("written");
-    drop(folder);
+    drop(dir);
     assert!(!path.exists());
 }

@@ -1,67 +1,67 @@
-//! What is said about a request: the same decisions the data plane makes, in its order, told instead of done.
+//! Builds the output of `oncegate explain` by applying the proxy's checks in the same order as the proxy.
 
 use std::{
     fmt::Write,
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use super::request::Described;
+use super::parse_request::ExplainRequest;
 use crate::{
     cli::{
-        naming,
-        output::{counted, duration, size},
+        derive_id,
+        output::{duration, format_size, pluralize},
     },
     config::Settings,
     idempotency::{
         Admission, BypassReason, Caller, Fingerprint, Hex, IdempotencyKey, Policy, RequestHead, RouteName, fingerprint,
         key::KeyError,
-        policy::{Anonymous, BodyForm, InFlight, OnStoreDown, OnUnknown, ScopeRules, ScopeSource, StatusPattern},
-        refusal::{InvalidRequest, Refusal, Unproved},
-        scope::{CallerError, Proof, bearer_token},
+        policy::{Anonymous, BodyFormat, InFlight, OnStoreDown, OnUnknown, ScopeRules, ScopeSource, StatusPattern},
+        rejection::{InvalidRequest, Rejection, TokenRejection},
+        scope::{CallerError, VerifiedIdentity, bearer_token},
     },
-    identity::{self, Jwks, Keys},
+    jwt::{self, JwksSource, KeySet},
     routes::{HostPattern, Route},
 };
 
-/// The whole report.
-pub(super) fn explain(settings: &Settings, request: &Described) -> String {
+/// Returns the report for `request` as text.
+pub(super) fn explain(settings: &Settings, request: &ExplainRequest) -> String {
     let (method, headers) = (&request.method, &request.headers);
     let (route, admission) = settings.routes.admit(method, &request.authority, request.path(), headers);
     let policy = &route.policy;
     let mut report = Report::default();
     report.line("request", format!("{} {}", request.method, request.target));
-    report.line("host", if request.authority.is_empty() { "none given (-H 'Host: …')" } else { &request.authority });
+    report.line("host", if request.authority.is_empty() { "not set (use -H 'Host: …')" } else { &request.authority });
     report.line("route", describe_route(route));
     report.policy(policy);
 
     match admission {
-        Admission::Refuse(refusal) => report.refused(&refusal),
-        _ if overrides_into_required(settings, request) => {
-            report.refused(&Refusal::RequestInvalid(InvalidRequest::MethodOverride));
+        Admission::Reject(rejection) => report.rejected(&rejection),
+        _ if override_evades_required_key(settings, request) => {
+            report.rejected(&Rejection::RequestInvalid(InvalidRequest::MethodOverride));
         }
-        Admission::Bypass(reason) => report.line("protected", format!("no: {}", bypass(reason, policy))),
-        Admission::Watch(judged) => {
-            report.line("shadow", "forwarded as it is, and counted; a route that enforces would say:");
-            match judged {
-                Ok(key) => report.guarded(settings, request, policy, &key),
-                Err(refusal) => report.refused(&refusal),
+        Admission::Bypass(reason) => report.line("protected", format!("no: {}", bypass_reason(reason, policy))),
+        Admission::Shadow(parsed_key) => {
+            report.line("shadow", "forwarded unchanged and counted; the result in enforce mode would be:");
+            match parsed_key {
+                Ok(key) => report.protected(settings, request, policy, &key),
+                Err(rejection) => report.rejected(&rejection),
             }
         }
-        Admission::Guard(key) => report.guarded(settings, request, policy, &key),
+        Admission::Protect(key) => report.protected(settings, request, policy, &key),
     }
     report.0
 }
 
-/// Whether a method-override field leads to another route, which requires a key (CONTRACT §8).
-fn overrides_into_required(settings: &Settings, request: &Described) -> bool {
+/// Returns whether a method-override header would select a different route that requires a key.
+fn override_evades_required_key(settings: &Settings, request: &ExplainRequest) -> bool {
     fingerprint::overriding_methods(&request.headers).any(|overridden| {
-        settings.routes.is_walked_around(&request.method, &request.authority, request.path(), &overridden)
+        settings.routes.override_bypasses_key(&request.method, &request.authority, request.path(), &overridden)
     })
 }
 
 fn describe_route(route: &Route) -> String {
     if &*route.name.0 == RouteName::DEFAULTS {
-        return "none of the [[route]]s matches: [defaults] decides".to_owned();
+        return "no [[route]] matches, using [defaults]".to_owned();
     }
     let host = route.matcher.host.as_ref().map(HostPattern::to_string).unwrap_or_default();
     format!("{} ({host}{})", route.name.0, route.matcher.path)
@@ -72,13 +72,13 @@ struct Report(String);
 
 impl Report {
     fn line(&mut self, label: &str, text: impl AsRef<str>) {
-        // Paths and hosts come from whoever asks; controls would steer the terminal of whoever reads.
+        // Paths and hosts are untrusted. Replace control characters to prevent terminal escape injection.
         let text: String = text.as_ref().chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect();
         let _ = writeln!(self.0, "{label:<12} {text}");
     }
 
     fn policy(&mut self, policy: &Policy) {
-        let mode = policy.mode.word();
+        let mode = policy.mode.as_str();
         let key = &policy.key;
         let required = if key.required { "required" } else { "optional" };
         self.line("policy", format!("mode {mode}, methods {}", list(&policy.methods)));
@@ -86,7 +86,7 @@ impl Report {
         self.line("", format!("scope {}, anonymous {}", sources(&policy.scope), anonymous(policy.scope.anonymous)));
         let in_flight = match policy.in_flight {
             InFlight::Reject => "reject".to_owned(),
-            InFlight::Wait { at_most } => format!("wait {}", duration(at_most)),
+            InFlight::Wait { timeout } => format!("wait {}", duration(timeout)),
         };
         let (unknown, probe) = match &policy.unknown {
             OnUnknown::Hold => ("hold", None),
@@ -104,36 +104,41 @@ impl Report {
             self.line("", format!("not_executed {not_executed}, settle {}", duration(plan.settle)));
         }
         self.line("", format!("lease {}, retention {}", duration(policy.lease), duration(policy.retention)));
-        let (request, response) = (size(policy.max_request_body), size(policy.max_response_body));
+        let (request, response) = (format_size(policy.max_request_body), format_size(policy.max_response_body));
         self.line("", format!("max_request_body {request}, max_response_body {response}"));
-        if let Some(question) = &policy.replay.authorize {
-            self.line("", format!("replay.authorize {question}"));
+        if let Some(authorize) = &policy.replay.authorize {
+            self.line("", format!("replay.authorize {authorize}"));
         }
         if policy.max_executions > 0 {
             self.line("", format!("max_executions {}", policy.max_executions));
         }
     }
 
-    fn guarded(&mut self, settings: &Settings, request: &Described, policy: &Policy, key: &IdempotencyKey) {
-        let (proof, how) = match prove(settings, policy, request) {
-            Ok(proved) => proved,
-            Err(refusal) => return self.refused(&refusal),
+    fn protected(&mut self, settings: &Settings, request: &ExplainRequest, policy: &Policy, key: &IdempotencyKey) {
+        let (credentials, token_note) = match authenticate(settings, policy, request) {
+            Ok(authenticated) => authenticated,
+            Err(rejection) => return self.rejected(&rejection),
         };
-        let (caller, cells) = match naming::name(settings, policy, &request.headers, &proof, key) {
-            Ok(named) => named,
-            Err(CallerError::Unproved) => return self.refused(&Refusal::CallerUnproved(Unproved::NoClaim)),
-            Err(CallerError::Unknown) => return self.refused(&Refusal::CallerUnknown),
-            Err(CallerError::Twice) => return self.refused(&Refusal::RequestInvalid(InvalidRequest::CallerTwice)),
-        };
+        let (caller, record_ids) =
+            match derive_id::caller_and_ids(settings, policy, &request.headers, &credentials, key) {
+                Ok(derived) => derived,
+                Err(CallerError::Unverified) => {
+                    return self.rejected(&Rejection::CallerUnverified(TokenRejection::MissingClaim));
+                }
+                Err(CallerError::Unknown) => return self.rejected(&Rejection::CallerUnknown),
+                Err(CallerError::DuplicateCredential) => {
+                    return self.rejected(&Rejection::RequestInvalid(InvalidRequest::DuplicateCredential));
+                }
+            };
         let length = u64::try_from(request.body.len()).unwrap_or(u64::MAX);
         if length > policy.max_request_body {
-            return self.refused(&Refusal::RequestTooLarge { limit: policy.max_request_body });
+            return self.rejected(&Rejection::RequestTooLarge { limit: policy.max_request_body });
         }
-        let bytes = counted(key.as_str().len(), "byte");
+        let bytes = pluralize(key.as_str().len(), "byte");
         self.line("protected", format!("yes: {} carries a key of {bytes}", policy.key.header));
-        self.line("caller", name_caller(&policy.scope, &caller, request, &proof));
-        if !how.is_empty() {
-            self.line("", how);
+        self.line("caller", describe_caller(&policy.scope, &caller, request, &credentials));
+        if !token_note.is_empty() {
+            self.line("", token_note);
         }
         let head = RequestHead {
             method: &request.method,
@@ -141,160 +146,183 @@ impl Report {
             target: &request.target,
             headers: &request.headers,
         };
-        let fingerprint = Fingerprint::of(&policy.fingerprint, &head, &request.body);
-        let keys = naming::keys(settings);
-        for (place, key) in keys.iter().enumerate() {
-            let label = if place == 0 { "fingerprint" } else { "" };
-            self.line(label, format!("{}{}", Hex(&fingerprint.under(key).0), by_key(place, keys.len())));
+        let fingerprint = Fingerprint::compute(&policy.fingerprint, &head, &request.body);
+        let keys = derive_id::naming_keys(settings);
+        for (index, key) in keys.iter().enumerate() {
+            let label = if index == 0 { "fingerprint" } else { "" };
+            self.line(label, format!("{}{}", Hex(&fingerprint.keyed(key).0), encryption_key_note(index, keys.len())));
         }
-        self.line("", format!("over {}", covered(policy, request)));
-        for (place, cell) in cells.iter().enumerate() {
-            let label = if place == 0 { "cell" } else { "" };
-            self.line(label, format!("{cell}{}", by_key(place, cells.len())));
+        self.line("", format!("covers {}", fingerprint_inputs(policy, request)));
+        for (index, record_id) in record_ids.iter().enumerate() {
+            let label = if index == 0 { "record ID" } else { "" };
+            self.line(label, format!("{record_id}{}", encryption_key_note(index, record_ids.len())));
         }
-        if cells.len() > 1 {
-            self.line("", "the one by the key that the store goes by: the gate knows, and `keys --key` asks it");
+        if record_ids.len() > 1 {
+            self.line(
+                "",
+                "the ID depends on the store's active encryption key; `oncegate keys show --key` tries each one",
+            );
         }
     }
 
-    fn refused(&mut self, refusal: &Refusal) {
-        let status = if matches!(refusal, Refusal::RequestTooLarge { .. }) {
+    fn rejected(&mut self, rejection: &Rejection) {
+        let status = if matches!(rejection, Rejection::RequestTooLarge { .. }) {
             413
-        } else if matches!(refusal, Refusal::CallerUnproved(_)) {
+        } else if matches!(rejection, Rejection::CallerUnverified(_)) {
             401
-        } else if matches!(refusal, Refusal::IdentityUnavailable) {
+        } else if matches!(rejection, Rejection::IdentityUnavailable) {
             503
         } else {
             400
         };
-        self.line("protected", format!("refused: {status} {} ({})", refusal.label(), why(refusal)));
+        self.line("protected", format!("rejected: {status} {} ({})", rejection.label(), rejection_reason(rejection)));
     }
 }
 
-/// By which of several keys something is named.
-fn by_key(place: usize, of: usize) -> String {
-    if of > 1 { format!(" (by number {} of store.encryption_key)", place + 1) } else { String::new() }
+/// Returns a suffix identifying the encryption key, or an empty string if there is only one.
+fn encryption_key_note(index: usize, key_count: usize) -> String {
+    if key_count > 1 { format!(" (with entry {} of store.encryption_key)", index + 1) } else { String::new() }
 }
 
-/// The refusals that can be told from a request alone, in words.
-fn why(refusal: &Refusal) -> String {
-    match refusal {
-        Refusal::KeyMissing => "the route has key.required = true, and there is no key".to_owned(),
-        Refusal::KeyInvalid(error) => match error {
-            KeyError::Twice => "the key header is there twice".to_owned(),
-            KeyError::Malformed => "the key header is a list, has parameters or broken quotes".to_owned(),
+/// Explains a rejection. Those that depend on runtime state cannot occur here and fall back to their label.
+fn rejection_reason(rejection: &Rejection) -> String {
+    match rejection {
+        Rejection::KeyMissing => "the route has key.required = true, but the request has no key".to_owned(),
+        Rejection::KeyInvalid(error) => match error {
+            KeyError::DuplicateHeader => "the key header appears more than once".to_owned(),
+            KeyError::Malformed => "the key header contains a list, parameters or invalid quoting".to_owned(),
             KeyError::Empty => "the key is empty".to_owned(),
-            KeyError::TooLong { limit } => format!("the key is longer than {}", counted(*limit, "byte")),
+            KeyError::TooLong { limit } => format!("the key is longer than {}", pluralize(*limit, "byte")),
             KeyError::Charset => "the key has bytes that are not printable ASCII".to_owned(),
             KeyError::Pattern => "the key does not match key.pattern".to_owned(),
         },
-        Refusal::CallerUnknown => "none of the scope sources names the caller; see scope and anonymous".to_owned(),
-        Refusal::RequestInvalid(invalid) => match invalid {
-            InvalidRequest::HopByHopAbuse => "Connection names a field that must arrive".to_owned(),
-            InvalidRequest::CallerTwice => "a scope source is there twice".to_owned(),
-            InvalidRequest::MethodOverride => "a method override asks for a method that requires a key".to_owned(),
-            InvalidRequest::Grpc => "gRPC cannot be protected, and a key is required".to_owned(),
-            InvalidRequest::BodyBroken => "the body is broken".to_owned(),
-            InvalidRequest::Http(what) => (*what).to_owned(),
+        Rejection::CallerUnknown => {
+            "no scope source identifies the caller; check the scope and anonymous settings".to_owned()
+        }
+        Rejection::RequestInvalid(invalid) => match invalid {
+            InvalidRequest::HopByHopAbuse => {
+                "the Connection header lists a header that must reach the upstream".to_owned()
+            }
+            InvalidRequest::DuplicateCredential => "a scope source appears more than once".to_owned(),
+            InvalidRequest::MethodOverride => {
+                "a method-override header selects a method that requires a key".to_owned()
+            }
+            InvalidRequest::Grpc => "the route requires a key, but gRPC requests cannot be protected".to_owned(),
+            InvalidRequest::BodyBroken => "the body is incomplete or malformed".to_owned(),
+            InvalidRequest::Http(message) => (*message).to_owned(),
         },
-        Refusal::CallerUnproved(why) => match why {
-            Unproved::NoToken => "there is no Bearer token, and the scope asks for one".to_owned(),
-            Unproved::Rejected(why) => format!("the token is not to be believed: {why}"),
-            Unproved::NoClaim => "the token does not have the claim as a text or a whole number".to_owned(),
+        Rejection::CallerUnverified(reason) => match reason {
+            TokenRejection::Missing => "the scope requires a Bearer token, but the request has none".to_owned(),
+            TokenRejection::Invalid(reason) => format!("the token is invalid: {reason}"),
+            TokenRejection::MissingClaim => {
+                "the token's scope claim is missing or is not a string or integer".to_owned()
+            }
         },
-        Refusal::IdentityUnavailable => "the keys that tokens are verified with cannot be had".to_owned(),
-        Refusal::RequestTooLarge { limit } => format!("the body is larger than max_request_body = {}", size(*limit)),
-        Refusal::CallerChanged
-        | Refusal::RequestTimeout
-        | Refusal::KeyReused
-        | Refusal::InProgress { .. }
-        | Refusal::OutcomeUnknown { .. }
-        | Refusal::AnswerNotKept { .. }
-        | Refusal::StoreUnavailable
-        | Refusal::Overloaded(_)
-        | Refusal::Draining => refusal.label().to_owned(),
+        Rejection::IdentityUnavailable => "cannot load the JWT signing keys".to_owned(),
+        Rejection::RequestTooLarge { limit } => {
+            format!("the body is larger than max_request_body = {}", format_size(*limit))
+        }
+        Rejection::CallerChanged
+        | Rejection::RequestTimeout
+        | Rejection::KeyReused
+        | Rejection::InProgress { .. }
+        | Rejection::OutcomeUnknown { .. }
+        | Rejection::ResponseNotStored { .. }
+        | Rejection::StoreUnavailable
+        | Rejection::Overloaded(_)
+        | Rejection::Draining => rejection.label().to_owned(),
     }
 }
 
-fn bypass(reason: BypassReason, policy: &Policy) -> String {
+fn bypass_reason(reason: BypassReason, policy: &Policy) -> String {
     match reason {
         BypassReason::Off => "mode = \"off\"".to_owned(),
         BypassReason::Method => format!("the method is not one of {}", list(&policy.methods)),
-        BypassReason::Preflight => "a CORS preflight always passes".to_owned(),
+        BypassReason::Preflight => "CORS preflight requests are always forwarded".to_owned(),
         BypassReason::Grpc => "gRPC is never protected".to_owned(),
-        BypassReason::NoKey => format!("it carries no {}, and none is required", policy.key.header),
+        BypassReason::NoKey => format!("the request has no {} header, and the key is optional", policy.key.header),
     }
 }
 
-/// What is proved of the request, and how that came about; empty where nothing had to be. Nothing is fetched: with keys
-/// at a URL the token is taken at its word, and that is said.
-fn prove(settings: &Settings, policy: &Policy, request: &Described) -> Result<(Proof, &'static str), Refusal> {
+/// Returns the request's credentials and a note on whether its JWT was verified (empty if the scope uses none). A JWKS
+/// URL is never fetched, so in that case the token is only decoded.
+fn authenticate(
+    settings: &Settings,
+    policy: &Policy,
+    request: &ExplainRequest,
+) -> Result<(VerifiedIdentity, &'static str), Rejection> {
     let certificate = request.certificate.clone();
-    if !policy.scope.want_a_token() {
-        return Ok((Proof { token: None, certificate }, ""));
+    if !policy.scope.requires_jwt() {
+        return Ok((VerifiedIdentity { token: None, certificate }, ""));
     }
     let token = match bearer_token(&request.headers) {
         Ok(Some(token)) => token,
-        Ok(None) => return Err(Refusal::CallerUnproved(Unproved::NoToken)),
-        Err(_) => return Err(Refusal::RequestInvalid(InvalidRequest::CallerTwice)),
+        Ok(None) => return Err(Rejection::CallerUnverified(TokenRejection::Missing)),
+        Err(_) => return Err(Rejection::RequestInvalid(InvalidRequest::DuplicateCredential)),
     };
-    let (verdict, how) = match settings.identity.as_ref().map(|identity| (&identity.jwks, &identity.rules)) {
-        Some((Jwks::File(path), rules)) => {
-            let text = std::fs::read(path).map_err(|_| Refusal::IdentityUnavailable)?;
-            let keys = Keys::parse(&text).map_err(|_| Refusal::IdentityUnavailable)?;
+    let (claims, token_note) = match settings.jwt.as_ref().map(|identity| (&identity.jwks, &identity.rules)) {
+        Some((JwksSource::File(path), rules)) => {
+            let text = std::fs::read(path).map_err(|_| Rejection::IdentityUnavailable)?;
+            let keys = KeySet::parse(&text).map_err(|_| Rejection::IdentityUnavailable)?;
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-            (identity::verify(token, &keys, rules, now), "the token is verified")
+            (jwt::verify(token, &keys, rules, now), "the token is verified")
         }
-        Some((Jwks::Url(_), _)) => {
-            (identity::claimed(token), "the token was NOT verified: its keys are at a URL, and nothing is fetched here")
-        }
-        None => return Err(Refusal::IdentityUnavailable),
+        Some((JwksSource::Url(_), _)) => (
+            jwt::unverified_claims(token),
+            "the token was NOT verified: `explain` does not fetch keys from a jwt.jwks URL",
+        ),
+        None => return Err(Rejection::IdentityUnavailable),
     };
-    let rejected = |why: identity::Rejection| Refusal::CallerUnproved(Unproved::Rejected(why.words()));
-    Ok((Proof { token: Some(verdict.map_err(rejected)?), certificate }, how))
+    let rejected = |reason: jwt::TokenError| Rejection::CallerUnverified(TokenRejection::Invalid(reason.description()));
+    Ok((VerifiedIdentity { token: Some(claims.map_err(rejected)?), certificate }, token_note))
 }
 
-/// By what the caller is named; never its credential.
-fn name_caller(rules: &ScopeRules, caller: &Caller, request: &Described, proof: &Proof) -> String {
+/// Describes which scope sources identify the caller, without revealing their values.
+fn describe_caller(
+    rules: &ScopeRules,
+    caller: &Caller,
+    request: &ExplainRequest,
+    credentials: &VerifiedIdentity,
+) -> String {
     if rules.sources.is_empty() {
-        return "everyone is one caller (scope = [])".to_owned();
+        return "all requests count as one caller (scope = [])".to_owned();
     }
-    // A source is there if it alone names a caller.
+    // A source is present if it can identify a caller on its own.
     let present: Vec<String> = rules
         .sources
         .iter()
         .filter(|source| {
             let alone = ScopeRules { sources: vec![(*source).clone()], anonymous: Anonymous::Reject };
-            Caller::of(&alone, &request.headers, proof).is_ok()
+            Caller::identify(&alone, &request.headers, credentials).is_ok()
         })
         .map(ToString::to_string)
         .collect();
     if present.is_empty() {
-        return "anonymous: all callers without a credential are one (anonymous = \"share\")".to_owned();
+        return "anonymous: requests without credentials count as one caller (anonymous = \"share\")".to_owned();
     }
-    let jwt = if caller.is_by_unverified_jwt() { ", a JWT: by its iss and sub, unverified" } else { "" };
-    let read =
-        if present.contains(&ScopeSource::ClientCert.to_string()) { ", a certificate: read, not verified" } else { "" };
-    format!("by {}{jwt}{read}", present.join(" and "))
+    let jwt = if caller.uses_unverified_jwt() { ", using the iss and sub of an unverified JWT" } else { "" };
+    let certificate_note =
+        if present.contains(&ScopeSource::ClientCert.to_string()) { ", certificate not verified" } else { "" };
+    format!("identified by {}{jwt}{certificate_note}", present.join(" and "))
 }
 
-fn covered(policy: &Policy, request: &Described) -> String {
+fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
     let rules = &policy.fingerprint;
     let mut parts = vec!["method, host, path and query, Content-Type, Content-Encoding".to_owned()];
     if !rules.headers.is_empty() {
         parts.push(list(&rules.headers));
     }
-    let bytes = counted(request.body.len(), "byte");
+    let bytes = pluralize(request.body.len(), "byte");
     let ignored = match rules.ignore.len() {
         0 => String::new(),
         _ => format!(" without {}", list(&rules.ignore)),
     };
     parts.push(match rules.body {
-        BodyForm::Raw => format!("body ({bytes}, raw)"),
-        BodyForm::Json => format!("body ({bytes}, as json{ignored}; raw if it is none)"),
-        BodyForm::Form => format!("body ({bytes}, as form{ignored}; raw if it is none)"),
-        BodyForm::Multipart => format!("body ({bytes}, as multipart; raw if it is none)"),
-        BodyForm::None => "not the body".to_owned(),
+        BodyFormat::Raw => format!("body ({bytes}, raw)"),
+        BodyFormat::Json => format!("body ({bytes}, as json{ignored}; raw if parsing fails)"),
+        BodyFormat::Form => format!("body ({bytes}, as form{ignored}; raw if parsing fails)"),
+        BodyFormat::Multipart => format!("body ({bytes}, as multipart; raw if parsing fails)"),
+        BodyFormat::None => "not the body".to_owned(),
     });
     parts.join(", ")
 }

@@ -2,14 +2,14 @@
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpListener,
+    net::{TcpListener, TcpSocket},
 };
 
 use super::*;
-use crate::cli::ask::reachable;
+use crate::cli::admin_http::connect_address;
 
-/// Answers one connection with `bytes`, then closes it.
-async fn someone(bytes: &'static [u8]) -> String {
+/// Starts a server that writes `bytes` to its first connection and closes it. Returns the address.
+async fn serve_once(bytes: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("an address").to_string();
     tokio::spawn(async move {
@@ -23,41 +23,42 @@ async fn someone(bytes: &'static [u8]) -> String {
 
 #[tokio::test]
 async fn only_200_is_healthy() {
-    let address = someone(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n").await;
-    assert_eq!(ask(&address, "/livez").await, Verdict::Healthy("ok\n".to_owned()));
-    let address = someone(b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n{\"ready\":false}\n").await;
-    let verdict = ask(&address, "/readyz").await;
-    assert_eq!(verdict, Verdict::Unhealthy("503 Service Unavailable {\"ready\":false}".to_owned()));
+    let address = serve_once(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n").await;
+    assert_eq!(probe(&address, "/livez").await, Health::Healthy("ok\n".to_owned()));
+    let address = serve_once(b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n{\"ready\":false}\n").await;
+    let health = probe(&address, "/readyz").await;
+    assert_eq!(health, Health::Unhealthy("503 Service Unavailable {\"ready\":false}".to_owned()));
 }
 
 #[tokio::test]
-async fn garbage_and_silence_are_not_healthy_and_an_empty_port_is_nobody() {
+async fn invalid_response_is_unhealthy_and_closed_port_is_unreachable() {
     for bytes in [&b"SSH-2.0-hello\r\n"[..], b""] {
-        let address = someone(bytes).await;
-        assert!(matches!(ask(&address, "/livez").await, Verdict::Unhealthy(_)));
+        let address = serve_once(bytes).await;
+        assert!(matches!(probe(&address, "/livez").await, Health::Unhealthy(_)));
     }
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("an address").to_string();
-    drop(listener);
-    assert!(matches!(ask(&address, "/livez").await, Verdict::Nobody(_)));
+    // Bound but not listening: connections are refused, and no other test can take the port.
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+    let address = socket.local_addr().expect("an address").to_string();
+    assert!(matches!(probe(&address, "/livez").await, Health::Unreachable(_)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_accepts_and_never_answers_is_not_healthy() {
+async fn response_timeout_is_unhealthy() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("an address").to_string();
-    assert_eq!(ask(&address, "/livez").await, Verdict::Unhealthy("no answer in time".to_owned()));
+    assert_eq!(probe(&address, "/livez").await, Health::Unhealthy("response timed out".to_owned()));
     drop(listener);
 }
 
 #[test]
-fn a_wildcard_listener_is_asked_at_its_loopback() {
-    for (listen, ask) in [
+fn wildcard_address_maps_to_loopback() {
+    for (listen, expected) in [
         ("0.0.0.0:9180", "127.0.0.1:9180"),
         ("[::]:9180", "[::1]:9180"),
         ("10.1.2.3:80", "10.1.2.3:80"),
         ("admin.local:80", "admin.local:80"),
     ] {
-        assert_eq!(reachable(listen), ask);
+        assert_eq!(connect_address(listen), expected);
     }
 }

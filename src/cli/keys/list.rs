@@ -1,38 +1,38 @@
-//! `oncegate keys list`: page after page, until there is no more or enough was seen.
+//! `oncegate keys list`: pages through `GET /records` and prints the results.
 
 use std::{collections::HashSet, fmt::Write};
 
 use http::Method;
 use serde_json::{Value, json};
 
-use super::{Exit, Failure, Format, Gate};
+use super::{AdminArgs, CliError, Exit, Format};
 use crate::cli::output;
 
-/// Records asked for at one time: as many as a gate gives out.
-const PAGE: usize = 500;
+/// The largest page that the admin API allows.
+const PAGE_SIZE: usize = 500;
 
-/// List records, without keys, callers and answers
+/// List records
 ///
-/// A record is as everyone reads it now: a claim whose gate died is unknown once its lease is over. The order is that
-/// of the store, and means nothing.
+/// Records are listed in no particular order. A claim whose lease has expired, for example after a crash, is listed as
+/// unknown.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
-    gate: Gate,
+    connection: AdminArgs,
 
-    /// Only records in this state: unknown, claimed, completed or unreadable
+    /// Only list records in this state
     #[arg(long, value_name = "STATE")]
     state: Option<State>,
 
-    /// Only records of this route
+    /// Only list records for this route
     #[arg(long, value_name = "NAME")]
     route: Option<String>,
 
-    /// Stop after so many
+    /// Maximum number of records to list
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
 
-    /// How to print them
+    /// Output format
     #[arg(long, value_enum, default_value = "text")]
     format: Format,
 }
@@ -46,7 +46,7 @@ enum State {
 }
 
 impl State {
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
             Self::Claimed => "claimed",
@@ -56,17 +56,17 @@ impl State {
     }
 }
 
-pub(super) fn execute(args: &Args) -> Result<Exit, Failure> {
-    let gate = args.gate.find(false)?;
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    let client = args.connection.client(false)?;
     let limit = args.limit.unwrap_or(usize::MAX);
-    let mut shown = HashSet::new();
+    let mut seen_ids = HashSet::new();
     let mut records = Vec::new();
     let mut cursor = String::new();
-    let more = loop {
+    let truncated = loop {
         let mut query = form_urlencoded::Serializer::new(String::new());
-        query.append_pair("limit", &PAGE.to_string());
+        query.append_pair("limit", &PAGE_SIZE.to_string());
         if let Some(state) = args.state {
-            query.append_pair("state", state.word());
+            query.append_pair("state", state.as_str());
         }
         if let Some(route) = &args.route {
             query.append_pair("route", route);
@@ -74,22 +74,22 @@ pub(super) fn execute(args: &Args) -> Result<Exit, Failure> {
         if !cursor.is_empty() {
             query.append_pair("cursor", &cursor);
         }
-        let mut page = gate.ask(Method::GET, &format!("/records?{}", query.finish()), None)?;
+        let mut page = client.request(Method::GET, &format!("/records?{}", query.finish()), None)?;
         let Value::Array(found) = page["records"].take() else {
-            return Err(Failure::new(Exit::Unavailable, "the answer is not a gate's"));
+            return Err(CliError::new(Exit::Unavailable, "unexpected response; is this the oncegate admin API?"));
         };
-        // A Redis that is just being reorganized may show a cell twice.
-        let mut fresh: Vec<Value> =
-            found.into_iter().filter(|record| shown.insert(word(record, "cell").to_owned())).collect();
-        let too_many = records.len().saturating_add(fresh.len()) > limit;
-        fresh.truncate(limit - records.len());
-        if args.format == Format::Text && !fresh.is_empty() {
-            let printed = output::print(&table(&fresh, records.is_empty()));
+        // A Redis scan can return a record twice during rehashing or resharding.
+        let mut new_records: Vec<Value> =
+            found.into_iter().filter(|record| seen_ids.insert(string_member(record, "id").to_owned())).collect();
+        let too_many = records.len().saturating_add(new_records.len()) > limit;
+        new_records.truncate(limit - records.len());
+        if args.format == Format::Text && !new_records.is_empty() {
+            let printed = output::print(&table(&new_records, records.is_empty()));
             if printed != Exit::Ok {
                 return Ok(printed);
             }
         }
-        records.extend(fresh);
+        records.extend(new_records);
         match page["cursor"].as_str() {
             None => break too_many,
             Some(_) if records.len() >= limit => break true,
@@ -101,32 +101,38 @@ pub(super) fn execute(args: &Args) -> Result<Exit, Failure> {
         Format::Text => Exit::Ok,
     };
     if args.format == Format::Text && records.is_empty() {
-        output::complain("no records\n");
+        output::print_stderr("no records\n");
     }
-    if more {
-        output::complain(&format!("there may be more than {limit}: see --limit\n"));
+    if truncated {
+        output::print_stderr(&format!("there may be more than {limit} records; raise --limit to see them\n"));
     }
     Ok(printed)
 }
 
-/// Lines of a table, which is begun only once.
-fn table(records: &[Value], with_head: bool) -> String {
+/// Formats one page of records as table rows.
+fn table(records: &[Value], with_header: bool) -> String {
     let mut lines = String::new();
-    let mut line = |cells: [&str; 5]| {
-        let [cell, state, since, route, note] = cells;
-        let text = format!("{cell:<64}  {state:<10}  {since:<24}  {route:<20}  {note}");
+    let mut line = |columns: [&str; 5]| {
+        let [record_id, state, since, route, note] = columns;
+        let text = format!("{record_id:<64}  {state:<10}  {since:<24}  {route:<20}  {note}");
         let _ = writeln!(lines, "{}", text.trim_end());
     };
-    if with_head {
-        line(["CELL", "STATE", "SINCE", "ROUTE", "WHY"]);
+    if with_header {
+        line(["RECORD_ID", "STATE", "SINCE", "ROUTE", "REASON"]);
     }
     for record in records {
-        let note = ["doubt", "problem"].iter().find_map(|name| record[*name].as_str()).unwrap_or_default();
-        line([word(record, "cell"), word(record, "state"), word(record, "since"), word(record, "route"), note]);
+        let note = ["unknown_reason", "problem"].iter().find_map(|name| record[*name].as_str()).unwrap_or_default();
+        line([
+            string_member(record, "id"),
+            string_member(record, "state"),
+            string_member(record, "since"),
+            string_member(record, "route"),
+            note,
+        ]);
     }
     lines
 }
 
-fn word<'a>(record: &'a Value, name: &str) -> &'a str {
+fn string_member<'a>(record: &'a Value, name: &str) -> &'a str {
     record[name].as_str().unwrap_or("-")
 }

@@ -1,4 +1,4 @@
-//! Tests of `cli::keys`: how cells are named by key and caller is tested with a gate, in `tests/it/keys.rs`.
+//! Tests for argument parsing in `oncegate keys`.
 
 use clap::Parser;
 
@@ -9,18 +9,18 @@ fn parses(arguments: &[&str]) -> bool {
 }
 
 #[test]
-fn a_cell_is_named_in_one_way() {
-    let cell = "0".repeat(64);
-    assert!(parses(&["show", &cell]));
+fn show_requires_either_record_id_or_key() {
+    let record_id = "0".repeat(64);
+    assert!(parses(&["show", &record_id]));
     assert!(parses(&["show", "--key", "k", "--caller", "Authorization: Bearer a", "--route", "r"]));
     assert!(!parses(&["show"]));
-    assert!(!parses(&["show", &cell, "--key", "k"]));
+    assert!(!parses(&["show", &record_id, "--key", "k"]));
 }
 
 #[test]
-fn a_verdict_is_one_of_two_and_has_a_reason() {
-    let cell = "0".repeat(64);
-    let resolve = |rest: &[&str]| parses(&[&["resolve", cell.as_str()], rest].concat());
+fn resolve_requires_one_outcome_and_a_reason() {
+    let record_id = "0".repeat(64);
+    let resolve = |rest: &[&str]| parses(&[&["resolve", record_id.as_str()], rest].concat());
     assert!(resolve(&["--executed", "--reason", "r"]));
     assert!(resolve(&["--executed", "--status", "201", "--body", "x", "--content-type", "a/b", "--reason", "r"]));
     assert!(resolve(&["--not-executed", "--reason", "r"]));

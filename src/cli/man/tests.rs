@@ -3,8 +3,8 @@
 use super::*;
 
 #[test]
-fn the_manual_page_has_every_command_and_option() {
-    let page = page().expect("writing to memory does not fail");
+fn man_page_lists_all_commands_and_options() {
+    let page = render_page().expect("writing to memory does not fail");
     fn check(page: &str, command: &clap::Command, path: &str) {
         for sub in command.get_subcommands() {
             let path = format!("{path} {}", sub.get_name().to_uppercase());
@@ -21,11 +21,11 @@ fn the_manual_page_has_every_command_and_option() {
 }
 
 #[test]
-fn the_manual_page_is_read_by_a_roff_that_knows_ascii_only() {
-    let page = page().expect("writing to memory does not fail");
-    let foreign: Vec<char> = page.chars().filter(|character| !character.is_ascii()).collect();
-    assert!(foreign.is_empty(), "{foreign:?}");
-    assert_eq!(in_ascii("${file:…} é"), "${file:\\[u2026]} \\[u00E9]");
-    // What is written as a character in the help text is still there.
+fn man_page_is_ascii() {
+    let page = render_page().expect("writing to memory does not fail");
+    let non_ascii: Vec<char> = page.chars().filter(|character| !character.is_ascii()).collect();
+    assert!(non_ascii.is_empty(), "{non_ascii:?}");
+    assert_eq!(escape_non_ascii("${file:…} é"), "${file:\\[u2026]} \\[u00E9]");
+    // The ellipsis in the help text must be escaped, not dropped.
     assert!(page.contains("\\[u2026]"));
 }

@@ -1,4 +1,4 @@
-//! Tests of `config::interpolate`.
+//! Tests for `${…}` expansion.
 
 use std::io::Write;
 
@@ -12,27 +12,27 @@ fn expand_with(text: &str, base_dir: &Path) -> Result<String, (String, String)> 
         "DOLLAR" => Some("${A}".to_owned()),
         _ => None,
     };
-    let values = Values { env: &env, base_dir };
-    expand(text, &values).map(|expanded| expanded.text).map_err(|(place, complaint)| (place, complaint.message))
+    let context = Context { env: &env, base_dir };
+    expand(text, &context).map(|expanded| expanded.text).map_err(|(expression, error)| (expression, error.message))
 }
 
 fn expanded(text: &str) -> String {
     expand_with(text, Path::new("/nowhere")).unwrap()
 }
 
-fn refused(text: &str) -> (String, String) {
+fn expand_error(text: &str) -> (String, String) {
     expand_with(text, Path::new("/nowhere")).unwrap_err()
 }
 
 #[test]
-fn variables_are_filled_in_wherever_they_stand() {
+fn expands_variables_at_any_position() {
     assert_eq!(expanded("${A}"), "one");
     assert_eq!(expanded("a ${A}${_B2} b ${A}"), "a onetwo b one");
     assert_eq!(expanded("${EMPTY}|"), "|");
 }
 
 #[test]
-fn a_default_stands_in_for_what_is_unset_or_empty() {
+fn default_replaces_unset_or_empty_variable() {
     assert_eq!(expanded("${NONE:-x:y-z}"), "x:y-z");
     assert_eq!(expanded("${NONE:-}"), "");
     assert_eq!(expanded("${EMPTY:-x}"), "x");
@@ -40,7 +40,7 @@ fn a_default_stands_in_for_what_is_unset_or_empty() {
 }
 
 #[test]
-fn a_dollar_sign_is_one_unless_a_brace_follows() {
+fn lone_and_escaped_dollar_signs_are_literal() {
     assert_eq!(expanded("^[a-z]+$"), "^[a-z]+$");
     assert_eq!(expanded("$A $$ {A}"), "$A $$ {A}");
     assert_eq!(expanded("$${A}"), "${A}");
@@ -49,24 +49,24 @@ fn a_dollar_sign_is_one_unless_a_brace_follows() {
 }
 
 #[test]
-fn what_is_filled_in_is_not_looked_at_again() {
+fn expansion_is_not_recursive() {
     assert_eq!(expanded("${DOLLAR}"), "${A}");
 }
 
 #[test]
-fn what_cannot_be_filled_in_is_named() {
+fn error_identifies_failing_expression() {
     let unset = |name: &str| format!("the environment variable `{name}` is not set");
-    assert_eq!(refused("${A} ${NONE}"), ("${NONE}".to_owned(), unset("NONE")));
-    assert_eq!(refused("x ${A"), ("${A".to_owned(), "`${` has no closing brace".to_owned()));
+    assert_eq!(expand_error("${A} ${NONE}"), ("${NONE}".to_owned(), unset("NONE")));
+    assert_eq!(expand_error("x ${A"), ("${A".to_owned(), "`${` has no closing brace".to_owned()));
     for name in ["", " A", "1A", "A B", "A-B", "A:B", "é"] {
-        let place = format!("${{{name}}}");
-        assert_eq!(refused(&place), (place, format!("`{name}` is not the name of a variable")));
+        let expression = format!("${{{name}}}");
+        assert_eq!(expand_error(&expression), (expression, format!("`{name}` is not a valid variable name")));
     }
-    assert_eq!(refused("${A:-${B}}").1, "the default of `A` cannot itself hold `${`");
+    assert_eq!(expand_error("${A:-${B}}").1, "the default value of `A` cannot contain `${`");
 }
 
 #[test]
-fn files_are_read_without_the_newline_at_their_end() {
+fn file_reference_strips_trailing_newline() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, content: &[u8]| {
         std::fs::File::create(dir.path().join(name)).unwrap().write_all(content).unwrap();
@@ -81,25 +81,25 @@ fn files_are_read_without_the_newline_at_their_end() {
 }
 
 #[test]
-fn a_file_that_is_no_secret_is_refused() {
+fn rejects_missing_large_and_binary_files() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("bytes"), b"\xff\xfe").unwrap();
     std::fs::write(dir.path().join("large"), vec![b'a'; 65_537]).unwrap();
-    let why = |name: &str| {
+    let error_for = |name: &str| {
         let (_, message) = expand_with(&format!("${{file:{name}}}"), dir.path()).unwrap_err();
         message.replace(&format!("{}/", dir.path().display()), "")
     };
-    assert_eq!(why("bytes"), "cannot read the file bytes: it is not UTF-8");
-    assert_eq!(why("large"), "cannot read the file large: it is larger than 64 KiB");
-    assert_eq!(why("absent"), "cannot read the file absent: No such file or directory (os error 2)");
-    assert_eq!(why("/dev/zero"), "cannot read the file /dev/zero: it is larger than 64 KiB");
-    assert_eq!(refused("${file:}").1, "`${file:}` names no file");
+    assert_eq!(error_for("bytes"), "cannot read the file bytes: it is not UTF-8");
+    assert_eq!(error_for("large"), "cannot read the file large: it is larger than 64 KiB");
+    assert_eq!(error_for("absent"), "cannot read the file absent: No such file or directory (os error 2)");
+    assert_eq!(error_for("/dev/zero"), "cannot read the file /dev/zero: it is larger than 64 KiB");
+    assert_eq!(expand_error("${file:}").1, "`${file:}` requires a path");
 }
 
 #[test]
-fn the_source_of_a_value_is_named_without_its_default() {
-    let values = Values { env: &|_| None, base_dir: Path::new("") };
-    let first = |text: &str| expand(text, &values).map_err(|(place, _)| place).unwrap().first;
+fn reported_expression_omits_default_value() {
+    let context = Context { env: &|_| None, base_dir: Path::new("") };
+    let first = |text: &str| expand(text, &context).map_err(|(expression, _)| expression).unwrap().first_expression;
     assert_eq!(first("${A:-hunter2} ${B:-x}").as_deref(), Some("${A}"));
     assert_eq!(first("$${A}"), None);
 }

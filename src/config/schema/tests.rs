@@ -1,11 +1,11 @@
-//! Tests of `config::schema`.
+//! Tests for the key declarations, typo suggestions and JSON Schema.
 
 use toml::de::DeTable;
 
 use super::*;
-use crate::config::raw::{Document, Head, Rules};
+use crate::config::file::{Document, RouteSelector, Rules};
 
-/// The full names of all keys, those of `[[route]]` only where they are its own.
+/// Returns the dotted names of all keys, excluding those that routes inherit from `[defaults]`.
 fn keys() -> Vec<String> {
     fn collect(fields: &[Field], path: &str, keys: &mut Vec<String>) {
         for field in fields {
@@ -18,8 +18,8 @@ fn keys() -> Vec<String> {
                     }
                 }
                 Shape::Boolean
-                | Shape::Whole { .. }
-                | Shape::Numbers(_)
+                | Shape::Integer { .. }
+                | Shape::IntegerEnum(_)
                 | Shape::Text { .. }
                 | Shape::List(_)
                 | Shape::Either(..) => keys.push(path),
@@ -28,19 +28,19 @@ fn keys() -> Vec<String> {
     }
     let mut keys = Vec::new();
     collect(&Document::fields(), "", &mut keys);
-    collect(&Head::fields(), "route.", &mut keys);
+    collect(&RouteSelector::fields(), "route.", &mut keys);
     keys.sort();
     keys
 }
 
-fn written(table: &DeTable<'_>, path: &str, keys: &mut Vec<String>) {
+fn collect_written_keys(table: &DeTable<'_>, path: &str, keys: &mut Vec<String>) {
     for (key, value) in table {
         let path = format!("{path}{}", key.get_ref());
         match (value.get_ref().as_table(), value.get_ref().as_array()) {
-            (Some(inner), _) => written(inner, &format!("{path}."), keys),
+            (Some(inner), _) => collect_written_keys(inner, &format!("{path}."), keys),
             (None, Some(elements)) if path == "route" => {
                 for element in elements {
-                    written(element.get_ref().as_table().unwrap(), "route.", keys);
+                    collect_written_keys(element.get_ref().as_table().unwrap(), "route.", keys);
                 }
             }
             (None, _) => keys.push(path),
@@ -49,10 +49,10 @@ fn written(table: &DeTable<'_>, path: &str, keys: &mut Vec<String>) {
 }
 
 #[test]
-fn the_commented_file_has_every_key() {
+fn reference_config_lists_every_key() {
     let text = include_str!("../../../config/oncegate.toml");
     let mut found = Vec::new();
-    written(DeTable::parse(text).unwrap().get_ref(), "", &mut found);
+    collect_written_keys(DeTable::parse(text).unwrap().get_ref(), "", &mut found);
     let rules: Vec<_> = Rules::fields().iter().map(|field| format!("route.{}", field.name)).collect();
     found.retain(|key| !rules.iter().any(|rule| key == rule || key.starts_with(&format!("{rule}."))));
     found.sort();
@@ -60,61 +60,65 @@ fn the_commented_file_has_every_key() {
 }
 
 #[test]
-fn every_key_is_documented_and_has_a_default_or_must_be_given() {
+fn every_key_is_documented_and_defaulted_or_required() {
     fn check(fields: &[Field], path: &str) {
         for field in fields {
             assert!(field.doc.len() > 10 && !field.doc.starts_with(' '), "{path}{}: {:?}", field.name, field.doc);
             match &field.shape {
                 Shape::Table(inner) => check(inner, &format!("{path}{}.", field.name)),
                 Shape::Either(..) => assert!(!field.required),
-                Shape::Boolean | Shape::Whole { .. } | Shape::Numbers(_) | Shape::Text { .. } | Shape::List(_) => {
+                Shape::Boolean
+                | Shape::Integer { .. }
+                | Shape::IntegerEnum(_)
+                | Shape::Text { .. }
+                | Shape::List(_) => {
                     assert!(field.default.is_some() != field.required, "{path}{}", field.name);
                 }
             }
         }
     }
     check(&Document::fields(), "");
-    check(&Head::fields(), "route.");
+    check(&RouteSelector::fields(), "route.");
 }
 
 #[test]
-fn a_slip_of_the_pen_is_recognised() {
+fn suggests_closest_key_for_typo() {
     let known = ["listen", "retention", "wait_timeout", "url", "x-forwarded"];
-    let closest = |name: &str| closest(name, known);
-    assert_eq!(closest("lisen"), Some("listen"));
-    assert_eq!(closest("Listen"), Some("listen"));
-    assert_eq!(closest("retension"), Some("retention"));
-    assert_eq!(closest("wait-timeout"), Some("wait_timeout"));
-    assert_eq!(closest("ulr"), Some("url"));
-    assert_eq!(closest("xforwarded"), Some("x-forwarded"));
-    assert_eq!(closest("retention_time"), Some("retention"));
+    let suggest = |name: &str| closest_match(name, known);
+    assert_eq!(suggest("lisen"), Some("listen"));
+    assert_eq!(suggest("Listen"), Some("listen"));
+    assert_eq!(suggest("retension"), Some("retention"));
+    assert_eq!(suggest("wait-timeout"), Some("wait_timeout"));
+    assert_eq!(suggest("ulr"), Some("url"));
+    assert_eq!(suggest("xforwarded"), Some("x-forwarded"));
+    assert_eq!(suggest("retention_time"), Some("retention"));
     for name in ["", "a", "zzz", "completely_different", &"l".repeat(1000)] {
-        assert_eq!(closest(name), None, "{name}");
+        assert_eq!(suggest(name), None, "{name}");
     }
 }
 
 #[test]
-fn a_hint_leads_to_where_the_key_belongs() {
+fn hint_names_table_of_misplaced_key() {
     let server = Document::fields().remove(0);
-    let Shape::Table(fields) = server.shape else { panic!("a table") };
-    let hint = |name: &str| hint_for(name, &fields);
+    let Shape::Table(fields) = server.shape else { panic!("expected a table") };
+    let hint = |name: &str| unknown_key_hint(name, &fields);
     assert_eq!(hint("lisen").unwrap(), "did you mean `listen`?");
     assert_eq!(hint("url").unwrap(), "`url` belongs in `[upstream]` or `[store]`");
     assert_eq!(hint("retension").unwrap(), "did you mean `retention`? It belongs in `[defaults]`");
     assert_eq!(hint("zzzzzz"), None);
     let rules = Rules::fields();
-    assert_eq!(hint_for("name", &rules).unwrap(), "`name` belongs in `[[route]]`");
+    assert_eq!(unknown_key_hint("name", &rules).unwrap(), "`name` belongs in `[[route]]`");
 }
 
 #[test]
-fn the_json_schema_says_what_the_reader_does() {
+fn json_schema_matches_declarations() {
     let schema = schema();
     assert_eq!(schema["$schema"], "http://json-schema.org/draft-07/schema#");
     assert_eq!(schema["additionalProperties"], false);
     assert_eq!(schema["required"], json!(["upstream"]));
     let server = &schema["properties"]["server"];
     assert_eq!(server["additionalProperties"], false);
-    assert_eq!(server["description"], "How clients are served.");
+    assert_eq!(server["description"], "The listener for client requests.");
     assert_eq!(server["properties"]["max_connections"]["default"], 10000);
     assert_eq!(server["properties"]["max_connections"]["anyOf"][0]["maximum"], 1_000_000);
     assert_eq!(server["properties"]["trusted_proxies"]["type"], "array");

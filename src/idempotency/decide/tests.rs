@@ -1,4 +1,4 @@
-//! Tests of the rules, as tables over CONTRACT §3.2, §3.7, §4 and §5.
+//! Table-driven tests for the idempotency rules.
 
 use std::time::Duration;
 
@@ -17,61 +17,66 @@ use crate::idempotency::{
 fn headers(lines: &[(&'static str, &[u8])]) -> HeaderMap {
     lines
         .iter()
-        .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_bytes(value).expect("a field value")))
+        .map(|(name, value)| {
+            (HeaderName::from_static(name), HeaderValue::from_bytes(value).expect("valid header value"))
+        })
         .collect()
 }
 
 const KEY: (&str, &[u8]) = ("idempotency-key", b"8e03978e-40d5-43dd-bc93-6894a57f9324");
 
-fn guard(policy: &Policy) -> Admission {
-    Admission::Guard(IdempotencyKey::parse(KEY.1, &policy.key).expect("a key"))
+fn protected(policy: &Policy) -> Admission {
+    Admission::Protect(IdempotencyKey::parse(KEY.1, &policy.key).expect("a key"))
 }
 
 fn hop_by_hop_abuse() -> Admission {
-    Admission::Refuse(Refusal::RequestInvalid(InvalidRequest::HopByHopAbuse))
+    Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse))
 }
 
-fn requiring() -> Policy {
+fn key_required() -> Policy {
     let policy = samples::policy();
     Policy { key: KeyRules { required: true, ..policy.key.clone() }, ..policy }
 }
 
-// admit (CONTRACT §3.2, §5) -----------------------------------------------------------------------------------------
+// admit
 
 #[test]
-fn a_request_with_a_key_is_guarded_under_it() {
-    for policy in [samples::policy(), requiring()] {
+fn keyed_request_is_protected() {
+    for policy in [samples::policy(), key_required()] {
         for method in [Method::POST, Method::PATCH] {
-            assert_eq!(admit(&policy, &method, &headers(&[KEY])), guard(&policy), "{method}");
+            assert_eq!(admit(&policy, &method, &headers(&[KEY])), protected(&policy), "{method}");
         }
     }
 }
 
 #[test]
-fn the_key_is_read_from_the_header_of_the_route() {
+fn key_is_read_from_configured_header() {
     let policy = samples::policy();
     let header = HeaderName::from_static("x-request-key");
     let policy = Policy { key: KeyRules { header, required: true, ..policy.key.clone() }, ..policy };
-    assert_eq!(admit(&policy, &Method::POST, &headers(&[("x-request-key", KEY.1)])), guard(&policy));
-    assert_eq!(admit(&policy, &Method::POST, &headers(&[KEY])), Admission::Refuse(Refusal::KeyMissing));
+    assert_eq!(admit(&policy, &Method::POST, &headers(&[("x-request-key", KEY.1)])), protected(&policy));
+    assert_eq!(admit(&policy, &Method::POST, &headers(&[KEY])), Admission::Reject(Rejection::KeyMissing));
 }
 
 #[test]
-fn a_request_without_a_key_passes_unless_the_route_requires_one() {
+fn missing_key_bypasses_unless_required() {
     let none = headers(&[("authorization", b"Bearer a")]);
     assert_eq!(admit(&samples::policy(), &Method::POST, &none), Admission::Bypass(BypassReason::NoKey));
-    assert_eq!(admit(&requiring(), &Method::POST, &none), Admission::Refuse(Refusal::KeyMissing));
+    assert_eq!(admit(&key_required(), &Method::POST, &none), Admission::Reject(Rejection::KeyMissing));
 }
 
 #[test]
-fn a_bad_key_is_refused_and_never_no_key() {
-    for policy in [samples::policy(), requiring()] {
+fn invalid_key_is_rejected_even_if_optional() {
+    for policy in [samples::policy(), key_required()] {
         let twice = headers(&[KEY, KEY]);
-        assert_eq!(admit(&policy, &Method::POST, &twice), Admission::Refuse(Refusal::KeyInvalid(KeyError::Twice)));
+        assert_eq!(
+            admit(&policy, &Method::POST, &twice),
+            Admission::Reject(Rejection::KeyInvalid(KeyError::DuplicateHeader))
+        );
         for value in [&b""[..], b" ", b"\"\"", b"a, b", b"\"a\";p=1", b"\"a", b"a b", b"\xff", &[b'k'; 256]] {
             let admission = admit(&policy, &Method::POST, &headers(&[("idempotency-key", value)]));
             assert!(
-                matches!(admission, Admission::Refuse(Refusal::KeyInvalid(_))),
+                matches!(admission, Admission::Reject(Rejection::KeyInvalid(_))),
                 "{:?} is {admission:?}",
                 value.escape_ascii().to_string()
             );
@@ -80,8 +85,8 @@ fn a_bad_key_is_refused_and_never_no_key() {
 }
 
 #[test]
-fn a_route_that_is_off_passes_everything() {
-    let policy = Policy { mode: Mode::Off, ..requiring() };
+fn mode_off_bypasses_everything() {
+    let policy = Policy { mode: Mode::Off, ..key_required() };
     let cases: [&[(&'static str, &[u8])]; 5] = [
         &[],
         &[KEY],
@@ -95,45 +100,45 @@ fn a_route_that_is_off_passes_everything() {
 }
 
 #[test]
-fn a_method_that_is_not_listed_passes_with_and_without_a_key() {
+fn unlisted_method_is_bypassed() {
     for method in [Method::GET, Method::HEAD, Method::OPTIONS, Method::PUT, Method::DELETE] {
         for lines in [&[][..], &[KEY], &[KEY, KEY]] {
             assert_eq!(
-                admit(&requiring(), &method, &headers(lines)),
+                admit(&key_required(), &method, &headers(lines)),
                 Admission::Bypass(BypassReason::Method),
                 "{method}"
             );
         }
     }
-    let policy = Policy { methods: vec![Method::PUT], ..requiring() };
+    let policy = Policy { methods: vec![Method::PUT], ..key_required() };
     assert_eq!(admit(&policy, &Method::POST, &headers(&[KEY])), Admission::Bypass(BypassReason::Method));
-    assert_eq!(admit(&policy, &Method::PUT, &headers(&[KEY])), guard(&policy));
-    // Some servers take it for the same.
+    assert_eq!(admit(&policy, &Method::PUT, &headers(&[KEY])), protected(&policy));
+    // Some servers treat methods as case-insensitive.
     let lower = Method::from_bytes(b"put").expect("a method");
-    assert_eq!(admit(&policy, &lower, &headers(&[KEY])), guard(&policy));
+    assert_eq!(admit(&policy, &lower, &headers(&[KEY])), protected(&policy));
 }
 
 #[test]
-fn a_cors_preflight_always_passes() {
+fn cors_preflight_is_bypassed() {
     const ORIGIN: (&str, &[u8]) = ("origin", b"https://shop.example");
-    const ASKS: (&str, &[u8]) = ("access-control-request-method", b"POST");
-    let policy = Policy { methods: vec![Method::OPTIONS, Method::POST], ..requiring() };
-    let missing = Admission::Refuse(Refusal::KeyMissing);
+    const REQUEST_METHOD: (&str, &[u8]) = ("access-control-request-method", b"POST");
+    let policy = Policy { methods: vec![Method::OPTIONS, Method::POST], ..key_required() };
+    let missing = Admission::Reject(Rejection::KeyMissing);
     for (method, lines, expected) in [
-        (Method::OPTIONS, &[ORIGIN, ASKS][..], Admission::Bypass(BypassReason::Preflight)),
-        (Method::OPTIONS, &[ORIGIN, ASKS, KEY], Admission::Bypass(BypassReason::Preflight)),
+        (Method::OPTIONS, &[ORIGIN, REQUEST_METHOD][..], Admission::Bypass(BypassReason::Preflight)),
+        (Method::OPTIONS, &[ORIGIN, REQUEST_METHOD, KEY], Admission::Bypass(BypassReason::Preflight)),
         (Method::OPTIONS, &[ORIGIN], missing.clone()),
-        (Method::OPTIONS, &[ASKS], missing.clone()),
+        (Method::OPTIONS, &[REQUEST_METHOD], missing.clone()),
         (Method::OPTIONS, &[], missing.clone()),
-        (Method::POST, &[ORIGIN, ASKS], missing),
-        (Method::POST, &[ORIGIN, ASKS, KEY], guard(&policy)),
+        (Method::POST, &[ORIGIN, REQUEST_METHOD], missing),
+        (Method::POST, &[ORIGIN, REQUEST_METHOD, KEY], protected(&policy)),
     ] {
         assert_eq!(admit(&policy, &method, &headers(lines)), expected, "{method} {lines:?}");
     }
 }
 
 #[test]
-fn grpc_is_never_protected_and_refused_where_a_key_is_required() {
+fn grpc_is_bypassed_unless_key_is_required() {
     for (content_type, grpc) in [
         (&b"application/grpc"[..], true),
         (b"application/grpc+proto", true),
@@ -146,7 +151,7 @@ fn grpc_is_never_protected_and_refused_where_a_key_is_required() {
         (b"text/application/grpc", false),
         (b"", false),
         (b"\xffapplication/grpc", false),
-        // A list says two things.
+        // A list is ambiguous.
         (b"application/grpc, application/json", false),
     ] {
         let keyed = headers(&[("content-type", content_type), KEY]);
@@ -154,54 +159,55 @@ fn grpc_is_never_protected_and_refused_where_a_key_is_required() {
         let name = content_type.escape_ascii().to_string();
         assert_eq!(is_grpc(&keyed), grpc, "{name}");
         let optional = samples::policy();
-        let required = requiring();
+        let required = key_required();
         if grpc {
-            let refused = Admission::Refuse(Refusal::RequestInvalid(InvalidRequest::Grpc));
+            let rejected = Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Grpc));
             for lines in [&keyed, &plain] {
                 assert_eq!(admit(&optional, &Method::POST, lines), Admission::Bypass(BypassReason::Grpc), "{name}");
-                assert_eq!(admit(&required, &Method::POST, lines), refused, "{name}");
+                assert_eq!(admit(&required, &Method::POST, lines), rejected, "{name}");
             }
         } else {
-            assert_eq!(admit(&optional, &Method::POST, &keyed), guard(&optional), "{name}");
-            assert_eq!(admit(&required, &Method::POST, &plain), Admission::Refuse(Refusal::KeyMissing), "{name}");
+            assert_eq!(admit(&optional, &Method::POST, &keyed), protected(&optional), "{name}");
+            assert_eq!(admit(&required, &Method::POST, &plain), Admission::Reject(Rejection::KeyMissing), "{name}");
         }
     }
     assert!(!is_grpc(&HeaderMap::new()));
 }
 
 #[test]
-fn two_content_types_never_switch_protection_off() {
+fn duplicate_content_type_cannot_disable_protection() {
     const JSON: (&str, &[u8]) = ("content-type", b"application/json");
     const GRPC: (&str, &[u8]) = ("content-type", b"application/grpc");
-    let refused = Admission::Refuse(Refusal::RequestInvalid(InvalidRequest::Http("more than one Content-Type line")));
+    let rejected =
+        Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Http("more than one Content-Type header")));
     for types in [[JSON, GRPC], [GRPC, JSON], [GRPC, GRPC], [JSON, JSON]] {
         assert!(!is_grpc(&headers(&types)), "{types:?}");
         let [one, two] = types;
         let (keyed, keyless) = (headers(&[one, two, KEY]), headers(&types));
-        assert_eq!(admit(&samples::policy(), &Method::POST, &keyed), refused, "{types:?}");
-        assert_eq!(admit(&requiring(), &Method::POST, &keyed), refused, "{types:?}");
-        assert_eq!(admit(&requiring(), &Method::POST, &keyless), refused, "{types:?}");
-        // What is not protected passes as it is.
+        assert_eq!(admit(&samples::policy(), &Method::POST, &keyed), rejected, "{types:?}");
+        assert_eq!(admit(&key_required(), &Method::POST, &keyed), rejected, "{types:?}");
+        assert_eq!(admit(&key_required(), &Method::POST, &keyless), rejected, "{types:?}");
+        // Unprotected requests are not checked.
         let bypass = Admission::Bypass(BypassReason::NoKey);
         assert_eq!(admit(&samples::policy(), &Method::POST, &keyless), bypass, "{types:?}");
     }
 }
 
 #[test]
-fn grpc_that_has_its_content_type_removed_on_the_way_is_refused() {
+fn grpc_with_hop_by_hop_content_type_is_rejected() {
     let content_type: (&str, &[u8]) = ("content-type", b"application/grpc");
     for nominated in ["Content-Type", "close, content-type", "Content-Encoding"] {
         let lines = headers(&[content_type, ("connection", nominated.as_bytes()), KEY]);
-        for policy in [samples::policy(), requiring()] {
+        for policy in [samples::policy(), key_required()] {
             assert_eq!(admit(&policy, &Method::POST, &lines), hop_by_hop_abuse(), "{nominated}");
         }
     }
 }
 
 #[test]
-fn a_connection_field_that_names_what_the_gate_depends_on_is_refused() {
+fn connection_listing_essential_header_is_rejected() {
     let policy = samples::policy();
-    for (lines, refused) in [
+    for (lines, rejected) in [
         (&[&b"idempotency-key"[..]][..], true),
         (&[b"Idempotency-Key"], true),
         (&[b"close, IDEMPOTENCY-KEY"], true),
@@ -221,7 +227,7 @@ fn a_connection_field_that_names_what_the_gate_depends_on_is_refused() {
         (&[b"X_HTTP_Method-Override"], true),
         (&[b"x-http-methods"], false),
         (&[b"content-language"], false),
-        // A byte outside ASCII hides nothing, neither in the name before nor on the line before.
+        // A non-ASCII byte in an earlier name or header does not hide later names.
         (&[b"\xff, idempotency-key"], true),
         (&[b"x-\xe9t\xe9", b"idempotency-key, \xff"], true),
         (&[b"idempotency-key\xff"], false),
@@ -231,22 +237,22 @@ fn a_connection_field_that_names_what_the_gate_depends_on_is_refused() {
         (&[b"close"], false),
         (&[b"te, upgrade, keep-alive"], false),
         (&[b""], false),
-        // No source of this route is a cookie.
+        // This route has no cookie scope source.
         (&[b"cookie"], false),
     ] {
         let mut all = headers(&[KEY]);
         for line in lines {
-            all.append(header::CONNECTION, HeaderValue::from_bytes(line).expect("a field value"));
+            all.append(header::CONNECTION, HeaderValue::from_bytes(line).expect("valid header value"));
         }
-        let expected = if refused { hop_by_hop_abuse() } else { guard(&policy) };
+        let expected = if rejected { hop_by_hop_abuse() } else { protected(&policy) };
         let shown: Vec<_> = lines.iter().map(|line| line.escape_ascii().to_string()).collect();
         assert_eq!(admit(&policy, &Method::POST, &all), expected, "{shown:?}");
     }
 }
 
 #[test]
-fn naming_the_key_is_refused_whether_or_not_there_is_one_and_whether_or_not_it_is_required() {
-    for policy in [samples::policy(), requiring()] {
+fn connection_listing_key_header_is_always_rejected() {
+    for policy in [samples::policy(), key_required()] {
         for lines in [&[("connection", &b"idempotency-key"[..])][..], &[("connection", b"idempotency-key"), KEY, KEY]] {
             assert_eq!(admit(&policy, &Method::POST, &headers(lines)), hop_by_hop_abuse());
         }
@@ -254,80 +260,84 @@ fn naming_the_key_is_refused_whether_or_not_there_is_one_and_whether_or_not_it_i
 }
 
 #[test]
-fn naming_the_cookie_field_is_refused_where_a_cookie_is_a_scope_source() {
+fn connection_listing_scope_source_is_rejected() {
     let policy = samples::policy();
     let session = ScopeSource::Cookie("session".to_owned());
     let tenant = ScopeSource::Header(HeaderNameOrd(HeaderName::from_static("x-tenant")));
     let policy = Policy { scope: ScopeRules { sources: vec![session, tenant], ..policy.scope.clone() }, ..policy };
-    for (line, refused) in [("cookie", true), ("Cookie", true), ("x-tenant", true), ("session", false)] {
-        let expected = if refused { hop_by_hop_abuse() } else { guard(&policy) };
+    for (line, rejected) in [("cookie", true), ("Cookie", true), ("x-tenant", true), ("session", false)] {
+        let expected = if rejected { hop_by_hop_abuse() } else { protected(&policy) };
         assert_eq!(
             admit(&policy, &Method::POST, &headers(&[("connection", line.as_bytes()), KEY])),
             expected,
             "{line}"
         );
     }
-    // What is no source of this route may be named.
-    assert_eq!(admit(&policy, &Method::POST, &headers(&[("connection", b"authorization"), KEY])), guard(&policy));
+    // `Authorization` is not a scope source on this route.
+    assert_eq!(admit(&policy, &Method::POST, &headers(&[("connection", b"authorization"), KEY])), protected(&policy));
 }
 
 #[test]
-fn naming_a_field_of_the_fingerprint_is_refused_on_the_route_that_lists_it() {
+fn connection_listing_fingerprint_header_is_rejected() {
     let mut policy = samples::policy();
     let lines = headers(&[("connection", b"X-Tenant"), KEY]);
-    assert_eq!(admit(&policy, &Method::POST, &lines), guard(&policy));
+    assert_eq!(admit(&policy, &Method::POST, &lines), protected(&policy));
     policy.fingerprint.headers = vec![HeaderName::from_static("x-tenant")];
     assert_eq!(admit(&policy, &Method::POST, &lines), hop_by_hop_abuse());
 }
 
 #[test]
-fn unprotected_requests_may_name_what_they_like() {
+fn connection_header_is_ignored_for_unlisted_method() {
     let lines = headers(&[("connection", b"idempotency-key")]);
-    assert_eq!(admit(&requiring(), &Method::GET, &lines), Admission::Bypass(BypassReason::Method));
+    assert_eq!(admit(&key_required(), &Method::GET, &lines), Admission::Bypass(BypassReason::Method));
 }
 
-// arbitrate (CONTRACT §3.7) -----------------------------------------------------------------------------------------
+// arbitrate
 
 const MINE: u8 = 1;
-const OTHERS: u8 = 2;
-const BEGAN: WallMillis = WallMillis(1_600_000_000_000);
+const OTHER: u8 = 2;
+const STARTED_AT: WallMillis = WallMillis(1_600_000_000_000);
 
-fn answer(status: Option<u16>, body: StoredBody) -> StoredResponse {
+fn response(status: Option<u16>, body: StoredBody) -> StoredResponse {
     let status = status.map(|status| StatusCode::from_u16(status).expect("a status"));
     StoredResponse { status, headers: Vec::new(), body }
 }
 
-fn whole(bytes: &'static [u8]) -> StoredBody {
-    StoredBody::Whole { bytes: Bytes::from_static(bytes), trailers: Vec::new() }
+fn full_body(bytes: &'static [u8]) -> StoredBody {
+    StoredBody::Full { bytes: Bytes::from_static(bytes), trailers: Vec::new() }
 }
 
-/// Every state of a record: its name, the state, and how long ago it was written.
+/// Returns each record state with its name and the time since its last write.
 fn states(policy: &Policy) -> Vec<(&'static str, State, Duration)> {
     let tick = Duration::from_nanos(1);
     vec![
         ("claimed", State::Claimed, Duration::ZERO),
-        ("claimed, at its lease", State::Claimed, policy.lease),
-        ("lapsed", State::Claimed, policy.lease + tick),
-        ("unknown", State::Unknown { doubt: Doubt::AnswerLost, kept: None }, Duration::ZERO),
+        ("claimed, at end of lease", State::Claimed, policy.lease),
+        ("lease expired", State::Claimed, policy.lease + tick),
+        ("unknown", State::Unknown { reason: UnknownReason::ResponseLost, response: None }, Duration::ZERO),
         (
-            "unknown, answer kept",
+            "unknown with response",
             State::Unknown {
-                doubt: Doubt::UpstreamSaid(StatusCode::BAD_GATEWAY),
-                kept: Some(answer(Some(502), whole(b"bad gateway"))),
+                reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY),
+                response: Some(response(Some(502), full_body(b"bad gateway"))),
             },
             policy.lease * 2,
         ),
-        ("completed", State::Completed(answer(Some(201), whole(b"paid"))), policy.lease * 2),
-        ("completed, empty", State::Completed(answer(Some(204), whole(b""))), Duration::ZERO),
-        ("too large", State::Completed(answer(Some(200), StoredBody::NotKept(NotKept::TooLarge))), Duration::ZERO),
-        ("broken", State::Completed(answer(Some(200), StoredBody::NotKept(NotKept::Broken))), Duration::ZERO),
-        ("resolved", State::Completed(answer(None, StoredBody::NotKept(NotKept::Resolved))), Duration::ZERO),
-        ("resolved with a body alone", State::Completed(answer(None, whole(b"?"))), Duration::ZERO),
+        ("completed", State::Completed(response(Some(201), full_body(b"paid"))), policy.lease * 2),
+        ("completed, empty", State::Completed(response(Some(204), full_body(b""))), Duration::ZERO),
+        (
+            "too large",
+            State::Completed(response(Some(200), StoredBody::NotStored(NotStored::TooLarge))),
+            Duration::ZERO,
+        ),
+        ("broken", State::Completed(response(Some(200), StoredBody::NotStored(NotStored::Broken))), Duration::ZERO),
+        ("resolved", State::Completed(response(None, StoredBody::NotStored(NotStored::Resolved))), Duration::ZERO),
+        ("resolved with a body alone", State::Completed(response(None, full_body(b"?"))), Duration::ZERO),
     ]
 }
 
-fn occupant(of: u8, policy: &Policy, state: State, idle: Duration) -> Occupant {
-    Occupant { record: Record { began: BEGAN, ..samples::claim(of, policy).record(state) }, idle }
+fn stored_record(owner: u8, policy: &Policy, state: State, idle: Duration) -> StoredRecord {
+    StoredRecord { record: Record { started_at: STARTED_AT, ..samples::claim(owner, policy).record(state) }, idle }
 }
 
 fn probe() -> OnUnknown {
@@ -340,7 +350,7 @@ fn probe() -> OnUnknown {
 }
 
 fn policies() -> Vec<(&'static str, Policy)> {
-    let wait = InFlight::Wait { at_most: Duration::from_secs(10) };
+    let wait = InFlight::Wait { timeout: Duration::from_secs(10) };
     vec![
         ("reject, hold", samples::policy()),
         ("reject, retry", Policy { unknown: OnUnknown::Retry, ..samples::policy() }),
@@ -350,44 +360,44 @@ fn policies() -> Vec<(&'static str, Policy)> {
     ]
 }
 
-/// What another claimant's retry of the same request meets: the columns are the policies above.
+/// Returns the expected decision for a retry, by the names used in `states` and `policies`.
 fn expected(state: &str, policy: &str) -> Decision {
-    let from = samples::claim(OTHERS, &samples::policy()).token;
-    let unknown = Decision::Refuse(Refusal::OutcomeUnknown { since: Some(BEGAN) });
-    let not_kept = |status: Option<u16>| {
+    let holder = samples::claim(OTHER, &samples::policy()).token;
+    let unknown = Decision::Reject(Rejection::OutcomeUnknown { since: Some(STARTED_AT) });
+    let not_stored = |status: Option<u16>| {
         let original_status = status.map(|status| StatusCode::from_u16(status).expect("a status"));
-        Decision::Refuse(Refusal::AnswerNotKept { original_status })
+        Decision::Reject(Rejection::ResponseNotStored { original_status })
     };
     match (state, policy) {
-        ("claimed" | "claimed, at its lease", "reject, hold" | "reject, retry" | "reject, probe") => {
-            Decision::Refuse(Refusal::InProgress { began: BEGAN })
+        ("claimed" | "claimed, at end of lease", "reject, hold" | "reject, retry" | "reject, probe") => {
+            Decision::Reject(Rejection::InProgress { started_at: STARTED_AT })
         }
-        ("claimed" | "claimed, at its lease", "wait, hold" | "wait, retry") => Decision::Wait,
-        ("lapsed", "reject, hold" | "wait, hold") => Decision::Declare { from },
-        ("unknown" | "unknown, answer kept", "reject, hold" | "wait, hold") => unknown,
-        ("lapsed" | "unknown" | "unknown, answer kept", "reject, retry" | "wait, retry") => {
-            Decision::Bid(Expect::Doubtful(from))
+        ("claimed" | "claimed, at end of lease", "wait, hold" | "wait, retry") => Decision::Wait,
+        ("lease expired", "reject, hold" | "wait, hold") => Decision::MarkUnknown { holder },
+        ("unknown" | "unknown with response", "reject, hold" | "wait, hold") => unknown,
+        ("lease expired" | "unknown" | "unknown with response", "reject, retry" | "wait, retry") => {
+            Decision::TryClaim(Expect::OutcomeUnknown(holder))
         }
-        ("lapsed" | "unknown", "reject, probe") => Decision::Probe { from, settled: None },
-        ("unknown, answer kept", "reject, probe") => {
-            Decision::Probe { from, settled: Some(samples::policy().lease * 2) }
+        ("lease expired" | "unknown", "reject, probe") => Decision::Probe { holder, unknown_for: None },
+        ("unknown with response", "reject, probe") => {
+            Decision::Probe { holder, unknown_for: Some(samples::policy().lease * 2) }
         }
-        ("completed", _) => Decision::Replay(answer(Some(201), whole(b"paid"))),
-        ("completed, empty", _) => Decision::Replay(answer(Some(204), whole(b""))),
-        ("too large" | "broken", _) => not_kept(Some(200)),
-        ("resolved" | "resolved with a body alone", _) => not_kept(None),
+        ("completed", _) => Decision::Replay(response(Some(201), full_body(b"paid"))),
+        ("completed, empty", _) => Decision::Replay(response(Some(204), full_body(b""))),
+        ("too large" | "broken", _) => not_stored(Some(200)),
+        ("resolved" | "resolved with a body alone", _) => not_stored(None),
         other => panic!("{other:?} is not in the table"),
     }
 }
 
 #[test]
-fn a_retry_meets_in_every_state_and_under_every_policy_what_the_contract_says() {
+fn retry_decision_for_every_state_and_policy() {
     for (name, policy) in policies() {
         let claim = samples::claim(MINE, &policy);
         for (state_name, state, idle) in states(&policy) {
-            let occupant = occupant(OTHERS, &policy, state, idle);
+            let current = stored_record(OTHER, &policy, state, idle);
             assert_eq!(
-                arbitrate(&policy, &claim, Some(&occupant)),
+                arbitrate(&policy, &claim, Some(&current)),
                 expected(state_name, name),
                 "{state_name} under {name}"
             );
@@ -396,34 +406,38 @@ fn a_retry_meets_in_every_state_and_under_every_policy_what_the_contract_says() 
 }
 
 #[test]
-fn a_record_that_vanished_is_bid_for_again_and_never_run_unclaimed() {
+fn missing_record_is_claimed_again() {
     for (name, policy) in policies() {
         let claim = samples::claim(MINE, &policy);
-        assert_eq!(arbitrate(&policy, &claim, None), Decision::Bid(Expect::Absent), "{name}");
+        assert_eq!(arbitrate(&policy, &claim, None), Decision::TryClaim(Expect::Absent), "{name}");
     }
 }
 
 #[test]
-fn a_bid_that_did_land_is_the_bidders_own_in_every_state() {
+fn own_token_is_recognized_in_every_state() {
     for (name, policy) in policies() {
         let claim = samples::claim(MINE, &policy);
         for (state_name, state, idle) in states(&policy) {
-            let occupant = occupant(MINE, &policy, state, idle);
-            assert_eq!(arbitrate(&policy, &claim, Some(&occupant)), Decision::Own, "{state_name} under {name}");
+            let current = stored_record(MINE, &policy, state, idle);
+            assert_eq!(
+                arbitrate(&policy, &claim, Some(&current)),
+                Decision::AlreadyClaimed,
+                "{state_name} under {name}"
+            );
         }
     }
 }
 
 #[test]
-fn another_credential_is_told_so_in_every_state_and_before_anything_else() {
+fn changed_credential_is_rejected_before_other_checks() {
     for (name, policy) in policies() {
         let same = Claim { caller: CallerTag([0xEE; 32]), ..samples::claim(MINE, &policy) };
         let other_request = Claim { fingerprint: Fingerprint([0xEE; 32]), ..same.clone() };
         for claim in [same, other_request] {
             for (state_name, state, idle) in states(&policy) {
                 assert_eq!(
-                    arbitrate(&policy, &claim, Some(&occupant(OTHERS, &policy, state, idle))),
-                    Decision::Refuse(Refusal::CallerChanged),
+                    arbitrate(&policy, &claim, Some(&stored_record(OTHER, &policy, state, idle))),
+                    Decision::Reject(Rejection::CallerChanged),
                     "{state_name} under {name}"
                 );
             }
@@ -432,13 +446,13 @@ fn another_credential_is_told_so_in_every_state_and_before_anything_else() {
 }
 
 #[test]
-fn another_request_is_refused_in_every_state_also_while_the_first_runs() {
+fn different_request_is_rejected_in_every_state() {
     for (name, policy) in policies() {
         let claim = Claim { fingerprint: Fingerprint([0xEE; 32]), ..samples::claim(MINE, &policy) };
         for (state_name, state, idle) in states(&policy) {
             assert_eq!(
-                arbitrate(&policy, &claim, Some(&occupant(OTHERS, &policy, state, idle))),
-                Decision::Refuse(Refusal::KeyReused),
+                arbitrate(&policy, &claim, Some(&stored_record(OTHER, &policy, state, idle))),
+                Decision::Reject(Rejection::KeyReused),
                 "{state_name} under {name}"
             );
         }
@@ -446,77 +460,86 @@ fn another_request_is_refused_in_every_state_also_while_the_first_runs() {
 }
 
 #[test]
-fn a_lapse_is_judged_by_the_lease_of_the_record_and_not_of_the_reader() {
+fn expiry_uses_lease_stored_in_record() {
     let writer = samples::policy();
     let reader = Policy { lease: writer.lease / 10, ..samples::policy() };
     let claim = samples::claim(MINE, &reader);
-    let lasting = occupant(OTHERS, &writer, State::Claimed, writer.lease);
-    assert_eq!(arbitrate(&reader, &claim, Some(&lasting)), Decision::Refuse(Refusal::InProgress { began: BEGAN }));
+    let live_claim = stored_record(OTHER, &writer, State::Claimed, writer.lease);
+    assert_eq!(
+        arbitrate(&reader, &claim, Some(&live_claim)),
+        Decision::Reject(Rejection::InProgress { started_at: STARTED_AT })
+    );
 }
 
 #[test]
-fn a_verdict_of_not_executed_counts_once_the_doubt_is_as_old_as_settle() {
+fn probe_miss_is_trusted_only_after_settle_period() {
     let policy = Policy { unknown: probe(), ..samples::policy() };
     let (claim, tick) = (samples::claim(MINE, &policy), Duration::from_nanos(1));
     let settle = policy.lease * 2;
-    let unknown = || State::Unknown { doubt: Doubt::AnswerLost, kept: None };
-    for (state, idle, settled) in [
+    let unknown = || State::Unknown { reason: UnknownReason::ResponseLost, response: None };
+    for (state, idle, unknown_for) in [
         (State::Claimed, policy.lease + settle - tick, None),
         (State::Claimed, policy.lease + settle, Some(settle)),
         (unknown(), settle - tick, None),
         (unknown(), settle, Some(settle)),
         (unknown(), settle * 2, Some(settle * 2)),
     ] {
-        let from = samples::claim(OTHERS, &policy).token;
-        let met = arbitrate(&policy, &claim, Some(&occupant(OTHERS, &policy, state.clone(), idle)));
-        assert_eq!(met, Decision::Probe { from, settled }, "{state:?}, {idle:?}");
+        let holder = samples::claim(OTHER, &policy).token;
+        let decision = arbitrate(&policy, &claim, Some(&stored_record(OTHER, &policy, state.clone(), idle)));
+        assert_eq!(decision, Decision::Probe { holder, unknown_for }, "{state:?}, {idle:?}");
     }
 }
 
 #[test]
-fn a_lapsed_claim_is_never_executed_again_unless_the_route_says_so() {
+fn takeover_requires_retry_policy() {
     for (name, policy) in policies() {
         let claim = samples::claim(MINE, &policy);
         for (state_name, state, idle) in states(&policy) {
-            let occupant = occupant(OTHERS, &policy, state, idle);
-            let bids = matches!(arbitrate(&policy, &claim, Some(&occupant)), Decision::Bid(_) | Decision::Own);
-            let may = policy.unknown == OnUnknown::Retry && occupant.is_doubtful();
-            assert_eq!(bids, may, "{state_name} under {name}");
+            let current = stored_record(OTHER, &policy, state, idle);
+            let executes =
+                matches!(arbitrate(&policy, &claim, Some(&current)), Decision::TryClaim(_) | Decision::AlreadyClaimed);
+            let takeover_allowed = policy.unknown == OnUnknown::Retry && current.is_outcome_unknown();
+            assert_eq!(executes, takeover_allowed, "{state_name} under {name}");
         }
     }
 }
 
-// settle (CONTRACT §4) ------------------------------------------------------------------------------------------------
+// settle
 
-fn answered(status: u16, retry_after: bool, body: StoredBody) -> Outcome {
+fn responded(status: u16, retry_after: bool, body: StoredBody) -> Outcome {
     let status = StatusCode::from_u16(status).expect("a status");
-    Outcome::Answered { status, retry_after, answer: answer(Some(status.as_u16()), body) }
+    Outcome::Responded { status, retry_after, response: response(Some(status.as_u16()), body) }
 }
 
 fn classified(policy: &Policy, status: u16, retry_after: bool) -> StatusClass {
-    match settle(policy, answered(status, retry_after, whole(b"x"))) {
+    match settle(policy, responded(status, retry_after, full_body(b"x"))) {
         Settlement::Complete(_) => StatusClass::Store,
         Settlement::Release => StatusClass::Release,
-        Settlement::Doubt { .. } => StatusClass::Unknown,
+        Settlement::Unknown { .. } => StatusClass::Unknown,
     }
 }
 
 #[test]
-fn proof_that_nothing_was_sent_releases_the_key() {
+fn unsent_request_releases_key() {
     assert_eq!(settle(&samples::policy(), Outcome::NotSent), Settlement::Release);
 }
 
 #[test]
-fn a_lost_answer_is_doubt_whatever_lost_it() {
-    for doubt in [Doubt::AnswerLost, Doubt::UpstreamTimedOut, Doubt::Shutdown, Doubt::GateFailed] {
+fn lost_response_is_always_unknown() {
+    for reason in [
+        UnknownReason::ResponseLost,
+        UnknownReason::UpstreamTimeout,
+        UnknownReason::Shutdown,
+        UnknownReason::InternalError,
+    ] {
         for policy in policies().into_iter().map(|(_, policy)| policy) {
-            assert_eq!(settle(&policy, Outcome::Lost(doubt)), Settlement::Doubt { doubt, kept: None });
+            assert_eq!(settle(&policy, Outcome::Lost(reason)), Settlement::Unknown { reason, response: None });
         }
     }
 }
 
 #[test]
-fn every_status_has_the_class_of_the_contract() {
+fn default_status_classes() {
     let policy = samples::policy();
     for status in 100..=999_u16 {
         let expected = match status {
@@ -525,7 +548,7 @@ fn every_status_has_the_class_of_the_contract() {
             }
             521 | 523 | 525 | 526 => StatusClass::Release,
             502 | 503 | 504 | 520 | 522 | 524 | 530 | 600.. => StatusClass::Unknown,
-            // Not answers; the contract knows them as "unasked 101".
+            // Not final responses. Only an unsolicited 101 gets this far.
             100..=199 => StatusClass::Unknown,
             _ => StatusClass::Store,
         };
@@ -536,27 +559,30 @@ fn every_status_has_the_class_of_the_contract() {
 }
 
 #[test]
-fn the_class_is_decided_before_completeness() {
+fn status_class_does_not_depend_on_body() {
     let policy = samples::policy();
     for body in [
-        whole(b"all of it"),
-        StoredBody::NotKept(NotKept::TooLarge),
-        StoredBody::NotKept(NotKept::Streamed),
-        StoredBody::NotKept(NotKept::Broken),
+        full_body(b"all of it"),
+        StoredBody::NotStored(NotStored::TooLarge),
+        StoredBody::NotStored(NotStored::Streamed),
+        StoredBody::NotStored(NotStored::Broken),
     ] {
-        let stored = answer(Some(200), body.clone());
-        assert_eq!(settle(&policy, answered(200, false, body.clone())), Settlement::Complete(stored));
-        assert_eq!(settle(&policy, answered(409, false, body.clone())), Settlement::Release);
-        let kept = Some(answer(Some(502), body.clone()));
-        let doubt = Doubt::UpstreamSaid(StatusCode::BAD_GATEWAY);
-        assert_eq!(settle(&policy, answered(502, false, body)), Settlement::Doubt { doubt, kept });
+        let stored = response(Some(200), body.clone());
+        assert_eq!(settle(&policy, responded(200, false, body.clone())), Settlement::Complete(stored));
+        assert_eq!(settle(&policy, responded(409, false, body.clone())), Settlement::Release);
+        let unknown_response = Some(response(Some(502), body.clone()));
+        let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
+        assert_eq!(
+            settle(&policy, responded(502, false, body)),
+            Settlement::Unknown { reason, response: unknown_response }
+        );
     }
 }
 
 #[test]
-fn presets_and_a_routes_own_lists_decide_over_the_default() {
+fn presets_and_route_lists_override_defaults() {
     use StatusClass::{Release, Store, Unknown};
-    let of = |outcome: StatusClasses| Policy { outcome, ..samples::policy() };
+    let policy_with = |outcome: StatusClasses| Policy { outcome, ..samples::policy() };
     let listed = StatusClasses::new(&[
         (StatusPattern::Class(4), Store),
         (StatusPattern::Range(411, 415), Unknown),
@@ -567,17 +593,17 @@ fn presets_and_a_routes_own_lists_decide_over_the_default() {
     for (name, policy, rows) in [
         (
             "stripe",
-            of(StatusClasses::stripe()),
+            policy_with(StatusClasses::stripe()),
             &[(200, Store), (401, Release), (409, Release), (429, Release), (408, Store), (500, Store), (503, Store)][..],
         ),
         (
             "success-only",
-            of(StatusClasses::success_only()),
+            policy_with(StatusClasses::success_only()),
             &[(201, Store), (302, Store), (404, Release), (500, Unknown), (503, Unknown), (600, Unknown)],
         ),
         (
             "listed",
-            of(listed),
+            policy_with(listed),
             &[(400, Store), (409, Store), (411, Unknown), (413, Release), (415, Unknown), (503, Store), (502, Unknown)],
         ),
     ] {
@@ -589,34 +615,34 @@ fn presets_and_a_routes_own_lists_decide_over_the_default() {
     }
 }
 
-// degrade, streams (CONTRACT §3.6, §3.7, §4) -----------------------------------------------------------------------------
+// on_store_failure and streaming_reason
 
 #[test]
-fn without_a_verdict_nothing_runs_but_what_was_certainly_not_claimed_on_a_route_that_says_so() {
-    let unavailable = || Degraded::Refuse(Refusal::StoreUnavailable);
-    let unreadable = || Degraded::Refuse(Refusal::OutcomeUnknown { since: None });
-    let no_room = || Degraded::Refuse(Refusal::Overloaded(Overload::BodyMemory));
+fn bypass_requires_opt_in_and_unapplied_write() {
+    let unavailable = || Fallback::Reject(Rejection::StoreUnavailable);
+    let unreadable = || Fallback::Reject(Rejection::OutcomeUnknown { since: None });
+    let memory_limit = || Fallback::Reject(Rejection::Overloaded(Overload::BodyMemory));
     for (store_down, failure, expected) in [
         (OnStoreDown::Reject, StoreFailure::NotApplied, unavailable()),
-        (OnStoreDown::Reject, StoreFailure::Closed, unavailable()),
-        (OnStoreDown::Reject, StoreFailure::InDoubt, unavailable()),
+        (OnStoreDown::Reject, StoreFailure::ClaimsSuspended, unavailable()),
+        (OnStoreDown::Reject, StoreFailure::Indeterminate, unavailable()),
         (OnStoreDown::Reject, StoreFailure::Unreadable, unreadable()),
-        (OnStoreDown::Bypass, StoreFailure::NotApplied, Degraded::Bypass),
-        (OnStoreDown::Bypass, StoreFailure::Closed, unavailable()),
-        (OnStoreDown::Bypass, StoreFailure::InDoubt, unavailable()),
+        (OnStoreDown::Bypass, StoreFailure::NotApplied, Fallback::Bypass),
+        (OnStoreDown::Bypass, StoreFailure::ClaimsSuspended, unavailable()),
+        (OnStoreDown::Bypass, StoreFailure::Indeterminate, unavailable()),
         (OnStoreDown::Bypass, StoreFailure::Unreadable, unreadable()),
-        (OnStoreDown::Reject, StoreFailure::NoRoom, no_room()),
-        (OnStoreDown::Bypass, StoreFailure::NoRoom, no_room()),
+        (OnStoreDown::Reject, StoreFailure::MemoryLimit, memory_limit()),
+        (OnStoreDown::Bypass, StoreFailure::MemoryLimit, memory_limit()),
     ] {
         for (name, policy) in policies() {
             let policy = Policy { store_down, ..policy };
-            assert_eq!(degrade(&policy, failure), expected, "{failure:?}, {store_down:?}, {name}");
+            assert_eq!(on_store_failure(&policy, failure), expected, "{failure:?}, {store_down:?}, {name}");
         }
     }
 }
 
 #[test]
-fn an_event_stream_is_not_held_back() {
+fn event_stream_is_not_buffered() {
     for (content_type, streamed) in [
         (&b"text/event-stream"[..], true),
         (b"Text/Event-Stream; charset=utf-8", true),
@@ -627,17 +653,17 @@ fn an_event_stream_is_not_held_back() {
         (b"", false),
     ] {
         let lines = headers(&[("content-type", content_type)]);
-        let expected = streamed.then_some(NotKept::Streamed);
-        assert_eq!(streams(&lines), expected, "{:?}", content_type.escape_ascii().to_string());
+        let expected = streamed.then_some(NotStored::Streamed);
+        assert_eq!(streaming_reason(&lines), expected, "{:?}", content_type.escape_ascii().to_string());
     }
-    assert_eq!(streams(&HeaderMap::new()), None);
+    assert_eq!(streaming_reason(&HeaderMap::new()), None);
 }
 
-// Words (CONTRACT §5) -----------------------------------------------------------------------------------------------------
+// Rejections
 
 #[test]
-fn a_client_is_asked_to_wait_as_long_again_between_one_and_thirty_whole_seconds() {
-    use crate::idempotency::refusal::retry_after;
+fn retry_after_is_age_clamped_to_1_through_30_seconds() {
+    use crate::idempotency::rejection::retry_after;
     for (age_millis, seconds) in
         [(0, 1), (999, 1), (1_000, 1), (1_999, 1), (2_000, 2), (29_999, 29), (30_000, 30), (3_600_000, 30)]
     {
@@ -646,43 +672,44 @@ fn a_client_is_asked_to_wait_as_long_again_between_one_and_thirty_whole_seconds(
 }
 
 #[test]
-fn each_refusal_is_called_by_its_slug() {
-    for (refusal, slug) in [
-        (Refusal::KeyMissing, "key-missing"),
-        (Refusal::KeyInvalid(KeyError::Empty), "key-invalid"),
-        (Refusal::CallerUnknown, "caller-unknown"),
-        (Refusal::CallerChanged, "caller-changed"),
-        (Refusal::RequestInvalid(InvalidRequest::Grpc), "request-invalid"),
-        (Refusal::RequestTimeout, "request-timeout"),
-        (Refusal::RequestTooLarge { limit: 1 }, "request-too-large"),
-        (Refusal::KeyReused, "key-reused"),
-        (Refusal::InProgress { began: BEGAN }, "in-progress"),
-        (Refusal::OutcomeUnknown { since: None }, "outcome-unknown"),
-        (Refusal::AnswerNotKept { original_status: None }, "answer-not-kept"),
-        (Refusal::StoreUnavailable, "store-unavailable"),
-        (Refusal::Draining, "draining"),
+fn rejection_labels_match_problem_types() {
+    for (rejection, slug) in [
+        (Rejection::KeyMissing, "key-missing"),
+        (Rejection::KeyInvalid(KeyError::Empty), "key-invalid"),
+        (Rejection::CallerUnknown, "caller-unknown"),
+        (Rejection::CallerChanged, "caller-changed"),
+        (Rejection::RequestInvalid(InvalidRequest::Grpc), "request-invalid"),
+        (Rejection::RequestTimeout, "request-timeout"),
+        (Rejection::RequestTooLarge { limit: 1 }, "request-too-large"),
+        (Rejection::KeyReused, "key-reused"),
+        (Rejection::InProgress { started_at: STARTED_AT }, "in-progress"),
+        (Rejection::OutcomeUnknown { since: None }, "outcome-unknown"),
+        (Rejection::ResponseNotStored { original_status: None }, "answer-not-kept"),
+        (Rejection::StoreUnavailable, "store-unavailable"),
+        (Rejection::Draining, "draining"),
     ] {
-        assert_eq!(refusal.label(), slug);
+        assert_eq!(rejection.label(), slug);
     }
 }
 
 #[test]
-fn what_flies_here_is_not_run_again_and_is_in_progress_once_its_outcome_is_known() {
+fn local_execution_is_never_taken_over() {
     let policy = samples::policy();
-    let occupant = Occupant { record: samples::record(State::Claimed), idle: Duration::from_secs(31) };
-    let token = occupant.record.token;
-    let beside = |decision: Decision, knows| decision.beside_flight(&policy, Some(&occupant), knows);
-    let in_progress = Decision::Refuse(Refusal::InProgress { began: occupant.record.began });
-    assert_eq!(beside(Decision::Bid(Expect::Doubtful(token)), false), in_progress);
+    let current = StoredRecord { record: samples::record(State::Claimed), idle: Duration::from_secs(31) };
+    let token = current.record.token;
+    let adjust =
+        |decision: Decision, outcome_known| decision.with_local_execution(&policy, Some(&current), outcome_known);
+    let in_progress = Decision::Reject(Rejection::InProgress { started_at: current.record.started_at });
+    assert_eq!(adjust(Decision::TryClaim(Expect::OutcomeUnknown(token)), false), in_progress);
     for decision in [
-        Decision::Refuse(Refusal::OutcomeUnknown { since: None }),
-        Decision::Declare { from: token },
-        Decision::Probe { from: token, settled: None },
+        Decision::Reject(Rejection::OutcomeUnknown { since: None }),
+        Decision::MarkUnknown { holder: token },
+        Decision::Probe { holder: token, unknown_for: None },
     ] {
-        assert_eq!(beside(decision.clone(), false), decision);
-        assert_eq!(beside(decision, true), in_progress);
+        assert_eq!(adjust(decision.clone(), false), decision);
+        assert_eq!(adjust(decision, true), in_progress);
     }
-    for decision in [Decision::Bid(Expect::Absent), Decision::Refuse(Refusal::KeyReused)] {
-        assert_eq!(beside(decision.clone(), true), decision);
+    for decision in [Decision::TryClaim(Expect::Absent), Decision::Reject(Rejection::KeyReused)] {
+        assert_eq!(adjust(decision.clone(), true), decision);
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of `idempotency::digest`.
+//! Tests for length-prefixed hashing.
 
 use proptest::prelude::*;
 
@@ -13,7 +13,7 @@ fn digest(parts: &[Vec<u8>]) -> [u8; 32] {
 }
 
 #[test]
-fn what_is_hashed_is_the_length_and_the_bytes_of_each_part() {
+fn parts_are_length_prefixed() {
     use sha2::{Digest as _, Sha256};
     let mut expected = Sha256::new();
     expected.update(b"\0\0\0\0\0\0\0\x07test/v1");
@@ -24,7 +24,7 @@ fn what_is_hashed_is_the_length_and_the_bytes_of_each_part() {
 }
 
 #[test]
-fn an_absent_part_is_not_an_empty_one() {
+fn absent_part_differs_from_empty_part() {
     let with = |part: Option<&[u8]>| {
         let mut digest = Digest::new("test/v1");
         digest.optional(part);
@@ -34,13 +34,13 @@ fn an_absent_part_is_not_an_empty_one() {
 }
 
 #[test]
-fn two_domains_never_meet() {
+fn domain_changes_hash() {
     assert_ne!(Digest::new("a/v1").finish(), Digest::new("a/v2").finish());
 }
 
 proptest! {
     #[test]
-    fn different_lists_of_parts_have_different_hashes(
+    fn different_parts_have_different_hashes(
         one in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..4), 0..4),
         two in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..4), 0..4),
     ) {
@@ -48,7 +48,7 @@ proptest! {
     }
 
     #[test]
-    fn a_byte_moved_to_the_next_part_changes_the_hash(left in prop::collection::vec(any::<u8>(), 1..8), right: Vec<u8>) {
+    fn moving_byte_between_parts_changes_hash(left in prop::collection::vec(any::<u8>(), 1..8), right: Vec<u8>) {
         let (moved, rest) = left.split_last().unwrap();
         let mut grown = vec![*moved];
         grown.extend_from_slice(&right);

@@ -1,17 +1,17 @@
-//! `application/x-www-form-urlencoded` as pairs of bytes (WHATWG URL §5.1, without its lossy step to text).
+//! Normalizes `application/x-www-form-urlencoded` bodies (WHATWG URL §5.1, without the lossy conversion to text).
 
 use std::borrow::Cow;
 
-/// One field, decoded.
+/// A decoded form field.
 pub(super) struct Pair<'a> {
-    /// Its name.
     pub(super) name: Cow<'a, [u8]>,
-    /// Its value; `None` where there is no `=`, which some frameworks tell from an empty value.
+    /// `None` if the field has no `=`. Some frameworks distinguish that from an empty value.
     pub(super) value: Option<Cow<'a, [u8]>>,
 }
 
-/// The fields of `body` but for those whose name is in `ignore`, sorted by name; those of one name stay in order.
-/// `None` where an escape is malformed: decoders differ over what it means. Empty fields (`a=1&&b=2`) do not count.
+/// Returns the fields of `body`, stably sorted by name. Skips names in `ignore` and empty fields (`a=1&&b=2`).
+///
+/// Returns `None` on a malformed escape, because decoders interpret those differently.
 pub(super) fn pairs<'a>(body: &'a [u8], ignore: &[String]) -> Option<Vec<Pair<'a>>> {
     let mut pairs = Vec::new();
     for field in body.split(|&byte| byte == b'&').filter(|field| !field.is_empty()) {
@@ -26,15 +26,15 @@ pub(super) fn pairs<'a>(body: &'a [u8], ignore: &[String]) -> Option<Vec<Pair<'a
     Some(pairs)
 }
 
-/// `text` with `+` and `%XX` decoded, `None` where an escape is malformed.
+/// Decodes `+` and `%XX`. Returns `None` on a malformed escape.
 fn decode(text: &[u8]) -> Option<Cow<'_, [u8]>> {
     let Some(plain) = text.iter().position(|byte| matches!(byte, b'+' | b'%')) else {
         return Some(Cow::Borrowed(text));
     };
-    let (plain, coded) = text.split_at(plain);
+    let (plain, encoded) = text.split_at(plain);
     let mut decoded = Vec::with_capacity(text.len());
     decoded.extend_from_slice(plain);
-    let mut bytes = coded.iter();
+    let mut bytes = encoded.iter();
     while let Some(&byte) = bytes.next() {
         decoded.push(match byte {
             b'+' => b' ',

@@ -1,43 +1,44 @@
-//! JSON in a canonical form (RFC 8259): member order, white space and the spelling of strings do not count, number
-//! tokens count byte for byte.
+//! Canonicalizes JSON bodies (RFC 8259) for hashing.
 //!
-//! Not a JSON library: no values, no numbers, no lossy step. What is not JSON beyond doubt (a member that occurs
-//! twice, text behind the value, a byte order mark, too deep a nest) has no canonical form and is compared raw.
+//! Member order, whitespace and string escapes are normalized. Numbers are copied byte for byte, because converting
+//! them to `f64` would make distinct large IDs equal. Input with duplicate members, trailing text, a byte order mark or
+//! excessive nesting has no canonical form and is compared raw.
 
-/// The deepest nest of arrays and objects that is read; the recursion below goes no deeper.
+/// Maximum nesting of arrays and objects, which bounds the recursion.
 const MAX_DEPTH: usize = 128;
 
-/// The canonical form of `body` without the values at the JSON Pointers `ignore`, `None` where there is none.
+/// Returns the canonical form of `body`, or `None` if it has none.
 ///
-/// An ignored member counts neither by its value nor by its presence; an ignored array element is as if it had not
-/// been listed. What is ignored must still be JSON. A text in `ignore` that is not a pointer ignores nothing.
+/// Members and array elements at the JSON Pointers in `ignore` are omitted, but must still be valid JSON. Invalid
+/// pointers have no effect.
 ///
-/// The form is for hashing. Each value begins with a tag, `#` numbers, `"` strings, and ends by itself: strings by
-/// 0xFF, which neither UTF-8 nor a lone surrogate contains; numbers by the next tag, which no number contains.
+/// The output is an unambiguous encoding for hashing, not JSON. Each value starts with a tag, such as `#` for a number
+/// and `"` for a string. A string ends with 0xFF, which occurs neither in UTF-8 nor in an encoded lone surrogate. A
+/// number ends at the next tag.
 pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     std::str::from_utf8(body).ok()?;
     let pointers: Vec<Pointer> = ignore.iter().filter_map(|text| Pointer::parse(text)).collect();
-    let mut reader = Reader { rest: body, form: Vec::with_capacity(body.len() + 1), pointers: &pointers };
+    let mut reader = Canonicalizer { rest: body, out: Vec::with_capacity(body.len() + 1), pointers: &pointers };
     let all: Vec<usize> = (0..pointers.len()).collect();
     reader.value(0, &all)?;
     if pointers.iter().any(|pointer| pointer.0.is_empty()) {
-        reader.form.clear();
+        reader.out.clear();
     }
-    reader.skip_space();
-    reader.rest.is_empty().then_some(reader.form)
+    reader.skip_whitespace();
+    reader.rest.is_empty().then_some(reader.out)
 }
 
-/// A JSON Pointer (RFC 6901), as its reference tokens.
+/// The reference tokens of a JSON Pointer (RFC 6901).
 struct Pointer(Vec<Token>);
 
-/// One reference token: a member name, and an array index where it has that form.
+/// A reference token. `index` is set if the name is also a valid array index.
 struct Token {
     name: Vec<u8>,
     index: Option<usize>,
 }
 
 impl Pointer {
-    /// Parses the text form of a pointer: empty, or each token after a `/`, with `~1` for `/` and `~0` for `~`.
+    /// Parses a pointer such as `/a/0`, in which `1` escapes `/` and `0` escapes `~`.
     fn parse(text: &str) -> Option<Self> {
         if text.is_empty() {
             return Some(Self(Vec::new()));
@@ -60,31 +61,31 @@ impl Token {
                 byte => byte,
             });
         }
-        // An index has no sign and no leading zero (RFC 6901 §4); `007` is a member name and nothing else.
+        // An index has no sign or leading zero (RFC 6901 §4), so `007` can only be a member name.
         let index = text.parse().ok().filter(|index: &usize| index.to_string() == text);
         Some(Self { name, index })
     }
 }
 
 /// Reads JSON and writes its canonical form.
-struct Reader<'a> {
+struct Canonicalizer<'a> {
     rest: &'a [u8],
-    form: Vec<u8>,
+    out: Vec<u8>,
     pointers: &'a [Pointer],
 }
 
-/// A member in the canonical form of an object that is being read: where its name and its value are.
+/// The offsets of an object member in the output.
 struct Member {
     start: usize,
-    value: usize,
+    value_start: usize,
     end: usize,
     ignored: bool,
 }
 
-impl Reader<'_> {
-    /// Reads one value, `depth` containers deep. `active` are the pointers that lead here or beyond.
+impl Canonicalizer<'_> {
+    /// Reads a value at nesting level `depth`. `active` holds the indices of the pointers that match the path so far.
     fn value(&mut self, depth: usize, active: &[usize]) -> Option<()> {
-        self.skip_space();
+        self.skip_whitespace();
         match self.rest.first()? {
             b'{' if depth < MAX_DEPTH => self.object(depth, active),
             b'[' if depth < MAX_DEPTH => self.array(depth, active),
@@ -99,8 +100,8 @@ impl Reader<'_> {
 
     fn object(&mut self, depth: usize, active: &[usize]) -> Option<()> {
         self.expect(b'{')?;
-        self.form.push(b'{');
-        let start = self.form.len();
+        self.out.push(b'{');
+        let start = self.out.len();
         let mut members = Vec::new();
         if !self.accept(b'}') {
             loop {
@@ -112,29 +113,29 @@ impl Reader<'_> {
             self.expect(b'}')?;
         }
         self.sort(start, members)?;
-        self.form.push(b'}');
+        self.out.push(b'}');
         Some(())
     }
 
-    /// Reads a name and a value. The value of an ignored member is read, but not left in the form.
+    /// Reads a member's name and value. `sort` removes ignored members afterwards.
     fn member(&mut self, depth: usize, active: &[usize]) -> Option<Member> {
-        let start = self.form.len();
-        self.skip_space();
+        let start = self.out.len();
+        self.skip_whitespace();
         self.string()?;
-        let value = self.form.len();
-        // Without the tag and the end mark.
-        let name = self.form.get(start + 1..value - 1)?;
-        let (ignored, beyond) = follow(self.pointers, depth, active, |token| token.name == name);
+        let value_start = self.out.len();
+        // Exclude the string's tag and terminator.
+        let name = self.out.get(start + 1..value_start - 1)?;
+        let (ignored, nested) = match_pointers(self.pointers, depth, active, |token| token.name == name);
         self.expect(b':')?;
-        self.value(depth + 1, &beyond)?;
-        Some(Member { start, value, end: self.form.len(), ignored })
+        self.value(depth + 1, &nested)?;
+        Some(Member { start, value_start, end: self.out.len(), ignored })
     }
 
-    /// Brings the members of the object at `start` into the order of their names, without the ignored ones. `None`
-    /// where a name occurs twice, ignored or not.
+    /// Sorts the members of the object at `start` by name and removes the ignored ones. Returns `None` if any name is
+    /// duplicated, even an ignored one.
     fn sort(&mut self, start: usize, mut members: Vec<Member>) -> Option<()> {
-        let form = &self.form;
-        let name = |member: &Member| form.get(member.start..member.value);
+        let out = &self.out;
+        let name = |member: &Member| out.get(member.start..member.value_start);
         let in_order = members.iter().all(|member| !member.ignored) && members.is_sorted_by(|a, b| name(a) < name(b));
         if in_order {
             return Some(());
@@ -143,26 +144,27 @@ impl Reader<'_> {
         if members.windows(2).any(|pair| matches!(pair, [a, b] if name(a) == name(b))) {
             return None;
         }
-        let mut sorted = Vec::with_capacity(form.len() - start);
+        let mut sorted = Vec::with_capacity(out.len() - start);
         for member in members.iter().filter(|member| !member.ignored) {
-            sorted.extend_from_slice(form.get(member.start..member.end)?);
+            sorted.extend_from_slice(out.get(member.start..member.end)?);
         }
-        self.form.truncate(start);
-        self.form.append(&mut sorted);
+        self.out.truncate(start);
+        self.out.append(&mut sorted);
         Some(())
     }
 
     fn array(&mut self, depth: usize, active: &[usize]) -> Option<()> {
         self.expect(b'[')?;
-        self.form.push(b'[');
+        self.out.push(b'[');
         if !self.accept(b']') {
             let mut index = 0;
             loop {
-                let start = self.form.len();
-                let (ignored, beyond) = follow(self.pointers, depth, active, |token| token.index == Some(index));
-                self.value(depth + 1, &beyond)?;
+                let start = self.out.len();
+                let (ignored, nested) =
+                    match_pointers(self.pointers, depth, active, |token| token.index == Some(index));
+                self.value(depth + 1, &nested)?;
                 if ignored {
-                    self.form.truncate(start);
+                    self.out.truncate(start);
                 }
                 if !self.accept(b',') {
                     break;
@@ -171,37 +173,37 @@ impl Reader<'_> {
             }
             self.expect(b']')?;
         }
-        self.form.push(b']');
+        self.out.push(b']');
         Some(())
     }
 
-    /// Reads a string and writes its text. A lone surrogate, which JSON can spell and UTF-8 cannot, is written as the
-    /// three bytes that UTF-8 reserves and never uses: it equals itself only, not U+FFFD.
+    /// Reads and unescapes a string. A lone surrogate is written as three bytes (WTF-8) instead of U+FFFD, so that
+    /// different surrogates stay distinct.
     fn string(&mut self) -> Option<()> {
         self.rest = self.rest.strip_prefix(b"\"")?;
-        self.form.push(b'"');
+        self.out.push(b'"');
         loop {
             let plain = self.rest.iter().position(|&byte| byte == b'"' || byte == b'\\' || byte < b' ')?;
             let (text, rest) = self.rest.split_at(plain);
-            self.form.extend_from_slice(text);
-            let (&mark, rest) = rest.split_first()?;
+            self.out.extend_from_slice(text);
+            let (&next, rest) = rest.split_first()?;
             self.rest = rest;
-            match mark {
+            match next {
                 b'"' => break,
                 b'\\' => self.escape()?,
                 _ => return None,
             }
         }
-        self.form.push(0xFF);
+        self.out.push(0xFF);
         Some(())
     }
 
-    /// Reads what follows a backslash.
+    /// Reads an escape sequence, after its backslash.
     fn escape(&mut self) -> Option<()> {
-        let (&mark, rest) = self.rest.split_first()?;
+        let (&next, rest) = self.rest.split_first()?;
         self.rest = rest;
-        let byte = match mark {
-            b'"' | b'\\' | b'/' => mark,
+        let byte = match next {
+            b'"' | b'\\' | b'/' => next,
             b'b' => 0x08,
             b'f' => 0x0C,
             b'n' => b'\n',
@@ -215,16 +217,16 @@ impl Reader<'_> {
                     }
                     _ => code,
                 };
-                write_code_point(&mut self.form, code);
+                write_code_point(&mut self.out, code);
                 return Some(());
             }
             _ => return None,
         };
-        self.form.push(byte);
+        self.out.push(byte);
         Some(())
     }
 
-    /// The ten bits of a low surrogate that follows, if one follows; otherwise nothing is read.
+    /// Consumes a low surrogate escape, if there is one, and returns its ten payload bits.
     fn low_surrogate(&mut self) -> Option<u32> {
         let before = self.rest;
         let low = self.rest.strip_prefix(b"\\u").and_then(|rest| {
@@ -237,38 +239,38 @@ impl Reader<'_> {
         low.map(|low| low - 0xDC00)
     }
 
-    /// Four hexadecimal digits.
+    /// Reads four hexadecimal digits.
     fn code_unit(&mut self) -> Option<u32> {
         let (digits, rest) = self.rest.split_at_checked(4)?;
         self.rest = rest;
         digits.iter().try_fold(0, |code, &digit| Some(code << 4 | char::from(digit).to_digit(16)?))
     }
 
-    /// Reads a number and writes its token as it stands: `1`, `1.0` and `1e0` are three numbers.
+    /// Copies a number verbatim, so `1`, `1.0` and `1e0` all differ.
     fn number(&mut self) -> Option<()> {
         let length = number_length(self.rest)?;
         let (token, rest) = self.rest.split_at_checked(length)?;
-        self.form.push(b'#');
-        self.form.extend_from_slice(token);
+        self.out.push(b'#');
+        self.out.extend_from_slice(token);
         self.rest = rest;
         Some(())
     }
 
-    fn literal(&mut self, word: &[u8]) -> Option<()> {
-        self.rest = self.rest.strip_prefix(word)?;
-        self.form.push(*word.first()?);
+    fn literal(&mut self, keyword: &[u8]) -> Option<()> {
+        self.rest = self.rest.strip_prefix(keyword)?;
+        self.out.push(*keyword.first()?);
         Some(())
     }
 
-    fn skip_space(&mut self) {
+    fn skip_whitespace(&mut self) {
         while let [b' ' | b'\t' | b'\n' | b'\r', rest @ ..] = self.rest {
             self.rest = rest;
         }
     }
 
-    /// Reads `byte`, if it is what comes next.
+    /// Consumes `byte` if it is the next byte after any whitespace.
     fn accept(&mut self, byte: u8) -> bool {
-        self.skip_space();
+        self.skip_whitespace();
         match self.rest.split_first() {
             Some((&next, rest)) if next == byte => {
                 self.rest = rest;
@@ -283,28 +285,29 @@ impl Reader<'_> {
     }
 }
 
-/// Whether one of the `active` pointers ends with the next step, and which of them go on beyond it.
-fn follow(
+/// Matches the `active` pointers against a child value. Returns whether one of them selects the child, and the pointers
+/// that continue into it.
+fn match_pointers(
     pointers: &[Pointer],
     depth: usize,
     active: &[usize],
-    is_step: impl Fn(&Token) -> bool,
+    matches_token: impl Fn(&Token) -> bool,
 ) -> (bool, Vec<usize>) {
-    let (mut ends, mut beyond) = (false, Vec::new());
+    let (mut ends, mut nested) = (false, Vec::new());
     for &at in active {
         let Some(Pointer(tokens)) = pointers.get(at) else { continue };
-        if tokens.get(depth).is_some_and(&is_step) {
+        if tokens.get(depth).is_some_and(&matches_token) {
             if tokens.len() == depth + 1 {
                 ends = true;
             } else {
-                beyond.push(at);
+                nested.push(at);
             }
         }
     }
-    (ends, beyond)
+    (ends, nested)
 }
 
-/// The length of the number at the start of `text` (RFC 8259 §6).
+/// Returns the length of the number at the start of `text` (RFC 8259 §6).
 fn number_length(text: &[u8]) -> Option<usize> {
     let digits =
         |from: usize| text.get(from..).unwrap_or_default().iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -330,11 +333,11 @@ fn number_length(text: &[u8]) -> Option<usize> {
     Some(at)
 }
 
-/// Writes a code point, a surrogate included, in the way of UTF-8.
-fn write_code_point(form: &mut Vec<u8>, code: u32) {
+/// Writes a code point as UTF-8, encoding surrogates like any other three-byte value.
+fn write_code_point(out: &mut Vec<u8>, code: u32) {
     match char::from_u32(code) {
-        Some(text) => form.extend_from_slice(text.encode_utf8(&mut [0; 4]).as_bytes()),
-        None => form
+        Some(text) => out.extend_from_slice(text.encode_utf8(&mut [0; 4]).as_bytes()),
+        None => out
             .extend([0xE0 | code >> 12, 0x80 | code >> 6 & 0x3F, 0x80 | code & 0x3F].map(|byte| byte.to_le_bytes()[0])),
     }
 }

@@ -1,51 +1,55 @@
-//! A multipart body without its boundary (RFC 2046 §5.1.1), which most clients draw anew for each try.
+//! Splits a multipart body (RFC 2046 §5.1.1) so that it can be hashed without its boundary, which most clients
+//! randomize on each attempt.
 //!
-//! Strict on purpose: what one parser takes for a delimiter and another for content is not taken apart here but
-//! compared raw, boundary and all. So lines must end in CRLF, and the boundary must occur in delimiters only.
+//! Parsing is strict: delimiter lines must end in CRLF, and the delimiter must not appear anywhere else. A body that
+//! different parsers could split differently is compared raw, including its boundary.
 
-/// A multipart body, taken apart.
-pub(super) struct Parsed<'a> {
-    /// What stands before the first delimiter; `None` where the body begins with it.
+pub(super) struct MultipartBody<'a> {
+    /// The bytes before the first delimiter, or `None` if the body starts with the delimiter.
     pub(super) preamble: Option<&'a [u8]>,
-    /// Header lines and content of each part, byte for byte.
+    /// The raw headers and content of each part.
     pub(super) parts: Vec<&'a [u8]>,
-    /// What stands behind the last delimiter, its line end included. It counts, as the preamble does.
+    /// The bytes after the closing delimiter, including its line ending.
     pub(super) epilogue: &'a [u8],
 }
 
-/// Takes `body` apart, `None` where `boundary` does not do that beyond doubt.
-pub(super) fn parse<'a>(body: &'a [u8], boundary: &[u8]) -> Option<Parsed<'a>> {
+/// Splits `body` at `boundary`. Returns `None` if the body is malformed or ambiguous.
+pub(super) fn parse<'a>(body: &'a [u8], boundary: &[u8]) -> Option<MultipartBody<'a>> {
     let delimiter = delimiter(boundary);
     let mut preamble = None;
     let mut parts = Vec::new();
-    // What precedes the next delimiter begins here; the first such thing is the preamble.
+    // Offset of the current section: first the preamble, then each part.
     let mut start = 0;
-    let mut inside = false;
+    let mut after_preamble = false;
     loop {
         let at = start + find(body.get(start..)?, &delimiter)?;
         let before = match at {
             0 => None,
-            // The line end before a delimiter belongs to it, and is not the line end of the delimiter before.
+            // Each delimiter needs its own leading CRLF, separate from the CRLF that ends the previous delimiter.
             _ => Some(body.get(start..at)?.strip_suffix(b"\r\n")?),
         };
         match before {
-            Some(part) if inside => parts.push(part),
+            Some(part) if after_preamble => parts.push(part),
             Some(_) | None => preamble = before,
         }
-        inside = true;
+        after_preamble = true;
         let after = body.get(at + delimiter.len()..)?;
         if after.starts_with(b"\r\n") {
             start = at + delimiter.len() + 2;
             continue;
         }
         let epilogue = after.strip_prefix(b"--")?;
-        let is_proper = epilogue.is_empty() || epilogue.starts_with(b"\r\n");
-        return (is_proper && find(epilogue, &delimiter).is_none()).then_some(Parsed { preamble, parts, epilogue });
+        let is_valid = epilogue.is_empty() || epilogue.starts_with(b"\r\n");
+        return (is_valid && find(epilogue, &delimiter).is_none()).then_some(MultipartBody {
+            preamble,
+            parts,
+            epilogue,
+        });
     }
 }
 
-/// Whether `body` has the delimiter of `boundary` in it, at whatever place.
-pub(super) fn mentions(body: &[u8], boundary: &[u8]) -> bool {
+/// Returns whether the delimiter for `boundary` occurs anywhere in `body`.
+pub(super) fn contains_delimiter(body: &[u8], boundary: &[u8]) -> bool {
     find(body, &delimiter(boundary)).is_some()
 }
 
@@ -53,7 +57,6 @@ fn delimiter(boundary: &[u8]) -> Vec<u8> {
     [b"--", boundary].concat()
 }
 
-/// Where `needle` begins in `haystack`.
 fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
     haystack.windows(needle.len()).position(|window| window.first() == needle.first() && window == needle)
 }

@@ -1,9 +1,9 @@
-//! Hex is what the standard library makes of it.
+//! Tests for hexadecimal formatting.
 
 use super::*;
 
 #[test]
-fn bytes_of_any_number_are_two_digits_each() {
+fn matches_standard_formatter() {
     let bytes: Vec<u8> = (0..=255).collect();
     for length in [0, 1, 31, 32, 33, 64, 256] {
         let expected: String = bytes[..length].iter().map(|byte| format!("{byte:02x}")).collect();

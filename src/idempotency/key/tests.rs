@@ -1,4 +1,4 @@
-//! Tests of `idempotency::key`.
+//! Tests for idempotency key parsing.
 
 use http::{HeaderMap, HeaderValue, header::HeaderName};
 use proptest::prelude::*;
@@ -19,7 +19,7 @@ fn key(value: &str) -> Result<String, KeyError> {
 }
 
 #[test]
-fn a_bare_key_is_what_it_is() {
+fn bare_key_is_unchanged() {
     for bare in
         ["abc", "8e03978e-40d5-43dd-bc93-6894a57f9324", "8", "?1", ":aGk=:", "(a)", "!#$%&'*+-./:<=>?@[]^_`{|}~"]
     {
@@ -28,7 +28,7 @@ fn a_bare_key_is_what_it_is() {
 }
 
 #[test]
-fn a_quoted_key_is_its_contents() {
+fn quoted_key_is_unquoted() {
     assert_eq!(parse(r#""abc""#), key("abc"));
     assert_eq!(parse(r#""a b""#), key("a b"));
     assert_eq!(parse(r#""a,b;c""#), key("a,b;c"));
@@ -44,39 +44,39 @@ fn quoted_and_bare_are_the_same_key() {
 }
 
 #[test]
-fn the_case_of_a_key_counts() {
+fn keys_are_case_sensitive() {
     assert_ne!(parse("k1"), parse("K1"));
 }
 
 #[test]
-fn white_space_around_the_value_does_not_count() {
+fn surrounding_whitespace_is_trimmed() {
     assert_eq!(parse(" \tabc\t "), key("abc"));
     assert_eq!(parse(" \t\"abc\"\t "), key("abc"));
 }
 
 #[test]
-fn nothing_is_not_a_key() {
-    for nothing in ["", " ", "\t \t", r#""""#, r#"" ""#, r#""   ""#] {
-        assert_eq!(parse(nothing), Err(KeyError::Empty), "{nothing:?}");
+fn blank_key_is_rejected() {
+    for blank in ["", " ", "\t \t", r#""""#, r#"" ""#, r#""   ""#] {
+        assert_eq!(parse(blank), Err(KeyError::Empty), "{blank:?}");
     }
 }
 
 #[test]
-fn a_list_is_not_a_key() {
+fn list_is_rejected() {
     for list in ["a, b", "a,b", r#""a", "b""#, r#""a","b""#, ",", "a,", "a ,b"] {
         assert_eq!(parse(list), Err(KeyError::Malformed), "{list:?}");
     }
 }
 
 #[test]
-fn parameters_are_refused_not_dropped() {
+fn parameters_are_rejected() {
     for parameters in [r#""abc";v=1"#, r#""abc"; v"#, r#""abc";"#, "abc;v=1", "abc;"] {
         assert_eq!(parse(parameters), Err(KeyError::Malformed), "{parameters:?}");
     }
 }
 
 #[test]
-fn broken_quoting_is_refused() {
+fn invalid_quoting_is_rejected() {
     for broken in
         [r#"""#, r#""abc"#, r#"abc""#, r#"a"b"#, r#""abc"d"#, r#""ab\"#, r#""ab\""#, r#""a\b""#, r"a\b", r#"%"abc""#]
     {
@@ -85,7 +85,7 @@ fn broken_quoting_is_refused() {
 }
 
 #[test]
-fn bytes_outside_the_charset_are_refused() {
+fn invalid_characters_are_rejected() {
     for bytes in [
         &b"a\x80"[..],
         b"a\xFF",
@@ -103,12 +103,12 @@ fn bytes_outside_the_charset_are_refused() {
 }
 
 #[test]
-fn a_blank_within_a_bare_key_is_refused() {
+fn space_in_bare_key_is_rejected() {
     assert_eq!(parse("a b"), Err(KeyError::Charset));
 }
 
 #[test]
-fn the_length_is_that_of_the_key_without_its_quotes() {
+fn length_limit_applies_after_unquoting() {
     let limited = KeyRules { max_length: 3, ..rules() };
     let parse = |value: &str| IdempotencyKey::parse(value.as_bytes(), &limited).map(|key| key.as_str().to_owned());
     assert_eq!(parse("abc"), key("abc"));
@@ -119,13 +119,13 @@ fn the_length_is_that_of_the_key_without_its_quotes() {
 }
 
 #[test]
-fn by_default_255_bytes_are_a_key_and_256_are_not() {
+fn default_length_limit_is_255() {
     assert_eq!(parse("k".repeat(255)), key(&"k".repeat(255)));
     assert_eq!(parse("k".repeat(256)), Err(KeyError::TooLong { limit: 255 }));
 }
 
 #[test]
-fn the_pattern_is_matched_by_the_key_without_its_quotes_and_by_all_of_it() {
+fn pattern_must_match_whole_unquoted_key() {
     let rules = KeyRules { pattern: Some(KeyPattern::new("[a-f0-9]{4}").unwrap()), ..rules() };
     let parse = |value: &str| IdempotencyKey::parse(value.as_bytes(), &rules).map(|key| key.as_str().to_owned());
     assert_eq!(parse("00ff"), key("00ff"));
@@ -135,30 +135,30 @@ fn the_pattern_is_matched_by_the_key_without_its_quotes_and_by_all_of_it() {
 }
 
 #[test]
-fn an_absent_header_is_no_key_and_two_lines_are_an_error_even_if_identical() {
+fn header_may_be_absent_but_not_repeated() {
     let mut headers = HeaderMap::new();
-    assert_eq!(IdempotencyKey::find(&headers, &rules()), Ok(None));
+    assert_eq!(IdempotencyKey::from_headers(&headers, &rules()), Ok(None));
     headers.append("idempotency-key", HeaderValue::from_static("k"));
-    assert_eq!(IdempotencyKey::find(&headers, &rules()).unwrap().unwrap().as_str(), "k");
+    assert_eq!(IdempotencyKey::from_headers(&headers, &rules()).unwrap().unwrap().as_str(), "k");
     headers.append("idempotency-key", HeaderValue::from_static("k"));
-    assert_eq!(IdempotencyKey::find(&headers, &rules()), Err(KeyError::Twice));
+    assert_eq!(IdempotencyKey::from_headers(&headers, &rules()), Err(KeyError::DuplicateHeader));
 }
 
 #[test]
-fn an_empty_header_is_an_error_and_not_an_absent_key() {
+fn empty_header_is_an_error() {
     let mut headers = HeaderMap::new();
     headers.append("idempotency-key", HeaderValue::from_static(""));
-    assert_eq!(IdempotencyKey::find(&headers, &rules()), Err(KeyError::Empty));
+    assert_eq!(IdempotencyKey::from_headers(&headers, &rules()), Err(KeyError::Empty));
 }
 
 #[test]
-fn the_key_is_not_shown_in_debug_output() {
+fn debug_output_omits_key() {
     assert_eq!(format!("{:?}", IdempotencyKey::parse(b"secret", &rules()).unwrap()), "IdempotencyKey(…)");
 }
 
 proptest! {
     #[test]
-    fn any_bytes_are_parsed_or_refused(value: Vec<u8>) {
+    fn parsed_keys_are_printable_and_bounded(value: Vec<u8>) {
         if let Ok(key) = IdempotencyKey::parse(&value, &rules()) {
             prop_assert!(!key.as_str().is_empty() && key.as_str().len() <= 255);
             prop_assert!(key.as_str().bytes().all(|byte| (b' '..=b'~').contains(&byte)));
@@ -166,18 +166,18 @@ proptest! {
     }
 
     #[test]
-    fn any_printable_text_is_parsed_or_refused(value in r#"[ -~]{0,12}|"[ -~]{0,8}"?[;,]?.?"#) {
+    fn printable_text_does_not_panic(value in r#"[ -~]{0,12}|"[ -~]{0,8}"?[;,]?.?"#) {
         let _ = IdempotencyKey::parse(value.as_bytes(), &rules());
     }
 
     #[test]
-    fn quoting_a_text_gives_the_key_of_that_text(text in "[ -~]{0,20}[!-~]") {
+    fn quoted_text_round_trips(text in "[ -~]{0,20}[!-~]") {
         let quoted = format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\""));
         prop_assert_eq!(parse(quoted), key(&text));
     }
 
     #[test]
-    fn a_bare_key_is_also_the_key_of_its_quoted_form(text in r"[!#-+\--:<-\[\]-~]{1,20}") {
+    fn bare_key_equals_its_quoted_form(text in r"[!#-+\--:<-\[\]-~]{1,20}") {
         prop_assert_eq!(parse(&text), key(&text));
         prop_assert_eq!(parse(format!("\"{text}\"")), key(&text));
     }

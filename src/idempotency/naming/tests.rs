@@ -1,4 +1,4 @@
-//! Tests of `naming`.
+//! Tests for the digest of the settings that determine record IDs.
 
 use http::HeaderName;
 
@@ -29,11 +29,11 @@ fn route<'a>(host: &str, path: &'a str, policy: &'a Policy) -> NamingRoute<'a> {
 
 fn digest(defaults: &Policy, routes: &[(&str, &str, &Policy)]) -> NamingDigest {
     let routes: Vec<_> = routes.iter().map(|(host, path, policy)| route(host, path, policy)).collect();
-    NamingDigest::of("ns", None, defaults, &routes, &[])
+    NamingDigest::compute("ns", None, defaults, &routes, &[])
 }
 
 #[test]
-fn what_decides_no_name_does_not_count() {
+fn unrelated_settings_do_not_change_digest() {
     let defaults = scoped(&[header("authorization"), header("x-api-key")]);
     let same = digest(&defaults, &[]);
     let mut other = scoped(&[header("x-api-key"), header("authorization"), header("x-api-key")]);
@@ -41,15 +41,15 @@ fn what_decides_no_name_does_not_count() {
     other.retention *= 2;
     other.key.required = !other.key.required;
     other.fingerprint.headers.push(HeaderName::from_static("x-tenant"));
-    assert_eq!(digest(&other, &[]), same, "neither order nor any other rule");
+    assert_eq!(digest(&other, &[]), same, "source order and unrelated settings are ignored");
     let one = scoped(&[cookie("sid")]);
     let routes = [("", "/a", &one), ("h", "/b", &one)];
     let reversed = [routes[1], routes[0], routes[0]];
-    assert_eq!(digest(&defaults, &routes), digest(&defaults, &reversed), "nor the order of the file");
+    assert_eq!(digest(&defaults, &routes), digest(&defaults, &reversed), "route order is ignored");
 }
 
 #[test]
-fn whatever_decides_a_name_counts() {
+fn settings_affecting_record_ids_change_digest() {
     let defaults = scoped(&[header("authorization")]);
     let more = scoped(&[header("authorization"), header("cookie")]);
     let as_cookie = scoped(&[cookie("authorization")]);
@@ -70,12 +70,18 @@ fn whatever_decides_a_name_counts() {
         digest(&defaults, &[("", "/a", &renamed)]),
         digest(&defaults, &[("", "/a", &more), ("", "/b", &more)]),
         digest(&defaults, &[("", "/a", &other_methods)]),
-        NamingDigest::of("ns", None, &defaults, &[NamingRoute { ignore_case: true, ..route("", "/a", &more) }], &[]),
-        NamingDigest::of("ns", None, &defaults, &pair, &[(0, 1)]),
-        NamingDigest::of("ns", None, &defaults, &pair, &[(1, 0)]),
-        NamingDigest::of("other", None, &defaults, &[], &[]),
-        NamingDigest::of("ns", Some(b""), &defaults, &[], &[]),
-        NamingDigest::of("ns", Some(b"1"), &defaults, &[], &[]),
+        NamingDigest::compute(
+            "ns",
+            None,
+            &defaults,
+            &[NamingRoute { ignore_case: true, ..route("", "/a", &more) }],
+            &[],
+        ),
+        NamingDigest::compute("ns", None, &defaults, &pair, &[(0, 1)]),
+        NamingDigest::compute("ns", None, &defaults, &pair, &[(1, 0)]),
+        NamingDigest::compute("other", None, &defaults, &[], &[]),
+        NamingDigest::compute("ns", Some(b""), &defaults, &[], &[]),
+        NamingDigest::compute("ns", Some(b"1"), &defaults, &[], &[]),
     ];
     let count = all.len();
     all.sort_unstable_by_key(|digest| digest.0);
@@ -84,7 +90,7 @@ fn whatever_decides_a_name_counts() {
 }
 
 #[test]
-fn the_digest_of_a_configuration_never_changes_between_versions() {
+fn digest_is_stable_across_versions() {
     let defaults = scoped(&[header("authorization"), header("x-api-key")]);
     let hex: String = digest(&defaults, &[]).0.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, "e42d02e5ac1cf03e9d8d1443462cf2422aeef3d75cb1975da074f21c6ab641c4");

@@ -1,4 +1,4 @@
-//! Every act on every kind of record, and every late outcome against every verdict.
+//! Tests for operator actions in every record state, and for the classification of late outcomes.
 
 use std::time::Duration;
 
@@ -6,160 +6,162 @@ use http::StatusCode;
 
 use super::*;
 use crate::idempotency::{
-    Cell, Claim, Doubt, Settlement, StoreTime, Swapped,
+    Claim, RecordSlot, Settlement, StoreTime, SwapResult, UnknownReason,
     samples::{claim, policy},
 };
 
-fn mine() -> Claim {
+fn sample_claim() -> Claim {
     claim(1, &policy())
 }
 
-fn operators() -> ClaimToken {
-    ClaimToken::of_judge(Judge::Operator, [7; 12])
+fn operator_token() -> ClaimToken {
+    ClaimToken::for_resolver(Resolver::Operator, [7; 12])
 }
 
-fn answer(status: u16, body: &'static str) -> StoredResponse {
+fn response(status: u16, body: &'static str) -> StoredResponse {
     StoredResponse {
         status: StatusCode::from_u16(status).ok(),
         headers: Vec::new(),
-        body: StoredBody::Whole { bytes: body.into(), trailers: Vec::new() },
+        body: StoredBody::Full { bytes: body.into(), trailers: Vec::new() },
     }
 }
 
-/// The kinds of record there are, and how long each has been left alone.
-fn occupants() -> [(&'static str, Occupant); 4] {
-    let claim = mine();
-    let of = |state, idle| Occupant { record: claim.record(state), idle };
+/// Returns a named record in each state.
+fn stored_records() -> [(&'static str, StoredRecord); 4] {
+    let claim = sample_claim();
+    let stored = |state, idle| StoredRecord { record: claim.record(state), idle };
     [
-        ("live", of(State::Claimed, claim.lease)),
-        ("lapsed", of(State::Claimed, claim.lease + Duration::from_millis(1))),
-        ("unknown", of(State::Unknown { doubt: Doubt::AnswerLost, kept: None }, Duration::ZERO)),
-        ("completed", of(State::Completed(answer(201, "paid")), Duration::ZERO)),
+        ("live", stored(State::Claimed, claim.lease)),
+        ("lease expired", stored(State::Claimed, claim.lease + Duration::from_millis(1))),
+        ("unknown", stored(State::Unknown { reason: UnknownReason::ResponseLost, response: None }, Duration::ZERO)),
+        ("completed", stored(State::Completed(response(201, "paid")), Duration::ZERO)),
     ]
 }
 
-fn acts() -> [Act; 5] {
+fn actions() -> [OperatorAction; 5] {
     [
-        Act::Resolve(Finding::NotExecuted),
-        Act::Resolve(Finding::Executed(None)),
-        Act::Resolve(Finding::Executed(Some(answer(200, "so it was")))),
-        Act::Release { force: false },
-        Act::Release { force: true },
+        OperatorAction::Resolve(Resolution::NotExecuted),
+        OperatorAction::Resolve(Resolution::Executed(None)),
+        OperatorAction::Resolve(Resolution::Executed(Some(response(200, "confirmed")))),
+        OperatorAction::Release { force: false },
+        OperatorAction::Release { force: true },
     ]
 }
 
 #[test]
-fn each_act_is_possible_exactly_where_the_contract_says_so() {
+fn allowed_actions_by_record_state() {
     let resolvable = |name: &str| match name {
-        "live" => Err(Denied::Running),
-        "completed" => Err(Denied::Known),
+        "live" => Err(ActionError::InProgress),
+        "completed" => Err(ActionError::AlreadyCompleted),
         _ => Ok(()),
     };
-    for (name, occupant) in occupants() {
-        for act in acts() {
-            let expected = match &act {
-                Act::Resolve(_) => resolvable(name),
-                Act::Release { force: false } if name == "live" => Err(Denied::Running),
-                Act::Release { .. } => Ok(()),
+    for (name, current) in stored_records() {
+        for action in actions() {
+            let expected = match &action {
+                OperatorAction::Resolve(_) => resolvable(name),
+                OperatorAction::Release { force: false } if name == "live" => Err(ActionError::InProgress),
+                OperatorAction::Release { .. } => Ok(()),
             };
-            let decided = decide(&act, Found::Record(&occupant), operators());
-            assert_eq!(decided.clone().map(|_| ()), expected, "{act:?} on {name}");
-            // What is possible is possible on the cell itself, as it was seen.
+            let decided = decide(&action, Lookup::Record(&current), operator_token());
+            assert_eq!(decided.clone().map(|_| ()), expected, "{action:?} on {name}");
+            // An allowed action must succeed if the record has not changed.
             if let Ok((expect, write)) = decided {
-                let touched = StoreTime(Duration::from_secs(1000));
-                let now = StoreTime(touched.0 + occupant.idle);
-                let mut cell = Cell::holding(occupant.record.clone(), touched);
-                assert_eq!(cell.swap(expect, &write.clone(), now), Swapped::Done, "{act:?} on {name}");
-                let left = cell.occupant(now).map(|occupant| occupant.record);
-                assert_eq!(left.as_ref(), write.record(), "{act:?} on {name}");
+                let written_at = StoreTime(Duration::from_secs(1000));
+                let now = StoreTime(written_at.0 + current.idle);
+                let mut slot = RecordSlot::new(current.record.clone(), written_at);
+                assert_eq!(slot.swap(expect, &write.clone(), now), SwapResult::Applied, "{action:?} on {name}");
+                let remaining = slot.get(now).map(|current| current.record);
+                assert_eq!(remaining.as_ref(), write.record(), "{action:?} on {name}");
             }
         }
     }
-    for act in acts() {
-        assert_eq!(decide(&act, Found::Nothing, operators()), Err(Denied::Nothing));
-        let expected = match act {
-            Act::Release { force: true } => Ok((Expect::Unreadable, Write::Clear)),
-            Act::Release { force: false } | Act::Resolve(_) => Err(Denied::Unreadable),
+    for action in actions() {
+        assert_eq!(decide(&action, Lookup::NotFound, operator_token()), Err(ActionError::NotFound));
+        let expected = match action {
+            OperatorAction::Release { force: true } => Ok((Expect::Unreadable, Write::Delete)),
+            OperatorAction::Release { force: false } | OperatorAction::Resolve(_) => Err(ActionError::Unreadable),
         };
-        assert_eq!(decide(&act, Found::Unreadable, operators()), expected);
+        assert_eq!(decide(&action, Lookup::Unreadable, operator_token()), expected);
     }
 }
 
 #[test]
-fn an_outcome_that_comes_between_the_look_and_the_act_is_not_covered() {
-    let claim = mine();
-    for (name, occupant) in occupants() {
+fn action_does_not_overwrite_concurrent_completion() {
+    let claim = sample_claim();
+    for (name, current) in stored_records() {
         if name == "completed" {
             continue;
         }
-        for act in acts() {
-            let Ok((expect, write)) = decide(&act, Found::Record(&occupant), operators()) else { continue };
-            let mut cell = Cell::holding(occupant.record.clone(), StoreTime::default());
-            let late = claim.settle(Settlement::Complete(answer(201, "paid")));
-            assert_eq!(cell.swap(Expect::HeldBy(claim.token), &late, StoreTime::default()), Swapped::Done);
-            let before = cell.clone();
-            let swapped = cell.swap(expect, &write, StoreTime::default());
-            assert!(matches!(swapped, Swapped::Refused { .. }), "{act:?} on {name}");
-            assert_eq!(cell, before);
+        for action in actions() {
+            let Ok((expect, write)) = decide(&action, Lookup::Record(&current), operator_token()) else { continue };
+            let mut slot = RecordSlot::new(current.record.clone(), StoreTime::default());
+            let late = claim.settle(Settlement::Complete(response(201, "paid")));
+            assert_eq!(slot.swap(Expect::HeldBy(claim.token), &late, StoreTime::default()), SwapResult::Applied);
+            let before = slot.clone();
+            let result = slot.swap(expect, &write, StoreTime::default());
+            assert!(matches!(result, SwapResult::Conflict { .. }), "{action:?} on {name}");
+            assert_eq!(slot, before);
         }
     }
 }
 
 #[test]
-fn a_resolved_record_is_the_old_one_but_for_token_and_state() {
-    let (_, unknown) = &occupants()[2];
-    let decided = decide(&Act::Resolve(Finding::Executed(None)), Found::Record(unknown), operators());
+fn resolving_changes_only_token_and_state() {
+    let (_, unknown) = &stored_records()[2];
+    let decided =
+        decide(&OperatorAction::Resolve(Resolution::Executed(None)), Lookup::Record(unknown), operator_token());
     let Ok((_, Write::Complete(resolved))) = decided else { panic!("{decided:?}") };
     assert_eq!(
-        Record { token: mine().token, state: State::Claimed, ..resolved.clone() },
-        mine().record(State::Claimed)
+        Record { token: sample_claim().token, state: State::Claimed, ..resolved.clone() },
+        sample_claim().record(State::Claimed)
     );
-    assert!(resolved.token.judge() == Some(Judge::Operator) && mine().token.judge().is_none());
-    let State::Completed(told) = resolved.state else { panic!("not completed") };
-    assert_eq!((told.status, told.body), (None, StoredBody::NotKept(NotKept::Resolved)));
+    assert!(resolved.token.resolver() == Some(Resolver::Operator) && sample_claim().token.resolver().is_none());
+    let State::Completed(stored) = resolved.state else { panic!("not completed") };
+    assert_eq!((stored.status, stored.body), (None, StoredBody::NotStored(NotStored::Resolved)));
 }
 
 #[test]
-fn a_late_outcome_shows_whether_the_operator_was_right() {
-    let claim = mine();
-    let by = |token, state| Record { token, ..claim.record(state) };
-    let told = |status, body| by(operators(), State::Completed(answer(status, body)));
-    let nothing_told = {
-        let act = Act::Resolve(Finding::Executed(None));
-        let (_, unknown) = &occupants()[2];
-        decide(&act, Found::Record(unknown), operators()).unwrap().1.record().unwrap().clone()
+fn late_outcome_is_compared_with_resolution() {
+    let claim = sample_claim();
+    let record_with = |token, state| Record { token, ..claim.record(state) };
+    let resolved_with = |status, body| record_with(operator_token(), State::Completed(response(status, body)));
+    let resolved_without_response = {
+        let action = OperatorAction::Resolve(Resolution::Executed(None));
+        let (_, unknown) = &stored_records()[2];
+        decide(&action, Lookup::Record(unknown), operator_token()).unwrap().1.record().unwrap().clone()
     };
-    let rerun = by(ClaimToken([9; 16]), State::Claimed);
-    let reran = by(ClaimToken([9; 16]), State::Completed(answer(201, "paid")));
+    let reclaimed = record_with(ClaimToken([9; 16]), State::Claimed);
+    let re_executed = record_with(ClaimToken([9; 16]), State::Completed(response(201, "paid")));
 
-    let probed =
-        claim.record(State::Claimed).resolved(ClaimToken::of_judge(Judge::Probe, [7; 12]), answer(200, "is paid"));
-    // What was executed before the take-over is what the verdict is about.
-    let given_back = Claim { over: Some(Box::new(rerun.clone())), ..claim.clone() }.settle(Settlement::Release);
+    let probed = claim
+        .record(State::Claimed)
+        .resolved(ClaimToken::for_resolver(Resolver::Probe, [7; 12]), response(200, "is paid"));
+    // An aborted takeover does not contradict a resolution, which concerns the earlier execution.
+    let restored = Claim { previous: Some(Box::new(reclaimed.clone())), ..claim.clone() }.settle(Settlement::Release);
 
-    let completed = claim.settle(Settlement::Complete(answer(201, "paid")));
-    let doubted = claim.settle(Settlement::Doubt { doubt: Doubt::AnswerLost, kept: None });
+    let completed = claim.settle(Settlement::Complete(response(201, "paid")));
+    let marked_unknown = claim.settle(Settlement::Unknown { reason: UnknownReason::ResponseLost, response: None });
     let released = claim.settle(Settlement::Release);
-    for (written, instead, expected) in [
-        (&completed, &nothing_told, Late::Consistent),
-        (&completed, &told(201, "paid"), Late::Consistent),
-        (&completed, &told(201, "other"), Late::AnsweredOtherwise(Judge::Operator)),
-        (&completed, &told(402, "paid"), Late::AnsweredOtherwise(Judge::Operator)),
-        (&completed, &rerun, Late::MayHaveRunTwice),
-        (&completed, &reran, Late::MayHaveRunTwice),
-        (&completed, &probed, Late::AnsweredOtherwise(Judge::Probe)),
-        (&doubted, &probed, Late::Consistent),
-        (&released, &probed, Late::NotExecutedAfterAll(Judge::Probe)),
-        (&given_back, &probed, Late::Consistent),
-        (&given_back, &rerun, Late::Consistent),
-        (&doubted, &nothing_told, Late::Consistent),
-        (&doubted, &told(201, "paid"), Late::Consistent),
-        (&doubted, &rerun, Late::MayHaveRunTwice),
-        (&released, &nothing_told, Late::NotExecutedAfterAll(Judge::Operator)),
-        (&released, &told(201, "paid"), Late::NotExecutedAfterAll(Judge::Operator)),
-        (&released, &rerun, Late::Consistent),
-        (&released, &reran, Late::Consistent),
+    for (write, current, expected) in [
+        (&completed, &resolved_without_response, LateOutcome::Consistent),
+        (&completed, &resolved_with(201, "paid"), LateOutcome::Consistent),
+        (&completed, &resolved_with(201, "other"), LateOutcome::ResponseDiffers(Resolver::Operator)),
+        (&completed, &resolved_with(402, "paid"), LateOutcome::ResponseDiffers(Resolver::Operator)),
+        (&completed, &reclaimed, LateOutcome::MayHaveRunTwice),
+        (&completed, &re_executed, LateOutcome::MayHaveRunTwice),
+        (&completed, &probed, LateOutcome::ResponseDiffers(Resolver::Probe)),
+        (&marked_unknown, &probed, LateOutcome::Consistent),
+        (&released, &probed, LateOutcome::WronglyMarkedExecuted(Resolver::Probe)),
+        (&restored, &probed, LateOutcome::Consistent),
+        (&restored, &reclaimed, LateOutcome::Consistent),
+        (&marked_unknown, &resolved_without_response, LateOutcome::Consistent),
+        (&marked_unknown, &resolved_with(201, "paid"), LateOutcome::Consistent),
+        (&marked_unknown, &reclaimed, LateOutcome::MayHaveRunTwice),
+        (&released, &resolved_without_response, LateOutcome::WronglyMarkedExecuted(Resolver::Operator)),
+        (&released, &resolved_with(201, "paid"), LateOutcome::WronglyMarkedExecuted(Resolver::Operator)),
+        (&released, &reclaimed, LateOutcome::Consistent),
+        (&released, &re_executed, LateOutcome::Consistent),
     ] {
-        assert_eq!(judge_late(written, instead), expected, "{written:?} found {instead:?}");
+        assert_eq!(classify_late_outcome(write, current), expected, "{write:?} found {current:?}");
     }
 }

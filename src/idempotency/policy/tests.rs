@@ -1,4 +1,4 @@
-//! Tests of `idempotency::policy`.
+//! Tests for key patterns and scope source formatting.
 
 use http::HeaderName;
 
@@ -9,7 +9,7 @@ fn matches(pattern: &str, key: &str) -> bool {
 }
 
 #[test]
-fn a_pattern_must_match_the_whole_key() {
+fn pattern_must_match_whole_key() {
     assert!(matches("[0-9]+", "123"));
     assert!(!matches("[0-9]+", "123x"));
     assert!(!matches("[0-9]+", "x123"));
@@ -17,7 +17,7 @@ fn a_pattern_must_match_the_whole_key() {
 }
 
 #[test]
-fn each_branch_of_an_alternation_must_match_the_whole_key() {
+fn every_alternative_is_anchored() {
     assert!(matches("a|ab", "a"));
     assert!(matches("a|ab", "ab"));
     assert!(!matches("a|ab", "abc"));
@@ -27,7 +27,7 @@ fn each_branch_of_an_alternation_must_match_the_whole_key() {
 }
 
 #[test]
-fn a_pattern_may_bring_its_own_anchors() {
+fn pattern_may_include_anchors() {
     assert!(matches("^a$", "a"));
     assert!(matches("^a$|^b$", "b"));
     assert!(!matches("^a$|^b$", "ab"));
@@ -35,7 +35,7 @@ fn a_pattern_may_bring_its_own_anchors() {
 }
 
 #[test]
-fn a_line_end_is_not_the_end() {
+fn newline_does_not_satisfy_anchor() {
     assert!(!matches("a$", "a\n"));
     assert!(!matches("a", "a\n"));
     assert!(!matches("(?m)^a$", "a\nb"));
@@ -43,7 +43,7 @@ fn a_line_end_is_not_the_end() {
 }
 
 #[test]
-fn a_comment_of_verbose_mode_does_not_swallow_the_anchor() {
+fn verbose_mode_comment_preserves_anchor() {
     assert!(matches("(?x) a b # a comment", "ab"));
     assert!(!matches("(?x) a b # a comment", "abc"));
     assert!(!matches("(?x) a b # a comment", "xab"));
@@ -53,7 +53,7 @@ fn a_comment_of_verbose_mode_does_not_swallow_the_anchor() {
 }
 
 #[test]
-fn flags_of_a_pattern_do_not_loosen_the_anchors() {
+fn flags_do_not_affect_anchors() {
     assert!(matches("(?i)abc", "ABC"));
     assert!(!matches("(?i)abc", "ABCD"));
     assert!(matches("(?s).+", "ab"));
@@ -71,14 +71,14 @@ fn usual_patterns_compile() {
 }
 
 #[test]
-fn what_is_only_valid_within_the_anchoring_group_is_an_error() {
+fn unbalanced_pattern_is_rejected() {
     for pattern in ["a)(b", ")", "(", "(?:a", "a|b)|(c", "[a", "(?x) a # )\n)(", "a\\"] {
         assert!(KeyPattern::new(pattern).is_err(), "{pattern:?}");
     }
 }
 
 #[test]
-fn a_pattern_shows_its_source_and_is_compared_by_it() {
+fn patterns_are_compared_by_source() {
     let pattern = KeyPattern::new("a|b").unwrap();
     assert_eq!(pattern.source(), "a|b");
     assert_eq!(pattern, KeyPattern::new("a|b").unwrap());
@@ -86,7 +86,7 @@ fn a_pattern_shows_its_source_and_is_compared_by_it() {
 }
 
 #[test]
-fn a_scope_source_is_spelled_as_in_the_configuration() {
+fn scope_source_displays_in_config_syntax() {
     let header = ScopeSource::Header(HeaderNameOrd(HeaderName::from_static("x-api-key")));
     assert_eq!(header.to_string(), "header:x-api-key");
     assert_eq!(ScopeSource::Cookie("Session".into()).to_string(), "cookie:Session");

@@ -1,4 +1,4 @@
-//! What a probe asks for, and what each status is worth.
+//! Tests for probe paths and status classification.
 
 use super::*;
 use crate::idempotency::policy::KeyRules;
@@ -11,7 +11,7 @@ fn key(text: &str) -> IdempotencyKey {
 }
 
 #[test]
-fn a_key_is_percent_encoded_as_one_segment() {
+fn key_is_percent_encoded_as_one_segment() {
     for (path, given, target) in [
         ("/payments/{key}", "abc-DEF_1.2~3", "/payments/abc-DEF_1.2~3"),
         ("/payments/{key}", "a/b", "/payments/a%2Fb"),
@@ -34,18 +34,18 @@ fn a_key_is_percent_encoded_as_one_segment() {
 }
 
 #[test]
-fn a_key_that_would_lead_elsewhere_is_never_asked_about() {
+fn dot_segment_key_is_never_probed() {
     let path = ProbePath::parse("/payments/{key}").expect("a path");
     for dots in [".", ".."] {
         assert_eq!(path.target(&key(dots)), None, "{dots}");
     }
-    // One that looks encoded is encoded once more, and stays what it is.
+    // A key that is already percent-encoded is encoded again, so it cannot decode to dots.
     assert_eq!(path.target(&key("%2e%2e")).as_deref(), Some("/payments/%252e%252e"));
     assert_eq!(path.target(&key("...")).as_deref(), Some("/payments/..."));
 }
 
 #[test]
-fn a_path_that_cannot_be_asked_is_refused() {
+fn invalid_path_is_rejected() {
     for (text, error) in [
         ("", ProbePathError::Relative),
         ("payments/{key}", ProbePathError::Relative),
@@ -65,25 +65,25 @@ fn a_path_that_cannot_be_asked_is_refused() {
 }
 
 #[test]
-fn only_listed_statuses_say_something() {
+fn unlisted_status_is_inconclusive() {
     let plan = ProbePlan {
         path: ProbePath::parse("/{key}").expect("a path"),
         executed: vec![StatusPattern::Exact(200), StatusPattern::Class(3)],
         not_executed: vec![StatusPattern::Exact(404), StatusPattern::Range(410, 411)],
         settle: Duration::ZERO,
     };
-    for (status, word) in [
-        (200, Word::Executed),
-        (201, Word::Nothing),
-        (302, Word::Executed),
-        (401, Word::Nothing),
-        (404, Word::NotExecuted),
-        (410, Word::NotExecuted),
-        (411, Word::NotExecuted),
-        (412, Word::Nothing),
-        (500, Word::Nothing),
-        (503, Word::Nothing),
+    for (status, expected) in [
+        (200, ProbeResult::Executed),
+        (201, ProbeResult::Inconclusive),
+        (302, ProbeResult::Executed),
+        (401, ProbeResult::Inconclusive),
+        (404, ProbeResult::NotExecuted),
+        (410, ProbeResult::NotExecuted),
+        (411, ProbeResult::NotExecuted),
+        (412, ProbeResult::Inconclusive),
+        (500, ProbeResult::Inconclusive),
+        (503, ProbeResult::Inconclusive),
     ] {
-        assert_eq!(plan.word(StatusCode::from_u16(status).expect("a status")), word, "{status}");
+        assert_eq!(plan.classify(StatusCode::from_u16(status).expect("a status")), expected, "{status}");
     }
 }

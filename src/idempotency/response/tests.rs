@@ -1,9 +1,12 @@
-//! Tests of `idempotency::response`.
+//! Tests for stored responses and header filtering.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use super::{NotKept, ORIGIN_FIELD, StoredBody, StoredResponse, origin, repeats, replayable, with_origin};
+use super::{
+    NotStored, StoredBody, StoredResponse, TRACE_LINK_HEADER, is_replayable, replayable_headers, set_trace_link,
+    trace_link,
+};
 use crate::idempotency::policy::ReplayRules;
 
 fn name(name: &str) -> HeaderName {
@@ -14,13 +17,13 @@ fn names(list: &[&str]) -> Vec<HeaderName> {
     list.iter().map(|text| name(text)).collect()
 }
 
-fn built_in(field: &str) -> bool {
-    repeats(&name(field), &ReplayRules::default())
+fn replayed_by_default(header: &str) -> bool {
+    is_replayable(&name(header), &ReplayRules::default())
 }
 
 #[test]
-fn what_speaks_of_one_exchange_only_is_not_repeated() {
-    for field in [
+fn per_response_headers_are_not_replayed() {
+    for header in [
         "Age",
         "Date",
         "Retry-After",
@@ -43,13 +46,13 @@ fn what_speaks_of_one_exchange_only_is_not_repeated() {
         "CF-Ray",
         "Set-Cookie",
     ] {
-        assert!(!built_in(field), "{field}");
+        assert!(!replayed_by_default(header), "{header}");
     }
 }
 
 #[test]
-fn hop_by_hop_fields_and_framing_are_never_repeated_whatever_the_route_says() {
-    for field in [
+fn hop_by_hop_and_framing_headers_are_never_replayed() {
+    for header in [
         "Connection",
         "Keep-Alive",
         "Proxy-Connection",
@@ -61,15 +64,15 @@ fn hop_by_hop_fields_and_framing_are_never_repeated_whatever_the_route_says() {
         "Idempotency-Status",
         "Idempotent-Replayed",
     ] {
-        assert!(!built_in(field), "{field}");
-        let keep = ReplayRules { keep_headers: names(&[field]), drop_headers: Vec::new(), authorize: None };
-        assert!(!repeats(&name(field), &keep), "{field}");
+        assert!(!replayed_by_default(header), "{header}");
+        let keep = ReplayRules { keep_headers: names(&[header]), drop_headers: Vec::new(), authorize: None };
+        assert!(!is_replayable(&name(header), &keep), "{header}");
     }
 }
 
 #[test]
-fn everything_else_is_repeated() {
-    for field in [
+fn other_headers_are_replayed() {
+    for header in [
         "Content-Type",
         "Content-Encoding",
         "Content-Language",
@@ -92,44 +95,44 @@ fn everything_else_is_repeated() {
         "CF-Cache-Status",
         "Traceparent-Like",
     ] {
-        assert!(built_in(field), "{field}");
+        assert!(replayed_by_default(header), "{header}");
     }
 }
 
 #[test]
-fn a_route_keeps_what_the_built_in_rules_drop() {
+fn keep_headers_overrides_defaults() {
     let rules = ReplayRules {
         keep_headers: names(&["Set-Cookie", "X-RateLimit-Limit"]),
         drop_headers: Vec::new(),
         authorize: None,
     };
-    assert!(repeats(&name("set-cookie"), &rules));
-    assert!(repeats(&name("x-ratelimit-limit"), &rules));
-    assert!(!repeats(&name("x-ratelimit-remaining"), &rules));
+    assert!(is_replayable(&name("set-cookie"), &rules));
+    assert!(is_replayable(&name("x-ratelimit-limit"), &rules));
+    assert!(!is_replayable(&name("x-ratelimit-remaining"), &rules));
 }
 
 #[test]
-fn a_route_drops_what_the_built_in_rules_keep() {
+fn drop_headers_overrides_defaults() {
     let rules = ReplayRules { keep_headers: Vec::new(), drop_headers: names(&["ETag"]), authorize: None };
-    assert!(!repeats(&name("etag"), &rules));
-    assert!(repeats(&name("location"), &rules));
+    assert!(!is_replayable(&name("etag"), &rules));
+    assert!(is_replayable(&name("location"), &rules));
 }
 
 #[test]
-fn what_a_route_both_keeps_and_drops_is_dropped() {
+fn drop_headers_overrides_keep_headers() {
     let rules = ReplayRules {
         keep_headers: names(&["Set-Cookie", "ETag"]),
         drop_headers: names(&["Set-Cookie", "ETag"]),
         authorize: None,
     };
-    assert!(!repeats(&name("set-cookie"), &rules));
-    assert!(!repeats(&name("etag"), &rules));
+    assert!(!is_replayable(&name("set-cookie"), &rules));
+    assert!(!is_replayable(&name("etag"), &rules));
 }
 
 #[test]
-fn the_order_of_lines_is_kept_and_so_are_repeated_ones() {
+fn header_order_and_repeats_are_preserved() {
     let mut headers = HeaderMap::new();
-    for (field, value) in [
+    for (header, value) in [
         ("content-type", "text/plain"),
         ("link", "<1>"),
         ("set-cookie", "a=1"),
@@ -139,12 +142,12 @@ fn the_order_of_lines_is_kept_and_so_are_repeated_ones() {
         ("link", "<1>"),
         ("x-a", ""),
     ] {
-        headers.append(name(field), HeaderValue::from_bytes(value.as_bytes()).unwrap());
+        headers.append(name(header), HeaderValue::from_bytes(value.as_bytes()).unwrap());
     }
-    let kept = replayable(&headers, &ReplayRules::default());
-    let kept: Vec<(&str, &[u8])> = kept.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+    let stored = replayable_headers(&headers, &ReplayRules::default());
+    let stored: Vec<(&str, &[u8])> = stored.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
     assert_eq!(
-        kept,
+        stored,
         [
             ("content-type", &b"text/plain"[..]),
             ("link", b"<1>"),
@@ -157,50 +160,50 @@ fn the_order_of_lines_is_kept_and_so_are_repeated_ones() {
 }
 
 #[test]
-fn an_answer_is_not_shown_in_debug_output() {
+fn debug_output_omits_contents() {
     let stored = StoredResponse {
         status: None,
         headers: vec![(name("location"), HeaderValue::from_static("/secret"))],
-        body: StoredBody::Whole { bytes: Bytes::from_static(b"secret"), trailers: Vec::new() },
+        body: StoredBody::Full { bytes: Bytes::from_static(b"secret"), trailers: Vec::new() },
     };
     assert_eq!(format!("{stored:?}"), "StoredResponse { status: None, headers: 1 lines, body: 6 bytes, 0 trailers }");
-    assert_eq!(format!("{:?}", StoredBody::NotKept(NotKept::Streamed)), "NotKept(streamed)");
+    assert_eq!(format!("{:?}", StoredBody::NotStored(NotStored::Streamed)), "NotStored(streamed)");
 }
 
 #[test]
-fn where_an_answer_is_from_is_never_repeated_whatever_the_rules() {
-    let field = HeaderName::from_static(ORIGIN_FIELD);
-    let keeping = ReplayRules { keep_headers: vec![field.clone()], ..ReplayRules::default() };
-    assert!(!repeats(&field, &keeping) && !repeats(&field, &ReplayRules::default()));
-    // Nor is it taken from an upstream.
-    let forged = HeaderMap::from_iter([(field.clone(), HeaderValue::from_static("00-forged"))]);
-    assert!(replayable(&forged, &keeping).is_empty());
+fn trace_link_is_never_replayed() {
+    let header = HeaderName::from_static(TRACE_LINK_HEADER);
+    let rules = ReplayRules { keep_headers: vec![header.clone()], ..ReplayRules::default() };
+    assert!(!is_replayable(&header, &rules) && !is_replayable(&header, &ReplayRules::default()));
+    // The upstream cannot forge a trace link either.
+    let forged = HeaderMap::from_iter([(header.clone(), HeaderValue::from_static("00-forged"))]);
+    assert!(replayable_headers(&forged, &rules).is_empty());
 }
 
 #[test]
-fn where_an_answer_is_from_is_its_first_line_and_no_other() {
+fn trace_link_must_be_first_header() {
     let line = (name("x-a"), HeaderValue::from_static("1"));
     let mut lines = vec![line.clone()];
-    assert_eq!(origin(&lines), None);
-    with_origin(&mut lines, HeaderValue::from_static("00-trace"));
-    assert_eq!(origin(&lines), Some(&HeaderValue::from_static("00-trace")));
+    assert_eq!(trace_link(&lines), None);
+    set_trace_link(&mut lines, HeaderValue::from_static("00-trace"));
+    assert_eq!(trace_link(&lines), Some(&HeaderValue::from_static("00-trace")));
     lines.insert(0, line);
-    assert_eq!(origin(&lines), None);
-    assert_eq!(origin(&Vec::new()), None);
+    assert_eq!(trace_link(&lines), None);
+    assert_eq!(trace_link(&Vec::new()), None);
 }
 
 #[test]
-fn a_detached_answer_is_the_same_and_holds_no_buffer_of_others() {
+fn detach_releases_shared_buffer() {
     let buffer = Bytes::from(b"text/plain hello 42".to_vec());
     let value = |range| HeaderValue::from_maybe_shared(buffer.slice(range)).unwrap();
-    let answer = StoredResponse {
+    let response = StoredResponse {
         status: None,
         headers: vec![(name("content-type"), value(0..10))],
-        body: StoredBody::Whole { bytes: buffer.slice(11..16), trailers: vec![(name("x-sum"), value(17..19))] },
+        body: StoredBody::Full { bytes: buffer.slice(11..16), trailers: vec![(name("x-sum"), value(17..19))] },
     };
-    let mut detached = answer.clone();
+    let mut detached = response.clone();
     detached.detach();
-    assert!(detached == answer);
-    drop(answer);
+    assert!(detached == response);
+    drop(response);
     assert!(buffer.is_unique());
 }

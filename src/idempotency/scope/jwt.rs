@@ -1,7 +1,7 @@
-//! The form of a JWT (RFC 7519 §7.2) in an `Authorization` value, read without any verification.
+//! Extracts the issuer and subject from a JWT (RFC 7519 §7.2) without verifying it.
 //!
-//! What it says is used to find the caller's own earlier operations again, never to give anything away: a record
-//! remembers the whole credential, and another one of the same subject gets 409 `caller-changed`.
+//! This lets a retry with a refreshed token find its record instead of executing again. The claims never grant access:
+//! the record stores a hash of the whole token, and any other token for the same subject gets 409 `caller-changed`.
 
 use std::fmt;
 
@@ -15,41 +15,41 @@ use serde::{
 };
 use serde_json::Value;
 
-/// A token, and whom it names.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Jwt<'a> {
-    /// Who issued it.
+pub(super) struct UnverifiedJwt<'a> {
     pub(super) issuer: Issuer,
-    /// The subject, not empty.
+    /// Never empty.
     pub(super) subject: String,
     /// The token as sent, without its scheme.
     pub(super) token: &'a [u8],
 }
 
-/// The issuer that a token names.
+/// The `iss` claim.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Issuer {
-    /// A text; empty where the token names none, or `null`.
+    /// A string. Empty if the claim is absent or `null`.
     Text(String),
-    /// What must not be an issuer (RFC 7519 §4.1.1) and is one all the same: JSON, its members sorted by name. A token
-    /// that were opaque for it would be executed again after each refresh.
+    /// Any other JSON value, serialized with sorted members. RFC 7519 §4.1.1 forbids this, but treating the token as
+    /// opaque would execute a retry again after each refresh.
     Other(String),
 }
 
-/// The token of a Bearer credential in the form of a JWT, and whom it names: three base64url parts, the first two JSON
-/// objects, `sub` a non-empty string, `iss` whatever it is. `None` where `authorization` is anything else.
+/// Parses an `Authorization` value as a Bearer JWT.
 ///
-/// Of repeated members the last one counts, as most parsers have it. Who is mistaken for another here has another
-/// token than the record, and gets a 409.
-pub(super) fn read(authorization: &[u8]) -> Option<Jwt<'_>> {
+/// Returns `None` unless the token has three base64url parts, the first two are JSON objects, and `sub` is a non-empty
+/// string.
+///
+/// If a claim is repeated, the last value wins, as in most parsers. Choosing the wrong subject is safe, because the
+/// token will not match that subject's records and the result is a 409.
+pub(super) fn parse_unverified(authorization: &[u8]) -> Option<UnverifiedJwt<'_>> {
     let token = bearer(authorization)?;
     let mut parts = token.split(|&byte| byte == b'.');
     let (header, payload, signature) = (parts.next()?, parts.next()?, parts.next()?);
     if parts.next().is_some() || !is_base64url(signature) {
         return None;
     }
-    let AnyObject {} = object(header)?;
-    let Claims { iss, sub: Value::String(subject) } = object(payload)? else { return None };
+    let AnyObject {} = decode_object(header)?;
+    let Claims { iss, sub: Value::String(subject) } = decode_object(payload)? else { return None };
     let issuer = match iss {
         Value::String(text) => Issuer::Text(text),
         Value::Null => Issuer::Text(String::new()),
@@ -58,21 +58,21 @@ pub(super) fn read(authorization: &[u8]) -> Option<Jwt<'_>> {
             Issuer::Other(other.to_string())
         }
     };
-    (!subject.is_empty()).then_some(Jwt { issuer, subject, token })
+    (!subject.is_empty()).then_some(UnverifiedJwt { issuer, subject, token })
 }
 
-/// What stands behind the scheme `Bearer` (RFC 6750 §2.1), whose letter case does not count.
+/// Returns the credentials after the case-insensitive `Bearer` scheme (RFC 6750 §2.1).
 pub(super) fn bearer(authorization: &[u8]) -> Option<&[u8]> {
     let space = authorization.iter().position(|&byte| byte == b' ')?;
     let (scheme, rest) = authorization.split_at(space);
     scheme.eq_ignore_ascii_case(b"bearer").then(|| rest.trim_ascii_start())
 }
 
-/// The header of a token: any object will do.
+/// Accepts any JSON object as the token's header.
 #[derive(Deserialize)]
 struct AnyObject {}
 
-/// What is read of a payload; `null` where it is not there. Not derived: a member may be repeated.
+/// Absent claims are `null`. `Deserialize` is implemented by hand, because the derived one rejects repeated members.
 struct Claims {
     iss: Value,
     sub: Value,
@@ -108,23 +108,22 @@ impl<'de> Visitor<'de> for ClaimsVisitor {
     }
 }
 
-/// The JSON object that `part` encodes.
-fn object<T: for<'de> Deserialize<'de>>(part: &[u8]) -> Option<T> {
+/// Decodes a base64url-encoded JSON object.
+fn decode_object<T: for<'de> Deserialize<'de>>(part: &[u8]) -> Option<T> {
     let json = BASE64URL.decode(part).ok()?;
     let json = std::str::from_utf8(&json).ok()?;
-    // A struct may be read from an array too; the form asks for an object.
+    // serde would also deserialize a struct from an array.
     json.trim_start_matches([' ', '\t', '\n', '\r']).starts_with('{').then_some(())?;
     serde_json::from_str(json).ok()
 }
 
-/// Whether `part` is base64url of something. The signature itself is of no interest; it is empty in a token that is
-/// not signed.
+/// Checks the syntax without decoding. An empty part is valid, because an unsigned token has an empty signature.
 fn is_base64url(part: &[u8]) -> bool {
     part.len() % 4 != 1 && part.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
-/// No padding (RFC 7515 §2). Surplus bits in the last character are let pass, as most verifiers do: such a token
-/// must not become a caller of its own.
+/// Base64url without padding (RFC 7515 §2). Nonzero trailing bits are accepted, as most verifiers do, so that such a
+/// token does not become a separate caller.
 const BASE64URL: GeneralPurpose = GeneralPurpose::new(
     &alphabet::URL_SAFE,
     GeneralPurposeConfig::new()

@@ -1,10 +1,13 @@
-//! Tests of `idempotency::scope`.
+//! Tests for caller identification and record IDs.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use proptest::prelude::*;
 
-use super::{Caller, CallerError, CertificateName, ClaimValue, Issuer, Proof, RecordKey, Verified, bearer_token, jwt};
+use super::{
+    Caller, CallerError, CertificateName, ClaimValue, Issuer, RecordId, VerifiedIdentity, VerifiedToken, bearer_token,
+    jwt,
+};
 use crate::idempotency::{
     IdempotencyKey,
     policy::{Anonymous, HeaderNameOrd, KeyRules, ScopeRules, ScopeSource},
@@ -26,7 +29,7 @@ fn default_rules() -> ScopeRules {
     rules([header("authorization"), header("x-api-key")])
 }
 
-fn sharing(rules: ScopeRules) -> ScopeRules {
+fn share_anonymous(rules: ScopeRules) -> ScopeRules {
     ScopeRules { anonymous: Anonymous::Share, ..rules }
 }
 
@@ -39,16 +42,16 @@ fn headers<V: AsRef<[u8]>>(lines: impl IntoIterator<Item = (&'static str, V)>) -
 }
 
 fn caller(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> Caller {
-    Caller::of(rules, &headers(lines.iter().copied()), &Proof::default()).unwrap()
+    Caller::identify(rules, &headers(lines.iter().copied()), &VerifiedIdentity::default()).unwrap()
 }
 
-fn refused(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> CallerError {
-    Caller::of(rules, &headers(lines.iter().copied()), &Proof::default()).unwrap_err()
+fn caller_error(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> CallerError {
+    Caller::identify(rules, &headers(lines.iter().copied()), &VerifiedIdentity::default()).unwrap_err()
 }
 
-/// The cell of the key `k`.
-fn cell(caller: &Caller) -> RecordKey {
-    RecordKey::derive("oncegate", caller, &key("k"))
+/// Returns the record ID for the key `k`.
+fn record_id(caller: &Caller) -> RecordId {
+    RecordId::derive("oncegate", caller, &key("k"))
 }
 
 fn key(text: &str) -> IdempotencyKey {
@@ -71,53 +74,52 @@ fn bearer(payload: &str) -> String {
     format!("Bearer {}", token(r#"{"alg":"ES256"}"#, payload, "signature"))
 }
 
-/// Whom an `Authorization` value names, where it is a JWT.
-fn named(authorization: &[u8]) -> Option<(Issuer, String)> {
-    jwt::read(authorization).map(|jwt| (jwt.issuer, jwt.subject))
+fn issuer_and_subject(authorization: &[u8]) -> Option<(Issuer, String)> {
+    jwt::parse_unverified(authorization).map(|jwt| (jwt.issuer, jwt.subject))
 }
 
 fn bearer_caller(payload: &str) -> Caller {
     caller(&default_rules(), &[("authorization", &bearer(payload))])
 }
 
-// Credentials as such.
+// Header credentials
 
 #[test]
-fn the_same_credential_is_the_same_caller() {
+fn same_credential_is_same_caller() {
     let one = caller(&default_rules(), &[("authorization", "Basic abc")]);
     assert_eq!(one, caller(&default_rules(), &[("authorization", "Basic abc"), ("accept", "x")]));
 }
 
 #[test]
-fn another_credential_is_another_caller() {
+fn different_credential_is_different_caller() {
     let one = caller(&default_rules(), &[("authorization", "Basic abc")]);
     let two = caller(&default_rules(), &[("authorization", "Basic abd")]);
-    assert_ne!(cell(&one), cell(&two));
+    assert_ne!(record_id(&one), record_id(&two));
     assert_ne!(one.tag(), two.tag());
 }
 
 #[test]
-fn the_name_of_the_source_counts() {
+fn source_name_is_part_of_identity() {
     let one = caller(&default_rules(), &[("authorization", "abc")]);
     let two = caller(&default_rules(), &[("x-api-key", "abc")]);
-    assert_ne!(cell(&one), cell(&two));
+    assert_ne!(record_id(&one), record_id(&two));
     let sources = rules([header("session"), cookie("session")]);
     let one = caller(&sources, &[("session", "abc")]);
     let two = caller(&sources, &[("cookie", "session=abc")]);
-    assert_ne!(cell(&one), cell(&two));
+    assert_ne!(record_id(&one), record_id(&two));
 }
 
 #[test]
-fn all_sources_that_are_present_count() {
+fn present_sources_are_combined() {
     let both = caller(&default_rules(), &[("authorization", "a"), ("x-api-key", "b")]);
     let one = caller(&default_rules(), &[("authorization", "a")]);
-    let swapped = caller(&default_rules(), &[("authorization", "b"), ("x-api-key", "a")]);
-    assert_ne!(cell(&both), cell(&one));
-    assert_ne!(cell(&both), cell(&swapped));
+    let exchanged = caller(&default_rules(), &[("authorization", "b"), ("x-api-key", "a")]);
+    assert_ne!(record_id(&both), record_id(&one));
+    assert_ne!(record_id(&both), record_id(&exchanged));
 }
 
 #[test]
-fn the_order_of_sources_and_repeated_ones_in_a_configuration_do_not_count() {
+fn source_order_and_repeats_are_ignored() {
     let lines = [("authorization", "a"), ("x-api-key", "b"), ("cookie", "s=c")];
     let one = caller(&rules([header("authorization"), header("x-api-key"), cookie("s")]), &lines);
     let two = caller(&rules([cookie("s"), header("x-api-key"), header("authorization"), cookie("s")]), &lines);
@@ -125,46 +127,54 @@ fn the_order_of_sources_and_repeated_ones_in_a_configuration_do_not_count() {
 }
 
 #[test]
-fn a_source_that_is_absent_does_not_count() {
+fn absent_source_is_ignored() {
     let lines = [("authorization", "a")];
     assert_eq!(caller(&rules([header("authorization")]), &lines), caller(&default_rules(), &lines));
 }
 
 #[test]
-fn credentials_are_bytes() {
-    let of = |value: &[u8]| Caller::of(&default_rules(), &headers([("x-api-key", value)]), &Proof::default()).unwrap();
-    assert_ne!(cell(&of(b"a\xFF")), cell(&of(b"a\xFE")));
-    assert_ne!(cell(&of(b"a\xFF")), cell(&of("a\u{FFFD}".as_bytes())));
+fn credentials_are_compared_as_bytes() {
+    let identify = |value: &[u8]| {
+        Caller::identify(&default_rules(), &headers([("x-api-key", value)]), &VerifiedIdentity::default()).unwrap()
+    };
+    assert_ne!(record_id(&identify(b"a\xFF")), record_id(&identify(b"a\xFE")));
+    assert_ne!(record_id(&identify(b"a\xFF")), record_id(&identify("a\u{FFFD}".as_bytes())));
 }
 
 #[test]
-fn white_space_around_a_credential_does_not_count() {
+fn whitespace_around_credential_is_ignored() {
     let one = caller(&default_rules(), &[("authorization", "Basic abc")]);
     assert_eq!(one, caller(&default_rules(), &[("authorization", " \tBasic abc ")]));
 }
 
 #[test]
-fn two_lines_of_a_source_are_refused_even_if_identical_empty_or_beside_another_source() {
-    assert_eq!(refused(&default_rules(), &[("authorization", "a"), ("authorization", "a")]), CallerError::Twice);
-    assert_eq!(refused(&default_rules(), &[("authorization", ""), ("authorization", "a")]), CallerError::Twice);
-    let beside = [("authorization", "a"), ("x-api-key", "b"), ("x-api-key", "c")];
-    assert_eq!(refused(&default_rules(), &beside), CallerError::Twice);
-    assert_eq!(refused(&sharing(default_rules()), &beside), CallerError::Twice);
+fn duplicate_source_header_is_rejected() {
+    assert_eq!(
+        caller_error(&default_rules(), &[("authorization", "a"), ("authorization", "a")]),
+        CallerError::DuplicateCredential
+    );
+    assert_eq!(
+        caller_error(&default_rules(), &[("authorization", ""), ("authorization", "a")]),
+        CallerError::DuplicateCredential
+    );
+    let with_other_source = [("authorization", "a"), ("x-api-key", "b"), ("x-api-key", "c")];
+    assert_eq!(caller_error(&default_rules(), &with_other_source), CallerError::DuplicateCredential);
+    assert_eq!(caller_error(&share_anonymous(default_rules()), &with_other_source), CallerError::DuplicateCredential);
 }
 
 #[test]
-fn two_lines_of_another_field_do_not_matter() {
+fn unrelated_header_may_repeat() {
     caller(&default_rules(), &[("authorization", "a"), ("x-tenant", "b"), ("x-tenant", "c")]);
 }
 
 #[test]
-fn an_empty_credential_names_nobody() {
+fn blank_credential_is_treated_as_absent() {
     for empty in ["", " ", "Bearer", "bearer ", "Basic"] {
-        assert_eq!(refused(&default_rules(), &[("authorization", empty)]), CallerError::Unknown, "{empty:?}");
+        assert_eq!(caller_error(&default_rules(), &[("authorization", empty)]), CallerError::Unknown, "{empty:?}");
     }
     let one = caller(&default_rules(), &[("x-api-key", "b")]);
     assert_eq!(one, caller(&default_rules(), &[("authorization", ""), ("x-api-key", "b")]));
-    // Elsewhere these words are as good as any.
+    // Scheme names are special only in `Authorization`.
     caller(&default_rules(), &[("x-api-key", "bearer")]);
 }
 
@@ -174,10 +184,10 @@ fn debug_output_shows_no_digest() {
     assert_eq!(shown, "Caller { identity: Identity(…), tag: CallerTag(…), by_unverified_jwt: false }");
 }
 
-// Cookies.
+// Cookies
 
 #[test]
-fn a_cookie_is_found_among_others_and_on_any_line() {
+fn cookie_is_found_in_any_cookie_header() {
     let sources = rules([cookie("session")]);
     let one = caller(&sources, &[("cookie", "session=abc")]);
     for lines in [
@@ -192,18 +202,18 @@ fn a_cookie_is_found_among_others_and_on_any_line() {
 }
 
 #[test]
-fn the_value_of_a_cookie_is_taken_as_sent() {
+fn cookie_value_is_not_normalized() {
     let sources = rules([cookie("s")]);
-    let cells: Vec<_> = ["s=a", "s=A", "s=\"a\"", "s=%61", "s==a", "s=a=", "s= a"]
-        .map(|line| cell(&caller(&sources, &[("cookie", line)])))
+    let ids: Vec<_> = ["s=a", "s=A", "s=\"a\"", "s=%61", "s==a", "s=a=", "s= a"]
+        .map(|line| record_id(&caller(&sources, &[("cookie", line)])))
         .into();
-    for (index, one) in cells.iter().enumerate() {
-        assert!(!cells[..index].contains(one), "{index}");
+    for (index, one) in ids.iter().enumerate() {
+        assert!(!ids[..index].contains(one), "{index}");
     }
 }
 
 #[test]
-fn two_cookies_of_one_name_are_refused_wherever_they_are() {
+fn duplicate_source_cookie_is_rejected() {
     let sources = rules([cookie("s"), header("authorization")]);
     for lines in [
         &[("cookie", "s=a; s=b")][..],
@@ -213,73 +223,80 @@ fn two_cookies_of_one_name_are_refused_wherever_they_are() {
         &[("cookie", "s =a; s=b")],
         &[("cookie", "s=; s=b"), ("authorization", "x")],
     ] {
-        assert_eq!(refused(&sources, lines), CallerError::Twice, "{lines:?}");
+        assert_eq!(caller_error(&sources, lines), CallerError::DuplicateCredential, "{lines:?}");
     }
 }
 
 #[test]
-fn two_cookies_of_another_name_do_not_matter() {
+fn unrelated_cookie_may_repeat() {
     caller(&rules([cookie("s")]), &[("cookie", "a=1; s=a; a=2")]);
 }
 
 #[test]
-fn a_cookie_without_a_value_names_nobody() {
+fn empty_cookie_is_treated_as_absent() {
     for line in ["s=", "s", "s= ", "t=1"] {
-        assert_eq!(refused(&rules([cookie("s")]), &[("cookie", line)]), CallerError::Unknown, "{line:?}");
+        assert_eq!(caller_error(&rules([cookie("s")]), &[("cookie", line)]), CallerError::Unknown, "{line:?}");
     }
 }
 
 #[test]
-fn the_whole_cookie_line_may_be_a_source_and_may_arrive_in_pieces() {
+fn split_cookie_headers_are_joined() {
     let sources = rules([header("cookie")]);
     let whole = caller(&sources, &[("cookie", "a=1; b=2; c=3")]);
     assert_eq!(whole, caller(&sources, &[("cookie", "a=1"), ("cookie", "b=2"), ("cookie", "c=3")]));
-    assert_ne!(cell(&whole), cell(&caller(&sources, &[("cookie", "a=1; b=2")])));
+    assert_ne!(record_id(&whole), record_id(&caller(&sources, &[("cookie", "a=1; b=2")])));
 }
 
-// Nobody.
+// Anonymous requests
 
 #[test]
-fn a_request_without_any_source_is_refused_or_shared_as_the_route_says() {
-    assert_eq!(refused(&default_rules(), &[("accept", "x")]), CallerError::Unknown);
-    let shared = caller(&sharing(default_rules()), &[("accept", "x")]);
-    assert_eq!(shared, caller(&sharing(default_rules()), &[]));
-    assert_ne!(cell(&shared), cell(&caller(&sharing(default_rules()), &[("authorization", "anonymous")])));
+fn anonymous_request_follows_route_policy() {
+    assert_eq!(caller_error(&default_rules(), &[("accept", "x")]), CallerError::Unknown);
+    let shared = caller(&share_anonymous(default_rules()), &[("accept", "x")]);
+    assert_eq!(shared, caller(&share_anonymous(default_rules()), &[]));
+    assert_ne!(
+        record_id(&shared),
+        record_id(&caller(&share_anonymous(default_rules()), &[("authorization", "anonymous")]))
+    );
 }
 
 #[test]
-fn a_cookie_that_is_no_source_is_never_shared() {
+fn request_with_unrecognized_cookie_is_never_shared() {
     for line in ["session=abc", "", "x"] {
-        assert_eq!(refused(&sharing(default_rules()), &[("cookie", line)]), CallerError::Unknown, "{line:?}");
+        assert_eq!(
+            caller_error(&share_anonymous(default_rules()), &[("cookie", line)]),
+            CallerError::Unknown,
+            "{line:?}"
+        );
     }
-    assert_eq!(refused(&sharing(rules([cookie("s")])), &[("cookie", "t=1")]), CallerError::Unknown);
-    caller(&sharing(default_rules()), &[("cookie", "session=abc"), ("authorization", "a")]);
+    assert_eq!(caller_error(&share_anonymous(rules([cookie("s")])), &[("cookie", "t=1")]), CallerError::Unknown);
+    caller(&share_anonymous(default_rules()), &[("cookie", "session=abc"), ("authorization", "a")]);
 }
 
 #[test]
-fn an_empty_scope_is_one_scope_for_all() {
-    for rules in [rules([]), sharing(rules([]))] {
+fn empty_scope_is_shared_by_all() {
+    for rules in [rules([]), share_anonymous(rules([]))] {
         let one = caller(&rules, &[]);
         assert_eq!(one, caller(&rules, &[("authorization", "a"), ("authorization", "b"), ("cookie", "s=1; s=2")]));
     }
-    assert_ne!(cell(&caller(&rules([]), &[])), cell(&caller(&sharing(default_rules()), &[])));
+    assert_ne!(record_id(&caller(&rules([]), &[])), record_id(&caller(&share_anonymous(default_rules()), &[])));
 }
 
-// Tokens.
+// Unverified JWTs
 
 #[test]
-fn a_jwt_names_its_subject_and_its_tag_the_token() {
+fn refreshed_jwt_has_same_id_and_different_tag() {
     let one = bearer_caller(r#"{"iss":"idp","sub":"7","exp":1}"#);
     let two = bearer_caller(r#"{"exp":2,"sub":"7","iss":"idp"}"#);
-    assert!(one.is_by_unverified_jwt() && two.is_by_unverified_jwt());
-    assert_eq!(cell(&one), cell(&two));
+    assert!(one.uses_unverified_jwt() && two.uses_unverified_jwt());
+    assert_eq!(record_id(&one), record_id(&two));
     assert_ne!(one.tag(), two.tag());
     assert_eq!(one, bearer_caller(r#"{"iss":"idp","sub":"7","exp":1}"#));
 }
 
 #[test]
-fn another_issuer_or_subject_is_another_caller() {
-    let cells = [
+fn issuer_and_subject_distinguish_callers() {
+    let ids = [
         r#"{"iss":"idp","sub":"7"}"#,
         r#"{"iss":"idp","sub":"8"}"#,
         r#"{"iss":"id","sub":"p7"}"#,
@@ -287,81 +304,85 @@ fn another_issuer_or_subject_is_another_caller() {
         r#"{"sub":"idp7"}"#,
         r#"{"sub":"7"}"#,
     ]
-    .map(|payload| cell(&bearer_caller(payload)));
-    for (index, one) in cells.iter().enumerate() {
-        assert!(!cells[..index].contains(one), "{index}");
+    .map(|payload| record_id(&bearer_caller(payload)));
+    for (index, one) in ids.iter().enumerate() {
+        assert!(!ids[..index].contains(one), "{index}");
     }
 }
 
 #[test]
-fn no_issuer_is_the_empty_issuer() {
-    assert_eq!(cell(&bearer_caller(r#"{"sub":"7"}"#)), cell(&bearer_caller(r#"{"iss":"","sub":"7"}"#)));
+fn missing_issuer_equals_empty_issuer() {
+    assert_eq!(record_id(&bearer_caller(r#"{"sub":"7"}"#)), record_id(&bearer_caller(r#"{"iss":"","sub":"7"}"#)));
 }
 
 #[test]
-fn the_other_sources_count_beside_a_jwt() {
+fn jwt_is_combined_with_other_sources() {
     let authorization = bearer(r#"{"sub":"7"}"#);
     let with = |api_key| caller(&default_rules(), &[("authorization", authorization.as_str()), ("x-api-key", api_key)]);
-    assert_ne!(cell(&with("a")), cell(&with("b")));
+    assert_ne!(record_id(&with("a")), record_id(&with("b")));
     assert_ne!(with("a").tag(), with("b").tag());
-    assert!(with("a").is_by_unverified_jwt());
+    assert!(with("a").uses_unverified_jwt());
 }
 
 #[test]
-fn the_scheme_has_no_case_and_may_be_followed_by_several_spaces() {
+fn jwt_scheme_case_and_spacing_are_ignored() {
     let token = token("{}", r#"{"sub":"7"}"#, "s");
     let one = caller(&default_rules(), &[("authorization", &format!("Bearer {token}"))]);
     for scheme in ["bearer ", "BEARER ", "bEaReR   "] {
-        // The same token is the same credential: no 409 for how its scheme is spelled.
+        // The spelling of the scheme must not cause a 409 `caller-changed`.
         assert_eq!(one, caller(&default_rules(), &[("authorization", &format!("{scheme}{token}"))]), "{scheme}");
     }
     let opaque = |value: &str| caller(&default_rules(), &[("authorization", value)]);
-    assert_ne!(opaque("Bearer abc").tag(), opaque("bearer abc").tag(), "what is not understood is compared as sent");
+    assert_ne!(opaque("Bearer abc").tag(), opaque("bearer abc").tag(), "opaque credentials are compared as sent");
 }
 
 #[test]
-fn an_issuer_of_any_type_is_an_issuer() {
+fn issuer_may_have_any_json_type() {
     for iss in ["3", "true", "{}", "[]", r#"["idp"]"#, r#"{"name":"idp"}"#, "1.5e300", r#""idp""#, "null"] {
-        let of = |signature: &str| {
+        let identify = |signature: &str| {
             let value = format!("Bearer {}", token("{}", &format!(r#"{{"iss":{iss},"sub":"u"}}"#), signature));
             caller(&default_rules(), &[("authorization", &value)])
         };
-        let (one, refreshed) = (of("s1"), of("s2"));
-        assert!(one.is_by_unverified_jwt(), "{iss}");
-        assert_eq!(cell(&one), cell(&refreshed), "a refreshed token of {iss} never runs the operation again");
+        let (one, refreshed) = (identify("s1"), identify("s2"));
+        assert!(one.uses_unverified_jwt(), "{iss}");
+        assert_eq!(
+            record_id(&one),
+            record_id(&refreshed),
+            "a refreshed token from issuer {iss} must map to the same record"
+        );
         assert_ne!(one.tag(), refreshed.tag(), "{iss}");
     }
 }
 
 #[test]
 fn issuers_are_compared_by_type_and_value() {
-    let of = |iss: &str| cell(&bearer_caller(&format!(r#"{{"iss":{iss},"sub":"u"}}"#)));
-    let cells =
-        [r#""""#, r#""3""#, "3", r#""true""#, "true", "{}", r#""{}""#, r#"{"a":1,"b":2}"#, "[1,2]", "[2,1]"].map(of);
-    for (index, one) in cells.iter().enumerate() {
-        assert!(!cells[..index].contains(one), "{index}");
+    let identify = |iss: &str| record_id(&bearer_caller(&format!(r#"{{"iss":{iss},"sub":"u"}}"#)));
+    let ids = [r#""""#, r#""3""#, "3", r#""true""#, "true", "{}", r#""{}""#, r#"{"a":1,"b":2}"#, "[1,2]", "[2,1]"]
+        .map(identify);
+    for (index, one) in ids.iter().enumerate() {
+        assert!(!ids[..index].contains(one), "{index}");
     }
-    assert_eq!(of(r#"{"a":1,"b":{"c":2,"d":3}}"#), of(r#"{ "b": {"d":3, "c":2}, "\u0061":1 }"#));
-    // `null` says that there is none.
-    assert_eq!(of("null"), of(r#""""#));
+    assert_eq!(identify(r#"{"a":1,"b":{"c":2,"d":3}}"#), identify(r#"{ "b": {"d":3, "c":2}, "\u0061":1 }"#));
+    // `null` is the same as no issuer.
+    assert_eq!(identify("null"), identify(r#""""#));
 }
 
 #[test]
-fn of_repeated_claims_the_last_one_counts() {
-    let plain = cell(&bearer_caller(r#"{"iss":"i","sub":"7"}"#));
+fn last_repeated_claim_wins() {
+    let plain = record_id(&bearer_caller(r#"{"iss":"i","sub":"7"}"#));
     for payload in [
         r#"{"iss":"i","sub":"7","sub":"7"}"#,
         r#"{"iss":"i","sub":"8","\u0073ub":"7"}"#,
         r#"{"iss":"a","sub":"7","iss":"i"}"#,
         r#"{"iss":3,"sub":[],"iss":"i","sub":"7"}"#,
     ] {
-        assert_eq!(cell(&bearer_caller(payload)), plain, "{payload}");
+        assert_eq!(record_id(&bearer_caller(payload)), plain, "{payload}");
     }
-    assert_ne!(cell(&bearer_caller(r#"{"iss":"i","sub":"7","sub":"8"}"#)), plain);
+    assert_ne!(record_id(&bearer_caller(r#"{"iss":"i","sub":"7","sub":"8"}"#)), plain);
 }
 
 #[test]
-fn only_a_bearer_token_in_authorization_is_read_as_a_jwt() {
+fn only_authorization_bearer_is_parsed_as_jwt() {
     let token = token("{}", r#"{"sub":"7"}"#, "s");
     let sources = rules([header("authorization"), header("proxy-authorization"), header("x-token"), cookie("t")]);
     for (name, value) in [
@@ -373,31 +394,31 @@ fn only_a_bearer_token_in_authorization_is_read_as_a_jwt() {
         ("x-token", format!("Bearer {token}")),
         ("cookie", format!("t=Bearer {token}")),
     ] {
-        assert!(!caller(&sources, &[(name, &value)]).is_by_unverified_jwt(), "{name}: {value}");
+        assert!(!caller(&sources, &[(name, &value)]).uses_unverified_jwt(), "{name}: {value}");
     }
 }
 
 #[test]
-fn what_has_not_the_form_of_a_jwt_is_compared_as_sent() {
+fn malformed_jwt_is_treated_as_opaque() {
     let good = r#"{"sub":"7"}"#;
     let encode = |text: &str| URL_SAFE_NO_PAD.encode(text);
     let (h, p) = (encode("{}"), encode(good));
-    for (what, value) in [
+    for (case, value) in [
         ("an opaque token", "abc".to_owned()),
         ("two parts", format!("{h}.{p}")),
         ("four parts", format!("{h}.{p}.c2ln.c2ln")),
         ("five parts, encrypted", format!("{h}.{p}.c2ln.c2ln.c2ln")),
         ("padding", format!("{h}=.{p}.c2ln")),
         ("padding in the signature", format!("{h}.{p}.c2lnbg==")),
-        ("the other alphabet", format!("{h}.{p}.+/+/")),
+        ("standard base64 alphabet", format!("{h}.{p}.+/+/")),
         ("an impossible length", format!("{h}.{p}.abcde")),
-        ("text behind it", format!("{h}.{p}.c2ln x")),
-        ("a header that is no object", token("[]", good, "s")),
-        ("a header that is no JSON", token("{", good, "s")),
+        ("trailing text", format!("{h}.{p}.c2ln x")),
+        ("a header that is not an object", token("[]", good, "s")),
+        ("a header that is not JSON", token("{", good, "s")),
         ("an empty header", format!(".{p}.c2ln")),
         ("a payload that is a string", token("{}", r#""sub""#, "s")),
         ("a payload that is an array", token("{}", r#"["idp","7"]"#, "s")),
-        ("a payload with text behind it", token("{}", r#"{"sub":"7"}x"#, "s")),
+        ("a payload with trailing text", token("{}", r#"{"sub":"7"}x"#, "s")),
         ("a payload with a byte order mark", token("{}", "\u{feff}{\"sub\":\"7\"}", "s")),
         ("no subject", token("{}", r#"{"iss":"idp"}"#, "s")),
         ("an empty subject", token("{}", r#"{"sub":""}"#, "s")),
@@ -406,144 +427,159 @@ fn what_has_not_the_form_of_a_jwt_is_compared_as_sent() {
         ("two subjects, the last one a number", token("{}", r#"{"sub":"7","sub":8}"#, "s")),
     ] {
         let value = format!("Bearer {value}");
-        assert_eq!(jwt::read(value.as_bytes()), None, "{what}");
-        assert!(!caller(&default_rules(), &[("authorization", &value)]).is_by_unverified_jwt(), "{what}");
+        assert_eq!(jwt::parse_unverified(value.as_bytes()), None, "{case}");
+        assert!(!caller(&default_rules(), &[("authorization", &value)]).uses_unverified_jwt(), "{case}");
     }
     let invalid = format!("Bearer {h}.{}.c2ln", URL_SAFE_NO_PAD.encode(b"{\"sub\":\"7\",\"x\":\"\xFF\"}"));
-    assert_eq!(jwt::read(invalid.as_bytes()), None);
+    assert_eq!(jwt::parse_unverified(invalid.as_bytes()), None);
 }
 
 #[test]
-fn what_has_the_form_of_a_jwt_is_read() {
-    for (what, header, payload, signature) in [
-        ("repeated members that name nobody", "{}", r#"{"iss":"i","sub":"7","a":1,"a":2}"#, "s"),
-        ("nested members of those names", "{}", r#"{"iss":"i","act":{"sub":"8","iss":[]},"sub":"7"}"#, "s"),
+fn unusual_but_well_formed_jwt_is_parsed() {
+    for (case, header, payload, signature) in [
+        ("repeated unrelated claims", "{}", r#"{"iss":"i","sub":"7","a":1,"a":2}"#, "s"),
+        ("nested iss and sub", "{}", r#"{"iss":"i","act":{"sub":"8","iss":[]},"sub":"7"}"#, "s"),
         ("white space", " {} ", " {\n\"iss\" : \"i\", \"sub\":\"7\" } ", "s"),
         ("escapes", "{}", r#"{"\u0069ss":"\u0069","sub":"\u0037"}"#, "s"),
         ("no signature", r#"{"alg":"none"}"#, r#"{"iss":"i","sub":"7"}"#, ""),
         ("a header with members of any type", r#"{"iss":1,"sub":[],"sub":{}}"#, r#"{"iss":"i","sub":"7"}"#, "s"),
     ] {
         let value = format!("Bearer {}", token(header, payload, signature));
-        assert_eq!(named(value.as_bytes()), Some((Issuer::Text("i".to_owned()), "7".to_owned())), "{what}");
+        assert_eq!(
+            issuer_and_subject(value.as_bytes()),
+            Some((Issuer::Text("i".to_owned()), "7".to_owned())),
+            "{case}"
+        );
     }
 }
 
 #[test]
-fn surplus_bits_in_the_encoding_do_not_make_another_caller() {
+fn base64_trailing_bits_do_not_change_caller() {
     let payload = URL_SAFE_NO_PAD.encode(r#"{"sub":"7"}"#);
     let (rest, last) = payload.split_at(payload.len() - 1);
     assert_eq!((payload.len() % 4, last), (3, "0"), "the last character has two bits to spare");
-    let read = |payload: &str| named(format!("Bearer e30.{payload}.s1").as_bytes());
+    let read = |payload: &str| issuer_and_subject(format!("Bearer e30.{payload}.s1").as_bytes());
     assert!(read(&payload).is_some());
     assert_eq!(read(&payload), read(&format!("{rest}1")));
 }
 
 #[test]
-fn a_deep_payload_does_not_overflow_the_stack() {
+fn deep_payload_does_not_overflow_stack() {
     let payload = format!(r#"{{"sub":"7","x":{}{}}}"#, "[".repeat(100_000), "]".repeat(100_000));
-    let _ = named(format!("Bearer {}", token("{}", &payload, "s")).as_bytes());
+    let _ = issuer_and_subject(format!("Bearer {}", token("{}", &payload, "s")).as_bytes());
     let payload = payload.replace("\"x\"", "\"iss\"");
-    let _ = named(format!("Bearer {}", token("{}", &payload, "s")).as_bytes());
+    let _ = issuer_and_subject(format!("Bearer {}", token("{}", &payload, "s")).as_bytes());
 }
 
 #[test]
-fn no_opaque_credential_is_the_caller_of_a_jwt() {
+fn opaque_credential_cannot_collide_with_jwt() {
     let by_jwt = bearer_caller(r#"{"iss":"i","sub":"s"}"#);
     for opaque in ["is", "i s", "jwtis", "\"i\"\"s\"", "Bearer i.s.x"] {
-        assert_ne!(cell(&by_jwt), cell(&caller(&default_rules(), &[("authorization", opaque)])), "{opaque}");
+        assert_ne!(record_id(&by_jwt), record_id(&caller(&default_rules(), &[("authorization", opaque)])), "{opaque}");
     }
 }
 
-// Cells.
+// Record IDs
 
 #[test]
-fn the_name_of_a_cell_is_fixed_for_ever() {
-    // Another value here means that no key of yesterday is found again: every retry of it would run a second time.
+fn record_id_is_stable_across_versions() {
+    // If these change, existing records are not found after an upgrade and their retries execute again.
     let caller = caller(&default_rules(), &[("authorization", "Bearer abc"), ("x-api-key", "k")]);
-    let cell = RecordKey::derive("oncegate", &caller, &key("8e03978e-40d5-43dd-bc93-6894a57f9324"));
-    assert_eq!(cell.to_string(), GOLDEN_OPAQUE);
+    let id = RecordId::derive("oncegate", &caller, &key("8e03978e-40d5-43dd-bc93-6894a57f9324"));
+    assert_eq!(id.to_string(), GOLDEN_OPAQUE);
     let caller = bearer_caller(r#"{"iss":"https://idp.example","sub":"7"}"#);
-    let cell = RecordKey::derive("oncegate", &caller, &key("k"));
-    assert_eq!(cell.to_string(), GOLDEN_JWT);
+    let id = RecordId::derive("oncegate", &caller, &key("k"));
+    assert_eq!(id.to_string(), GOLDEN_JWT);
 }
 
 const GOLDEN_OPAQUE: &str = "96a00cd839a12aacefd031014ec0b67e75dbb6f5bafc94d06f576a7b7778b912";
 const GOLDEN_JWT: &str = "a4b539d58b72872d720af336ca908095a034fb953fc0fd9177e9037e733d5ae2";
 
 #[test]
-fn a_cell_is_shown_in_hex() {
-    let cell = RecordKey(std::array::from_fn(|index| u8::try_from(index).unwrap()));
-    assert_eq!(cell.to_string(), "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f");
-    assert_eq!(format!("{cell:?}"), "cell:00010203");
+fn record_id_is_displayed_in_hex() {
+    let id = RecordId(std::array::from_fn(|index| u8::try_from(index).unwrap()));
+    assert_eq!(id.to_string(), "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f");
+    assert_eq!(format!("{id:?}"), "record:00010203");
 }
 
 fn claim(name: &str) -> ScopeSource {
     ScopeSource::Jwt(name.to_owned())
 }
 
-fn proof(issuer: &str, claims: &[(&str, ClaimValue)]) -> Proof {
+fn verified(issuer: &str, claims: &[(&str, ClaimValue)]) -> VerifiedIdentity {
     let claims = claims.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
-    Proof { token: Some(Verified { issuer: issuer.to_owned(), claims }), certificate: None }
+    VerifiedIdentity { token: Some(VerifiedToken { issuer: issuer.to_owned(), claims }), certificate: None }
 }
 
-fn said(text: &str) -> ClaimValue {
+fn text_claim(text: &str) -> ClaimValue {
     ClaimValue::Text(text.to_owned())
 }
 
 #[test]
-fn a_proved_claim_names_the_caller_whatever_the_token() {
+fn verified_claim_identifies_caller_across_tokens() {
     let rules = rules([claim("sub")]);
-    let of = |token: &str, proof: &Proof| {
-        Caller::of(&rules, &headers([("authorization", format!("Bearer {token}"))]), proof)
+    let identify = |token: &str, verified: &VerifiedIdentity| {
+        Caller::identify(&rules, &headers([("authorization", format!("Bearer {token}"))]), verified)
     };
-    let alice = of("a.b.c", &proof("x", &[("sub", said("alice"))])).unwrap();
-    assert_eq!(alice, of("d.e.f", &proof("x", &[("iat", said("9")), ("sub", said("alice"))])).unwrap());
-    assert!(!alice.is_by_unverified_jwt());
+    let alice = identify("a.b.c", &verified("x", &[("sub", text_claim("alice"))])).unwrap();
+    assert_eq!(
+        alice,
+        identify("d.e.f", &verified("x", &[("iat", text_claim("9")), ("sub", text_claim("alice"))])).unwrap()
+    );
+    assert!(!alice.uses_unverified_jwt());
     for other in [
-        proof("y", &[("sub", said("alice"))]),
-        proof("", &[("sub", said("alice"))]),
-        proof("x", &[("sub", said("bob"))]),
-        proof("xa", &[("sub", said("lice"))]),
+        verified("y", &[("sub", text_claim("alice"))]),
+        verified("", &[("sub", text_claim("alice"))]),
+        verified("x", &[("sub", text_claim("bob"))]),
+        verified("xa", &[("sub", text_claim("lice"))]),
     ] {
-        assert_ne!(cell(&alice), cell(&of("a.b.c", &other).unwrap()));
+        assert_ne!(record_id(&alice), record_id(&identify("a.b.c", &other).unwrap()));
     }
-    let seven = of("a", &proof("x", &[("sub", said("7"))])).unwrap();
-    assert_ne!(cell(&seven), cell(&of("a", &proof("x", &[("sub", ClaimValue::Whole("7".to_owned()))])).unwrap()));
-    assert_eq!(of("a", &proof("x", &[("name", said("alice"))])), Err(CallerError::Unproved));
-    assert_eq!(of("a", &Proof::default()), Err(CallerError::Unproved));
+    let seven = identify("a", &verified("x", &[("sub", text_claim("7"))])).unwrap();
+    assert_ne!(
+        record_id(&seven),
+        record_id(&identify("a", &verified("x", &[("sub", ClaimValue::Integer("7".to_owned()))])).unwrap())
+    );
+    assert_eq!(identify("a", &verified("x", &[("name", text_claim("alice"))])), Err(CallerError::Unverified));
+    assert_eq!(identify("a", &VerifiedIdentity::default()), Err(CallerError::Unverified));
 }
 
 #[test]
-fn a_claim_that_is_not_proved_is_no_caller_even_beside_another_source() {
-    let rules = sharing(rules([claim("sub"), header("x-api-key")]));
-    assert_eq!(refused(&rules, &[("x-api-key", "k")]), CallerError::Unproved);
-    assert_eq!(refused(&rules, &[]), CallerError::Unproved);
+fn jwt_source_is_required_even_with_other_sources() {
+    let rules = share_anonymous(rules([claim("sub"), header("x-api-key")]));
+    assert_eq!(caller_error(&rules, &[("x-api-key", "k")]), CallerError::Unverified);
+    assert_eq!(caller_error(&rules, &[]), CallerError::Unverified);
 }
 
 #[test]
-fn claims_and_credentials_name_the_caller_together() {
+fn claims_and_credentials_are_combined() {
     let rules = rules([claim("sub"), claim("tenant"), header("x-api-key")]);
-    let of = |sub: &str, tenant: &str, key: Option<&'static str>| {
+    let identify = |sub: &str, tenant: &str, key: Option<&'static str>| {
         let lines: Vec<_> = key.into_iter().map(|key| ("x-api-key", key)).collect();
-        cell(
-            &Caller::of(&rules, &headers(lines), &proof("x", &[("sub", said(sub)), ("tenant", said(tenant))])).unwrap(),
+        record_id(
+            &Caller::identify(
+                &rules,
+                &headers(lines),
+                &verified("x", &[("sub", text_claim(sub)), ("tenant", text_claim(tenant))]),
+            )
+            .unwrap(),
         )
     };
-    let one = of("a", "b", Some("k"));
-    assert_eq!(one, of("a", "b", Some("k")));
+    let one = identify("a", "b", Some("k"));
+    assert_eq!(one, identify("a", "b", Some("k")));
     for other in [
-        of("b", "a", Some("k")),
-        of("a", "c", Some("k")),
-        of("a", "b", Some("l")),
-        of("a", "b", None),
-        of("ab", "", None),
+        identify("b", "a", Some("k")),
+        identify("a", "c", Some("k")),
+        identify("a", "b", Some("l")),
+        identify("a", "b", None),
+        identify("ab", "", None),
     ] {
         assert_ne!(one, other);
     }
 }
 
 #[test]
-fn a_bearer_token_is_what_stands_behind_the_scheme() {
+fn bearer_token_is_extracted() {
     let token = |value: &'static str| bearer_token(&headers([("authorization", value)])).unwrap().map(<[u8]>::to_vec);
     assert_eq!(token("Bearer a.b.c"), Some(b"a.b.c".to_vec()));
     assert_eq!(token("bEARER   a "), Some(b"a".to_vec()));
@@ -553,13 +589,13 @@ fn a_bearer_token_is_what_stands_behind_the_scheme() {
     assert_eq!(bearer_token(&headers::<&str>([])), Ok(None));
     assert_eq!(
         bearer_token(&headers([("authorization", "Bearer a"), ("authorization", "Bearer a")])),
-        Err(CallerError::Twice)
+        Err(CallerError::DuplicateCredential)
     );
 }
 
-/// What names a cell, as plain text: for the properties below.
+/// The inputs of a record ID, for property tests.
 #[derive(Clone, Debug, PartialEq)]
-struct Name {
+struct IdInputs {
     namespace: String,
     authorization: String,
     api_key: String,
@@ -567,13 +603,17 @@ struct Name {
     key: String,
 }
 
-impl Name {
-    fn cell(&self) -> RecordKey {
+impl IdInputs {
+    fn record_id(&self) -> RecordId {
         let lines = [("authorization", self.authorization.clone()), ("x-api-key", self.api_key.clone())];
         let mut headers = headers(lines);
         headers.append("cookie", format!("s={}", self.cookie).parse().unwrap());
-        let rules = sharing(rules([header("authorization"), header("x-api-key"), cookie("s")]));
-        RecordKey::derive(&self.namespace, &Caller::of(&rules, &headers, &Proof::default()).unwrap(), &key(&self.key))
+        let rules = share_anonymous(rules([header("authorization"), header("x-api-key"), cookie("s")]));
+        RecordId::derive(
+            &self.namespace,
+            &Caller::identify(&rules, &headers, &VerifiedIdentity::default()).unwrap(),
+            &key(&self.key),
+        )
     }
 
     fn fields(&mut self) -> [&mut String; 5] {
@@ -581,9 +621,9 @@ impl Name {
     }
 }
 
-fn any_name() -> impl Strategy<Value = Name> {
+fn any_inputs() -> impl Strategy<Value = IdInputs> {
     let text = "[a-z.:\"]{2,6}";
-    (text, text, text, text, text).prop_map(|(namespace, authorization, api_key, cookie, key)| Name {
+    (text, text, text, text, text).prop_map(|(namespace, authorization, api_key, cookie, key)| IdInputs {
         namespace,
         authorization,
         api_key,
@@ -594,31 +634,31 @@ fn any_name() -> impl Strategy<Value = Name> {
 
 proptest! {
     #[test]
-    fn a_byte_moved_between_any_two_parts_names_another_cell(name in any_name(), from in 0..5usize, to in 0..5usize, front: bool) {
-        let mut moved = name.clone();
+    fn moving_byte_between_inputs_changes_id(inputs in any_inputs(), from in 0..5usize, to in 0..5usize, front: bool) {
+        let mut moved = inputs.clone();
         let byte = if front { Some(moved.fields()[from].remove(0)) } else { moved.fields()[from].pop() }.unwrap();
         if front { moved.fields()[to].push(byte) } else { moved.fields()[to].insert(0, byte) }
-        prop_assert_eq!(name == moved, name.cell() == moved.cell());
+        prop_assert_eq!(inputs == moved, inputs.record_id() == moved.record_id());
     }
 
     #[test]
-    fn two_parts_exchanged_name_another_cell(name in any_name(), one in 0..5usize, two in 0..5usize) {
-        let mut swapped = name.clone();
-        let (left, right) = (swapped.fields()[one].clone(), swapped.fields()[two].clone());
-        *swapped.fields()[one] = right;
-        *swapped.fields()[two] = left;
-        prop_assert_eq!(name == swapped, name.cell() == swapped.cell());
+    fn swapping_inputs_changes_id(inputs in any_inputs(), one in 0..5usize, two in 0..5usize) {
+        let mut exchanged = inputs.clone();
+        let (left, right) = (exchanged.fields()[one].clone(), exchanged.fields()[two].clone());
+        *exchanged.fields()[one] = right;
+        *exchanged.fields()[two] = left;
+        prop_assert_eq!(inputs == exchanged, inputs.record_id() == exchanged.record_id());
     }
 
     #[test]
-    fn a_byte_moved_between_issuer_and_subject_names_another_cell(iss in "[a-z]{1,6}", sub in "[a-z]{1,6}") {
+    fn moving_byte_from_issuer_to_subject_changes_id(iss in "[a-z]{1,6}", sub in "[a-z]{1,6}") {
         let (rest, last) = iss.split_at(iss.len() - 1);
-        let of = |iss: &str, sub: &str| cell(&bearer_caller(&format!(r#"{{"iss":"{iss}","sub":"{sub}"}}"#)));
-        prop_assert_ne!(of(&iss, &sub), of(rest, &format!("{last}{sub}")));
+        let identify = |iss: &str, sub: &str| record_id(&bearer_caller(&format!(r#"{{"iss":"{iss}","sub":"{sub}"}}"#)));
+        prop_assert_ne!(identify(&iss, &sub), identify(rest, &format!("{last}{sub}")));
     }
 
     #[test]
-    fn no_field_values_make_it_panic(
+    fn arbitrary_headers_do_not_panic(
         authorization in prop::collection::vec(prop_oneof![b'\t'..=b'\t', b' '..=b'~', 0x80u8..=0xFF], 0..40),
         cookies in prop::collection::vec("[s=; \t\"a]{0,12}", 0..4),
     ) {
@@ -626,46 +666,49 @@ proptest! {
         for line in cookies {
             headers.append("cookie", line.parse().unwrap());
         }
-        let _ = Caller::of(&sharing(rules([header("authorization"), header("cookie"), cookie("s")])), &headers, &Proof::default());
+        let _ = Caller::identify(&share_anonymous(rules([header("authorization"), header("cookie"), cookie("s")])), &headers, &VerifiedIdentity::default());
     }
 
     #[test]
-    fn no_token_makes_it_panic(header: Vec<u8>, payload in r#"\{?("(iss|sub)"|[:,{}"\[\]0-9a-z\\]){0,12}\}?"#, signature: Vec<u8>, dots in "[.]{0,2}") {
+    fn arbitrary_tokens_do_not_panic(header: Vec<u8>, payload in r#"\{?("(iss|sub)"|[:,{}"\[\]0-9a-z\\]){0,12}\}?"#, signature: Vec<u8>, dots in "[.]{0,2}") {
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let token = format!("Bearer {}{dots}{}.{}", encode(&header), encode(payload.as_bytes()), encode(&signature));
-        let _ = named(token.as_bytes());
+        let _ = issuer_and_subject(token.as_bytes());
         let token = format!("Bearer e30.{}.{}", encode(payload.as_bytes()), encode(&signature));
-        let _ = named(token.as_bytes());
+        let _ = issuer_and_subject(token.as_bytes());
     }
 
     #[test]
-    fn no_bytes_make_it_panic(bytes: Vec<u8>) {
-        let _ = named(&bytes);
-        let _ = named(&[b"Bearer ", &bytes[..]].concat());
+    fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
+        let _ = issuer_and_subject(&bytes);
+        let _ = issuer_and_subject(&[b"Bearer ", &bytes[..]].concat());
     }
 }
 
 #[test]
-fn a_certificate_names_its_caller_beside_whatever_else_does() {
-    let certified = |name: Option<&str>| Proof {
+fn certificate_is_combined_with_other_sources() {
+    let with_certificate = |name: Option<&str>| VerifiedIdentity {
         certificate: name.map(|name| CertificateName(name.as_bytes().into())),
-        ..Proof::default()
+        ..VerifiedIdentity::default()
     };
-    let of = |sources: &[ScopeSource], headers: &HeaderMap, proof: &Proof| {
+    let identify = |sources: &[ScopeSource], headers: &HeaderMap, verified: &VerifiedIdentity| {
         let rules = ScopeRules { sources: sources.to_vec(), anonymous: Anonymous::Reject };
-        Caller::of(&rules, headers, proof)
+        Caller::identify(&rules, headers, verified)
     };
     let none = HeaderMap::new();
     let alone = [ScopeSource::ClientCert];
-    let a = of(&alone, &none, &certified(Some("a"))).unwrap();
-    assert_eq!(of(&alone, &none, &certified(Some("a"))).unwrap(), a);
-    assert_ne!(of(&alone, &none, &certified(Some("b"))).unwrap().id(), a.id());
-    assert_eq!(of(&alone, &none, &certified(None)), Err(CallerError::Unknown));
-    // Its name is nothing that a header could say.
+    let a = identify(&alone, &none, &with_certificate(Some("a"))).unwrap();
+    assert_eq!(identify(&alone, &none, &with_certificate(Some("a"))).unwrap(), a);
+    assert_ne!(identify(&alone, &none, &with_certificate(Some("b"))).unwrap().id(), a.id());
+    assert_eq!(identify(&alone, &none, &with_certificate(None)), Err(CallerError::Unknown));
+    // A header with the same value cannot impersonate the certificate.
     let key = ScopeSource::Header(HeaderNameOrd(HeaderName::from_static("x-api-key")));
-    let said = HeaderMap::from_iter([(HeaderName::from_static("x-api-key"), HeaderValue::from_static("a"))]);
-    assert_ne!(of(std::slice::from_ref(&key), &said, &certified(None)).unwrap().id(), a.id());
+    let with_key = HeaderMap::from_iter([(HeaderName::from_static("x-api-key"), HeaderValue::from_static("a"))]);
+    assert_ne!(identify(std::slice::from_ref(&key), &with_key, &with_certificate(None)).unwrap().id(), a.id());
     let both = [ScopeSource::ClientCert, key];
-    let (one, two) = (of(&both, &said, &certified(Some("a"))).unwrap(), of(&both, &said, &certified(None)).unwrap());
+    let (one, two) = (
+        identify(&both, &with_key, &with_certificate(Some("a"))).unwrap(),
+        identify(&both, &with_key, &with_certificate(None)).unwrap(),
+    );
     assert!(one.id() != a.id() && two.id() != a.id() && one.id() != two.id());
 }

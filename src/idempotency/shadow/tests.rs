@@ -1,92 +1,96 @@
-//! Verdicts, their words, and their sums.
+//! Tests for shadow decisions and statistics.
 
 use http::{HeaderMap, Method, StatusCode};
 
 use super::*;
 use crate::idempotency::{
     decide::arbitrate,
-    record::{Doubt, Occupant, State},
+    record::{State, StoredRecord, UnknownReason},
     samples,
-    scope::Proof,
+    scope::VerifiedIdentity,
 };
 
-fn meets(state: State, idle_for: std::time::Duration) -> Verdict {
+fn decision_for(state: State, idle_for: std::time::Duration) -> ShadowDecision {
     let (policy, first, second) =
         (samples::policy(), samples::claim(1, &samples::policy()), samples::claim(2, &samples::policy()));
-    let occupant = Occupant { record: first.record(state), idle: idle_for };
-    Verdict::of(&arbitrate(&policy, &second, Some(&occupant))).unwrap()
+    let current = StoredRecord { record: first.record(state), idle: idle_for };
+    ShadowDecision::from_decision(&arbitrate(&policy, &second, Some(&current))).unwrap()
 }
 
 #[test]
-fn a_kept_status_would_be_replayed() {
-    let verdict = meets(State::Completed(only_status(StatusCode::CREATED)), std::time::Duration::ZERO);
-    assert_eq!(verdict, Verdict::Replay { first: Some(StatusCode::CREATED) });
-    assert_eq!((verdict.label(), verdict.reason(), verdict.first().as_str()), ("would_replay", "", "201"));
+fn completed_record_would_replay() {
+    let decision = decision_for(State::Completed(status_only(StatusCode::CREATED)), std::time::Duration::ZERO);
+    assert_eq!(decision, ShadowDecision::Replay { first_status: Some(StatusCode::CREATED) });
+    assert_eq!((decision.label(), decision.reason(), decision.first_outcome().as_str()), ("would_replay", "", "201"));
 }
 
 #[test]
-fn a_running_first_would_block_and_an_unknown_one_would_refuse() {
-    let verdict = meets(State::Claimed, std::time::Duration::ZERO);
-    assert_eq!((verdict.label(), verdict.first().as_str()), ("would_block", "running"));
-    let lapsed = meets(State::Claimed, std::time::Duration::from_secs(3600));
-    let unknown = meets(State::Unknown { doubt: Doubt::AnswerLost, kept: None }, std::time::Duration::ZERO);
-    for verdict in [lapsed, unknown] {
-        let words = (verdict.label(), verdict.reason(), verdict.first());
-        assert_eq!(words, ("would_reject", "outcome-unknown", "unknown".to_owned()));
+fn live_claim_would_block_and_unknown_would_reject() {
+    let decision = decision_for(State::Claimed, std::time::Duration::ZERO);
+    assert_eq!((decision.label(), decision.first_outcome().as_str()), ("would_block", "running"));
+    let expired = decision_for(State::Claimed, std::time::Duration::from_secs(3600));
+    let unknown =
+        decision_for(State::Unknown { reason: UnknownReason::ResponseLost, response: None }, std::time::Duration::ZERO);
+    for decision in [expired, unknown] {
+        let labels = (decision.label(), decision.reason(), decision.first_outcome());
+        assert_eq!(labels, ("would_reject", "outcome-unknown", "unknown".to_owned()));
     }
 }
 
 #[test]
-fn a_vanished_record_is_no_verdict() {
-    assert_eq!(Verdict::of(&arbitrate(&samples::policy(), &samples::claim(1, &samples::policy()), None)), None);
+fn missing_record_gives_no_decision() {
+    assert_eq!(
+        ShadowDecision::from_decision(&arbitrate(&samples::policy(), &samples::claim(1, &samples::policy()), None)),
+        None
+    );
 }
 
 #[test]
-fn findings_add_up() {
-    let mut tally = Tally::default();
-    assert!(tally.add("would_execute", "", "", Some(201)));
-    assert!(tally.add("would_replay", "", "201", Some(201)));
-    assert!(tally.add("would_replay", "", "201", Some(409)));
-    assert!(tally.add("would_block", "", "running", None));
-    assert!(tally.add("would_reject", "key-reused", "", Some(201)));
-    assert!(!tally.add("something", "", "201", Some(201)));
-    assert_eq!((tally.watched(), tally.duplicates_reached()), (5, 3));
-    let pairs: Vec<_> = tally.duplicates.iter().map(|(pair, count)| (pair.as_str(), *count)).collect();
-    assert_eq!(pairs, [("201 -> 201", 1), ("201 -> 409", 1), ("running -> no answer", 1)]);
-    let text = serde_json::to_string(&tally).unwrap();
-    assert_eq!(serde_json::from_str::<Tally>(&text).unwrap(), tally);
+fn stats_count_decisions_and_duplicates() {
+    let mut stats = ShadowStats::default();
+    assert!(stats.add("would_execute", "", "", Some(201)));
+    assert!(stats.add("would_replay", "", "201", Some(201)));
+    assert!(stats.add("would_replay", "", "201", Some(409)));
+    assert!(stats.add("would_block", "", "running", None));
+    assert!(stats.add("would_reject", "key-reused", "", Some(201)));
+    assert!(!stats.add("something", "", "201", Some(201)));
+    assert_eq!((stats.observed(), stats.total_duplicates()), (5, 3));
+    let pairs: Vec<_> = stats.duplicates.iter().map(|(pair, count)| (pair.as_str(), *count)).collect();
+    assert_eq!(pairs, [("201 -> 201", 1), ("201 -> 409", 1), ("running -> no response", 1)]);
+    let text = serde_json::to_string(&stats).unwrap();
+    assert_eq!(serde_json::from_str::<ShadowStats>(&text).unwrap(), stats);
 }
 
 #[test]
-fn however_many_statuses_there_are_the_sums_stay_small() {
-    let mut tally = Tally::default();
+fn status_pairs_are_bounded() {
+    let mut stats = ShadowStats::default();
     for status in 100..900 {
-        tally.add("would_replay", "", "201", Some(status));
+        stats.add("would_replay", "", "201", Some(status));
     }
-    assert_eq!(tally.duplicates.len(), PAIRS + 1);
-    assert_eq!(tally.duplicates_reached(), 800);
+    assert_eq!(stats.duplicates.len(), MAX_STATUS_PAIRS + 1);
+    assert_eq!(stats.total_duplicates(), 800);
 }
 
 #[test]
-fn a_body_that_streams_counts_by_its_bytes_not_by_its_pieces() {
+fn body_hash_ignores_chunk_boundaries() {
     let headers = HeaderMap::new();
     let head = RequestHead { method: &Method::POST, authority: "a", target: "/", headers: &headers };
-    let of = |rules: &FingerprintRules, pieces: &[&[u8]]| {
-        let mut passing = Passing::default();
-        pieces.iter().for_each(|piece| passing.pass(piece));
-        passing.fingerprint(rules, &head)
+    let fingerprint = |rules: &FingerprintRules, chunks: &[&[u8]]| {
+        let mut hasher = BodyHasher::default();
+        chunks.iter().for_each(|chunk| hasher.update(chunk));
+        hasher.fingerprint(rules, &head)
     };
     let raw = samples::policy().fingerprint;
-    assert_eq!(of(&raw, &[b"abc", b"", b"def"]), of(&raw, &[b"abcdef"]));
-    assert_ne!(of(&raw, &[b"abc"]), of(&raw, &[b"abd"]));
-    let none = FingerprintRules { body: BodyForm::None, ..raw };
-    assert_eq!(of(&none, &[b"abc"]), of(&none, &[b"abd"]));
+    assert_eq!(fingerprint(&raw, &[b"abc", b"", b"def"]), fingerprint(&raw, &[b"abcdef"]));
+    assert_ne!(fingerprint(&raw, &[b"abc"]), fingerprint(&raw, &[b"abd"]));
+    let none = FingerprintRules { body: BodyFormat::None, ..raw };
+    assert_eq!(fingerprint(&none, &[b"abc"]), fingerprint(&none, &[b"abd"]));
 }
 
 #[test]
-fn shadows_cells_are_not_those_of_enforcing_routes() {
+fn shadow_records_have_separate_ids() {
     let key = IdempotencyKey::parse(b"k", &samples::policy().key).unwrap();
     let headers = HeaderMap::from_iter([(http::header::AUTHORIZATION, "Bearer a".parse().unwrap())]);
-    let caller = Caller::of(&samples::policy().scope, &headers, &Proof::default()).unwrap();
-    assert_ne!(cell("oncegate", &caller, &key), RecordKey::derive("oncegate", &caller, &key));
+    let caller = Caller::identify(&samples::policy().scope, &headers, &VerifiedIdentity::default()).unwrap();
+    assert_ne!(record_id("oncegate", &caller, &key), RecordId::derive("oncegate", &caller, &key));
 }

@@ -1,4 +1,4 @@
-//! Tests of `idempotency::status`.
+//! Tests for status classification.
 
 use http::StatusCode;
 use proptest::prelude::*;
@@ -13,17 +13,17 @@ fn class(classes: &StatusClasses, status: u16) -> super::StatusClass {
     classes.class(StatusCode::from_u16(status).unwrap(), false)
 }
 
-/// The row `release` of the default table.
+/// Statuses that release the key by default (503 only with `Retry-After`).
 const RELEASED: [u16; 25] = [
     307, 308, 401, 403, 407, 408, 409, 411, 412, 413, 414, 415, 417, 421, 423, 425, 426, 428, 429, 431, 521, 523, 525,
     526, 503,
 ];
 
-/// The row `unknown`.
+/// Statuses that leave the outcome unknown by default.
 const UNKNOWN: [u16; 8] = [502, 503, 504, 520, 522, 524, 530, 600];
 
 #[test]
-fn by_default_the_named_statuses_release() {
+fn default_release_statuses() {
     let classes = StatusClasses::default();
     for status in RELEASED.into_iter().filter(|&status| status != 503) {
         assert_eq!(class(&classes, status), Release, "{status}");
@@ -31,7 +31,7 @@ fn by_default_the_named_statuses_release() {
 }
 
 #[test]
-fn by_default_the_named_statuses_and_all_above_599_are_unknown() {
+fn default_unknown_statuses() {
     let classes = StatusClasses::default();
     for status in UNKNOWN.into_iter().chain(601..=999) {
         assert_eq!(class(&classes, status), Unknown, "{status}");
@@ -39,7 +39,7 @@ fn by_default_the_named_statuses_and_all_above_599_are_unknown() {
 }
 
 #[test]
-fn by_default_everything_else_from_200_to_599_is_stored() {
+fn other_final_statuses_are_stored_by_default() {
     let classes = StatusClasses::default();
     for status in (200..=599).filter(|status| !RELEASED.contains(status) && !UNKNOWN.contains(status)) {
         assert_eq!(class(&classes, status), Store, "{status}");
@@ -47,21 +47,21 @@ fn by_default_everything_else_from_200_to_599_is_stored() {
 }
 
 #[test]
-fn an_interim_status_proves_nothing() {
+fn informational_status_is_unknown() {
     for status in 100..=199 {
         assert_eq!(class(&StatusClasses::default(), status), Unknown, "{status}");
     }
 }
 
 #[test]
-fn a_503_releases_if_it_says_when_to_retry() {
+fn status_503_releases_only_with_retry_after() {
     let classes = StatusClasses::default();
     assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, true), Release);
     assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, false), Unknown);
 }
 
 #[test]
-fn retry_after_says_nothing_about_any_other_status() {
+fn retry_after_affects_only_503() {
     let classes = StatusClasses::default();
     for status in (100..=999).filter(|&status| status != 503) {
         let status = StatusCode::from_u16(status).unwrap();
@@ -70,7 +70,7 @@ fn retry_after_says_nothing_about_any_other_status() {
 }
 
 #[test]
-fn a_503_that_a_route_lists_is_what_the_route_says_with_or_without_retry_after() {
+fn configured_503_ignores_retry_after() {
     for (pattern, listed) in [(Exact(503), Unknown), (Range(500, 510), Store), (Class(5), Store), (Exact(503), Release)]
     {
         let classes = StatusClasses::new(&[(pattern, listed)]).unwrap();
@@ -80,14 +80,14 @@ fn a_503_that_a_route_lists_is_what_the_route_says_with_or_without_retry_after()
 }
 
 #[test]
-fn lists_that_do_not_name_503_leave_its_rule_alone() {
+fn unrelated_patterns_preserve_503_rule() {
     let classes = StatusClasses::new(&[(Exact(500), Release), (Class(4), Store), (Range(504, 599), Store)]).unwrap();
     assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, true), Release);
     assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, false), Unknown);
 }
 
 #[test]
-fn an_integer_beats_a_range_beats_a_class_beats_the_default_in_whatever_order() {
+fn most_specific_pattern_wins() {
     let mut lists = [(Class(4), Release), (Range(402, 410), Unknown), (Exact(404), Store)];
     for _ in 0..lists.len() {
         lists.rotate_left(1);
@@ -105,7 +105,7 @@ fn an_integer_beats_a_range_beats_a_class_beats_the_default_in_whatever_order() 
 }
 
 #[test]
-fn patterns_cover_both_their_ends_and_nothing_more() {
+fn pattern_bounds_are_inclusive() {
     let classes = StatusClasses::new(&[(Range(500, 501), Release), (Class(2), Release)]).unwrap();
     for (status, expected) in
         [(499, Store), (500, Release), (501, Release), (502, Unknown), (200, Release), (299, Release), (300, Store)]
@@ -115,7 +115,7 @@ fn patterns_cover_both_their_ends_and_nothing_more() {
 }
 
 #[test]
-fn a_status_in_two_lists_is_an_error_that_names_it() {
+fn status_in_two_lists_is_a_conflict() {
     let conflict = |lists: &[_]| StatusClasses::new(lists).unwrap_err();
     assert_eq!(
         conflict(&[(Exact(404), Store), (Exact(404), Release)]),
@@ -132,13 +132,13 @@ fn a_status_in_two_lists_is_an_error_that_names_it() {
 }
 
 #[test]
-fn a_status_twice_in_one_list_is_no_conflict() {
+fn status_may_repeat_in_one_list() {
     let classes = StatusClasses::new(&[(Exact(404), Release), (Exact(404), Release), (Range(400, 410), Release)]);
     assert_eq!(class(&classes.unwrap(), 404), Release);
 }
 
 #[test]
-fn a_conflict_that_a_more_specific_pattern_settles_is_none_in_whatever_order() {
+fn more_specific_pattern_resolves_conflict() {
     let mut lists = [(Range(404, 404), Release), (Range(400, 404), Store), (Exact(404), Unknown)];
     for _ in 0..lists.len() {
         lists.rotate_left(1);
@@ -147,7 +147,7 @@ fn a_conflict_that_a_more_specific_pattern_settles_is_none_in_whatever_order() {
 }
 
 #[test]
-fn the_stripe_preset_stores_everything_but_four_statuses() {
+fn stripe_preset() {
     let classes = StatusClasses::stripe();
     for status in 200..=599 {
         let expected = if [401, 403, 409, 429].contains(&status) { Release } else { Store };
@@ -157,7 +157,7 @@ fn the_stripe_preset_stores_everything_but_four_statuses() {
 }
 
 #[test]
-fn the_preset_success_only_stores_2xx_and_3xx_releases_4xx_and_holds_5xx() {
+fn success_only_preset() {
     let classes = StatusClasses::success_only();
     for status in 200..=999 {
         let expected = match status {
@@ -178,7 +178,7 @@ fn debug_output_shows_ranges() {
 
 proptest! {
     #[test]
-    fn no_pattern_makes_it_panic(exact: u16, first: u16, last: u16, digit: u8) {
+    fn arbitrary_patterns_do_not_panic(exact: u16, first: u16, last: u16, digit: u8) {
         let lists = [(Exact(exact), Store), (Range(first, last), Release), (Class(digit), Unknown)];
         prop_assert!(StatusClasses::new(&lists).is_ok());
     }

@@ -1,4 +1,4 @@
-//! Caps, clocks and accounts of bodies.
+//! Tests for the size, time and memory limits on buffered bodies.
 
 use std::{
     collections::VecDeque,
@@ -8,21 +8,21 @@ use std::{
 use http::HeaderName;
 
 use super::*;
-use crate::budget::SMALL_ANSWER;
+use crate::runtime::memory_budget::SMALL_RESPONSE_BYTES;
 
-/// A body of scripted frames; `None` at the end of the script is the end, unless `stalls`.
-struct Script {
+/// A body that yields `frames` and then ends, or stays pending if `stalls` is set.
+struct ScriptedBody {
     frames: VecDeque<Result<Frame<Bytes>, &'static str>>,
     stalls: bool,
-    whole: bool,
+    ends_cleanly: bool,
 }
 
-fn script(frames: &[&'static str]) -> Script {
+fn script(frames: &[&'static str]) -> ScriptedBody {
     let frames = frames.iter().map(|text| Ok(Frame::data(Bytes::from_static(text.as_bytes())))).collect();
-    Script { frames, stalls: false, whole: true }
+    ScriptedBody { frames, stalls: false, ends_cleanly: true }
 }
 
-impl http_body::Body for Script {
+impl http_body::Body for ScriptedBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -35,65 +35,65 @@ impl http_body::Body for Script {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.whole && self.frames.is_empty()
+        self.ends_cleanly && self.frames.is_empty()
     }
 }
 
 const SECOND: Duration = Duration::from_secs(1);
 
-async fn collected(body: Script, limit: u64, memory: &Memory) -> Result<Bytes, Refusal> {
-    collect(body, limit, SECOND, memory).await
+async fn collected(body: ScriptedBody, limit: u64, memory: &MemoryBudget) -> Result<Bytes, Rejection> {
+    buffer_request(body, limit, SECOND, memory).await
 }
 
 #[tokio::test]
-async fn a_body_is_collected_up_to_its_limit_and_not_beyond() {
-    let memory = Memory::new(100);
+async fn request_body_is_buffered_up_to_limit() {
+    let memory = MemoryBudget::new(100);
     assert_eq!(collected(script(&[]), 0, &memory).await.unwrap(), "");
     assert_eq!(collected(script(&["ab", "", "c"]), 3, &memory).await.unwrap(), "abc");
-    assert_eq!(collected(script(&["ab", "cd"]), 3, &memory).await, Err(Refusal::RequestTooLarge { limit: 3 }));
+    assert_eq!(collected(script(&["ab", "cd"]), 3, &memory).await, Err(Rejection::RequestTooLarge { limit: 3 }));
 }
 
 #[tokio::test]
-async fn a_body_that_breaks_off_is_no_body() {
-    let memory = Memory::new(100);
+async fn truncated_request_body_is_rejected() {
+    let memory = MemoryBudget::new(100);
     let mut broken = script(&["ab"]);
     broken.frames.push_back(Err("reset"));
-    assert_eq!(collected(broken, 9, &memory).await, Err(Refusal::RequestInvalid(InvalidRequest::BodyBroken)));
+    assert_eq!(collected(broken, 9, &memory).await, Err(Rejection::RequestInvalid(InvalidRequest::BodyBroken)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_that_stalls_is_timed_out() {
-    let stalled = Script { stalls: true, ..script(&["ab"]) };
-    assert_eq!(collected(stalled, 9, &Memory::new(100)).await, Err(Refusal::RequestTimeout));
+async fn stalled_request_body_times_out() {
+    let stalled = ScriptedBody { stalls: true, ..script(&["ab"]) };
+    assert_eq!(collected(stalled, 9, &MemoryBudget::new(100)).await, Err(Rejection::RequestTimeout));
 }
 
 #[tokio::test]
-async fn memory_is_shared_bounded_and_given_back() {
-    let memory = Memory::new(4);
-    let held = collect(script(&["abc"]), 9, SECOND, &memory).await.unwrap();
-    assert_eq!(collected(script(&["de"]), 9, &memory).await, Err(Refusal::Overloaded(Overload::BodyMemory)));
-    drop(held);
+async fn memory_budget_is_enforced_and_released() {
+    let memory = MemoryBudget::new(4);
+    let buffered = buffer_request(script(&["abc"]), 9, SECOND, &memory).await.unwrap();
+    assert_eq!(collected(script(&["de"]), 9, &memory).await, Err(Rejection::Overloaded(Overload::BodyMemory)));
+    drop(buffered);
     assert_eq!(collected(script(&["defg"]), 9, &memory).await.unwrap(), "defg");
     memory.resize(1);
-    assert_eq!(collected(script(&["de"]), 9, &memory).await, Err(Refusal::Overloaded(Overload::BodyMemory)));
+    assert_eq!(collected(script(&["de"]), 9, &memory).await, Err(Rejection::Overloaded(Overload::BodyMemory)));
 }
 
 #[tokio::test]
-async fn an_h2_stream_that_was_reset_in_mid_body_does_not_end_cleanly() {
-    let reset = || Script { whole: false, ..script(&["ab"]) };
-    let memory = Memory::new(100);
-    let cut = Intact::new(reset(), Version::HTTP_2);
-    let refused = collect(cut, 9, SECOND, &memory).await;
-    assert_eq!(refused, Err(Refusal::RequestInvalid(InvalidRequest::BodyBroken)));
-    let chunked = Intact::new(reset(), Version::HTTP_11);
-    assert_eq!(collect(chunked, 9, SECOND, &memory).await.unwrap(), "ab");
+async fn h2_reset_mid_body_is_an_error() {
+    let reset = || ScriptedBody { ends_cleanly: false, ..script(&["ab"]) };
+    let memory = MemoryBudget::new(100);
+    let truncated = CheckedBody::new(reset(), Version::HTTP_2);
+    let result = buffer_request(truncated, 9, SECOND, &memory).await;
+    assert_eq!(result, Err(Rejection::RequestInvalid(InvalidRequest::BodyBroken)));
+    let chunked = CheckedBody::new(reset(), Version::HTTP_11);
+    assert_eq!(buffer_request(chunked, 9, SECOND, &memory).await.unwrap(), "ab");
 }
 
 #[tokio::test]
-async fn the_last_bytes_of_an_announced_length_wait_for_the_end_of_the_h2_stream() {
-    // `Script` has no length of its own; hyper's h2 bodies count theirs down.
-    struct Announced(Script, u64);
-    impl http_body::Body for Announced {
+async fn final_chunk_waits_for_h2_end_of_stream() {
+    // Reports the remaining length, as hyper's HTTP/2 bodies do.
+    struct KnownLength(ScriptedBody, u64);
+    impl http_body::Body for KnownLength {
         type Data = Bytes;
         type Error = BoxError;
         fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
@@ -110,61 +110,66 @@ async fn the_last_bytes_of_an_announced_length_wait_for_the_end_of_the_h2_stream
             SizeHint::with_exact(self.1)
         }
     }
-    let mut cut = Intact::new(Announced(Script { whole: false, ..script(&["ab", "c"]) }, 3), Version::HTTP_2);
-    assert_eq!(cut.frame().await.unwrap().unwrap().into_data().unwrap(), "ab");
-    assert!(cut.frame().await.unwrap().is_err(), "the upstream must not see the third byte");
-    let whole = Intact::new(Announced(script(&["ab", "c"]), 3), Version::HTTP_2);
-    assert_eq!(whole.collect().await.unwrap().to_bytes(), "abc");
+    let mut truncated =
+        CheckedBody::new(KnownLength(ScriptedBody { ends_cleanly: false, ..script(&["ab", "c"]) }, 3), Version::HTTP_2);
+    assert_eq!(truncated.frame().await.unwrap().unwrap().into_data().unwrap(), "ab");
+    assert!(truncated.frame().await.unwrap().is_err(), "the upstream must not see the third byte");
+    let complete = CheckedBody::new(KnownLength(script(&["ab", "c"]), 3), Version::HTTP_2);
+    assert_eq!(complete.collect().await.unwrap().to_bytes(), "abc");
 }
 
-async fn captured(body: Script, limit: u64, memory: u64) -> String {
-    match capture(body, limit, SECOND, &Memory::new(memory)).await {
-        Capture::Whole { bytes, trailers, .. } => {
+async fn describe_buffered(body: ScriptedBody, limit: u64, memory: u64) -> String {
+    match buffer_response(body, limit, SECOND, &MemoryBudget::new(memory)).await {
+        Buffered::Complete { bytes, trailers, .. } => {
             format!("whole {} {}", String::from_utf8_lossy(&bytes), trailers.len())
         }
-        Capture::TooLarge { start, rest, .. } => {
+        Buffered::TooLarge { prefix: start, rest, .. } => {
             let rest = rest.collect().await.unwrap().to_bytes();
             format!("too large {} + {}", String::from_utf8_lossy(&start), String::from_utf8_lossy(&rest))
         }
-        Capture::Broken => "broken".to_owned(),
+        Buffered::Truncated => "broken".to_owned(),
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_is_whole_too_large_or_broken_and_no_byte_is_lost() {
+async fn response_is_complete_too_large_or_truncated() {
     let mut with_trailers = script(&["ab", "c"]);
-    let mut fields = HeaderMap::new();
-    fields.append(HeaderName::from_static("x"), HeaderValue::from_static("1"));
-    fields.append(HeaderName::from_static("x"), HeaderValue::from_static("2"));
-    with_trailers.frames.push_back(Ok(Frame::trailers(fields)));
-    assert_eq!(captured(with_trailers, 3, 100).await, "whole abc 2");
-    assert_eq!(captured(script(&["ab", "cd", "ef"]), 3, 100).await, "too large abcd + ef");
-    assert_eq!(captured(script(&["ab", "cd", "ef"]), 100, 3).await, "whole abcdef 0", "no memory, but a small answer");
-    assert_eq!(captured(Script { stalls: true, ..script(&["ab"]) }, 3, 100).await, "broken");
+    let mut trailers = HeaderMap::new();
+    trailers.append(HeaderName::from_static("x"), HeaderValue::from_static("1"));
+    trailers.append(HeaderName::from_static("x"), HeaderValue::from_static("2"));
+    with_trailers.frames.push_back(Ok(Frame::trailers(trailers)));
+    assert_eq!(describe_buffered(with_trailers, 3, 100).await, "whole abc 2");
+    assert_eq!(describe_buffered(script(&["ab", "cd", "ef"]), 3, 100).await, "too large abcd + ef");
+    assert_eq!(
+        describe_buffered(script(&["ab", "cd", "ef"]), 100, 3).await,
+        "whole abcdef 0",
+        "small responses may exceed the budget"
+    );
+    assert_eq!(describe_buffered(ScriptedBody { stalls: true, ..script(&["ab"]) }, 3, 100).await, "broken");
     let mut broken = script(&["ab"]);
     broken.frames.push_back(Err("reset"));
-    assert_eq!(captured(broken, 3, 100).await, "broken");
+    assert_eq!(describe_buffered(broken, 3, 100).await, "broken");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_small_answer_is_kept_where_no_memory_is_left_and_a_large_one_is_not() {
-    let memory = Memory::new(100);
+async fn only_small_responses_may_exceed_budget() {
+    let memory = MemoryBudget::new(100);
     let mut upload = memory.reserve();
     assert!(upload.grow(100));
-    let small = capture(script(&["ab", "cd"]), 1 << 20, SECOND, &memory).await;
-    assert!(matches!(small, Capture::Whole { .. }));
-    assert!(!memory.reserve().grow(1), "it lets no new body in");
-    let piece: &'static str = "x".repeat(SMALL_ANSWER as usize / 2 + 1).leak();
-    let large = capture(script(&[piece, piece]), 1 << 20, SECOND, &memory).await;
-    assert!(matches!(large, Capture::TooLarge { .. }));
+    let small = buffer_response(script(&["ab", "cd"]), 1 << 20, SECOND, &memory).await;
+    assert!(matches!(small, Buffered::Complete { .. }));
+    assert!(!memory.reserve().grow(1), "an exceeded budget must reject new bodies");
+    let chunk: &'static str = "x".repeat(SMALL_RESPONSE_BYTES as usize / 2 + 1).leak();
+    let large = buffer_response(script(&[chunk, chunk]), 1 << 20, SECOND, &memory).await;
+    assert!(matches!(large, Buffered::TooLarge { .. }));
     drop((small, large, upload));
-    assert!(memory.reserve().grow(100), "all of it is given back");
+    assert!(memory.reserve().grow(100), "all reservations must be released");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_body_is_drained_as_far_as_it_is_cheap() {
+async fn drain_is_bounded_in_size_and_time() {
     assert!(drain(script(&["ab"])).await);
-    assert!(!drain(Script { stalls: true, ..script(&["ab"]) }).await);
+    assert!(!drain(ScriptedBody { stalls: true, ..script(&["ab"]) }).await);
     let sent = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&sent);
     let endless = StreamBody::new(futures_util::stream::repeat_with(move || {
@@ -172,11 +177,11 @@ async fn a_refused_body_is_drained_as_far_as_it_is_cheap() {
         Ok(Frame::data(Bytes::from(vec![0; 64 * 1024])))
     }));
     assert!(!drain(endless).await);
-    assert_eq!(sent.load(Relaxed), 5, "a quarter of a mebibyte, and what is beyond");
+    assert_eq!(sent.load(Relaxed), 5, "draining must stop at the first chunk past 256 KiB");
 }
 
 #[test]
-fn trailer_names_are_said_once() {
+fn trailer_names_are_deduplicated() {
     let trailers: HeaderList = [("a", "1"), ("b", "2"), ("a", "3")]
         .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)))
         .to_vec();
@@ -185,18 +190,18 @@ fn trailer_names_are_said_once() {
 }
 
 #[test]
-fn a_body_is_waited_with_wherever_100_continue_is_expected() {
-    let waits = |lines: &[&'static str]| {
+fn expect_header_is_parsed_as_list() {
+    let expects = |lines: &[&'static str]| {
         let lines = lines.iter().map(|line| (header::EXPECT, HeaderValue::from_static(line)));
-        is_waited_with(&lines.fold(HeaderMap::new(), |mut headers, (name, value)| {
+        expects_continue(&lines.fold(HeaderMap::new(), |mut headers, (name, value)| {
             headers.append(name, value);
             headers
         }))
     };
     for lines in [&["100-Continue"][..], &["x, 100-continue"], &["100-continue ,x"], &["x", "100-continue"]] {
-        assert!(waits(lines), "{lines:?}");
+        assert!(expects(lines), "{lines:?}");
     }
     for lines in [&[][..], &["x"], &["100-continued"], &["x 100-continue"]] {
-        assert!(!waits(lines), "{lines:?}");
+        assert!(!expects(lines), "{lines:?}");
     }
 }

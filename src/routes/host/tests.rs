@@ -1,13 +1,13 @@
-//! Tests of `routes::host`.
+//! Tests for host patterns.
 
 use super::*;
 
 fn matches(pattern: &str, authority: &str) -> bool {
-    HostPattern::parse(pattern).unwrap().matches(of_authority(authority))
+    HostPattern::parse(pattern).unwrap().matches(from_authority(authority))
 }
 
 #[test]
-fn letter_case_port_and_the_final_dot_do_not_count() {
+fn case_port_and_trailing_dot_are_ignored() {
     for authority in
         ["api.example.com", "API.Example.COM", "api.example.com:8443", "api.example.com.", "api.example.com.:80"]
     {
@@ -22,7 +22,7 @@ fn letter_case_port_and_the_final_dot_do_not_count() {
 }
 
 #[test]
-fn a_star_stands_for_one_label_or_more() {
+fn wildcard_matches_one_or_more_labels() {
     for authority in ["a.example.com", "a.b.example.com:80", "A.EXAMPLE.COM."] {
         assert!(matches("*.example.com", authority), "{authority}");
     }
@@ -32,7 +32,7 @@ fn a_star_stands_for_one_label_or_more() {
 }
 
 #[test]
-fn addresses_are_hosts_too() {
+fn ip_addresses_match() {
     assert!(matches("[::1]", "[::1]:8080"));
     assert!(matches("[::1]", "[::1]"));
     assert!(matches("10.0.0.1", "10.0.0.1:80"));
@@ -40,13 +40,13 @@ fn addresses_are_hosts_too() {
 }
 
 #[test]
-fn what_is_not_a_pattern_is_refused_with_a_reason() {
+fn invalid_patterns_are_rejected() {
     let parse = |text: &str| HostPattern::parse(text).unwrap_err();
     assert_eq!(parse("api.example.com:80"), HostError::Port);
     assert_eq!(parse("[::1]:80"), HostError::Port);
-    assert_eq!(parse("*"), HostError::Star);
-    assert_eq!(parse("a.*.com"), HostError::Star);
-    assert_eq!(parse("*example.com"), HostError::Star);
+    assert_eq!(parse("*"), HostError::Wildcard);
+    assert_eq!(parse("a.*.com"), HostError::Wildcard);
+    assert_eq!(parse("*example.com"), HostError::Wildcard);
     for text in ["", "a..b", ".a", "*.", "*.[::1]", "[::x]", "a b", "a/b", "user@a"] {
         assert_eq!(parse(text), HostError::Malformed(text.to_owned()));
     }
@@ -54,7 +54,7 @@ fn what_is_not_a_pattern_is_refused_with_a_reason() {
 }
 
 #[test]
-fn one_pattern_covers_another_if_it_matches_all_its_hosts() {
+fn covers_requires_matching_all_hosts() {
     let covers = |one: &str, other: &str| HostPattern::parse(one).unwrap().covers(&HostPattern::parse(other).unwrap());
     assert!(covers("a.example.com", "A.example.com"));
     assert!(covers("*.example.com", "a.example.com"));

@@ -1,13 +1,12 @@
-//! Tests of `routes::path`.
+//! Tests for path canonicalization and templates.
 
 use proptest::prelude::*;
 
 use super::*;
 
 #[test]
-fn every_look_alike_of_a_path_has_its_canonical_form() {
-    // The list of RELIABILITY §4.4, T-31, as far as CONTRACT §8 folds it.
-    for look_alike in [
+fn equivalent_spellings_are_canonicalized() {
+    for variant in [
         "/payments",
         "//payments",
         "/./payments",
@@ -37,12 +36,12 @@ fn every_look_alike_of_a_path_has_its_canonical_form() {
         "/payments/%2e",
         "/%50ayments/../payments",
     ] {
-        assert_eq!(canonical(look_alike), "/payments", "{look_alike}");
+        assert_eq!(canonical(variant), "/payments", "{variant}");
     }
 }
 
 #[test]
-fn what_section_8_does_not_fold_stays_another_path() {
+fn other_differences_are_preserved() {
     for (path, expected) in [
         ("/PAYMENTS", "/PAYMENTS"),
         ("/payments%20", "/payments%20"),
@@ -63,7 +62,7 @@ fn what_section_8_does_not_fold_stays_another_path() {
 }
 
 #[test]
-fn the_root_and_the_asterisk_stay_themselves() {
+fn root_and_asterisk_are_canonical() {
     for path in ["/", "", "//", "/.", "/..", "/a/..", "?x", "/;a", "%2F"] {
         assert_eq!(canonical(path), "/", "{path}");
     }
@@ -72,7 +71,7 @@ fn the_root_and_the_asterisk_stay_themselves() {
 }
 
 #[test]
-fn a_percent_sign_that_encodes_nothing_cannot_team_up() {
+fn stray_percent_cannot_form_new_escape() {
     assert_eq!(canonical("/%%32e"), "/%252e");
     assert_eq!(canonical("/%2%65"), "/%252e");
     assert_eq!(canonical("/a%"), "/a%25");
@@ -80,7 +79,7 @@ fn a_percent_sign_that_encodes_nothing_cannot_team_up() {
 }
 
 #[test]
-fn a_path_with_an_encoded_slash_has_a_second_reading() {
+fn encoded_slash_has_alternate_interpretation() {
     for (path, expected) in [
         ("/acc/1%2fx/transfers", "/acc/1%2Fx/transfers"),
         ("/acc/%2F/transfers/", "/acc/%2F/transfers"),
@@ -89,10 +88,10 @@ fn a_path_with_an_encoded_slash_has_a_second_reading() {
         ("/%2f", "/%2F"),
         ("%2Fpay", "/%2Fpay"),
     ] {
-        assert_eq!(canonical_of_pieces(path).as_deref(), Some(expected), "{path}");
+        assert_eq!(canonical_with_encoded_slashes(path).as_deref(), Some(expected), "{path}");
     }
     for path in ["/", "*", "/acc/1/transfers", "/acc/%252f/x", "/a%2", "/a%2e%20", "/a?b=%2f", "/a#%2F"] {
-        assert_eq!(canonical_of_pieces(path), None, "{path}");
+        assert_eq!(canonical_with_encoded_slashes(path), None, "{path}");
     }
 }
 
@@ -101,7 +100,7 @@ fn matches(template: &str, path: &str) -> bool {
 }
 
 #[test]
-fn a_parameter_is_one_segment_and_a_rest_is_any_number() {
+fn parameter_matches_one_segment_and_rest_any_number() {
     assert!(matches("/accounts/{id}/transfers", "/accounts/42/transfers"));
     assert!(matches("/accounts/{id}/transfers", "/accounts/a%20b/transfers/"));
     assert!(!matches("/accounts/{id}/transfers", "/accounts/transfers"));
@@ -120,7 +119,7 @@ fn a_parameter_is_one_segment_and_a_rest_is_any_number() {
 }
 
 #[test]
-fn the_text_of_a_template_is_canonical_too() {
+fn templates_are_canonicalized() {
     for template in ["/payments", "/payments/", "//payments", "/%70ayments", "/x/../payments"] {
         assert!(matches(template, "/payments"), "{template}");
     }
@@ -129,23 +128,24 @@ fn the_text_of_a_template_is_canonical_too() {
 }
 
 #[test]
-fn letter_case_is_ignored_on_both_sides_and_beyond_ascii() {
-    let matches =
-        |template: &str, path: &str| PathTemplate::parse(template).unwrap().matches_folded(&fold(&canonical(path)));
+fn case_folding_covers_non_ascii() {
+    let matches = |template: &str, path: &str| {
+        PathTemplate::parse(template).unwrap().matches_folded(&fold_case(&canonical(path)))
+    };
     assert!(matches("/API/Payments", "/api/PAYMENTS/"));
     assert!(matches("/café", "/CAF%C3%89"));
     assert!(matches("/CAFÉ", "/caf%c3%a9"));
     assert!(matches("/strasse/{id}", "/ſTRASSE/1"));
     assert!(matches("/kilo", "/%E2%84%AAilo"));
     assert!(!matches("/payments", "/payment"));
-    // Bytes that are not UTF-8 are compared as they are.
+    // Invalid UTF-8 is compared without decoding.
     assert!(matches("/%FF", "/%ff"));
     // An encoded slash or percent sign keeps its meaning.
     assert!(!matches("/a/b", "/a%252Fb"));
 }
 
 #[test]
-fn text_beats_a_parameter_beats_the_end_beats_a_rest() {
+fn specificity_order() {
     let ranked = [
         "/a/b/c",
         "/a/b/{x}",
@@ -161,41 +161,41 @@ fn text_beats_a_parameter_beats_the_end_beats_a_rest() {
         "/{*x}",
     ];
     let parse = |text: &str| PathTemplate::parse(text).unwrap();
-    for (place, one) in ranked.iter().enumerate() {
-        for (other_place, other) in ranked.iter().enumerate() {
-            assert_eq!(parse(one).is_more_specific_than(&parse(other)), place < other_place, "{one} and {other}");
+    for (index, one) in ranked.iter().enumerate() {
+        for (other_index, other) in ranked.iter().enumerate() {
+            assert_eq!(parse(one).is_more_specific_than(&parse(other)), index < other_index, "{one} and {other}");
         }
     }
 }
 
 #[test]
-fn what_is_not_a_template_is_refused_with_a_reason() {
+fn invalid_templates_are_rejected() {
     let parse = |text: &str| PathTemplate::parse(text).unwrap_err();
     assert_eq!(parse(""), TemplateError::NotAbsolute);
     assert_eq!(parse("payments"), TemplateError::NotAbsolute);
     assert_eq!(parse("/a?b"), TemplateError::Query('?'));
     assert_eq!(parse("/a#b"), TemplateError::Query('#'));
     assert_eq!(parse("/a;b"), TemplateError::Parameters);
-    assert_eq!(parse("/a b"), TemplateError::Space);
+    assert_eq!(parse("/a b"), TemplateError::Whitespace);
     for mixed in ["{id}.json", "a{id}", "{a}{b}", "{", "}", "{a", "a}"] {
         assert_eq!(parse(&format!("/{mixed}")), TemplateError::Mixed(mixed.to_owned()));
     }
     for nameless in ["{}", "{*}", "{a.b}", "{**}"] {
         assert_eq!(parse(&format!("/{nameless}")), TemplateError::Name(nameless.to_owned()));
     }
-    assert_eq!(parse("/{a}/{a}"), TemplateError::Twice("a".to_owned()));
-    assert_eq!(parse("/{a}/{*a}"), TemplateError::Twice("a".to_owned()));
+    assert_eq!(parse("/{a}/{a}"), TemplateError::DuplicateName("a".to_owned()));
+    assert_eq!(parse("/{a}/{*a}"), TemplateError::DuplicateName("a".to_owned()));
     assert_eq!(parse("/{*a}/b"), TemplateError::RestNotLast("{*a}".to_owned()));
 }
 
-/// Texts in which everything that the canonical form looks at is frequent.
+/// Generates paths that are dense in characters relevant to canonicalization.
 fn paths() -> impl Strategy<Value = String> {
     prop_oneof![any::<String>(), "[/.;%aA2eEfF5?#\\\\é*]{0,24}", "(/|//|%2[fF]|\\.|%2[eE]|;|;a=b|%25|%|[a-c]){0,16}"]
 }
 
 proptest! {
     #[test]
-    fn the_canonical_form_of_a_canonical_form_is_itself(path in paths()) {
+    fn canonicalization_is_idempotent(path in paths()) {
         let once = canonical(&path).into_owned();
         prop_assert_eq!(canonical(&once), once.as_str());
         prop_assert!(once == "*" || once.starts_with('/'));
@@ -204,25 +204,25 @@ proptest! {
     }
 
     #[test]
-    fn the_short_cut_agrees_with_the_long_way(path in paths()) {
+    fn fast_path_agrees_with_slow_path(path in paths()) {
         if is_canonical(&path) && !path.contains(['?', '#']) {
-            let detour = format!("/.{path}");
-            prop_assert_eq!(canonical(&detour), path);
+            let slow_path = format!("/.{path}");
+            prop_assert_eq!(canonical(&slow_path), path);
         }
     }
 
     #[test]
-    fn any_text_is_a_template_or_an_error_and_a_template_matches_without_a_panic(text in paths(), path in paths()) {
+    fn exact_match_implies_case_insensitive_match(text in paths(), path in paths()) {
         if let Ok(template) = PathTemplate::parse(&text) {
             let path = canonical(&path);
             if template.matches(&path) {
-                prop_assert!(template.matches_folded(&fold(&path)));
+                prop_assert!(template.matches_folded(&fold_case(&path)));
             }
         }
     }
 
     #[test]
-    fn decoration_does_not_lead_to_another_path(
+    fn redundant_syntax_does_not_change_path(
         segments in prop::collection::vec("[a-zA-Z0-9._~-]{1,6}", 1..5),
         decorations in prop::collection::vec(0..7usize, 5),
     ) {
@@ -238,7 +238,7 @@ proptest! {
                 3 => format!("/{segment};v=1"),
                 4 => format!("/{encoded}"),
                 5 => format!("%2f{segment}"),
-                // Above the root there is nothing to leave.
+                // `..` has no effect at the root.
                 _ if decorated.is_empty() => format!("/..;/../{segment}"),
                 _ => format!("/{segment}"),
             };

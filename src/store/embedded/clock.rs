@@ -1,78 +1,74 @@
-//! The clock of an embedded store: wall time at the start, then a clock that only goes on.
+//! The embedded store's monotonic clock, measured from the Unix epoch.
 //!
-//! Retention must survive restarts, so time is counted since the Unix epoch; a lease must not be shortened by a
-//! wall clock that is set, so within one process time is the machine's (suspension included), and from one process to the next as
-//! well, until the machine is started anew. A clock that is a day ahead for a moment would have every key forgotten. Not here: what
-//! expires when.
+//! A forward jump of the wall clock would expire leases and records early. The wall clock is therefore used only on the
+//! first start after a reboot. From then on, time advances with the boot clock, which includes suspension, even across
+//! process restarts.
 
 use std::{
     sync::LazyLock,
     time::{Duration, SystemTime},
 };
 
-use crate::{idempotency::StoreTime, store::boot::since_boot};
+use crate::{idempotency::StoreTime, runtime::boot_time::since_boot};
 
-/// What a new process knows of the time.
+/// The clock readings taken when the store is opened.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Now {
-    /// The wall clock, since the epoch.
+pub(super) struct StartupTime {
+    /// Wall-clock time since the Unix epoch.
     pub(super) wall: Duration,
-    /// Which start of the machine this is, if that is known.
-    pub(super) boot: Option<u64>,
+    pub(super) boot_id: Option<u64>,
 }
 
-/// The store's time at some moment of a start of the machine.
+/// A store time and the boot clock reading at the same moment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Seen {
-    pub(super) boot: u64,
+pub(super) struct ClockSample {
+    pub(super) boot_id: u64,
     pub(super) since_boot: Duration,
     pub(super) time: StoreTime,
 }
 
-/// Tells the store's time. Never goes back within a process, nor from one to the next.
+/// A clock that never goes backwards, even across restarts.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
-    /// The store's time when this process began.
+    /// Store time at startup.
     base: Duration,
-    /// The machine's time then.
-    began: Duration,
+    /// Boot clock at startup.
+    started: Duration,
 }
 
 impl Clock {
-    /// A clock that goes on from `before`, if that was since the machine was started; else one that starts at the wall clock. Never
-    /// before `latest`, the latest time in the file.
-    pub(super) fn starting(now: Now, before: Option<Seen>, latest: StoreTime) -> Self {
-        let began = since_boot();
-        let of_this_boot = before.filter(|seen| now.boot == Some(seen.boot) && seen.since_boot <= began);
-        let base = of_this_boot.map_or(now.wall, |seen| seen.time.0.saturating_add(began - seen.since_boot));
-        Self { base: base.max(latest.0), began }
+    /// Continues from `previous` if it is from the same boot, and otherwise from the wall clock. Never starts before
+    /// `latest`, the latest time in the files.
+    pub(super) fn new(now: StartupTime, previous: Option<ClockSample>, latest: StoreTime) -> Self {
+        let started = since_boot();
+        let same_boot = previous.filter(|sample| now.boot_id == Some(sample.boot_id) && sample.since_boot <= started);
+        let base = same_boot.map_or(now.wall, |sample| sample.time.0.saturating_add(started - sample.since_boot));
+        Self { base: base.max(latest.0), started }
     }
 
-    /// The time now.
     pub(super) fn now(&self) -> StoreTime {
-        StoreTime(self.base.saturating_add(since_boot().saturating_sub(self.began)))
+        StoreTime(self.base.saturating_add(since_boot().saturating_sub(self.started)))
     }
 }
 
-impl Now {
-    /// Of this process.
-    pub(super) fn look() -> Self {
-        Self { wall: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(), boot: boot() }
+impl StartupTime {
+    pub(super) fn current() -> Self {
+        Self { wall: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(), boot_id: boot_id() }
     }
 }
 
-impl Seen {
-    /// That it is `time`, now.
+impl ClockSample {
+    /// Pairs `time` with the current boot clock.
     pub(super) fn now(time: StoreTime) -> Option<Self> {
-        Some(Self { boot: boot()?, since_boot: since_boot(), time })
+        Some(Self { boot_id: boot_id()?, since_boot: since_boot(), time })
     }
 }
 
-/// The beginning of the random number that each start of the machine has.
-fn boot() -> Option<u64> {
-    static BOOT: LazyLock<Option<u64>> = LazyLock::new(|| {
+/// Returns the first 64 bits of the kernel's random boot ID.
+fn boot_id() -> Option<u64> {
+    static BOOT_ID: LazyLock<Option<u64>> = LazyLock::new(|| {
         let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         u64::from_str_radix(id.replace('-', "").get(..16)?, 16).ok()
     });
-    *BOOT
+    *BOOT_ID
 }

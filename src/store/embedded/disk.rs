@@ -1,9 +1,8 @@
-//! What the database writes to: the file, until a write fails; then a frozen file that can still be read.
+//! A redb storage backend that stops writing to its file after the first I/O error.
 //!
-//! After a failed write or sync nobody knows what is on the disk, and asking again may be answered with a lie (the
-//! kernel drops the pages it could not write). So the first failure ends all writing: from then on the file is
-//! not touched any more, and what the database writes is kept in memory over it, so that it goes on reading what
-//! it believes in. Whoever writes looks at the [`Failure`] afterwards. Not here: what follows from it.
+//! After a failed write or sync the file's contents are unknown, and a retry may falsely succeed because the kernel has
+//! dropped the dirty pages. Later writes are buffered in memory so that redb can still read consistent data. They
+//! appear to succeed, so callers must check the [`FailureLatch`] after each commit.
 
 use std::{
     fmt, io,
@@ -18,65 +17,59 @@ use std::{
 
 use redb::{BackendError, StorageBackend};
 
-use crate::sabotage::{self, Point};
+use crate::failpoint::{self, Point};
 
-/// A backend that survives its first failure, read-only. Clones share it.
+/// A backend that stays readable after a write error. Clones share state.
 pub(super) struct Disk<B> {
     shared: Arc<Shared<B>>,
 }
 
 struct Shared<B> {
     file: B,
-    failure: Failure,
-    frozen: Mutex<Frozen>,
-    /// Whether others wait for syncs of theirs on the same disk.
-    gives_way: AtomicBool,
-    /// Bytes written since the last sync.
-    unsynced: AtomicU64,
-    /// Before this moment no part is synced.
-    pause: Mutex<Instant>,
+    failure: FailureLatch,
+    buffered: Mutex<BufferedWrites>,
+    incremental_sync: AtomicBool,
+    unsynced_bytes: AtomicU64,
+    next_sync_at: Mutex<Instant>,
 }
 
-/// So much is synced at a time where others wait: a disk takes one after the other what it is given, and a transaction of
-/// some MiB in scattered pages at once would hold up the journal for 10 to 30 ms.
-const PART: u64 = 64 << 10;
-/// After a sync, pages are written for at least this part of the time that it took, before the next one: a disk with slow syncs is
-/// not to make one for every few pages. Writing is four times as fast as syncing; with a much larger part, a single slow sync would
-/// make all that follow slow.
-const SHARE: u32 = 16;
+/// Bytes per incremental sync. Syncing several MiB of scattered pages at once would delay journal syncs on the same
+/// disk by 10 to 30 ms.
+const INCREMENTAL_SYNC_BYTES: u64 = 64 << 10;
+/// The minimum gap between incremental syncs is the last sync's duration divided by this, so slow disks sync less
+/// often. With a much longer gap, one slow sync would accumulate enough pages to make the next one slow too.
+const SYNC_GAP_DIVISOR: u32 = 16;
 
-/// The first failure of any file of a store: from then on none of them is written to. Clones share it.
+/// The first fatal error of a store. Once it is set, neither file is written again. Clones share state.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Failure(Arc<OnceLock<String>>);
+pub(super) struct FailureLatch(Arc<OnceLock<String>>);
 
-impl Failure {
-    /// Why nothing is written any more.
+impl FailureLatch {
     pub(super) fn reason(&self) -> Option<&str> {
         self.0.get().map(String::as_str)
     }
 
-    /// Ends all writing.
+    /// Records `reason` unless a failure is already recorded.
     pub(super) fn set(&self, reason: String) {
         let _ = self.0.set(reason);
     }
 }
 
-/// What was written after the failure.
+/// Changes made after the failure, held only in memory.
 #[derive(Default)]
-struct Frozen {
-    /// The length the database believes in, once it has changed it.
+struct BufferedWrites {
+    /// The length redb last set.
     len: Option<u64>,
-    /// The smallest of these: what the file has beyond it is cut off, and stays so if the length grows again.
-    cut: Option<u64>,
-    /// In the order of writing: a later one covers an earlier one. No more than one transaction's worth, since
-    /// no further one is begun.
+    /// The smallest length set. File contents beyond it stay truncated even if the length grows again.
+    min_len: Option<u64>,
+    /// Offsets and data, oldest first. Bounded by one transaction, because no new one starts after a failure.
     writes: Vec<(u64, Vec<u8>)>,
 }
 
-impl Frozen {
+impl BufferedWrites {
     fn resize(&mut self, len: u64) {
         self.len = Some(len);
-        self.cut = Some(self.cut.map_or(len, |cut| cut.min(len)));
+        self.min_len = Some(self.min_len.map_or(len, |min_len| min_len.min(len)));
         for (at, bytes) in &mut self.writes {
             bytes.truncate(usize::try_from(len.saturating_sub(*at)).unwrap_or(usize::MAX));
         }
@@ -96,44 +89,44 @@ impl<B> fmt::Debug for Disk<B> {
 }
 
 impl<B: StorageBackend> Disk<B> {
-    pub(super) fn new(file: B, failure: Failure) -> Self {
-        let (gives_way, unsynced) = (AtomicBool::new(false), AtomicU64::new(0));
-        let (frozen, pause) = (Mutex::default(), Mutex::new(Instant::now()));
-        Self { shared: Arc::new(Shared { file, failure, frozen, gives_way, unsynced, pause }) }
+    pub(super) fn new(file: B, failure: FailureLatch) -> Self {
+        let (incremental_sync, unsynced_bytes) = (AtomicBool::new(false), AtomicU64::new(0));
+        let (buffered, next_sync_at) = (Mutex::default(), Mutex::new(Instant::now()));
+        Self { shared: Arc::new(Shared { file, failure, buffered, incremental_sync, unsynced_bytes, next_sync_at }) }
     }
 
-    /// Whether it lets others have the disk now and then, from now on.
-    pub(super) fn give_way(&self, gives_way: bool) {
-        self.shared.gives_way.store(gives_way, Relaxed);
+    /// Sets whether large transactions are synced in small steps, letting journal syncs run in between.
+    pub(super) fn set_incremental_sync(&self, incremental_sync: bool) {
+        self.shared.incremental_sync.store(incremental_sync, Relaxed);
     }
 
     fn failure(&self) -> Option<&str> {
         self.shared.failure.reason()
     }
 
-    /// Carries a change out on the file, and freezes it if that fails. `None` where it is frozen.
-    fn change(&self, what: &str, change: impl FnOnce(&B) -> io::Result<()>) -> Option<()> {
+    /// Applies `modify` to the file. Returns `None` if this or an earlier operation failed.
+    fn modify(&self, context: &str, modify: impl FnOnce(&B) -> io::Result<()>) -> Option<()> {
         if self.failure().is_some() {
             return None;
         }
-        match change(&self.shared.file) {
+        match modify(&self.shared.file) {
             Ok(()) => Some(()),
             Err(error) => {
-                self.shared.failure.set(format!("{what}: {error}"));
+                self.shared.failure.set(format!("{context}: {error}"));
                 None
             }
         }
     }
 
-    fn frozen(&self) -> MutexGuard<'_, Frozen> {
-        self.shared.frozen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn buffered(&self) -> MutexGuard<'_, BufferedWrites> {
+        self.shared.buffered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl<B: StorageBackend> StorageBackend for Disk<B> {
     fn len(&self) -> io::Result<u64> {
         if self.failure().is_some()
-            && let Some(len) = self.frozen().len
+            && let Some(len) = self.buffered().len
         {
             return Ok(len);
         }
@@ -142,52 +135,52 @@ impl<B: StorageBackend> StorageBackend for Disk<B> {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if self.failure().is_none() {
-            return insisting(|| self.shared.file.read(offset, out));
+            return read_with_retry(|| self.shared.file.read(offset, out));
         }
-        let frozen = self.frozen();
-        // The file may end before what the database believes it has written.
-        let end = self.shared.file.len()?.min(frozen.cut.unwrap_or(u64::MAX));
-        let there = end.saturating_sub(offset).min(out.len() as u64) as usize;
-        let (from_file, beyond) = out.split_at_mut(there);
+        let buffered = self.buffered();
+        // Buffered writes may extend past the end of the real file.
+        let end = self.shared.file.len()?.min(buffered.min_len.unwrap_or(u64::MAX));
+        let available = end.saturating_sub(offset).min(out.len() as u64) as usize;
+        let (from_file, beyond) = out.split_at_mut(available);
         if !from_file.is_empty() {
             self.shared.file.read(offset, from_file)?;
         }
         beyond.fill(0);
-        for (at, bytes) in &frozen.writes {
-            cover(offset, out, *at, bytes);
+        for (at, bytes) in &buffered.writes {
+            copy_overlap(offset, out, *at, bytes);
         }
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        sabotage::reach(Point::DiskWrite);
-        if self.change("cannot resize the file", |file| file.set_len(len)).is_none() {
-            self.frozen().resize(len);
+        failpoint::hit(Point::DiskWrite);
+        if self.modify("cannot resize the file", |file| file.set_len(len)).is_none() {
+            self.buffered().resize(len);
         }
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        sabotage::reach(Point::DiskSync);
-        self.shared.unsynced.store(0, Relaxed);
-        self.change("cannot sync the file", B::sync_data);
+        failpoint::hit(Point::DiskSync);
+        self.shared.unsynced_bytes.store(0, Relaxed);
+        self.modify("cannot sync the file", B::sync_data);
         Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        sabotage::reach(Point::DiskWrite);
-        if self.change("cannot write to the file", |file| file.write(offset, data)).is_none() {
-            self.frozen().writes.push((offset, data.to_vec()));
+        failpoint::hit(Point::DiskWrite);
+        if self.modify("cannot write to the file", |file| file.write(offset, data)).is_none() {
+            self.buffered().writes.push((offset, data.to_vec()));
         }
         let length = data.len() as u64;
-        let unsynced = self.shared.unsynced.fetch_add(length, Relaxed) + length;
-        if unsynced >= PART && self.shared.gives_way.load(Relaxed) {
-            let mut pause = self.shared.pause.lock().unwrap_or_else(PoisonError::into_inner);
-            let began = Instant::now();
-            if began >= *pause {
+        let unsynced_bytes = self.shared.unsynced_bytes.fetch_add(length, Relaxed) + length;
+        if unsynced_bytes >= INCREMENTAL_SYNC_BYTES && self.shared.incremental_sync.load(Relaxed) {
+            let mut next_sync_at = self.shared.next_sync_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let started = Instant::now();
+            if started >= *next_sync_at {
                 self.sync_data()?;
                 let end = Instant::now();
-                *pause = end + (end - began) / SHARE;
+                *next_sync_at = end + (end - started) / SYNC_GAP_DIVISOR;
             }
         }
         Ok(())
@@ -222,19 +215,21 @@ impl<B: StorageBackend> StorageBackend for Disk<B> {
     }
 }
 
-/// Reads again where that fails: unlike a write it may, and the database takes one failure for the end.
-fn insisting(mut read: impl FnMut() -> io::Result<()>) -> io::Result<()> {
-    for pause in [1, 10, 100] {
+/// Retries a failed read, which is safe unlike retrying a write. redb treats any I/O error as fatal.
+fn read_with_retry(mut read: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    for delay_ms in [1, 10, 100] {
         match read() {
-            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => thread::sleep(Duration::from_millis(pause)),
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
+                thread::sleep(Duration::from_millis(delay_ms))
+            }
             done => return done,
         }
     }
     read()
 }
 
-/// Puts the part of `bytes` (which begin at `at`) into `out` (which begins at `offset`) that overlaps it.
-fn cover(offset: u64, out: &mut [u8], at: u64, bytes: &[u8]) {
+/// Copies the overlapping range of `bytes` (at file offset `at`) into `out` (at file offset `offset`).
+fn copy_overlap(offset: u64, out: &mut [u8], at: u64, bytes: &[u8]) {
     let begin = at.max(offset);
     let end = at.saturating_add(bytes.len() as u64).min(offset.saturating_add(out.len() as u64));
     if begin >= end {

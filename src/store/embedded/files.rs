@@ -1,6 +1,4 @@
-//! The two files of a store: the database, and its journal beside it.
-//!
-//! Not here: what is in them.
+//! Opens the journal file and detects when either store file is removed or replaced.
 
 use std::{
     ffi::OsString,
@@ -12,28 +10,27 @@ use std::{
 
 use redb::backends::FileBackend;
 
-use super::open::{explained, folder};
+use super::open::{parent_directory, with_hint};
 use crate::store::BoxError;
 
-/// Where they are, and which files they were when they were opened.
+/// The paths of the database and the journal, and their identities when opened.
 pub(super) struct Files {
-    database: (PathBuf, Identity),
-    journal: (PathBuf, Identity),
+    database: (PathBuf, FileId),
+    journal: (PathBuf, FileId),
 }
 
-/// Which file it is, whatever its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Identity {
+struct FileId {
     device: u64,
     inode: u64,
 }
 
-impl Identity {
+impl FileId {
     fn of(metadata: &Metadata) -> Self {
         Self { device: metadata.dev(), inode: metadata.ino() }
     }
 
-    /// Whether the file at `path` is this one.
+    /// Returns `false` if `path` is missing or is a different file.
     fn is_at(&self, path: &Path) -> bool {
         match fs::metadata(path) {
             Ok(metadata) => Self::of(&metadata) == *self,
@@ -43,68 +40,73 @@ impl Identity {
 }
 
 impl Files {
-    /// Opens the journal of the database `file` at `path`; makes it unless it `is_needed`.
-    pub(super) fn open_journal(path: &Path, file: &Metadata, is_needed: bool) -> Result<(FileBackend, Self), BoxError> {
-        let beside = journal(path);
+    /// Opens the journal for the database at `path`, creating it unless `must_exist` is set.
+    pub(super) fn open_journal(
+        path: &Path,
+        file: &Metadata,
+        must_exist: bool,
+    ) -> Result<(FileBackend, Self), BoxError> {
+        let journal_path = journal_path_for(path);
         let mut options = OpenOptions::new();
-        options.read(true).write(true).create(!is_needed).truncate(false).mode(0o600); // Answers are in it.
-        let journal = match options.open(&beside) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && is_needed => {
+        options.read(true).write(true).create(!must_exist).truncate(false).mode(0o600); // Holds responses.
+        let journal = match options.open(&journal_path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && must_exist => {
                 return Err(format!(
-                    "it was not closed, and its journal {} is missing, without which it has forgotten claims: put the journal \
-                     there (the two files are moved, copied and restored together), or delete the store if all keys may be \
-                     forgotten",
-                    beside.display()
+                    "the store was not closed cleanly and its journal {} is missing, so recent claims would be lost; \
+                     restore the journal (always move or copy both files together), or delete the store to discard \
+                     all keys",
+                    journal_path.display()
                 )
                 .into());
             }
-            opened => opened.map_err(|error| format!("its journal {}: {}", beside.display(), explained(error)))?,
+            opened => opened
+                .map_err(|error| format!("cannot open the journal {}: {}", journal_path.display(), with_hint(error)))?,
         };
-        if !is_needed {
-            // A journal that is not in its folder after a power loss is one that was left behind.
-            File::open(folder(&beside)?)?.sync_all()?;
+        if !must_exist {
+            // Sync the directory so that the new file survives a power loss.
+            File::open(parent_directory(&journal_path)?)?.sync_all()?;
         }
-        let (identity, database) = (Identity::of(&journal.metadata()?), Identity::of(file));
-        if identity.device != database.device {
+        let (journal_id, database) = (FileId::of(&journal.metadata()?), FileId::of(file));
+        if journal_id.device != database.device {
             tracing::warn!(
-                journal = %beside.display(),
-                "the journal is on another file system than its store, and may not live as long: mount the folder of the store, \
-                 not the file alone"
+                journal = %journal_path.display(),
+                "the journal is on a different file system from the store and could be lost separately; mount the \
+                 store's directory instead of the single file"
             );
         }
-        let files = Self { database: (path.to_owned(), database), journal: (beside, identity) };
+        let files = Self { database: (path.to_owned(), database), journal: (journal_path, journal_id) };
         Ok((FileBackend::new(journal)?, files))
     }
 
-    /// Where the database is.
+    /// Returns the database path.
     pub(super) fn path(&self) -> &Path {
         &self.database.0
     }
 
-    /// Whether the database is still where it was.
+    /// Returns whether the open database is still at its path.
     pub(super) fn has_database(&self) -> bool {
         self.database.1.is_at(&self.database.0)
     }
 
-    /// Whether the journal is.
+    /// Returns whether the open journal is still at its path.
     pub(super) fn has_journal(&self) -> bool {
         self.journal.1.is_at(&self.journal.0)
     }
 
-    /// Removes the journal of a database that is complete without it. If it stays it is written over one day.
+    /// Deletes the journal after a clean close. Failure is harmless, because the next start overwrites it.
     pub(super) fn remove_journal(&self) {
-        // Somebody may have put others in their place a moment ago.
+        // Do not delete a different file that has replaced the journal.
         if !self.has_journal() {
             return;
         }
         if let Err(error) = fs::remove_file(&self.journal.0) {
-            tracing::warn!(file = %self.journal.0.display(), "a journal that is not needed cannot be removed: {error}");
+            tracing::warn!(file = %self.journal.0.display(), "cannot delete the obsolete journal: {error}");
         }
     }
 }
 
-/// Where the journal of the database at `path` is: beside the file itself, wherever a link to it is.
-pub(super) fn journal(path: &Path) -> PathBuf {
+/// Returns the database path with symlinks resolved and `.journal` appended.
+pub(super) fn journal_path_for(path: &Path) -> PathBuf {
     let mut name = OsString::from(path.canonicalize().unwrap_or_else(|_| path.to_owned()));
     name.push(".journal");
     name.into()

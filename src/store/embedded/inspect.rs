@@ -1,5 +1,6 @@
-//! A look at the place of an embedded store: its disk, who has it open, how long a sync takes. The file itself is not
-//! opened: that would recover it, and lock out a gate.
+//! The `oncegate doctor` checks for the embedded store: permissions, file system, free space and sync latency.
+//!
+//! The database is never opened, because that would run recovery and lock out the proxy.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -10,163 +11,182 @@ use std::{
 };
 
 use super::{
-    files::journal,
-    open::{explained, folder, on_network, unkept},
-    room::Room,
+    files::journal_path_for,
+    open::{file_system_warning, network_fs_error, parent_directory, with_hint},
+    space::SpaceUsage,
 };
-use crate::store::inspect::{Finding, Verdict};
+use crate::store::inspect::{CheckStatus, Finding};
 
-/// How often a sync is measured, and how much is written before each.
-const SYNCS: usize = 20;
+const SYNC_SAMPLES: usize = 20;
 const PAGE: usize = 4096;
-/// Each claim waits for a sync, and so does each answer.
-const SLOW: Duration = Duration::from_millis(20);
+/// The warning threshold. Each execution waits for two syncs: the claim and the response.
+const SLOW_SYNC: Duration = Duration::from_millis(20);
 
-/// Looks at the store at `path`, which may keep `max_size` bytes.
+/// Checks the store at `path`. `max_size` is `store.max_size` in bytes.
 pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
-    let place = path.display();
-    let folder = match folder(path) {
-        Ok(folder) => folder,
+    let location = path.display();
+    let directory = match parent_directory(path) {
+        Ok(directory) => directory,
         Err(error) => {
-            return vec![Finding::bad(Verdict::Wrong, "store file", format!("{place}: {error}"), "store.url")];
+            return vec![Finding::problem(
+                CheckStatus::Error,
+                "store file",
+                format!("{location}: {error}"),
+                "check store.url",
+            )];
         }
     };
-    let mut findings = vec![file(path, max_size)];
-    match File::open(folder) {
-        Ok(opened) => findings.push(file_system(&opened)),
+    let mut findings = vec![check_file(path, max_size)];
+    match File::open(directory) {
+        Ok(opened) => findings.push(check_file_system(&opened)),
         Err(error) => {
-            let says = format!("{}: {}", folder.display(), explained(error));
-            findings.push(Finding::bad(Verdict::Wrong, "store folder", says, "store.url, or the owner of the folder"));
+            let message = format!("{}: {}", directory.display(), with_hint(error));
+            findings.push(Finding::problem(
+                CheckStatus::Error,
+                "store directory",
+                message,
+                "check store.url and the directory's permissions",
+            ));
             return findings;
         }
     }
-    findings.push(room(folder));
-    findings.push(match sync(folder) {
-        Ok(times) => synced(times),
-        Err(error) => Finding::bad(
-            Verdict::Wrong,
+    findings.push(check_free_space(directory));
+    findings.push(match measure_syncs(directory) {
+        Ok(times) => check_sync_latency(times),
+        Err(error) => Finding::problem(
+            CheckStatus::Error,
             "store sync",
-            format!("{}: {}", folder.display(), explained(error)),
-            "run this as the user of the gate, and let that user write to the folder",
+            format!("{}: {}", directory.display(), with_hint(error)),
+            "run this command as the user that runs oncegate, and give that user write access to the directory",
         ),
     });
     findings
 }
 
-fn file(path: &Path, max_size: u64) -> Finding {
-    let place = path.display();
+fn check_file(path: &Path, max_size: u64) -> Finding {
+    let location = path.display();
     match fs::metadata(path) {
-        Ok(metadata) if !metadata.is_file() => {
-            Finding::bad(Verdict::Wrong, "store file", format!("{place} is not a regular file"), "store.url")
-        }
+        Ok(metadata) if !metadata.is_file() => Finding::problem(
+            CheckStatus::Error,
+            "store file",
+            format!("{location} is not a regular file"),
+            "set store.url to a file path",
+        ),
         Ok(metadata) => {
             let size = format!("{:.1} MiB", metadata.len() as f64 / f64::from(1 << 20));
             let mode = metadata.mode() & 0o077;
             if mode != 0 {
-                let says = format!("{place}, {size}: others may read it, and answers are in it");
-                return Finding::bad(Verdict::Unwise, "store file", says, format!("chmod 600 {place}"));
+                let message = format!("{location}, {size}: contains stored responses and is accessible to other users");
+                return Finding::problem(CheckStatus::Warning, "store file", message, format!("chmod 600 {location}"));
             }
-            let used = match (is_locked(&metadata), journal(path)) {
-                (Some(true), _) => "open in a gate".to_owned(),
-                (Some(false), beside) if beside.exists() => {
-                    format!("no gate has it open; it was not closed, and belongs together with {}", beside.display())
+            let usage = match (is_locked(&metadata), journal_path_for(path)) {
+                (Some(true), _) => "in use by an instance".to_owned(),
+                (Some(false), journal_path) if journal_path.exists() => {
+                    format!("not in use; not closed cleanly, so keep it together with {}", journal_path.display())
                 }
-                (Some(false), _) => "no gate has it open".to_owned(),
-                (None, _) => "whether a gate has it open cannot be seen".to_owned(),
+                (Some(false), _) => "not in use".to_owned(),
+                (None, _) => "cannot determine whether it is in use".to_owned(),
             };
-            let most = max_size / (1 << 20);
-            Finding::fine(
-                "store file",
-                format!("{place}, {size} (records: at most {most} MiB, store.max_size), {used}"),
-            )
+            let max_mib = max_size / (1 << 20);
+            Finding::ok("store file", format!("{location}, {size} (store.max_size is {max_mib} MiB), {usage}"))
         }
-        Err(error) if error.kind() == io::ErrorKind::NotFound && journal(path).exists() => Finding::bad(
-            Verdict::Wrong,
+        Err(error) if error.kind() == io::ErrorKind::NotFound && journal_path_for(path).exists() => Finding::problem(
+            CheckStatus::Error,
             "store file",
-            format!("{place} is gone, and its journal {} is still there", journal(path).display()),
-            "put the store back beside it, or delete the journal as well if all keys may be forgotten",
+            format!("{location} is missing, but its journal {} exists", journal_path_for(path).display()),
+            "restore the store file, or delete the journal to discard all keys",
         ),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Finding::fine("store file", format!("{place} is not there yet: it will be made, and knows no keys then"))
+            Finding::ok("store file", format!("{location} does not exist yet; an empty store will be created"))
         }
-        Err(error) => Finding::bad(
-            Verdict::Wrong,
+        Err(error) => Finding::problem(
+            CheckStatus::Error,
             "store file",
-            format!("{place}: {}", explained(error)),
-            "store.url, or its owner",
+            format!("{location}: {}", with_hint(error)),
+            "check store.url and the file's permissions",
         ),
     }
 }
 
-/// Whether some process has locked the file, as the kernel lists it.
+/// Returns whether `/proc/locks` lists a lock on the file, or `None` if that list is unavailable.
 fn is_locked(metadata: &fs::Metadata) -> Option<bool> {
     let (major, minor) = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
     let name = format!("{major:02x}:{minor:02x}:{}", metadata.ino());
     let locks = fs::read_to_string("/proc/locks").ok()?;
-    Some(locks.lines().any(|line| line.split_whitespace().any(|word| word == name)))
+    Some(locks.lines().any(|line| line.split_whitespace().any(|column| column == name)))
 }
 
-fn file_system(folder: &File) -> Finding {
-    match rustix::fs::fstatfs(folder) {
+fn check_file_system(directory: &File) -> Finding {
+    match rustix::fs::fstatfs(directory) {
         Ok(found) => {
             let kind = found.f_type as u64 & 0xFFFF_FFFF;
-            if let Some(why) = on_network(kind) {
-                return Finding::bad(Verdict::Wrong, "store file system", why, "store.url");
+            if let Some(reason) = network_fs_error(kind) {
+                return Finding::problem(CheckStatus::Error, "store file system", reason, "change store.url");
             }
-            match unkept(kind) {
-                Some(why) => Finding::bad(Verdict::Unwise, "store file system", why, "store.url: a place on a disk"),
-                None => Finding::fine("store file system", "local"),
+            match file_system_warning(kind) {
+                Some(reason) => Finding::problem(
+                    CheckStatus::Warning,
+                    "store file system",
+                    reason,
+                    "set store.url to a path on a persistent local disk",
+                ),
+                None => Finding::ok("store file system", "local"),
             }
         }
-        Err(error) => Finding::bad(Verdict::Unwise, "store file system", error.to_string(), ""),
+        Err(error) => Finding::problem(CheckStatus::Warning, "store file system", error.to_string(), ""),
     }
 }
 
-fn room(folder: &Path) -> Finding {
-    let mut room = Room::new(u64::MAX, 0);
-    room.look(folder);
-    match (room.shortage(), room.free()) {
-        (Some(shortage), _) => Finding::bad(Verdict::Wrong, "store disk", shortage.what, "make room, or store.url"),
-        (None, Some(free)) => Finding::fine("store disk", format!("{} MiB free", free / (1 << 20))),
-        (None, None) => Finding::bad(Verdict::Unwise, "store disk", "its free space cannot be seen", ""),
+fn check_free_space(directory: &Path) -> Finding {
+    let mut space = SpaceUsage::new(u64::MAX, 0);
+    space.refresh(directory);
+    match (space.low_capacity(), space.disk_free()) {
+        (Some(low_capacity), _) => Finding::problem(
+            CheckStatus::Error,
+            "store disk",
+            low_capacity.message,
+            "free disk space or change store.url",
+        ),
+        (None, Some(free)) => Finding::ok("store disk", format!("{} MiB free", free / (1 << 20))),
+        (None, None) => Finding::problem(CheckStatus::Warning, "store disk", "cannot determine the free space", ""),
     }
 }
 
-/// A file that goes when we go.
-struct Scratch(PathBuf);
+/// Deletes the file on drop.
+struct TempFile(PathBuf);
 
-impl Drop for Scratch {
+impl Drop for TempFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// How long syncs take in `folder`, in a file of their own.
-fn sync(folder: &Path) -> io::Result<Vec<Duration>> {
+/// Times writes and syncs of a temporary file in `directory`. Returns the sorted durations.
+fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(io::Error::other)?;
-    let path = folder.join(format!(".oncegate-doctor-{:016x}", u64::from_ne_bytes(random)));
+    let path = directory.join(format!(".oncegate-doctor-{:016x}", u64::from_ne_bytes(random)));
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-    let _scratch = Scratch(path);
-    let mut times = Vec::with_capacity(SYNCS);
-    for _ in 0..SYNCS {
-        let began = Instant::now();
+    let _temp_file = TempFile(path);
+    let mut times = Vec::with_capacity(SYNC_SAMPLES);
+    for _ in 0..SYNC_SAMPLES {
+        let started = Instant::now();
         file.write_all(&[0xA5; PAGE])?;
         file.sync_data()?;
-        times.push(began.elapsed());
+        times.push(started.elapsed());
     }
     times.sort_unstable();
     Ok(times)
 }
 
-fn synced(times: Vec<Duration>) -> Finding {
+fn check_sync_latency(times: Vec<Duration>) -> Finding {
     let median = times.get(times.len() / 2).copied().unwrap_or_default();
-    let worst = times.last().copied().unwrap_or_default();
+    let max = times.last().copied().unwrap_or_default();
     let millis = |time: Duration| format!("{:.1} ms", time.as_secs_f64() * 1000.0);
-    let says = format!("{} in the middle, {} at worst, of {}", millis(median), millis(worst), times.len());
-    if median > SLOW {
-        let remedy = "each operation waits for two of these: put the store on a faster disk (store.url)";
-        return Finding::bad(Verdict::Unwise, "store sync", says, remedy);
+    let message = format!("median {}, max {} over {} syncs", millis(median), millis(max), times.len());
+    if median > SLOW_SYNC {
+        let remedy = "each execution waits for two syncs; move the store to a faster disk (store.url)";
+        return Finding::problem(CheckStatus::Warning, "store sync", message, remedy);
     }
-    Finding::fine("store sync", says)
+    Finding::ok("store sync", message)
 }

@@ -1,13 +1,13 @@
-//! The journal: changes that are not in the database yet, written one after the other and each synced before it counts.
+//! The write-ahead journal: a ring buffer of batches, each synced before it is acknowledged.
 //!
 //! ```text
-//!   page 0   magic, id of the journal
-//!   then     groups, each from the beginning of a page on, in a ring of `capacity` bytes:
-//!            seal (16) │ position │ length │ store's time (ns) │ name, length of its row or -1, row │ …
+//! page 0   magic, random journal ID
+//! batches  checksum (16 bytes), position, length, store time (ns), entries
+//! entry    record ID, row length (u32::MAX for a deletion), row
 //! ```
-//! A position counts from the first group ever: what an earlier lap left is no group. The seal is a hash over the random id,
-//! the position and the content: who controls an answer cannot make up a group. The database says what it lacks
-//! ([`Mark`]). Not here: when groups are merged (`merger`).
+//!
+//! Positions only increase, so data from an earlier pass around the ring is not mistaken for a batch. The checksum
+//! includes the random ID, so a crafted response body cannot forge one.
 
 use std::time::Duration;
 
@@ -15,226 +15,231 @@ use bytes::Bytes;
 use redb::StorageBackend;
 use sha2::{Digest, Sha256};
 
-use super::{cells::CellError, disk::Failure, row::nanos};
+use super::{disk::FailureLatch, row::nanos, tables::AccessError};
 use crate::{
-    idempotency::{RecordKey, StoreTime},
-    sabotage::{self, Point},
+    failpoint::{self, Point},
+    idempotency::{RecordId, StoreTime},
 };
 
-/// A group never shares one with another: no sync rewrites what an earlier one has made durable.
+/// Batches are page-aligned, so a write never modifies a page that holds an acknowledged batch.
 const PAGE: u64 = 4096;
 
 const MAGIC: [u8; 16] = *b"oncegate journal";
-const HEADER: usize = MAGIC.len() + 16;
+const FILE_HEADER_LEN: usize = MAGIC.len() + 16;
 
-const SEAL: usize = 16;
-const HEAD: usize = SEAL + 3 * 8;
-const NO_ROW: u32 = u32::MAX;
+const CHECKSUM_LEN: usize = 16;
+const BATCH_HEADER_LEN: usize = CHECKSUM_LEN + 3 * 8;
+const DELETED_ROW: u32 = u32::MAX;
 
-/// The file grows by so much, in zeros, with the group that needs it: a sync has then nothing to write but the group. More at
-/// once would be written sooner in all, and hold up that group for milliseconds.
-const STRETCH: u64 = 128 << 10;
+/// The file is extended with zeros in steps, so that most syncs need no metadata update. A larger step would delay one
+/// batch by milliseconds.
+const GROWTH_STEP: u64 = 128 << 10;
 
-/// What the database needs its journal for: everything from the group at `from` on.
+/// Identifies a journal and the position, `from`, of its first batch not yet merged into the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Mark {
+pub(super) struct Checkpoint {
     pub(super) id: u128,
     pub(super) capacity: u64,
-    /// Where the last group begins that is in the database. It stays in the journal: one without anything to replay is told by it
-    /// from one of another time.
+    /// Position of the last merged batch. That batch is retained to distinguish a fully merged journal from a copy made
+    /// at another time.
     pub(super) last: u64,
     pub(super) from: u64,
 }
 
-/// Why a journal cannot be replayed. Nothing of the store may be believed then.
+/// A journal error that prevents the store from opening.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unfit {
+pub(super) enum JournalError {
     #[error(
-        "its journal belongs to another store, or to an earlier state of this one: the two files are moved, copied and \
-         restored together"
+        "the journal belongs to another store or to a different backup of this one; always move, copy and restore \
+         both files together"
     )]
-    Foreign,
+    Mismatch,
     #[error(
-        "beside it is a journal that another store needs, or this one at another time: put that back (the two files are moved, \
-         copied and restored together), or delete the journal if what only it knows may be forgotten"
+        "the journal has unmerged changes from another store or a different backup of this one; restore the matching \
+         store file, or delete the journal to discard those changes"
     )]
-    Needed,
+    Unmerged,
     #[error(
-        "its journal is damaged in the middle, and claims may be lost with it: restore both files from a copy, or delete \
-         both if all keys may be forgotten"
+        "the journal is corrupt and claims may be lost; restore both files from a backup, or delete both to discard \
+         all keys"
     )]
-    Damaged,
-    #[error("its journal cannot be read: {0}")]
+    Corrupt,
+    #[error("cannot read the journal: {0}")]
     Unreadable(#[from] std::io::Error),
     #[error(transparent)]
-    Database(#[from] CellError),
+    Database(#[from] AccessError),
 }
 
-/// Changes that become durable together.
-pub(super) struct Group(Vec<u8>);
+/// Encoded changes that are synced together.
+pub(super) struct Batch(Vec<u8>);
 
-impl Group {
-    /// The rows of `changes`, `None` for a cell that was emptied.
-    pub(super) fn of<'a>(changes: impl Iterator<Item = (&'a RecordKey, Option<&'a Bytes>)>) -> Self {
-        let mut bytes = vec![0; HEAD];
-        for (key, row) in changes {
+impl Batch {
+    /// Encodes `changes`, in which `None` is a deletion.
+    pub(super) fn encode<'a>(changes: impl Iterator<Item = (&'a RecordId, Option<&'a Bytes>)>) -> Self {
+        let mut bytes = vec![0; BATCH_HEADER_LEN];
+        for (record_id, row) in changes {
             bytes.reserve(row.map_or(0, Bytes::len) + PAGE as usize);
-            bytes.extend_from_slice(&key.0);
-            // A row is shorter than 4 GiB: the longest answer that can be configured is, and so is the journal.
-            let length = row.map_or(NO_ROW, |row| u32::try_from(row.len()).unwrap_or(NO_ROW - 1));
+            bytes.extend_from_slice(&record_id.0);
+            // The response size limit and the journal capacity both keep rows below 4 GiB.
+            let length = row.map_or(DELETED_ROW, |row| u32::try_from(row.len()).unwrap_or(DELETED_ROW - 1));
             bytes.extend_from_slice(&length.to_be_bytes());
             bytes.extend_from_slice(row.map_or(&[], |row| row));
         }
         Self(bytes)
     }
 
-    /// What it takes up in the journal.
+    /// Returns the size in bytes, including padding.
     pub(super) fn len(&self) -> u64 {
         padded(self.0.len() as u64)
     }
 
-    fn seal(&mut self, id: u128, position: u64, now: StoreTime) {
+    fn finalize(&mut self, id: u128, position: u64, now: StoreTime) {
         let length = self.0.len() as u64;
-        for (place, number) in self.0[SEAL..HEAD].chunks_exact_mut(8).zip([position, length, nanos(now)]) {
-            place.copy_from_slice(&number.to_be_bytes());
+        for (field, number) in
+            self.0[CHECKSUM_LEN..BATCH_HEADER_LEN].chunks_exact_mut(8).zip([position, length, nanos(now)])
+        {
+            field.copy_from_slice(&number.to_be_bytes());
         }
-        let seal = seal(id, &self.0[SEAL..]);
-        self.0[..SEAL].copy_from_slice(&seal);
+        let checksum = checksum(id, &self.0[CHECKSUM_LEN..]);
+        self.0[..CHECKSUM_LEN].copy_from_slice(&checksum);
         self.0.resize(padded(length) as usize, 0);
     }
 }
 
-/// The open journal.
 pub(super) struct Journal<B> {
     file: B,
-    failure: Failure,
-    mark: Mark,
-    /// Where the last group begins.
+    failure: FailureLatch,
+    checkpoint: Checkpoint,
+    /// Position of the last batch.
     last: u64,
-    /// Where the next one does.
+    /// Position of the next batch.
     end: u64,
-    /// Of the file.
+    /// File length in bytes.
     length: u64,
 }
 
 impl<B: StorageBackend> Journal<B> {
-    /// Makes a new one of `file`, with an empty group to begin with. `former` is the last one that the database needed.
+    /// Initializes `file` as a journal with one empty batch. `previous_id` is the database's last journal, which is
+    /// safe to overwrite.
     ///
     /// # Errors
-    /// `Needed`: there is one already, and some database lacks what is in it.
-    pub(super) fn make(file: B, failure: Failure, capacity: u64, former: Option<u128>) -> Result<Self, Unfit> {
-        if is_needed(&file, former)? {
-            return Err(Unfit::Needed);
+    /// Returns [`JournalError::Unmerged`] if `file` holds changes for a different database.
+    pub(super) fn create(
+        file: B,
+        failure: FailureLatch,
+        capacity: u64,
+        previous_id: Option<u128>,
+    ) -> Result<Self, JournalError> {
+        if has_unmerged_batches(&file, previous_id)? {
+            return Err(JournalError::Unmerged);
         }
         let mut id = [0; 16];
         getrandom::fill(&mut id).map_err(std::io::Error::other)?;
-        let mark = Mark { id: u128::from_be_bytes(id), capacity: padded(capacity), last: 0, from: PAGE };
-        let mut journal = Self { file, failure, mark, last: 0, end: PAGE, length: 0 };
-        let mut first = Group::of(std::iter::empty());
-        first.seal(mark.id, 0, StoreTime::default());
+        let checkpoint = Checkpoint { id: u128::from_be_bytes(id), capacity: padded(capacity), last: 0, from: PAGE };
+        let mut journal = Self { file, failure, checkpoint, last: 0, end: PAGE, length: 0 };
+        let mut first = Batch::encode(std::iter::empty());
+        first.finalize(checkpoint.id, 0, StoreTime::default());
         journal.file.set_len(0)?;
-        journal.stretch(2 * PAGE)?;
-        journal.file.write(0, &header(mark.id))?;
+        journal.grow(2 * PAGE)?;
+        journal.file.write(0, &header(checkpoint.id))?;
         journal.file.write(PAGE, &first.0)?;
         journal.file.sync_data()?;
         Ok(journal)
     }
 
-    /// Opens the one that a database needs, and hands everything in it to `apply`, in order. Returns it with the latest
-    /// time that is written in it.
+    /// Passes each change after `checkpoint` to `apply`, in order. Returns the journal and the latest time replayed.
     pub(super) fn replay(
         file: B,
-        failure: Failure,
-        mark: Mark,
-        mut apply: impl FnMut(&RecordKey, Option<&[u8]>) -> Result<(), CellError>,
-    ) -> Result<(Self, StoreTime), Unfit> {
+        failure: FailureLatch,
+        checkpoint: Checkpoint,
+        mut apply: impl FnMut(&RecordId, Option<&[u8]>) -> Result<(), AccessError>,
+    ) -> Result<(Self, StoreTime), JournalError> {
         let length = file.len()?;
-        let mut journal = Self { file, failure, mark, last: mark.last, end: mark.from, length };
-        let mut found = [0; HEADER];
-        if length < PAGE || mark.capacity == 0 {
-            return Err(Unfit::Foreign);
+        let mut journal = Self { file, failure, checkpoint, last: checkpoint.last, end: checkpoint.from, length };
+        let mut found = [0; FILE_HEADER_LEN];
+        if length < PAGE || checkpoint.capacity == 0 {
+            return Err(JournalError::Mismatch);
         }
         journal.file.read(0, &mut found)?;
-        if found != header(mark.id) {
-            return Err(Unfit::Foreign);
+        if found != header(checkpoint.id) {
+            return Err(JournalError::Mismatch);
         }
         let (mut latest, mut newest) = (StoreTime::default(), None);
-        while let Some((time, group)) = journal.group_at(journal.end)? {
+        while let Some((time, batch)) = journal.batch_at(journal.end)? {
             latest = latest.max(time);
             journal.last = journal.end;
-            journal.end += padded(group.len() as u64);
-            let mut rest = &group[HEAD..];
-            while let Some((name, behind)) = rest.split_first_chunk() {
-                let Some((length, behind)) = behind.split_first_chunk() else { break };
+            journal.end += padded(batch.len() as u64);
+            let mut rest = &batch[BATCH_HEADER_LEN..];
+            while let Some((id_bytes, tail)) = rest.split_first_chunk() {
+                let Some((length, tail)) = tail.split_first_chunk() else { break };
                 let length = u32::from_be_bytes(*length);
-                let (row, behind) = if length == NO_ROW {
-                    (None, behind)
+                let (row, tail) = if length == DELETED_ROW {
+                    (None, tail)
                 } else {
-                    let (row, behind) = behind.split_at_checked(length as usize).ok_or(Unfit::Damaged)?;
-                    (Some(row), behind)
+                    let (row, tail) = tail.split_at_checked(length as usize).ok_or(JournalError::Corrupt)?;
+                    (Some(row), tail)
                 };
-                apply(&RecordKey(*name), row)?;
-                rest = behind;
+                apply(&RecordId(*id_bytes), row)?;
+                rest = tail;
             }
-            newest = Some(group);
+            newest = Some(batch);
         }
-        if journal.end == mark.from && journal.group_at(mark.last)?.is_none() {
-            return Err(Unfit::Foreign);
+        if journal.end == checkpoint.from && journal.batch_at(checkpoint.last)?.is_none() {
+            return Err(JournalError::Mismatch);
         }
-        // Only the last group can be torn: none is written before the one before it is synced.
-        let behind = (journal.end + PAGE..mark.last + mark.capacity).step_by(PAGE as usize);
-        for position in behind {
-            if journal.group_at(position)?.is_some() {
-                return Err(Unfit::Damaged);
+        // Only the last batch can be torn, because each is synced before the next. A valid batch after the gap means
+        // corruption.
+        let later_pages = (journal.end + PAGE..checkpoint.last + checkpoint.capacity).step_by(PAGE as usize);
+        for position in later_pages {
+            if journal.batch_at(position)?.is_some() {
+                return Err(JournalError::Corrupt);
             }
         }
-        if let Some(group) = newest {
-            // By it the journal is known again: the process before may have ended before it was on the disk.
-            journal.write(journal.last, &group)?;
+        if let Some(batch) = newest {
+            // The next checkpoint refers to this batch, and the previous process may have died before syncing it.
+            journal.write(journal.last, &batch)?;
         }
         Ok((journal, latest))
     }
 
-    /// What a database needs that lacks nothing which is in here by now.
-    pub(super) fn mark(&self) -> Mark {
-        Mark { last: self.last, from: self.end, ..self.mark }
+    /// Returns the checkpoint for a database that has merged every batch written so far.
+    pub(super) fn checkpoint(&self) -> Checkpoint {
+        Checkpoint { last: self.last, from: self.end, ..self.checkpoint }
     }
 
-    /// What is in use.
+    /// Returns the number of bytes that cannot be overwritten yet.
     pub(super) fn used(&self) -> u64 {
-        self.end - self.mark.last
+        self.end - self.checkpoint.last
     }
 
-    /// Whether anything of the store has failed.
+    /// Returns whether any part of the store has failed.
     pub(super) fn has_failed(&self) -> bool {
         self.failure.reason().is_some()
     }
 
     pub(super) fn capacity(&self) -> u64 {
-        self.mark.capacity
+        self.checkpoint.capacity
     }
 
-    /// Everything before `mark` is in the database: its place may be written over.
-    pub(super) fn release(&mut self, mark: Mark) {
-        self.mark = mark;
+    /// Frees the space before `checkpoint`, which must already be committed to the database.
+    pub(super) fn release(&mut self, checkpoint: Checkpoint) {
+        self.checkpoint = checkpoint;
     }
 
-    /// Whether there is room for a group of `length` bytes.
     pub(super) fn fits(&self, length: u64) -> bool {
-        length <= self.mark.capacity - self.used()
+        length <= self.checkpoint.capacity - self.used()
     }
 
-    /// Appends a group, for which there must be room, and says whether it is certainly on the disk. A failure is written
-    /// down, and is for good.
-    pub(super) fn append(&mut self, mut group: Group, now: StoreTime) -> bool {
+    /// Appends a batch, which must fit, and returns whether it is durable. An error permanently stops all writes.
+    pub(super) fn append(&mut self, mut batch: Batch, now: StoreTime) -> bool {
         if self.has_failed() {
             return false;
         }
-        group.seal(self.mark.id, self.end, now);
-        match self.write(self.end, &group.0) {
+        batch.finalize(self.checkpoint.id, self.end, now);
+        match self.write(self.end, &batch.0) {
             Ok(()) => {
                 self.last = self.end;
-                self.end += group.0.len() as u64;
+                self.end += batch.0.len() as u64;
                 true
             }
             Err(error) => {
@@ -244,26 +249,26 @@ impl<B: StorageBackend> Journal<B> {
         }
     }
 
-    /// Writes a group at `position`, around the end of the ring, and syncs it.
+    /// Writes and syncs `bytes` at `position`, wrapping around the ring.
     fn write(&mut self, position: u64, bytes: &[u8]) -> std::io::Result<()> {
-        let begin = position % self.mark.capacity;
-        let to_end = (self.mark.capacity - begin).min(bytes.len() as u64);
+        let offset = position % self.checkpoint.capacity;
+        let to_end = (self.checkpoint.capacity - offset).min(bytes.len() as u64);
         let (first, wrapped) = bytes.split_at(to_end as usize);
-        self.stretch(PAGE + begin + to_end)?;
-        sabotage::reach(Point::JournalWrite);
-        self.file.write(PAGE + begin, first)?;
+        self.grow(PAGE + offset + to_end)?;
+        failpoint::hit(Point::JournalWrite);
+        self.file.write(PAGE + offset, first)?;
         if !wrapped.is_empty() {
-            sabotage::reach(Point::JournalWrite);
+            failpoint::hit(Point::JournalWrite);
             self.file.write(PAGE, wrapped)?;
         }
-        sabotage::reach(Point::JournalSync);
+        failpoint::hit(Point::JournalSync);
         self.file.sync_data()
     }
 
-    /// Makes the file long enough for something that ends at `end`.
-    fn stretch(&mut self, end: u64) -> std::io::Result<()> {
+    /// Extends the file to at least `end` bytes.
+    fn grow(&mut self, end: u64) -> std::io::Result<()> {
         if end > self.length {
-            let length = end.next_multiple_of(STRETCH).min(PAGE + self.mark.capacity);
+            let length = end.next_multiple_of(GROWTH_STEP).min(PAGE + self.checkpoint.capacity);
             self.file.set_len(length)?;
             self.file.write(self.length, &vec![0; (length - self.length) as usize])?;
             self.length = length;
@@ -271,33 +276,35 @@ impl<B: StorageBackend> Journal<B> {
         Ok(())
     }
 
-    /// The group at `position`, without what fills its last page, if there is one.
-    fn group_at(&self, position: u64) -> std::io::Result<Option<(StoreTime, Vec<u8>)>> {
-        let mut head = [0; HEAD];
-        if !self.read(position, &mut head)? {
+    /// Returns the time and unpadded bytes of the batch at `position`, if it is valid.
+    fn batch_at(&self, position: u64) -> std::io::Result<Option<(StoreTime, Vec<u8>)>> {
+        let mut batch_header = [0; BATCH_HEADER_LEN];
+        if !self.read(position, &mut batch_header)? {
             return Ok(None);
         }
-        let [at, length, time] =
-            [0, 1, 2].map(|place| u64::from_be_bytes(std::array::from_fn(|byte| head[SEAL + 8 * place + byte])));
-        if at != position || length < HEAD as u64 || length > self.mark.capacity {
+        let [at, length, time] = [0, 1, 2]
+            .map(|index| u64::from_be_bytes(std::array::from_fn(|byte| batch_header[CHECKSUM_LEN + 8 * index + byte])));
+        if at != position || length < BATCH_HEADER_LEN as u64 || length > self.checkpoint.capacity {
             return Ok(None);
         }
-        let mut group = vec![0; length as usize];
-        if !self.read(position, &mut group)? || group[..SEAL] != seal(self.mark.id, &group[SEAL..]) {
+        let mut batch = vec![0; length as usize];
+        if !self.read(position, &mut batch)?
+            || batch[..CHECKSUM_LEN] != checksum(self.checkpoint.id, &batch[CHECKSUM_LEN..])
+        {
             return Ok(None);
         }
-        Ok(Some((StoreTime(Duration::from_nanos(time)), group)))
+        Ok(Some((StoreTime(Duration::from_nanos(time)), batch)))
     }
 
-    /// Reads what is at `position`, around the end of the ring. `false`: the file is not so long.
+    /// Reads at `position`, wrapping around the ring. Returns `false` if the file is too short.
     fn read(&self, position: u64, out: &mut [u8]) -> std::io::Result<bool> {
-        let begin = position % self.mark.capacity;
-        let to_end = (self.mark.capacity - begin).min(out.len() as u64);
-        if PAGE + begin + to_end > self.length {
+        let offset = position % self.checkpoint.capacity;
+        let to_end = (self.checkpoint.capacity - offset).min(out.len() as u64);
+        if PAGE + offset + to_end > self.length {
             return Ok(false);
         }
         let (first, wrapped) = out.split_at_mut(to_end as usize);
-        self.file.read(PAGE + begin, first)?;
+        self.file.read(PAGE + offset, first)?;
         if !wrapped.is_empty() {
             self.file.read(PAGE, wrapped)?;
         }
@@ -305,26 +312,26 @@ impl<B: StorageBackend> Journal<B> {
     }
 }
 
-/// Whether some database lacks what is in `file`: it is a journal with more than its first group, and not the `former` one.
-fn is_needed(file: &impl StorageBackend, former: Option<u128>) -> std::io::Result<bool> {
-    let (mut found, mut second) = ([0; HEADER], [0; HEAD]);
-    if file.len()? < 2 * PAGE + HEAD as u64 {
+/// Returns whether `file` is a journal other than `previous_id` with data after its initial batch.
+fn has_unmerged_batches(file: &impl StorageBackend, previous_id: Option<u128>) -> std::io::Result<bool> {
+    let (mut found, mut second) = ([0; FILE_HEADER_LEN], [0; BATCH_HEADER_LEN]);
+    if file.len()? < 2 * PAGE + BATCH_HEADER_LEN as u64 {
         return Ok(false);
     }
     file.read(0, &mut found)?;
     file.read(2 * PAGE, &mut second)?;
-    // What was interrupted while it was made has nothing there.
-    Ok(former.is_none_or(|id| found != header(id)) && second != [0; HEAD])
+    // If creation was interrupted, the second batch header is still zeros.
+    Ok(previous_id.is_none_or(|id| found != header(id)) && second != [0; BATCH_HEADER_LEN])
 }
 
-fn header(id: u128) -> [u8; HEADER] {
-    let mut header = [0; HEADER];
+fn header(id: u128) -> [u8; FILE_HEADER_LEN] {
+    let mut header = [0; FILE_HEADER_LEN];
     header[..MAGIC.len()].copy_from_slice(&MAGIC);
     header[MAGIC.len()..].copy_from_slice(&id.to_be_bytes());
     header
 }
 
-fn seal(id: u128, content: &[u8]) -> [u8; SEAL] {
+fn checksum(id: u128, content: &[u8]) -> [u8; CHECKSUM_LEN] {
     let hash: [u8; 32] = Sha256::new().chain_update(id.to_be_bytes()).chain_update(content).finalize().into();
     std::array::from_fn(|byte| hash[byte])
 }

@@ -1,7 +1,6 @@
-//! The thread that takes what the journal has into the database, and out of it what is over: nobody waits for it.
+//! The background thread that merges journaled rows into the database and deletes expired records.
 //!
-//! Each load is one transaction, which also says from where on the journal is needed now. Not here: what a load is made
-//! of, and when (`writer`).
+//! Each merge is one transaction that also advances the journal checkpoint.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -15,116 +14,114 @@ use std::{
 use redb::Database;
 
 use super::{
-    cells::{CellError, Snapshot, Tables},
     clock::Clock,
-    disk::Failure,
-    journal::Mark,
+    disk::FailureLatch,
+    journal::Checkpoint,
     overlay::Rows,
+    tables::{AccessError, Snapshot, Tables},
 };
 use crate::{
-    sabotage::{self, Point},
-    store::agreement::Kept,
+    failpoint::{self, Point},
+    store::config_check::StoredConfig,
 };
 
-/// Expired cells looked at with a load, per row in it: more than one, so that the file does not grow under load.
+/// Expired records deleted per merged row. More than one, so that deletion keeps up under load.
 const SWEPT_PER_ROW: usize = 2;
-/// Expired cells that are removed together when there is nothing else to do.
+/// Expired records deleted per transaction when there is nothing to merge.
 const SWEPT_WHEN_IDLE: usize = 1024;
-/// How often it is looked whether there are any.
-const IDLE: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is to be in the database.
-pub(super) struct Load {
+/// Changes to write in one transaction.
+pub(super) struct MergeRequest {
     pub(super) rows: Arc<Rows>,
-    /// What is kept of the agreement, where that changes.
-    pub(super) kept: Option<Kept>,
-    /// What the database needs its journal for afterwards.
-    pub(super) mark: Option<Mark>,
+    /// The new configuration digest, if it changed.
+    pub(super) stored_config: Option<StoredConfig>,
+    /// The checkpoint after this merge, or `None` on a clean close.
+    pub(super) checkpoint: Option<Checkpoint>,
 }
 
-/// What the database has now.
-pub(super) struct Merged {
+/// The state of the database after a commit.
+pub(super) struct MergeResult {
     pub(super) snapshot: Arc<Snapshot>,
-    /// What all cells take up.
+    /// Bytes used by all records.
     pub(super) used: u64,
-    /// Whether that was a load, and not a sweep.
-    pub(super) is_load: bool,
+    /// `false` if the commit only deleted expired records.
+    pub(super) is_merge: bool,
 }
 
-/// The open database.
 pub(super) struct Merger {
     pub(super) database: Database,
     pub(super) clock: Clock,
-    pub(super) failure: Failure,
+    pub(super) failure: FailureLatch,
 }
 
 impl Merger {
-    /// Serves until there will be no more loads, or something fails: then it is written down, and no answer comes.
-    pub(super) fn run(&self, loads: &Receiver<Load>, merged: &SyncSender<Merged>) {
-        let served = catch_unwind(AssertUnwindSafe(|| self.serve(loads, merged)));
-        match served {
+    /// Runs until `requests` closes. On an error or panic, records the failure and returns without sending a result.
+    pub(super) fn run(&self, requests: &Receiver<MergeRequest>, results: &SyncSender<MergeResult>) {
+        let result = catch_unwind(AssertUnwindSafe(|| self.serve(requests, results)));
+        match result {
             Ok(Ok(())) => {}
             Ok(Err(error)) => self.failure.set(format!("cannot commit: {error}")),
-            Err(_) => self.failure.set("the database failed on the content of its file".to_owned()),
+            Err(_) => self.failure.set("the database panicked; its file may be corrupt".to_owned()),
         }
     }
 
-    fn serve(&self, loads: &Receiver<Load>, merged: &SyncSender<Merged>) -> Result<(), CellError> {
-        let mut is_due = false;
+    fn serve(&self, requests: &Receiver<MergeRequest>, results: &SyncSender<MergeResult>) -> Result<(), AccessError> {
+        let mut is_sweep_due = false;
         loop {
-            let load = match loads.recv_timeout(if is_due { Duration::ZERO } else { IDLE }) {
-                Ok(load) => Some(load),
+            let request = match requests.recv_timeout(if is_sweep_due { Duration::ZERO } else { SWEEP_INTERVAL }) {
+                Ok(request) => Some(request),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
-            if load.is_none() && !is_due {
-                is_due = self.is_due(&Snapshot::new(&self.database)?)?;
+            if request.is_none() && !is_sweep_due {
+                is_sweep_due = self.is_sweep_due(&Snapshot::new(&self.database)?)?;
                 continue;
             }
-            let state = self.commit(load)?;
+            let state = self.commit(request)?;
             if self.failure.reason().is_some() {
                 return Ok(());
             }
-            is_due = self.is_due(&state.snapshot)?;
-            if merged.send(state).is_err() {
+            is_sweep_due = self.is_sweep_due(&state.snapshot)?;
+            if results.send(state).is_err() {
                 return Ok(());
             }
         }
     }
 
-    fn is_due(&self, snapshot: &Snapshot) -> Result<bool, CellError> {
-        Ok(snapshot.first_end()?.is_some_and(|end| end <= self.clock.now()))
+    fn is_sweep_due(&self, snapshot: &Snapshot) -> Result<bool, AccessError> {
+        Ok(snapshot.next_expiry()?.is_some_and(|expiry| expiry <= self.clock.now()))
     }
 
-    fn commit(&self, load: Option<Load>) -> Result<Merged, CellError> {
-        let is_load = load.is_some();
-        if is_load {
-            sabotage::reach(Point::BeforeMerge);
+    fn commit(&self, request: Option<MergeRequest>) -> Result<MergeResult, AccessError> {
+        let is_merge = request.is_some();
+        if is_merge {
+            failpoint::hit(Point::BeforeMerge);
         }
         let mut transaction = self.database.begin_write()?;
-        // Bodies come from strangers, and the checksum that a one-phase commit relies on can be forged by who
-        // controls the content; and a killed process must not walk the whole file at its next start.
+        // Quick repair avoids a full scan after a crash. It also enables two-phase commit, which is needed because
+        // untrusted response bodies could defeat the checksum that one-phase commit relies on.
         transaction.set_quick_repair(true);
         let mut tables = Tables::open(&transaction)?;
-        let mut swept = SWEPT_WHEN_IDLE;
-        if let Some(Load { rows, kept, mark }) = load {
-            swept = rows.iter().len() * SWEPT_PER_ROW;
-            for (key, row) in rows.iter() {
-                tables.put(key, row.map(|row| &**row))?;
+        let mut sweep_limit = SWEPT_WHEN_IDLE;
+        if let Some(MergeRequest { rows, stored_config, checkpoint }) = request {
+            sweep_limit = rows.iter().len() * SWEPT_PER_ROW;
+            for (id, row) in rows.iter() {
+                tables.put(id, row.map(|row| &**row))?;
             }
-            if let Some(kept) = kept {
-                tables.keep(kept)?;
+            if let Some(stored_config) = stored_config {
+                tables.set_stored_config(stored_config)?;
             }
-            tables.set_mark(mark)?;
+            tables.set_checkpoint(checkpoint)?;
         }
         let now = self.clock.now();
-        tables.sweep(now, swept)?;
+        tables.sweep(now, sweep_limit)?;
         tables.set_clock(now)?;
         let used = tables.finish()?;
         transaction.commit()?;
-        if is_load {
-            sabotage::reach(Point::AfterMerge);
+        if is_merge {
+            failpoint::hit(Point::AfterMerge);
         }
-        Ok(Merged { snapshot: Arc::new(Snapshot::new(&self.database)?), used, is_load })
+        Ok(MergeResult { snapshot: Arc::new(Snapshot::new(&self.database)?), used, is_merge })
     }
 }

@@ -1,11 +1,7 @@
-//! What is in the cells: the database as it was last looked at, and over it what only the journal has yet.
+//! A read view that combines the database with journaled rows not yet merged into it.
 //!
-//! ```text
-//!   recent    rows of the last moments             │ a younger one
-//!   waiting   parts on their way there, in order   │ covers an older one
-//!   snapshot  rows in the database                 ▼
-//! ```
-//! Everything here is on the disk. Not here: how it gets there (`journal`, `merger`).
+//! Lookups try the newest layer first: recent rows, then segments pending a merge, then the database snapshot. All
+//! layers are durable.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,133 +12,131 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    cells::{CellError, Snapshot},
-    room,
-    row::{BEGINNING, Row, glance},
+    row::{PREFIX_LEN, Row, summarize},
+    space,
+    tables::{AccessError, Snapshot},
 };
 use crate::{
-    idempotency::{RecordKey, StoreTime},
-    store::listing::{Cursor, LONGEST_PAGE, Listed, Page},
+    idempotency::{RecordId, StoreTime},
+    store::listing::{Cursor, ListedRecord, MAX_PAGE_SIZE, Page},
 };
 
-/// Rows by name; `None` where the cell was emptied.
+/// Changed rows by record ID. `None` is a deletion.
 #[derive(Default)]
 pub(super) struct Rows {
-    rows: BTreeMap<RecordKey, Option<Bytes>>,
-    cost: u64,
+    rows: BTreeMap<RecordId, Option<Bytes>>,
+    size: u64,
 }
 
 impl Rows {
-    pub(super) fn get(&self, key: &RecordKey) -> Option<&Option<Bytes>> {
-        self.rows.get(key)
+    pub(super) fn get(&self, id: &RecordId) -> Option<&Option<Bytes>> {
+        self.rows.get(id)
     }
 
-    pub(super) fn put(&mut self, key: RecordKey, row: Option<Bytes>) {
-        let cost = |row: &Option<Bytes>| room::cost(row.as_ref().map(Bytes::len));
-        self.cost += cost(&row);
-        if let Some(former) = self.rows.insert(key, row) {
-            self.cost -= cost(&former);
+    pub(super) fn put(&mut self, id: RecordId, row: Option<Bytes>) {
+        let size = |row: &Option<Bytes>| space::stored_size(row.as_ref().map(Bytes::len));
+        self.size += size(&row);
+        if let Some(previous) = self.rows.insert(id, row) {
+            self.size -= size(&previous);
         }
     }
 
-    /// Puts `newer` rows over these.
-    pub(super) fn cover(&mut self, newer: Self) {
-        newer.rows.into_iter().for_each(|(key, row)| self.put(key, row));
+    pub(super) fn extend(&mut self, newer: Self) {
+        newer.rows.into_iter().for_each(|(id, row)| self.put(id, row));
     }
 
-    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&RecordKey, Option<&Bytes>)> {
-        self.rows.iter().map(|(key, row)| (key, row.as_ref()))
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&RecordId, Option<&Bytes>)> {
+        self.rows.iter().map(|(id, row)| (id, row.as_ref()))
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// What they will take up in the database, as if they replaced nothing there.
-    pub(super) fn cost(&self) -> u64 {
-        self.cost
+    /// Returns the estimated bytes these rows add to the database, assuming they replace nothing.
+    pub(super) fn size(&self) -> u64 {
+        self.size
     }
 
-    /// The first ones behind `behind`, without their answers: enough for a page.
-    fn page(&self, behind: Option<&RecordKey>) -> Vec<(RecordKey, Option<Bytes>)> {
-        let from = behind.map_or(Bound::Unbounded, Bound::Excluded);
-        let beginning = |row: &Bytes| Bytes::copy_from_slice(row.get(..BEGINNING).unwrap_or(row));
-        let rows = self.rows.range((from, Bound::Unbounded)).take(LONGEST_PAGE + 1);
-        rows.map(|(key, row)| (*key, row.as_ref().map(beginning))).collect()
+    /// Returns enough row prefixes after `after` to fill a listing page.
+    fn page(&self, after: Option<&RecordId>) -> Vec<(RecordId, Option<Bytes>)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let prefix = |row: &Bytes| Bytes::copy_from_slice(row.get(..PREFIX_LEN).unwrap_or(row));
+        let rows = self.rows.range((from, Bound::Unbounded)).take(MAX_PAGE_SIZE + 1);
+        rows.map(|(id, row)| (*id, row.as_ref().map(prefix))).collect()
     }
 }
 
-/// All layers.
 pub(super) struct Overlay {
     pub(super) recent: Rows,
-    /// The oldest first.
-    pub(super) waiting: VecDeque<Arc<Rows>>,
+    /// Oldest first.
+    pub(super) pending: VecDeque<Arc<Rows>>,
     pub(super) snapshot: Arc<Snapshot>,
 }
 
 impl Overlay {
-    pub(super) fn row(&self, key: &RecordKey) -> Result<Option<Row>, CellError> {
-        let waiting = || self.waiting.iter().rev().find_map(|rows| rows.get(key));
-        match self.recent.get(key).or_else(waiting) {
-            Some(row) => Ok(row.as_ref().map(Row::held)),
-            None => self.snapshot.row(key),
+    pub(super) fn row(&self, id: &RecordId) -> Result<Option<Row>, AccessError> {
+        let pending = || self.pending.iter().rev().find_map(|rows| rows.get(id));
+        match self.recent.get(id).or_else(pending) {
+            Some(row) => Ok(row.as_ref().map(Row::from_bytes)),
+            None => self.snapshot.row(id),
         }
     }
 
-    /// What a page behind `behind` is made of.
-    pub(super) fn listing(&self, behind: Option<RecordKey>, limit: usize, now: StoreTime) -> Listing {
-        let layers = self.waiting.iter().map(|rows| &**rows).chain([&self.recent]);
-        let layers = layers.map(|rows| rows.page(behind.as_ref())).collect();
-        let limit = limit.clamp(1, LONGEST_PAGE);
-        Listing { snapshot: Arc::clone(&self.snapshot), layers, behind, limit, now }
+    /// Captures the data needed to list the records after `after`.
+    pub(super) fn listing(&self, after: Option<RecordId>, limit: usize, now: StoreTime) -> DeferredListing {
+        let layers = self.pending.iter().map(|rows| &**rows).chain([&self.recent]);
+        let layers = layers.map(|rows| rows.page(after.as_ref())).collect();
+        let limit = limit.clamp(1, MAX_PAGE_SIZE);
+        DeferredListing { snapshot: Arc::clone(&self.snapshot), layers, after, limit, now }
     }
 }
 
-/// A page that is still to be put together, by whoever asked for it.
-pub(super) struct Listing {
+/// The inputs for a listing page, which is assembled off the writer thread.
+pub(super) struct DeferredListing {
     snapshot: Arc<Snapshot>,
-    /// Over it, the youngest one last.
-    layers: Vec<Vec<(RecordKey, Option<Bytes>)>>,
-    behind: Option<RecordKey>,
+    /// Unmerged rows, oldest layer first.
+    layers: Vec<Vec<(RecordId, Option<Bytes>)>>,
+    after: Option<RecordId>,
     limit: usize,
     now: StoreTime,
 }
 
-impl Listing {
-    /// Up to `limit` cells behind `behind`, in the order of their names, without their answers. Blocks on the disk.
-    pub(super) fn read(self) -> Result<Page, CellError> {
+impl DeferredListing {
+    /// Returns up to `limit` record summaries in ID order. Blocks on disk I/O.
+    pub(super) fn read(self) -> Result<Page, AccessError> {
         let mut stored = Vec::with_capacity(self.limit + 1);
-        for row in self.snapshot.rows(self.behind.as_ref())?.take(self.limit + 1) {
-            let (key, row) = row?;
-            stored.push((key, Some(row)));
+        for row in self.snapshot.rows(self.after.as_ref())?.take(self.limit + 1) {
+            let (id, row) = row?;
+            stored.push((id, Some(row)));
         }
-        // A layer that goes on behind what was taken of it says nothing of cells behind that.
+        // The page must end at the first point where a layer was truncated, or it would miss that layer's later rows.
         let mut rows = BTreeMap::new();
-        let mut end: Option<RecordKey> = None;
-        let layers = self.layers.into_iter().map(|layer| (layer, LONGEST_PAGE));
-        for (mut layer, most) in [(stored, self.limit)].into_iter().chain(layers) {
-            if layer.len() > most {
-                layer.truncate(most);
-                let last = layer.last().map(|(key, _)| *key);
+        let mut end: Option<RecordId> = None;
+        let layers = self.layers.into_iter().map(|layer| (layer, MAX_PAGE_SIZE));
+        for (mut layer, limit) in [(stored, self.limit)].into_iter().chain(layers) {
+            if layer.len() > limit {
+                layer.truncate(limit);
+                let last = layer.last().map(|(id, _)| *id);
                 end = end.min(last).or(last);
             }
             rows.extend(layer);
         }
-        let mut page = Page { cells: Vec::new(), next: end.map(Cursor::Behind) };
+        let mut page = Page { records: Vec::new(), next: end.map(Cursor::After) };
         let mut last = None;
-        for (key, row) in rows {
-            if end.is_some_and(|end| key > end) {
+        for (id, row) in rows {
+            if end.is_some_and(|end| id > end) {
                 break;
             }
-            if page.cells.len() == self.limit {
-                page.next = last.map(Cursor::Behind);
+            if page.records.len() == self.limit {
+                page.next = last.map(Cursor::After);
                 break;
             }
-            last = Some(key);
+            last = Some(id);
             let Some(row) = row else { continue };
-            let found = glance(&key, &row, self.now).map(|(glance, _)| glance);
-            if !matches!(&found, Ok(glance) if glance.idle >= glance.retention) {
-                page.cells.push(Listed { key, found });
+            let summary = summarize(&id, &row, self.now).map(|(summary, _)| summary);
+            if !matches!(&summary, Ok(summary) if summary.idle >= summary.retention) {
+                page.records.push(ListedRecord { id, summary });
             }
         }
         Ok(page)

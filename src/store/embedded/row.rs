@@ -1,144 +1,142 @@
-//! Rows: what is in a cell, as both files hold it: when it was last written (ns), then its record as it was sealed.
+//! The row format of the journal and the database: an update timestamp in nanoseconds, then the encoded record.
 //!
-//! A long row is judged by its beginning. Its answer is read by who asks for it ([`Reading`]), not by the writer, for
-//! whom everybody waits. Not here: where rows are found (`overlay`, `cells`).
+//! The writer thread decodes only a prefix of a large row. The caller reads the rest through a [`DeferredRead`].
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::cells::{CellError, Snapshot};
+use super::tables::{AccessError, Snapshot};
 use crate::{
     idempotency::{
-        Cell, Glance, Occupant, RecordKey, State, StoreTime,
+        RecordId, RecordSlot, RecordSummary, State, StoreTime, StoredRecord,
         codec::{self, DecodeError},
     },
-    store::{Sealer, pack},
+    store::{RecordEncoder, encoding::compress},
 };
 
-/// Length of the time before each record.
 const TIME_LEN: usize = 8;
 
-/// A row of more bytes than this is long, and so is one that has more once it is unpacked.
-pub(super) const LONG: usize = 16 << 10;
+/// A row is large if it exceeds this size, either as stored or after decompression.
+pub(super) const LARGE_ROW_BYTES: usize = 16 << 10;
 
-/// So much of a long one is enough to judge by: what stands before its answer, and the id of the key that seals it.
-pub(super) const BEGINNING: usize = TIME_LEN + codec::GLANCE_LEN;
+/// Enough bytes to evaluate a swap: the record metadata and the encryption key ID.
+pub(super) const PREFIX_LEN: usize = TIME_LEN + codec::SUMMARY_LEN;
 
-/// A row, as far as it was read.
+/// A fully or partly loaded row.
 #[derive(Clone)]
 pub(super) enum Row {
-    /// All of it.
-    Whole(Bytes),
-    /// The beginning of a long one, and where all of it is.
-    Long(Bytes, Place),
+    Full(Bytes),
+    /// The prefix and the location of the full row.
+    Large(Bytes, RowLocation),
 }
 
-/// Where all of a long row is.
 #[derive(Clone)]
-pub(super) enum Place {
+pub(super) enum RowLocation {
     Memory(Bytes),
     File(Arc<Snapshot>),
 }
 
 impl Row {
-    /// A row that is in memory.
-    pub(super) fn held(row: &Bytes) -> Self {
-        let length = row.get(TIME_LEN..).map_or(0, pack::length);
-        if row.len() > LONG || length > LONG {
-            Self::Long(row.slice(..BEGINNING.min(row.len())), Place::Memory(row.clone()))
+    pub(super) fn from_bytes(row: &Bytes) -> Self {
+        let length = row.get(TIME_LEN..).map_or(0, compress::decoded_len);
+        if row.len() > LARGE_ROW_BYTES || length > LARGE_ROW_BYTES {
+            Self::Large(row.slice(..PREFIX_LEN.min(row.len())), RowLocation::Memory(row.clone()))
         } else {
-            Self::Whole(row.clone())
+            Self::Full(row.clone())
         }
     }
 
-    /// The cell; the answer of a long one is left out.
-    pub(super) fn cell(&self, key: &RecordKey, sealer: &Sealer) -> Result<Cell, DecodeError> {
+    /// Decodes the row, omitting the response if the row is large.
+    pub(super) fn to_slot(&self, id: &RecordId, encoder: &RecordEncoder) -> Result<RecordSlot, DecodeError> {
         match self {
-            Self::Whole(row) => decode(key, row, sealer),
-            Self::Long(beginning, _) => {
-                let (touched, record) = split(beginning)?;
-                Ok(Cell::holding(sealer.abridged(key, &record)?, touched))
+            Self::Full(row) => decode(id, row, encoder),
+            Self::Large(prefix, _) => {
+                let (updated_at, record) = split(prefix)?;
+                Ok(RecordSlot::new(encoder.decode_prefix(id, &record)?, updated_at))
             }
         }
     }
 
-    /// The same, all of it read. Blocks on the disk.
-    pub(super) fn in_full(self, key: &RecordKey) -> Result<Self, CellError> {
+    /// Loads the rest of a large row. Blocks on disk I/O.
+    pub(super) fn load_full(self, id: &RecordId) -> Result<Self, AccessError> {
         match self {
-            Self::Long(_, place) => place.read(key).map(Self::Whole),
-            whole @ Self::Whole(_) => Ok(whole),
+            Self::Large(_, location) => location.read(id).map(Self::Full),
+            full @ Self::Full(_) => Ok(full),
         }
     }
 }
 
-impl Place {
-    fn read(self, key: &RecordKey) -> Result<Bytes, CellError> {
+impl RowLocation {
+    fn read(self, id: &RecordId) -> Result<Bytes, AccessError> {
         match self {
             Self::Memory(row) => Ok(row),
-            // The snapshot is the one in which its beginning was found.
-            Self::File(snapshot) => Ok(snapshot.whole(key)?.ok_or(DecodeError::Damaged("its answer is missing"))?),
+            // The prefix came from the same snapshot, so the row must exist.
+            Self::File(snapshot) => {
+                Ok(snapshot.large_row(id)?.ok_or(DecodeError::Corrupt("the stored response is missing"))?)
+            }
         }
     }
 }
 
-/// A long answer that is still to be read, and what it is read for.
-pub(super) struct Reading {
-    pub(super) key: RecordKey,
-    pub(super) place: Place,
-    pub(super) sealer: Sealer,
-    /// When the cell was judged.
+/// A large record to be read off the writer thread.
+pub(super) struct DeferredRead {
+    pub(super) id: RecordId,
+    pub(super) location: RowLocation,
+    pub(super) encoder: RecordEncoder,
+    /// The time at which the writer evaluated the record.
     pub(super) now: StoreTime,
 }
 
-impl Reading {
-    /// Reads it. Blocks on the disk.
-    pub(super) fn read(self) -> Result<Option<Occupant>, CellError> {
-        let row = self.place.read(&self.key)?;
-        Ok(decode(&self.key, &row, &self.sealer)?.occupant(self.now))
+impl DeferredRead {
+    /// Reads and decodes the record. Blocks on disk I/O.
+    pub(super) fn read(self) -> Result<Option<StoredRecord>, AccessError> {
+        let row = self.location.read(&self.id)?;
+        Ok(decode(&self.id, &row, &self.encoder)?.get(self.now))
     }
 }
 
-/// The row of what is in `cell`.
-pub(super) fn encode(key: &RecordKey, cell: &Cell, sealer: &Sealer) -> Option<Bytes> {
-    let (record, touched) = cell.inside()?;
-    Some(joined(touched, &sealer.encode(key, record)))
+/// Encodes the record in `slot`, or returns `None` if it is empty.
+pub(super) fn encode(id: &RecordId, slot: &RecordSlot, encoder: &RecordEncoder) -> Option<Bytes> {
+    let (record, updated_at) = slot.entry()?;
+    Some(join(updated_at, &encoder.encode(id, record)))
 }
 
-fn decode(key: &RecordKey, row: &Bytes, sealer: &Sealer) -> Result<Cell, DecodeError> {
-    let (touched, record) = split(row)?;
-    Ok(Cell::holding(sealer.decode(key, &record)?, touched))
+fn decode(id: &RecordId, row: &Bytes, encoder: &RecordEncoder) -> Result<RecordSlot, DecodeError> {
+    let (updated_at, record) = split(row)?;
+    Ok(RecordSlot::new(encoder.decode(id, &record)?, updated_at))
 }
 
-/// What can be told of a row by its beginning, and when it was last written.
-pub(super) fn glance(key: &RecordKey, row: &[u8], now: StoreTime) -> Result<(Glance, StoreTime), DecodeError> {
-    let beginning = Bytes::copy_from_slice(row.get(..BEGINNING).unwrap_or(row));
-    let (touched, record) = split(&beginning)?;
-    Ok((codec::glance(key, &record, |_| now.since(touched))?, touched))
+/// Returns a row's summary and update time, using only its prefix.
+pub(super) fn summarize(id: &RecordId, row: &[u8], now: StoreTime) -> Result<(RecordSummary, StoreTime), DecodeError> {
+    let prefix = Bytes::copy_from_slice(row.get(..PREFIX_LEN).unwrap_or(row));
+    let (updated_at, record) = split(&prefix)?;
+    Ok((codec::decode_summary(id, &record, |_| now.since(updated_at))?, updated_at))
 }
 
-/// The row of a claim whose claimant is gone: its outcome is unknown from `now` on. `None` where it is no claim that counts.
-pub(super) fn lapsed(key: &RecordKey, row: &Bytes, now: StoreTime) -> Option<Bytes> {
-    let (touched, record) = split(row).ok()?;
-    let occupant = Cell::holding(codec::decode(key, &record).ok()?, touched).occupant(now)?;
-    // Neither a claim nor a lapsed one has an answer that would have to be sealed.
-    let is_claimed = matches!(occupant.record.state, State::Claimed);
-    is_claimed.then(|| joined(now, &codec::encode(key, &occupant.record.lapsed())))
+/// Converts a claim to an unknown outcome as of `now`. Returns `None` if the row is not a claim, is unreadable or is
+/// past its retention.
+pub(super) fn expire_claim(id: &RecordId, row: &Bytes, now: StoreTime) -> Option<Bytes> {
+    let (updated_at, record) = split(row).ok()?;
+    let stored = RecordSlot::new(codec::decode(id, &record).ok()?, updated_at).get(now)?;
+    // Neither state contains a response, so no encryption is needed.
+    let is_claimed = matches!(stored.record.state, State::Claimed);
+    is_claimed.then(|| join(now, &codec::encode(id, &stored.record.with_lease_expired())))
 }
 
-fn joined(touched: StoreTime, record: &[u8]) -> Bytes {
-    [nanos(touched).to_be_bytes().as_slice(), record].concat().into()
+fn join(updated_at: StoreTime, record: &[u8]) -> Bytes {
+    [nanos(updated_at).to_be_bytes().as_slice(), record].concat().into()
 }
 
-/// The time and the record.
+/// Splits a row into its timestamp and encoded record.
 fn split(row: &Bytes) -> Result<(StoreTime, Bytes), DecodeError> {
     let Some((time, _)) = row.split_first_chunk::<TIME_LEN>() else {
-        return Err(DecodeError::Damaged("it is too short for a time"));
+        return Err(DecodeError::Corrupt("the row is too short to contain a timestamp"));
     };
     Ok((StoreTime(Duration::from_nanos(u64::from_be_bytes(*time))), row.slice(TIME_LEN..)))
 }
 
-/// Nanoseconds since the epoch, as the files hold them: until the year 2554.
+/// Converts to nanoseconds since the Unix epoch, saturating in the year 2554.
 pub(super) fn nanos(time: StoreTime) -> u64 {
     u64::try_from(time.0.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,9 +1,8 @@
-//! The thread that judges: it has groups of changes written down, and answers what is durable.
+//! The writer thread, which evaluates operations and commits their changes in batches.
 //!
-//! Callers that wait at the same time are concurrent, so any order among them will do: what changes nothing is
-//! judged by what is on the disk and answered at once, a replay never waits for a sync. Long answers are left to who asked.
-//! New claims wait where the database does not keep up: nobody else is to wait for it.
-//! Not here: who waits how long (`embedded`), and how a group gets onto the disk (`ledger`).
+//! Queued operations are concurrent, so they may take effect in any order. Those that change nothing return immediately
+//! from durable state, so a replay does not wait for its batch to sync. When merging falls behind, only new claims are
+//! delayed.
 
 use std::{
     collections::VecDeque,
@@ -17,336 +16,347 @@ use std::{
 use redb::StorageBackend;
 
 use super::{
-    Answer, Change, Job, Task, Told, Treaty,
-    cells::CellError,
+    Command, ConfigCheckRequest, Job, ReplySender, SwapRequest, WriterReply,
     clock::Clock,
-    disk::Failure,
+    commit::Committer,
+    disk::FailureLatch,
     files::Files,
-    ledger::Ledger,
-    open::Opened,
+    open::RecoveredStore,
     overlay::Rows,
-    room::Room,
-    row::{self, Place, Reading, Row},
+    row::{self, DeferredRead, Row, RowLocation},
+    space::SpaceUsage,
+    tables::AccessError,
 };
 use crate::{
     idempotency::{
-        Cell, Expect, Occupant, RecordKey, StoreTime, Swapped, Write,
+        Expect, RecordId, RecordSlot, StoreTime, StoredRecord, SwapResult, Write,
         codec::{self, DecodeError},
     },
     store::{
-        Agreement, Sealer, StoreError,
-        agreement::{Kept, Verdict},
-        door::Reason,
+        RecordEncoder, StoreError, StoreStatus,
+        admission::SuspendReason,
+        config_check::{ConfigMatch, StoredConfig},
     },
 };
 
-/// Operations that share a sync.
-const GROUP: usize = 256;
-/// Bytes of answers that share a sync: bounds what one group holds in memory.
-const GROUP_BYTES: usize = 8 << 20;
-/// How often the writer looks around.
-const IDLE: Duration = Duration::from_secs(1);
-/// How often it looks whether claims that wait for the database can be made.
-const SOON: Duration = Duration::from_millis(2);
+const MAX_BATCH_JOBS: usize = 256;
+/// Bounds the response data that one batch holds in memory.
+const MAX_BATCH_BYTES: usize = 8 << 20;
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Serves an open store until its last handle is gone, then closes it. `patience` is how long a claim may wait for the database,
-/// less than who made it waits for an answer.
-pub(super) fn run<B: StorageBackend>(store: Opened<B>, jobs: &Receiver<Job>, patience: Duration) {
-    let Opened { merger, disk, journal, now, sealer, room, files } = store;
+/// Processes jobs until the store handle is dropped, then closes the store. `max_claim_delay` must be below
+/// `store.timeout`, so that a delayed claim gets a definite rejection.
+pub(super) fn run<B: StorageBackend>(store: RecoveredStore<B>, jobs: &Receiver<Job>, max_claim_delay: Duration) {
+    let RecoveredStore { merger, disk, journal, initial, encoder, space, files } = store;
     let (clock, failure) = (merger.clock.clone(), merger.failure.clone());
-    let (loads, to_merge) = mpsc::channel();
-    // Each state that waits there keeps the pages of its time from being used again.
-    let (done, merged) = mpsc::sync_channel(1);
+    let (request_sender, request_receiver) = mpsc::channel();
+    // Bounded, because each queued snapshot prevents redb from reusing pages.
+    let (result_sender, result_receiver) = mpsc::sync_channel(1);
     thread::scope(|scope| {
         let merger = &merger;
-        let merging = move || merger.run(&to_merge, &done);
+        let merging = move || merger.run(&request_receiver, &result_sender);
         if let Err(error) = thread::Builder::new().name("oncegate-merge".to_owned()).spawn_scoped(scope, merging) {
-            failure.set(format!("no thread can be started: {error}"));
+            failure.set(format!("cannot start the merger thread: {error}"));
         }
-        let ledger = Ledger::new(journal, disk, now, (loads, merged));
-        let (is_reported, delayed) = (false, VecDeque::new());
-        let mut writer = Writer { ledger, sealer, clock, failure, room, files, is_reported, delayed, patience };
-        writer.serve_all(jobs);
+        let committer = Committer::new(journal, disk, initial, (request_sender, result_receiver));
+        let (failure_logged, delayed) = (false, VecDeque::new());
+        let mut writer =
+            Writer { committer, encoder, clock, failure, space, files, failure_logged, delayed, max_claim_delay };
+        writer.run_loop(jobs);
         writer.close();
     });
 }
 
-/// A group of changes, and who is told what when it is on the disk.
+/// Staged changes and the replies to send once they are durable.
 #[derive(Default)]
-struct Work {
+struct PendingCommit {
     rows: Rows,
-    swaps: Vec<(Answer<Told<Swapped>>, Told<Swapped>)>,
-    /// What will be kept of the agreement, if that changes.
-    kept: Option<Kept>,
-    agreed: Vec<(Answer<Agreement>, Agreement)>,
+    swaps: Vec<(ReplySender<WriterReply<SwapResult>>, WriterReply<SwapResult>)>,
+    /// The new configuration digest, if it changed.
+    stored_config: Option<StoredConfig>,
+    config_checks: Vec<(ReplySender<StoreStatus>, StoreStatus)>,
 }
 
-impl Work {
+impl PendingCommit {
     fn is_empty(&self) -> bool {
-        self.swaps.is_empty() && self.agreed.is_empty()
+        self.swaps.is_empty() && self.config_checks.is_empty()
     }
 
-    fn refuse(self, error: impl Fn() -> StoreError) {
-        self.swaps.into_iter().for_each(|(answer, _)| drop(answer.send(Err(error()))));
-        self.agreed.into_iter().for_each(|(answer, _)| drop(answer.send(Err(error()))));
+    fn fail(self, error: impl Fn() -> StoreError) {
+        self.swaps.into_iter().for_each(|(reply_to, _)| drop(reply_to.send(Err(error()))));
+        self.config_checks.into_iter().for_each(|(reply_to, _)| drop(reply_to.send(Err(error()))));
     }
 
-    fn tell(self) {
-        self.swaps.into_iter().for_each(|(answer, told)| drop(answer.send(Ok(told))));
-        self.agreed.into_iter().for_each(|(answer, agreement)| drop(answer.send(Ok(agreement))));
+    fn acknowledge(self) {
+        self.swaps.into_iter().for_each(|(reply_to, reply)| drop(reply_to.send(Ok(reply))));
+        self.config_checks.into_iter().for_each(|(reply_to, status)| drop(reply_to.send(Ok(status))));
     }
 }
 
 struct Writer<B> {
-    ledger: Ledger<B>,
-    sealer: Sealer,
+    committer: Committer<B>,
+    encoder: RecordEncoder,
     clock: Clock,
-    failure: Failure,
-    room: Room,
-    /// `None` for a store without a path.
+    failure: FailureLatch,
+    space: SpaceUsage,
+    /// `None` for in-memory test backends.
     files: Option<Files>,
-    /// Whether the failure has been logged.
-    is_reported: bool,
-    /// New claims, for which the database has to catch up first, and since when. They have no slot: others need those, and there are
-    /// no more than clients that wait.
-    delayed: VecDeque<(Instant, Box<Change>)>,
-    patience: Duration,
+    failure_logged: bool,
+    /// Claims waiting for merges to catch up, with their start times. They hold no queue permit, so that other
+    /// operations can proceed. The number of waiting clients bounds the length.
+    delayed: VecDeque<(Instant, Box<SwapRequest>)>,
+    max_claim_delay: Duration,
 }
 
 impl<B: StorageBackend> Writer<B> {
-    fn serve_all(&mut self, jobs: &Receiver<Job>) {
-        let mut looked_around = Instant::now();
+    fn run_loop(&mut self, jobs: &Receiver<Job>) {
+        let mut last_maintenance = Instant::now();
         loop {
-            let first = match jobs.recv_timeout(if self.delayed.is_empty() { IDLE } else { SOON }) {
+            let interval = if self.delayed.is_empty() { MAINTENANCE_INTERVAL } else { BACKLOG_POLL_INTERVAL };
+            let first = match jobs.recv_timeout(interval) {
                 Ok(job) => Some(job),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return,
             };
-            self.ledger.look();
-            let group = self.gather(first, jobs);
-            if !group.is_empty() {
-                self.serve(group);
+            self.committer.poll_merges();
+            let batch = self.collect_batch(first, jobs);
+            if !batch.is_empty() {
+                self.process_batch(batch);
             }
-            if looked_around.elapsed() >= IDLE {
-                self.look_around();
-                looked_around = Instant::now();
+            if last_maintenance.elapsed() >= MAINTENANCE_INTERVAL {
+                self.run_maintenance();
+                last_maintenance = Instant::now();
             }
         }
     }
 
-    /// What waits already, up to a group: nobody waits for a later one. Where the database has caught up, delayed claims and
-    /// everything else take turns.
-    fn gather(&mut self, first: Option<Job>, jobs: &Receiver<Job>) -> Vec<Job> {
-        let is_behind = self.ledger.is_behind();
+    /// Collects queued jobs without waiting for more. Once merging has caught up, alternates between new jobs and
+    /// delayed claims.
+    fn collect_batch(&mut self, first: Option<Job>, jobs: &Receiver<Job>) -> Vec<Job> {
+        let is_behind = self.committer.is_behind();
         while is_behind
-            && let Some((_, change)) = self.delayed.pop_front_if(|(since, _)| since.elapsed() >= self.patience)
+            && let Some((_, request)) = self.delayed.pop_front_if(|(since, _)| since.elapsed() >= self.max_claim_delay)
         {
-            let _ = change.answer.send(Err(StoreError::Busy));
+            let _ = request.reply_to.send(Err(StoreError::Busy));
         }
-        let mut group = Vec::from_iter(first);
+        let mut batch = Vec::from_iter(first);
         let (mut bytes, mut counted) = (0, 0);
         loop {
-            bytes += group[counted..].iter().map(weight).sum::<usize>();
-            counted = group.len();
-            if counted >= GROUP || bytes >= GROUP_BYTES {
-                return group;
+            bytes += batch[counted..].iter().map(job_bytes).sum::<usize>();
+            counted = batch.len();
+            if counted >= MAX_BATCH_JOBS || bytes >= MAX_BATCH_BYTES {
+                return batch;
             }
-            group.extend(jobs.try_recv());
+            batch.extend(jobs.try_recv());
             let delayed = if is_behind { None } else { self.delayed.pop_front() };
-            group.extend(delayed.map(|(_, change)| Job { task: Task::Swap(change), slot: None }));
-            if group.len() == counted {
-                return group;
+            batch.extend(delayed.map(|(_, request)| Job { command: Command::Swap(request), permit: None }));
+            if batch.len() == counted {
+                return batch;
             }
         }
     }
 
-    /// Answers a group of jobs, but for claims that are delayed.
-    fn serve(&mut self, group: Vec<Job>) {
-        self.room.set_used(self.ledger.used());
-        let mut work = Work::default();
-        // Given back when the whole group is answered.
-        let mut slots = Vec::with_capacity(group.len());
-        self.guarded(|writer| {
-            for Job { task, slot } in group {
-                match writer.look(task, &mut work)? {
+    fn process_batch(&mut self, batch: Vec<Job>) {
+        self.space.set_used(self.committer.used());
+        let mut pending = PendingCommit::default();
+        // Held until the whole batch is done.
+        let mut permits = Vec::with_capacity(batch.len());
+        self.run_guarded(|writer| {
+            for Job { command, permit } in batch {
+                match writer.handle_command(command, &mut pending)? {
                     Some(claim) => writer.delayed.push_back((Instant::now(), Box::new(claim))),
-                    None => slots.push(slot),
+                    None => permits.push(permit),
                 }
             }
             Ok(())
         });
-        if work.is_empty() {
+        if pending.is_empty() {
             return;
         }
         if let Some(reason) = self.failure.reason() {
-            work.refuse(|| refused(reason));
+            pending.fail(|| read_only_error(reason));
             return;
         }
-        self.guarded(|writer| {
-            writer.commit(work);
+        self.run_guarded(|writer| {
+            writer.commit(pending);
             Ok(())
         });
     }
 
-    /// Answers what changes nothing, and adds the rest to `work`. Returns a claim that has to be delayed.
-    fn look(&self, task: Task, work: &mut Work) -> Result<Option<Change>, CellError> {
-        match task {
-            Task::Ping { answer } => {
-                let _ = answer.send(self.failure.reason().map_or(Ok(()), |reason| Err(refused(reason))));
+    /// Replies to a read-only command, or stages its change in `pending`. Returns a claim that must be delayed.
+    fn handle_command(
+        &self,
+        command: Command,
+        pending: &mut PendingCommit,
+    ) -> Result<Option<SwapRequest>, AccessError> {
+        match command {
+            Command::Ping { reply_to } => {
+                let _ = reply_to.send(self.failure.reason().map_or(Ok(()), |reason| Err(read_only_error(reason))));
             }
-            Task::Agree(Treaty { digests, adopt, answer }) => {
-                let kept = match work.kept {
-                    None => self.ledger.overlay.snapshot.kept()?,
+            Command::CheckConfig(ConfigCheckRequest { digests, accept_change, reply_to }) => {
+                let stored_config = match pending.stored_config {
+                    None => self.committer.overlay.snapshot.stored_config()?,
                     next @ Some(_) => next,
                 };
-                let (next, verdict, settling) = Kept::judge(kept, &digests, adopt, self.clock.now());
-                let agreement = self.agreement(verdict, settling);
-                if next.is_none() && work.kept.is_none() {
-                    let _ = answer.send(Ok(agreement));
+                let (next, config, grace_period) =
+                    StoredConfig::compare(stored_config, &digests, accept_change, self.clock.now());
+                let status = self.status(config, grace_period);
+                if next.is_none() && pending.stored_config.is_none() {
+                    let _ = reply_to.send(Ok(status));
                 } else {
-                    work.kept = next.or(work.kept);
-                    work.agreed.push((answer, agreement));
+                    pending.stored_config = next.or(pending.stored_config);
+                    pending.config_checks.push((reply_to, status));
                 }
             }
-            Task::Read { key, answer } => {
-                let _ = answer.send(self.read(&key).map_err(unjudged));
+            Command::Read { id, reply_to } => {
+                let _ = reply_to.send(self.read(&id).map_err(read_error));
             }
-            Task::List { behind, limit, answer } => {
-                let _ = answer.send(Ok(self.ledger.overlay.listing(behind, limit, self.clock.now())));
+            Command::List { after, limit, reply_to } => {
+                let _ = reply_to.send(Ok(self.committer.overlay.listing(after, limit, self.clock.now())));
             }
-            Task::Swap(change) => return Ok(self.judge(*change, work)),
+            Command::Swap(request) => return Ok(self.stage_swap(*request, pending)),
         }
         Ok(None)
     }
 
-    fn read(&self, key: &RecordKey) -> Result<Told<Option<Occupant>>, CellError> {
+    fn read(&self, id: &RecordId) -> Result<WriterReply<Option<StoredRecord>>, AccessError> {
         let now = self.clock.now();
-        let Some(row) = self.ledger.overlay.row(key)? else { return Ok(Told::Known(None)) };
+        let Some(row) = self.committer.overlay.row(id)? else { return Ok(WriterReply::Ready(None)) };
         match row {
-            Row::Long(_, place) => Ok(Told::Long(self.reading(*key, place, now))),
-            Row::Whole(_) => Ok(Told::Known(row.cell(key, &self.sealer)?.occupant(now))),
+            Row::Large(_, location) => Ok(WriterReply::Deferred(self.deferred_read(*id, location, now))),
+            Row::Full(_) => Ok(WriterReply::Ready(row.to_slot(id, &self.encoder)?.get(now))),
         }
     }
 
-    fn judge(&self, Change { key, expect, write, answer }: Change, work: &mut Work) -> Option<Change> {
-        // Nobody waits for this claim any more: better not made than left to lapse. Everything else is worth writing
-        // even so.
-        if answer.is_closed() && matches!(write, Write::Hold(_)) {
+    fn stage_swap(
+        &self,
+        SwapRequest { id, expect, write, reply_to }: SwapRequest,
+        pending: &mut PendingCommit,
+    ) -> Option<SwapRequest> {
+        // Skip a claim whose caller has gone, because it would only expire into an unknown outcome. Other writes are
+        // still useful.
+        if reply_to.is_closed() && matches!(write, Write::Claim(_)) {
             return None;
         }
         let now = self.clock.now();
-        let is_claim = matches!(write, Write::Hold(_));
-        // An earlier change of the group is not on the disk yet: what it leads to is judged by it, and told with it.
-        let earlier = work.rows.get(&key).map(|row| row.as_ref().map(Row::held));
-        let durable = self.ledger.overlay.row(&key).map_err(unjudged);
+        let is_claim = matches!(write, Write::Claim(_));
+        // An earlier change in this batch is not durable yet, so any reply that depends on it must wait for the commit.
+        let earlier = pending.rows.get(&id).map(|row| row.as_ref().map(Row::from_bytes));
+        let durable = self.committer.overlay.row(&id).map_err(read_error);
         let durable = match durable {
-            // Whether it can be read is the question then.
-            Ok(Some(row)) if expect == Expect::Unreadable => row.in_full(&key).map(Some).map_err(unjudged),
+            // Checking whether a row is unreadable requires all of it.
+            Ok(Some(row)) if expect == Expect::Unreadable => row.load_full(&id).map(Some).map_err(read_error),
             durable => durable,
         };
-        let judged = durable.and_then(|row| self.swap(&key, row, expect, &write, now).map_err(StoreError::Corrupt));
-        let judged = match judged {
-            Ok((told, None)) => {
-                let _ = answer.send(Ok(told));
+        let evaluated =
+            durable.and_then(|row| self.evaluate_swap(&id, row, expect, &write, now).map_err(StoreError::Corrupt));
+        let evaluated = match evaluated {
+            Ok((reply, None)) => {
+                let _ = reply_to.send(Ok(reply));
                 return None;
             }
-            Ok(_) if is_claim && let Some(shortage) = self.room.shortage() => Err(StoreError::Closed(shortage.reason)),
-            // What is left of the journal is for the ends of what runs: they are not to wait for a merge.
-            Ok(_) if is_claim && self.ledger.is_behind() => return Some(Change { key, expect, write, answer }),
-            Ok(judged) => match earlier {
-                Some(row) => self.swap(&key, row, expect, &write, now).map_err(StoreError::Corrupt),
-                None => Ok(judged),
+            Ok(_) if is_claim && let Some(low_capacity) = self.space.low_capacity() => {
+                Err(StoreError::Suspended(low_capacity.reason))
+            }
+            // Reserve the remaining journal space for completing requests in flight.
+            Ok(_) if is_claim && self.committer.is_behind() => {
+                return Some(SwapRequest { id, expect, write, reply_to });
+            }
+            Ok(evaluated) => match earlier {
+                Some(row) => self.evaluate_swap(&id, row, expect, &write, now).map_err(StoreError::Corrupt),
+                None => Ok(evaluated),
             },
             Err(error) => Err(error),
         };
-        match judged {
-            Ok((told, after)) => {
-                if let Some(cell) = after {
-                    work.rows.put(key, row::encode(&key, &cell, &self.sealer));
+        match evaluated {
+            Ok((reply, after)) => {
+                if let Some(slot) = after {
+                    pending.rows.put(id, row::encode(&id, &slot, &self.encoder));
                 }
-                work.swaps.push((answer, told));
+                pending.swaps.push((reply_to, reply));
             }
-            Err(error) => drop(answer.send(Err(error))),
+            Err(error) => drop(reply_to.send(Err(error))),
         }
         None
     }
 
-    /// What becomes of a swap of the cell with that row, and what is in the cell then, if that changes.
-    fn swap(
+    /// Returns the result of a swap on `row`, and the new contents if they change.
+    fn evaluate_swap(
         &self,
-        key: &RecordKey,
+        id: &RecordId,
         row: Option<Row>,
         expect: Expect,
         write: &Write,
         now: StoreTime,
-    ) -> Result<(Told<Swapped>, Option<Cell>), DecodeError> {
-        let before = row.as_ref().map_or_else(|| Ok(Cell::default()), |row| row.cell(key, &self.sealer));
+    ) -> Result<(WriterReply<SwapResult>, Option<RecordSlot>), DecodeError> {
+        let before = row.as_ref().map_or_else(|| Ok(RecordSlot::default()), |row| row.to_slot(id, &self.encoder));
         let before = match before {
-            Err(_) if expect == Expect::Unreadable && matches!(write, Write::Clear) => {
-                return Ok((Told::Known(Swapped::Done), Some(Cell::default())));
+            Err(_) if expect == Expect::Unreadable && matches!(write, Write::Delete) => {
+                return Ok((WriterReply::Ready(SwapResult::Applied), Some(RecordSlot::default())));
             }
             before => before?,
         };
-        let reads = before.inside().is_some_and(|(found, _)| write.reads(found));
-        let (swapped, after) = before.after(expect, write, now);
-        let told = match (&swapped, row) {
-            (Swapped::Refused { occupant: Some(_) }, Some(Row::Long(_, place))) if reads => {
-                Told::Long(self.reading(*key, place, now))
+        let needs_response = before.entry().is_some_and(|(found, _)| write.needs_response(found));
+        let (swapped, after) = before.plan_swap(expect, write, now);
+        let reply = match (&swapped, row) {
+            (SwapResult::Conflict { current: Some(_) }, Some(Row::Large(_, location))) if needs_response => {
+                WriterReply::Deferred(self.deferred_read(*id, location, now))
             }
-            _ => Told::Known(swapped),
+            _ => WriterReply::Ready(swapped),
         };
-        Ok((told, after))
+        Ok((reply, after))
     }
 
-    fn reading(&self, key: RecordKey, place: Place, now: StoreTime) -> Reading {
-        Reading { key, place, sealer: self.sealer.clone(), now }
+    fn deferred_read(&self, id: RecordId, location: RowLocation, now: StoreTime) -> DeferredRead {
+        DeferredRead { id, location, encoder: self.encoder.clone(), now }
     }
 
-    fn agreement(&self, verdict: Verdict, settling: Duration) -> Agreement {
-        Agreement { verdict, settling, amnesia: None, shortage: self.room.shortage() }
+    fn status(&self, config: ConfigMatch, grace_period: Duration) -> StoreStatus {
+        StoreStatus { config, grace_period, data_loss: None, low_capacity: self.space.low_capacity() }
     }
 
-    /// Has a group written down, and answers when it is.
-    fn commit(&mut self, mut work: Work) {
-        let rows = mem::take(&mut work.rows);
-        if !self.ledger.write(rows, work.kept, self.clock.now()) {
-            let reason = self.failure.reason().unwrap_or("the database does not answer");
-            work.refuse(|| StoreError::InDoubt(reason.to_owned().into()));
+    /// Commits the staged changes, then sends the replies.
+    fn commit(&mut self, mut pending: PendingCommit) {
+        let rows = mem::take(&mut pending.rows);
+        if !self.committer.write(rows, pending.stored_config, self.clock.now()) {
+            let reason = self.failure.reason().unwrap_or("the merger thread has stopped");
+            pending.fail(|| StoreError::Indeterminate(reason.to_owned().into()));
             return;
         }
-        work.tell();
+        pending.acknowledge();
     }
 
-    /// What is done once in a while: the files and their disk are looked at.
-    fn look_around(&mut self) {
+    /// Refreshes the free space, checks that the files still exist and polls the merger.
+    fn run_maintenance(&mut self) {
         if self.failure.reason().is_none()
             && let Some(files) = &self.files
         {
-            self.room.look(files.path());
-            // Whoever opens what is there instead does not know our claims.
+            self.space.refresh(files.path());
+            // Another process could open a replacement file without these claims, so stop writing.
             let (database, journal) = (files.has_database(), files.has_journal());
             if !database {
                 self.failure.set("the file was removed or replaced while it was open".to_owned());
             } else if !journal {
-                // Everything that only the journal had is still here: the database can do without it.
-                self.guarded(|writer| {
-                    writer.ledger.close();
-                    writer.failure.set("its journal was removed or replaced while it was open".to_owned());
+                // The journaled rows are still in memory, so merge them before stopping.
+                self.run_guarded(|writer| {
+                    writer.committer.close();
+                    writer.failure.set("the journal was removed or replaced while it was open".to_owned());
                     Ok(())
                 });
             }
         }
-        self.guarded(|writer| {
-            writer.ledger.look();
+        self.run_guarded(|writer| {
+            writer.committer.poll_merges();
             Ok(())
         });
     }
 
-    /// Leaves one file that is complete, if it can still be written.
+    /// Merges all rows and deletes the journal, unless the store has failed.
     fn close(&mut self) {
         let mut is_complete = false;
-        self.guarded(|writer| {
-            is_complete = writer.failure.reason().is_none() && writer.ledger.close();
+        self.run_guarded(|writer| {
+            is_complete = writer.failure.reason().is_none() && writer.committer.close();
             Ok(())
         });
         if is_complete && let Some(files) = &self.files {
@@ -354,47 +364,47 @@ impl<B: StorageBackend> Writer<B> {
         }
     }
 
-    /// Runs a step. A step that fails or panics ends all writing: what is in memory may not be what is on disk.
-    /// Whoever waits in it for an answer is told, by the loss of its channel, that nobody knows.
-    fn guarded(&mut self, step: impl FnOnce(&mut Self) -> Result<(), CellError>) {
+    /// Runs `step`. An error or panic stops all writes, because memory and disk may now differ. Callers whose reply
+    /// channels are dropped get an indeterminate result.
+    fn run_guarded(&mut self, step: impl FnOnce(&mut Self) -> Result<(), AccessError>) {
         match catch_unwind(AssertUnwindSafe(|| step(self))) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => self.failure.set(error.to_string()),
-            Err(_) => self.failure.set("the store failed on the content of its files".to_owned()),
+            Err(_) => self.failure.set("the writer thread panicked; the store files may be corrupt".to_owned()),
         }
         if let Some(failure) = self.failure.reason()
-            && !self.is_reported
+            && !self.failure_logged
         {
-            self.is_reported = true;
+            self.failure_logged = true;
             let file = self.files.as_ref().map(|files| files.path().display().to_string()).unwrap_or_default();
             tracing::error!(
                 file,
-                "the store cannot be written any more, new operations are refused, kept answers are still replayed: \
-                 {failure}. Make room or replace the disk, then restart oncegate"
+                "the store cannot be written: {failure}. New keys are rejected, but stored responses are still \
+                 replayed. Free disk space or replace the disk, then restart oncegate"
             );
         }
     }
 }
 
-/// Roughly what a job adds to a group.
-fn weight(job: &Job) -> usize {
-    match &job.task {
-        Task::Swap(change) => change.write.record().map_or(0, |record| codec::payload_size(&record.state)),
-        Task::Read { .. } | Task::List { .. } | Task::Agree(_) | Task::Ping { .. } => 0,
+/// Estimates the bytes that a job adds to a batch.
+fn job_bytes(job: &Job) -> usize {
+    match &job.command {
+        Command::Swap(request) => request.write.record().map_or(0, |record| codec::payload_size(&record.state)),
+        Command::Read { .. } | Command::List { .. } | Command::CheckConfig(_) | Command::Ping { .. } => 0,
     }
 }
 
-fn refused(failure: &str) -> StoreError {
-    StoreError::Frozen(format!("the store's file cannot be written any more: {failure}"))
+fn read_only_error(failure: &str) -> StoreError {
+    StoreError::Frozen(format!("the store file cannot be written: {failure}"))
 }
 
-/// Before anything was written: nothing was applied. What cannot be read may be occupied, so nobody may take it for a new key.
-fn unjudged(error: CellError) -> StoreError {
+/// Converts a failed lookup. The record may exist, so the error must not allow the key to be treated as new.
+fn read_error(error: AccessError) -> StoreError {
     match error {
-        CellError::Unreadable(error) => StoreError::Corrupt(error),
-        CellError::Database(error) => {
-            tracing::debug!(%error, "the store's file cannot be read");
-            StoreError::Closed(Reason::Stale)
+        AccessError::Unreadable(error) => StoreError::Corrupt(error),
+        AccessError::Database(error) => {
+            tracing::debug!(%error, "cannot read the store file");
+            StoreError::Suspended(SuspendReason::ConfigStale)
         }
     }
 }

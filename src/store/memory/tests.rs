@@ -1,4 +1,4 @@
-//! What the contract suite cannot see: the sweep.
+//! Tests for the removal of expired records, which is not observable through the `Store` trait.
 
 use std::time::Duration;
 
@@ -9,57 +9,60 @@ fn at(millis: u64) -> StoreTime {
     StoreTime(Duration::from_millis(millis))
 }
 
-fn hold(retention: u64) -> Write {
-    Write::Hold(Record {
+fn claim_write(retention: u64) -> Write {
+    Write::Claim(Record {
         token: ClaimToken([1; 16]),
         fingerprint: Fingerprint([0; 32]),
         caller: CallerTag([0; 32]),
         lease: Duration::from_millis(10),
         retention: Duration::from_millis(retention),
-        began: WallMillis(0),
+        started_at: WallMillis(0),
         route: RouteName::from("r"),
         state: State::Claimed,
     })
 }
 
-fn key(number: u64) -> RecordKey {
-    let mut key = [0; 32];
-    key[24..].copy_from_slice(&number.to_be_bytes());
-    RecordKey(key)
+fn id(number: u64) -> RecordId {
+    let mut id = [0; 32];
+    id[24..].copy_from_slice(&number.to_be_bytes());
+    RecordId(id)
 }
 
 #[test]
-fn expired_cells_are_forgotten_faster_than_new_ones_come() {
+fn expired_records_are_removed_faster_than_added() {
     let mut shard = Shard::default();
     for number in 0..100 {
-        assert_eq!(shard.swap(&key(number), Expect::Absent, &hold(100), at(0)), Swapped::Done);
+        assert_eq!(shard.swap(&id(number), Expect::Absent, &claim_write(100), at(0)), SwapResult::Applied);
     }
     for number in 100..150 {
-        assert_eq!(shard.swap(&key(number), Expect::Absent, &hold(100), at(100)), Swapped::Done);
+        assert_eq!(shard.swap(&id(number), Expect::Absent, &claim_write(100), at(100)), SwapResult::Applied);
     }
-    assert_eq!(shard.cells.len(), 50);
-    assert_eq!(shard.ends.len(), 50);
+    assert_eq!(shard.slots.len(), 50);
+    assert_eq!(shard.expiries.len(), 50);
 }
 
 #[test]
-fn a_cell_has_one_end_however_often_it_is_written() {
+fn record_has_one_expiry_entry_after_rewrites() {
     let mut shard = Shard::default();
     let token = ClaimToken([1; 16]);
-    assert_eq!(shard.swap(&key(1), Expect::Absent, &hold(100), at(0)), Swapped::Done);
-    let Write::Hold(record) = hold(50) else { panic!("not a hold") };
-    assert_eq!(shard.swap(&key(1), Expect::HeldBy(token), &Write::Renew(record), at(5)), Swapped::Done);
-    assert_eq!(shard.ends.iter().collect::<Vec<_>>(), [&(at(55), key(1))]);
-    assert!(matches!(shard.swap(&key(1), Expect::Absent, &hold(100), at(6)), Swapped::Refused { occupant: Some(_) }));
-    assert_eq!(shard.ends.len(), 1);
-    assert_eq!(shard.swap(&key(1), Expect::HeldBy(token), &Write::Clear, at(7)), Swapped::Done);
-    assert!(shard.ends.is_empty() && shard.cells.is_empty());
+    assert_eq!(shard.swap(&id(1), Expect::Absent, &claim_write(100), at(0)), SwapResult::Applied);
+    let Write::Claim(record) = claim_write(50) else { panic!("expected a claim write") };
+    assert_eq!(shard.swap(&id(1), Expect::HeldBy(token), &Write::Renew(record), at(5)), SwapResult::Applied);
+    assert_eq!(shard.expiries.iter().collect::<Vec<_>>(), [&(at(55), id(1))]);
+    assert!(matches!(
+        shard.swap(&id(1), Expect::Absent, &claim_write(100), at(6)),
+        SwapResult::Conflict { current: Some(_) }
+    ));
+    assert_eq!(shard.expiries.len(), 1);
+    assert_eq!(shard.swap(&id(1), Expect::HeldBy(token), &Write::Delete, at(7)), SwapResult::Applied);
+    assert!(shard.expiries.is_empty() && shard.slots.is_empty());
 }
 
 #[test]
-fn looking_at_a_cell_that_is_not_there_leaves_nothing_behind() {
+fn refused_swap_leaves_no_entry() {
     let mut shard = Shard::default();
     let token = ClaimToken([1; 16]);
-    let refused = shard.swap(&key(1), Expect::HeldBy(token), &Write::Clear, at(0));
-    assert_eq!(refused, Swapped::Refused { occupant: None });
-    assert!(shard.ends.is_empty() && shard.cells.is_empty());
+    let refused = shard.swap(&id(1), Expect::HeldBy(token), &Write::Delete, at(0));
+    assert_eq!(refused, SwapResult::Conflict { current: None });
+    assert!(shard.expiries.is_empty() && shard.slots.is_empty());
 }

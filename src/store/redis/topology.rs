@@ -1,4 +1,10 @@
-//! Which link serves a cell, and how an operation gets there when it was sent to the wrong place.
+//! Routes each operation to the node that serves its key, following redirects and failovers.
+
+pub(super) mod cluster;
+pub(super) mod discovery;
+pub(super) mod sentinel;
+pub(super) mod slots;
+pub(super) mod target;
 
 use std::{
     future::poll_fn,
@@ -14,55 +20,59 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{
+use self::{
     cluster::{Cluster, Node},
-    connect::Access,
-    errors::{self, Kind},
-    fitness::Requirements,
-    lane::Elsewhere,
-    link::Link,
-    post::Ground,
     sentinel::Sentinels,
-    slots::{named, slot},
-    supervisor::Supervised,
-    target::{self, Target},
+    slots::{parse_redirect_address, slot},
+    target::Target,
+};
+use super::{
+    conn::{
+        connect::ConnectOptions,
+        errors::{self, TopologyKind},
+        node::NodeConnections,
+        routed::Redirect,
+        supervisor::SupervisedNode,
+    },
+    monitor::metadata_keys::Keyspace,
+    preflight::Requirements,
 };
 use crate::{
-    boxed::boxed,
+    runtime::boxed::boxed,
     store::{Location, OpenError, RedisEndpoint, Settings, StoreError},
 };
 
-/// A slot that is being moved, or is served by nobody for a moment, is asked for again after this time.
-const LATER: Duration = Duration::from_millis(20);
-/// So often it is sent on at once: more often only nodes that do not agree do that.
-const HOPS: u32 = 4;
+/// Delay before retrying a slot that is migrating or temporarily unserved.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Further redirects are delayed, since they indicate that the nodes' slot maps conflict.
+const MAX_IMMEDIATE_REDIRECTS: u32 = 4;
 
-/// One Redis, wherever it is at the moment, or many.
+/// A single primary (standalone or Sentinel) or a cluster.
 #[derive(Debug)]
 pub(super) enum Topology {
-    One(Kind, Supervised),
-    Many(Box<Cluster>),
+    Single(TopologyKind, SupervisedNode),
+    Cluster(Box<Cluster>),
 }
 
-/// Whether an operation may go to a Redis that has just refused another for want of a right.
+/// Whether an operation must wait for a pending preflight recheck of its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Trust {
-    /// Not before it was looked at again: a claim is won only where its outcome can be written down.
-    Needed,
-    /// At once: it executes nothing.
-    Needless,
+pub(super) enum Preflight {
+    /// For claims, which are safe only if the outcome can be written later.
+    Required,
+    /// For operations that do not start an execution.
+    NotRequired,
 }
 
-/// Where an operation is sent.
-enum Way {
-    /// To the primary of its slot.
+/// The node for an operation's next attempt.
+enum Destination {
+    /// The primary of the key's slot.
     Owner,
-    /// To this node, where the slot is being moved to.
+    /// The target of an `ASK` redirect.
     Asking(RedisEndpoint),
 }
 
 impl Topology {
-    /// Connects to what `settings` name, for each of `workers` besides, and makes first contact.
+    /// Starts connecting to the configured deployment and waits for the first attempt to finish.
     pub(super) async fn open(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Self, OpenError> {
         let requirements = |kind| Requirements {
             namespace: settings.namespace.clone(),
@@ -70,7 +80,7 @@ impl Topology {
             kind,
             wait_replicas: settings.wait_replicas,
         };
-        let access = |kind, username: &Option<String>, password: &Option<String>, database| Access {
+        let options = |kind, username: &Option<String>, password: &Option<String>, database| ConnectOptions {
             username: username.clone(),
             password: password.clone(),
             database,
@@ -80,177 +90,189 @@ impl Topology {
             kind,
             workers: Arc::clone(workers),
         };
-        let patience = settings.timeout;
+        let store_timeout = settings.timeout;
         match &settings.location {
             Location::Redis(address) => {
-                let access = access(Kind::Single, &address.username, &address.password, address.database);
+                let options = options(TopologyKind::Standalone, &address.username, &address.password, address.database);
                 let target = Target::Fixed(address.endpoint.clone());
-                Self::one(target, access, requirements(Kind::Single), patience).await
+                Self::open_single(target, options, requirements(TopologyKind::Standalone), store_timeout).await
             }
             Location::Sentinel(address) => {
-                let login = settings.sentinel_auth.clone().unwrap_or_default();
-                let asking = access(Kind::Sentinel, &login.username, &login.password, 0);
-                let sentinels = Sentinels::start(&address.sentinels, &address.master, asking, patience);
-                let login = &address.login;
-                let access = access(Kind::Sentinel, &login.username, &login.password, address.database);
+                let credentials = settings.sentinel_auth.clone().unwrap_or_default();
+                let sentinel_options = options(TopologyKind::Sentinel, &credentials.username, &credentials.password, 0);
+                let sentinels = Sentinels::start(&address.sentinels, &address.master, sentinel_options, store_timeout);
+                let credentials = &address.credentials;
+                let options =
+                    options(TopologyKind::Sentinel, &credentials.username, &credentials.password, address.database);
                 let target = Target::Sentinels(Arc::new(sentinels));
-                Self::one(target, access, requirements(Kind::Sentinel), patience).await
+                Self::open_single(target, options, requirements(TopologyKind::Sentinel), store_timeout).await
             }
             Location::Cluster(address) => {
-                let login = &address.login;
-                let access = access(Kind::Cluster, &login.username, &login.password, 0);
-                let opened = Cluster::open(&address.seeds, access, requirements(Kind::Cluster), patience).await;
-                opened.map(Box::new).map(Self::Many).map_err(OpenError::Unfit)
+                let credentials = &address.credentials;
+                let options = options(TopologyKind::Cluster, &credentials.username, &credentials.password, 0);
+                let opened =
+                    Cluster::open(&address.seeds, options, requirements(TopologyKind::Cluster), store_timeout).await;
+                opened.map(Box::new).map(Self::Cluster).map_err(OpenError::Unusable)
             }
-            Location::Memory | Location::File(_) => Err(OpenError::Unfit("this is no Redis".to_owned())),
+            Location::Memory | Location::File(_) => Err(OpenError::Unusable("store.url is not a Redis URL".to_owned())),
         }
     }
 
-    async fn one(
+    async fn open_single(
         target: Target,
-        access: Access,
+        options: ConnectOptions,
         requirements: Requirements,
-        patience: Duration,
+        store_timeout: Duration,
     ) -> Result<Self, OpenError> {
-        let (kind, place) = (access.kind, target.place());
-        let supervised = Supervised::start(target, access, requirements, patience);
-        match supervised.contacted().await {
-            Ok(()) => Ok(Self::One(kind, supervised)),
-            Err(text) => Err(OpenError::Unfit(format!("{place} cannot be used: {text}"))),
+        let (kind, description) = (options.kind, target.describe());
+        let supervised = SupervisedNode::start(target, options, requirements, store_timeout);
+        match supervised.wait_for_connect().await {
+            Ok(()) => Ok(Self::Single(kind, supervised)),
+            Err(text) => Err(OpenError::Unusable(format!("{description} cannot be used: {text}"))),
         }
     }
 
-    /// Runs `operation` where the cell called `name` is; finding that and the answer end by `deadline`.
+    /// Runs `operation` on the node that serves `redis_key`, following redirects until `deadline`.
     pub(super) async fn run<T, F>(
         &self,
-        name: &str,
-        trust: Trust,
+        redis_key: &str,
+        preflight: Preflight,
         deadline: Instant,
-        operation: impl Fn(Link) -> F,
+        operation: impl Fn(NodeConnections) -> F,
     ) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, StoreError>>,
     {
-        let mut way = Way::Owner;
+        let mut destination = Destination::Owner;
         let mut hops = 0;
         loop {
-            // What is rare is boxed: this future has room for all that is not, and is moved.
+            // Rare paths are boxed to keep this future small.
             let node = match self {
-                Self::One(..) => None,
-                Self::Many(cluster) => Some(boxed(|| next(cluster, name, &way, deadline)).await?),
+                Self::Single(..) => None,
+                Self::Cluster(cluster) => {
+                    Some(boxed(|| resolve_node(cluster, redis_key, &destination, deadline)).await?)
+                }
             };
             let (supervised, endpoint) = match (&node, self) {
                 (Some(node), _) => (&*node.supervised, Some(&node.endpoint)),
-                (None, Self::One(_, supervised)) => (supervised, None),
-                (None, Self::Many(_)) => return Err(StoreError::NotSent("no node of the cluster is known".into())),
+                (None, Self::Single(_, supervised)) => (supervised, None),
+                (None, Self::Cluster(_)) => return Err(StoreError::NotSent("no cluster node is known".into())),
             };
-            let link = match (supervised.up(), trust) {
-                (Some(link), _) => link,
-                (None, Trust::Needed) => {
-                    boxed(|| supervised.get_trusted(deadline)).await.inspect_err(|_| self.refresh())?
+            let conns = match (supervised.try_get(), preflight) {
+                (Some(conns), _) => conns,
+                (None, Preflight::Required) => {
+                    boxed(|| supervised.get_verified(deadline)).await.inspect_err(|_| self.refresh())?
                 }
-                (None, Trust::Needless) => boxed(|| supervised.get(deadline)).await.inspect_err(|_| self.refresh())?,
+                (None, Preflight::NotRequired) => {
+                    boxed(|| supervised.get(deadline)).await.inspect_err(|_| self.refresh())?
+                }
             };
-            let (link, note) = link.for_operation(matches!(way, Way::Asking(_)));
-            let Some(result) = by(deadline, pin!(operation(link))).await else {
+            let (conns, redirects) = conns.for_operation(matches!(destination, Destination::Asking(_)));
+            let Some(result) = with_deadline(deadline, pin!(operation(conns))).await else {
                 self.refresh();
-                return Err(StoreError::InDoubt("no answer within store.timeout".into()));
+                return Err(StoreError::Indeterminate("no reply within store.timeout".into()));
             };
             let Err(StoreError::Refused(text)) = result else { return result };
-            supervised.doubt(&text);
-            let Some(elsewhere) = note.take() else { return Err(StoreError::Refused(text)) };
-            way = match (self, self.follow(elsewhere.clone(), endpoint)) {
-                // At a fixed address nobody else takes over.
-                (Self::One(Kind::Single, _), _) | (_, None) => return Err(StoreError::Refused(text)),
-                (_, Some(way)) => way,
+            supervised.report_rejection(&text);
+            let Some(redirect) = redirects.take() else { return Err(StoreError::Refused(text)) };
+            destination = match (self, self.follow(redirect.clone(), endpoint)) {
+                // A standalone server has no other node to retry on.
+                (Self::Single(TopologyKind::Standalone, _), _) | (_, None) => return Err(StoreError::Refused(text)),
+                (_, Some(destination)) => destination,
             };
             hops += 1;
-            let at_once = hops <= HOPS && matches!(elsewhere, Elsewhere::Moved(..) | Elsewhere::Ask(_));
-            if Instant::now() + LATER >= deadline {
-                return Err(StoreError::Refused(errors::displaced(self.kind(), &elsewhere, &text)));
+            let immediate =
+                hops <= MAX_IMMEDIATE_REDIRECTS && matches!(redirect, Redirect::Moved(..) | Redirect::Ask(_));
+            if Instant::now() + RETRY_DELAY >= deadline {
+                return Err(StoreError::Refused(errors::redirect_timeout_message(self.kind(), &redirect, &text)));
             }
-            if !at_once {
-                boxed(|| sleep(LATER)).await;
+            if !immediate {
+                boxed(|| sleep(RETRY_DELAY)).await;
             }
         }
     }
 
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> TopologyKind {
         match self {
-            Self::One(kind, _) => *kind,
-            Self::Many(_) => Kind::Cluster,
+            Self::Single(kind, _) => *kind,
+            Self::Cluster(_) => TopologyKind::Cluster,
         }
     }
 
-    /// Where to go on from `endpoint`; `None`: nowhere.
-    fn follow(&self, elsewhere: Elsewhere, endpoint: Option<&RedisEndpoint>) -> Option<Way> {
-        match (self, elsewhere) {
-            (Self::One(..), Elsewhere::Demoted) => Some(Way::Owner),
-            (Self::One(..), Elsewhere::Moved(..) | Elsewhere::Ask(_) | Elsewhere::Later) => None,
-            (Self::Many(cluster), Elsewhere::Moved(slot, node)) => {
-                cluster.moved(slot, &named(endpoint?, &node)?);
-                Some(Way::Owner)
+    /// Returns the next destination after a redirect from `endpoint`, or `None` if it cannot be followed.
+    fn follow(&self, redirect: Redirect, endpoint: Option<&RedisEndpoint>) -> Option<Destination> {
+        match (self, redirect) {
+            (Self::Single(..), Redirect::Demoted) => Some(Destination::Owner),
+            (Self::Single(..), Redirect::Moved(..) | Redirect::Ask(_) | Redirect::TryAgain) => None,
+            (Self::Cluster(cluster), Redirect::Moved(slot, node)) => {
+                cluster.record_moved(slot, &parse_redirect_address(endpoint?, &node)?);
+                Some(Destination::Owner)
             }
-            (Self::Many(_), Elsewhere::Ask(node)) => Some(Way::Asking(named(endpoint?, &node)?)),
-            (Self::Many(cluster), Elsewhere::Later | Elsewhere::Demoted) => {
+            (Self::Cluster(_), Redirect::Ask(node)) => {
+                Some(Destination::Asking(parse_redirect_address(endpoint?, &node)?))
+            }
+            (Self::Cluster(cluster), Redirect::TryAgain | Redirect::Demoted) => {
                 cluster.refresh();
-                Some(Way::Owner)
+                Some(Destination::Owner)
             }
         }
     }
 
-    /// The primaries of a cluster, and whether every slot has one.
-    pub(super) fn parts(&self) -> (Vec<Node>, bool) {
+    /// Returns the cluster's primaries and whether they cover all slots. The list is empty outside a cluster.
+    pub(super) fn primaries(&self) -> (Vec<Node>, bool) {
         match self {
-            Self::One(..) => (Vec::new(), true),
-            Self::Many(cluster) => cluster.serving(),
+            Self::Single(..) => (Vec::new(), true),
+            Self::Cluster(cluster) => cluster.serving(),
         }
     }
 
-    /// What the Redis behind `link` serves.
-    pub(super) async fn ground(&self, link: &Link) -> Ground {
+    /// Returns the keys that the node serves.
+    pub(super) async fn keyspace(&self, conns: &NodeConnections) -> Keyspace {
         match self {
-            Self::One(..) => Ground::Whole,
-            Self::Many(_) => Ground::Slots(self.slots_of(link).await),
+            Self::Single(..) => Keyspace::All,
+            Self::Cluster(_) => Keyspace::Slots(self.slots_of(conns).await),
         }
     }
 
-    /// The slots that the node of a cluster behind `link` serves, in order.
-    pub(super) async fn slots_of(&self, link: &Link) -> Vec<u16> {
+    /// Returns the sorted slots of a cluster node.
+    pub(super) async fn slots_of(&self, conns: &NodeConnections) -> Vec<u16> {
         match self {
-            Self::One(..) => Vec::new(),
-            Self::Many(cluster) => cluster.slots_of(link.endpoint()).await,
+            Self::Single(..) => Vec::new(),
+            Self::Cluster(cluster) => cluster.slots_of(conns.endpoint()).await,
         }
     }
 
-    /// Something is not as it was thought to be.
+    /// Requests an immediate refresh of the cluster's slot map.
     pub(super) fn refresh(&self) {
         match self {
-            Self::One(..) => {}
-            Self::Many(cluster) => cluster.refresh(),
+            Self::Single(..) => {}
+            Self::Cluster(cluster) => cluster.refresh(),
         }
     }
 
-    /// The link to one of the Redis that have cells, in the order of their addresses, and whether it is the last; `None`
-    /// behind that.
-    pub(super) async fn nth(&self, place: u16, deadline: Instant) -> Result<Option<(Arc<Link>, bool)>, StoreError> {
-        match (self, place) {
-            (Self::One(_, supervised), 0) => Ok(Some((supervised.get(deadline).await?, true))),
-            (Self::One(..), _) => Ok(None),
-            (Self::Many(cluster), place) => {
+    /// Returns the primary at `index` in address order and whether it is the last, or `None` if out of range.
+    pub(super) async fn nth_primary(
+        &self,
+        index: u16,
+        deadline: Instant,
+    ) -> Result<Option<(Arc<NodeConnections>, bool)>, StoreError> {
+        match (self, index) {
+            (Self::Single(_, supervised), 0) => Ok(Some((supervised.get(deadline).await?, true))),
+            (Self::Single(..), _) => Ok(None),
+            (Self::Cluster(cluster), index) => {
                 let mut nodes = cluster.primaries()?;
-                nodes.sort_by_key(|node| target::place(&node.endpoint));
-                let Some(node) = nodes.get(usize::from(place)) else { return Ok(None) };
-                Ok(Some((node.supervised.get(deadline).await?, usize::from(place) + 1 == nodes.len())))
+                nodes.sort_by_key(|node| target::format_endpoint(&node.endpoint));
+                let Some(node) = nodes.get(usize::from(index)) else { return Ok(None) };
+                Ok(Some((node.supervised.get(deadline).await?, usize::from(index) + 1 == nodes.len())))
             }
         }
     }
 
-    /// Whether every cell can be claimed.
+    /// Checks that every primary is reachable and accepts writes.
     pub(super) async fn ping(&self, deadline: Instant) -> Result<(), StoreError> {
         match self {
-            Self::One(_, supervised) => ping(supervised, deadline).await,
-            Self::Many(cluster) => {
+            Self::Single(_, supervised) => ping(supervised, deadline).await,
+            Self::Cluster(cluster) => {
                 for node in cluster.primaries()? {
                     ping(&node.supervised, deadline).await?;
                 }
@@ -260,17 +282,21 @@ impl Topology {
     }
 }
 
-/// The node of a cluster that is next to be asked.
-async fn next(cluster: &Cluster, name: &str, way: &Way, deadline: Instant) -> Result<Node, StoreError> {
-    match way {
-        Way::Asking(endpoint) => Ok(cluster.node(endpoint)),
-        Way::Owner => cluster.owner(slot(name), deadline).await.inspect_err(|_| cluster.refresh()),
+async fn resolve_node(
+    cluster: &Cluster,
+    redis_key: &str,
+    destination: &Destination,
+    deadline: Instant,
+) -> Result<Node, StoreError> {
+    match destination {
+        Destination::Asking(endpoint) => Ok(cluster.node(endpoint)),
+        Destination::Owner => cluster.owner(slot(redis_key), deadline).await.inspect_err(|_| cluster.refresh()),
     }
 }
 
-/// What `operation` comes to by the deadline. A thread that was held up sees that the time is over before it has read an
-/// answer that came in time: that is looked for once more.
-pub(super) async fn by<T>(deadline: Instant, mut operation: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+/// Runs `operation` until `deadline`, then yields and polls it once more. On a stalled thread, the timer can fire
+/// before a reply that arrived in time has been read.
+pub(super) async fn with_deadline<T>(deadline: Instant, mut operation: Pin<&mut impl Future<Output = T>>) -> Option<T> {
     if let Ok(result) = timeout_at(deadline, operation.as_mut()).await {
         return Some(result);
     }
@@ -282,16 +308,16 @@ pub(super) async fn by<T>(deadline: Instant, mut operation: Pin<&mut impl Future
     .await
 }
 
-async fn ping(supervised: &Supervised, deadline: Instant) -> Result<(), StoreError> {
-    let link = supervised.get_trusted(deadline).await?;
-    if let Some(text) = link.shortage().or_else(|| link.refusal()) {
+async fn ping(supervised: &SupervisedNode, deadline: Instant) -> Result<(), StoreError> {
+    let conns = supervised.get_verified(deadline).await?;
+    if let Some(text) = conns.replica_error().or_else(|| conns.write_error()) {
         return Err(StoreError::Refused(text));
     }
-    let pinged = timeout_at(deadline, link.ping()).await;
-    let pinged = pinged.unwrap_or_else(|_| Err(StoreError::InDoubt("no answer within store.timeout".into())));
+    let pinged = timeout_at(deadline, conns.ping()).await;
+    let pinged = pinged.unwrap_or_else(|_| Err(StoreError::Indeterminate("no reply within store.timeout".into())));
     pinged.inspect_err(|error| {
         if let StoreError::Refused(text) = error {
-            supervised.doubt(text);
+            supervised.report_rejection(text);
         }
     })
 }

@@ -1,4 +1,4 @@
-//! The queue between the tasks that log and the thread that writes: bounded, never blocking the former.
+//! A bounded queue that passes log lines to the writer thread without blocking the caller.
 
 use std::{
     fmt,
@@ -11,11 +11,10 @@ use std::{
     time::Duration,
 };
 
-/// How many lines wait at most: several seconds of a busy gate, a few megabytes.
-const LINES: usize = 8192;
+/// The maximum number of queued lines: a few megabytes, or several seconds of heavy traffic.
+const CAPACITY: usize = 8192;
 
-/// How long the end of the process waits for the writer.
-const FLUSH: Duration = Duration::from_millis(250);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Sends lines to the writer. Clones share it.
 #[derive(Clone)]
@@ -26,17 +25,17 @@ pub(super) struct Queue {
 
 enum Item {
     Line(String),
-    /// Everything before it is written: say so.
+    /// Acknowledged once all earlier lines have been written.
     Flush(SyncSender<()>),
 }
 
 impl Queue {
-    /// Starts the thread; it hands each line, with its line feed, to `write`, and ends with the last clone.
+    /// Starts the writer thread, which passes each line to `write` and exits when the last clone is dropped.
     pub(super) fn start(write: impl FnMut(&[u8]) + Send + 'static) -> Self {
-        let (sender, receiver) = sync_channel(LINES);
+        let (sender, receiver) = sync_channel(CAPACITY);
         let dropped = Arc::new(AtomicU64::new(0));
         let counter = Arc::clone(&dropped);
-        // Without the thread the receiver is gone, and every line counts as dropped.
+        // If spawning fails, the receiver is dropped and all lines count as dropped.
         let _ = thread::Builder::new().name("log".to_owned()).spawn(move || run(&receiver, &counter, write));
         Self { sender, dropped }
     }
@@ -48,20 +47,20 @@ impl Queue {
         }
     }
 
-    /// Waits until what was queued is written, for at most [`FLUSH`].
+    /// Waits up to [`FLUSH_TIMEOUT`] for queued lines to be written.
     pub(super) fn flush(&self) {
         let (done, written) = sync_channel(1);
         let start = std::time::Instant::now();
-        // `send` would block for as long as the writer does; the queue is given the same time as the wait.
+        // Poll with `try_send`, because `send` would block indefinitely if the writer is stalled.
         let mut item = Item::Flush(done);
-        while let Err(std::sync::mpsc::TrySendError::Full(back)) = self.sender.try_send(item) {
-            if start.elapsed() > FLUSH {
+        while let Err(std::sync::mpsc::TrySendError::Full(unsent)) = self.sender.try_send(item) {
+            if start.elapsed() > FLUSH_TIMEOUT {
                 return;
             }
-            item = back;
+            item = unsent;
             thread::sleep(Duration::from_millis(5));
         }
-        let _ = written.recv_timeout(FLUSH.saturating_sub(start.elapsed()));
+        let _ = written.recv_timeout(FLUSH_TIMEOUT.saturating_sub(start.elapsed()));
     }
 }
 
@@ -75,7 +74,7 @@ fn run(receiver: &Receiver<Item>, dropped: &AtomicU64, mut write: impl FnMut(&[u
         }
         let lost = dropped.swap(0, Ordering::Relaxed);
         if lost > 0 {
-            // The event goes through the queue like any other; if that is full again, the count goes on.
+            // This warning uses the same queue. If it is dropped too, it is counted and triggers another warning.
             tracing::warn!(lost, "log lines were dropped: standard error is read too slowly");
         }
     }

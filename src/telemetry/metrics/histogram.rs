@@ -1,6 +1,6 @@
-//! A histogram of durations without a lock: that of the metrics library holds a mutex, and this is on every request.
+//! A lock-free duration histogram. The one in `prometheus-client` takes a mutex for each observation.
 //!
-//! A scrape that comes in the middle of an observation may miss it in one number and have it in another, by one.
+//! A concurrent scrape may include an observation in the count but not yet in the sum, or the reverse.
 
 use std::{
     fmt,
@@ -19,22 +19,22 @@ use prometheus_client::{
 /// Upper bounds in seconds.
 pub(super) type Bounds = &'static [f64];
 
-/// Whole exchanges: from what the gate alone takes to what an upstream may take.
-pub(super) const EXCHANGES: Bounds =
+/// Buckets for total request and upstream latency.
+pub(super) const REQUEST_BUCKETS: Bounds =
     &[0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
 
-/// The gate's own part, and the store's.
-pub(super) const OWN: Bounds =
+/// Buckets for proxy overhead and store latency.
+pub(super) const OVERHEAD_BUCKETS: Bounds =
     &[0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0];
 
-/// How long things took. Clones share their numbers.
+/// A histogram of durations. Clones share the same counters.
 #[derive(Clone, Debug)]
-pub struct Histogram(Arc<Numbers>);
+pub struct Histogram(Arc<Inner>);
 
 #[derive(Debug)]
-struct Numbers {
+struct Inner {
     bounds: Bounds,
-    /// One for each bound, and one for what is beyond the last.
+    /// One counter per bound, plus one for +Inf.
     buckets: Box<[AtomicU64]>,
     /// In nanoseconds: enough for 584 years.
     sum: AtomicU64,
@@ -43,15 +43,15 @@ struct Numbers {
 impl Histogram {
     pub(super) fn new(bounds: Bounds) -> Self {
         let buckets = std::iter::repeat_with(AtomicU64::default).take(bounds.len() + 1).collect();
-        Self(Arc::new(Numbers { bounds, buckets, sum: AtomicU64::new(0) }))
+        Self(Arc::new(Inner { bounds, buckets, sum: AtomicU64::new(0) }))
     }
 
-    /// One more that took so long.
-    pub fn observe(&self, took: Duration) {
-        let seconds = took.as_secs_f64();
+    /// Records one duration.
+    pub fn observe(&self, elapsed: Duration) {
+        let seconds = elapsed.as_secs_f64();
         let bucket = self.0.bounds.partition_point(|bound| *bound < seconds);
         self.0.buckets[bucket].fetch_add(1, Relaxed);
-        self.0.sum.fetch_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Relaxed);
+        self.0.sum.fetch_add(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX), Relaxed);
     }
 }
 
@@ -62,7 +62,7 @@ impl TypedMetric for Histogram {
 impl EncodeMetric for Histogram {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
         let counts: Vec<u64> = self.0.buckets.iter().map(|bucket| bucket.load(Relaxed)).collect();
-        // The library adds them up itself.
+        // The encoder makes the counts cumulative.
         let bounds = self.0.bounds.iter().copied().chain([f64::INFINITY]);
         let buckets: Vec<(f64, u64)> = bounds.zip(counts.iter().copied()).collect();
         let sum = Duration::from_nanos(self.0.sum.load(Relaxed)).as_secs_f64();

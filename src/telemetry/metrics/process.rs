@@ -1,13 +1,12 @@
-//! What the kernel knows of this process, under the names that all Prometheus clients give it. Linux only, as is
-//! what reads `/proc`; elsewhere these series are not there.
+//! The standard Prometheus `process_*` metrics, read from Linux's `/proc`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Resource, getrlimit};
 
-use super::sampled::Sample;
+use super::collector::Sample;
 
-/// A look at `/proc/self`. What cannot be read is left out.
+/// Returns the process metrics, omitting any that cannot be read.
 pub(super) fn samples() -> Vec<Sample> {
     let mut samples = Vec::new();
     let gauge = |name, help, value: u64| Sample::gauge(name, help, value as f64);
@@ -15,7 +14,7 @@ pub(super) fn samples() -> Vec<Sample> {
         samples.push(Sample::counter(
             "process_cpu_seconds",
             "Total user and system CPU time spent in seconds",
-            stat.ticks as f64 / ticks_a_second(),
+            stat.ticks as f64 / ticks_per_second(),
         ));
         samples.push(gauge("process_resident_memory_bytes", "Resident memory size in bytes", stat.resident));
         samples.push(gauge("process_virtual_memory_bytes", "Virtual memory size in bytes", stat.virtual_size));
@@ -23,26 +22,26 @@ pub(super) fn samples() -> Vec<Sample> {
             samples.push(Sample::gauge(
                 "process_start_time_seconds",
                 "Start time of the process since unix epoch in seconds",
-                boot + stat.started as f64 / ticks_a_second(),
+                boot + stat.started as f64 / ticks_per_second(),
             ));
         }
     }
     if let Ok(descriptors) = std::fs::read_dir("/proc/self/fd") {
-        // Without the one that reads the folder.
+        // Exclude the descriptor that `read_dir` itself opened.
         let open = descriptors.count().saturating_sub(1) as u64;
         samples.push(gauge("process_open_fds", "Number of open file descriptors", open));
     }
-    if let Some(most) = getrlimit(Resource::Nofile).current {
-        samples.push(gauge("process_max_fds", "Maximum number of open file descriptors", most));
+    if let Some(limit) = getrlimit(Resource::Nofile).current {
+        samples.push(gauge("process_max_fds", "Maximum number of open file descriptors", limit));
     }
     samples
 }
 
-fn ticks_a_second() -> f64 {
+fn ticks_per_second() -> f64 {
     rustix::param::clock_ticks_per_second() as f64
 }
 
-/// When the machine was started, in seconds since 1970, as `/proc/stat` tells it.
+/// Returns the system boot time in Unix seconds.
 fn boot_time() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/stat").ok()?;
     let boot: f64 = stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
@@ -50,12 +49,12 @@ fn boot_time() -> Option<f64> {
     (boot <= now).then_some(boot)
 }
 
-/// What is taken from `/proc/self/stat` (proc(5)).
+/// Selected fields of `/proc/self/stat` (see proc(5)).
 #[derive(Debug, PartialEq, Eq)]
 struct Stat {
     /// User and system time, in ticks.
     ticks: u64,
-    /// Since boot, in ticks.
+    /// The process start time, in ticks since boot.
     started: u64,
     /// In bytes.
     virtual_size: u64,
@@ -65,7 +64,7 @@ struct Stat {
 
 impl Stat {
     fn parse(text: &str) -> Option<Self> {
-        // The name of the program may hold anything; behind its last bracket come the fields from the third on.
+        // Field 2, the program name, can contain spaces and parentheses. Field 3 starts after the last `)`.
         let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
         let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
         Some(Self {

@@ -1,4 +1,4 @@
-//! The series of one route: made when a configuration is taken over, so that a request neither looks them up nor makes them.
+//! Per-route metrics. They are created when the configuration is loaded, so requests need no label lookups.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -7,140 +7,148 @@ use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use super::{
     Families, Labels,
     histogram::Histogram,
-    words::{Cause, CodeClass, Each, Outcome, Resolver, Words},
+    label_values::{CodeClass, LabelValue, Outcome, PerLabel, ResolvedBy, UnknownReasonLabel},
 };
-use crate::idempotency::Doubt;
+use crate::idempotency::UnknownReason;
 
-/// What is counted of one route. Clones of the configuration's generations share it.
+/// The metrics of one route, preserved across configuration reloads.
 #[derive(Debug)]
-pub struct RouteSeries {
-    requests: Each<Outcome, Counter>,
+pub struct RouteMetrics {
+    requests: PerLabel<Outcome, Counter>,
     prevented: Counter,
-    durations: Each<Outcome, Lazy>,
-    overheads: Each<Outcome, Lazy>,
-    upstream: Each<CodeClass, Lazy>,
+    durations: PerLabel<Outcome, LazyHistogram>,
+    overheads: PerLabel<Outcome, LazyHistogram>,
+    upstream: PerLabel<CodeClass, LazyHistogram>,
     executing: Gauge,
     waiting: Gauge,
-    unknown: Each<Cause, Counter>,
-    resolved: Each<Resolver, Counter>,
+    unknown: PerLabel<UnknownReasonLabel, Counter>,
+    resolved: PerLabel<ResolvedBy, Counter>,
     leases_lost: Counter,
     fence_rejections: Counter,
     recreated: Counter,
 }
 
-impl RouteSeries {
-    /// The series of `route`, all of them there with 0; but for histograms, which begin with what they first count.
+impl RouteMetrics {
+    /// Creates all counters and gauges at zero. Histograms are created on their first observation.
     pub(super) fn new(families: &Families, route: &str, mode: &'static str) -> Self {
-        let of_route = || labels(&[("route", route)]);
-        let with = |label: &'static str, word: &'static str| labels(&[("route", route), (label, word)]);
+        let route_labels = || labels(&[("route", route)]);
+        let with = |label: &'static str, value: &'static str| labels(&[("route", route), (label, value)]);
         Self {
-            requests: Each::new(|outcome: &Outcome| {
-                let of_request = labels(&[("route", route), ("mode", mode), ("outcome", outcome.word())]);
-                families.requests.get_or_create_owned(&of_request)
+            requests: PerLabel::new(|outcome: &Outcome| {
+                let request_labels = labels(&[("route", route), ("mode", mode), ("outcome", outcome.as_str())]);
+                families.requests.get_or_create_owned(&request_labels)
             }),
-            prevented: families.prevented.get_or_create_owned(&of_route()),
-            durations: Each::new(|outcome: &Outcome| Lazy::new(&families.durations, with("outcome", outcome.word()))),
-            overheads: Each::new(|outcome: &Outcome| Lazy::new(&families.overheads, with("outcome", outcome.word()))),
-            upstream: Each::new(|class: &CodeClass| Lazy::new(&families.upstream, with("code_class", class.word()))),
-            executing: families.executing.get_or_create_owned(&of_route()),
-            waiting: families.waiting.get_or_create_owned(&of_route()),
-            unknown: Each::new(|cause: &Cause| families.unknown.get_or_create_owned(&with("doubt", cause.word()))),
-            resolved: Each::new(|by: &Resolver| families.resolved.get_or_create_owned(&with("by", by.word()))),
-            leases_lost: families.leases_lost.get_or_create_owned(&of_route()),
-            fence_rejections: families.fence_rejections.get_or_create_owned(&of_route()),
-            recreated: families.recreated.get_or_create_owned(&of_route()),
+            prevented: families.prevented.get_or_create_owned(&route_labels()),
+            durations: PerLabel::new(|outcome: &Outcome| {
+                LazyHistogram::new(&families.durations, with("outcome", outcome.as_str()))
+            }),
+            overheads: PerLabel::new(|outcome: &Outcome| {
+                LazyHistogram::new(&families.overheads, with("outcome", outcome.as_str()))
+            }),
+            upstream: PerLabel::new(|class: &CodeClass| {
+                LazyHistogram::new(&families.upstream, with("code_class", class.as_str()))
+            }),
+            executing: families.executing.get_or_create_owned(&route_labels()),
+            waiting: families.waiting.get_or_create_owned(&route_labels()),
+            unknown: PerLabel::new(|reason: &UnknownReasonLabel| {
+                families.unknown.get_or_create_owned(&with("reason", reason.as_str()))
+            }),
+            resolved: PerLabel::new(|by: &ResolvedBy| families.resolved.get_or_create_owned(&with("by", by.as_str()))),
+            leases_lost: families.leases_lost.get_or_create_owned(&route_labels()),
+            fence_rejections: families.fence_rejections.get_or_create_owned(&route_labels()),
+            recreated: families.recreated.get_or_create_owned(&route_labels()),
         }
     }
 
-    /// A request has its answer, or will not get one. `own` is what of its time the gate itself took.
-    pub fn decided(&self, outcome: Outcome, own: Duration) {
+    /// Counts a request once its outcome is decided. `overhead` is the latency added by oncegate.
+    pub fn record_outcome(&self, outcome: Outcome, overhead: Duration) {
         self.requests.get(outcome).inc();
         if outcome.is_prevented_duplicate() {
             self.prevented.inc();
         }
-        self.overheads.get(outcome).observe(own);
+        self.overheads.get(outcome).observe(overhead);
     }
 
-    /// A request is over, with the last byte of its answer.
-    pub fn ended(&self, outcome: Outcome, whole: Duration) {
-        self.durations.get(outcome).observe(whole);
+    /// Records the time until the last response byte was sent.
+    pub fn record_duration(&self, outcome: Outcome, total: Duration) {
+        self.durations.get(outcome).observe(total);
     }
 
-    /// An exchange with the upstream took so long, and ended like this.
-    pub fn answered(&self, class: CodeClass, took: Duration) {
-        self.upstream.get(class).observe(took);
+    /// Records the duration of an upstream request.
+    pub fn record_upstream_duration(&self, class: CodeClass, elapsed: Duration) {
+        self.upstream.get(class).observe(elapsed);
     }
 
-    /// An execution runs, until the returned value is dropped.
+    /// Counts an execution as in flight until the guard is dropped.
     #[must_use]
-    pub fn executing(&self) -> Counted {
-        Counted::one_of(&self.executing)
+    pub fn track_execution(&self) -> GaugeGuard {
+        GaugeGuard::increment(&self.executing)
     }
 
-    /// A duplicate waits, until the returned value is dropped.
+    /// Counts a duplicate request as waiting until the guard is dropped.
     #[must_use]
-    pub fn waiting(&self) -> Counted {
-        Counted::one_of(&self.waiting)
+    pub fn track_waiter(&self) -> GaugeGuard {
+        GaugeGuard::increment(&self.waiting)
     }
 
-    /// An outcome is unknown.
-    pub fn doubted(&self, doubt: Doubt) {
-        self.unknown.get(doubt.into()).inc();
+    /// Counts an unknown outcome.
+    pub fn record_unknown(&self, reason: UnknownReason) {
+        self.unknown.get(reason.into()).inc();
     }
 
-    /// A doubt is over.
-    pub fn resolved(&self, by: Resolver) {
+    /// Counts the resolution of an unknown outcome.
+    pub fn record_resolved(&self, by: ResolvedBy) {
         self.resolved.get(by).inc();
     }
 
-    /// A claim lapsed, or was taken over, while its execution ran.
-    pub fn lease_lost(&self) {
+    /// Counts a lease that expired or was taken over during execution.
+    pub fn record_lease_lost(&self) {
         self.leases_lost.inc();
     }
 
-    /// An outcome found somebody else's record, and was not written over it.
-    pub fn fenced(&self) {
+    /// Counts an outcome write that was rejected because the record had a different fencing token.
+    pub fn record_fence_rejection(&self) {
         self.fence_rejections.inc();
     }
 
-    /// The store had forgotten a claim, which was written anew.
-    pub fn recreated(&self) {
+    /// Counts a record that was missing from the store and was written again.
+    pub fn record_recreation(&self) {
         self.recreated.inc();
     }
 }
 
-/// Counts one in a gauge until it is dropped.
+/// Increments a gauge on creation and decrements it on drop.
 #[derive(Debug)]
-pub struct Counted(Gauge);
+pub struct GaugeGuard(Gauge);
 
-impl Counted {
-    pub(super) fn one_of(gauge: &Gauge) -> Self {
+impl GaugeGuard {
+    pub(super) fn increment(gauge: &Gauge) -> Self {
         gauge.inc();
         Self(gauge.clone())
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
 }
 
-/// A histogram that is there once something was observed: a route has dozens, and most stay empty.
+/// A histogram that is registered on first use. Each route has dozens, and most stay empty.
 #[derive(Debug)]
-struct Lazy {
+struct LazyHistogram {
     family: super::HistogramFamily,
     labels: Labels,
-    made: OnceLock<Histogram>,
+    histogram: OnceLock<Histogram>,
 }
 
-impl Lazy {
+impl LazyHistogram {
     fn new(family: &super::HistogramFamily, labels: Labels) -> Self {
-        Self { family: family.clone(), labels, made: OnceLock::new() }
+        Self { family: family.clone(), labels, histogram: OnceLock::new() }
     }
 
-    fn observe(&self, took: Duration) {
-        self.made.get_or_init(|| self.family.get_or_create_owned(&self.labels)).observe(took);
+    fn observe(&self, elapsed: Duration) {
+        self.histogram.get_or_init(|| self.family.get_or_create_owned(&self.labels)).observe(elapsed);
     }
 }
 

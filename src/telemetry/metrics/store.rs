@@ -1,4 +1,4 @@
-//! The series of the store: how long each operation takes, how often and why it fails, and whether the store answers.
+//! Store metrics: operation latency, errors and availability.
 
 use std::time::Duration;
 
@@ -7,44 +7,44 @@ use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use super::{
     Families,
     histogram::Histogram,
+    label_values::{LabelValue, PerLabel, StoreErrorKind, StoreOp},
     route::labels,
-    words::{Each, StoreErrorKind, StoreOp, Words},
 };
 
-/// What is counted of the store.
+/// The metrics of one store backend.
 #[derive(Debug)]
-pub struct StoreSeries {
-    operations: Each<StoreOp, Histogram>,
-    errors: Each<StoreOp, Each<StoreErrorKind, Counter>>,
+pub struct StoreMetrics {
+    operations: PerLabel<StoreOp, Histogram>,
+    errors: PerLabel<StoreOp, PerLabel<StoreErrorKind, Counter>>,
     up: Gauge,
 }
 
-impl StoreSeries {
+impl StoreMetrics {
     pub(super) fn new(families: &Families, backend: &str) -> Self {
         Self {
-            operations: Each::new(|op: &StoreOp| {
-                families.operations.get_or_create_owned(&labels(&[("op", op.word()), ("backend", backend)]))
+            operations: PerLabel::new(|op: &StoreOp| {
+                families.operations.get_or_create_owned(&labels(&[("op", op.as_str()), ("backend", backend)]))
             }),
-            errors: Each::new(|op: &StoreOp| {
-                Each::new(|kind: &StoreErrorKind| {
-                    let of = labels(&[("op", op.word()), ("kind", kind.word()), ("backend", backend)]);
-                    families.store_errors.get_or_create_owned(&of)
+            errors: PerLabel::new(|op: &StoreOp| {
+                PerLabel::new(|kind: &StoreErrorKind| {
+                    let error_labels = labels(&[("op", op.as_str()), ("kind", kind.as_str()), ("backend", backend)]);
+                    families.store_errors.get_or_create_owned(&error_labels)
                 })
             }),
             up: families.store_up.get_or_create_owned(&labels(&[("backend", backend)])),
         }
     }
 
-    /// An operation took so long, and failed or not.
-    pub fn operated(&self, op: StoreOp, took: Duration, error: Option<StoreErrorKind>) {
-        self.operations.get(op).observe(took);
+    /// Records an operation's duration and its error, if any.
+    pub fn record_operation(&self, op: StoreOp, elapsed: Duration, error: Option<StoreErrorKind>) {
+        self.operations.get(op).observe(elapsed);
         if let Some(kind) = error {
             self.errors.get(op).get(kind).inc();
         }
     }
 
-    /// Whether the store answered when it was last asked for itself: once a second.
-    pub fn is_up(&self, up: bool) {
+    /// Records whether the store responded to the once-per-second check.
+    pub fn set_up(&self, up: bool) {
         self.up.set(i64::from(up));
     }
 }

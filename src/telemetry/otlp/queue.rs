@@ -1,7 +1,7 @@
-//! Ended spans wait here for the collector: so many and no more. Whoever ends a span never waits.
+//! A bounded queue of finished spans, exported in batches by a background task.
 //!
-//! One task exports them in batches, by size or by time. What does not fit, and what the collector does not take, is dropped
-//! and counted, and said once a minute at most.
+//! Ending a span never blocks. Spans are dropped and counted if the queue is full or the export fails, and a warning is
+//! logged at most once per minute.
 
 use std::{
     sync::{
@@ -22,71 +22,76 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use super::{courier::Failure, variable};
+use super::{env_var, exporter::LastError};
 
-/// How large batches are, and how long spans wait.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pace {
-    waiting: usize,
-    batch: usize,
+pub(super) struct BatchConfig {
+    queue_size: usize,
+    batch_size: usize,
     delay: Duration,
 }
 
-impl Pace {
-    /// As the environment says, else as OpenTelemetry says.
+impl BatchConfig {
+    /// Reads the `OTEL_BSP_*` variables, falling back to the OpenTelemetry defaults.
     pub(super) fn from_environment() -> Self {
         let number = |name: &str, default: usize| {
-            let given = variable(name).and_then(|value| value.parse::<usize>().ok());
+            let given = env_var(name).and_then(|value| value.parse::<usize>().ok());
             given.filter(|number| (1..=1 << 20).contains(number)).unwrap_or(default)
         };
-        let waiting = number("OTEL_BSP_MAX_QUEUE_SIZE", 2048);
+        let queue_size = number("OTEL_BSP_MAX_QUEUE_SIZE", 2048);
         let delay = number("OTEL_BSP_SCHEDULE_DELAY", 5000);
         Self {
-            waiting,
-            batch: number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512).min(waiting),
+            queue_size,
+            batch_size: number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512).min(queue_size),
             delay: Duration::from_millis(u64::try_from(delay).unwrap_or(u64::MAX)),
         }
     }
 }
 
-/// What became of spans.
+/// The numbers of exported and dropped spans.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     pub(super) exported: AtomicU64,
-    /// There was no room.
-    pub(super) overflown: AtomicU64,
-    /// The collector did not take them.
+    pub(super) queue_full: AtomicU64,
+    /// Spans in batches whose export failed.
     pub(super) undelivered: AtomicU64,
 }
 
 impl Counts {
     fn dropped(&self) -> u64 {
-        self.overflown.load(Relaxed).saturating_add(self.undelivered.load(Relaxed))
+        self.queue_full.load(Relaxed).saturating_add(self.undelivered.load(Relaxed))
     }
 }
 
-/// Asks the task to export what waits.
+/// A request to export all queued spans, acknowledged when done.
 pub(super) type Flush = oneshot::Sender<()>;
 
-/// The end of the queue where spans come in.
+/// The sending side of the queue.
 #[derive(Debug)]
 pub(super) struct Queue {
     spans: mpsc::Sender<SpanData>,
     counts: Arc<Counts>,
 }
 
-/// A queue, and the task that empties it. That ends once everything that could end a span is gone.
-pub(super) fn queue(
-    pace: Pace,
+/// Creates the queue and spawns the export task, which ends when the queue is dropped.
+pub(super) fn start(
+    config: BatchConfig,
     exporter: SpanExporter,
-    patience: Duration,
-    failure: Failure,
+    export_timeout: Duration,
+    last_error: LastError,
     counts: &Arc<Counts>,
 ) -> (Queue, mpsc::Sender<Flush>) {
-    let (spans, waiting) = mpsc::channel(pace.waiting);
+    let (spans, receiver) = mpsc::channel(config.queue_size);
     let (flush, flushes) = mpsc::channel(1);
-    let task = Task { exporter, patience, failure, counts: Arc::clone(counts), said: 0, next: Instant::now() };
-    tokio::spawn(task.run(pace, waiting, flushes));
+    let task = ExportTask {
+        exporter,
+        export_timeout,
+        last_error,
+        counts: Arc::clone(counts),
+        logged_drops: 0,
+        next_warning: Instant::now(),
+    };
+    tokio::spawn(task.run(config, receiver, flushes));
     (Queue { spans, counts: Arc::clone(counts) }, flush)
 }
 
@@ -95,7 +100,7 @@ impl SpanProcessor for Queue {
 
     fn on_end(&self, span: SpanData) {
         if span.span_context.is_sampled() && self.spans.try_send(span).is_err() {
-            self.counts.overflown.fetch_add(1, Relaxed);
+            self.counts.queue_full.fetch_add(1, Relaxed);
         }
     }
 
@@ -108,30 +113,35 @@ impl SpanProcessor for Queue {
     }
 }
 
-struct Task {
+struct ExportTask {
     exporter: SpanExporter,
-    patience: Duration,
-    failure: Failure,
+    export_timeout: Duration,
+    last_error: LastError,
     counts: Arc<Counts>,
-    /// How many drops the log knows of, and when it may hear of more.
-    said: u64,
-    next: Instant,
+    /// The drop count at the time of the last warning.
+    logged_drops: u64,
+    next_warning: Instant,
 }
 
-impl Task {
-    async fn run(mut self, pace: Pace, mut waiting: mpsc::Receiver<SpanData>, mut flushes: mpsc::Receiver<Flush>) {
-        let mut batch = Vec::with_capacity(pace.batch);
+impl ExportTask {
+    async fn run(
+        mut self,
+        config: BatchConfig,
+        mut receiver: mpsc::Receiver<SpanData>,
+        mut flushes: mpsc::Receiver<Flush>,
+    ) {
+        let mut batch = Vec::with_capacity(config.batch_size);
         let mut due = None;
         let mut may_flush = true;
         loop {
-            let room = pace.batch - batch.len();
+            let remaining = config.batch_size - batch.len();
             tokio::select! {
                 biased;
                 flush = flushes.recv(), if may_flush => {
                     may_flush = flush.is_some();
                     let Some(flush) = flush else { continue };
                     loop {
-                        while batch.len() < pace.batch && let Ok(span) = waiting.try_recv() {
+                        while batch.len() < config.batch_size && let Ok(span) = receiver.try_recv() {
                             batch.push(span);
                         }
                         if batch.is_empty() {
@@ -142,13 +152,13 @@ impl Task {
                     due = None;
                     let _ = flush.send(());
                 }
-                came = waiting.recv_many(&mut batch, room) => {
-                    due.get_or_insert_with(|| Instant::now() + pace.delay);
-                    if came == 0 || batch.len() == pace.batch {
+                received = receiver.recv_many(&mut batch, remaining) => {
+                    due.get_or_insert_with(|| Instant::now() + config.delay);
+                    if received == 0 || batch.len() == config.batch_size {
                         self.export(&mut batch).await;
                         due = None;
                     }
-                    if came == 0 {
+                    if received == 0 {
                         return;
                     }
                 }
@@ -166,30 +176,30 @@ impl Task {
         }
         let spans = std::mem::take(batch);
         let count = u64::try_from(spans.len()).unwrap_or(u64::MAX);
-        let why = match timeout(self.patience, self.exporter.export(spans)).await {
+        let error = match timeout(self.export_timeout, self.exporter.export(spans)).await {
             Ok(Ok(())) => {
                 self.counts.exported.fetch_add(count, Relaxed);
                 None
             }
-            Ok(Err(error)) => Some(self.failure.take().unwrap_or_else(|| error.to_string())),
-            Err(_) => Some(self.failure.take().unwrap_or_else(|| "no answer in time".to_owned())),
+            Ok(Err(error)) => Some(self.last_error.take().unwrap_or_else(|| error.to_string())),
+            Err(_) => Some(self.last_error.take().unwrap_or_else(|| "export timed out".to_owned())),
         };
-        if why.is_some() {
+        if error.is_some() {
             self.counts.undelivered.fetch_add(count, Relaxed);
         }
-        self.complain(why.as_deref());
+        self.warn_if_dropped(error.as_deref());
     }
 
-    fn complain(&mut self, why: Option<&str>) {
+    fn warn_if_dropped(&mut self, error: Option<&str>) {
         const MINUTE: Duration = Duration::from_secs(60);
         let (dropped, now) = (self.counts.dropped(), Instant::now());
-        if dropped > self.said && now >= self.next {
+        if dropped > self.logged_drops && now >= self.next_warning {
             tracing::warn!(
-                spans = dropped - self.said,
-                why = why.unwrap_or("more came than could be sent (OTEL_BSP_MAX_QUEUE_SIZE)"),
-                "traces are lost; requests are not (said once a minute)"
+                spans = dropped - self.logged_drops,
+                error = error.unwrap_or("export queue is full (see OTEL_BSP_MAX_QUEUE_SIZE)"),
+                "trace spans were dropped; requests are unaffected (logged at most once per minute)"
             );
-            (self.said, self.next) = (dropped, now + MINUTE);
+            (self.logged_drops, self.next_warning) = (dropped, now + MINUTE);
         }
     }
 }

@@ -1,13 +1,14 @@
-//! The spans of one request: what they are called, what they say, and what hangs on what.
+//! The spans of a protected request and their attributes.
 //!
 //! ```text
-//! SERVER "POST create-payment"   from the head of the request to the last byte of the answer
-//! ├─ INTERNAL "claim"            the store's word on the key, and the wait for it
-//! ├─ CLIENT "POST"               the exchange; the upstream's own spans hang on this one
-//! └─ INTERNAL "settle"           the outcome put on record; may end after the answer, where no client waits for it
+//! SERVER "POST create-payment"   from the request headers to the last response byte
+//! ├─ INTERNAL "claim"            claiming the key, including any wait
+//! ├─ CLIENT "POST"               the upstream request; parent of the upstream's own spans
+//! └─ INTERNAL "settle"           storing the outcome; can outlive the server span
 //! ```
-//! Attributes are those of the stable HTTP conventions, as far as they tell nothing of a caller: no key, credential,
-//! query, path (the route's template stands for it) or address of a client; and some of our own, `oncegate.*`.
+//!
+//! Attributes follow the stable HTTP semantic conventions, plus `oncegate.*`. They omit data that could identify a
+//! caller: keys, credentials, client addresses, queries and paths (the route template is used instead).
 
 use std::time::SystemTime;
 
@@ -19,96 +20,96 @@ use opentelemetry::{
 use opentelemetry_sdk::trace::{SdkTracer, Span};
 use tokio::time::Instant;
 
-use super::{Arrival, Ending};
-use crate::telemetry::trace::{TraceContext, TraceId};
+use super::{RequestInfo, ResponseInfo};
+use crate::telemetry::trace_context::{TraceContext, TraceId};
 
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 
-/// The span of a request that is served; nothing where traces are not exported.
+/// The server span of a request. A no-op if tracing is disabled.
 #[derive(Debug, Default)]
-pub struct Serving(Option<Box<Served>>);
+pub struct RequestSpan(Option<Box<RequestSpanInner>>);
 
 #[derive(Debug)]
-struct Served {
+struct RequestSpanInner {
     span: Span,
-    trail: Hook,
+    as_parent: SpanParentInner,
 }
 
-/// Where the parts of a request hang their spans; outlives the request. Nothing where traces are not exported.
+/// A handle for creating child spans, which can outlive the request. A no-op if tracing is disabled.
 #[derive(Clone, Debug, Default)]
-pub struct Trail(Option<Box<Hook>>);
+pub struct SpanParent(Option<Box<SpanParentInner>>);
 
 #[derive(Clone, Debug)]
-struct Hook {
+struct SpanParentInner {
     tracer: SdkTracer,
     span: SpanContext,
-    /// Whether the client's `traceparent` is continued, and with it its `tracestate`.
-    continues: bool,
+    /// Whether the span continues the client's trace, in which case `tracestate` is forwarded.
+    continues_trace: bool,
 }
 
-/// The span of an exchange with the upstream; ends when it is dropped. Nothing where traces are not exported.
+/// The client span of an upstream request, ended on drop. A no-op if tracing is disabled.
 #[derive(Debug, Default)]
-pub struct Calling(Option<Box<Called>>);
+pub struct UpstreamSpan(Option<Box<UpstreamSpanInner>>);
 
 #[derive(Debug)]
-struct Called {
+struct UpstreamSpanInner {
     span: Span,
-    continues: bool,
+    continues_trace: bool,
 }
 
-impl Serving {
-    pub(super) fn of(tracer: &SdkTracer, arrival: &Arrival<'_>) -> Self {
-        let parent = arrival.parent.as_ref().map(context_of);
-        let continues = parent.is_some();
+impl RequestSpan {
+    pub(super) fn start(tracer: &SdkTracer, request: &RequestInfo<'_>) -> Self {
+        let parent = request.parent.as_ref().map(to_span_context);
+        let continues_trace = parent.is_some();
         let context = parent.map_or_else(Context::new, |parent| Context::new().with_remote_span_context(parent));
-        let method = method_of(arrival.method);
+        let method = method_attribute(request.method);
         let mut attributes = vec![
             KeyValue::new("http.request.method", method),
-            KeyValue::new("url.scheme", if arrival.encrypted { "https" } else { "http" }),
-            KeyValue::new("network.protocol.version", version_of(arrival.version)),
-            KeyValue::new("oncegate.route", arrival.route.to_owned()),
+            KeyValue::new("url.scheme", if request.is_tls { "https" } else { "http" }),
+            KeyValue::new("network.protocol.version", version_attribute(request.version)),
+            KeyValue::new("oncegate.route", request.route.to_owned()),
         ];
-        if let Some(template) = arrival.template {
+        if let Some(template) = request.template {
             attributes.push(KeyValue::new("http.route", template.to_owned()));
         }
         let builder = tracer
-            .span_builder(format!("{} {}", named(method), arrival.route))
+            .span_builder(format!("{} {}", method_span_name(method), request.route))
             .with_kind(SpanKind::Server)
-            .with_start_time(since(arrival.began))
+            .with_start_time(to_system_time(request.started))
             .with_attributes(attributes);
         let span = tracer.build_with_context(builder, &context);
-        let trail = Hook { tracer: tracer.clone(), span: span.span_context().clone(), continues };
-        Self(Some(Box::new(Served { span, trail })))
+        let as_parent = SpanParentInner { tracer: tracer.clone(), span: span.span_context().clone(), continues_trace };
+        Self(Some(Box::new(RequestSpanInner { span, as_parent })))
     }
 
-    /// The trace that it belongs to.
+    /// Returns the trace ID, if tracing is enabled.
     #[must_use]
-    pub fn trace(&self) -> Option<TraceId> {
-        self.0.as_ref().map(|served| TraceId(served.trail.span.trace_id().to_bytes()))
+    pub fn trace_id(&self) -> Option<TraceId> {
+        self.0.as_ref().map(|inner| TraceId(inner.as_parent.span.trace_id().to_bytes()))
     }
 
-    /// Where its parts hang their spans.
+    /// Returns a handle for creating child spans.
     #[must_use]
-    pub fn trail(&self) -> Trail {
-        Trail(self.0.as_ref().map(|served| Box::new(served.trail.clone())))
+    pub fn as_parent(&self) -> SpanParent {
+        SpanParent(self.0.as_ref().map(|inner| Box::new(inner.as_parent.clone())))
     }
 
-    /// It is answered with what the request of `origin` was answered with.
-    pub fn links_to(&mut self, origin: &TraceContext) {
-        if let Some(served) = &mut self.0 {
-            served.span.add_link(context_of(origin), Vec::new());
+    /// Links a replay's span to the span of the original request.
+    pub fn link_to(&mut self, origin: &TraceContext) {
+        if let Some(inner) = &mut self.0 {
+            inner.span.add_link(to_span_context(origin), Vec::new());
         }
     }
 
-    /// Its answer is out, or its client has left.
-    pub fn end(&mut self, ending: impl FnOnce() -> Ending) {
-        let Some(mut served) = self.0.take() else { return };
-        if !served.span.is_recording() {
+    /// Ends the span after the response has been sent or the client has disconnected.
+    pub fn end(&mut self, response_info: impl FnOnce() -> ResponseInfo) {
+        let Some(mut inner) = self.0.take() else { return };
+        if !inner.span.is_recording() {
             return;
         }
-        let Ending { status, outcome, problem, cell } = ending();
-        let span = &mut served.span;
+        let ResponseInfo { status, outcome, problem, record_id } = response_info();
+        let span = &mut inner.span;
         if let Some(status) = status {
             span.set_attribute(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
             if status.is_server_error() {
@@ -116,98 +117,100 @@ impl Serving {
                 span.set_status(Status::error(""));
             }
         }
-        let words = [("oncegate.outcome", outcome), ("oncegate.problem", problem)];
-        for (name, word) in words.into_iter().filter_map(|(name, word)| Some((name, word?))) {
-            span.set_attribute(KeyValue::new(name, word));
+        let attributes = [("oncegate.outcome", outcome), ("oncegate.problem", problem)];
+        for (name, value) in attributes.into_iter().filter_map(|(name, value)| Some((name, value?))) {
+            span.set_attribute(KeyValue::new(name, value));
         }
-        if let Some(cell) = cell {
-            span.set_attribute(KeyValue::new("oncegate.cell", cell.to_string()));
+        if let Some(record_id) = record_id {
+            span.set_attribute(KeyValue::new("oncegate.record_id", record_id.to_string()));
         }
         span.end();
     }
 }
 
-impl Trail {
-    /// A part that began at `began`, ends now, and ended with this word.
-    pub fn step(&self, name: &'static str, began: Instant, word: &'static str) {
-        let Some(hook) = self.0.as_ref().filter(|hook| hook.span.is_sampled()) else { return };
-        let attributes = vec![KeyValue::new(format!("oncegate.{name}"), word)];
-        hook.start(name.to_owned(), SpanKind::Internal, since(began), attributes).end();
+impl SpanParent {
+    /// Records a child span from `started` until now, with attribute `oncegate.<name>` set to `value`.
+    pub fn record_step(&self, name: &'static str, started: Instant, value: &'static str) {
+        let Some(inner) = self.0.as_ref().filter(|inner| inner.span.is_sampled()) else { return };
+        let attributes = vec![KeyValue::new(format!("oncegate.{name}"), value)];
+        inner.start(name.to_owned(), SpanKind::Internal, to_system_time(started), attributes).end();
     }
 
-    /// An exchange with the upstream begins, which is at this address.
+    /// Starts the span for an upstream request. `upstream` returns its host and port.
     #[must_use]
-    pub fn call(&self, method: &Method, upstream: impl FnOnce() -> (String, Option<u16>)) -> Calling {
-        let Some(hook) = &self.0 else { return Calling(None) };
-        let method = method_of(method);
+    pub fn start_upstream(&self, method: &Method, upstream: impl FnOnce() -> (String, Option<u16>)) -> UpstreamSpan {
+        let Some(inner) = &self.0 else { return UpstreamSpan(None) };
+        let method = method_attribute(method);
         let (address, port) = upstream();
         let mut attributes =
             vec![KeyValue::new("http.request.method", method), KeyValue::new("server.address", address)];
         attributes.extend(port.map(|port| KeyValue::new("server.port", i64::from(port))));
-        let span = hook.start(named(method).to_owned(), SpanKind::Client, SystemTime::now(), attributes);
-        Calling(Some(Box::new(Called { span, continues: hook.continues })))
+        let span = inner.start(method_span_name(method).to_owned(), SpanKind::Client, SystemTime::now(), attributes);
+        UpstreamSpan(Some(Box::new(UpstreamSpanInner { span, continues_trace: inner.continues_trace })))
     }
 
-    /// What a later replay of this request's answer links to; `None` where nobody will find it.
+    /// Returns the context that later replays link to, or `None` if the span is not sampled.
     #[must_use]
-    pub fn origin(&self) -> Option<TraceContext> {
-        let hook = self.0.as_ref().filter(|hook| hook.span.is_sampled())?;
-        Some(told(&hook.span))
+    pub fn link_context(&self) -> Option<TraceContext> {
+        let inner = self.0.as_ref().filter(|inner| inner.span.is_sampled())?;
+        Some(to_trace_context(&inner.span))
     }
 }
 
-impl Hook {
+impl SpanParentInner {
     fn start(&self, name: String, kind: SpanKind, at: SystemTime, attributes: Vec<KeyValue>) -> Span {
         let builder = self.tracer.span_builder(name).with_kind(kind).with_start_time(at).with_attributes(attributes);
         self.tracer.build_with_context(builder, &Context::new().with_remote_span_context(self.span.clone()))
     }
 }
 
-impl Calling {
-    /// Tells the upstream that it works under this span. A `tracestate` goes with the `traceparent` that it came with
-    /// (W3C Trace Context §3.3).
-    pub fn mark(&self, headers: &mut HeaderMap) {
-        let Some(called) = &self.0 else { return };
-        let Ok(traceparent) = HeaderValue::from_str(&told(called.span.span_context()).to_string()) else { return };
-        if !called.continues && headers.contains_key(TRACESTATE) {
-            // Anew, since removing one disturbs the order of what stays.
-            let mut kept = HeaderMap::with_capacity(headers.keys_len());
+impl UpstreamSpan {
+    /// Sets `traceparent` to this span. Removes `tracestate` unless the client's trace is continued (W3C Trace Context
+    /// §3.3).
+    pub fn inject_headers(&self, headers: &mut HeaderMap) {
+        let Some(inner) = &self.0 else { return };
+        let Ok(traceparent) = HeaderValue::from_str(&to_trace_context(inner.span.span_context()).to_string()) else {
+            return;
+        };
+        if !inner.continues_trace && headers.contains_key(TRACESTATE) {
+            // Rebuild the map, because `HeaderMap::remove` reorders the remaining headers.
+            let mut filtered = HeaderMap::with_capacity(headers.keys_len());
             for (name, value) in headers.iter().filter(|(name, _)| *name != TRACESTATE) {
-                let _ = kept.try_append(name.clone(), value.clone());
+                let _ = filtered.try_append(name.clone(), value.clone());
             }
-            *headers = kept;
+            *headers = filtered;
         }
-        // The one field that there was no room for is not worth a request.
+        // If the header map is full, send the request without `traceparent` instead of failing it.
         let _ = headers.try_insert(TRACEPARENT, traceparent);
     }
 
-    /// The upstream has answered.
-    pub fn answered(&mut self, status: StatusCode) {
-        let Some(called) = &mut self.0 else { return };
-        called.span.set_attribute(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
+    /// Ends the span with the upstream's status. 4xx and 5xx are marked as errors.
+    pub fn end_with_status(&mut self, status: StatusCode) {
+        let Some(inner) = &mut self.0 else { return };
+        inner.span.set_attribute(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
         if status.is_client_error() || status.is_server_error() {
-            called.span.set_attribute(KeyValue::new("error.type", status.as_str().to_owned()));
-            called.span.set_status(Status::error(""));
+            inner.span.set_attribute(KeyValue::new("error.type", status.as_str().to_owned()));
+            inner.span.set_status(Status::error(""));
         }
-        called.span.end();
+        inner.span.end();
     }
 
-    /// There is no answer, or not all of it, and this is why.
-    pub fn failed(&mut self, why: &'static str) {
-        let Some(called) = &mut self.0 else { return };
-        called.span.set_attribute(KeyValue::new("error.type", why));
-        called.span.set_status(Status::error(""));
-        called.span.end();
+    /// Ends the span after a missing or incomplete response.
+    pub fn end_with_error(&mut self, error_type: &'static str) {
+        let Some(inner) = &mut self.0 else { return };
+        inner.span.set_attribute(KeyValue::new("error.type", error_type));
+        inner.span.set_status(Status::error(""));
+        inner.span.end();
     }
 }
 
-fn context_of(context: &TraceContext) -> SpanContext {
+fn to_span_context(context: &TraceContext) -> SpanContext {
     let flags = if context.sampled { TraceFlags::SAMPLED } else { TraceFlags::default() };
     let (trace, span) = (OtelTraceId::from_bytes(context.trace.0), SpanId::from_bytes(context.parent));
     SpanContext::new(trace, span, flags, true, TraceState::default())
 }
 
-fn told(span: &SpanContext) -> TraceContext {
+fn to_trace_context(span: &SpanContext) -> TraceContext {
     TraceContext {
         trace: TraceId(span.trace_id().to_bytes()),
         parent: span.span_id().to_bytes(),
@@ -215,24 +218,22 @@ fn told(span: &SpanContext) -> TraceContext {
     }
 }
 
-/// The wall clock at `instant`.
-fn since(instant: Instant) -> SystemTime {
+fn to_system_time(instant: Instant) -> SystemTime {
     let now = SystemTime::now();
     now.checked_sub(instant.elapsed()).unwrap_or(now)
 }
 
-/// A method as an attribute: one that nobody has registered may say anything (HTTP semantic conventions).
-fn method_of(method: &Method) -> &'static str {
+/// Maps nonstandard methods to `_OTHER`, as the HTTP semantic conventions require to bound cardinality.
+fn method_attribute(method: &Method) -> &'static str {
     const KNOWN: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
     KNOWN.into_iter().find(|known| *known == method.as_str()).unwrap_or("_OTHER")
 }
 
-/// A method in the name of a span.
-fn named(method: &'static str) -> &'static str {
+fn method_span_name(method: &'static str) -> &'static str {
     if method == "_OTHER" { "HTTP" } else { method }
 }
 
-fn version_of(version: Version) -> &'static str {
+fn version_attribute(version: Version) -> &'static str {
     match version {
         Version::HTTP_2 => "2",
         Version::HTTP_10 => "1.0",

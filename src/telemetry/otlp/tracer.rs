@@ -1,7 +1,6 @@
-//! Starts the export as the settings and the environment say, and stops it.
+//! Sets up trace export from the configuration and the `OTEL_*` environment variables.
 //!
-//! The variables are OpenTelemetry's (`OTEL_*`); the crates read most of them themselves. One that makes no sense is
-//! said and left aside: a gate does not stand still for want of traces.
+//! Invalid values are logged and ignored, so that a tracing mistake never prevents the proxy from starting.
 
 use std::{
     fmt,
@@ -21,139 +20,144 @@ use tokio::{
 };
 
 use super::{
-    Arrival, Serving, Settings,
-    courier::Courier,
-    endpoint_variable, is_disabled,
-    queue::{self, Counts, Flush, Pace},
-    variable,
+    RequestInfo, RequestSpan, Settings, endpoint_variable, env_var,
+    exporter::ExportClient,
+    is_disabled,
+    queue::{self, BatchConfig, Counts, Flush},
 };
 use crate::telemetry::metrics::Sample;
 
-/// Makes spans and exports them, if they go anywhere. Cheap to clone; when the last one is gone, what waits is exported.
+/// Creates and exports spans. Cheap to clone. Dropping the last clone exports the remaining spans.
 #[derive(Clone, Default)]
-pub struct Tracer(Option<Arc<Running>>);
+pub struct Tracer(Option<Arc<Inner>>);
 
-struct Running {
+struct Inner {
     tracer: SdkTracer,
     flush: mpsc::Sender<Flush>,
     counts: Arc<Counts>,
 }
 
 impl Tracer {
-    /// Starts the export, where `settings` or the environment say where to. It goes on counting where `before` stopped.
-    /// What happened is logged.
+    /// Starts exporting if an endpoint is configured, and logs the result. Span counters carry over from `previous`.
     ///
     /// # Panics
-    /// Outside a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     #[must_use]
-    pub fn start(settings: &Settings, before: &Self) -> Self {
-        let counts = before.0.as_ref().map(|running| Arc::clone(&running.counts)).unwrap_or_default();
+    pub fn start(settings: &Settings, previous: &Self) -> Self {
+        let counts = previous.0.as_ref().map(|inner| Arc::clone(&inner.counts)).unwrap_or_default();
         let base = settings.endpoint.as_deref().filter(|_| !is_disabled());
-        let (endpoint, from) = match (endpoint_variable(), base) {
+        let (endpoint, source) = match (endpoint_variable(), base) {
             (None, None) => return Self(None),
             (Some(name), _) => (
-                variable(name).map(|value| if name == super::ENDPOINTS[0] { value } else { traces_below(&value) }),
+                env_var(name).map(|value| if name == super::ENDPOINT_VARS[0] { value } else { traces_url(&value) }),
                 name,
             ),
-            (None, Some(base)) => (Some(traces_below(base)), "telemetry.otlp_endpoint"),
+            (None, Some(base)) => (Some(traces_url(base)), "telemetry.otlp_endpoint"),
         };
         let endpoint = endpoint.unwrap_or_default();
-        match Self::run(&endpoint, &counts) {
+        match Self::try_start(&endpoint, &counts) {
             Ok(tracer) => {
-                // Not the whole of it: a path may be a secret.
+                // Log only the host, because the URL path may contain a secret.
                 let host = endpoint.parse::<http::Uri>().ok().and_then(|uri| uri.authority().map(ToString::to_string));
-                tracing::info!(host, from, "traces are exported");
+                tracing::info!(host, source, "trace export enabled");
                 tracer
             }
-            Err(why) => {
-                tracing::error!(from, why, "traces are not exported");
+            Err(error) => {
+                tracing::error!(source, error, "trace export disabled: invalid settings");
                 Self(None)
             }
         }
     }
 
-    fn run(endpoint: &str, counts: &Arc<Counts>) -> Result<Self, String> {
+    fn try_start(endpoint: &str, counts: &Arc<Counts>) -> Result<Self, String> {
         let uri = endpoint.parse::<http::Uri>().ok();
-        let encrypted = match uri.as_ref().and_then(http::Uri::scheme_str) {
+        let use_tls = match uri.as_ref().and_then(http::Uri::scheme_str) {
             Some("http") => false,
             Some("https") => true,
-            Some(_) | None => return Err("the endpoint is no URL of http or https".to_owned()),
+            Some(_) | None => return Err("the endpoint must be an http or https URL".to_owned()),
         };
         if uri.as_ref().and_then(http::Uri::authority).is_some_and(|authority| authority.as_str().contains('@')) {
-            return Err("the endpoint has a user or password: OTEL_EXPORTER_OTLP_HEADERS is for credentials".to_owned());
+            return Err("the endpoint must not contain credentials: use OTEL_EXPORTER_OTLP_HEADERS".to_owned());
         }
-        let either = |name: &str| {
-            variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
-                .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
+        let exporter_var = |name: &str| {
+            env_var(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
+                .or_else(|| env_var(&format!("OTEL_EXPORTER_OTLP_{name}")))
         };
-        if let Some(protocol) = either("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
-            tracing::warn!(protocol, "OTEL_EXPORTER_OTLP_PROTOCOL: traces are exported by http/protobuf only");
+        if let Some(protocol) = exporter_var("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
+            tracing::warn!(protocol, "ignoring OTEL_EXPORTER_OTLP_PROTOCOL: only http/protobuf is supported");
         }
-        if let Some(compression) = either("COMPRESSION").filter(|compression| compression != "none") {
-            tracing::warn!(compression, "OTEL_EXPORTER_OTLP_COMPRESSION: traces are exported uncompressed");
+        if let Some(compression) = exporter_var("COMPRESSION").filter(|compression| compression != "none") {
+            tracing::warn!(compression, "ignoring OTEL_EXPORTER_OTLP_COMPRESSION: compression is not supported");
         }
-        let patience = either("TIMEOUT").and_then(|millis| millis.parse().ok()).map_or(PATIENCE, Duration::from_millis);
-        let ca = match either("CERTIFICATE") {
+        let export_timeout = exporter_var("TIMEOUT")
+            .and_then(|millis| millis.parse().ok())
+            .map_or(DEFAULT_EXPORT_TIMEOUT, Duration::from_millis);
+        let ca = match exporter_var("CERTIFICATE") {
             Some(file) => Some(std::fs::read(&file).map_err(|error| format!("cannot read {file}: {error}"))?),
             None => None,
         };
-        let courier = Courier::new(encrypted, ca, patience)?;
-        let failure = courier.failure();
+        let client = ExportClient::new(use_tls, ca, export_timeout)?;
+        let last_error = client.last_error();
         let mut exporter = SpanExporter::builder()
             .with_http()
-            .with_http_client(courier)
+            .with_http_client(client)
             .with_protocol(Protocol::HttpBinary)
             .with_endpoint(endpoint)
-            .with_timeout(patience)
+            .with_timeout(export_timeout)
             .build()
             .map_err(|error| error.to_string())?;
         let resource = resource();
         exporter.set_resource(&resource);
-        let (queue, flush) = queue::queue(Pace::from_environment(), exporter, patience, failure, counts);
+        let (queue, flush) =
+            queue::start(BatchConfig::from_environment(), exporter, export_timeout, last_error, counts);
         let provider = SdkTracerProvider::builder().with_resource(resource).with_span_processor(queue).build();
         let scope = InstrumentationScope::builder("oncegate").with_version(env!("CARGO_PKG_VERSION")).build();
         let tracer = provider.tracer_with_scope(scope);
-        Ok(Self(Some(Arc::new(Running { tracer, flush, counts: Arc::clone(counts) }))))
+        Ok(Self(Some(Arc::new(Inner { tracer, flush, counts: Arc::clone(counts) }))))
     }
 
-    /// The span of a request, if spans go anywhere.
+    /// Starts a request's span. `request_info` is called only if tracing is enabled.
     #[inline]
     #[must_use]
-    pub fn serve<'a>(&self, arrival: impl FnOnce() -> Arrival<'a>) -> Serving {
-        self.0.as_ref().map_or_else(Serving::default, |running| Serving::of(&running.tracer, &arrival()))
+    pub fn start_request<'a>(&self, request_info: impl FnOnce() -> RequestInfo<'a>) -> RequestSpan {
+        self.0.as_ref().map_or_else(RequestSpan::default, |inner| RequestSpan::start(&inner.tracer, &request_info()))
     }
 
-    /// What became of spans; nothing where they go nowhere.
+    /// Returns the exported and dropped span counters, or no samples if tracing is disabled.
     #[must_use]
     pub fn samples(&self) -> Vec<Sample> {
-        let Some(running) = &self.0 else { return Vec::new() };
-        let Counts { exported, overflown, undelivered } = &*running.counts;
-        let lost = |reason, count: u64| {
-            Sample::counter("oncegate_spans_dropped", "Spans of traces that were not exported", count as f64)
-                .labelled("reason", reason)
+        let Some(inner) = &self.0 else { return Vec::new() };
+        let Counts { exported, queue_full, undelivered } = &*inner.counts;
+        let dropped = |reason, count: u64| {
+            Sample::counter(
+                "oncegate_spans_dropped",
+                "Trace spans dropped because the queue was full or the export failed",
+                count as f64,
+            )
+            .with_label("reason", reason)
         };
         vec![
             Sample::counter(
                 "oncegate_spans_exported",
-                "Spans of traces that the collector has taken",
+                "Trace spans accepted by the collector",
                 exported.load(Relaxed) as f64,
             ),
-            lost("queue-full", overflown.load(Relaxed)),
-            lost("not-delivered", undelivered.load(Relaxed)),
+            dropped("queue-full", queue_full.load(Relaxed)),
+            dropped("not-delivered", undelivered.load(Relaxed)),
         ]
     }
 
-    /// Exports what waits, as far as that is done within this time.
+    /// Exports the queued spans, waiting no longer than `within`.
     pub async fn flush(&self, within: Duration) {
-        let Some(running) = &self.0 else { return };
+        let Some(inner) = &self.0 else { return };
         let flushing = async {
             let (done, flushed) = oneshot::channel();
-            if running.flush.send(done).await.is_ok() {
+            if inner.flush.send(done).await.is_ok() {
                 let _ = flushed.await;
             }
         };
         if timeout(within, flushing).await.is_err() {
-            tracing::warn!("the last traces are lost: the collector has not taken them in time");
+            tracing::warn!("final trace export timed out; remaining spans were dropped");
         }
     }
 }
@@ -164,24 +168,24 @@ impl fmt::Debug for Tracer {
     }
 }
 
-/// How long an export may take, retries included, where no variable says so.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The default for `OTEL_EXPORTER_OTLP_TIMEOUT`, which includes retries.
+const DEFAULT_EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn traces_below(base: &str) -> String {
+fn traces_url(base: &str) -> String {
     format!("{}/v1/traces", base.trim_end_matches('/'))
 }
 
-/// Who the spans are from: what the environment says, else `oncegate` of this version.
+/// Builds the resource from the environment. The service name and version default to oncegate's own.
 fn resource() -> Resource {
-    let said = Resource::builder().build();
+    let detected = Resource::builder().build();
     let mut builder = Resource::builder();
-    // The crate lets a name among OTEL_RESOURCE_ATTRIBUTES win; OpenTelemetry says that this variable does.
-    let name = said.get(&Key::from_static_str("service.name"));
-    let nameless = name.is_none_or(|name| name.as_str().starts_with("unknown_service"));
-    if let Some(name) = variable("OTEL_SERVICE_NAME").or_else(|| nameless.then(|| "oncegate".to_owned())) {
+    // The specification gives OTEL_SERVICE_NAME precedence over OTEL_RESOURCE_ATTRIBUTES, but the SDK does the reverse.
+    let name = detected.get(&Key::from_static_str("service.name"));
+    let is_unnamed = name.is_none_or(|name| name.as_str().starts_with("unknown_service"));
+    if let Some(name) = env_var("OTEL_SERVICE_NAME").or_else(|| is_unnamed.then(|| "oncegate".to_owned())) {
         builder = builder.with_service_name(name);
     }
-    if said.get(&Key::from_static_str("service.version")).is_none() {
+    if detected.get(&Key::from_static_str("service.version")).is_none() {
         builder = builder.with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")));
     }
     builder.build()

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn moments_are_written_in_utc_with_milliseconds() {
+fn formats_utc_with_milliseconds() {
     for (millis, text) in [
         (0, "1970-01-01T00:00:00.000Z"),
         (951_782_400_000, "2000-02-29T00:00:00.000Z"),
@@ -19,7 +19,7 @@ fn moments_are_written_in_utc_with_milliseconds() {
 }
 
 #[test]
-fn the_same_moment_is_written_as_http_date_by_the_library_that_knows() {
+fn dates_match_httpdate_crate() {
     for day in (0..80_000_u64).step_by(13) {
         let millis = day * 86_400_000;
         let text = rfc3339(WallMillis(millis));

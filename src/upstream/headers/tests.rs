@@ -1,4 +1,4 @@
-//! Lines in, lines out.
+//! Tests for request and response header rewriting.
 
 use std::path::PathBuf;
 
@@ -7,10 +7,10 @@ use http::{Request, Response};
 use super::*;
 use crate::upstream::{ForwardedStyle, tests::settings};
 
-const STREAMED: Kind = Kind::Streamed { upgrade: false };
-const UPGRADING: Kind = Kind::Streamed { upgrade: true };
+const STREAMED: RequestKind = RequestKind::Streamed { upgrade: false };
+const UPGRADING: RequestKind = RequestKind::Streamed { upgrade: true };
 
-/// One crossing: what is usual, to be adjusted.
+/// The inputs to `rewrite_request`, with defaults that tests override.
 #[derive(Clone)]
 struct Case {
     method: Method,
@@ -19,7 +19,7 @@ struct Case {
     trusted: bool,
     authority: &'static str,
     version: Version,
-    kind: Kind,
+    kind: RequestKind,
     settings: Settings,
 }
 
@@ -47,7 +47,7 @@ impl Case {
         let mut request = Request::builder().method(&self.method).uri(self.uri).version(self.version).body(()).unwrap();
         for line in lines {
             let (name, value) = line.split_once(": ").unwrap();
-            // One character, one byte.
+            // Encode as Latin-1.
             let value: Vec<u8> = value.chars().map(|character| u8::try_from(u32::from(character)).unwrap()).collect();
             request
                 .headers_mut()
@@ -56,44 +56,44 @@ impl Case {
         request.into_parts().0
     }
 
-    fn sent(&self, lines: &[&str]) -> request::Parts {
-        let hop = Hop {
+    fn rewrite(&self, lines: &[&str]) -> request::Parts {
+        let hop = ClientHop {
             peer: self.peer.map(|peer| peer.parse().unwrap()),
             trusted: self.trusted,
             scheme: "http",
             authority: self.authority,
-            pseudonym: &Pseudonym::new("gate").unwrap(),
+            pseudonym: &ViaPseudonym::new("proxy").unwrap(),
             version: self.version,
         };
         let parts = self.parts(lines);
-        let fields = Fields::of(&parts.headers);
-        outbound(parts, fields, &hop, self.kind, &self.settings).unwrap()
+        let flags = HeaderFlags::scan(&parts.headers);
+        rewrite_request(parts, flags, &hop, self.kind, &self.settings).unwrap()
     }
 
-    /// The lines that the upstream gets, but for the two that are always there.
+    /// Returns the rewritten header lines, without the default `Host` and `Via`.
     fn lines(&self, lines: &[&str]) -> Vec<String> {
-        let mut sent = print(&self.sent(lines).headers);
-        sent.retain(|line| line != "host: api.test" && line != "via: 1.1 gate");
+        let mut sent = header_lines(&self.rewrite(lines).headers);
+        sent.retain(|line| line != "host: api.test" && line != "via: 1.1 proxy");
         sent
     }
 }
 
-fn print(headers: &HeaderMap) -> Vec<String> {
+fn header_lines(headers: &HeaderMap) -> Vec<String> {
     let text = |value: &HeaderValue| value.as_bytes().iter().map(|byte| char::from(*byte)).collect::<String>();
     headers.iter().map(|(name, value)| format!("{name}: {}", text(value))).collect()
 }
 
-fn answered(status: u16, lines: &[&str]) -> Vec<String> {
+fn rewritten_response(status: u16, lines: &[&str]) -> Vec<String> {
     let mut response = Response::builder().status(status).body(()).unwrap();
     *response.headers_mut() = Case::new().parts(lines).headers;
     let parts = response.into_parts().0;
-    let fields = Fields::of(&parts.headers);
+    let flags = HeaderFlags::scan(&parts.headers);
     let nominated = nominated(&parts.headers);
-    print(&inbound(parts, fields, &nominated).headers)
+    header_lines(&rewrite_response(parts, flags, &nominated).headers)
 }
 
 #[test]
-fn the_target_is_in_origin_form_byte_for_byte() {
+fn target_becomes_origin_form_without_normalization() {
     for (uri, expected) in [
         ("/", "/"),
         ("//evil/x", "//evil/x"),
@@ -104,12 +104,12 @@ fn the_target_is_in_origin_form_byte_for_byte() {
         ("http://other.test?q", "/?q"),
         ("*", "*"),
     ] {
-        assert_eq!(Case { uri, ..Case::new() }.sent(&[]).uri.to_string(), expected);
+        assert_eq!(Case { uri, ..Case::new() }.rewrite(&[]).uri.to_string(), expected);
     }
 }
 
 #[test]
-fn options_about_the_server_stay_about_the_server() {
+fn server_wide_options_uses_asterisk_form() {
     for (uri, expected) in [
         ("*", "*"),
         ("http://other.test", "*"),
@@ -118,32 +118,36 @@ fn options_about_the_server_stay_about_the_server() {
         ("/", "/"),
     ] {
         let case = Case { method: Method::OPTIONS, uri, ..Case::new() };
-        assert_eq!(case.sent(&[]).uri.to_string(), expected, "{uri}");
+        assert_eq!(case.rewrite(&[]).uri.to_string(), expected, "{uri}");
     }
     let root = Case { method: Method::OPTIONS, uri: "http://other.test/", ..Case::new() };
-    assert_eq!(root.sent(&["access-control-request-method: POST"]).uri, "/");
-    assert_eq!(Case { version: Version::HTTP_2, ..root }.sent(&[]).uri, "/");
+    assert_eq!(root.rewrite(&["access-control-request-method: POST"]).uri, "/");
+    assert_eq!(Case { version: Version::HTTP_2, ..root }.rewrite(&[]).uri, "/");
 }
 
 #[test]
-fn the_version_is_our_own_and_via_names_theirs() {
+fn version_is_http11_and_via_records_client_version() {
     for (version, via) in [(Version::HTTP_10, "1.0"), (Version::HTTP_11, "1.1"), (Version::HTTP_2, "2.0")] {
-        let sent = Case { version, ..Case::new() }.sent(&["via: 1.0 fred", "via: 1.1 p.example.net (Apache)", "a: b"]);
+        let sent =
+            Case { version, ..Case::new() }.rewrite(&["via: 1.0 fred", "via: 1.1 p.example.net (Apache)", "a: b"]);
         assert_eq!(sent.version, Version::HTTP_11);
-        let via = format!("via: 1.0 fred, 1.1 p.example.net (Apache), {via} gate");
-        assert_eq!(print(&sent.headers), ["host: api.test", &via, "a: b"]);
+        let via = format!("via: 1.0 fred, 1.1 p.example.net (Apache), {via} proxy");
+        assert_eq!(header_lines(&sent.headers), ["host: api.test", &via, "a: b"]);
     }
 }
 
 #[test]
-fn host_stands_where_it_stood() {
+fn host_keeps_its_position() {
     let lines = ["a: 1", "host: wrong", "b: 2"];
-    assert_eq!(print(&Case::new().sent(&lines).headers), ["a: 1", "host: api.test", "b: 2", "via: 1.1 gate"]);
-    assert_eq!(print(&Case::new().sent(&["a: 1"]).headers), ["host: api.test", "a: 1", "via: 1.1 gate"]);
+    assert_eq!(
+        header_lines(&Case::new().rewrite(&lines).headers),
+        ["a: 1", "host: api.test", "b: 2", "via: 1.1 proxy"]
+    );
+    assert_eq!(header_lines(&Case::new().rewrite(&["a: 1"]).headers), ["host: api.test", "a: 1", "via: 1.1 proxy"]);
 }
 
 #[test]
-fn host_is_the_upstreams_own_by_policy_or_for_want_of_another() {
+fn upstream_host_is_used_by_policy_or_as_fallback() {
     let tcp = |host: &str, port| Target::Tcp { host: host.to_owned(), port };
     for (target, expected) in [
         (tcp("app", 9000), "app:9000"),
@@ -155,15 +159,15 @@ fn host_is_the_upstreams_own_by_policy_or_for_want_of_another() {
         let mut case = Case::new();
         case.settings.target = target;
         case.settings.host = HostPolicy::Upstream;
-        assert_eq!(case.sent(&["host: api.test"]).headers["host"], expected);
+        assert_eq!(case.rewrite(&["host: api.test"]).headers["host"], expected);
         case.settings.host = HostPolicy::Preserve;
         case.authority = "";
-        assert_eq!(case.sent(&[]).headers["host"], expected);
+        assert_eq!(case.rewrite(&[]).headers["host"], expected);
     }
 }
 
 #[test]
-fn hop_by_hop_fields_and_nominated_ones_go() {
+fn hop_by_hop_and_nominated_headers_are_removed() {
     let lines = [
         "connection: close, X-Hop ,,x-second",
         "a: 1",
@@ -181,12 +185,12 @@ fn hop_by_hop_fields_and_nominated_ones_go() {
         "proxy-authorization: Basic eA==",
     ];
     assert_eq!(Case::new().lines(&lines), ["a: 1", "x-fourth: 1", "trailer: X-Sum"]);
-    let protected = Case { kind: Kind::Protected, ..Case::new() };
+    let protected = Case { kind: RequestKind::Protected, ..Case::new() };
     assert_eq!(protected.lines(&lines), ["a: 1", "x-fourth: 1"]);
 }
 
 #[test]
-fn framing_fields_cannot_be_nominated_away() {
+fn connection_cannot_nominate_framing_headers() {
     let lines = ["connection: host, content-length, transfer-encoding", "host: x", "content-length: 3"];
     assert_eq!(Case::new().lines(&lines), ["content-length: 3"]);
 }
@@ -194,30 +198,30 @@ fn framing_fields_cannot_be_nominated_away() {
 #[test]
 fn expect_is_for_streamed_requests_only() {
     assert_eq!(Case::new().lines(&["expect: 100-continue"]), ["expect: 100-continue"]);
-    assert!(Case { kind: Kind::Protected, ..Case::new() }.lines(&["expect: 100-continue"]).is_empty());
+    assert!(Case { kind: RequestKind::Protected, ..Case::new() }.lines(&["expect: 100-continue"]).is_empty());
 }
 
 #[test]
-fn trailers_are_asked_for_when_the_client_asks() {
-    for (te, asked) in [("trailers", true), ("gzip, Trailers", true), ("gzip", false), ("trailers;q=0", false)] {
+fn te_trailers_is_forwarded() {
+    for (te, is_forwarded) in [("trailers", true), ("gzip, Trailers", true), ("gzip", false), ("trailers;q=0", false)] {
         let te = format!("te: {te}");
         let lines = Case::new().lines(&["a: 1", &te, "b: 2"]);
         let expected: &[&str] =
-            if asked { &["a: 1", "te: trailers", "b: 2", "connection: TE"] } else { &["a: 1", "b: 2"] };
+            if is_forwarded { &["a: 1", "te: trailers", "b: 2", "connection: TE"] } else { &["a: 1", "b: 2"] };
         assert_eq!(lines, expected, "{te}");
     }
 }
 
 #[test]
-fn an_upgrade_goes_on_only_when_it_may() {
+fn upgrade_is_forwarded_only_when_allowed() {
     let lines = ["connection: keep-alive, Upgrade", "upgrade: h2c, websocket", "upgrade: H2C", "sec-websocket-key: k"];
     let upgraded = ["connection: Upgrade", "upgrade: websocket", "sec-websocket-key: k"];
     let case = |kind, version| Case { kind, version, ..Case::new() };
     assert_eq!(case(UPGRADING, Version::HTTP_11).lines(&lines), upgraded);
     assert_eq!(case(STREAMED, Version::HTTP_11).lines(&lines), ["sec-websocket-key: k"]);
-    assert_eq!(case(Kind::Protected, Version::HTTP_11).lines(&lines), ["sec-websocket-key: k"]);
+    assert_eq!(case(RequestKind::Protected, Version::HTTP_11).lines(&lines), ["sec-websocket-key: k"]);
     assert!(case(UPGRADING, Version::HTTP_11).lines(&["connection: upgrade", "upgrade: h2c"]).is_empty());
-    assert!(!case(UPGRADING, Version::HTTP_10).sent(&lines).headers.contains_key("upgrade"));
+    assert!(!case(UPGRADING, Version::HTTP_10).rewrite(&lines).headers.contains_key("upgrade"));
     let both = ["te: trailers", "connection: TE, Upgrade", "upgrade: websocket"];
     assert_eq!(
         case(UPGRADING, Version::HTTP_11).lines(&both),
@@ -226,31 +230,31 @@ fn an_upgrade_goes_on_only_when_it_may() {
 }
 
 #[test]
-fn cookies_of_http_2_are_joined_and_values_trimmed() {
+fn http2_cookies_are_joined_and_values_trimmed() {
     let lines = ["cookie: a=1", "x: y", "cookie: b=2", "set-cookie: c"];
     let case = |version| Case { version, ..Case::new() };
-    let joined = case(Version::HTTP_2).sent(&lines);
+    let joined = case(Version::HTTP_2).rewrite(&lines);
     assert_eq!(
-        print(&joined.headers),
-        ["host: api.test", "cookie: a=1; b=2", "x: y", "set-cookie: c", "via: 2.0 gate"]
+        header_lines(&joined.headers),
+        ["host: api.test", "cookie: a=1; b=2", "x: y", "set-cookie: c", "via: 2.0 proxy"]
     );
     assert_eq!(case(Version::HTTP_11).lines(&lines), ["cookie: a=1", "cookie: b=2", "x: y", "set-cookie: c"]);
-    let padded = case(Version::HTTP_2).sent(&["x:  \t y \t"]);
+    let padded = case(Version::HTTP_2).rewrite(&["x:  \t y \t"]);
     assert_eq!(padded.headers["x"], "y");
 }
 
 #[test]
-fn max_forwards_of_options_is_counted_down() {
+fn max_forwards_is_decremented_for_options() {
     for (method, value, expected) in
         [(Method::OPTIONS, "5", "4"), (Method::OPTIONS, "0", "0"), (Method::OPTIONS, "x", "x"), (Method::GET, "5", "5")]
     {
         let case = Case { method, ..Case::new() };
-        assert_eq!(case.sent(&[&format!("max-forwards: {value}")]).headers["max-forwards"], expected);
+        assert_eq!(case.rewrite(&[&format!("max-forwards: {value}")]).headers["max-forwards"], expected);
     }
 }
 
 #[test]
-fn max_forwards_beyond_what_we_can_count_is_lowered_to_that() {
+fn max_forwards_is_capped_at_u32_max() {
     let options = Case { method: Method::OPTIONS, ..Case::new() };
     for (value, expected) in [
         ("4294967295", "4294967294"),
@@ -258,12 +262,12 @@ fn max_forwards_beyond_what_we_can_count_is_lowered_to_that() {
         ("99999999999999999999999999", "4294967295"),
         ("0000000000000000000000005", "4"),
     ] {
-        assert_eq!(options.sent(&[&format!("max-forwards: {value}")]).headers["max-forwards"], expected);
+        assert_eq!(options.rewrite(&[&format!("max-forwards: {value}")]).headers["max-forwards"], expected);
     }
 }
 
-/// What a forger, or a proxy, may have sent.
-const SAID: [&str; 9] = [
+/// Headers that either a proxy or a spoofing client could send.
+const FORWARDING_HEADERS: [&str; 9] = [
     "x-forwarded-for: 198.51.100.1",
     "x-forwarded-for: 198.51.100.2",
     "x-forwarded-host: shop.test",
@@ -276,25 +280,25 @@ const SAID: [&str; 9] = [
 ];
 
 #[test]
-fn what_an_untrusted_peer_says_of_others_is_removed() {
-    assert_eq!(Case::style(ForwardedStyle::None, false).lines(&SAID), ["x-forwarding: kept"]);
+fn untrusted_forwarding_headers_are_removed() {
+    assert_eq!(Case::style(ForwardedStyle::None, false).lines(&FORWARDING_HEADERS), ["x-forwarding: kept"]);
     assert_eq!(
-        Case::style(ForwardedStyle::XForwarded, false).lines(&SAID),
+        Case::style(ForwardedStyle::XForwarded, false).lines(&FORWARDING_HEADERS),
         ["x-forwarding: kept", "x-forwarded-for: 192.0.2.1", "x-forwarded-host: api.test", "x-forwarded-proto: http"]
     );
     assert_eq!(
-        Case::style(ForwardedStyle::Forwarded, false).lines(&SAID),
+        Case::style(ForwardedStyle::Forwarded, false).lines(&FORWARDING_HEADERS),
         ["x-forwarding: kept", "forwarded: for=192.0.2.1;host=api.test;proto=http"]
     );
-    for twin in ["X_Forwarded_For", "x-forwarded_proto", "X_REAL_IP", "x_forwarded-Anything", "X-ForwardedFor"] {
-        let line = format!("{twin}: 1");
-        assert!(Case::style(ForwardedStyle::None, false).lines(&[&line]).is_empty(), "{twin}");
+    for alias in ["X_Forwarded_For", "x-forwarded_proto", "X_REAL_IP", "x_forwarded-Anything", "X-ForwardedFor"] {
+        let line = format!("{alias}: 1");
+        assert!(Case::style(ForwardedStyle::None, false).lines(&[&line]).is_empty(), "{alias}");
     }
 }
 
 #[test]
-fn what_a_trusted_peer_says_stands_and_is_added_to() {
-    let kept = [
+fn trusted_forwarding_headers_are_extended() {
+    let preserved = [
         "x-forwarded-host: shop.test",
         "x-forwarded-proto: https",
         "x-forwarded-prefix: /shop",
@@ -303,55 +307,55 @@ fn what_a_trusted_peer_says_stands_and_is_added_to() {
         "x-forwarding: kept",
     ];
     let mut none = vec!["x-forwarded-for: 198.51.100.1", "x-forwarded-for: 198.51.100.2"];
-    none.extend(kept);
-    assert_eq!(Case::style(ForwardedStyle::None, true).lines(&SAID), none);
+    none.extend(preserved);
+    assert_eq!(Case::style(ForwardedStyle::None, true).lines(&FORWARDING_HEADERS), none);
     let mut x_forwarded = vec!["x-forwarded-for: 198.51.100.1, 198.51.100.2, 192.0.2.1"];
-    x_forwarded.extend(kept);
-    assert_eq!(Case::style(ForwardedStyle::XForwarded, true).lines(&SAID), x_forwarded);
-    let both = Case::style(ForwardedStyle::Both, true).sent(&SAID).headers;
+    x_forwarded.extend(preserved);
+    assert_eq!(Case::style(ForwardedStyle::XForwarded, true).lines(&FORWARDING_HEADERS), x_forwarded);
+    let both = Case::style(ForwardedStyle::Both, true).rewrite(&FORWARDING_HEADERS).headers;
     assert_eq!(both["x-forwarded-for"], "198.51.100.1, 198.51.100.2, 192.0.2.1");
     assert_eq!(both["forwarded"], "for=198.51.100.1, for=192.0.2.1;host=api.test;proto=http");
 }
 
 #[test]
-fn a_nominated_forwarding_field_is_replaced_not_kept() {
+fn nominated_forwarding_header_is_replaced() {
     let mut lines = vec!["connection: x-forwarded-for, via", "via: 1.1 other"];
-    lines.extend(SAID);
-    let sent = Case::style(ForwardedStyle::XForwarded, true).sent(&lines).headers;
+    lines.extend(FORWARDING_HEADERS);
+    let sent = Case::style(ForwardedStyle::XForwarded, true).rewrite(&lines).headers;
     assert_eq!(sent["x-forwarded-for"], "192.0.2.1");
-    assert_eq!(sent["via"], "1.1 gate");
+    assert_eq!(sent["via"], "1.1 proxy");
 }
 
 #[test]
-fn addresses_are_quoted_as_rfc_7239_wants() {
+fn forwarded_addresses_are_quoted_per_rfc_7239() {
     for (peer, x_forwarded, forwarded) in [
         (Some("2001:db8::1"), Some("2001:db8::1"), "for=\"[2001:db8::1]\""),
         (Some("::ffff:192.0.2.7"), Some("192.0.2.7"), "for=192.0.2.7"),
         (None, None, "for=unknown"),
     ] {
         let case = Case { peer, authority: "api.test:8080", ..Case::style(ForwardedStyle::Both, false) };
-        let sent = case.sent(&[]).headers;
+        let sent = case.rewrite(&[]).headers;
         assert_eq!(sent.get("x-forwarded-for").map(|value| value.to_str().unwrap()), x_forwarded);
         assert_eq!(sent["forwarded"], format!("{forwarded};host=\"api.test:8080\";proto=http"));
     }
 }
 
 #[test]
-fn an_authority_that_is_no_field_value_is_refused() {
-    let hop = Hop {
+fn invalid_authority_is_rejected() {
+    let hop = ClientHop {
         peer: None,
         trusted: false,
         scheme: "http",
         authority: "a\r\nX-Injected: 1",
-        pseudonym: &Pseudonym::new("gate").unwrap(),
+        pseudonym: &ViaPseudonym::new("proxy").unwrap(),
         version: Version::HTTP_11,
     };
-    let refused = outbound(Case::new().parts(&[]), Fields::default(), &hop, STREAMED, &Case::new().settings);
-    assert_eq!(refused.unwrap_err(), OutboundError::Authority);
+    let result = rewrite_request(Case::new().parts(&[]), HeaderFlags::default(), &hop, STREAMED, &Case::new().settings);
+    assert_eq!(result.unwrap_err(), RewriteError::InvalidAuthority);
 }
 
 #[test]
-fn an_answer_loses_what_belongs_to_its_connection() {
+fn response_hop_by_hop_headers_are_removed() {
     let lines = [
         "date: now",
         "connection: X-Hop",
@@ -377,15 +381,15 @@ fn an_answer_loses_what_belongs_to_its_connection() {
         "proxy-authenticate: Basic",
         "content-length: 5",
     ];
-    assert_eq!(answered(200, &lines), expected);
-    assert_eq!(answered(200, &["content-length: 5, 5"]), ["content-length: 5"]);
-    assert!(answered(200, &["content-length: 5", "transfer-encoding: chunked"]).is_empty());
+    assert_eq!(rewritten_response(200, &lines), expected);
+    assert_eq!(rewritten_response(200, &["content-length: 5, 5"]), ["content-length: 5"]);
+    assert!(rewritten_response(200, &["content-length: 5", "transfer-encoding: chunked"]).is_empty());
 }
 
 #[test]
-fn an_answer_that_switches_keeps_its_upgrade() {
+fn switching_protocols_response_keeps_upgrade() {
     let lines = ["connection: x-hop, upgrade", "upgrade: websocket", "x-hop: 1", "sec-websocket-accept: k"];
     let expected = ["connection: Upgrade", "upgrade: websocket", "sec-websocket-accept: k"];
-    assert_eq!(answered(101, &lines), expected);
-    assert_eq!(answered(426, &lines), ["sec-websocket-accept: k"]);
+    assert_eq!(rewritten_response(101, &lines), expected);
+    assert_eq!(rewritten_response(426, &lines), ["sec-websocket-accept: k"]);
 }

@@ -1,4 +1,4 @@
-//! Any text is a configuration or a list of problems, and both can be shown.
+//! Checks that parsing a configuration and rendering its diagnostics never panics or leaks environment values.
 #![no_main]
 
 use std::path::Path;
@@ -7,7 +7,7 @@ use libfuzzer_sys::fuzz_target;
 use oncegate::config;
 
 fuzz_target!(|text: &str| {
-    // It would read that file: whatever a fuzzer names.
+    // A `file:` reference would read an arbitrary path chosen by the fuzzer.
     if text.contains("file:") {
         return;
     }
@@ -17,11 +17,11 @@ fuzz_target!(|text: &str| {
             assert!(loaded.settings.needs_restart(&loaded.settings).is_empty());
             let _ = (config::render(&loaded.warnings, true), format!("{:?}", loaded.settings));
         }
-        Err(problems) => {
-            assert!(!problems.0.is_empty());
-            let shown = config::render(&problems.0, false);
-            let _ = config::to_json(&problems.0);
-            // What only the environment knows is never shown.
+        Err(diagnostics) => {
+            assert!(!diagnostics.0.is_empty());
+            let shown = config::render(&diagnostics.0, false);
+            let _ = config::to_json(&diagnostics.0);
+            // Environment variables may hold secrets, which must not appear in diagnostics.
             assert!(text.contains("hunter2") || !shown.contains("hunter2"), "{shown}");
         }
     }

@@ -1,4 +1,4 @@
-//! Any field value is a key or refused, and a key means the same however it is written.
+//! Checks that key parsing never panics, and that every accepted key round-trips through its quoted form.
 #![no_main]
 
 use http::HeaderName;
@@ -13,6 +13,6 @@ fuzz_target!(|value: &[u8]| {
     assert!(!text.is_empty() && text.len() <= 255, "{text:?}");
     assert!(text.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{text:?}");
     let quoted = format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""));
-    let again = IdempotencyKey::parse(quoted.as_bytes(), &rules).expect("a key in quotes is a key");
+    let again = IdempotencyKey::parse(quoted.as_bytes(), &rules).expect("a valid key is still valid when quoted");
     assert_eq!(again.as_str(), text);
 });

@@ -1,4 +1,4 @@
-//! Whatever a store holds, what leaves the gate is one answer: the status, the lines and the body of the record.
+//! Checks that any replayable record produces exactly one HTTP response, with the stored status, headers and body.
 #![no_main]
 
 use std::{convert::Infallible, path::Path, sync::OnceLock};
@@ -12,73 +12,73 @@ use libfuzzer_sys::fuzz_target;
 use oncegate::{
     config,
     idempotency::{
-        Claim, ClaimToken, Decision, Occupant, Policy, RecordKey, StoredBody, codec, decide,
-        response::{ORIGIN_FIELD, repeats},
+        Claim, ClaimToken, Decision, Policy, RecordId, StoredBody, StoredRecord, codec, decide,
+        response::{TRACE_LINK_HEADER, is_replayable},
     },
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
-const CELL: RecordKey = RecordKey([0xA5; 32]);
+const ID: RecordId = RecordId([0xA5; 32]);
 
 fn policy() -> &'static Policy {
     static POLICY: OnceLock<Policy> = OnceLock::new();
     POLICY.get_or_init(|| {
         let text = "[upstream]\nurl = \"http://127.0.0.1:1\"\n";
         let loaded = config::parse(text, "fuzz.toml", Path::new("/nonexistent"), &|_| None);
-        loaded.expect("it is valid").settings.routes.defaults.policy.clone()
+        loaded.expect("valid configuration").settings.routes.defaults.policy.clone()
     })
 }
 
 fuzz_target!(|data: &[u8]| {
-    let Ok(record) = codec::decode(&CELL, &Bytes::copy_from_slice(data)) else { return };
+    let Ok(record) = codec::decode(&ID, &Bytes::copy_from_slice(data)) else { return };
     let claim = Claim {
-        key: CELL,
+        id: ID,
         token: ClaimToken([0xEE; 16]),
         fingerprint: record.fingerprint,
         caller: record.caller,
         route: record.route.clone(),
-        began: record.began,
+        started_at: record.started_at,
         lease: record.lease,
         retention: record.retention,
-        over: None,
+        previous: None,
     };
-    let occupant = Occupant { record, idle: std::time::Duration::ZERO };
-    let Decision::Replay(stored) = decide::arbitrate(policy(), &claim, Some(&occupant)) else { return };
-    let (Some(status), StoredBody::Whole { bytes, .. }) = (stored.status, stored.body) else {
-        panic!("a replay of an answer that is not there");
+    let current = StoredRecord { record, idle: std::time::Duration::ZERO };
+    let Decision::Replay(stored) = decide::arbitrate(policy(), &claim, Some(&current)) else { return };
+    let (Some(status), StoredBody::Full { bytes, .. }) = (stored.status, stored.body) else {
+        panic!("replay without a stored status and body");
     };
     let mut headers = HeaderMap::new();
     for (name, value) in stored.headers {
-        if repeats(&name, &policy().replay) {
+        if is_replayable(&name, &policy().replay) {
             let _ = headers.try_append(name, value);
         }
     }
-    assert!(!headers.contains_key(ORIGIN_FIELD), "where an answer is from is no client's business");
+    assert!(!headers.contains_key(TRACE_LINK_HEADER), "the trace link must not be sent to clients");
     let mut response = Response::new(Full::new(bytes.clone()));
     *response.status_mut() = status;
     *response.headers_mut() = headers.clone();
-    let wire = sent(response);
+    let wire = serialize(response);
 
-    let mut lines = vec![httparse::EMPTY_HEADER; headers.len() + 8];
-    let mut parsed = httparse::Response::new(&mut lines);
+    let mut buffer = vec![httparse::EMPTY_HEADER; headers.len() + 8];
+    let mut parsed = httparse::Response::new(&mut buffer);
     let Ok(httparse::Status::Complete(head)) = parsed.parse(&wire) else {
-        panic!("not one head: {:?}", String::from_utf8_lossy(&wire));
+        panic!("invalid response head: {:?}", String::from_utf8_lossy(&wire));
     };
     assert_eq!(parsed.code, Some(status.as_u16()));
-    // Its own lines, and at most a length, a date and the end of the connection besides.
+    // The server may add only `Content-Length`, `Date` and `Connection`.
     assert!(parsed.headers.len() <= headers.len() + 3, "{:?}", parsed.headers);
-    for line in parsed.headers.iter() {
-        let ours = headers.get_all(line.name).iter().any(|value| value.as_bytes().trim_ascii() == line.value);
-        let added = ["content-length", "date", "connection"].contains(&line.name.to_ascii_lowercase().as_str());
-        assert!(ours || added, "{line:?}");
+    for header in parsed.headers.iter() {
+        let is_stored = headers.get_all(header.name).iter().any(|value| value.as_bytes().trim_ascii() == header.value);
+        let added = ["content-length", "date", "connection"].contains(&header.name.to_ascii_lowercase().as_str());
+        assert!(is_stored || added, "{header:?}");
     }
     if !matches!(status.as_u16(), 204 | 304) {
         assert_eq!(&wire[head..], &bytes[..]);
     }
 });
 
-/// What a server makes of `response`.
-fn sent(response: Response<Full<Bytes>>) -> Vec<u8> {
+/// Returns the bytes that hyper sends for `response`.
+fn serialize(response: Response<Full<Bytes>>) -> Vec<u8> {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     runtime.block_on(async move {
         let (mut client, server) = duplex(1 << 20);
@@ -87,10 +87,10 @@ fn sent(response: Response<Full<Bytes>>) -> Vec<u8> {
             async move { Ok::<_, Infallible>(response) }
         });
         let serving = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(server), service);
-        client.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").await.expect("there is room");
+        client.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").await.expect("the request fits in the buffer");
         let mut wire = Vec::new();
         let (_, read) = tokio::join!(serving, client.read_to_end(&mut wire));
-        read.expect("it ends");
+        read.expect("the server closes the connection");
         wire
     })
 }

@@ -1,173 +1,179 @@
-//! The embedded store across processes and bad files: what survives, what is refused and with which words.
+//! Tests the embedded store's files: durability across restarts, locking, and errors for missing or damaged files.
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use oncegate::idempotency::State;
 
-use super::*;
+use crate::all_stores::store::fixtures::*;
 
-/// Where its journal is.
-fn journal(folder: &TempDir) -> PathBuf {
-    folder.path().join("store.redb.journal")
+fn journal_path(dir: &TempDir) -> PathBuf {
+    dir.path().join("store.redb.journal")
 }
 
 #[tokio::test]
-async fn what_was_answered_survives_a_proper_close() {
-    let folder = tempfile::tempdir().unwrap();
-    let (paid, running, unsure) = (claim(1, 1), claim(2, 1), claim(3, 1));
-    let store = open(Location::File(file(&folder))).await.unwrap();
-    for mine in [&paid, &running, &unsure] {
-        done(store.swap(&mine.key, Expect::Absent, &mine.hold()).await);
+async fn records_survive_clean_shutdown() {
+    let dir = tempfile::tempdir().unwrap();
+    let (paid, running, unknown) = (claim(1, 1), claim(2, 1), claim(3, 1));
+    let store = open(Location::File(store_path(&dir))).await.unwrap();
+    for mine in [&paid, &running, &unknown] {
+        expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     }
-    done(store.swap(&paid.key, Expect::HeldBy(paid.token), &complete(&paid, "paid")).await);
-    done(store.swap(&unsure.key, Expect::HeldBy(unsure.token), &doubt(&unsure)).await);
+    expect_applied(store.swap(&paid.id, Expect::HeldBy(paid.token), &complete(&paid, "paid")).await);
+    expect_applied(store.swap(&unknown.id, Expect::HeldBy(unknown.token), &mark_unknown(&unknown)).await);
     drop(store);
 
-    let store = open(Location::File(file(&folder))).await.unwrap();
-    let state = async |claim: &Claim| store.read(&claim.key).await.unwrap().unwrap().record;
-    assert_eq!(state(&paid).await, paid.record(State::Completed(answer("paid"))));
-    // Its process is gone: nobody will ever settle it.
-    assert_eq!(state(&running).await, running.record(State::Claimed).lapsed());
-    assert_eq!(state(&unsure).await, unsure.record(State::Unknown { doubt: Doubt::AnswerLost, kept: None }));
+    let store = open(Location::File(store_path(&dir))).await.unwrap();
+    let state = async |claim: &Claim| store.read(&claim.id).await.unwrap().unwrap().record;
+    assert_eq!(state(&paid).await, paid.record(State::Completed(stored_response("paid"))));
+    // The claim's process has exited, so its outcome is unknown.
+    assert_eq!(state(&running).await, running.record(State::Claimed).with_lease_expired());
+    assert_eq!(
+        state(&unknown).await,
+        unknown.record(State::Unknown { reason: UnknownReason::ResponseLost, response: None })
+    );
 }
 
 #[tokio::test]
-async fn a_copy_of_both_files_taken_at_any_moment_holds_everything_that_was_answered() {
-    let folder = tempfile::tempdir().unwrap();
-    let image = tempfile::tempdir().unwrap();
-    let store = open(Location::File(file(&folder))).await.unwrap();
+async fn copy_of_open_store_contains_all_acknowledged_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot = tempfile::tempdir().unwrap();
+    let store = open(Location::File(store_path(&dir))).await.unwrap();
     for number in 0..30 {
         let mine = claim(number, 1);
-        done(store.swap(&mine.key, Expect::Absent, &mine.hold()).await);
+        expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
         if number % 2 == 0 {
-            done(store.swap(&mine.key, Expect::HeldBy(mine.token), &complete(&mine, number.to_string())).await);
+            expect_applied(
+                store.swap(&mine.id, Expect::HeldBy(mine.token), &complete(&mine, number.to_string())).await,
+            );
         }
         if number % 10 != 9 {
             continue;
         }
-        // As a killed process leaves it: not closed.
-        fs::copy(file(&folder), file(&image)).unwrap();
-        fs::copy(journal(&folder), journal(&image)).unwrap();
-        let copy = open(Location::File(file(&image))).await.unwrap();
+        // Copying the open files simulates a killed process.
+        fs::copy(store_path(&dir), store_path(&snapshot)).unwrap();
+        fs::copy(journal_path(&dir), journal_path(&snapshot)).unwrap();
+        let copy = open(Location::File(store_path(&snapshot))).await.unwrap();
         for number in 0..=number {
             let mine = claim(number, 1);
             let expected = if number % 2 == 0 {
-                mine.record(State::Completed(answer(number.to_string())))
+                mine.record(State::Completed(stored_response(number.to_string())))
             } else {
-                mine.record(State::Claimed).lapsed()
+                mine.record(State::Claimed).with_lease_expired()
             };
-            assert_eq!(copy.read(&mine.key).await.unwrap().unwrap().record, expected, "cell {number}");
+            assert_eq!(copy.read(&mine.id).await.unwrap().unwrap().record, expected, "record {number}");
         }
     }
 }
 
 #[tokio::test]
-async fn one_of_the_two_files_alone_is_refused_with_the_remedy_until_the_store_was_closed() {
-    let folder = tempfile::tempdir().unwrap();
-    let image = tempfile::tempdir().unwrap();
+async fn both_files_are_required_unless_closed_cleanly() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot = tempfile::tempdir().unwrap();
     let mine = claim(1, 1);
-    let store = open(Location::File(file(&folder))).await.unwrap();
-    done(store.swap(&mine.key, Expect::Absent, &mine.hold()).await);
-    let refusal = async || {
-        let Err(error @ OpenError::File { .. }) = open(Location::File(file(&image))).await else { panic!("opened") };
+    let store = open(Location::File(store_path(&dir))).await.unwrap();
+    expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+    let open_error = async || {
+        let Err(error @ OpenError::File { .. }) = open(Location::File(store_path(&snapshot))).await else {
+            panic!("opened")
+        };
         error.to_string()
     };
 
-    fs::copy(file(&folder), file(&image)).unwrap();
-    let message = refusal().await;
+    fs::copy(store_path(&dir), store_path(&snapshot)).unwrap();
+    let message = open_error().await;
     assert!(message.contains("store.redb.journal is missing"), "{message}");
-    assert!(message.contains("put the journal there"), "{message}");
-    assert!(!journal(&image).exists(), "none was made in its place");
+    assert!(message.contains("restore the journal"), "{message}");
+    assert!(!journal_path(&snapshot).exists(), "an empty journal was created");
 
-    fs::remove_file(file(&image)).unwrap();
-    fs::copy(journal(&folder), journal(&image)).unwrap();
-    let message = refusal().await;
-    assert!(message.contains("put the store back beside it"), "{message}");
+    fs::remove_file(store_path(&snapshot)).unwrap();
+    fs::copy(journal_path(&dir), journal_path(&snapshot)).unwrap();
+    let message = open_error().await;
+    assert!(message.contains("restore the store file"), "{message}");
 
     drop(store);
-    assert!(!journal(&folder).exists(), "a journal is left behind");
-    fs::copy(file(&folder), file(&image)).unwrap();
-    let copy = open(Location::File(file(&image))).await.unwrap();
-    let there = copy.read(&mine.key).await.unwrap().unwrap().record;
-    assert_eq!(there, mine.record(State::Claimed).lapsed());
+    assert!(!journal_path(&dir).exists(), "a journal is left behind");
+    fs::copy(store_path(&dir), store_path(&snapshot)).unwrap();
+    let copy = open(Location::File(store_path(&snapshot))).await.unwrap();
+    let stored = copy.read(&mine.id).await.unwrap().unwrap().record;
+    assert_eq!(stored, mine.record(State::Claimed).with_lease_expired());
 }
 
 #[tokio::test]
-async fn the_journal_lies_beside_the_file_itself_and_not_beside_a_link_to_it() {
-    let folder = tempfile::tempdir().unwrap();
+async fn journal_is_created_next_to_the_symlink_target() {
+    let dir = tempfile::tempdir().unwrap();
     let links = tempfile::tempdir().unwrap();
-    drop(open(Location::File(file(&folder))).await.unwrap());
-    std::os::unix::fs::symlink(file(&folder), file(&links)).unwrap();
-    let _store = open(Location::File(file(&links))).await.unwrap();
-    assert!(journal(&folder).exists());
-    assert!(!journal(&links).exists());
+    drop(open(Location::File(store_path(&dir))).await.unwrap());
+    std::os::unix::fs::symlink(store_path(&dir), store_path(&links)).unwrap();
+    let _store = open(Location::File(store_path(&links))).await.unwrap();
+    assert!(journal_path(&dir).exists());
+    assert!(!journal_path(&links).exists());
 }
 
 #[tokio::test]
-async fn a_second_opening_is_refused_and_names_the_file_and_the_remedy() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = open(Location::File(file(&folder))).await.unwrap();
-    let Err(error @ OpenError::InUse(_)) = open(Location::File(file(&folder))).await else { panic!("opened twice") };
+async fn second_open_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = open(Location::File(store_path(&dir))).await.unwrap();
+    let Err(error @ OpenError::InUse(_)) = open(Location::File(store_path(&dir))).await else { panic!("opened twice") };
     let message = error.to_string();
-    assert!(message.contains(&*file(&folder).to_string_lossy()), "{message}");
-    assert!(message.contains("stop the other process first"), "{message}");
+    assert!(message.contains(&*store_path(&dir).to_string_lossy()), "{message}");
+    assert!(message.contains("stop the other process"), "{message}");
     first.ping().await.unwrap();
     drop(first);
-    open(Location::File(file(&folder))).await.unwrap().ping().await.unwrap();
+    open(Location::File(store_path(&dir))).await.unwrap().ping().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_file_that_is_no_store_is_refused_and_left_as_it_is() {
-    let folder = tempfile::tempdir().unwrap();
+async fn unrelated_file_is_rejected_and_not_modified() {
+    let dir = tempfile::tempdir().unwrap();
     for content in [b"#!/bin/sh\necho hello\n".to_vec(), vec![0; 5], vec![0; 1 << 20], vec![0xFF; 100_000]] {
-        fs::write(file(&folder), &content).unwrap();
-        let opened = open(Location::File(file(&folder))).await;
+        fs::write(store_path(&dir), &content).unwrap();
+        let opened = open(Location::File(store_path(&dir))).await;
         let Err(error @ OpenError::File { .. }) = opened else {
-            panic!("opened {} bytes of something else", content.len())
+            panic!("opened an unrelated file of {} bytes", content.len())
         };
         assert!(error.to_string().contains("store.redb"), "{error}");
-        assert!(fs::read(file(&folder)).unwrap() == content, "it was written to");
+        assert!(fs::read(store_path(&dir)).unwrap() == content, "the file was modified");
     }
 }
 
 #[tokio::test]
-async fn a_damaged_store_is_refused_or_read_but_never_a_panic() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(Location::File(file(&folder))).await.unwrap();
+async fn damaged_store_does_not_panic() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(Location::File(store_path(&dir))).await.unwrap();
     for number in 0..50 {
         let mine = claim(number, 1);
-        done(store.swap(&mine.key, Expect::Absent, &mine.hold()).await);
-        done(store.swap(&mine.key, Expect::HeldBy(mine.token), &complete(&mine, vec![7; 3000])).await);
+        expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+        expect_applied(store.swap(&mine.id, Expect::HeldBy(mine.token), &complete(&mine, vec![7; 3000])).await);
     }
     drop(store);
-    let good = fs::read(file(&folder)).unwrap();
+    let good = fs::read(store_path(&dir)).unwrap();
     for (from, length) in [(0, 64), (64, 200), (320, 64), (4096, 4096), (8192, 512), (good.len() - 4096, 4096)] {
         let mut bad = good.clone();
         bad[from..from + length].fill(0xA5);
-        fs::write(file(&folder), &bad).unwrap();
-        if let Ok(store) = open(Location::File(file(&folder))).await {
+        fs::write(store_path(&dir), &bad).unwrap();
+        if let Ok(store) = open(Location::File(store_path(&dir))).await {
             for number in 0..50 {
                 let mine = claim(number, 1);
-                // Any answer will do but a won claim on a cell that was completed, and silence.
-                match store.swap(&mine.key, Expect::Absent, &claim(number, 2).hold()).await {
-                    Ok(Swapped::Refused { .. }) | Err(_) => {}
-                    Ok(won) => println!("{from}+{length}: cell {number} is lost with its page: {won:?}"),
+                // Damage may cause errors or lose records, but must not cause a panic or a hang.
+                match store.swap(&mine.id, Expect::Absent, &claim(number, 2).acquire()).await {
+                    Ok(SwapResult::Conflict { .. }) | Err(_) => {}
+                    Ok(won) => println!("{from}+{length}: record {number} was on the damaged page: {won:?}"),
                 }
             }
         }
     }
-    // Cut off in the middle.
-    fs::write(file(&folder), &good[..good.len() / 2]).unwrap();
-    drop(open(Location::File(file(&folder))).await);
+    // Truncate the file.
+    fs::write(store_path(&dir), &good[..good.len() / 2]).unwrap();
+    drop(open(Location::File(store_path(&dir))).await);
 }
 
 #[tokio::test]
-async fn a_place_where_no_file_can_be_is_refused_with_the_reason() {
-    let folder = tempfile::tempdir().unwrap();
+async fn unusable_path_is_rejected_with_the_cause() {
+    let dir = tempfile::tempdir().unwrap();
     for (path, reason) in [
-        (folder.path().join("missing/store.redb"), "the folder does not exist"),
-        (folder.path().to_owned(), "it is a folder"),
-        (PathBuf::from("/dev/null"), "it is not a regular file"),
+        (dir.path().join("missing/store.redb"), "the directory does not exist"),
+        (dir.path().to_owned(), "the path is a directory"),
+        (PathBuf::from("/dev/null"), "the path is not a regular file"),
     ] {
         let Err(error @ OpenError::File { .. }) = open(Location::File(path.clone())).await else {
             panic!("opened {}", path.display())
@@ -177,10 +183,10 @@ async fn a_place_where_no_file_can_be_is_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn the_files_are_readable_by_their_owner_only() {
-    let folder = tempfile::tempdir().unwrap();
-    let _store = open(Location::File(file(&folder))).await.unwrap();
-    for path in [file(&folder), journal(&folder)] {
+async fn files_are_readable_only_by_their_owner() {
+    let dir = tempfile::tempdir().unwrap();
+    let _store = open(Location::File(store_path(&dir))).await.unwrap();
+    for path in [store_path(&dir), journal_path(&dir)] {
         assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::*;
 use crate::config;
 
-const FILE: &str = r#"
+const CONFIG: &str = r#"
 [upstream]
 url = "http://127.0.0.1:9000"
 
@@ -29,44 +29,44 @@ unknown = "probe"
 probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
 "#;
 
-fn told(method: &str, target: &str, lines: &[&str], data: Option<&str>) -> String {
-    let loaded = config::parse(FILE, "oncegate.toml", Path::new(""), &|_| None).expect("a valid file");
-    let lines: Vec<String> = lines.iter().map(ToString::to_string).collect();
-    let described = Described::parse(method, target, &lines, data).expect("a request");
-    explain(&loaded.settings, &described)
+fn report_for(method: &str, target: &str, headers: &[&str], data: Option<&str>) -> String {
+    let loaded = config::parse(CONFIG, "oncegate.toml", Path::new(""), &|_| None).expect("a valid file");
+    let headers: Vec<String> = headers.iter().map(ToString::to_string).collect();
+    let request = ExplainRequest::parse(method, target, &headers, data).expect("a request");
+    explain(&loaded.settings, &request)
 }
 
 #[test]
-fn how_the_upstream_is_asked_is_told() {
-    let report = told("POST", "/ask", &[HOST, AUTH, "Idempotency-Key: s3cret-1"], None);
-    has(&report, "", "in_flight reject, unknown probe, store_down reject");
-    has(&report, "", "probe GET /ask/{key}, executed 200 3xx");
-    has(&report, "", "not_executed 404, settle 2m");
+fn report_shows_probe_settings() {
+    let report = report_for("POST", "/ask", &[HOST, AUTH, "Idempotency-Key: s3cret-1"], None);
+    assert_line(&report, "", "in_flight reject, unknown probe, store_down reject");
+    assert_line(&report, "", "probe GET /ask/{key}, executed 200 3xx");
+    assert_line(&report, "", "not_executed 404, settle 2m");
 }
 
 #[track_caller]
-fn has(report: &str, label: &str, text: &str) {
+fn assert_line(report: &str, label: &str, text: &str) {
     let line = format!("{label:<12} {text}");
-    assert!(report.lines().any(|have| have == line), "no line {line:?} in\n{report}");
+    assert!(report.lines().any(|actual| actual == line), "no line {line:?} in\n{report}");
 }
 
 const AUTH: &str = "Authorization: Bearer hunter2";
 const HOST: &str = "Host: api.example.com";
 
 #[test]
-fn a_protected_request_is_told_in_full_and_without_its_secrets() {
-    let report = told("POST", "/api/payments/7?x=1", &[HOST, AUTH, "Idempotency-Key: s3cret-1"], Some("{}"));
-    has(&report, "request", "POST /api/payments/7?x=1");
-    has(&report, "host", "api.example.com");
-    has(&report, "route", "pay (*.example.com/api/payments/{id})");
-    has(&report, "policy", "mode enforce, methods POST");
-    has(&report, "", "key idempotency-key required, at most 255 bytes");
-    has(&report, "", "scope header:authorization cookie:sid, anonymous reject");
-    has(&report, "", "in_flight wait 10s, unknown retry, store_down reject");
-    has(&report, "", "lease 30s, retention 7d");
-    has(&report, "protected", "yes: idempotency-key carries a key of 8 bytes");
-    has(&report, "caller", "by header:authorization");
-    assert!(report.contains("x-tenant, body (2 bytes, as json without /at; raw if it is none)"), "{report}");
+fn protected_request_report_is_complete_and_omits_secrets() {
+    let report = report_for("POST", "/api/payments/7?x=1", &[HOST, AUTH, "Idempotency-Key: s3cret-1"], Some("{}"));
+    assert_line(&report, "request", "POST /api/payments/7?x=1");
+    assert_line(&report, "host", "api.example.com");
+    assert_line(&report, "route", "pay (*.example.com/api/payments/{id})");
+    assert_line(&report, "policy", "mode enforce, methods POST");
+    assert_line(&report, "", "key idempotency-key required, at most 255 bytes");
+    assert_line(&report, "", "scope header:authorization cookie:sid, anonymous reject");
+    assert_line(&report, "", "in_flight wait 10s, unknown retry, store_down reject");
+    assert_line(&report, "", "lease 30s, retention 7d");
+    assert_line(&report, "protected", "yes: idempotency-key carries a key of 8 bytes");
+    assert_line(&report, "caller", "identified by header:authorization");
+    assert!(report.contains("x-tenant, body (2 bytes, as json without /at; raw if parsing fails)"), "{report}");
     for secret in ["hunter2", "s3cret"] {
         assert!(!report.contains(secret), "{report}");
     }
@@ -75,65 +75,66 @@ fn a_protected_request_is_told_in_full_and_without_its_secrets() {
         assert!(line.len() == 64 && line.bytes().all(|byte| byte.is_ascii_hexdigit()), "{line}");
         line
     };
-    assert_ne!(hex("fingerprint"), hex("cell"));
+    assert_ne!(hex("fingerprint"), hex("record ID"));
 }
 
 #[test]
-fn refusals_and_bypasses_say_why() {
+fn rejections_and_bypasses_include_reason() {
     let key = "Idempotency-Key: k";
     let cases: [(&str, &[&str], Option<&str>, &str); 7] = [
         (
             "POST",
             &[HOST, AUTH],
             None,
-            "refused: 400 key-missing (the route has key.required = true, and there is no key)",
+            "rejected: 400 key-missing (the route has key.required = true, but the request has no key)",
         ),
         (
             "POST",
             &[HOST, AUTH, "Idempotency-Key: K!"],
             None,
-            "refused: 400 key-invalid (the key does not match key.pattern)",
+            "rejected: 400 key-invalid (the key does not match key.pattern)",
         ),
         (
             "POST",
             &[HOST, key],
             None,
-            "refused: 400 caller-unknown (none of the scope sources names the caller; see scope and anonymous)",
+            "rejected: 400 caller-unknown (no scope source identifies the caller; check the scope and anonymous \
+             settings)",
         ),
         (
             "POST",
             &[HOST, AUTH, key],
             Some("12345678901"),
-            "refused: 413 request-too-large (the body is larger than max_request_body = 10B)",
+            "rejected: 413 request-too-large (the body is larger than max_request_body = 10B)",
         ),
         (
             "PUT",
             &[HOST, AUTH, "X-HTTP-Method-Override: post"],
             None,
-            "refused: 400 request-invalid (a method override asks for a method that requires a key)",
+            "rejected: 400 request-invalid (a method-override header selects a method that requires a key)",
         ),
         ("GET", &[HOST], None, "no: the method is not one of POST PATCH"),
-        ("POST", &[AUTH], None, "no: it carries no idempotency-key, and none is required"),
+        ("POST", &[AUTH], None, "no: the request has no idempotency-key header, and the key is optional"),
     ];
-    for (method, lines, data, text) in cases {
-        has(&told(method, "/api/payments/7", lines, data), "protected", text);
+    for (method, headers, data, text) in cases {
+        assert_line(&report_for(method, "/api/payments/7", headers, data), "protected", text);
     }
 }
 
 #[test]
-fn a_url_names_the_host_and_controls_do_not_reach_the_terminal() {
-    let report = told("POST", "http://a.example.com/api/payments/7", &[AUTH, "Idempotency-Key: k"], None);
-    has(&report, "host", "a.example.com");
-    let report = told("POST", "/", &["Host: \u{9b}31m"], None);
+fn url_sets_host_and_control_characters_are_replaced() {
+    let report = report_for("POST", "http://a.example.com/api/payments/7", &[AUTH, "Idempotency-Key: k"], None);
+    assert_line(&report, "host", "a.example.com");
+    let report = report_for("POST", "/", &["Host: \u{9b}31m"], None);
     assert!(report.chars().all(|c| c == '\n' || !c.is_control()), "{report:?}");
 }
 
 #[test]
-fn what_is_no_request_is_refused_without_repeating_a_header() {
+fn invalid_arguments_fail_without_echoing_headers() {
     let line = ["Authorization hunter2".to_owned()];
-    let error = Described::parse("POST", "/", &line, None).expect_err("not a header");
+    let error = ExplainRequest::parse("POST", "/", &line, None).expect_err("not a header");
     assert_eq!(error.to_string(), "header 1 is not of the form 'Name: value'");
     for (method, target) in [("PO ST", "/"), ("POST", "payments"), ("POST", "example.com:80"), ("POST", "*")] {
-        assert!(Described::parse(method, target, &[], None).expect_err("refused").is_usage(), "{method} {target}");
+        assert!(ExplainRequest::parse(method, target, &[], None).expect_err("refused").is_usage(), "{method} {target}");
     }
 }

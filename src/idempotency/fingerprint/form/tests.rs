@@ -1,4 +1,4 @@
-//! Tests of `idempotency::fingerprint::form`.
+//! Tests for form body normalization.
 
 use proptest::prelude::*;
 
@@ -29,14 +29,14 @@ fn pairs_are_decoded() {
 }
 
 #[test]
-fn pairs_are_sorted_by_name_and_those_of_one_name_stay_in_order() {
+fn pairs_are_stably_sorted_by_name() {
     assert_eq!(decoded("b=1&a=2"), decoded("a=2&b=1"));
     assert_eq!(decoded("c=3&a=2&b=9&a=1"), [pair(b"a", b"2"), pair(b"a", b"1"), pair(b"b", b"9"), pair(b"c", b"3")]);
     assert_ne!(decoded("a=1&a=2"), decoded("a=2&a=1"));
 }
 
 #[test]
-fn how_a_byte_is_spelled_does_not_count() {
+fn equivalent_escapes_are_equal() {
     assert_eq!(decoded("a=%7e"), decoded("a=%7E"));
     assert_eq!(decoded("a=~"), decoded("%61=%7E"));
     assert_eq!(decoded("a=+"), decoded("a=%20"));
@@ -46,33 +46,33 @@ fn how_a_byte_is_spelled_does_not_count() {
 }
 
 #[test]
-fn bytes_that_are_not_utf8_are_told_apart() {
+fn non_utf8_bytes_stay_distinct() {
     assert_ne!(decoded("a=%FF"), decoded("a=%FE"));
     assert_ne!(decoded("a=%FF"), decoded("a=%EF%BF%BD"));
     assert_eq!(read(b"a=\xFF", &[]), read(b"a=%ff", &[]));
 }
 
 #[test]
-fn a_name_without_a_value_is_not_one_with_an_empty_value() {
+fn missing_value_differs_from_empty_value() {
     assert_eq!(decoded("a&b="), [(b"a".to_vec(), None), pair(b"b", b"")]);
     assert_ne!(decoded("a"), decoded("a="));
 }
 
 #[test]
-fn empty_fields_do_not_count() {
+fn empty_fields_are_skipped() {
     assert_eq!(decoded("&a=1&&b=2&"), decoded("a=1&b=2"));
     assert_eq!(decoded(""), []);
 }
 
 #[test]
-fn a_malformed_escape_makes_the_body_no_form() {
+fn malformed_escape_is_rejected() {
     for body in ["a=%", "a=%4", "a=%4g", "a=%g4", "%", "a=1&b=%zz&c=3", "a=%+1", "a=%%20", "a=%&4"] {
         assert_eq!(read(body.as_bytes(), &[]), None, "{body}");
     }
 }
 
 #[test]
-fn ignored_names_do_not_count_however_they_are_spelled() {
+fn ignored_names_match_after_decoding() {
     assert_eq!(read(b"a=1&t=2&t=3&b=4", &["t"]), read(b"b=4&a=1", &["t"]));
     assert_eq!(read(b"a=1&%74=2", &["t"]), read(b"a=1", &["t"]));
     assert_eq!(read(b"a=1&%C3%A9+x", &["é x"]), read(b"a=1", &[]));
@@ -82,12 +82,12 @@ fn ignored_names_do_not_count_however_they_are_spelled() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_it_panic(bytes: Vec<u8>, almost in "[a&=%+0-9A-F]{0,30}") {
+    fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>, almost in "[a&=%+0-9A-F]{0,30}") {
         let _ = (pairs(&bytes, &[]), pairs(almost.as_bytes(), &["a".to_owned()]));
     }
 
     #[test]
-    fn what_is_encoded_is_read_back(fields in prop::collection::vec((".{0,6}", ".{0,6}"), 0..6)) {
+    fn encoded_fields_round_trip(fields in prop::collection::vec((".{0,6}", ".{0,6}"), 0..6)) {
         let body: String = form_urlencoded::Serializer::new(String::new()).extend_pairs(&fields).finish();
         let mut expected: Decoded = fields.iter().map(|(name, value)| pair(name.as_bytes(), value.as_bytes())).collect();
         expected.sort_by(|one, other| one.0.cmp(&other.0));

@@ -1,8 +1,8 @@
-//! Tests of `idempotency::fingerprint::multipart`.
+//! Tests for multipart body splitting.
 
 use proptest::prelude::*;
 
-use super::{mentions, parse};
+use super::{contains_delimiter, parse};
 
 type Pieces = (Option<Vec<u8>>, Vec<Vec<u8>>, Vec<u8>);
 
@@ -17,7 +17,7 @@ fn parts(parts: &[&str]) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_body_is_taken_apart() {
+fn body_is_split_into_parts() {
     let body =
         "--B\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n--B\r\nX: y\r\n\r\n\r\n2\r\n\r\n--B--\r\n";
     let expected = parts(&["Content-Disposition: form-data; name=\"a\"\r\n\r\n1", "X: y\r\n\r\n\r\n2\r\n"]);
@@ -25,7 +25,7 @@ fn a_body_is_taken_apart() {
 }
 
 #[test]
-fn preamble_and_epilogue_are_told_from_absent_ones() {
+fn preamble_and_epilogue_are_preserved() {
     assert_eq!(pieces("--B\r\n\r\n1\r\n--B--", "B"), Some((None, parts(&["\r\n1"]), Vec::new())));
     assert_eq!(pieces("\r\n--B\r\n\r\n1\r\n--B--", "B"), Some((Some(Vec::new()), parts(&["\r\n1"]), Vec::new())));
     assert_eq!(
@@ -35,45 +35,45 @@ fn preamble_and_epilogue_are_told_from_absent_ones() {
 }
 
 #[test]
-fn empty_parts_and_no_parts_are_possible() {
+fn empty_parts_and_zero_parts_are_valid() {
     assert_eq!(pieces("--B\r\n\r\n--B\r\n\r\n--B--", "B"), Some((None, parts(&["", ""]), Vec::new())));
     assert_eq!(pieces("--B--", "B"), Some((None, Vec::new(), Vec::new())));
 }
 
 #[test]
-fn what_one_parser_may_take_for_a_delimiter_and_another_not_is_no_multipart() {
-    for (what, body) in [
+fn ambiguous_bodies_are_rejected() {
+    for (case, body) in [
         ("nothing", ""),
         ("no delimiter", "abc"),
         ("never closed", "--B\r\n\r\n1\r\n--B\r\n"),
         ("closed in the middle of a line", "--B\r\n\r\n1--B--"),
         ("bare line feeds", "--B\n\n1\n--B--\n"),
         ("a bare line feed before a delimiter", "--B\r\n\r\n1\n--B\r\n\r\n2\r\n--B--"),
-        ("a bare line feed behind one", "--B\n\r\n1\r\n--B--"),
+        ("a bare line feed after a delimiter", "--B\n\r\n1\r\n--B--"),
         ("the boundary within a part", "--B\r\n\r\n--B is within\r\n--B--"),
         ("a longer boundary", "--B\r\n\r\n1\r\n--BB\r\n\r\n2\r\n--B--"),
         ("padding", "--B \r\n\r\n1\r\n--B--"),
-        ("text behind the end", "--B\r\n\r\n1\r\n--B--x"),
+        ("text after the closing delimiter", "--B\r\n\r\n1\r\n--B--x"),
         ("a delimiter in the epilogue", "--B\r\n\r\n1\r\n--B--\r\n--B\r\n\r\n2\r\n--B--"),
         ("a delimiter in the preamble", "a --B\r\n--B\r\n\r\n1\r\n--B--"),
         ("one line end for two delimiters", "--B\r\n--B--"),
     ] {
-        assert_eq!(pieces(body, "B"), None, "{what}");
+        assert_eq!(pieces(body, "B"), None, "{case}");
     }
 }
 
 #[test]
-fn hyphens_in_a_boundary_do_not_confuse_it() {
+fn boundary_may_contain_hyphens() {
     let body = "-----x\r\n\r\n1\r\n-----x--\r\n";
     assert_eq!(pieces(body, "---x"), Some((None, parts(&["\r\n1"]), b"\r\n".to_vec())));
     let _ = (pieces("---\r\n\r\n---\r\n\r\n-----", "-"), pieces("------", "--"), pieces("-----", "-"));
 }
 
 #[test]
-fn a_body_mentions_its_boundary_or_not() {
-    assert!(mentions(b"x--B", b"B"));
-    assert!(!mentions(b"x-B", b"B"));
-    assert!(!mentions(b"", b"B"));
+fn contains_delimiter_requires_both_hyphens() {
+    assert!(contains_delimiter(b"x--B", b"B"));
+    assert!(!contains_delimiter(b"x-B", b"B"));
+    assert!(!contains_delimiter(b"", b"B"));
 }
 
 fn body(boundary: &str, parts: &[Vec<u8>]) -> Vec<u8> {
@@ -89,7 +89,7 @@ fn body(boundary: &str, parts: &[Vec<u8>]) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn parts_are_read_back_whatever_the_boundary(
+    fn parts_round_trip_with_any_boundary(
         parts in prop::collection::vec(prop::collection::vec(prop_oneof![Just(b'-'), Just(b'\r'), Just(b'\n'), any::<u8>()], 0..12), 1..5),
         boundary in "[a-zA-Z0-9]{20,40}",
     ) {
@@ -101,8 +101,8 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_it_panic(bytes: Vec<u8>, boundary in prop::collection::vec(any::<u8>(), 1..4), almost in "(\r\n|--|b|B|-|\r|\n){0,20}", short in "[-bB]{1,3}") {
-        let _ = (parse(&bytes, &boundary), mentions(&bytes, &boundary));
-        let _ = (parse(almost.as_bytes(), short.as_bytes()), mentions(almost.as_bytes(), short.as_bytes()));
+    fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>, boundary in prop::collection::vec(any::<u8>(), 1..4), almost in "(\r\n|--|b|B|-|\r|\n){0,20}", short in "[-bB]{1,3}") {
+        let _ = (parse(&bytes, &boundary), contains_delimiter(&bytes, &boundary));
+        let _ = (parse(almost.as_bytes(), short.as_bytes()), contains_delimiter(almost.as_bytes(), short.as_bytes()));
     }
 }

@@ -1,4 +1,4 @@
-//! Before and after its failure a disk reads as what was written to it.
+//! Tests for write failures, incremental syncs and read retries.
 
 use std::time::Duration;
 
@@ -6,24 +6,23 @@ use proptest::{collection::vec, prelude::*};
 
 use super::*;
 
-/// A file in memory that fails from some change on.
+/// An in-memory file that fails after `remaining` modifications.
 #[derive(Debug)]
-struct Failing {
+struct FailingFile {
     content: Mutex<Vec<u8>>,
-    left: Mutex<u32>,
-    /// What a sync takes.
-    each: Duration,
+    remaining: Mutex<u32>,
+    sync_time: Duration,
 }
 
-impl Failing {
-    fn change(&self) -> io::Result<MutexGuard<'_, Vec<u8>>> {
-        let mut left = self.left.lock().unwrap();
-        *left = left.checked_sub(1).ok_or(io::ErrorKind::StorageFull)?;
+impl FailingFile {
+    fn modify(&self) -> io::Result<MutexGuard<'_, Vec<u8>>> {
+        let mut remaining = self.remaining.lock().unwrap();
+        *remaining = remaining.checked_sub(1).ok_or(io::ErrorKind::StorageFull)?;
         Ok(self.content.lock().unwrap())
     }
 }
 
-impl StorageBackend for Failing {
+impl StorageBackend for FailingFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.content.lock().unwrap().len() as u64)
     }
@@ -36,17 +35,17 @@ impl StorageBackend for Failing {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.change()?.resize(len as usize, 0);
+        self.modify()?.resize(len as usize, 0);
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        thread::sleep(self.each);
-        self.change().map(drop)
+        thread::sleep(self.sync_time);
+        self.modify().map(drop)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.change()?[offset as usize..offset as usize + data.len()].copy_from_slice(data);
+        self.modify()?[offset as usize..offset as usize + data.len()].copy_from_slice(data);
         Ok(())
     }
 }
@@ -68,9 +67,9 @@ fn any_step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn a_disk_reads_as_what_was_written_to_it_whenever_it_fails(steps in vec(any_step(), 1..40), left in 0u32..40) {
-        let file = Failing { content: Mutex::new(vec![0; 100]), left: Mutex::new(left), each: Duration::ZERO };
-        let disk = Disk::new(file, Failure::default());
+    fn reads_match_writes_before_and_after_failure(steps in vec(any_step(), 1..40), remaining in 0u32..40) {
+        let file = FailingFile { content: Mutex::new(vec![0; 100]), remaining: Mutex::new(remaining), sync_time: Duration::ZERO };
+        let disk = Disk::new(file, FailureLatch::default());
         let mut expected = vec![0u8; 100];
         let mut at_failure = None;
         for step in steps {
@@ -93,7 +92,7 @@ proptest! {
             let mut found = vec![0xEE; expected.len()];
             disk.read(0, &mut found).unwrap();
             prop_assert_eq!(&found, &expected);
-            // In pieces, so that pieces of writes are read.
+            // Small reads cover partial overlaps with buffered writes.
             for (number, piece) in expected.chunks(7).enumerate() {
                 let mut found = vec![0xEE; piece.len()];
                 disk.read(number as u64 * 7, &mut found).unwrap();
@@ -101,48 +100,48 @@ proptest! {
             }
             if disk.failure().is_some() {
                 let frozen = disk.shared.file.content.lock().unwrap().clone();
-                prop_assert_eq!(at_failure.get_or_insert_with(|| frozen.clone()), &frozen, "the file was touched");
+                prop_assert_eq!(at_failure.get_or_insert_with(|| frozen.clone()), &frozen, "the file changed after the failure");
             }
         }
     }
 }
 
-/// How often 1 MiB is synced that is written in pages, where a sync takes so long.
-fn syncs(gives_way: bool, each: Duration) -> u32 {
-    let file = Failing { content: Mutex::new(vec![0; 1 << 20]), left: Mutex::new(u32::MAX), each };
-    let disk = Disk::new(file, Failure::default());
-    disk.give_way(gives_way);
+/// Writes 1 MiB in pages and returns the number of syncs.
+fn count_syncs(incremental_sync: bool, sync_time: Duration) -> u32 {
+    let file = FailingFile { content: Mutex::new(vec![0; 1 << 20]), remaining: Mutex::new(u32::MAX), sync_time };
+    let disk = Disk::new(file, FailureLatch::default());
+    disk.set_incremental_sync(incremental_sync);
     for page in 0..256 {
         disk.write(page * 4096, &[1; 4096]).unwrap();
     }
-    u32::MAX - *disk.shared.file.left.lock().unwrap() - 256
+    u32::MAX - *disk.shared.file.remaining.lock().unwrap() - 256
 }
 
 #[test]
-fn a_long_transaction_lets_others_have_the_disk_now_and_then() {
-    assert_eq!(syncs(false, Duration::ZERO), 0);
-    // Fewer than 16 where the machine is busy, and a sync takes long.
-    let syncs = syncs(true, Duration::ZERO);
+fn large_transaction_syncs_incrementally() {
+    assert_eq!(count_syncs(false, Duration::ZERO), 0);
+    // A busy machine makes syncs slower, and so fewer than 16.
+    let syncs = count_syncs(true, Duration::ZERO);
     assert!((1..=16).contains(&syncs), "{syncs} syncs of 1 MiB");
 }
 
 #[test]
-fn a_slow_disk_is_synced_less_often() {
-    let syncs = syncs(true, Duration::from_millis(200));
+fn slow_disk_is_synced_less_often() {
+    let syncs = count_syncs(true, Duration::from_millis(200));
     assert!((1..=4).contains(&syncs), "{syncs} syncs of 1 MiB");
 }
 
 #[test]
-fn a_read_that_fails_now_and_then_is_done_again() {
-    for (failures, is_done) in [(0, true), (3, true), (4, false)] {
-        let mut left = failures;
-        let read = insisting(|| {
-            if left == 0 {
+fn transient_read_error_is_retried() {
+    for (failures, succeeds) in [(0, true), (3, true), (4, false)] {
+        let mut remaining = failures;
+        let read = read_with_retry(|| {
+            if remaining == 0 {
                 return Ok(());
             }
-            left -= 1;
-            Err(io::Error::other("a path of the disk is changed"))
+            remaining -= 1;
+            Err(io::Error::other("transient read error"))
         });
-        assert_eq!(read.is_ok(), is_done, "{failures}");
+        assert_eq!(read.is_ok(), succeeds, "{failures}");
     }
 }

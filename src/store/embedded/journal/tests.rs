@@ -1,4 +1,4 @@
-//! What was written comes back in order, and nothing else: not what an earlier lap left, nor what an answer says.
+//! Tests for journal replay.
 
 use redb::backends::InMemoryBackend;
 
@@ -6,15 +6,15 @@ use super::*;
 
 const NOW: StoreTime = StoreTime(Duration::from_secs(1_800_000_000));
 
-fn key(number: usize) -> RecordKey {
-    RecordKey([number as u8; 32])
+fn record_id(number: usize) -> RecordId {
+    RecordId([number as u8; 32])
 }
 
-/// Everything that a database finds which lacks what is behind `mark`, and the journal as it goes on.
-fn replayed(journal: Journal<InMemoryBackend>) -> (Vec<(RecordKey, Option<Bytes>)>, Journal<InMemoryBackend>) {
+/// Reopens the journal and returns the rows after its checkpoint.
+fn replayed(journal: Journal<InMemoryBackend>) -> (Vec<(RecordId, Option<Bytes>)>, Journal<InMemoryBackend>) {
     let mut rows = Vec::new();
-    let (journal, latest) = Journal::replay(journal.file, Failure::default(), journal.mark, |key, row| {
-        rows.push((*key, row.map(Bytes::copy_from_slice)));
+    let (journal, latest) = Journal::replay(journal.file, FailureLatch::default(), journal.checkpoint, |id, row| {
+        rows.push((*id, row.map(Bytes::copy_from_slice)));
         Ok(())
     })
     .unwrap();
@@ -22,52 +22,52 @@ fn replayed(journal: Journal<InMemoryBackend>) -> (Vec<(RecordKey, Option<Bytes>
     (rows, journal)
 }
 
-fn append(journal: &mut Journal<InMemoryBackend>, rows: &[(RecordKey, Option<Bytes>)]) {
-    let group = Group::of(rows.iter().map(|(key, row)| (key, row.as_ref())));
-    assert!(journal.fits(group.len()));
-    assert!(journal.append(group, NOW));
+fn append(journal: &mut Journal<InMemoryBackend>, rows: &[(RecordId, Option<Bytes>)]) {
+    let batch = Batch::encode(rows.iter().map(|(id, row)| (id, row.as_ref())));
+    assert!(journal.fits(batch.len()));
+    assert!(journal.append(batch, NOW));
 }
 
 #[test]
-fn a_journal_goes_round_and_round_and_returns_what_is_behind_its_mark() {
-    let mut journal = Journal::make(InMemoryBackend::new(), Failure::default(), 7 * PAGE, None).unwrap();
-    let mut missing = Vec::new();
+fn replay_returns_unmerged_rows_after_wraparound() {
+    let mut journal = Journal::create(InMemoryBackend::new(), FailureLatch::default(), 7 * PAGE, None).unwrap();
+    let mut unmerged = Vec::new();
     for number in 0..60 {
-        // One page or two, an empty row, and a cell that was emptied.
+        // A row of one or two pages, an empty row and a deletion.
         let rows = [
-            (key(number), Some(vec![number as u8; 100 + number % 2 * 5000].into())),
-            (key(number + 1), Some(Bytes::new())),
-            (key(number + 2), None),
+            (record_id(number), Some(vec![number as u8; 100 + number % 2 * 5000].into())),
+            (record_id(number + 1), Some(Bytes::new())),
+            (record_id(number + 2), None),
         ];
         if !journal.fits(2 * PAGE) {
-            journal.release(journal.mark());
-            missing.clear();
+            journal.release(journal.checkpoint());
+            unmerged.clear();
         }
         append(&mut journal, &rows);
-        missing.extend(rows);
+        unmerged.extend(rows);
         let found;
         (found, journal) = replayed(journal);
-        assert_eq!(found, missing, "after group {number}");
+        assert_eq!(found, unmerged, "after batch {number}");
     }
     assert_eq!(journal.length, 8 * PAGE);
 }
 
 #[test]
-fn an_answer_that_is_a_group_of_another_journal_is_no_group_of_this_one() {
-    // As if somebody knew all but the id: the page behind a torn group is one that would follow it.
-    let mut other = Journal::make(InMemoryBackend::new(), Failure::default(), 8 * PAGE, None).unwrap();
-    append(&mut other, &[(key(1), None)]);
-    append(&mut other, &[(key(2), None)]);
+fn response_body_cannot_forge_a_batch() {
+    // Forge a batch that is valid except for the journal ID.
+    let mut other = Journal::create(InMemoryBackend::new(), FailureLatch::default(), 8 * PAGE, None).unwrap();
+    append(&mut other, &[(record_id(1), None)]);
+    append(&mut other, &[(record_id(2), None)]);
     let mut forged = vec![0; PAGE as usize];
     other.file.read(3 * PAGE, &mut forged).unwrap();
 
-    let mut journal = Journal::make(InMemoryBackend::new(), Failure::default(), 8 * PAGE, None).unwrap();
-    let before = PAGE as usize - HEAD - 36;
-    append(&mut journal, &[(key(3), Some([vec![0; before], forged.clone()].concat().into()))]);
-    let mut there = vec![0; PAGE as usize];
-    journal.file.read(3 * PAGE, &mut there).unwrap();
-    assert_eq!(there, forged, "it stands where a group could begin");
-    // The length is not what was sealed any more.
+    let mut journal = Journal::create(InMemoryBackend::new(), FailureLatch::default(), 8 * PAGE, None).unwrap();
+    let padding = PAGE as usize - BATCH_HEADER_LEN - 36;
+    append(&mut journal, &[(record_id(3), Some([vec![0; padding], forged.clone()].concat().into()))]);
+    let mut page = vec![0; PAGE as usize];
+    journal.file.read(3 * PAGE, &mut page).unwrap();
+    assert_eq!(page, forged, "the forged batch should be page-aligned");
+    // Corrupt the enclosing batch's length to simulate a torn write.
     journal.file.write(2 * PAGE + 31, &[0xFF]).unwrap();
     let (found, _) = replayed(journal);
     assert_eq!(found, []);

@@ -1,19 +1,19 @@
-//! How long an operation is waited for.
+//! Tests for operation deadlines.
 
 use tokio::sync::oneshot;
 
 use super::*;
 
 #[tokio::test]
-async fn an_answer_that_came_while_the_thread_was_held_up_counts() {
+async fn reply_ready_at_deadline_is_used() {
     let (sender, receiver) = oneshot::channel();
-    // It can speak, and has not had its turn.
+    // This task is runnable but has not been polled when the deadline passes.
     tokio::spawn(async move { sender.send("done") });
-    assert_eq!(by(Instant::now(), pin!(receiver)).await, Some(Ok("done")));
+    assert_eq!(with_deadline(Instant::now(), pin!(receiver)).await, Some(Ok("done")));
 }
 
 #[tokio::test]
-async fn nobody_waits_beyond_the_deadline() {
+async fn pending_operation_times_out() {
     let (_sender, receiver) = oneshot::channel::<()>();
-    assert_eq!(by(Instant::now(), pin!(receiver)).await, None);
+    assert_eq!(with_deadline(Instant::now(), pin!(receiver)).await, None);
 }

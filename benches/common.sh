@@ -1,0 +1,50 @@
+#!/usr/bin/env bash
+# Shell functions sourced by the benchmark scripts.
+
+log() { printf '%s: %s\n' "${0##*/}" "$*" >&2; }
+fail() {
+    log "$@"
+    exit 1
+}
+has() { command -v "$1" >/dev/null 2>&1; }
+
+# Usage: install_missing PROGRAM=PACKAGE...
+# Installs the packages of missing programs with apt-get (Debian 12, Ubuntu 24.04 or later), as root or with sudo.
+# RUNLEVEL=1 keeps their services from starting, because the benchmarks start their own servers.
+install_missing() {
+    local pair packages=() as_root=()
+    for pair in "$@"; do
+        has "${pair%%=*}" || [[ -x /usr/sbin/${pair%%=*} ]] || packages+=("${pair#*=}")
+    done
+    ((${#packages[@]})) || return 0
+    has apt-get || fail "please install: ${packages[*]}"
+    if ((EUID != 0)); then
+        has sudo || fail "please install as root: ${packages[*]}"
+        as_root=(sudo)
+    fi
+    log "installing ${packages[*]}"
+    "${as_root[@]}" apt-get update -qq
+    "${as_root[@]}" env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive \
+        apt-get install -y -qq --no-install-recommends "${packages[@]}" >/dev/null
+}
+
+# Prints Cargo's target directory.
+target_directory() {
+    cargo metadata --format-version 1 --no-deps --locked | sed -n 's/.*"target_directory":"\([^"]*\)".*/\1/p'
+}
+
+# Builds oncegate with the same profile and features as the container image, and prints its path.
+# Usage: build_oncegate TARGET_DIRECTORY
+build_oncegate() {
+    cargo build --release --locked --features otlp --bin oncegate --target-dir "$1" >&2 || return
+    printf '%s\n' "$1/release/oncegate"
+}
+
+# Adds the server binaries to PATH and raises the open file limit.
+prepare_for_load() {
+    export PATH="$PATH:/usr/sbin"
+    ulimit -Sn "$(ulimit -Hn)" 2>/dev/null || true
+}
+
+has cargo || export PATH="$PATH:${CARGO_HOME:-$HOME/.cargo}/bin"
+has cargo || fail "cargo is not installed: get the Rust toolchain from https://rustup.rs"

@@ -1,0 +1,1 @@
+"""The HTTP benchmark harness used by benches/run and benches/scaling."""

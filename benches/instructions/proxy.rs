@@ -1,0 +1,38 @@
+//! The measured process: oncegate on a single-threaded runtime. It prints its addresses to stdout and exits when stdin
+//! closes.
+
+use std::{
+    io::{self, Read, Write},
+    path::Path,
+    thread,
+    time::Duration,
+};
+
+use oncegate::app::{App, ConfigSource, log};
+use tokio::sync::oneshot;
+
+use crate::Result;
+
+pub(crate) fn run(file: &Path) -> Result<()> {
+    let loaded = ConfigSource::File(file.to_owned()).load().map_err(|diagnostics| format!("{diagnostics:?}"))?;
+    let log = log::install(loaded.settings.log)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let app = App::start(loaded.settings).await?;
+        let admin = app.admin_address().ok_or("there is no admin listener")?;
+        println!("{} {admin}", app.address());
+        io::stdout().flush()?;
+        let (stop_sender, stop_receiver) = oneshot::channel();
+        thread::spawn(move || {
+            // The parent never writes to stdin, so this blocks until the pipe closes.
+            drop(io::stdin().read_to_end(&mut Vec::new()));
+            let _ = stop_sender.send(());
+        });
+        drop(stop_receiver.await);
+        app.stop(Duration::from_secs(10)).await?;
+        Ok::<(), Box<dyn std::error::Error + Send + Sync>>(())
+    })?;
+    drop(runtime);
+    log.flush();
+    Ok(())
+}

@@ -1,0 +1,118 @@
+//! The measured workloads: one kind of request, repeated against one store.
+
+use std::fmt::Write as _;
+
+use crate::{Result, client::Client, idle::IdleWaiter, upstream::Upstream};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Store {
+    Memory,
+    Redis,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequestKind {
+    /// No idempotency key.
+    Unprotected,
+    /// A new key for each request.
+    FirstExecution,
+    /// A key with a stored response.
+    Replay,
+    /// A key whose first request is still in progress.
+    Conflict,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Workload {
+    pub(crate) store: Store,
+    kind: RequestKind,
+}
+
+/// A 100-byte payment request.
+const BODY: &str =
+    r#"{"amount":1999,"currency":"EUR","reference":"order-000000000001","note":"one hundred bytes of json"}"#;
+/// The upstream blocks on this path until [`Upstream::release`] is called.
+const HELD_PATH: &str = "/held";
+
+impl Workload {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        let unprotected = Self { store: Store::Memory, kind: RequestKind::Unprotected };
+        let protected = [Store::Memory, Store::Redis].into_iter().flat_map(|store| {
+            [RequestKind::FirstExecution, RequestKind::Replay, RequestKind::Conflict]
+                .into_iter()
+                .map(move |kind| Self { store, kind })
+        });
+        std::iter::once(unprotected).chain(protected)
+    }
+
+    pub(crate) fn name(self) -> String {
+        let kind = match self.kind {
+            RequestKind::Unprotected => return "unprotected".to_owned(),
+            RequestKind::FirstExecution => "first execution",
+            RequestKind::Replay => "replay",
+            RequestKind::Conflict => "conflict",
+        };
+        let store = match self.store {
+            Store::Memory => "memory",
+            Store::Redis => "redis",
+        };
+        format!("{kind}, {store}")
+    }
+
+    /// Sends `requests` requests sequentially and checks how many reach the upstream.
+    pub(crate) fn run(self, address: &str, idle_waiter: IdleWaiter, upstream: &Upstream, requests: u32) -> Result<()> {
+        let mut client = Client::connect(address, Some(idle_waiter))?;
+        let mut other = Client::connect(address, Some(idle_waiter))?;
+        let before = upstream.request_count();
+        // Each run uses a different caller, so that its keys are new to the shared Redis.
+        let caller = upstream.address.port();
+        let request = |path, key| request(caller, path, key);
+        match self.kind {
+            RequestKind::Unprotected | RequestKind::FirstExecution => {}
+            RequestKind::Replay => client.expect(&request("/payments", Some(0)), 200, None)?,
+            RequestKind::Conflict => {
+                other.send(&request(HELD_PATH, Some(0)))?;
+                upstream.wait_for(before + 1);
+            }
+        }
+        let after_setup = upstream.request_count();
+        for number in 1..=requests {
+            match self.kind {
+                RequestKind::Unprotected => client.expect(&request("/payments", None), 200, None)?,
+                RequestKind::FirstExecution => {
+                    client.expect(&request("/payments", Some(number)), 200, Some("executed"))?
+                }
+                RequestKind::Replay => client.expect(&request("/payments", Some(0)), 200, Some("replayed"))?,
+                RequestKind::Conflict => client.expect(&request(HELD_PATH, Some(0)), 409, Some("in-progress"))?,
+            }
+        }
+        let expected = match self.kind {
+            RequestKind::Unprotected | RequestKind::FirstExecution => requests,
+            RequestKind::Replay | RequestKind::Conflict => 0,
+        };
+        let received = upstream.request_count() - after_setup;
+        if received != expected {
+            return Err(
+                format!("{}: the upstream received {received} requests, expected {expected}", self.name()).into()
+            );
+        }
+        if self.kind == RequestKind::Conflict {
+            upstream.release();
+            other.expect_response(200, Some("executed"))?;
+        }
+        Ok(())
+    }
+}
+
+fn request(caller: u16, path: &str, key: Option<u32>) -> String {
+    let mut text = format!(
+        "POST {path} HTTP/1.1\r\nHost: api.example.com\r\nAuthorization: Bearer 0123456789{caller:06}\r\n\
+         Content-Type: application/json\r\nUser-Agent: client/1.0\r\nAccept: */*\r\nContent-Length: {}\r\n",
+        BODY.len()
+    );
+    if let Some(key) = key {
+        // Writing to a `String` cannot fail.
+        let _ = write!(text, "Idempotency-Key: 8e03978e-40d5-43e8-bc93-{key:012}\r\n");
+    }
+    text + "\r\n" + BODY
+}

@@ -1,1 +1,0 @@
-"""The benchmark: see benches/run."""

@@ -1,0 +1,146 @@
+//! The `/readyz` check: whether this instance should receive new requests.
+//!
+//! A store outage fails readiness but never liveness, because restarting oncegate would not fix the store.
+
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwapOption;
+use http::StatusCode;
+use serde_json::json;
+use tokio::{sync::Mutex, time::Instant};
+
+use super::AdminResponse;
+use crate::{
+    jwt::Verifier,
+    runtime::shutdown::{Phase, Shutdown},
+    store::{Store, StoreError},
+};
+
+/// How long a ping result is reused, so that frequent probes do not load the store.
+const PING_CACHE_TTL: Duration = Duration::from_millis(250);
+
+/// Caps a ping even if `store.timeout` is longer, because readiness probes typically time out after 1 to 3 seconds.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Evaluates readiness on demand from the shutdown phase, the store and the JWT keys.
+pub(super) struct ReadinessCheck {
+    store: Arc<dyn Store>,
+    shutdown: Shutdown,
+    /// The cached ping result. The lock is held during a ping so that only one runs at a time.
+    last_ping: Mutex<Option<(Instant, Result<(), &'static str>)>>,
+    /// The JWT verifier, if one is configured.
+    verifier: ArcSwapOption<Verifier>,
+    /// If false (for example, all routes are in shadow mode), a store outage does not affect clients and must not take
+    /// the instance out of the load balancer.
+    has_protected_routes: AtomicBool,
+}
+
+/// The reasons why the instance is not ready, empty if it is. They are fixed strings because `/readyz` is
+/// unauthenticated and must not leak addresses or store error messages.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Readiness(pub(super) Vec<&'static str>);
+
+impl ReadinessCheck {
+    pub(super) fn new(store: Arc<dyn Store>, shutdown: Shutdown) -> Self {
+        Self {
+            store,
+            shutdown,
+            last_ping: Mutex::new(None),
+            verifier: ArcSwapOption::empty(),
+            has_protected_routes: AtomicBool::new(true),
+        }
+    }
+
+    pub(super) fn configure(&self, has_protected_routes: bool, verifier: Option<Arc<Verifier>>) {
+        self.has_protected_routes.store(has_protected_routes, Relaxed);
+        self.verifier.store(verifier);
+    }
+
+    pub(super) async fn readiness(&self) -> Readiness {
+        let mut reasons = Vec::new();
+        if self.shutdown.phase() > Phase::Running {
+            reasons.push("draining");
+        }
+        if !self.has_protected_routes.load(Relaxed) {
+            return Readiness(reasons);
+        }
+        if let Err(reason) = self.ping_store().await {
+            reasons.push(reason);
+        }
+        if let Some(Err(reason)) = self.verifier.load().as_ref().map(|verifier| verifier.readiness()) {
+            reasons.push(reason);
+        }
+        Readiness(reasons)
+    }
+
+    async fn ping_store(&self) -> Result<(), &'static str> {
+        let mut last_ping = self.last_ping.lock().await;
+        if let Some((at, result)) = *last_ping
+            && at.elapsed() < PING_CACHE_TTL
+        {
+            return result;
+        }
+        let previous = last_ping.map(|(_, result)| result);
+        let result = match tokio::time::timeout(PING_TIMEOUT, self.store.ping()).await {
+            Ok(Ok(())) => {
+                if let Some(Err(reason)) = previous {
+                    tracing::info!(previous_reason = reason, "store is healthy again");
+                }
+                Ok(())
+            }
+            Ok(Err(error)) => {
+                let reason = not_ready_reason(&error);
+                if previous != Some(Err(reason)) {
+                    tracing::warn!(error = &error as &dyn std::error::Error, "not ready: store health check failed");
+                }
+                Err(reason)
+            }
+            Err(_) => {
+                if previous != Some(Err(STORE_NO_RESPONSE)) {
+                    tracing::warn!("not ready: store health check timed out");
+                }
+                Err(STORE_NO_RESPONSE)
+            }
+        };
+        *last_ping = Some((Instant::now(), result));
+        result
+    }
+}
+
+const STORE_NO_RESPONSE: &str = "store: no response";
+
+fn not_ready_reason(error: &StoreError) -> &'static str {
+    match error {
+        StoreError::NotSent(_) => "store: unreachable",
+        // The last three only occur for record operations, never for a ping.
+        StoreError::Refused(_)
+        | StoreError::Frozen(_)
+        | StoreError::Corrupt(_)
+        | StoreError::MemoryLimit
+        | StoreError::Busy => "store: refused",
+        StoreError::Suspended(reason) => reason.description(),
+        StoreError::Indeterminate(_) => STORE_NO_RESPONSE,
+    }
+}
+
+impl Readiness {
+    /// Returns 200 if ready and 503 otherwise, with the reasons as JSON.
+    pub(super) fn to_response(&self) -> AdminResponse {
+        let ready = self.0.is_empty();
+        let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        AdminResponse::json(status, &json!({ "ready": ready, "reasons": self.0 }))
+    }
+}
+
+impl fmt::Debug for ReadinessCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReadinessCheck").field("shutdown", &self.shutdown).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,99 @@
+//! The checks behind `oncegate doctor`. They do not start the proxy, modify records or send requests upstream.
+
+use std::time::Instant;
+
+use super::{certificate_reload, fd_limit};
+pub use crate::store::inspect::{CheckStatus, Finding};
+use crate::{
+    config::Settings,
+    idempotency::WallMillis,
+    store::inspect,
+    telemetry::{metrics::CertificateRole, timestamp},
+    tls::{ExpiryStatus, Validity},
+    upstream,
+};
+
+/// Checks the upstream, the store, the certificates, the file descriptor limit and the admin settings.
+pub async fn run_checks(settings: &Settings) -> Vec<Finding> {
+    // Run sequentially: the checks measure latency, and the store's disk sync would distort concurrent measurements.
+    let mut results = vec![check_upstream(settings).await];
+    results.extend(inspect::inspect(&settings.store).await);
+    let now = i64::try_from(timestamp::now().0 / 1000).unwrap_or(i64::MAX);
+    results.extend(
+        certificate_reload::configured(settings)
+            .into_iter()
+            .map(|(role, validity)| check_certificate(role, validity, now)),
+    );
+    results.push(check_fd_limit(settings));
+    results.push(check_admin(settings));
+    results
+}
+
+async fn check_upstream(settings: &Settings) -> Finding {
+    let started = Instant::now();
+    match upstream::check_connectivity(&settings.upstream).await {
+        Ok(()) => {
+            let message = format!("connected in {:.1} ms", started.elapsed().as_secs_f64() * 1000.0);
+            Finding::ok("upstream", message)
+        }
+        Err(error) => {
+            let remedy = "check upstream.url and that your API is running; clients get 502 while it is unreachable";
+            Finding::problem(CheckStatus::Unreachable, "upstream", error.to_string(), remedy)
+        }
+    }
+}
+
+fn check_certificate(role: CertificateRole, validity: Validity, now: i64) -> Finding {
+    let check = format!("certificate {}", role.config_section());
+    // Dates before 1970 are clamped.
+    let date = |seconds: i64| timestamp::rfc3339_seconds(WallMillis(u64::try_from(seconds).unwrap_or_default() * 1000));
+    let until = date(validity.not_after);
+    let remedy = format!("replace {0}.cert and {0}.key", role.config_section());
+    match validity.status_at(now) {
+        ExpiryStatus::Valid => Finding::ok(check, format!("valid until {until}")),
+        ExpiryStatus::NotYetValid => Finding::problem(
+            CheckStatus::Error,
+            check,
+            format!("not valid before {}", date(validity.not_before)),
+            remedy,
+        ),
+        ExpiryStatus::ExpiringSoon => {
+            Finding::problem(CheckStatus::Warning, check, format!("expires soon, at {until}"), remedy)
+        }
+        ExpiryStatus::Expired => Finding::problem(CheckStatus::Error, check, format!("expired at {until}"), remedy),
+    }
+}
+
+fn check_fd_limit(settings: &Settings) -> Finding {
+    let check = "file descriptors";
+    let (allowed, needed) = (fd_limit::hard_limit(), fd_limit::needed(settings));
+    match allowed {
+        Some(allowed) if allowed < needed => {
+            let message = format!("limit is {allowed}, but up to {needed} may be needed");
+            let remedy = "raise the limit (ulimit -n, or LimitNOFILE for systemd) or lower server.max_connections";
+            Finding::problem(CheckStatus::Warning, check, message, remedy)
+        }
+        Some(allowed) => Finding::ok(check, format!("limit is {allowed}, up to {needed} needed")),
+        None => Finding::ok(check, "no limit"),
+    }
+}
+
+fn check_admin(settings: &Settings) -> Finding {
+    let check = "admin";
+    match (&settings.admin.listen, &settings.admin.token) {
+        (None, _) => {
+            let message = "disabled: no health checks or metrics, and unknown outcomes cannot be resolved";
+            Finding::problem(CheckStatus::Warning, check, message, "set admin.listen")
+        }
+        (Some(_), None) => {
+            let message = "no token: `oncegate keys` and `oncegate drain` will not work";
+            Finding::problem(
+                CheckStatus::Warning,
+                check,
+                message,
+                "set admin.token, for example to \"${file:/run/secrets/oncegate-admin}\"",
+            )
+        }
+        (Some(address), Some(_)) => Finding::ok(check, format!("{address}, token configured")),
+    }
+}

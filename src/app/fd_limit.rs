@@ -1,0 +1,49 @@
+//! Raises the file descriptor limit and estimates how many descriptors a configuration needs.
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::{config::Settings, runtime::workers};
+
+/// Descriptors for the store, the log, the main runtime and admin connections.
+const RESERVED_FDS: u64 = 128;
+
+/// Descriptors for one worker's runtime and its store connections.
+const FDS_PER_WORKER: usize = 8;
+
+/// Raises the soft limit to the hard limit. Warns if the configured connections could still exhaust it, because that
+/// would also make health checks fail.
+pub(super) fn raise(settings: &Settings) {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    let allowed = match setrlimit(Resource::Nofile, raised) {
+        Ok(()) => limit.maximum,
+        Err(_) => limit.current,
+    };
+    let needed = needed(settings);
+    if let Some(allowed) = allowed
+        && allowed < needed
+    {
+        tracing::warn!(
+            allowed,
+            needed,
+            "too few file descriptors for the configured connections: raise the limit (ulimit -n, LimitNOFILE) or \
+             lower server.max_connections"
+        );
+    }
+}
+
+/// Estimates the peak number of open descriptors.
+pub(super) fn needed(settings: &Settings) -> u64 {
+    let worker_fds = workers::default_count().saturating_mul(FDS_PER_WORKER);
+    let connections =
+        [settings.proxy.max_connections, settings.upstream.max_connections, UPSTREAM_POOL_FDS, worker_fds];
+    connections.iter().fold(RESERVED_FDS, |sum, &count| sum.saturating_add(u64::try_from(count).unwrap_or(u64::MAX)))
+}
+
+/// Returns the hard limit, or `None` if it is unlimited.
+pub(super) fn hard_limit() -> Option<u64> {
+    getrlimit(Resource::Nofile).maximum
+}
+
+/// An allowance for idle upstream connections and for connections used by unprotected requests.
+const UPSTREAM_POOL_FDS: usize = 512;

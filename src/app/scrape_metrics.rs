@@ -1,0 +1,63 @@
+//! Registers metrics that are read from other components at scrape time.
+
+use std::sync::Arc;
+
+use crate::{
+    idempotency::shadow::NOT_OBSERVED,
+    server::Server,
+    store::admission::{Admission, SuspendReason},
+    telemetry::{
+        metrics::{Metrics, Sample},
+        shadow_stats::ShadowRegistry,
+    },
+};
+
+/// Registers a gauge for each reason why new claims can be suspended.
+pub(super) fn admission(metrics: &Metrics, admission: &Arc<Admission>) {
+    let admission = Arc::clone(admission);
+    metrics.register_sampler(move || {
+        let sample = |reason: SuspendReason| {
+            let suspended = if admission.is_suspended_for(reason) { 1.0 } else { 0.0 };
+            Sample::gauge(
+                "oncegate_store_claims_suspended",
+                "1 if new keys are being rejected for this reason, otherwise 0",
+                suspended,
+            )
+            .with_label("reason", reason.label())
+        };
+        SuspendReason::ALL.into_iter().map(sample).collect()
+    });
+}
+
+/// Registers the proxy's connection and memory metrics.
+pub(super) fn server(metrics: &Metrics, server: &Arc<Server>) {
+    // The server owns the metrics, so a strong reference would form a cycle.
+    let server = Arc::downgrade(server);
+    metrics.register_sampler(move || server.upgrade().map(|server| server.samples()).unwrap_or_default());
+}
+
+/// Registers the shadow mode counters.
+pub(super) fn shadow_stats(metrics: &Arc<Metrics>, shadow_stats: &Arc<ShadowRegistry>) {
+    let (stats, weak_metrics) = (Arc::clone(shadow_stats), Arc::downgrade(metrics));
+    metrics.register_sampler(move || {
+        let Some(metrics) = weak_metrics.upgrade() else { return Vec::new() };
+        let (_, by_route) = stats.snapshot();
+        let samples = metrics.shadow_routes().into_iter().flat_map(|route| {
+            let route_stats = by_route.get(&*route.0).cloned().unwrap_or_default();
+            let sums = [
+                ("would_execute", route_stats.would_execute),
+                ("would_replay", route_stats.would_replay),
+                ("would_block", route_stats.would_block),
+                ("would_reject", route_stats.would_reject.values().sum()),
+                (NOT_OBSERVED, route_stats.not_observed),
+            ];
+            sums.map(|(verdict, sum)| {
+                let help = "Requests on shadow routes, by the action that enforce mode would have taken";
+                Sample::counter("oncegate_shadow_verdicts", help, sum as f64)
+                    .with_label("route", &route.0)
+                    .with_label("verdict", verdict)
+            })
+        });
+        samples.collect()
+    });
+}

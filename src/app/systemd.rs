@@ -1,0 +1,122 @@
+//! Sends status and watchdog notifications to systemd (`sd_notify(3)`, `Type=notify-reload`).
+
+use std::{
+    env,
+    ffi::{OsStr, OsString},
+    io,
+    os::{
+        linux::net::SocketAddrExt,
+        unix::{
+            ffi::OsStrExt,
+            net::{SocketAddr, UnixDatagram},
+        },
+    },
+    process,
+    time::Duration,
+};
+
+use rustix::{
+    net::SendFlags,
+    time::{ClockId, clock_gettime},
+};
+use tokio::{task::JoinHandle, time::MissedTickBehavior};
+
+/// Prevents a stalled systemd from blocking the proxy.
+const SEND_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A connection to systemd's notification socket. All methods are no-ops if there is no socket.
+#[derive(Debug, Default)]
+pub(super) struct SystemdNotifier {
+    socket: Option<UnixDatagram>,
+    /// The unit's `WatchdogSec=`.
+    watchdog_timeout: Option<Duration>,
+}
+
+impl SystemdNotifier {
+    /// Connects to `$NOTIFY_SOCKET` if it is set. On failure, logs a warning and disables notifications.
+    pub(super) fn from_environment() -> Self {
+        let Some(name) = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
+            return Self::default();
+        };
+        match connect(&name) {
+            Ok(socket) => Self {
+                socket: Some(socket),
+                watchdog_timeout: watchdog_timeout(|name| env::var_os(name), process::id()),
+            },
+            Err(error) => {
+                tracing::warn!(
+                    socket = %name.display(),
+                    %error,
+                    "cannot connect to NOTIFY_SOCKET; systemd will not be notified that oncegate is ready"
+                );
+                Self::default()
+            }
+        }
+    }
+
+    /// Reports that startup or a reload has finished.
+    pub(super) fn ready(&self, address: &str) {
+        self.send(&format!("READY=1\nSTATUS=serving at {address}"));
+    }
+
+    /// Reports that a reload has started.
+    pub(super) fn reloading(&self) {
+        // systemd uses the timestamp to match this notification to its reload signal.
+        let now = clock_gettime(ClockId::Monotonic);
+        let micros = i128::from(now.tv_sec) * 1_000_000 + i128::from(now.tv_nsec) / 1000;
+        self.send(&format!("RELOADING=1\nMONOTONIC_USEC={micros}\nSTATUS=reloading"));
+    }
+
+    /// Reports that shutdown has started and extends systemd's stop timeout to `within`.
+    pub(super) fn stopping(&self, within: Duration) {
+        self.send(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}\nSTATUS=draining", within.as_micros()));
+    }
+
+    /// Spawns a task that pings the watchdog twice per timeout period, so that systemd detects a stalled runtime. Abort
+    /// the task to stop it.
+    pub(super) fn spawn_watchdog(&self) -> Option<JoinHandle<()>> {
+        let socket = self.socket.as_ref()?.try_clone().ok()?;
+        let mut ticks = tokio::time::interval(self.watchdog_timeout? / 2);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Some(tokio::spawn(async move {
+            loop {
+                ticks.tick().await;
+                // Ignore errors: the next tick retries before the watchdog expires.
+                let _ = rustix::net::send(&socket, b"WATCHDOG=1", SendFlags::DONTWAIT);
+            }
+        }))
+    }
+
+    fn send(&self, notification: &str) {
+        if let Some(socket) = &self.socket
+            && let Err(error) = socket.send(notification.as_bytes())
+        {
+            tracing::warn!(%error, notification, "failed to notify systemd");
+        }
+    }
+}
+
+/// Connects to an absolute socket path, or to an abstract socket written as `@name`.
+fn connect(name: &OsStr) -> io::Result<UnixDatagram> {
+    let address = match name.as_bytes() {
+        [b'@', abstract_name @ ..] => SocketAddr::from_abstract_name(abstract_name)?,
+        [b'/', ..] => SocketAddr::from_pathname(name)?,
+        _ => return Err(io::Error::new(io::ErrorKind::InvalidInput, "expected an absolute path or @name")),
+    };
+    let socket = UnixDatagram::unbound()?;
+    socket.connect_addr(&address)?;
+    socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+    Ok(socket)
+}
+
+/// Returns `$WATCHDOG_USEC`, unless `$WATCHDOG_PID` names another process.
+fn watchdog_timeout(variable: impl Fn(&str) -> Option<OsString>, pid: u32) -> Option<Duration> {
+    let number = |name| variable(name)?.to_str()?.parse::<u64>().ok();
+    let micros = number("WATCHDOG_USEC").filter(|&micros| micros > 0)?;
+    let is_this_process = variable("WATCHDOG_PID").is_none() || number("WATCHDOG_PID") == Some(u64::from(pid));
+    // Enforce a 1 ms minimum, because half of this value is used as a timer period.
+    is_this_process.then_some(Duration::from_micros(micros.max(1000)))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,189 @@
+//! The CLI's admin API client. Finds the address and token, and sends authenticated JSON requests.
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use http::{HeaderValue, Method, Request, StatusCode, header};
+use http_body_util::Full;
+use serde_json::Value;
+
+use super::{
+    Exit,
+    admin_http::{self, Limits, RequestError},
+    config_lookup::{self, ConfigPath},
+    error::CliError,
+    output,
+};
+use crate::{config::Settings, idempotency::RecordId};
+
+/// A page of 500 records is about 200 KiB. The timeout allows for a slow store.
+const LIMITS: Limits = Limits { timeout: std::time::Duration::from_secs(10), max_body_bytes: 8 << 20 };
+
+/// Options for connecting to the admin API.
+#[derive(Debug, clap::Args)]
+pub(super) struct AdminArgs {
+    /// Configuration file to read admin.listen and admin.token from [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
+    /// /etc/oncegate/oncegate.toml]
+    #[arg(long, short, value_name = "FILE")]
+    config: Option<PathBuf>,
+
+    /// Admin API address as HOST:PORT [default: admin.listen, or 127.0.0.1:9180]
+    #[arg(long, value_name = "ADDR", value_parser = admin_http::parse_address)]
+    admin: Option<String>,
+
+    /// Admin token. Prefer the environment variable, because other users can see command lines [default: admin.token]
+    #[arg(long, value_name = "TOKEN", env = "ONCEGATE_ADMIN_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+}
+
+/// A client for one instance's admin API, with that instance's configuration if it was loaded.
+pub(super) struct AdminClient {
+    address: String,
+    token: String,
+    pub(super) settings: Option<Settings>,
+}
+
+impl AdminArgs {
+    /// Creates a client. Set `needs_config` to load the configuration even if the address and token were both given.
+    pub(super) fn client(&self, needs_config: bool) -> Result<AdminClient, CliError> {
+        let explicit_token = self.token.clone().filter(|token| !token.is_empty());
+        // Skip the file if it is not needed, so that an invalid one does not block the command.
+        let settings = if self.config.is_none() && self.admin.is_some() && explicit_token.is_some() && !needs_config {
+            None
+        } else {
+            self.settings()?
+        };
+        let listen = settings.as_ref().map(|settings| settings.admin.listen.clone());
+        let address = match (&self.admin, listen) {
+            (Some(address), _) => admin_http::connect_address(address),
+            (None, Some(Some(address))) => admin_http::connect_address(&address),
+            (None, Some(None)) => {
+                return Err(CliError::new(Exit::Unavailable, "the admin API is disabled (admin.listen is \"off\")"));
+            }
+            (None, None) => admin_http::DEFAULT_ADDRESS.to_owned(),
+        };
+        let configured = settings.as_ref().and_then(|settings| settings.admin.token.clone());
+        let Some(token) = explicit_token.or(configured) else {
+            return Err(CliError::new(
+                // The same exit code as for a 401 from the admin API.
+                Exit::Unavailable,
+                "no admin token: set admin.token in the configuration, set $ONCEGATE_ADMIN_TOKEN, or pass --token",
+            ));
+        };
+        Ok(AdminClient { address, token, settings })
+    }
+
+    fn settings(&self) -> Result<Option<Settings>, CliError> {
+        let (ConfigPath::Explicit(file) | ConfigPath::Default(file)) = config_lookup::locate(self.config.as_deref())
+        else {
+            return Ok(None);
+        };
+        config_lookup::read(&file).map(|loaded| Some(loaded.settings))
+    }
+}
+
+/// Returns the admin address for commands that need no token: `admin`, else `admin.listen`, else the default.
+pub(super) fn resolve_address(config: Option<&Path>, admin: Option<&str>) -> Result<String, Exit> {
+    if let Some(address) = admin {
+        return Ok(admin_http::connect_address(address));
+    }
+    let file = match config_lookup::locate(config) {
+        ConfigPath::Explicit(file) | ConfigPath::Default(file) => file,
+        ConfigPath::NotFound => return Ok(admin_http::DEFAULT_ADDRESS.to_owned()),
+    };
+    match config_lookup::read(&file) {
+        Ok(loaded) => match loaded.settings.admin.listen {
+            Some(address) => Ok(admin_http::connect_address(&address)),
+            None => {
+                output::print_stderr("error: the admin API is disabled (admin.listen is \"off\")\n");
+                Err(Exit::Unavailable)
+            }
+        },
+        Err(failure) => {
+            let exit = failure.report();
+            if config.is_some() {
+                return Err(exit);
+            }
+            // A running instance keeps its last valid configuration. Failing its health check because of a bad edit
+            // would trigger a restart, which would then fail on the same file.
+            output::print_stderr(&format!(
+                "warning: the configuration is not valid, trying the default address {}\n",
+                admin_http::DEFAULT_ADDRESS
+            ));
+            Ok(admin_http::DEFAULT_ADDRESS.to_owned())
+        }
+    }
+}
+
+impl AdminClient {
+    pub(super) fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Sends a request and returns the JSON body of a 200 or 202. Other responses become errors with the server's
+    /// detail.
+    pub(super) fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, CliError> {
+        match self.exchange(method, path, body)? {
+            (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => Ok(json),
+            (status, json) => Err(status_error(&self.address, status, json.as_ref())),
+        }
+    }
+
+    pub(super) fn record_exists(&self, record_id: RecordId) -> Result<bool, CliError> {
+        match self.exchange(Method::GET, &format!("/records/{record_id}"), None)? {
+            (StatusCode::OK, Some(_)) => Ok(true),
+            (StatusCode::NOT_FOUND, Some(_)) => Ok(false),
+            (status, json) => Err(status_error(&self.address, status, json.as_ref())),
+        }
+    }
+
+    fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<(StatusCode, Option<Value>), CliError> {
+        let mut request = Request::new(Full::new(body.map(|body| Bytes::from(body.to_string())).unwrap_or_default()));
+        *request.method_mut() = method;
+        *request.uri_mut() = path.parse().map_err(|_| CliError::new(Exit::Usage, "invalid admin API request path"))?;
+        let Ok(bearer) = HeaderValue::try_from(format!("Bearer {}", self.token)) else {
+            return Err(CliError::new(
+                Exit::Usage,
+                "the admin token contains characters that are not allowed in an HTTP header",
+            ));
+        };
+        request.headers_mut().insert(header::AUTHORIZATION, bearer);
+        request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime
+            .map_err(|error| CliError::new(Exit::Failed, &format!("cannot start the async runtime: {error}")))?;
+        let result = runtime.block_on(admin_http::send(&self.address, request, LIMITS));
+        // Do not wait for a pending DNS lookup.
+        runtime.shutdown_background();
+        let address = &self.address;
+        let (status, text) = result.map_err(|error| match error {
+            RequestError::Connect(reason) => {
+                CliError::new(Exit::Unavailable, &format!("cannot connect to the admin API at {address}: {reason}"))
+            }
+            RequestError::Response(reason) => {
+                CliError::new(Exit::Unavailable, &format!("no valid response from {address}: {reason}"))
+            }
+        })?;
+        Ok((status, serde_json::from_str(&text).ok()))
+    }
+}
+
+fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> CliError {
+    let detail = problem
+        .and_then(|problem| problem["detail"].as_str())
+        .unwrap_or("unexpected response; is this the oncegate admin API?");
+    // Exit with 69 for a rejected token, an unavailable store, or a 200 without JSON (some other server).
+    let exit = match status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE | StatusCode::OK => {
+            Exit::Unavailable
+        }
+        _ => Exit::Failed,
+    };
+    CliError::new(exit, &format!("{address} returned {}: {detail}", status.as_u16()))
+}

@@ -1,0 +1,108 @@
+//! The demo's HTTP client, which sends payment requests.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, Request, StatusCode, header};
+use http_body_util::{BodyExt, Full};
+use hyper_util::rt::TokioIo;
+use tokio::{net::TcpStream, time::timeout};
+
+use super::DemoError;
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A `POST /payments` request that can be sent repeatedly.
+#[derive(Clone, Debug)]
+pub(super) struct PaymentRequest {
+    /// The address of the API or of the proxy.
+    pub(super) address: String,
+    /// The `Idempotency-Key` header.
+    pub(super) key: Option<&'static str>,
+    /// In cents.
+    pub(super) amount: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct PaymentResponse {
+    pub(super) status: StatusCode,
+    /// The `Idempotency-Status` header, empty if absent.
+    pub(super) idempotency_status: String,
+    /// The problem type of an oncegate error, such as `key-reused`. Empty for other responses.
+    pub(super) problem_type: String,
+    /// Whether `Idempotent-Replayed` is `true`.
+    pub(super) replayed: bool,
+    /// The `Retry-After` header, in seconds.
+    pub(super) retry_after: Option<u64>,
+    pub(super) body: Bytes,
+}
+
+impl PaymentRequest {
+    /// Sends the request on a new connection. Returns `None` on timeout or if the connection closes without a response.
+    pub(super) async fn send(&self) -> Result<Option<PaymentResponse>, DemoError> {
+        timeout(RESPONSE_TIMEOUT, self.exchange()).await.unwrap_or(Ok(None))
+    }
+
+    /// Sends the request. If `cancel` completes first, closes the connection and returns `None`.
+    pub(super) async fn send_until(
+        &self,
+        cancel: impl Future<Output = ()>,
+    ) -> Result<Option<PaymentResponse>, DemoError> {
+        tokio::select! {
+            response = self.exchange() => response,
+            () = cancel => Ok(None),
+        }
+    }
+
+    async fn exchange(&self) -> Result<Option<PaymentResponse>, DemoError> {
+        let stream = TcpStream::connect(&self.address).await?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        let mut request = Request::post("/payments")
+            .header(header::HOST, &self.address)
+            .header(header::AUTHORIZATION, "Bearer the-shop")
+            .header(header::CONTENT_TYPE, "application/json");
+        if let Some(key) = self.key {
+            request = request.header("Idempotency-Key", key);
+        }
+        let request = request.body(Full::new(Bytes::from(format!("{{\"amount\": {}}}", self.amount))))?;
+        let exchange = async {
+            let Ok(response) = sender.send_request(request).await else { return Ok(None) };
+            let (head, body) = response.into_parts();
+            let body = body.collect().await?.to_bytes();
+            Ok(Some(PaymentResponse::new(head.status, &head.headers, body)))
+        };
+        tokio::pin!(exchange, connection);
+        tokio::select! {
+            biased;
+            response = &mut exchange => response,
+            _ = &mut connection => exchange.await,
+        }
+    }
+}
+
+impl PaymentResponse {
+    fn new(status: StatusCode, headers: &HeaderMap, body: Bytes) -> Self {
+        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        Self {
+            status,
+            idempotency_status: text("idempotency-status").to_owned(),
+            problem_type: problem_type(&body),
+            replayed: text("idempotent-replayed") == "true",
+            retry_after: text("retry-after").parse().ok(),
+            body,
+        }
+    }
+
+    /// Returns a short description, such as `201 replayed` or `422 key-reused`.
+    pub(super) fn summary(&self) -> String {
+        let label = if self.problem_type.is_empty() { &self.idempotency_status } else { &self.problem_type };
+        format!("{} {label}", self.status.as_u16()).trim_end().to_owned()
+    }
+}
+
+/// Returns the last segment of the `type` URI in a problem details body.
+fn problem_type(body: &Bytes) -> String {
+    let problem: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+    let kind = problem["type"].as_str().unwrap_or_default();
+    kind.rsplit([':', '/']).next().unwrap_or_default().to_owned()
+}

@@ -1,0 +1,220 @@
+//! The demo's scenarios and their checks.
+//!
+//! The API withholds its response until the scenario releases it, so timeouts and overlaps are deterministic.
+
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use super::{
+    DemoError,
+    client::{PaymentRequest, PaymentResponse},
+    payment_api::{Behavior, PaymentApi},
+    printer::{Printer, Step},
+};
+
+const CONCURRENT_REQUESTS: usize = 50;
+/// How long the client waits in the lost-response scenarios.
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
+
+pub(super) async fn run_all(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
+    printer.heading("WITHOUT ONCEGATE");
+    lost_response_without_proxy(printer, api).await?;
+    printer.heading("WITH ONCEGATE");
+    lost_response(printer, api, proxy).await?;
+    reused_key(printer, api, proxy).await?;
+    concurrent_duplicates(printer, api, proxy).await?;
+    api_crash(printer, api, proxy).await
+}
+
+/// The API ignores the key, so a retry after a lost response charges twice.
+async fn lost_response_without_proxy(printer: &mut Printer, api: &PaymentApi) -> Result<(), DemoError> {
+    let payment = PaymentRequest { address: api.address().to_string(), key: Some("order-1001"), amount: 4200 };
+    let before = api.charge_count();
+    api.set_behavior(Behavior::Stall);
+    let first = payment.send_until(time_out_after_charge(api, before + 1)).await?;
+    api.set_behavior(Behavior::Respond);
+    printer.step(&Step {
+        action: "Pay 42.00, response is lost",
+        response: describe(first.as_ref()),
+        charges: api.charge_count() - before,
+        note: "",
+        passed: first.is_none() && api.charge_count() - before == 1,
+    });
+    let retry = payment.send().await?;
+    printer.step(&Step {
+        action: "Retry with the same key",
+        response: describe(retry.as_ref()),
+        charges: api.charge_count() - before,
+        note: "charged twice",
+        passed: has_summary(retry.as_ref(), "201") && api.charge_count() - before == 2,
+    });
+    Ok(())
+}
+
+/// Through oncegate, the retry receives the stored response.
+async fn lost_response(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
+    let payment = PaymentRequest { address: proxy.to_owned(), key: Some("order-1002"), amount: 4200 };
+    let before = api.charge_count();
+    api.set_behavior(Behavior::Stall);
+    let first = payment.send_until(time_out_after_charge(api, before + 1)).await?;
+    printer.step(&Step {
+        action: "Pay 42.00, response is lost",
+        response: describe(first.as_ref()),
+        charges: api.charge_count() - before,
+        note: "",
+        passed: first.is_none() && api.charge_count() - before == 1,
+    });
+    let early = payment.send().await?;
+    printer.step(&Step {
+        action: "Retry while the API is still working",
+        response: describe(early.as_ref()),
+        charges: api.charge_count() - before,
+        note: "not forwarded",
+        passed: has_summary(early.as_ref(), "409 in-progress")
+            && early.as_ref().is_some_and(|response| response.retry_after.is_some())
+            && api.charge_count() - before == 1,
+    });
+    api.set_behavior(Behavior::Respond);
+    let retry = retry_while_in_progress(&payment, early).await?;
+    printer.step(&Step {
+        action: "Retry after waiting",
+        response: describe(retry.as_ref()),
+        charges: api.charge_count() - before,
+        note: "charged once",
+        passed: is_replay(retry.as_ref()) && api.charge_count() - before == 1,
+    });
+    Ok(())
+}
+
+/// Reusing a key with a different amount is rejected with 422.
+async fn reused_key(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
+    let payment = PaymentRequest { address: proxy.to_owned(), key: Some("order-1002"), amount: 9900 };
+    let before = api.charge_count();
+    let response = payment.send().await?;
+    printer.step(&Step {
+        action: "Reuse the key to pay 99.00",
+        response: describe(response.as_ref()),
+        charges: api.charge_count() - before,
+        note: "rejected",
+        passed: has_summary(response.as_ref(), "422 key-reused") && api.charge_count() == before,
+    });
+    Ok(())
+}
+
+/// Sends identical requests concurrently. The API stalls the first until all the others have received 409.
+async fn concurrent_duplicates(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
+    let payment = PaymentRequest { address: proxy.to_owned(), key: Some("order-1003"), amount: 4200 };
+    let before = api.charge_count();
+    api.set_behavior(Behavior::Stall);
+    let mut first: JoinSet<Result<Option<PaymentResponse>, DemoError>> = JoinSet::new();
+    for _ in 0..CONCURRENT_REQUESTS {
+        let payment = payment.clone();
+        first.spawn(async move { payment.send().await });
+    }
+    let mut rejected = Vec::new();
+    while rejected.len() < CONCURRENT_REQUESTS - 1 {
+        let Some(response) = first.join_next().await else { break };
+        rejected.push(response??);
+    }
+    api.set_behavior(Behavior::Respond);
+    let winner = match first.join_next().await {
+        Some(response) => response??,
+        None => None,
+    };
+    let conflicts = rejected.iter().filter(|response| has_summary(response.as_ref(), "409 in-progress")).count();
+    printer.step(&Step {
+        action: "Send a new payment 50 times at once",
+        response: format!("1 x {}, {conflicts} x 409 in-progress", summary(winner.as_ref())),
+        charges: api.charge_count() - before,
+        note: "charged once",
+        passed: has_summary(winner.as_ref(), "201 executed")
+            && conflicts == CONCURRENT_REQUESTS - 1
+            && api.charge_count() - before == 1,
+    });
+    let mut retries: JoinSet<Result<Option<PaymentResponse>, DemoError>> = JoinSet::new();
+    for _ in 1..CONCURRENT_REQUESTS {
+        let payment = payment.clone();
+        retries.spawn(async move { payment.send().await });
+    }
+    let mut replays = 0;
+    while let Some(response) = retries.join_next().await {
+        let response = response??;
+        let same = response.as_ref().map(|response| &response.body) == winner.as_ref().map(|response| &response.body);
+        replays += usize::from(is_replay(response.as_ref()) && same);
+    }
+    printer.step(&Step {
+        action: "Retry the 49 duplicates",
+        response: format!("{replays} x 201 replayed, identical bodies"),
+        charges: api.charge_count() - before,
+        note: "charged once",
+        passed: replays == CONCURRENT_REQUESTS - 1 && api.charge_count() - before == 1,
+    });
+    Ok(())
+}
+
+/// The API crashes after charging but before responding. The outcome is unknown, so oncegate blocks the retry.
+async fn api_crash(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
+    let payment = PaymentRequest { address: proxy.to_owned(), key: Some("order-1004"), amount: 4200 };
+    let before = api.charge_count();
+    api.set_behavior(Behavior::Crash);
+    let first = payment.send().await?;
+    api.set_behavior(Behavior::Respond);
+    printer.step(&Step {
+        action: "Pay, API crashes before responding",
+        response: describe(first.as_ref()),
+        charges: api.charge_count() - before,
+        note: "held for review",
+        passed: has_summary(first.as_ref(), "502 outcome-unknown") && api.charge_count() - before == 1,
+    });
+    let retry = payment.send().await?;
+    printer.step(&Step {
+        action: "Retry after the API recovers",
+        response: describe(retry.as_ref()),
+        charges: api.charge_count() - before,
+        note: "not charged again",
+        passed: has_summary(retry.as_ref(), "409 outcome-unknown") && api.charge_count() - before == 1,
+    });
+    Ok(())
+}
+
+/// Completes when the client timeout has elapsed and the API has recorded `charges` payments. Without the second
+/// condition, a slow machine could cancel the request before it reaches the API.
+async fn time_out_after_charge(api: &PaymentApi, charges: usize) {
+    tokio::join!(tokio::time::sleep(CLIENT_TIMEOUT), api.wait_for_charges(charges));
+}
+
+/// Retries until the response is no longer 409 `in-progress`, honoring `Retry-After`.
+async fn retry_while_in_progress(
+    payment: &PaymentRequest,
+    mut last: Option<PaymentResponse>,
+) -> Result<Option<PaymentResponse>, DemoError> {
+    while let Some(wait) = last
+        .as_ref()
+        .filter(|response| response.problem_type == "in-progress")
+        .and_then(|response| response.retry_after)
+    {
+        tokio::time::sleep(Duration::from_secs(wait)).await;
+        last = payment.send().await?;
+    }
+    Ok(last)
+}
+
+fn has_summary(response: Option<&PaymentResponse>, expected: &str) -> bool {
+    response.is_some_and(|response| response.summary() == expected)
+}
+
+fn is_replay(response: Option<&PaymentResponse>) -> bool {
+    has_summary(response, "201 replayed") && response.is_some_and(|response| response.replayed)
+}
+
+fn describe(response: Option<&PaymentResponse>) -> String {
+    match response.and_then(|response| response.retry_after) {
+        Some(seconds) => format!("{}, retry after {seconds} s", summary(response)),
+        None => summary(response),
+    }
+}
+
+fn summary(response: Option<&PaymentResponse>) -> String {
+    response.map_or_else(|| "no response (timed out)".to_owned(), PaymentResponse::summary)
+}

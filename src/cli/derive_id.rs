@@ -1,0 +1,51 @@
+//! Derives record IDs from a key and a caller in the same way as the proxy. Used by `explain` and `keys`.
+
+use std::path::Path;
+
+use http::HeaderMap;
+
+use crate::{
+    config::Settings,
+    idempotency::{
+        Caller, IdempotencyKey, NamingKey, Policy, RecordId,
+        scope::{CallerError, CertificateName, VerifiedIdentity, bearer_token},
+    },
+    jwt,
+};
+
+/// Returns the identity in a PEM client certificate, if it has one. Does not verify the certificate.
+///
+/// # Errors
+/// Fails if the file cannot be read or parsed.
+pub(super) fn read_certificate_name(file: &Path) -> Result<Option<CertificateName>, String> {
+    let with_context = |reason: String| format!("--client-cert {}: {reason}", file.display());
+    let pem = std::fs::read(file).map_err(|error| with_context(error.to_string()))?;
+    jwt::certificate_name(&pem).map_err(with_context)
+}
+
+/// Decodes the bearer token without verifying it. Use the result only to derive IDs, never for authentication.
+pub(super) fn unverified_credentials(headers: &HeaderMap, certificate: Option<CertificateName>) -> VerifiedIdentity {
+    let token = bearer_token(headers).ok().flatten();
+    VerifiedIdentity { token: token.and_then(|token| jwt::unverified_claims(token).ok()), certificate }
+}
+
+/// Returns the caller and the possible record IDs: at least one, in the order of `store.encryption_key`. The store
+/// determines which encryption key is active, so this cannot be narrowed down offline.
+pub(super) fn caller_and_ids(
+    settings: &Settings,
+    policy: &Policy,
+    headers: &HeaderMap,
+    credentials: &VerifiedIdentity,
+    key: &IdempotencyKey,
+) -> Result<(Caller, Vec<RecordId>), CallerError> {
+    let caller = Caller::identify(&policy.scope, headers, credentials)?;
+    let plain = RecordId::derive(&settings.proxy.namespace, &caller, key);
+    let record_ids = naming_keys(settings).iter().map(|key| plain.keyed(key)).collect();
+    Ok((caller, record_ids))
+}
+
+/// Returns the keys that may be used to hash record IDs and fingerprints. A new store uses the first.
+pub(super) fn naming_keys(settings: &Settings) -> Vec<NamingKey> {
+    let keys = settings.store.keys.naming_keys();
+    if keys.is_empty() { vec![NamingKey::PLAIN] } else { keys }
+}

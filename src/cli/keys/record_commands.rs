@@ -1,0 +1,159 @@
+//! The commands that operate on one record: `oncegate keys show`, `resolve` and `release`.
+
+use std::fmt::Write;
+
+use http::Method;
+use serde_json::{Map, Value, json};
+
+use super::{AdminArgs, CliError, Exit, Format, record_selector::RecordSelector};
+use crate::cli::output::{self, text_or_file};
+
+/// Show one record
+///
+/// Prints the record's state and timestamps, and whether a response is stored.
+#[derive(Debug, clap::Args)]
+pub(super) struct Show {
+    #[command(flatten)]
+    selector: RecordSelector,
+
+    #[command(flatten)]
+    connection: AdminArgs,
+
+    /// Output format
+    #[arg(long, value_enum, default_value = "text")]
+    format: Format,
+}
+
+impl Show {
+    pub(super) fn execute(&self) -> Result<Exit, CliError> {
+        let (client, record_id) = self.selector.resolve(&self.connection)?;
+        let record = client.request(Method::GET, &format!("/records/{record_id}"), None)?;
+        Ok(output::print(&match self.format {
+            Format::Json => format!("{record:#}\n"),
+            Format::Text => describe(&record),
+        }))
+    }
+}
+
+/// Resolve an unknown outcome as executed or not executed
+///
+/// First check in your API whether the operation ran, because oncegate cannot verify it. With --executed, retries
+/// receive the response you supply, or 409 answer-not-kept if you supply none. With --not-executed, the next retry is
+/// forwarded to the API. If a late upstream response contradicts your decision, oncegate logs the conflict.
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("outcome").required(true))]
+pub(super) struct Resolve {
+    #[command(flatten)]
+    selector: RecordSelector,
+
+    /// The operation ran. Retries will not execute it again
+    #[arg(long, group = "outcome")]
+    executed: bool,
+
+    /// The operation did not run and is no longer pending. The next retry will execute it
+    #[arg(long, group = "outcome")]
+    not_executed: bool,
+
+    /// Status code to replay, 200 to 599
+    #[arg(long, value_name = "N", conflicts_with = "not_executed")]
+    status: Option<u16>,
+
+    /// Body to replay, or @FILE to read it from a file (@- for standard input)
+    #[arg(long, value_name = "BODY|@FILE", requires = "status")]
+    body: Option<String>,
+
+    /// Content-Type to replay
+    #[arg(long, value_name = "TYPE", requires = "status")]
+    content_type: Option<String>,
+
+    /// Reason to record in the audit log
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+
+    #[command(flatten)]
+    connection: AdminArgs,
+}
+
+impl Resolve {
+    pub(super) fn execute(&self) -> Result<Exit, CliError> {
+        let mut payload = Map::new();
+        payload.insert("executed".to_owned(), json!(self.executed));
+        if let Some(status) = self.status {
+            payload.insert("status".to_owned(), json!(status));
+        }
+        if let Some(body) = &self.body {
+            let bytes = text_or_file(body);
+            let bytes =
+                bytes.map_err(|error| CliError::new(Exit::Failed, &format!("cannot read the body: {error}")))?;
+            let text = String::from_utf8(bytes).map_err(|_| CliError::new(Exit::Usage, "the body is not UTF-8"))?;
+            payload.insert("body".to_owned(), json!(text));
+        }
+        if let Some(content_type) = &self.content_type {
+            payload.insert("content_type".to_owned(), json!(content_type));
+        }
+        payload.insert("reason".to_owned(), json!(self.reason));
+        post_action(&self.selector, &self.connection, "resolve", Value::Object(payload))
+    }
+}
+
+/// Delete a record, so that the next retry executes again
+///
+/// Works on completed and unknown records. In-progress and unreadable records require --force. A forced release does
+/// not cancel the running request: its response is still stored if it arrives before the next retry.
+#[derive(Debug, clap::Args)]
+pub(super) struct Release {
+    #[command(flatten)]
+    selector: RecordSelector,
+
+    /// Release the record even if it is in progress or unreadable
+    #[arg(long)]
+    force: bool,
+
+    /// Reason to record in the audit log
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+
+    #[command(flatten)]
+    connection: AdminArgs,
+}
+
+impl Release {
+    pub(super) fn execute(&self) -> Result<Exit, CliError> {
+        let payload = json!({ "reason": self.reason, "force": self.force });
+        post_action(&self.selector, &self.connection, "release", payload)
+    }
+}
+
+fn post_action(
+    selector: &RecordSelector,
+    connection: &AdminArgs,
+    verb: &str,
+    payload: Value,
+) -> Result<Exit, CliError> {
+    let (client, record_id) = selector.resolve(connection)?;
+    let response = client.request(Method::POST, &format!("/records/{record_id}/{verb}"), Some(&payload))?;
+    let state = |name: &str| response[name].as_str().unwrap_or("?").to_owned();
+    Ok(output::print(&format!("{record_id}  {} -> {}\n", state("before"), state("after"))))
+}
+
+/// Formats a record as one line per JSON member.
+fn describe(record: &Value) -> String {
+    let mut text = String::new();
+    let mut line = |name: &str, value: &Value| {
+        let value = match value {
+            Value::String(text) => text.clone(),
+            Value::Null => "-".to_owned(),
+            Value::Object(parts) => {
+                let parts = parts.iter().filter(|(_, value)| !value.is_null());
+                let members = parts.map(|(name, value)| format!("{name} {}", value.to_string().trim_matches('"')));
+                members.collect::<Vec<_>>().join(", ")
+            }
+            Value::Bool(_) | Value::Number(_) | Value::Array(_) => value.to_string(),
+        };
+        let _ = writeln!(text, "{:<22}{value}", name.replace('_', " "));
+    };
+    for (name, value) in record.as_object().into_iter().flatten() {
+        line(name, value);
+    }
+    text
+}

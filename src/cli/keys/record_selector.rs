@@ -1,0 +1,156 @@
+//! Selects the record for a `keys` command, either by ID or by idempotency key and caller.
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+use super::{AdminArgs, CliError, Exit};
+use crate::{
+    cli::{admin_client::AdminClient, derive_id, output},
+    config::Settings,
+    idempotency::{
+        IdempotencyKey, RecordId,
+        policy::{Mode, ScopeSource},
+        scope::{CallerError, ParseRecordIdError, VerifiedIdentity},
+    },
+    routes::Route,
+};
+
+/// Arguments that identify a record.
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("record").required(true))]
+pub(super) struct RecordSelector {
+    /// Record ID (64 hex digits), as shown by `keys list`, `explain` and the log
+    #[arg(value_name = "RECORD_ID", group = "record")]
+    record_id: Option<String>,
+
+    /// Find the record by idempotency key instead. The ID is computed locally from the configuration
+    #[arg(long, value_name = "KEY", group = "record")]
+    key: Option<String>,
+
+    /// Header that identifies the caller, such as 'Authorization: Bearer …' (repeatable)
+    #[arg(long, value_name = "HEADER", requires = "key")]
+    caller: Vec<String>,
+
+    /// Client certificate (PEM) for the client-cert scope. It is not verified
+    #[arg(long, value_name = "FILE", requires = "key")]
+    client_cert: Option<PathBuf>,
+
+    /// Route of the request, needed if routes have different scopes. Use _defaults if no route matches
+    #[arg(long, value_name = "NAME", requires = "key")]
+    route: Option<String>,
+}
+
+impl RecordSelector {
+    /// Returns an admin client and the ID of the selected record.
+    pub(super) fn resolve(&self, connection: &AdminArgs) -> Result<(AdminClient, RecordId), CliError> {
+        if let Some(record_id) = &self.record_id {
+            // clap does not enforce `requires = "key"` when --key would conflict with RECORD_ID.
+            if !self.caller.is_empty() || self.client_cert.is_some() || self.route.is_some() {
+                return Err(usage_error(
+                    "--caller, --client-cert and --route require --key and cannot be used with RECORD_ID",
+                ));
+            }
+            let record_id = record_id.parse().map_err(|error: ParseRecordIdError| usage_error(&error.to_string()))?;
+            return Ok((connection.client(false)?, record_id));
+        }
+        let client = connection.client(true)?;
+        let Some(settings) = &client.settings else {
+            return Err(usage_error("--key needs the configuration to compute the record ID: pass --config FILE"));
+        };
+        let record_ids = self.candidate_ids(settings)?;
+        // Each encryption key gives a different ID, so try them all. If none exists, use the first to get the usual
+        // 404.
+        let mut existing = None;
+        for record_id in &record_ids {
+            if client.record_exists(*record_id)? {
+                existing = Some(*record_id);
+                break;
+            }
+        }
+        if existing.is_none() {
+            // A configuration mismatch also yields "not found", which could lead the operator to repeat a payment.
+            output::print_stderr(&format!(
+                "note: no record found with this configuration (namespace `{}`, {}). Check that the running instance \
+                 uses the same configuration and environment variables.\n",
+                settings.store.namespace,
+                match settings.store.keys.naming_keys().iter().filter(|key| key.id().is_some()).count() {
+                    0 => "no encryption key".to_owned(),
+                    1 => "one encryption key".to_owned(),
+                    count => format!("{count} encryption keys"),
+                }
+            ));
+        }
+        let record_id = existing
+            .or_else(|| record_ids.first().copied())
+            .ok_or_else(|| usage_error("cannot compute a record ID from this configuration"))?;
+        Ok((client, record_id))
+    }
+
+    /// Returns the possible record IDs, one per encryption key.
+    fn candidate_ids(&self, settings: &Settings) -> Result<Vec<RecordId>, CliError> {
+        let mut headers = HeaderMap::new();
+        for (index, line) in self.caller.iter().enumerate() {
+            let parsed = line.split_once(':').and_then(|(name, value)| {
+                let value = HeaderValue::from_str(value.trim_matches([' ', '\t'])).ok()?;
+                Some((name.parse::<HeaderName>().ok()?, value))
+            });
+            // Report only the position, because the header contains a credential.
+            let invalid = || usage_error(&format!("--caller number {} is not of the form 'Name: value'", index + 1));
+            let (name, value) = parsed.ok_or_else(invalid)?;
+            headers.append(name, value);
+        }
+        let certificate = self.client_cert.as_deref().map(derive_id::read_certificate_name).transpose();
+        let certificate = certificate.map_err(|reason| CliError::new(Exit::Failed, &reason))?.flatten();
+        // Decode the token without verifying it. It has usually expired by the time an operator investigates.
+        let credentials = derive_id::unverified_credentials(&headers, certificate);
+        let key = self.key.as_deref().unwrap_or_default();
+        let table = &settings.routes;
+        let active_routes =
+            || table.routes.iter().chain([&table.defaults]).filter(|route| route.policy.mode != Mode::Off);
+        let routes: Vec<_> = match &self.route {
+            None => active_routes().collect(),
+            Some(name) => active_routes().filter(|route| *route.name.0 == **name).collect(),
+        };
+        let record_ids: Vec<_> =
+            routes.iter().map(|route| ids_for_route(settings, route, &headers, &credentials, key)).collect();
+        let distinct: BTreeSet<Vec<RecordId>> =
+            record_ids.iter().filter_map(|record_ids| record_ids.as_ref().ok().cloned()).collect();
+        match (distinct.len(), distinct.first(), record_ids.into_iter().last()) {
+            (1, Some(record_ids), _) => Ok(record_ids.clone()),
+            (0, _, Some(Err(reason))) => Err(usage_error(&reason)),
+            (0, _, _) => Err(usage_error("the configuration has no such route")),
+            _ => Err(usage_error("the record ID depends on the route: select one with --route NAME")),
+        }
+    }
+}
+
+fn ids_for_route(
+    settings: &Settings,
+    route: &Route,
+    headers: &HeaderMap,
+    credentials: &VerifiedIdentity,
+    key: &str,
+) -> Result<Vec<RecordId>, String> {
+    let policy = &route.policy;
+    let header = &policy.key.header;
+    let key = IdempotencyKey::parse(key.as_bytes(), &policy.key)
+        .map_err(|_| format!("--key is not a valid {header} value"))?;
+    match derive_id::caller_and_ids(settings, policy, headers, credentials, &key) {
+        Ok((_, record_ids)) => Ok(record_ids),
+        Err(CallerError::Unknown) => {
+            let sources: Vec<String> = policy.scope.sources.iter().map(ToString::to_string).collect();
+            let more_flags =
+                if policy.scope.sources.contains(&ScopeSource::ClientCert) { " and --client-cert" } else { "" };
+            Err(format!("cannot identify the caller from --caller{more_flags}: the scope is {}", sources.join(", ")))
+        }
+        Err(CallerError::Unverified) => {
+            Err("--caller must include a token ('Authorization: Bearer …') with the claim used in the scope".to_owned())
+        }
+        Err(CallerError::DuplicateCredential) => Err("--caller contains the same scope source twice".to_owned()),
+    }
+}
+
+fn usage_error(text: &str) -> CliError {
+    CliError::new(Exit::Usage, text)
+}

@@ -1,0 +1,125 @@
+//! The `[jwt]` section: the JWKS location and the required issuer and audience.
+//!
+//! A JWKS file is read during validation so that errors point at the `jwks` key. Tokens are verified in [`crate::jwt`].
+
+use std::path::{Path, PathBuf};
+
+use http::Uri;
+
+use super::{
+    de::{FromText, Located, ParseError, Reader, table},
+    file::{ConfigFile, List},
+    types::strings::AnyString,
+};
+use crate::{
+    idempotency::policy::ScopeSource,
+    jwt::{self, KeySet},
+    tls,
+};
+
+table! {
+    /// The `[jwt]` section.
+    Jwt {
+        /// Location of the JSON Web Key Set: an `https://` URL, or `file:PATH` relative to this file. Required if a
+        /// scope uses `jwt:CLAIM`.
+        jwks: Located<JwksLocation> = "\"\"";
+        /// Required value of the `iss` claim. Empty accepts any issuer.
+        issuer: Located<AnyString> = "\"\"";
+        /// The `aud` claim must contain one of these values. Empty accepts any audience.
+        audience: List<AnyString> = "[]";
+    }
+}
+
+/// The parsed value of `jwt.jwks`.
+#[derive(Clone, PartialEq)]
+pub(super) enum JwksLocation {
+    None,
+    File(PathBuf),
+    Url {
+        /// Whether the scheme is `https`.
+        secure: bool,
+        uri: Uri,
+    },
+}
+
+impl FromText for JwksLocation {
+    const EXPECTED: &'static str = "a JWKS URL or \"file:PATH\"";
+    const PATTERN: &'static str = "^$|^(https?://|file:).+$";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if text.is_empty() {
+            return Ok(Self::None);
+        }
+        if let Some(path) = text.strip_prefix("file:") {
+            let missing_path =
+                || ParseError::new("`file:` requires a file path").hint("for example `file:/etc/oncegate/jwks.json`");
+            return if path.is_empty() { Err(missing_path()) } else { Ok(Self::File(path.into())) };
+        }
+        let hint = "for example `https://idp.example/.well-known/jwks.json` or `file:/etc/oncegate/jwks.json`";
+        let invalid = |message: &str| Err(ParseError::new(message).hint(hint));
+        let Ok(uri) = text.parse::<Uri>() else { return invalid("expected an HTTP(S) URL or `file:PATH`") };
+        let secure = match uri.scheme_str() {
+            Some("https") => true,
+            Some("http") => false,
+            _ => return invalid("expected an HTTP(S) URL or `file:PATH`"),
+        };
+        if uri.authority().is_none_or(|authority| authority.as_str().contains('@') || authority.host().is_empty()) {
+            return invalid("the URL must have a host and no user or password");
+        }
+        Ok(Self::Url { secure, uri })
+    }
+}
+
+/// Builds the JWT settings. Returns `None` if no scope uses `jwt:CLAIM`, or after reporting an error.
+pub(super) fn resolve(file: &ConfigFile, base_dir: &Path, reader: &mut Reader<'_>) -> Option<jwt::Settings> {
+    let jwt = &file.document.jwt;
+    let scopes = [&file.document.defaults].into_iter().chain(file.routes.iter().map(|route| &route.rules));
+    let jwt_source =
+        scopes.flat_map(|rules| &rules.scope.value).find(|source| matches!(source.value, ScopeSource::Jwt(_)))?;
+    let span = jwt.jwks.span.clone();
+    let jwks = match &jwt.jwks.value {
+        JwksLocation::None if reader.is_invalid(&jwt.jwks) => return None,
+        JwksLocation::None => {
+            let message = format!("`{}` requires `jwt.jwks` to verify tokens", jwt_source.value);
+            let hint = "set `jwks = \"https://idp.example/.well-known/jwks.json\"` in `[jwt]`";
+            reader.error(jwt_source.span.clone(), message, Some(hint.to_owned()));
+            return None;
+        }
+        JwksLocation::File(path) => {
+            let path = base_dir.join(path);
+            let keys = std::fs::read(&path).map_err(|error| format!("cannot read the file: {error}"));
+            if let Err(reason) = keys.and_then(|text| KeySet::parse(&text).map_err(|error| error.to_string())) {
+                reader.error(span, format!("`jwt.jwks` ({}) cannot be used: {reason}", path.display()), None);
+                return None;
+            }
+            jwt::JwksSource::File(path)
+        }
+        JwksLocation::Url { secure, uri } => {
+            let tls = if *secure { Some(tls::Client::new(tls::ClientSettings::default())) } else { None };
+            let tls = match tls.transpose() {
+                Ok(tls) => tls,
+                Err(error) => {
+                    let message = format!("cannot set up TLS for `jwt.jwks`: {}", error.reason);
+                    reader.error(span, message, None);
+                    return None;
+                }
+            };
+            let port = uri.port_u16().unwrap_or(if *secure { 443 } else { 80 });
+            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+            jwt::JwksSource::Url(Box::new(jwt::JwksUrl {
+                text: uri.to_string(),
+                authority: uri.authority().map(ToString::to_string).unwrap_or_default(),
+                target: uri.path_and_query().map_or("/", |target| target.as_str()).to_owned(),
+                host,
+                port,
+                tls,
+            }))
+        }
+    };
+    let issuer = Some(jwt.issuer.value.0.clone()).filter(|issuer| !issuer.is_empty());
+    let audience = jwt.audience.value.iter().map(|audience| audience.value.0.clone()).collect();
+    Some(jwt::Settings { jwks, rules: jwt::ClaimRules { issuer, audience } })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,234 @@
+//! Parses `store.url` and `store.sentinel_auth`.
+//!
+//! Error messages never quote the input, because any part of a malformed URL may be a password.
+
+use super::strings::{parse_host_port, parse_socket_path};
+use crate::{
+    config::{
+        de::{FromText, ParseError},
+        schema::closest_match,
+    },
+    store::{ClusterAddress, Credentials, Location, RedisAddress, RedisEndpoint, SentinelAddress},
+};
+
+impl FromText for Location {
+    const EXPECTED: &'static str = "a URL like \"file:oncegate.redb\", \"memory:\" or \"redis://127.0.0.1:6379/0\"";
+    const ERRORS_OMIT_INPUT: bool = true;
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        const SCHEMES: [&str; 7] =
+            ["file", "memory", "redis", "rediss", "redis+unix", "redis+sentinel", "redis+cluster"];
+        let Some((scheme, rest)) = text.split_once(':') else {
+            let hint = "use `file:PATH`, `memory:`, `redis://HOST:PORT/DB` or `redis+unix:PATH`";
+            return Err(ParseError::new("the URL has no scheme").hint(hint));
+        };
+        match scheme {
+            "memory" if rest.is_empty() => Ok(Self::Memory),
+            "memory" => Err(ParseError::new("`memory:` takes no path or options")),
+            "file" => {
+                let path = rest.strip_prefix("//").filter(|path| path.starts_with('/')).unwrap_or(rest);
+                if path.is_empty() || path.ends_with('/') || path.contains('\0') {
+                    return Err(
+                        ParseError::new("`file:` requires a file path").hint("for example `file:oncegate.redb`")
+                    );
+                }
+                Ok(Self::File(path.into()))
+            }
+            "redis" | "rediss" => match rest.strip_prefix("//") {
+                Some(rest) => parse_redis_tcp(rest, scheme == "rediss").map(Self::Redis),
+                None => {
+                    let hint = format!("use `{scheme}://HOST:PORT/DB`");
+                    Err(ParseError::new(format!("`{scheme}:` must be followed by `//`")).hint(hint))
+                }
+            },
+            "redis+unix" => parse_redis_unix(rest).map(Self::Redis),
+            "redis+sentinel" => parse_sentinel(rest).map(Self::Sentinel),
+            "redis+cluster" => parse_cluster(rest).map(Self::Cluster),
+            _ => {
+                let hint = match closest_match(scheme, SCHEMES) {
+                    Some(suggestion) => format!("did you mean `{suggestion}:`?"),
+                    None => "use `file:`, `memory:`, `redis:`, `rediss:`, `redis+unix:`, `redis+sentinel:` or \
+                         `redis+cluster:`"
+                        .to_owned(),
+                };
+                Err(ParseError::new("unsupported URL scheme").hint(hint))
+            }
+        }
+    }
+}
+
+/// Parses `[user:pass@]host:port/db`.
+fn parse_redis_tcp(rest: &str, tls: bool) -> Result<RedisAddress, ParseError> {
+    const SYNTAX: &str = "use `redis://HOST:PORT/DB`";
+    let (login, rest) = split_login(rest, "redis://")?;
+    let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
+    if address.contains(',') {
+        let hint = "for several hosts, use `redis+sentinel://HOST:PORT,…/NAME/DB` or `redis+cluster://HOST:PORT,…`";
+        return Err(ParseError::new("this URL scheme accepts only one HOST:PORT").hint(hint));
+    }
+    let (host, port) = parse_address(address, 6379, SYNTAX)?;
+    Ok(RedisAddress {
+        endpoint: if tls { RedisEndpoint::Tls(host, port) } else { RedisEndpoint::Tcp(host, port) },
+        username: login.username,
+        password: login.password,
+        database: parse_database(database)?,
+    })
+}
+
+/// Parses `//[user:pass@]host:port,host:port/NAME/db`.
+fn parse_sentinel(rest: &str) -> Result<SentinelAddress, ParseError> {
+    const SYNTAX: &str = "use `redis+sentinel://HOST:PORT,HOST:PORT/NAME/DB`";
+    let rest = rest
+        .strip_prefix("//")
+        .ok_or_else(|| ParseError::new("`redis+sentinel:` must be followed by `//`").hint(SYNTAX))?;
+    let (login, rest) = split_login(rest, "redis+sentinel://")?;
+    let (addresses, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let sentinels = parse_addresses(addresses, 26379, SYNTAX)?;
+    let (master, database) = path.split_once('/').unwrap_or((path, ""));
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    if master.is_empty() || !master.bytes().all(is_valid) {
+        let hint = format!("{SYNTAX}, where NAME is the master name in the Sentinel configuration, such as `mymaster`");
+        return Err(ParseError::new("the URL has no valid Sentinel master name").hint(hint));
+    }
+    Ok(SentinelAddress {
+        sentinels,
+        master: master.to_owned(),
+        credentials: login,
+        database: parse_database(database)?,
+    })
+}
+
+/// Parses `//[user:pass@]host:port,host:port`.
+fn parse_cluster(rest: &str) -> Result<ClusterAddress, ParseError> {
+    const SYNTAX: &str = "use `redis+cluster://HOST:PORT,HOST:PORT`";
+    let rest = rest
+        .strip_prefix("//")
+        .ok_or_else(|| ParseError::new("`redis+cluster:` must be followed by `//`").hint(SYNTAX))?;
+    let (login, rest) = split_login(rest, "redis+cluster://")?;
+    let (addresses, path) = rest.split_once('/').unwrap_or((rest, ""));
+    if !["", "0"].contains(&path) {
+        return Err(ParseError::new("Redis Cluster supports only database 0").hint(SYNTAX));
+    }
+    Ok(ClusterAddress { seeds: parse_addresses(addresses, 6379, SYNTAX)?, credentials: login })
+}
+
+/// Splits the optional `user:pass@` prefix from the text after `//`.
+fn split_login<'t>(rest: &'t str, scheme: &str) -> Result<(Credentials, &'t str), ParseError> {
+    if rest.contains(['?', '#']) {
+        let hint = "percent-encode a `?` or `#` in a password: `%3F`, `%23`";
+        return Err(ParseError::new("the URL must not have a query or fragment").hint(hint));
+    }
+    let Some((userinfo, rest)) = rest.rsplit_once('@') else { return Ok((Credentials::default(), rest)) };
+    // An unencoded slash is ambiguous, because it normally ends the host.
+    if userinfo.contains('/') {
+        return Err(ParseError::new("the user or password contains an unencoded `/`").hint("write it as `%2F`"));
+    }
+    let Some((user, password)) = userinfo.split_once(':') else {
+        let hint = format!("use `{scheme}:PASSWORD@HOST` or `{scheme}USER:PASSWORD@HOST`");
+        return Err(ParseError::new("the URL has a user but no password").hint(hint));
+    };
+    if password.contains(['@', ':']) {
+        let hint = "write `@` as `%40` and `:` as `%3A`";
+        return Err(ParseError::new("the password contains an unencoded `@` or `:`").hint(hint));
+    }
+    Ok((credentials(user, password)?, rest))
+}
+
+fn credentials(user: &str, password: &str) -> Result<Credentials, ParseError> {
+    Ok(Credentials {
+        username: Some(percent_decode(user)?).filter(|user| !user.is_empty()),
+        password: Some(percent_decode(password)?).filter(|password| !password.is_empty()),
+    })
+}
+
+fn parse_address(address: &str, default_port: u16, syntax: &str) -> Result<(String, u16), ParseError> {
+    // Discard the original error: it quotes the input, which may be part of a password.
+    parse_host_port(address, Some(default_port))
+        .map_err(|_| ParseError::new("the URL has no valid HOST:PORT").hint(syntax))
+}
+
+fn parse_addresses(addresses: &str, default_port: u16, syntax: &str) -> Result<Vec<(String, u16)>, ParseError> {
+    let all: Vec<_> =
+        addresses.split(',').map(|address| parse_address(address, default_port, syntax)).collect::<Result<_, _>>()?;
+    let has_duplicate = all.iter().enumerate().any(|(index, address)| all[..index].contains(address));
+    if has_duplicate { Err(ParseError::new("the URL lists the same HOST:PORT twice").hint(syntax)) } else { Ok(all) }
+}
+
+/// Sentinel credentials (`USER:PASS` or `:PASS`), or `None` if empty.
+#[derive(Clone, PartialEq, Eq)]
+pub(in crate::config) struct SentinelAuth(pub(in crate::config) Option<Credentials>);
+
+impl FromText for SentinelAuth {
+    const EXPECTED: &'static str = "user and password like \"user:password\"";
+    const ERRORS_OMIT_INPUT: bool = true;
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if text.is_empty() {
+            return Ok(Self(None));
+        }
+        let Some((user, password)) = text.split_once(':') else {
+            return Err(ParseError::new("missing `:` before the password")
+                .hint("use `user:password`, or `:password` without a user"));
+        };
+        if password.is_empty() {
+            return Err(ParseError::new("missing password after `:`").hint("use `user:password` or `:password`"));
+        }
+        // This value is not a URL, so it is not percent-decoded.
+        let login = Credentials {
+            username: Some(user.to_owned()).filter(|user| !user.is_empty()),
+            password: Some(password.to_owned()),
+        };
+        Ok(Self(Some(login)))
+    }
+}
+
+/// Parses `PATH[?db=N&user=U&pass=P]`.
+fn parse_redis_unix(rest: &str) -> Result<RedisAddress, ParseError> {
+    let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let endpoint = RedisEndpoint::Unix(parse_socket_path(path).map_err(|error| {
+        if path.is_empty() { ParseError::new("`redis+unix:` requires a socket path") } else { error }
+    })?);
+    let mut address = RedisAddress { endpoint, username: None, password: None, database: 0 };
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        match pair.split_once('=') {
+            Some(("db", number)) => address.database = parse_database(number)?,
+            Some(("user", user)) => address.username = Some(percent_decode(user)?),
+            Some(("pass", password)) => address.password = Some(percent_decode(password)?),
+            Some(_) | None => {
+                let hint = "use `redis+unix:PATH?db=0&user=USER&pass=PASSWORD`";
+                return Err(ParseError::new("invalid query parameter in the URL").hint(hint));
+            }
+        }
+    }
+    Ok(address)
+}
+
+fn parse_database(text: &str) -> Result<u32, ParseError> {
+    if text.is_empty() {
+        return Ok(0);
+    }
+    let digits = text.bytes().all(|byte| byte.is_ascii_digit());
+    let number = digits.then(|| text.parse().ok()).flatten();
+    number.ok_or_else(|| ParseError::new("invalid database number").hint("for example `redis://HOST:PORT/0`"))
+}
+
+fn percent_decode(text: &str) -> Result<String, ParseError> {
+    let invalid = || ParseError::new("invalid percent-encoding in the user or password").hint("write a `%` as `%25`");
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((&byte, after)) = rest.split_first() {
+        rest = after;
+        if byte != b'%' {
+            bytes.push(byte);
+            continue;
+        }
+        let digits = rest.get(..2).filter(|digits| digits.iter().all(u8::is_ascii_hexdigit)).ok_or_else(invalid)?;
+        let digits = std::str::from_utf8(digits).map_err(|_| invalid())?;
+        bytes.push(u8::from_str_radix(digits, 16).map_err(|_| invalid())?);
+        rest = &rest[2..];
+    }
+    String::from_utf8(bytes).map_err(|_| invalid())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,492 @@
+//! Parsers for structured string values: addresses, URLs, paths, scope sources and names.
+
+use std::{net::IpAddr, path::PathBuf};
+
+use http::{HeaderName, Method, uri::PathAndQuery};
+use ipnet::{IpNet, Ipv4Net};
+
+use super::parse_header_name;
+use crate::{
+    config::de::{FromText, ParseError},
+    idempotency::{
+        RouteName,
+        policy::{AuthorizeRequest, HeaderNameOrd, KeyPattern, ScopeSource},
+        probe::{ProbePath, ProbePathError},
+    },
+    proxy::ListenAddress,
+    routes::{HostPattern, PathTemplate},
+    upstream::Target,
+};
+
+impl FromText for ListenAddress {
+    const EXPECTED: &'static str = "an address like \"127.0.0.1:8080\" or \"unix:/run/oncegate.sock\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        match text.strip_prefix("unix:") {
+            Some(path) => parse_socket_path(path).map(Self::Unix),
+            None => parse_host_port(text, None).map(|(host, port)| Self::Tcp(format_host_port(&host, port))),
+        }
+    }
+}
+
+/// The admin listen address, or `None` for `"off"`.
+#[derive(Clone, PartialEq, Eq)]
+pub(in crate::config) struct AdminListen(pub(in crate::config) Option<String>);
+
+impl FromText for AdminListen {
+    const EXPECTED: &'static str = "an address like \"127.0.0.1:9180\", or \"off\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if text == "off" {
+            return Ok(Self(None));
+        }
+        if text.starts_with("unix:") {
+            return Err(ParseError::new("the admin API cannot listen on a Unix socket").hint("use HOST:PORT or `off`"));
+        }
+        parse_host_port(text, None).map(|(host, port)| Self(Some(format_host_port(&host, port))))
+    }
+}
+
+fn format_host_port(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Parses `HOST:PORT`. An IPv6 host must be in brackets and is returned without them.
+pub(in crate::config) fn parse_host_port(text: &str, default_port: Option<u16>) -> Result<(String, u16), ParseError> {
+    let (host, port) = match text.strip_prefix('[').and_then(|text| text.split_once(']')) {
+        Some((address, rest)) => {
+            if address.parse::<std::net::Ipv6Addr>().is_err() {
+                return Err(ParseError::new(format!("`{address}` is not an IPv6 address")));
+            }
+            match rest.strip_prefix(':') {
+                Some(port) => (address, Some(port)),
+                None if rest.is_empty() => (address, None),
+                None => return Err(ParseError::new(format!("`{text}` has unexpected text after `]`"))),
+            }
+        }
+        None => match text.rsplit_once(':') {
+            Some((host, port)) if !host.contains(':') => (host, Some(port)),
+            Some(_) => {
+                let hint = "put an IPv6 address in brackets: `[::1]:8080`";
+                return Err(ParseError::new(format!("`{text}` is not HOST:PORT")).hint(hint));
+            }
+            None => (text, None),
+        },
+    };
+    let port = match (port, default_port) {
+        (Some(port), _) if !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit()) => port
+            .parse()
+            .map_err(|_| ParseError::new(format!("`{port}` is not a port")).hint("use a number from 0 to 65535"))?,
+        (None, Some(port)) => port,
+        (None, None) if !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_digit()) => {
+            let hint = format!("did you mean `127.0.0.1:{host}`?");
+            return Err(ParseError::new(format!("`{text}` has no host")).hint(hint));
+        }
+        (None, None) => return Err(ParseError::new(format!("`{text}` has no port")).hint("use HOST:PORT")),
+        (Some(port), _) => {
+            return Err(ParseError::new(format!("`{port}` is not a port")).hint("use a number from 0 to 65535"));
+        }
+    };
+    if host.is_empty() {
+        let hint = format!("use `0.0.0.0:{port}` for all interfaces, or `127.0.0.1:{port}` for this machine only");
+        return Err(ParseError::new(format!("`{text}` has no host")).hint(hint));
+    }
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b':');
+    if !host.bytes().all(is_valid) {
+        return Err(ParseError::new(format!("`{host}` is not a host name")));
+    }
+    Ok((host.to_owned(), port))
+}
+
+/// Parses a Unix socket path, with an optional URL-style `//` prefix.
+pub(in crate::config) fn parse_socket_path(text: &str) -> Result<PathBuf, ParseError> {
+    // `sun_path` holds 108 bytes on Linux, including the terminating NUL.
+    const MAX_LEN: usize = 107;
+    let path = text.strip_prefix("//").filter(|path| path.starts_with('/')).unwrap_or(text);
+    if path.is_empty() {
+        return Err(ParseError::new("`unix:` requires a socket path").hint("for example `unix:/run/app.sock`"));
+    }
+    if path.len() > MAX_LEN {
+        return Err(ParseError::new(format!("a Unix socket path cannot exceed {MAX_LEN} bytes")));
+    }
+    if path.contains('\0') {
+        return Err(ParseError::new("the path contains a NUL byte"));
+    }
+    Ok(path.into())
+}
+
+impl FromText for Target {
+    const EXPECTED: &'static str =
+        "a URL like \"http://127.0.0.1:9000\", \"https://api.internal\" or \"unix:/run/app.sock\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if let Some(path) = text.strip_prefix("unix:") {
+            return parse_socket_path(path).map(Self::Unix);
+        }
+        let Some((scheme, rest)) = text.split_once("://") else {
+            let error = ParseError::new("the URL has no scheme");
+            return Err(match parse_host_port(text, Some(80)) {
+                Ok(_) => error.hint(format!("did you mean `http://{text}`?")),
+                Err(_) => error.hint("for example `http://127.0.0.1:9000` or `unix:/run/app.sock`"),
+            });
+        };
+        let encrypted = match scheme.to_ascii_lowercase().as_str() {
+            "http" => false,
+            "https" => true,
+            _ => {
+                let error = ParseError::new("unsupported URL scheme");
+                return Err(error.hint("use `http://HOST:PORT`, `https://HOST:PORT` or `unix:PATH`"));
+            }
+        };
+        let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        if authority.contains('@') {
+            let hint = "remove them; oncegate forwards only the client's own credentials";
+            return Err(ParseError::new("the URL must not contain a user or password").hint(hint));
+        }
+        if !matches!(path, "" | "/") {
+            let hint = format!("use `{scheme}://{authority}`; request paths are forwarded unchanged");
+            return Err(ParseError::new("the upstream URL must not have a path, query or fragment").hint(hint));
+        }
+        match parse_host_port(authority, Some(if encrypted { 443 } else { 80 }))? {
+            (_, 0) => Err(ParseError::new("the upstream port cannot be 0")),
+            (host, port) if encrypted => Ok(Self::Tls { host, port }),
+            (host, port) => Ok(Self::Tcp { host, port }),
+        }
+    }
+}
+
+/// The OTLP collector URL, or `None` if trace export is disabled.
+#[derive(Clone, PartialEq, Eq)]
+pub(in crate::config) struct OtlpEndpoint(pub(in crate::config) Option<String>);
+
+impl FromText for OtlpEndpoint {
+    const EXPECTED: &'static str = "a URL like \"http://127.0.0.1:4318\"";
+    const PATTERN: &'static str = "^(https?://.+)?$";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if text.is_empty() {
+            return Ok(Self(None));
+        }
+        let hint = "for example `http://127.0.0.1:4318`; `/v1/traces` is appended";
+        let url = text.parse::<http::Uri>();
+        let url = url.ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none());
+        let Some(authority) = url.as_ref().and_then(http::Uri::authority) else {
+            return Err(ParseError::new("invalid OTLP/HTTP endpoint URL").hint(hint));
+        };
+        if authority.as_str().contains('@') {
+            let hint = "pass credentials in the OTEL_EXPORTER_OTLP_HEADERS environment variable";
+            return Err(ParseError::new("the URL must not contain a user or password").hint(hint));
+        }
+        parse_host_port(authority.as_str(), Some(4318))?;
+        Ok(Self(Some(text.to_owned())))
+    }
+}
+
+/// Accepts CIDR notation or a single address.
+impl FromText for IpNet {
+    const EXPECTED: &'static str = "a network like \"10.0.0.0/8\", or an address";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let address = text.parse::<IpAddr>().map(Self::from);
+        let network = address.or_else(|_| text.parse()).map_err(|_| {
+            ParseError::new(format!("`{text}` is not a network"))
+                .hint("for example `10.0.0.0/8`, `fd00::/8` or `10.1.2.3`")
+        })?;
+        // Peer addresses are canonicalized before matching, so convert `::ffff:10.0.0.0/104` to `10.0.0.0/8`.
+        let v4 = match (network.addr().to_canonical(), network.prefix_len().checked_sub(96)) {
+            (IpAddr::V4(address), Some(length)) => Ipv4Net::new(address, length).ok(),
+            (IpAddr::V4(_) | IpAddr::V6(_), _) => None,
+        };
+        Ok(v4.map_or(network, Self::V4))
+    }
+}
+
+/// A route's host pattern, or `None` to match any host.
+#[derive(Clone, PartialEq)]
+pub(in crate::config) struct RouteHost(pub(in crate::config) Option<HostPattern>);
+
+impl FromText for RouteHost {
+    const EXPECTED: &'static str = "a host like \"api.example.com\" or \"*.example.com\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if text.is_empty() {
+            return Ok(Self(None));
+        }
+        HostPattern::parse(text).map(|pattern| Self(Some(pattern))).map_err(|error| ParseError::new(error.to_string()))
+    }
+}
+
+/// The value of `probe.path`, or `None` if empty.
+#[derive(Clone, PartialEq)]
+pub(in crate::config) struct ProbeTarget(pub(in crate::config) Option<ProbePath>);
+
+impl FromText for ProbeTarget {
+    const EXPECTED: &'static str = "a path like \"/payments/{key}\"";
+    const PATTERN: &'static str = "^(/.*\\{key\\}.*)?$";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if text.is_empty() {
+            return Ok(Self(None));
+        }
+        ProbePath::parse(text).map(|path| Self(Some(path))).map_err(|error| {
+            let hint = match error {
+                ProbePathError::Relative if ProbePath::parse(&format!("/{text}")).is_ok() => {
+                    format!("did you mean `/{text}`?")
+                }
+                ProbePathError::Character(_) => "percent-encode it".to_owned(),
+                ProbePathError::DotSegment => "remove the `.` and `..` segments".to_owned(),
+                ProbePathError::Relative | ProbePathError::NoKey | ProbePathError::Braces => {
+                    "for example `/payments/{key}` or `/payments?reference={key}`".to_owned()
+                }
+            };
+            ParseError::new(error.to_string()).hint(hint)
+        })
+    }
+}
+
+impl FromText for PathTemplate {
+    const EXPECTED: &'static str = "a path template like \"/accounts/{id}/transfers\"";
+    const PATTERN: &'static str = "^/";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        Self::parse(text).map_err(|error| {
+            let parse_error = ParseError::new(error.to_string());
+            let missing_slash = !text.starts_with('/') && Self::parse(&format!("/{text}")).is_ok();
+            if missing_slash { parse_error.hint(format!("did you mean `/{text}`?")) } else { parse_error }
+        })
+    }
+}
+
+impl FromText for ScopeSource {
+    const EXPECTED: &'static str = "a source like \"header:Authorization\" or \"cookie:session\"";
+    const PATTERN: &'static str = "^(client-cert|(header|cookie|trusted-header|jwt):.+)$";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let (kind, name) = text.split_once(':').unwrap_or((text, ""));
+        match kind {
+            "header" | "cookie" | "trusted-header" | "jwt" if name.is_empty() => {
+                Err(ParseError::new(format!("`{text}` is missing a name")).hint(format!("for example `{kind}:NAME`")))
+            }
+            "header" => {
+                let name = parse_header_name(name)?;
+                if name == http::header::COOKIE {
+                    let hint = "use `cookie:NAME` to select the session cookie";
+                    return Err(ParseError::new(
+                        "the whole `Cookie` header cannot identify a caller: it changes whenever any cookie does",
+                    )
+                    .hint(hint));
+                }
+                Ok(Self::Header(HeaderNameOrd(name)))
+            }
+            // Cookie names have the same syntax as header names (RFC 6265 §4.1.1), but are case-sensitive.
+            "cookie" if HeaderName::from_bytes(name.as_bytes()).is_ok() => Ok(Self::Cookie(name.to_owned())),
+            "cookie" => Err(ParseError::new(format!("`{name}` is not a valid cookie name"))),
+            "trusted-header" => {
+                let name = parse_header_name(name)?;
+                if is_reserved_header(&name) {
+                    let hint = "use a header that only your authenticating proxy sets, such as `X-User`; for a \
+                         credential, use `header:NAME`";
+                    return Err(
+                        ParseError::new(format!("`{name}` is reserved and cannot be a trusted header")).hint(hint)
+                    );
+                }
+                Ok(Self::TrustedHeader(HeaderNameOrd(name)))
+            }
+            "jwt" if ["exp", "iat", "nbf", "jti"].contains(&name) => {
+                let hint = "use a stable claim such as `jwt:sub`";
+                Err(ParseError::new(format!("`{name}` cannot identify a caller: it changes with every token"))
+                    .hint(hint))
+            }
+            "jwt" if ["iss", "aud"].contains(&name) => {
+                let hint = "use a per-caller claim such as `jwt:sub`; the issuer is always part of the scope";
+                Err(ParseError::new(format!("`{name}` cannot identify a caller: it is the same for all callers"))
+                    .hint(hint))
+            }
+            "jwt" => Ok(Self::Jwt(name.to_owned())),
+            "client-cert" if text == kind => Ok(Self::ClientCert),
+            "client-cert" => {
+                Err(ParseError::new(format!("`{text}` is not a valid scope source"))
+                    .hint("did you mean `client-cert`?"))
+            }
+            _ => {
+                let hint = if HeaderName::from_bytes(text.as_bytes()).is_ok() {
+                    format!("did you mean `header:{text}`?")
+                } else {
+                    "use `header:NAME`, `cookie:NAME`, `jwt:CLAIM`, `client-cert` or `trusted-header:NAME`".to_owned()
+                };
+                Err(ParseError::new(format!("`{text}` is not a valid scope source")).hint(hint))
+            }
+        }
+    }
+}
+
+/// Returns whether `name` has a standard purpose. Trusted headers are stripped from untrusted requests, which would
+/// break these headers.
+fn is_reserved_header(name: &HeaderName) -> bool {
+    const RESERVED: [&str; 17] = [
+        "authorization",
+        "cookie",
+        "host",
+        "connection",
+        "content-length",
+        "content-type",
+        "content-encoding",
+        "transfer-encoding",
+        "te",
+        "trailer",
+        "upgrade",
+        "expect",
+        "via",
+        "forwarded",
+        "x-forwarded-for",
+        "x-forwarded-host",
+        "x-forwarded-proto",
+    ];
+    RESERVED.contains(&name.as_str())
+}
+
+/// The value of `replay.authorize`, or `None` if empty.
+#[derive(Clone, PartialEq)]
+pub(in crate::config) struct AuthorizeSetting(pub(in crate::config) Option<AuthorizeRequest>);
+
+impl FromText for AuthorizeSetting {
+    const EXPECTED: &'static str = "a request like \"GET /me\"";
+    const PATTERN: &'static str = "^$|^(GET|HEAD) /";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if text.is_empty() {
+            return Ok(Self(None));
+        }
+        let invalid = |message: &str| Err(ParseError::new(message).hint("for example `GET /me`"));
+        let Some((method, target)) = text.split_once(' ') else { return invalid("expected a method and a path") };
+        let method = match method {
+            "GET" => Method::GET,
+            "HEAD" => Method::HEAD,
+            _ => return invalid("the authorization request must use GET or HEAD"),
+        };
+        match target.parse::<PathAndQuery>() {
+            Ok(parsed) if target.starts_with('/') && parsed.as_str() == target => {
+                Ok(Self(Some(AuthorizeRequest { method, target: parsed })))
+            }
+            Ok(_) | Err(_) => invalid("the request target must be a percent-encoded path starting with `/`"),
+        }
+    }
+}
+
+/// The value of `key.pattern`, or `None` if empty.
+#[derive(Clone, PartialEq)]
+pub(in crate::config) struct KeyRegex(pub(in crate::config) Option<KeyPattern>);
+
+impl FromText for KeyRegex {
+    const EXPECTED: &'static str = "a regular expression";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if text.is_empty() {
+            return Ok(Self(None));
+        }
+        KeyPattern::new(text).map(|pattern| Self(Some(pattern))).map_err(|error| {
+            // Only the last line of a regex error gives the cause. The earlier lines quote the pattern.
+            let message = error.to_string();
+            let reason = message.lines().next_back().unwrap_or_default();
+            let reason = reason.strip_prefix("error: ").unwrap_or(reason).to_owned();
+            ParseError::new(format!("the regular expression is not valid: {reason}"))
+        })
+    }
+}
+
+/// The admin API token, or `None` if empty. Errors never include the value.
+#[derive(Clone, PartialEq)]
+pub(in crate::config) struct AdminToken(pub(in crate::config) Option<String>);
+
+impl FromText for AdminToken {
+    const EXPECTED: &'static str = "a token";
+    const ERRORS_OMIT_INPUT: bool = true;
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        // More permissive than RFC 6750: any character that is unambiguous in a header value is accepted.
+        if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let hint = "use printable ASCII without spaces, such as the output of `openssl rand -hex 32`";
+            return Err(
+                ParseError::new("the token contains characters that are not allowed in a Bearer token").hint(hint)
+            );
+        }
+        Ok(Self((!text.is_empty()).then(|| text.to_owned())))
+    }
+}
+
+/// A route name that is safe to use in logs and records and is not reserved.
+#[derive(Clone, PartialEq)]
+pub(in crate::config) struct ValidRouteName(pub(in crate::config) String);
+
+impl FromText for ValidRouteName {
+    const EXPECTED: &'static str = "a name like \"create-payment\"";
+    const ERRORS_OMIT_INPUT: bool = true;
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        const MAX_LEN: usize = 100;
+        let is_valid = text.bytes().all(|byte| (0x20..0x7F).contains(&byte)) && text.trim() == text;
+        if text.is_empty() || text.len() > MAX_LEN || !is_valid {
+            let hint = format!("use 1 to {MAX_LEN} printable ASCII characters, without leading or trailing spaces");
+            return Err(ParseError::new("invalid route name").hint(hint));
+        }
+        if text == RouteName::DEFAULTS {
+            return Err(ParseError::new(format!("the route name `{text}` is reserved for `[defaults]`")));
+        }
+        if text == RouteName::SHADOW {
+            return Err(ParseError::new(format!("the route name `{text}` is reserved for shadow mode")));
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+/// The value of `store.namespace`, which becomes part of store key names.
+#[derive(Clone, PartialEq)]
+pub(in crate::config) struct Namespace(pub(in crate::config) String);
+
+impl FromText for Namespace {
+    const EXPECTED: &'static str = "a name like \"oncegate\"";
+    const ERRORS_OMIT_INPUT: bool = true;
+    const PATTERN: &'static str = "^[A-Za-z0-9._-]{1,64}$";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+        if text.is_empty() || text.len() > 64 || !text.bytes().all(is_valid) {
+            let error = ParseError::new("invalid namespace");
+            return Err(error.hint("use 1 to 64 letters, digits, `.`, `_` and `-`"));
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+/// The prefix of the `type` member in problem responses (RFC 9457).
+#[derive(Clone, PartialEq)]
+pub(in crate::config) struct ProblemBase(pub(in crate::config) String);
+
+impl FromText for ProblemBase {
+    const EXPECTED: &'static str = "a URI prefix like \"urn:oncegate:problem:\"";
+    const ERRORS_OMIT_INPUT: bool = true;
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let is_valid = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\' | b'<' | b'>');
+        if text.is_empty() || !text.bytes().all(is_valid) {
+            let error = ParseError::new("invalid URI prefix");
+            return Err(error.hint("for example `urn:oncegate:problem:` or `https://api.example.com/problems/`"));
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+/// A string that is not validated during deserialization.
+#[derive(Clone, PartialEq)]
+pub(in crate::config) struct AnyString(pub(in crate::config) String);
+
+impl FromText for AnyString {
+    const EXPECTED: &'static str = "a string";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        Ok(Self(text.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,384 @@
+//! Checks constraints between configuration keys, resolves relative paths and builds [`Settings`].
+
+pub(super) mod route_rules;
+pub(super) mod warnings;
+
+use std::{collections::HashSet, path::Path, sync::Arc};
+
+use http::HeaderName;
+
+use super::{
+    Settings,
+    de::{Located, Reader, Span},
+    file::{self, ConfigFile, List, Rules},
+    jwt_section,
+    types::{WhenInFlight, WhenUnknown, units::format_duration},
+};
+use crate::{
+    admin,
+    idempotency::{
+        Policy, ProbePlan, RouteName,
+        policy::{
+            FingerprintRules, InFlight, KeyRules, OnUnknown, ReplayRules, ScopeRules, ScopeSource, StatusPattern,
+        },
+    },
+    proxy::{self, ListenAddress},
+    routes::{Matcher, Route, RouteTable},
+    store::{self, Location, RedisEndpoint},
+    telemetry::{log, otlp},
+    tls,
+    upstream::{self, Target},
+};
+
+/// Builds the settings and reports errors to `reader`. Returns `None` if a required value is missing or invalid. The
+/// caller must check `reader` for errors even if settings are returned.
+pub(super) fn build_settings(file: &ConfigFile, base_dir: &Path, reader: &mut Reader<'_>) -> Option<Settings> {
+    let file::Document { server, upstream, store, defaults, jwt: _, admin, limits, log, telemetry } = &file.document;
+    let upstream = resolve_upstream(upstream, base_dir, reader);
+    let defaults_policy = resolve_policy(defaults, &file.document, reader);
+    let defaults_route = Route {
+        name: RouteName::from(RouteName::DEFAULTS),
+        matcher: Matcher::any(),
+        policy: defaults_policy,
+        index: file.routes.len(),
+    };
+    let routes = resolve_routes(file, reader);
+    let authority = upstream.as_ref().map(|upstream| upstream.target.authority()).unwrap_or_default();
+    let listen = resolve_listen(&server.listen.value, base_dir);
+    check_addresses(&listen, upstream.as_ref().map(|upstream| &upstream.target), file, reader);
+    let store_tls = resolve_store_tls(store, base_dir, reader);
+    let jwt = jwt_section::resolve(file, base_dir, reader);
+    let telemetry = resolve_telemetry(telemetry, reader);
+    let server_tls = server.tls.build_server(base_dir, reader);
+    let all_routes = || [&defaults_route].into_iter().chain(routes.iter().flatten());
+    // Apply `?` only here, so that a missing value does not hide other errors.
+    Some(Settings {
+        proxy: proxy::Settings {
+            listen,
+            tls: server_tls,
+            trusted_proxies: server.trusted_proxies.value.iter().map(|network| network.value).collect(),
+            trusted_headers: trusted_headers(all_routes()),
+            key_and_scope_headers: key_and_scope_headers(all_routes()).into(),
+            max_connections: server.max_connections.value.as_usize(),
+            max_header_bytes: usize::try_from(server.max_header_bytes.value.0).unwrap_or(usize::MAX),
+            header_timeout: server.header_timeout.value.0,
+            body_timeout: server.body_timeout.value.0,
+            idle_timeout: server.idle_timeout.value.0,
+            shutdown_delay: server.shutdown_delay.value.0,
+            shutdown_grace: server.shutdown_grace.value.0,
+            problem_base: server.problem_base.value.0.clone(),
+            namespace: store.namespace.value.0.clone(),
+            body_memory: limits.body_memory.value.0,
+            waiters: limits.waiters.value.as_usize(),
+            waiters_per_key: limits.waiters_per_key.value.as_usize(),
+            new_keys_per_caller: u32::try_from(limits.new_keys_per_caller.value.0).unwrap_or(u32::MAX),
+            store_timeout: store.timeout.value.0,
+        },
+        upstream: upstream?,
+        store: store::Settings {
+            location: resolve_location(&store.url.value, base_dir),
+            namespace: store.namespace.value.0.clone(),
+            timeout: store.timeout.value.0,
+            allow_eviction: store.allow_eviction.value,
+            keys: store.encryption_key.value.keyring(),
+            max_size: store.max_size.value.0,
+            quarantine: store::QUARANTINE,
+            tls: store_tls,
+            wait_replicas: u32::try_from(store.wait_replicas.value.as_usize()).unwrap_or(u32::MAX),
+            sentinel_auth: store.sentinel_auth.value.0.clone(),
+        },
+        routes: RouteTable {
+            routes: routes?.into_iter().map(Arc::new).collect(),
+            defaults: Arc::new(defaults_route),
+            authority,
+        },
+        jwt,
+        admin: admin::Settings { listen: admin.listen.value.0.clone(), token: admin.token.value.0.clone() },
+        log: log::Settings { level: log.level.value, format: log.format.value },
+        telemetry,
+    })
+}
+
+/// Returns the `trusted-header` names of all routes. They are stripped from untrusted requests on every route.
+fn trusted_headers<'r>(routes: impl Iterator<Item = &'r Route>) -> Vec<HeaderName> {
+    distinct(routes.flat_map(|route| &route.policy.scope.sources).filter_map(|source| match source {
+        ScopeSource::TrustedHeader(name) => Some(&name.0),
+        ScopeSource::Header(_) | ScopeSource::Cookie(_) | ScopeSource::Jwt(_) | ScopeSource::ClientCert => None,
+    }))
+}
+
+/// Returns the headers that carry an idempotency key or identify the caller on any route.
+fn key_and_scope_headers<'r>(routes: impl Iterator<Item = &'r Route>) -> Vec<HeaderName> {
+    distinct(routes.flat_map(|route| {
+        let scope_headers = route.policy.scope.sources.iter().filter_map(|source| match source {
+            ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => Some(&name.0),
+            ScopeSource::Cookie(_) | ScopeSource::Jwt(_) | ScopeSource::ClientCert => None,
+        });
+        scope_headers.chain([&route.policy.key.header])
+    }))
+}
+
+/// Rejects an endpoint in builds without OTLP support, so that it is not silently ignored.
+fn resolve_telemetry(telemetry: &file::Telemetry, reader: &mut Reader<'_>) -> otlp::Settings {
+    let endpoint = telemetry.otlp_endpoint.value.0.clone();
+    if endpoint.is_some() && !otlp::BUILT_IN {
+        let message = "cannot export traces: this binary was built without the `otlp` feature";
+        let hint =
+            "use the container image, build with `cargo build --release --features otlp`, or remove `otlp_endpoint`";
+        reader.error(telemetry.otlp_endpoint.span.clone(), message, Some(hint.to_owned()));
+    }
+    otlp::Settings { endpoint }
+}
+
+fn resolve_listen(resolve_listen: &ListenAddress, base_dir: &Path) -> ListenAddress {
+    match resolve_listen {
+        ListenAddress::Tcp(address) => ListenAddress::Tcp(address.clone()),
+        ListenAddress::Unix(path) => ListenAddress::Unix(base_dir.join(path)),
+    }
+}
+
+fn resolve_location(resolve_location: &Location, base_dir: &Path) -> Location {
+    match resolve_location {
+        Location::Memory => Location::Memory,
+        Location::File(path) => Location::File(base_dir.join(path)),
+        Location::Sentinel(_) | Location::Cluster(_) => resolve_location.clone(),
+        Location::Redis(address) => {
+            let mut address = address.clone();
+            if let RedisEndpoint::Unix(path) = &address.endpoint {
+                address.endpoint = RedisEndpoint::Unix(base_dir.join(path));
+            }
+            Location::Redis(address)
+        }
+    }
+}
+
+/// Returns the store's TLS client if it uses TLS, and reports keys that do not apply to the store type.
+fn resolve_store_tls(store: &file::Store, base_dir: &Path, reader: &mut Reader<'_>) -> Option<tls::Client> {
+    if reader.is_invalid(&store.url) {
+        return None;
+    }
+    let tls_span = store.tls.first_set_span();
+    let (is_redis, is_sentinel, uses_tls) = match &store.url.value {
+        Location::Memory | Location::File(_) => (false, false, false),
+        Location::Redis(address) => (true, false, matches!(address.endpoint, RedisEndpoint::Tls(..))),
+        Location::Sentinel(_) => (true, true, tls_span.is_some()),
+        Location::Cluster(_) => (true, false, tls_span.is_some()),
+    };
+    let mut report_unused = |span: Option<Span>, key: &str, hint: &str| {
+        let message = format!("`store.{key}` does not apply to this store URL");
+        reader.error(span, message, Some(hint.to_owned()));
+    };
+    if store.wait_replicas.value.as_usize() > 0 && !is_redis {
+        report_unused(
+            store.wait_replicas.span.clone(),
+            "wait_replicas",
+            "remove it, or use Redis: `redis://HOST:PORT/DB`",
+        );
+    }
+    if store.sentinel_auth.value.0.is_some() && !is_sentinel {
+        report_unused(store.sentinel_auth.span.clone(), "sentinel_auth", "remove it, or use a `redis+sentinel://` URL");
+    }
+    if uses_tls {
+        return store.tls.build_client("store.tls", base_dir, reader);
+    }
+    if let Some(span) = tls_span {
+        report_unused(span, "tls", "remove it, or connect with TLS: `rediss://HOST:PORT/DB`");
+    }
+    None
+}
+
+fn resolve_upstream(section: &file::Upstream, base_dir: &Path, reader: &mut Reader<'_>) -> Option<upstream::Settings> {
+    if section.response_timeout.value.0 > section.max_execution.value.0 {
+        let message = format!(
+            "`response_timeout` ({}) is longer than `max_execution` ({})",
+            format_duration(section.response_timeout.value.0),
+            format_duration(section.max_execution.value.0)
+        );
+        let span = section.response_timeout.span.clone().or_else(|| section.max_execution.span.clone());
+        reader.error(
+            span,
+            message,
+            Some("`max_execution` limits the whole request; increase it or shorten `response_timeout`".to_owned()),
+        );
+    }
+    let target = match &section.url.get()?.value {
+        target @ (Target::Tcp { .. } | Target::Tls { .. }) => target.clone(),
+        Target::Unix(path) => Target::Unix(base_dir.join(path)),
+    };
+    let tls = if matches!(target, Target::Tls { .. }) {
+        Some(section.tls.build_client("upstream.tls", base_dir, reader)?)
+    } else {
+        if let Some(span) = section.tls.first_set_span() {
+            let message = "`upstream.tls` requires an `https://` upstream";
+            reader.error(span, message, Some("remove it, or set `url = \"https://HOST:PORT\"`".to_owned()));
+        }
+        None
+    };
+    Some(upstream::Settings {
+        target,
+        http: section.http.value,
+        tls,
+        connect_timeout: section.connect_timeout.value.0,
+        response_timeout: section.response_timeout.value.0,
+        max_execution: section.max_execution.value.0,
+        idle_reuse: section.idle_reuse.value.0,
+        max_connections: section.max_connections.value.as_usize(),
+        host: section.host.value,
+        forwarded: section.forwarded.value,
+    })
+}
+
+/// Reports an admin or upstream address that equals `server.listen`.
+fn check_addresses(listen: &ListenAddress, target: Option<&Target>, file: &ConfigFile, reader: &mut Reader<'_>) {
+    let file::Document { server, upstream, admin, .. } = &file.document;
+    if reader.is_invalid(&server.listen) || reader.is_invalid(&admin.listen) {
+        return;
+    }
+    let ListenAddress::Tcp(listen_address) = listen else {
+        if let (ListenAddress::Unix(listen_address), Some(Target::Unix(upstream_address))) = (listen, target)
+            && listen_address == upstream_address
+        {
+            report_loop(upstream, reader);
+        }
+        return;
+    };
+    if admin.listen.value.0.as_ref() == Some(listen_address) && !listen_address.ends_with(":0") {
+        let span = admin.listen.span.clone().or_else(|| server.listen.span.clone());
+        reader.error(span, format!("`server.listen` and `admin.listen` are both {listen_address}"), None);
+    }
+    if let Some(Target::Tcp { host, port } | Target::Tls { host, port }) = target {
+        let upstream_address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        if upstream_address.eq_ignore_ascii_case(listen_address) {
+            report_loop(upstream, reader);
+        }
+    }
+}
+
+fn report_loop(upstream: &file::Upstream, reader: &mut Reader<'_>) {
+    let span = upstream.url.get().and_then(|url| url.span.clone());
+    reader.error(span, "`upstream.url` equals `server.listen`: oncegate would forward requests to itself", None);
+}
+
+fn resolve_routes(file: &ConfigFile, reader: &mut Reader<'_>) -> Option<Vec<Route>> {
+    let mut names: HashSet<&str> = HashSet::new();
+    let mut routes = Vec::with_capacity(file.routes.len());
+    let mut complete = true;
+    for route in &file.routes {
+        let policy = resolve_policy(&route.rules, &file.document, reader);
+        let (name, path) = (route.selector.name.get(), route.selector.path.get());
+        if let Some(Located { value, span }) = name
+            && !names.insert(&value.0)
+        {
+            reader.error(span.clone(), format!("duplicate route name `{}`", value.0), None);
+        }
+        let (Some(name), Some(path)) = (name, path) else {
+            complete = false;
+            continue;
+        };
+        let matcher = Matcher {
+            path: path.value.clone(),
+            host: route.selector.host.value.0.clone(),
+            ignore_case: route.selector.ignore_case.value,
+        };
+        routes.push(Route { name: RouteName::from(name.value.0.as_str()), matcher, policy, index: routes.len() });
+    }
+    complete.then_some(routes)
+}
+
+/// Validates `rules` and builds their policy. Inherited rules are checked once per route; duplicate diagnostics are
+/// removed later.
+fn resolve_policy(rules: &Rules, document: &file::Document, reader: &mut Reader<'_>) -> Policy {
+    route_rules::check(rules, document, reader);
+    Policy {
+        mode: rules.mode.value,
+        methods: distinct_values(&rules.methods),
+        key: KeyRules {
+            header: rules.key.header.value.clone(),
+            required: rules.key.required.value,
+            max_length: rules.key.max_length.value.as_usize(),
+            pattern: rules.key.pattern.value.0.clone(),
+        },
+        scope: ScopeRules { sources: distinct_values(&rules.scope), anonymous: rules.anonymous.value },
+        fingerprint: FingerprintRules {
+            body: rules.fingerprint.body.value,
+            ignore: distinct_values(&rules.fingerprint.ignore).into_iter().map(|text| text.0).collect(),
+            headers: distinct_values(&rules.fingerprint.headers),
+        },
+        in_flight: match rules.in_flight.value {
+            WhenInFlight::Reject => InFlight::Reject,
+            WhenInFlight::Wait => InFlight::Wait { timeout: rules.wait_timeout.value.0 },
+        },
+        lease: rules.lease.value.0,
+        retention: rules.retention.value.0,
+        unknown: resolve_on_unknown(rules, reader),
+        outcome: rules.outcome.classes(reader),
+        mismatch_status: rules.mismatch_status.value.0,
+        max_request_body: rules.max_request_body.value.0,
+        max_response_body: rules.max_response_body.value.0,
+        replay: ReplayRules {
+            drop_headers: distinct_values(&rules.replay.drop_headers),
+            keep_headers: distinct_values(&rules.replay.keep_headers),
+            authorize: rules.replay.authorize.value.0.clone(),
+        },
+        max_executions: rules.max_executions.value.as_usize(),
+        store_down: rules.store_down.value,
+    }
+}
+
+fn resolve_on_unknown(rules: &Rules, reader: &mut Reader<'_>) -> OnUnknown {
+    let file::Probe { path, executed, not_executed, settle } = &rules.probe;
+    let in_both_lists = |status: &u16| {
+        let in_list = |list: &List<StatusPattern>| list.value.iter().any(|pattern| pattern.value.covers(*status));
+        in_list(executed) && in_list(not_executed)
+    };
+    if let Some(status) = (200..=999).find(in_both_lists) {
+        let span = later_span(executed.span.as_ref(), not_executed.span.as_ref());
+        let message = format!("{status} is in both `executed` and `not_executed`");
+        reader.error(span, message, Some("remove it from one list".to_owned()));
+    }
+    match rules.unknown.value {
+        WhenUnknown::Hold => OnUnknown::Hold,
+        WhenUnknown::Retry => OnUnknown::Retry,
+        WhenUnknown::Probe => {
+            let Some(path) = path.value.0.clone() else {
+                if !reader.is_invalid(path) {
+                    let span = later_span(rules.unknown.span.as_ref(), path.span.as_ref());
+                    let hint = "set the lookup path, for example `probe = { path = \"/payments/{key}\" }`";
+                    reader.error(span, "`unknown = \"probe\"` requires `probe.path`", Some(hint.to_owned()));
+                }
+                return OnUnknown::Hold;
+            };
+            if executed.value.is_empty() && not_executed.value.is_empty() {
+                let span = later_span(executed.span.as_ref(), not_executed.span.as_ref());
+                let hint = "list at least one status, or use `unknown = \"hold\"`";
+                reader.error(span, "`executed` and `not_executed` are both empty", Some(hint.to_owned()));
+            }
+            OnUnknown::Probe(ProbePlan {
+                path,
+                executed: distinct_values(executed),
+                not_executed: distinct_values(not_executed),
+                settle: settle.value.0,
+            })
+        }
+    }
+}
+
+fn distinct_values<T: Clone + PartialEq>(list: &List<T>) -> Vec<T> {
+    distinct(list.value.iter().map(|Located { value, .. }| value))
+}
+
+/// Removes duplicates, keeping the first occurrence of each value.
+fn distinct<'v, T: Clone + PartialEq + 'v>(all: impl Iterator<Item = &'v T>) -> Vec<T> {
+    let mut values = Vec::new();
+    for value in all {
+        if !values.contains(value) {
+            values.push(value.clone());
+        }
+    }
+    values
+}
+
+/// Returns the later span. A conflict between two keys is reported at the one written last.
+pub(super) fn later_span(one: Option<&Span>, other: Option<&Span>) -> Option<Span> {
+    one.into_iter().chain(other).max_by_key(|span| span.start).cloned()
+}

@@ -1,0 +1,249 @@
+//! The failpoint implementation, compiled only with the `failpoints` feature and in unit tests.
+//!
+//! `ONCEGATE_CRASH_AT` and `ONCEGATE_PANIC_AT` accept a point (`dispatched`), its nth occurrence (`dispatched:2`), or a
+//! sequence (`before-commit,journal-write:3`). A sequence must be reached in order and fires at its last step.
+
+use std::{
+    io::Write,
+    sync::{LazyLock, Mutex, PoisonError},
+};
+
+use super::{Defect, Point};
+
+/// A kind of store write that can be interrupted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Claims a key that has no record.
+    Claim,
+    /// Replaces an unknown outcome or expired claim with a new claim.
+    Takeover,
+    /// Renews a lease.
+    Renewal,
+    /// Stores a response.
+    Completion,
+    /// Deletes a record so that its key can be used again.
+    Release,
+    /// Undoes a takeover by restoring the previous record.
+    Restore,
+    /// Stores an unknown outcome on behalf of the claim's owner.
+    MarkUnknown,
+    /// Rewrites another request's expired claim as an unknown outcome.
+    MarkExpired,
+    /// Resolves an unknown outcome on behalf of a probe or an operator.
+    Resolution,
+}
+
+/// The position of a failpoint within a store operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// Before the operation is sent.
+    Before,
+    /// After the operation is sent, before its reply is processed.
+    Sent,
+    /// After the store has confirmed the operation.
+    After,
+}
+
+/// The version string printed by `--version`.
+pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " built with the `failpoints` feature: for tests only");
+
+const POINTS: [(&str, Point); 15] = [
+    ("dispatch", Point::Dispatch),
+    ("dispatched", Point::Dispatched),
+    ("response-head", Point::ResponseHead),
+    ("response-read", Point::ResponseRead),
+    ("response-sent", Point::ResponseSent),
+    ("probe-request", Point::ProbeRequest),
+    ("probe-response", Point::ProbeResponse),
+    ("before-commit", Point::BeforeCommit),
+    ("after-commit", Point::AfterCommit),
+    ("journal-write", Point::JournalWrite),
+    ("journal-sync", Point::JournalSync),
+    ("before-merge", Point::BeforeMerge),
+    ("after-merge", Point::AfterMerge),
+    ("disk-write", Point::DiskWrite),
+    ("disk-sync", Point::DiskSync),
+];
+
+const OPERATIONS: [(&str, Operation); 9] = [
+    ("claim", Operation::Claim),
+    ("takeover", Operation::Takeover),
+    ("renewal", Operation::Renewal),
+    ("completion", Operation::Completion),
+    ("release", Operation::Release),
+    ("restore", Operation::Restore),
+    ("mark-unknown", Operation::MarkUnknown),
+    ("mark-expired", Operation::MarkExpired),
+    ("resolution", Operation::Resolution),
+];
+
+const DEFECTS: [(&str, Defect); 9] = [
+    ("ttl-is-lease", Defect::TtlIsLease),
+    ("release-on-timeout", Defect::ReleaseOnTimeout),
+    ("takeover-on-hold", Defect::TakeoverOnHold),
+    ("unfenced-completion", Defect::UnfencedCompletion),
+    ("response-before-record", Defect::ResponseBeforeRecord),
+    ("caller-left-out", Defect::CallerLeftOut),
+    ("fingerprint-skipped", Defect::FingerprintSkipped),
+    ("eof-is-never-sent", Defect::EofIsNeverSent),
+    ("wait-on-foreign-connection", Defect::WaitOnForeignConnection),
+];
+
+/// The failures requested through environment variables.
+static PLAN: LazyLock<Result<Plan, String>> = LazyLock::new(|| Plan::parse(|name| std::env::var(name).ok()));
+
+#[derive(Debug, Default)]
+struct Plan {
+    crash: Trigger,
+    panic: Trigger,
+    defect: Option<Defect>,
+}
+
+/// A sequence of `(point, occurrences)` steps that fires once, at its last step.
+#[derive(Debug, Default)]
+struct Trigger {
+    steps: Vec<(Point, usize)>,
+    /// The number of completed steps, and the hits so far on the current step.
+    progress: Mutex<(usize, usize)>,
+}
+
+/// Logs a warning that this is a test build. Exits with code 2 if a failpoint or defect name is invalid, because the
+/// test would otherwise run without injecting anything.
+pub fn announce() {
+    match &*PLAN {
+        Ok(plan) => {
+            tracing::warn!(
+                crash = ?plan.crash.steps, panic = ?plan.panic.steps, defect = ?plan.defect,
+                "this binary was built with the `failpoints` feature; do not use it in production"
+            );
+        }
+        Err(error) => {
+            print_stderr(error);
+            std::process::exit(2);
+        }
+    }
+}
+
+/// Marks a failpoint. Kills the process or panics if the environment selects this point.
+pub fn hit(point: Point) {
+    let Ok(plan) = &*PLAN else { return };
+    if plan.crash.fires_at(point) {
+        print_stderr(&format!("crashing at {}", point_name(point)));
+        // SIGKILL ensures that no destructor runs and no buffer is flushed.
+        let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
+        loop {
+            std::thread::park();
+        }
+    }
+    if plan.panic.fires_at(point) {
+        print_stderr(&format!("panicking at {}", point_name(point)));
+        std::panic::panic_any("failpoint");
+    }
+}
+
+/// Returns whether `ONCEGATE_DEFECT` selects `defect`.
+#[must_use]
+pub fn is_injected(defect: Defect) -> bool {
+    PLAN.as_ref().is_ok_and(|plan| plan.defect == Some(defect))
+}
+
+/// Returns the names of all failpoints.
+pub fn names() -> impl Iterator<Item = String> {
+    let stages = [Stage::Before, Stage::Sent, Stage::After];
+    let store = OPERATIONS.iter().flat_map(move |(_, operation)| stages.map(|stage| Point::Store(*operation, stage)));
+    store.chain(POINTS.iter().map(|(_, point)| *point)).map(point_name)
+}
+
+/// Returns the names of all defects.
+pub fn defects() -> impl Iterator<Item = &'static str> {
+    DEFECTS.iter().map(|(name, _)| *name)
+}
+
+/// Writes directly to stderr, because queued log lines are lost when the process is killed.
+fn print_stderr(text: &str) {
+    let _ = std::io::stderr().write_all(format!("failpoint: {text}\n").as_bytes());
+}
+
+impl Plan {
+    fn parse(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
+        let trigger = |name: &str| variable(name).map_or(Ok(Trigger::default()), |text| Trigger::parse(name, &text));
+        let defect = |text: String| match DEFECTS.iter().find(|(name, _)| *name == text) {
+            Some((_, defect)) => Ok(*defect),
+            None => Err(format!("ONCEGATE_DEFECT: unknown defect {text:?}")),
+        };
+        Ok(Self {
+            crash: trigger("ONCEGATE_CRASH_AT")?,
+            panic: trigger("ONCEGATE_PANIC_AT")?,
+            defect: variable("ONCEGATE_DEFECT").map(defect).transpose()?,
+        })
+    }
+}
+
+impl Trigger {
+    fn parse(variable: &str, text: &str) -> Result<Self, String> {
+        let step = |label: &str| {
+            let (name, times) = label.split_once(':').unwrap_or((label, "1"));
+            let times = times.parse().ok().filter(|times| *times > 0);
+            match (parse_point(name), times) {
+                (Some(point), Some(times)) => Ok((point, times)),
+                (None, _) | (_, None) => Err(format!("{variable}: unknown failpoint {label:?}")),
+            }
+        };
+        let steps = text.split(',').map(step).collect::<Result<_, _>>()?;
+        Ok(Self { steps, progress: Mutex::default() })
+    }
+
+    fn fires_at(&self, point: Point) -> bool {
+        if self.steps.is_empty() {
+            return false;
+        }
+        let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let (completed, hits) = &mut *progress;
+        match self.steps.get(*completed) {
+            // Disarm a step inside a commit or merge when that commit or merge ends.
+            Some((Point::JournalWrite | Point::JournalSync, _)) if point == Point::AfterCommit => {
+                *completed = self.steps.len();
+                false
+            }
+            Some((Point::DiskWrite | Point::DiskSync, _)) if point == Point::AfterMerge => {
+                *completed = self.steps.len();
+                false
+            }
+            Some((wanted, times)) if *wanted == point => {
+                *hits += 1;
+                if *hits == *times {
+                    (*completed, *hits) = (*completed + 1, 0);
+                    return *completed == self.steps.len();
+                }
+                false
+            }
+            Some(_) | None => false,
+        }
+    }
+}
+
+fn parse_point(name: &str) -> Option<Point> {
+    let operation = |name: &str| OPERATIONS.iter().find(|(label, _)| *label == name).map(|(_, operation)| *operation);
+    let stages = [
+        (name.strip_prefix("before-"), Stage::Before),
+        (name.strip_suffix("-sent"), Stage::Sent),
+        (name.strip_prefix("after-"), Stage::After),
+    ];
+    let plain = POINTS.iter().find(|(label, _)| *label == name).map(|(_, point)| *point);
+    plain.or_else(|| stages.into_iter().find_map(|(label, stage)| Some(Point::Store(operation(label?)?, stage))))
+}
+
+fn point_name(point: Point) -> String {
+    if let Point::Store(operation, stage) = point {
+        let label = OPERATIONS.iter().find(|(_, known)| *known == operation).map_or("?", |(label, _)| label);
+        return match stage {
+            Stage::Before => format!("before-{label}"),
+            Stage::Sent => format!("{label}-sent"),
+            Stage::After => format!("after-{label}"),
+        };
+    }
+    POINTS.iter().find(|(_, known)| *known == point).map_or("?", |(label, _)| label).to_owned()
+}
+
+#[cfg(test)]
+mod tests;

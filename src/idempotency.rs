@@ -1,0 +1,87 @@
+//! The idempotency rules, as pure data types and functions.
+//!
+//! This module does no I/O and has no access to clocks or randomness. Callers pass in times and tokens, which lets the
+//! model checker run the same rules as the proxy. Start reading at [`record`], [`swap`] and [`decide`].
+//!
+//! # Terms
+//!
+//! - A *record* tracks one operation. Its [`RecordId`] is a hash of the namespace, caller and idempotency key.
+//! - A *claim* is the exclusive right to execute the operation. A random fencing token identifies its holder.
+//! - A *lease* is the time for which a claim stays valid without renewal.
+//! - An outcome is *unknown* if the record is marked `Unknown`, or is `Claimed` with an expired lease.
+//! - A *takeover* replaces a record whose outcome is unknown with a new claim.
+//!
+//! # Record states
+//!
+//! ```text
+//! From     Write        To         When
+//! absent   Claim        Claimed    the first request with a key arrives
+//! Claimed  Renew        Claimed    the upstream is still working
+//! Claimed  Complete     Completed  the upstream responded; retries are replayed
+//! Claimed  Delete       absent     the request was provably not executed
+//! Claimed  MarkUnknown  Unknown    the response was lost or inconclusive, or the lease expired
+//! Unknown  Complete     Completed  a late response, a probe or an operator confirms execution
+//! Unknown  Delete       absent     the claim holder or an operator rules out execution
+//! Unknown  Claim        Claimed    takeover
+//! Claimed  Restore      Unknown    a takeover's request was provably not executed
+//! ```
+//!
+//! A takeover requires `unknown = "retry"`, or a probe that reports "not executed" after the `probe.settle` period. A
+//! record in any state expires when its retention ends, by the store's clock.
+
+pub mod codec;
+pub mod decide;
+mod digest;
+pub mod fingerprint;
+mod header_value;
+mod hex;
+pub mod key;
+pub mod keyring;
+pub mod naming;
+pub mod operator;
+pub mod policy;
+pub mod probe;
+pub mod record;
+pub mod rejection;
+pub mod response;
+pub mod scope;
+pub mod shadow;
+pub mod status;
+pub mod summary;
+pub mod swap;
+
+#[cfg(test)]
+pub(crate) mod samples;
+
+pub use decide::{Admission, BypassReason, Decision, Fallback, Outcome, Settlement, StoreFailure};
+pub use fingerprint::Fingerprint;
+pub use hex::Hex;
+use http::{HeaderMap, Method};
+pub use key::IdempotencyKey;
+pub use keyring::{KeyId, Keyring, NamingKey, StoreKey};
+pub use naming::NamingDigest;
+pub use policy::Policy;
+pub use probe::ProbePlan;
+pub use record::{
+    CallerTag, Claim, ClaimRequest, ClaimToken, Record, RouteName, State, StoreTime, StoredRecord, UnknownReason,
+    WallMillis,
+};
+pub use rejection::Rejection;
+pub use response::{HeaderList, NotStored, StoredBody, StoredResponse};
+pub use scope::{Caller, RecordId};
+pub use summary::{RecordSummary, StateKind};
+pub use swap::{Expect, RecordSlot, SwapResult, Write};
+
+/// A borrowed view of a request's method, target and headers.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestHead<'a> {
+    /// The request method, as sent.
+    pub method: &'a Method,
+    /// The effective authority (RFC 9110 §7.1): from the absolute target, `:authority` or `Host`. Empty for
+    /// an HTTP/1.0 request without `Host`.
+    pub authority: &'a str,
+    /// Path and query, byte for byte as forwarded.
+    pub target: &'a str,
+    /// The request headers.
+    pub headers: &'a HeaderMap,
+}

@@ -1,0 +1,56 @@
+//! Parsing helpers for HTTP header values: whitespace, parameters and quoted strings (RFC 9110 §5.6).
+//!
+//! Values are handled as bytes. Converting them to text and skipping failures would let an attacker hide a header by
+//! adding a non-ASCII byte.
+
+/// Trims optional whitespace (spaces and tabs). The HTTP/1.1 parser already does this, but the HTTP/2 parser does not.
+pub(crate) fn trim_ows(mut value: &[u8]) -> &[u8] {
+    while let [b' ' | b'\t', rest @ ..] = value {
+        value = rest;
+    }
+    while let [rest @ .., b' ' | b'\t'] = value {
+        value = rest;
+    }
+    value
+}
+
+/// Splits `value` at each `separator` outside a quoted string, and trims the pieces. Returns `None` if a quoted string
+/// is unterminated.
+pub(crate) fn split_unquoted(value: &[u8], separator: u8) -> Option<Vec<&[u8]>> {
+    let mut pieces = Vec::new();
+    let (mut start, mut quoted, mut escaped) = (0, false, false);
+    for (index, &byte) in value.iter().enumerate() {
+        if escaped {
+            escaped = false;
+        } else if quoted {
+            quoted = byte != b'"';
+            escaped = byte == b'\\';
+        } else if byte == b'"' {
+            quoted = true;
+        } else if byte == separator {
+            pieces.push(trim_ows(value.get(start..index)?));
+            start = index + 1;
+        }
+    }
+    pieces.push(trim_ows(value.get(start..)?));
+    (!quoted).then_some(pieces)
+}
+
+/// Unquotes a parameter value, if it is quoted. Returns `None` if the quoting is malformed.
+pub(crate) fn unquote(value: &[u8]) -> Option<Vec<u8>> {
+    let Some(inside) = value.strip_prefix(b"\"") else {
+        return (!value.contains(&b'"')).then(|| value.to_vec());
+    };
+    let mut bytes = inside.iter();
+    let mut text = Vec::with_capacity(inside.len());
+    loop {
+        match bytes.next()? {
+            b'"' => return bytes.as_slice().is_empty().then_some(text),
+            b'\\' => text.push(*bytes.next()?),
+            byte => text.push(*byte),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,207 @@
+//! The secrets in `store.encryption_key`, and the keys derived from them.
+//!
+//! Each secret yields a public ID, an encryption key for responses (used by `store::encoding`) and a [`NamingKey`].
+//! Record IDs, fingerprints and caller tags are hashes of client data. Keying them prevents an attacker who can read
+//! the store from testing guesses of that data.
+
+use std::fmt;
+
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use sha2::Sha256;
+
+use super::{
+    Fingerprint, Hex, RecordId,
+    record::{CallerTag, ClaimRequest},
+};
+
+/// A 32-byte random secret, used only to derive other keys. `Debug` shows only its ID.
+#[derive(Clone, PartialEq, Eq)]
+pub struct StoreKey([u8; 32]);
+
+impl StoreKey {
+    /// Wraps 32 random bytes.
+    #[must_use]
+    pub fn new(bytes: [u8; 32]) -> Self {
+        Self(bytes)
+    }
+
+    /// Returns the public ID that refers to this secret in records, the naming digest and logs.
+    #[must_use]
+    pub fn id(&self) -> KeyId {
+        let [a, b, c, d, e, f, g, h, ..] = mac(&self.0, "oncegate/key-id/v1", b"");
+        KeyId([a, b, c, d, e, f, g, h])
+    }
+
+    /// Derives the HMAC key for record IDs, fingerprints and caller tags.
+    #[must_use]
+    pub fn naming_key(&self) -> NamingKey {
+        NamingKey(Some((self.id(), mac(&self.0, "oncegate/naming-key/v1", b""))))
+    }
+
+    /// Derives the key that encrypts stored responses.
+    #[must_use]
+    pub fn encryption_key(&self) -> [u8; 32] {
+        mac(&self.0, "oncegate/sealing-key/v1", b"")
+    }
+}
+
+impl fmt::Debug for StoreKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "StoreKey({})", self.id())
+    }
+}
+
+/// Identifies a [`StoreKey`] without revealing it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct KeyId(pub [u8; Self::LEN]);
+
+impl KeyId {
+    /// The length of a key ID in bytes.
+    pub const LEN: usize = 8;
+}
+
+impl fmt::Display for KeyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Hex(&self.0).fmt(f)
+    }
+}
+
+impl fmt::Debug for KeyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "key:{self}")
+    }
+}
+
+/// An optional HMAC key for record IDs, fingerprints and caller tags.
+#[derive(Clone, PartialEq, Eq)]
+pub struct NamingKey(Option<(KeyId, [u8; 32])>);
+
+impl NamingKey {
+    /// No key. Hashes are used unchanged.
+    pub const PLAIN: Self = Self(None);
+
+    /// Returns the ID of the secret that this key is derived from, or `None` for [`PLAIN`](Self::PLAIN).
+    #[must_use]
+    pub fn id(&self) -> Option<KeyId> {
+        self.0.as_ref().map(|(id, _)| *id)
+    }
+
+    /// Returns the HMAC of `hash`, or `hash` itself if there is no key. The hash covers all inputs, so the HMAC does
+    /// too.
+    fn apply(&self, domain: &str, hash: [u8; 32]) -> [u8; 32] {
+        self.0.as_ref().map_or(hash, |(_, key)| mac(key, domain, &hash))
+    }
+}
+
+impl fmt::Debug for NamingKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.id() {
+            Some(id) => write!(f, "NamingKey({id})"),
+            None => f.write_str("NamingKey(plain)"),
+        }
+    }
+}
+
+impl RecordId {
+    /// Converts an unkeyed record ID to one keyed with `naming`.
+    #[must_use]
+    pub fn keyed(self, naming: &NamingKey) -> Self {
+        Self(naming.apply("oncegate/cell/keyed/v1", self.0))
+    }
+}
+
+impl Fingerprint {
+    /// Converts an unkeyed fingerprint to one keyed with `naming`.
+    #[must_use]
+    pub fn keyed(self, naming: &NamingKey) -> Self {
+        Self(naming.apply("oncegate/fingerprint/keyed/v1", self.0))
+    }
+}
+
+impl CallerTag {
+    /// Converts an unkeyed caller tag to one keyed with `naming`.
+    #[must_use]
+    pub fn keyed(self, naming: &NamingKey) -> Self {
+        Self(naming.apply("oncegate/credential/keyed/v1", self.0))
+    }
+}
+
+impl ClaimRequest {
+    /// Applies `naming` to the record ID, fingerprint and caller tag, which must be unkeyed.
+    #[must_use]
+    pub fn keyed(self, naming: &NamingKey) -> Self {
+        Self {
+            id: self.id.keyed(naming),
+            fingerprint: self.fingerprint.keyed(naming),
+            caller: self.caller.keyed(naming),
+            ..self
+        }
+    }
+}
+
+/// The configured secrets, in order. The first encrypts and all decrypt. The store records which one keys its record
+/// IDs.
+///
+/// An entry may be `None`, which accepts unencrypted records and unkeyed IDs. This allows encryption to be enabled or
+/// disabled on a store that is in use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Keyring(Vec<Option<StoreKey>>);
+
+impl Keyring {
+    /// Creates a keyring, removing duplicates. `None` stands for plaintext, and an empty list is the same as `[None]`.
+    #[must_use]
+    pub fn new(listed: impl IntoIterator<Item = Option<StoreKey>>) -> Self {
+        let mut keys = Vec::new();
+        for key in listed {
+            if !keys.contains(&key) {
+                keys.push(key);
+            }
+        }
+        if keys.is_empty() {
+            keys.push(None);
+        }
+        Self(keys)
+    }
+
+    /// Returns a keyring that disables encryption and keyed hashing.
+    #[must_use]
+    pub fn none() -> Self {
+        Self::new([])
+    }
+
+    /// Returns the secret that encrypts new responses, or `None` if they are stored in plaintext.
+    #[must_use]
+    pub fn primary(&self) -> Option<&StoreKey> {
+        self.0.first().and_then(Option::as_ref)
+    }
+
+    /// Returns all secrets, in order.
+    pub fn secrets(&self) -> impl Iterator<Item = &StoreKey> {
+        self.0.iter().flatten()
+    }
+
+    /// Returns whether unencrypted records are accepted.
+    #[must_use]
+    pub fn allows_plaintext(&self) -> bool {
+        self.0.contains(&None)
+    }
+
+    /// Returns the naming key of each entry, with [`NamingKey::PLAIN`] for plaintext. Never empty.
+    #[must_use]
+    pub fn naming_keys(&self) -> Vec<NamingKey> {
+        self.0.iter().map(|key| key.as_ref().map_or(NamingKey::PLAIN, StoreKey::naming_key)).collect()
+    }
+}
+
+/// Computes HMAC-SHA-256 over the length-prefixed `domain` and `message`.
+fn mac(key: &[u8; 32], domain: &str, message: &[u8]) -> [u8; 32] {
+    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("invariant: HMAC takes a key of any length");
+    for part in [domain.as_bytes(), message] {
+        mac.update(&(part.len() as u64).to_be_bytes());
+        mac.update(part);
+    }
+    mac.finalize().into_bytes().into()
+}
+
+#[cfg(test)]
+mod tests;

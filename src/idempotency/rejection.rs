@@ -1,0 +1,130 @@
+//! The reasons for rejecting a request. `proxy::error` converts them to HTTP responses.
+
+use std::time::Duration;
+
+use http::StatusCode;
+
+use super::{key::KeyError, record::WallMillis};
+
+/// The reason a request is neither forwarded nor replayed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    /// The route requires a key and there is none.
+    KeyMissing,
+    /// The key header is present but invalid.
+    KeyInvalid(KeyError),
+    /// No scope source is present, and the route does not allow this anonymous request.
+    CallerUnknown,
+    /// The route requires a verified JWT, and the request has no acceptable one.
+    CallerUnverified(TokenRejection),
+    /// The JWT verification keys are unavailable.
+    IdentityUnavailable,
+    /// The key was first used with a different credential for the same JWT subject.
+    CallerChanged,
+    /// The request is malformed, or ambiguous in a way that could hide the key or the caller.
+    RequestInvalid(InvalidRequest),
+    /// The body did not arrive in time.
+    RequestTimeout,
+    /// The body exceeds the route's size limit.
+    RequestTooLarge {
+        /// The route's `max_request_body`, in bytes.
+        limit: u64,
+    },
+    /// The key was already used for a different request.
+    KeyReused,
+    /// The first request is still executing.
+    InProgress {
+        /// When the first request arrived, by the claim holder's clock.
+        started_at: WallMillis,
+    },
+    /// The first request may have been executed, so it is not sent again.
+    OutcomeUnknown {
+        /// When the first request arrived, or `None` if the record is unreadable.
+        since: Option<WallMillis>,
+    },
+    /// The first request was executed, but its response was not stored.
+    ResponseNotStored {
+        /// The status of the first response, if known.
+        original_status: Option<StatusCode>,
+    },
+    /// The store is unavailable.
+    StoreUnavailable,
+    /// A resource limit was reached.
+    Overloaded(Overload),
+    /// The proxy is shutting down.
+    Draining,
+}
+
+/// The reason a request's JWT does not identify a caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TokenRejection {
+    /// The request has no Bearer token.
+    Missing,
+    /// Verification failed. The message never includes data from the token.
+    Invalid(&'static str),
+    /// The token lacks a claim that the scope requires.
+    MissingClaim,
+}
+
+/// The way in which a request is malformed or ambiguous.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InvalidRequest {
+    /// `Connection` lists the key header, a scope source, `Host`, a framing header or a fingerprinted header.
+    HopByHopAbuse,
+    /// A scope source occurs twice.
+    DuplicateCredential,
+    /// A method override header selects a method for which a route requires a key.
+    MethodOverride,
+    /// `application/grpc` on a route that requires a key.
+    Grpc,
+    /// The body is truncated or its framing is invalid.
+    BodyBroken,
+    /// The target, authority or framing is not valid HTTP. The message never includes data from the client.
+    Http(&'static str),
+}
+
+/// The limit that caused an `overloaded` rejection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overload {
+    /// `limits.body_memory`.
+    BodyMemory,
+    /// `upstream.max_connections`.
+    UpstreamConnections,
+    /// The route's `max_executions`.
+    Executions,
+    /// `limits.new_keys_per_caller`.
+    NewKeys,
+    /// Repeated claim attempts each used up too much of their lease before the request could be sent.
+    StaleClaims,
+}
+
+impl Rejection {
+    /// Returns the name used in logs and metrics, which matches the problem type sent to the client.
+    #[must_use]
+    pub fn label(&self) -> &'static str {
+        match self {
+            Self::KeyMissing => "key-missing",
+            Self::KeyInvalid(_) => "key-invalid",
+            Self::CallerUnknown | Self::CallerUnverified(_) => "caller-unknown",
+            Self::IdentityUnavailable => "identity-unavailable",
+            Self::CallerChanged => "caller-changed",
+            Self::RequestInvalid(_) => "request-invalid",
+            Self::RequestTimeout => "request-timeout",
+            Self::RequestTooLarge { .. } => "request-too-large",
+            Self::KeyReused => "key-reused",
+            Self::InProgress { .. } => "in-progress",
+            Self::OutcomeUnknown { .. } => "outcome-unknown",
+            Self::ResponseNotStored { .. } => "answer-not-kept",
+            Self::StoreUnavailable => "store-unavailable",
+            Self::Overloaded(_) => "overloaded",
+            Self::Draining => "draining",
+        }
+    }
+}
+
+/// Returns the `Retry-After` seconds for an operation that has been running for `age`: the age itself, clamped between
+/// 1 and 30.
+#[must_use]
+pub fn retry_after(age: Duration) -> u64 {
+    age.as_secs().clamp(1, 30)
+}

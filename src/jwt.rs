@@ -1,0 +1,169 @@
+//! Verifies JWT Bearer tokens for routes with `scope = ["jwt:CLAIM"]`.
+//!
+//! [`Verifier`] is the entry point. It checks the signature, issuer, audience and validity period. The `token`,
+//! `key_set` and `verify` modules do no I/O; `refresh` and `fetch` keep the issuer's keys up to date.
+//! [`crate::idempotency::scope`] derives the caller from the verified claims.
+
+mod fetch;
+mod key_set;
+mod refresh;
+mod token;
+mod verify;
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use self::refresh::{CachedKeys, KeyCache};
+pub use self::{
+    key_set::{KeySet, KeySetError},
+    refresh::{FETCH_TIMEOUT, NO_KEYS},
+    verify::{ClaimRules, TokenError, unverified_claims, verify},
+};
+use crate::{
+    idempotency::scope::{CertificateName, VerifiedToken},
+    telemetry::timestamp,
+    tls,
+};
+
+/// Returns the caller name in the first certificate of `pem`, or `None` if it has no name. Does not verify the
+/// certificate.
+///
+/// # Errors
+/// Fails if `pem` contains no certificate.
+pub fn certificate_name(pem: &[u8]) -> Result<Option<CertificateName>, String> {
+    Ok(tls::identity(pem)?.map(|identity| CertificateName(identity.encoded().into())))
+}
+
+/// The validated `[jwt]` section.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The location of the issuer's public keys.
+    pub jwks: JwksSource,
+    /// The required issuer and audience.
+    pub rules: ClaimRules,
+}
+
+/// The location of a JSON Web Key Set (`jwt.jwks`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JwksSource {
+    /// `file:PATH`
+    File(PathBuf),
+    /// `http://…` or `https://…`
+    Url(Box<JwksUrl>),
+}
+
+/// A parsed JWKS URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JwksUrl {
+    /// The full URL, for logging.
+    pub text: String,
+    /// The host name or IP address, without IPv6 brackets.
+    pub host: String,
+    /// The TCP port.
+    pub port: u16,
+    /// The value of the `Host` header.
+    pub authority: String,
+    /// Path and query.
+    pub target: String,
+    /// The TLS client, or `None` for `http://`.
+    pub tls: Option<tls::Client>,
+}
+
+/// Verifies tokens against a JWKS that is refreshed in the background.
+#[derive(Debug)]
+pub struct Verifier {
+    settings: Settings,
+    cache: Arc<KeyCache>,
+}
+
+/// An error verifying a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VerifyError {
+    /// The token is invalid.
+    Rejected(TokenError),
+    /// The JWKS could not be loaded, so the token's validity is unknown.
+    KeysUnavailable,
+}
+
+impl Verifier {
+    /// Creates a verifier and starts loading its keys. Must be called inside a Tokio runtime.
+    #[must_use]
+    pub fn new(settings: Settings) -> Arc<Self> {
+        let cache = KeyCache::start(settings.jwks.clone());
+        Arc::new(Self { settings, cache })
+    }
+
+    /// Returns a verifier for reloaded settings. If the JWKS location is unchanged, it shares this verifier's cache and
+    /// triggers a refresh.
+    #[must_use]
+    pub fn reconfigure(&self, settings: Settings) -> Arc<Self> {
+        if settings.jwks != self.settings.jwks {
+            return Self::new(settings);
+        }
+        self.cache.refresh_now();
+        Arc::new(Self { settings, cache: Arc::clone(&self.cache) })
+    }
+
+    /// Returns whether the last JWKS refresh failed.
+    #[must_use]
+    pub fn is_failing(&self) -> bool {
+        self.cache.is_failing()
+    }
+
+    /// Verifies `token` and returns its claims.
+    ///
+    /// An unknown signing key triggers a JWKS refresh, which can take [`FETCH_TIMEOUT`]. These refreshes are limited to
+    /// one per 30 seconds across all callers.
+    ///
+    /// # Errors
+    /// Fails if the token is invalid or the keys are unavailable.
+    pub async fn verify(&self, token: &[u8]) -> Result<VerifiedToken, VerifyError> {
+        let Some(cached) = self.cache.cached() else { return Err(VerifyError::KeysUnavailable) };
+        match self.verify_with(token, &cached) {
+            Err(rejection) if rejection.needs_key_refresh() => {}
+            result => return result.map_err(VerifyError::Rejected),
+        }
+        // Verify again with the current keys, whether or not the refresh succeeded.
+        let _ = self.cache.refresh_on_demand(&cached).await;
+        let Some(cached) = self.cache.cached() else { return Err(VerifyError::KeysUnavailable) };
+        match self.verify_with(token, &cached) {
+            // The token may be signed by a new key that could not be fetched.
+            Err(rejection) if rejection.needs_key_refresh() && self.cache.is_failing() => {
+                Err(VerifyError::KeysUnavailable)
+            }
+            result => result.map_err(VerifyError::Rejected),
+        }
+    }
+
+    /// Like [`Verifier::verify`], but never waits. An unknown signing key triggers a background refresh.
+    ///
+    /// # Errors
+    /// Fails if the token is invalid under the cached keys, or no keys are cached.
+    pub fn verify_cached(&self, token: &[u8]) -> Result<VerifiedToken, VerifyError> {
+        let cached = self.cache.cached().ok_or(VerifyError::KeysUnavailable)?;
+        self.verify_with(token, &cached).map_err(|rejection| {
+            if rejection.needs_key_refresh() {
+                drop(self.cache.refresh_on_demand(&cached));
+            }
+            VerifyError::Rejected(rejection)
+        })
+    }
+
+    fn verify_with(&self, token: &[u8], cached: &CachedKeys) -> Result<VerifiedToken, TokenError> {
+        verify(token, &cached.keys, &self.settings.rules, timestamp::now().0 / 1000)
+    }
+
+    /// Checks that keys are available.
+    ///
+    /// # Errors
+    /// Returns [`NO_KEYS`] if the cache is empty or has expired.
+    pub fn readiness(&self) -> Result<(), &'static str> {
+        self.cache.cached().map(|_| ()).ok_or(NO_KEYS)
+    }
+
+    /// Waits for the first JWKS load, with a timeout, and returns whether keys are available.
+    pub async fn wait_for_keys(&self) -> bool {
+        let timeout = FETCH_TIMEOUT + Duration::from_secs(1);
+        let _ = tokio::time::timeout(timeout, self.cache.wait_for_first_load()).await;
+        self.cache.cached().is_some()
+    }
+}

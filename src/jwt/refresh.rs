@@ -1,0 +1,250 @@
+//! Caches the JWKS and refreshes it in a background task.
+//!
+//! Only one load runs at a time. If a refresh fails, the cached keys stay in use for up to [`MAX_KEY_AGE`]. A
+//! well-formed JWKS without usable keys is the exception: the issuer has revoked its keys, so the cache is cleared.
+
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwapOption;
+use tokio::{
+    io::AsyncReadExt,
+    sync::{Mutex, Notify, watch},
+    task::{AbortHandle, JoinHandle},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    JwksSource, fetch,
+    key_set::{KeySet, KeySetError},
+};
+
+/// The readiness failure reported while no keys are available.
+pub const NO_KEYS: &str = "jwt: no signing keys available";
+
+/// Timeout for one JWKS download.
+pub const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) const MAX_JWKS_BYTES: usize = 256 << 10;
+
+/// How long cached keys stay in use without a successful refresh.
+const MAX_KEY_AGE: Duration = Duration::from_secs(24 * 3600);
+
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Minimum interval between refreshes triggered by tokens with an unknown key.
+const ON_DEMAND_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Interval at which a persistent refresh failure is logged again.
+const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The retry delay doubles after each failure, up to `MAX_BACKOFF`.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// A key set and the time it was loaded.
+#[derive(Debug)]
+pub(super) struct CachedKeys {
+    pub(super) keys: KeySet,
+    loaded_at: Instant,
+}
+
+/// The cached JWKS and its refresh task. Dropping the cache stops the task.
+#[derive(Debug)]
+pub(super) struct KeyCache {
+    shared: Arc<Shared>,
+    task: AbortHandle,
+}
+
+#[derive(Debug)]
+struct Shared {
+    source: JwksSource,
+    cached: ArcSwapOption<CachedKeys>,
+    failing: AtomicBool,
+    state: Mutex<RefreshState>,
+    wake: Notify,
+    /// Number of finished loads, including failures.
+    loads: watch::Sender<u64>,
+}
+
+/// State carried between loads. Its mutex is held for the whole load.
+#[derive(Debug, Default)]
+struct RefreshState {
+    /// Time of the last refresh triggered by a token.
+    last_on_demand: Option<Instant>,
+    /// Number of consecutive failed loads.
+    failures: u32,
+    last_error_log: Option<Instant>,
+    /// The last valid document, used to log only changes.
+    document: Vec<u8>,
+}
+
+/// An unparsed JWKS from a file or URL.
+struct LoadedDocument {
+    document: Vec<u8>,
+    refresh_after: Duration,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error("cannot read the file: {0}")]
+    File(#[from] std::io::Error),
+    #[error(transparent)]
+    Fetch(#[from] fetch::FetchError),
+    #[error("no complete response within {} s", FETCH_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("the file is larger than 256 KiB")]
+    TooLarge,
+    #[error(transparent)]
+    Parse(#[from] KeySetError),
+}
+
+impl KeyCache {
+    /// Creates an empty cache and spawns its refresh task.
+    pub(super) fn start(source: JwksSource) -> Arc<Self> {
+        let shared = Arc::new(Shared {
+            source,
+            cached: ArcSwapOption::empty(),
+            failing: AtomicBool::new(false),
+            state: Mutex::default(),
+            wake: Notify::new(),
+            loads: watch::Sender::new(0),
+        });
+        let task_shared = Arc::clone(&shared);
+        let task = tokio::spawn(async move {
+            loop {
+                let refresh_after = task_shared.load(&mut *task_shared.state.lock().await).await;
+                tokio::select! {
+                    () = sleep(refresh_after) => {}
+                    () = task_shared.wake.notified() => {}
+                }
+            }
+        });
+        Arc::new(Self { shared, task: task.abort_handle() })
+    }
+
+    /// Returns the cached keys, unless they are older than [`MAX_KEY_AGE`].
+    pub(super) fn cached(&self) -> Option<Arc<CachedKeys>> {
+        self.shared.cached.load_full().filter(|cached| cached.loaded_at.elapsed() <= MAX_KEY_AGE)
+    }
+
+    /// Returns whether the last load failed.
+    pub(super) fn is_failing(&self) -> bool {
+        self.shared.failing.load(Relaxed)
+    }
+
+    /// Wakes the refresh task without waiting for the result.
+    pub(super) fn refresh_now(&self) {
+        self.shared.wake.notify_one();
+    }
+
+    /// Refreshes the keys for a token that matched none in `previous`.
+    ///
+    /// Does nothing if the cache has since been updated, or within [`ON_DEMAND_INTERVAL`] of the last such refresh.
+    /// Runs in its own task so that cancelling one request does not abort a load that other requests are waiting for.
+    pub(super) fn refresh_on_demand(&self, previous: &Arc<CachedKeys>) -> JoinHandle<()> {
+        let (shared, previous) = (Arc::clone(&self.shared), Arc::clone(previous));
+        tokio::spawn(async move {
+            let mut state = shared.state.lock().await;
+            let already_refreshed = shared.cached.load().as_ref().is_some_and(|cached| !Arc::ptr_eq(cached, &previous));
+            if already_refreshed
+                || state.last_on_demand.is_some_and(|last_on_demand| last_on_demand.elapsed() < ON_DEMAND_INTERVAL)
+            {
+                return;
+            }
+            state.last_on_demand = Some(Instant::now());
+            shared.load(&mut state).await;
+        })
+    }
+
+    /// Waits until the first load has succeeded or failed.
+    pub(super) async fn wait_for_first_load(&self) {
+        let mut loads = self.shared.loads.subscribe();
+        let _ = loads.wait_for(|loads| *loads > 0).await;
+    }
+}
+
+impl Drop for KeyCache {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Shared {
+    /// Loads the JWKS once and returns the delay until the next load.
+    async fn load(&self, state: &mut RefreshState) -> Duration {
+        let loaded = self.source.load().await.and_then(|loaded| Ok((KeySet::parse(&loaded.document)?, loaded)));
+        let refresh_after = match loaded {
+            Ok((keys, LoadedDocument { document, refresh_after })) => {
+                if state.document != document || state.failures > 0 {
+                    let (count, skipped) = (keys.count(), keys.skipped);
+                    tracing::info!(source = self.source.location(), count, skipped, "JWKS loaded");
+                }
+                (state.document, state.failures, state.last_error_log) = (document, 0, None);
+                self.cached.store(Some(Arc::new(CachedKeys { keys, loaded_at: Instant::now() })));
+                refresh_after
+            }
+            Err(error) => {
+                if matches!(error, LoadError::Parse(KeySetError::NoUsableKeys)) && self.cached.swap(None).is_some() {
+                    state.last_error_log = None;
+                }
+                if state.last_error_log.is_none_or(|last_error_log| last_error_log.elapsed() >= ERROR_LOG_INTERVAL) {
+                    state.last_error_log = Some(Instant::now());
+                    let has_cached_keys = self.cached.load().is_some();
+                    let error = &error as &dyn std::error::Error;
+                    let source = self.source.location();
+                    tracing::error!(
+                        source,
+                        has_cached_keys,
+                        error,
+                        "cannot load the JWKS, check jwt.jwks; cached keys stay in use for up to 24 hours"
+                    );
+                }
+                state.failures = state.failures.saturating_add(1);
+                let backoff = INITIAL_BACKOFF.saturating_mul(1 << (state.failures - 1).min(16));
+                backoff.min(MAX_BACKOFF)
+            }
+        };
+        self.failing.store(state.failures > 0, Relaxed);
+        self.loads.send_modify(|loads| *loads += 1);
+        refresh_after
+    }
+}
+
+impl JwksSource {
+    /// Returns the path or URL for logging.
+    fn location(&self) -> String {
+        match self {
+            Self::File(path) => path.display().to_string(),
+            Self::Url(url) => url.text.clone(),
+        }
+    }
+
+    async fn load(&self) -> Result<LoadedDocument, LoadError> {
+        match self {
+            Self::File(path) => {
+                Ok(LoadedDocument { document: read_file(path).await?, refresh_after: FILE_POLL_INTERVAL })
+            }
+            Self::Url(url) => {
+                let fetched = timeout(FETCH_TIMEOUT, fetch::get(url)).await.map_err(|_| LoadError::Timeout)??;
+                Ok(LoadedDocument { document: fetched.body, refresh_after: fetched.ttl })
+            }
+        }
+    }
+}
+
+async fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
+    let limit = u64::try_from(MAX_JWKS_BYTES).unwrap_or(u64::MAX);
+    let mut document = Vec::new();
+    tokio::fs::File::open(path).await?.take(limit + 1).read_to_end(&mut document).await?;
+    if document.len() > MAX_JWKS_BYTES { Err(LoadError::TooLarge) } else { Ok(document) }
+}
+
+#[cfg(test)]
+mod tests;

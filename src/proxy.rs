@@ -1,0 +1,229 @@
+//! Handles requests: validates them, applies idempotency, and calls the upstream.
+//!
+//! `service` validates and routes each request. Unprotected requests go to `passthrough`, or to `shadow` in shadow
+//! mode. A protected request, one with an idempotency key on an enforcing route, takes three steps:
+//!
+//! 1. `protect` identifies the caller, buffers the body and computes the fingerprint.
+//! 2. `acquire` claims the record, or finds that the request must be replayed or rejected.
+//! 3. `execute` calls the upstream and stores the outcome, in a task that the client cannot cancel.
+//!
+//! `response` and `error` build the response for the client.
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use arc_swap::ArcSwap;
+use tokio_util::task::TaskTracker;
+
+use crate::{
+    jwt::Verifier,
+    routes::{Route, RouteTable},
+    runtime::{memory_budget::MemoryBudget, shutdown::Shutdown},
+    store::{NamingKeys, Store},
+    telemetry::{
+        metrics::{Metrics, RouteMetrics, Sample},
+        otlp::Tracer,
+        shadow_stats::ShadowRegistry,
+    },
+    tls,
+    upstream::{Upstream, ViaPseudonym},
+};
+
+pub(crate) mod access_log;
+mod acquire;
+pub(crate) mod body;
+mod claim;
+pub(crate) mod client;
+mod context;
+mod error;
+mod execute;
+mod inflight;
+mod limits;
+mod passthrough;
+mod probe;
+mod protect;
+mod reject;
+mod replay_authorization;
+pub(crate) mod response;
+pub(crate) mod service;
+mod shadow;
+mod validate;
+
+/// Settings for serving clients, mostly from `[server]` and `[limits]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The address to listen on.
+    pub listen: ListenAddress,
+    /// The listener's TLS configuration, or `None` for plaintext.
+    pub tls: Option<tls::server::Server>,
+    /// Networks whose forwarding headers are trusted.
+    pub trusted_proxies: Vec<ipnet::IpNet>,
+    /// All `trusted-header:NAME` scope sources. These headers are removed unless the peer is a trusted proxy.
+    pub trusted_headers: Vec<http::HeaderName>,
+    /// Headers that carry the key or identify the caller on any route. They are removed from request trailers.
+    pub key_and_scope_headers: Arc<[http::HeaderName]>,
+    /// Maximum number of open client connections. Further connections wait in the accept queue.
+    pub max_connections: usize,
+    /// Maximum size in bytes of the request line plus headers, or of an HTTP/2 header list.
+    pub max_header_bytes: usize,
+    /// Time allowed to receive a request head, from its first byte.
+    pub header_timeout: Duration,
+    /// Time allowed to receive the whole body of a protected request.
+    pub body_timeout: Duration,
+    /// How long a keep-alive connection may stay idle.
+    pub idle_timeout: Duration,
+    /// How long to keep serving after shutdown starts and readiness begins to fail.
+    pub shutdown_delay: Duration,
+    /// How long running requests have to finish after the listener closes.
+    pub shutdown_grace: Duration,
+    /// Prefix of every problem `type`.
+    pub problem_base: String,
+    /// `store.namespace`, which is hashed into every record ID.
+    pub namespace: String,
+    /// Maximum total size of buffered bodies, in bytes.
+    pub body_memory: u64,
+    /// Maximum number of duplicate requests waiting for an execution to finish.
+    pub waiters: usize,
+    /// Maximum number of waiting duplicates per key.
+    pub waiters_per_key: usize,
+    /// Maximum new keys per caller per second, or 0 for no limit.
+    pub new_keys_per_caller: u32,
+    /// Timeout for one store command. A claim attempt is retried for four times this long.
+    pub store_timeout: Duration,
+}
+
+/// The address of a listener.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ListenAddress {
+    /// `HOST:PORT`. Port 0 selects a free port.
+    Tcp(String),
+    /// `unix:PATH`
+    Unix(PathBuf),
+}
+
+/// The reloadable configuration. A reload replaces it atomically, and each request keeps the snapshot it started with.
+#[derive(Debug)]
+pub struct ConfigSnapshot {
+    /// `[server]` and `[limits]`
+    pub settings: Settings,
+    /// `[[route]]` and `[defaults]`
+    pub routes: RouteTable,
+    /// The upstream client and its connection pool.
+    pub upstream: Arc<Upstream>,
+    /// The JWT verifier, if any scope has a `jwt:` source.
+    pub verifier: Option<Arc<Verifier>>,
+    /// Creates OpenTelemetry spans.
+    pub tracer: Tracer,
+    /// Metrics for each route, indexed by its position in `routes`.
+    route_metrics: Vec<Arc<RouteMetrics>>,
+}
+
+impl ConfigSnapshot {
+    /// Creates a snapshot and registers metrics for its routes. Routes that existed before a reload keep their
+    /// counters.
+    #[must_use]
+    pub fn new(
+        settings: Settings,
+        routes: RouteTable,
+        upstream: Arc<Upstream>,
+        verifier: Option<Arc<Verifier>>,
+        tracer: Tracer,
+        metrics: &Metrics,
+    ) -> Self {
+        let all = routes.routes.iter().chain([&routes.defaults]);
+        let route_metrics = all.map(|route| metrics.route(&route.name, route.policy.mode)).collect();
+        Self { settings, routes, upstream, verifier, tracer, route_metrics }
+    }
+
+    /// Returns the metrics for `route`, which must belong to this snapshot.
+    fn route_metrics(&self, route: &Route) -> &Arc<RouteMetrics> {
+        &self.route_metrics[route.index]
+    }
+}
+
+/// The state shared by all requests of one oncegate instance.
+pub struct Proxy {
+    pub(crate) config: ArcSwap<ConfigSnapshot>,
+    store: Arc<dyn Store>,
+    naming_keys: Arc<NamingKeys>,
+    pub(crate) shutdown: Shutdown,
+    metrics: Arc<Metrics>,
+    /// Metrics for requests that end before routing.
+    unrouted_metrics: Arc<RouteMetrics>,
+    in_flight: Arc<inflight::InFlightTable>,
+    probes: probe::ProbeTable,
+    executions: Arc<limits::ExecutionLimiter>,
+    new_keys: limits::NewKeyLimiter,
+    memory: MemoryBudget,
+    shadow: shadow::ShadowState,
+    /// Running requests and tunnels. Shutdown waits for them until the grace period expires.
+    pub(crate) requests: TaskTracker,
+    /// Tasks that still have to store an outcome or release a claim. Shutdown gives them a short time beyond the grace
+    /// period.
+    pub(crate) outcome_tasks: TaskTracker,
+    /// This process's name in `Via`. It is random so that a chain of two instances is not mistaken for a loop.
+    pseudonym: ViaPseudonym,
+}
+
+impl Proxy {
+    /// Creates a proxy and resizes `memory` to the configured `limits.body_memory`.
+    #[must_use]
+    pub fn new(
+        config: ConfigSnapshot,
+        store: Arc<dyn Store>,
+        naming_keys: Arc<NamingKeys>,
+        shadow_stats: Arc<ShadowRegistry>,
+        shutdown: Shutdown,
+        metrics: Arc<Metrics>,
+        memory: MemoryBudget,
+    ) -> Arc<Self> {
+        memory.resize(config.settings.body_memory);
+        let shadow = shadow::ShadowState::new(shadow_stats, config.settings.body_memory);
+        Arc::new(Self {
+            config: ArcSwap::from_pointee(config),
+            store,
+            naming_keys,
+            shutdown,
+            unrouted_metrics: metrics.no_route(),
+            metrics,
+            in_flight: Arc::default(),
+            probes: probe::ProbeTable::default(),
+            executions: Arc::default(),
+            new_keys: limits::NewKeyLimiter::default(),
+            memory,
+            shadow,
+            requests: TaskTracker::new(),
+            outcome_tasks: TaskTracker::new(),
+            pseudonym: claim::random_pseudonym(),
+        })
+    }
+
+    /// Replaces the configuration for new requests. Running requests are unaffected.
+    pub(crate) fn reload(&self, config: ConfigSnapshot) {
+        self.memory.resize(config.settings.body_memory);
+        self.shadow.resize(config.settings.body_memory);
+        self.config.store(Arc::new(config));
+    }
+
+    /// Returns the current values of the metrics that are sampled at scrape time.
+    #[must_use]
+    pub(crate) fn samples(&self) -> Vec<Sample> {
+        let (used, limit) = self.memory.usage();
+        let count = |count: usize| u64::try_from(count).unwrap_or(u64::MAX);
+        let config = self.config.load();
+        let gauge = |name, help, value: u64| Sample::gauge(name, help, value as f64);
+        let mut samples = vec![
+            gauge("oncegate_body_memory_bytes", "Memory used by buffered request and response bodies", used),
+            gauge("oncegate_body_memory_limit_bytes", "Memory limit for buffered bodies (limits.body_memory)", limit),
+            gauge(
+                "oncegate_waiters_limit",
+                "Maximum number of waiting duplicate requests (limits.waiters)",
+                count(config.settings.waiters),
+            ),
+        ];
+        let is_failing = config.verifier.as_ref().is_some_and(|verifier| verifier.is_failing());
+        let help = "1 if refreshing the JWT verification keys (jwt.jwks) is failing, otherwise 0";
+        samples.push(gauge("oncegate_jwks_refresh_failing", help, is_failing.into()));
+        samples.extend(config.tracer.samples());
+        samples
+    }
+}

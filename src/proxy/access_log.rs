@@ -1,0 +1,245 @@
+//! Collects the access log line, request metrics and server span for one request.
+//!
+//! Keys, credentials, queries and bodies are never logged. The route template is logged instead of the path, which
+//! could contain any of them.
+
+use std::{sync::Arc, time::Duration};
+
+use http::{HeaderMap, HeaderName, Method, Request, StatusCode, request::Parts};
+use memchr::memmem;
+use tokio::time::Instant;
+
+use super::{
+    ConfigSnapshot, Proxy, body::BodyGuard, context::InboundHead, error::Problem, response::IdempotencyStatus,
+};
+use crate::{
+    idempotency::RecordId,
+    routes::Route,
+    telemetry::{
+        metrics::{Outcome, RouteMetrics},
+        otlp::{RequestInfo, RequestSpan, ResponseInfo},
+        trace_context::TraceContext,
+    },
+    upstream::HeaderFlags,
+};
+
+/// The access log entry for one request. Written on drop: after the last response byte, or when the client disconnects.
+#[derive(Debug)]
+pub(crate) struct AccessLog {
+    started: Instant,
+    method: Method,
+    /// The client's `traceparent`, if it is valid and safe to log.
+    trace: Option<TraceContext>,
+    /// The server span. Inactive if the request is not traced.
+    pub(super) span: RequestSpan,
+    /// The client's `X-Request-Id`, if it is valid and safe to log.
+    request_id: Option<String>,
+    route: Option<Arc<Route>>,
+    route_metrics: Arc<RouteMetrics>,
+    pub(super) record_id: Option<RecordId>,
+    /// The `outcome` label for request metrics.
+    pub(super) outcome: Outcome,
+    idempotency_status: Option<IdempotencyStatus>,
+    /// The problem type, if the response is a problem document.
+    problem: Option<&'static str>,
+    /// Time since the request's existing record was last written.
+    pub(super) age: Option<Duration>,
+    pub(super) timings: Timings,
+    status: Option<StatusCode>,
+    /// Response body bytes sent so far.
+    bytes: u64,
+}
+
+/// Time a request spent waiting, by cause.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Timings {
+    /// Waiting for the request body.
+    pub(super) upload: Duration,
+    /// Waiting for another request with the same key.
+    pub(super) waited: Duration,
+    /// Waiting for the upstream.
+    pub(super) upstream: Duration,
+    /// Waiting for the store.
+    pub(super) store: Duration,
+}
+
+impl Timings {
+    /// Returns the time spent outside the proxy and its store.
+    pub(super) fn external(&self) -> Duration {
+        self.upload + self.waited + self.upstream
+    }
+
+    /// Returns the part of `total` spent in the proxy and its store.
+    fn overhead(&self, total: Duration) -> Duration {
+        total.saturating_sub(self.external())
+    }
+}
+
+impl AccessLog {
+    /// Starts an entry. The request counts as unrouted in metrics until a route is set.
+    pub(crate) fn new<B>(request: &Request<B>, proxy: &Proxy) -> Self {
+        Self {
+            started: Instant::now(),
+            method: request.method().clone(),
+            trace: None,
+            span: RequestSpan::default(),
+            request_id: None,
+            route: None,
+            route_metrics: Arc::clone(&proxy.unrouted_metrics),
+            record_id: None,
+            outcome: Outcome::Abandoned,
+            idempotency_status: None,
+            problem: None,
+            age: None,
+            timings: Timings::default(),
+            status: None,
+            bytes: 0,
+        }
+    }
+
+    /// Records the matched route, and the request and trace IDs, which are checked against that route's key header.
+    pub(super) fn set_route(
+        &mut self,
+        route: &Arc<Route>,
+        config: &ConfigSnapshot,
+        InboundHead { parts, validated, .. }: &InboundHead,
+    ) {
+        if validated.header_flags.has_any(HeaderFlags::CORRELATION_ID) {
+            self.request_id = request_id(&parts.headers, &route.policy.key.header);
+            self.trace = trace(&parts.headers, &route.policy.key.header);
+        }
+        self.route = Some(Arc::clone(route));
+        self.route_metrics = Arc::clone(config.route_metrics(route));
+    }
+
+    /// Starts the server span for a protected request, if tracing is enabled.
+    pub(super) fn start_span(&mut self, route: &Route, config: &ConfigSnapshot, parts: &Parts, encrypted: bool) {
+        let (started, parent) = (self.started, self.trace);
+        self.span = config.tracer.start_request(|| RequestInfo {
+            method: &parts.method,
+            parent,
+            route: &route.name.0,
+            template: route.template(),
+            is_tls: encrypted,
+            version: parts.version,
+            started,
+        });
+    }
+
+    pub(super) fn set_problem(&mut self, problem: &Problem, outcome: Outcome) {
+        self.outcome = outcome;
+        self.problem = Some(problem.slug());
+    }
+
+    /// Records an unprotected upstream call. `Execution` records protected calls itself.
+    pub(super) fn record_upstream_call(&mut self, status: Option<StatusCode>, elapsed: Duration) {
+        self.timings.upstream += elapsed;
+        self.route_metrics.record_upstream_duration(status.into(), elapsed);
+    }
+
+    pub(super) fn set_idempotency_status(&mut self, idempotency_status: IdempotencyStatus) {
+        self.idempotency_status = Some(idempotency_status);
+    }
+
+    /// Records the status and the proxy's overhead, just before the response head is sent.
+    pub(crate) fn record_response(&mut self, status: StatusCode) {
+        self.status = Some(status);
+        self.route_metrics.record_outcome(self.outcome, self.timings.overhead(self.started.elapsed()));
+    }
+
+    /// Returns the `outcome` field of the log line.
+    fn outcome_label(&self) -> Option<&'static str> {
+        match (self.idempotency_status, self.outcome) {
+            // The client disconnected, so it never received the response status.
+            (_, Outcome::Abandoned) => Some("abandoned"),
+            (Some(idempotency_status), _) => Some(idempotency_status.as_str()),
+            (None, Outcome::Passthrough) => Some("unprotected"),
+            // A rejected request without a key. The `problem` field gives the cause.
+            (None, _) => None,
+        }
+    }
+
+    fn write(&self, total: Duration, outcome: Option<&'static str>) {
+        let millis = |duration: Duration| (duration.as_secs_f64() * 1e6).round() / 1e3;
+        let unless_zero = |duration: Duration| (duration > Duration::ZERO).then(|| millis(duration));
+        let route = self.route.as_ref();
+        let is_abandoned = self.outcome == Outcome::Abandoned;
+        tracing::info!(
+            target: "oncegate::access",
+            method = %self.method,
+            route = route.map_or("-", |route| &*route.name.0),
+            path = route.and_then(|route| route.template()),
+            status = self.status.filter(|_| !is_abandoned).map(|status| status.as_u16()),
+            outcome,
+            problem = self.problem.filter(|_| !is_abandoned),
+            age_seconds = self.age.map(|age| (age.as_secs_f64() * 1e3).round() / 1e3),
+            record_id = self.record_id.map(tracing::field::display),
+            duration_ms = millis(total),
+            upstream_ms = unless_zero(self.timings.upstream),
+            store_ms = unless_zero(self.timings.store),
+            waited_ms = unless_zero(self.timings.waited),
+            bytes = self.bytes,
+            trace_id = self.span.trace_id().or(self.trace.map(|context| context.trace)).map(tracing::field::display),
+            request_id = self.request_id,
+            "request"
+        );
+    }
+}
+
+/// Returns `X-Request-Id`, unless logging it would reveal the idempotency key. Some clients use one value for both.
+fn request_id(headers: &HeaderMap, key_header: &HeaderName) -> Option<String> {
+    const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+    const MAX_LENGTH: usize = 128;
+    let id = headers.get(REQUEST_ID)?.to_str().ok()?;
+    let is_valid = !id.is_empty() && id.len() <= MAX_LENGTH && id.bytes().all(|byte| byte.is_ascii_graphic());
+    (is_valid && !reveals_key(id, 0, headers, key_header)).then(|| id.to_owned())
+}
+
+/// Returns the client's trace context, unless logging it would reveal the idempotency key.
+fn trace(headers: &HeaderMap, key_header: &HeaderName) -> Option<TraceContext> {
+    /// Shorter keys often occur in a random trace ID by chance.
+    const MIN_KEY_LENGTH: usize = 8;
+    let context = TraceContext::from_headers(headers)?;
+    let text = context.to_string();
+    let mut ids = text.split('-').filter(|part| part.len() > MIN_KEY_LENGTH);
+    (!ids.any(|id| reveals_key(id, MIN_KEY_LENGTH, headers, key_header))).then_some(context)
+}
+
+/// Returns whether `value` is part of the key, or contains a key of at least `min_key_length` characters. Ignores case
+/// and punctuation, because UUIDs are written both with and without dashes.
+fn reveals_key(value: &str, min_key_length: usize, headers: &HeaderMap, key_header: &HeaderName) -> bool {
+    let normalize = |text: &[u8]| {
+        let alphanumeric = text.iter().filter(|byte| byte.is_ascii_alphanumeric());
+        alphanumeric.map(u8::to_ascii_lowercase).collect::<Vec<_>>()
+    };
+    headers.get_all(key_header).iter().any(|line| {
+        let (value, key) = (normalize(value.as_bytes()), normalize(line.as_bytes()));
+        memmem::find(&key, &value).is_some() || (key.len() >= min_key_length && memmem::find(&value, &key).is_some())
+    })
+}
+
+impl BodyGuard for AccessLog {
+    fn on_data(&mut self, bytes: usize) {
+        self.bytes = self.bytes.saturating_add(u64::try_from(bytes).unwrap_or(u64::MAX));
+    }
+}
+
+impl Drop for AccessLog {
+    fn drop(&mut self) {
+        let total = self.started.elapsed();
+        if self.status.is_none() {
+            self.outcome = Outcome::Abandoned;
+            self.route_metrics.record_outcome(Outcome::Abandoned, self.timings.overhead(total));
+        }
+        self.route_metrics.record_duration(self.outcome, total);
+        let outcome = self.outcome_label();
+        self.write(total, outcome);
+        let is_abandoned = self.outcome == Outcome::Abandoned;
+        self.span.end(|| ResponseInfo {
+            status: self.status.filter(|_| !is_abandoned),
+            outcome,
+            problem: self.problem.filter(|_| !is_abandoned),
+            record_id: self.record_id,
+        });
+    }
+}

@@ -1,0 +1,162 @@
+//! Retries failed outcome writes in the background, and logs outcomes that conflict with the stored record.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{
+    idempotency::{
+        Claim, Expect, Record, State, StoredRecord, SwapResult, Write,
+        operator::{LateOutcome, classify_late_outcome},
+    },
+    proxy::Proxy,
+    runtime::{boot_time::BootTime, shutdown::Phase},
+    store::{Store, StoreError},
+    telemetry::log::AUDIT_TARGET,
+};
+
+/// Retries an outcome write until the store replies or the shutdown grace period expires, then drops `guards`.
+///
+/// If the store rejects the write, the lease is renewed instead so that retries still get `in-progress`. `confirmed_at`
+/// is when the last acknowledged claim or renewal was sent, if known.
+pub(crate) fn retry_in_background(
+    proxy: &Arc<Proxy>,
+    claim: Claim,
+    write: Write,
+    confirmed_at: Option<BootTime>,
+    guards: impl Send + 'static,
+) {
+    let proxy = Arc::clone(proxy);
+    let tracker = proxy.outcome_tasks.clone();
+    let pending_gauge = proxy.metrics.track_pending_write();
+    tokio::spawn(tracker.track_future(async move {
+        tokio::select! {
+            () = retry_write(&*proxy.store, &claim, write, confirmed_at) => {}
+            () = proxy.shutdown.reached(Phase::GraceExpired) => {
+                tracing::error!(
+                    record_id = %claim.id, route = %claim.route,
+                    "shutting down before the store recovered; this outcome was not stored and becomes unknown when \
+                     its lease expires"
+                );
+            }
+        }
+        drop((guards, pending_gauge));
+    }));
+}
+
+async fn retry_write(store: &dyn Store, claim: &Claim, write: Write, confirmed_at: Option<BootTime>) {
+    let holder = Expect::HeldBy(claim.token);
+    // Retry several times per lease. Once it expires, other instances treat the outcome as unknown.
+    let max_delay = (claim.lease / 3).min(Duration::from_secs(1));
+    let mut delay = Duration::from_millis(50);
+    loop {
+        tokio::time::sleep(delay).await;
+        delay = (delay * 2).min(max_delay);
+        match store.swap(&claim.id, holder, &write).await {
+            Ok(SwapResult::Applied) => return tracing::info!(record_id = %claim.id, "outcome stored after retrying"),
+            Ok(SwapResult::Recreated) => return log_recreated(claim),
+            // This claim was already completed or released, for example before its task panicked.
+            Ok(SwapResult::Conflict { current: Some(stored) })
+                if stored.record.token == claim.token
+                    || claim.previous.as_ref().is_some_and(|replaced| replaced.token == stored.record.token) =>
+            {
+                return tracing::info!(record_id = %claim.id, "outcome was already stored");
+            }
+            Ok(SwapResult::Conflict { current: stored }) => {
+                log_late_outcome(claim, &write, stored.as_ref());
+                // Check only completions. An earlier attempt may have stored an unknown outcome, which can legitimately
+                // be taken over.
+                if let (Write::Complete(_), Some(confirmed_at), Some(stored)) = (&write, confirmed_at, &stored) {
+                    check_for_data_loss(store, claim, confirmed_at, &stored.record).await;
+                }
+                return;
+            }
+            // A store that is too full for a response may still accept a renewal.
+            Err(StoreError::Refused(_) | StoreError::Suspended(_)) => {
+                drop(store.swap(&claim.id, holder, &claim.renew()).await)
+            }
+            // The store has permanently stopped accepting writes. Retrying would only delay shutdown.
+            Err(error @ StoreError::Frozen(_)) => {
+                return tracing::error!(
+                    record_id = %claim.id, route = %claim.route, %error,
+                    "store no longer accepts writes; this outcome was not stored and becomes unknown when its lease \
+                     expires"
+                );
+            }
+            // The conflicting record does not currently fit in the memory budget.
+            Err(StoreError::MemoryLimit) => {}
+            Err(StoreError::NotSent(_) | StoreError::Busy | StoreError::Indeterminate(_) | StoreError::Corrupt(_)) => {}
+        }
+    }
+}
+
+/// Checks whether the store lost `claim`, after `current` was found in its place.
+///
+/// If the lease cannot have expired and no operator removed the claim, only data loss explains the replacement. The
+/// store verifies this and suspends new claims if necessary.
+pub(crate) async fn check_for_data_loss(store: &dyn Store, claim: &Claim, confirmed_at: BootTime, current: &Record) {
+    // A record written by an operator or probe shows that the claim was ended deliberately.
+    if confirmed_at.elapsed() >= claim.lease || current.token.resolver().is_some() {
+        return;
+    }
+    if let Err(error) = store.check_missing(&claim.id, &claim.record(State::Claimed), confirmed_at.elapsed()).await {
+        tracing::error!(
+            record_id = %claim.id, route = %claim.route, current_token = ?current.token, %error,
+            "an unexpired claim disappeared from the store and another request claimed the key; the operation may \
+             run twice"
+        );
+    }
+}
+
+/// Logs that an outcome write found no claim and recreated the record.
+pub(crate) fn log_recreated(claim: &Claim) {
+    tracing::error!(
+        record_id = %claim.id, route = %claim.route,
+        "outcome write recreated a missing record: either the store lost data, possibly including other keys, or an \
+         operator or probe released the key although the operation may have run"
+    );
+}
+
+/// Logs an outcome that was not stored because its claim was replaced. Conflicts go to the audit log.
+pub(crate) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&StoredRecord>) {
+    let (record_id, route) = (&claim.id, &claim.route);
+    let outcome = describe(written.record());
+    let Some(current) = current.map(|stored| &stored.record) else {
+        return tracing::info!(
+            %record_id, %route, outcome,
+            "late outcome was not stored because the key was already released"
+        );
+    };
+    let stored_outcome = describe(Some(current));
+    match classify_late_outcome(written, current) {
+        LateOutcome::Consistent => {
+            tracing::info!(%record_id, %route, outcome, stored_outcome, "late outcome matches the stored outcome");
+        }
+        LateOutcome::WronglyMarkedExecuted(resolver) => tracing::error!(
+            target: AUDIT_TARGET, audit = true, %record_id, %route, outcome, stored_outcome,
+            "{resolver} resolved this operation as executed, but it was not; release the record so that a retry can \
+             execute it"
+        ),
+        LateOutcome::ResponseDiffers(resolver) => tracing::error!(
+            target: AUDIT_TARGET, audit = true, %record_id, %route, outcome, stored_outcome,
+            "{resolver} resolved this operation with a response that differs from the upstream's; retries receive \
+             the resolved response"
+        ),
+        LateOutcome::MayHaveRunTwice => tracing::error!(
+            target: AUDIT_TARGET, audit = true, %record_id, %route, outcome, stored_outcome,
+            current_token = ?current.token,
+            "claim was taken over before its outcome was stored; the operation may have run twice"
+        ),
+    }
+}
+
+/// Describes an outcome for the log, without response headers or body.
+fn describe(record: Option<&Record>) -> String {
+    match record.map(|record| &record.state) {
+        None => "not executed".to_owned(),
+        Some(State::Claimed) => "claimed".to_owned(),
+        Some(State::Completed(response)) => match response.status {
+            Some(status) => format!("executed, {}", status.as_u16()),
+            None => "executed".to_owned(),
+        },
+        Some(State::Unknown { reason, .. }) => format!("unknown, {}", reason.label()),
+    }
+}

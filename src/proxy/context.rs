@@ -1,0 +1,124 @@
+//! The per-request context: the validated head, the client, and the configuration snapshot.
+
+use std::{net::IpAddr, sync::Arc};
+
+use http::{Request, Version, request::Parts};
+
+use super::{
+    ConfigSnapshot, Proxy,
+    client::{ClientConnection, DisconnectWatch},
+    validate::{ProtocolError, ValidatedHead},
+};
+use crate::upstream::{
+    HeaderFlags,
+    headers::{self, ClientHop, RequestKind, RewriteError},
+};
+
+/// The state that every stage of request handling needs.
+pub(crate) struct RequestContext {
+    pub(super) proxy: Arc<Proxy>,
+    pub(super) config: Arc<ConfigSnapshot>,
+    pub(super) client: Arc<dyn ClientConnection>,
+    pub(super) inbound: Arc<InboundHead>,
+}
+
+/// A validated request head as received. It is shared with tasks that may outlive the client connection.
+pub(super) struct InboundHead {
+    pub(super) parts: Parts,
+    pub(super) validated: ValidatedHead,
+    /// The client's address, or `None` on a Unix socket.
+    peer: Option<IpAddr>,
+    is_encrypted: bool,
+}
+
+impl RequestContext {
+    pub(super) fn new(
+        proxy: Arc<Proxy>,
+        config: Arc<ConfigSnapshot>,
+        client: Arc<dyn ClientConnection>,
+        parts: Parts,
+        validated: ValidatedHead,
+    ) -> Self {
+        let (peer, is_encrypted) = (client.peer(), client.is_encrypted());
+        Self { proxy, config, client, inbound: Arc::new(InboundHead { parts, validated, peer, is_encrypted }) }
+    }
+
+    /// Returns a disconnect watch for a streaming response, or `None` on HTTP/2, where a stream reset drops the body.
+    /// `is_unrepeatable` means that the response cannot be replayed.
+    pub(super) fn watch_disconnect(&self, is_unrepeatable: bool) -> Option<DisconnectWatch> {
+        let timeout = self.config.upstream.settings().response_timeout;
+        (self.inbound.parts.version != Version::HTTP_2)
+            .then(|| DisconnectWatch::new(Arc::clone(&self.client), is_unrepeatable, timeout))
+    }
+
+    /// Returns a copy of the request head, rewritten for the upstream.
+    pub(super) fn outbound_head(&self, kind: RequestKind) -> Result<Parts, ProtocolError> {
+        self.inbound.outbound_head(&self.proxy, &self.config, kind)
+    }
+
+    /// Like [`Self::outbound_head`], but moves the head if it is not shared. Afterwards only the HTTP version in
+    /// `inbound.parts` is valid.
+    pub(super) fn take_outbound_head(&mut self, kind: RequestKind) -> Result<Parts, ProtocolError> {
+        let Some(inbound) = Arc::get_mut(&mut self.inbound) else { return self.outbound_head(kind) };
+        let mut placeholder = Request::new(()).into_parts().0;
+        placeholder.version = inbound.parts.version;
+        let head = std::mem::replace(&mut inbound.parts, placeholder);
+        self.inbound.rewrite_for_upstream(&self.proxy, &self.config, head, self.inbound.validated.header_flags, kind)
+    }
+
+    /// Rewrites another head, such as a probe's, as if this request's client had sent it.
+    pub(super) fn outbound_head_from(&self, head: Parts, kind: RequestKind) -> Result<Parts, ProtocolError> {
+        let header_flags = HeaderFlags::scan(&head.headers);
+        self.inbound.rewrite_for_upstream(&self.proxy, &self.config, head, header_flags, kind)
+    }
+}
+
+impl InboundHead {
+    /// Returns a copy of the request head, rewritten for the upstream.
+    pub(super) fn outbound_head(
+        &self,
+        proxy: &Proxy,
+        config: &ConfigSnapshot,
+        kind: RequestKind,
+    ) -> Result<Parts, ProtocolError> {
+        self.rewrite_for_upstream(proxy, config, self.parts.clone(), self.validated.header_flags, kind)
+    }
+
+    /// Removes hop-by-hop headers from `head` and adds forwarding headers for this request's client.
+    fn rewrite_for_upstream(
+        &self,
+        proxy: &Proxy,
+        config: &ConfigSnapshot,
+        head: Parts,
+        header_flags: HeaderFlags,
+        kind: RequestKind,
+    ) -> Result<Parts, ProtocolError> {
+        let hop = ClientHop {
+            peer: self.peer,
+            trusted: is_trusted(config, self.peer),
+            scheme: if self.is_encrypted { "https" } else { "http" },
+            authority: &self.validated.authority,
+            pseudonym: &proxy.pseudonym,
+            version: self.parts.version,
+        };
+        let outbound = headers::rewrite_request(head, header_flags, &hop, kind, config.upstream.settings());
+        let mut outbound = outbound.map_err(|error| match error {
+            RewriteError::TooManyHeaders => ProtocolError::Invalid("it has too many headers"),
+            RewriteError::InvalidAuthority => {
+                ProtocolError::Invalid("its host cannot be forwarded to the upstream server")
+            }
+        })?;
+        // Trailers are forwarded only for unprotected requests, and only HTTP/2 and chunked bodies can have them.
+        if kind != RequestKind::Protected
+            && (self.parts.version == Version::HTTP_2 || header_flags.has_any(HeaderFlags::TRANSFER_ENCODING))
+        {
+            headers::exclude_from_trailers(&mut outbound, &config.settings.key_and_scope_headers);
+        }
+        Ok(outbound)
+    }
+}
+
+/// Returns whether the peer is in `server.trusted_proxies`. Unix socket peers are always trusted.
+pub(super) fn is_trusted(config: &ConfigSnapshot, peer: Option<IpAddr>) -> bool {
+    peer.is_none_or(|peer| config.settings.trusted_proxies.iter().any(|network| network.contains(&peer)))
+}

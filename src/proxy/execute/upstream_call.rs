@@ -1,0 +1,346 @@
+//! Sends a claimed request to the upstream at most once, and waits up to `max_execution` for the response.
+//!
+//! The [`UpstreamResult`] separates requests that provably were not sent from those that may have been executed.
+
+use std::{pin::Pin, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http::{Request, Response, request};
+use tokio::time::Instant;
+
+use crate::{
+    failpoint::{self, Defect, Point},
+    idempotency::{HeaderList, NotStored, UnknownReason, decide},
+    proxy::{
+        ConfigSnapshot, Proxy,
+        body::{self, Buffered, Reservation},
+        claim::lease::Lease,
+        context::InboundHead,
+        response,
+    },
+    runtime::{
+        boxed::boxed,
+        shutdown::{Phase, Shutdown},
+    },
+    telemetry::{metrics, otlp::UpstreamSpan},
+    upstream::{
+        Connection, Freshness, Purpose, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit, headers,
+    },
+};
+
+/// A complete request that can be rebuilt if the first attempt provably did not reach the upstream.
+pub(crate) struct BufferedRequest {
+    /// The prepared request, consumed by the first attempt.
+    request: Option<Box<Request<RequestBody>>>,
+    /// The original head, used to rebuild the request for a second attempt.
+    inbound: Arc<InboundHead>,
+    body: Bytes,
+}
+
+impl BufferedRequest {
+    /// `head` must be the outbound form of `inbound`.
+    pub(crate) fn new(head: request::Parts, inbound: &Arc<InboundHead>, body: &Bytes) -> Self {
+        Self { request: Some(build_request(head, body)), inbound: Arc::clone(inbound), body: body.clone() }
+    }
+}
+
+fn build_request(head: request::Parts, body: &Bytes) -> Box<Request<RequestBody>> {
+    Box::new(Request::from_parts(head, body::full(body.clone())))
+}
+
+/// How an upstream call ended.
+pub(crate) enum UpstreamResult {
+    /// The upstream provably did not process the request.
+    NotSent(NotSent),
+    /// Some or all of the request was sent, but no final response head arrived.
+    Lost(UnknownReason),
+    /// A fully buffered response.
+    Complete { head: http::response::Parts, bytes: Bytes, trailers: HeaderList, reservation: Arc<Reservation> },
+    /// An event stream, or a response too large to buffer. `prefix` has been read and `rest` has not.
+    Streaming {
+        head: http::response::Parts,
+        prefix: Bytes,
+        rest: UpstreamBody,
+        reason: NotStored,
+        reservation: Reservation,
+    },
+    /// The response head arrived, but the body failed or stalled.
+    Truncated { head: http::response::Parts },
+}
+
+impl UpstreamResult {
+    pub(crate) fn record_on_span(&self, span: &mut UpstreamSpan) {
+        match self {
+            Self::NotSent(reason) => span.end_with_error(reason.label()),
+            Self::Lost(reason) => span.end_with_error(reason.label()),
+            Self::Complete { head, .. } | Self::Streaming { head, .. } => span.end_with_status(head.status),
+            Self::Truncated { .. } => span.end_with_error("response_truncated"),
+        }
+    }
+
+    /// Returns the memory reservation of a fully buffered response.
+    pub(crate) fn reservation(&self) -> Option<Arc<Reservation>> {
+        match self {
+            Self::Complete { reservation, .. } => Some(Arc::clone(reservation)),
+            Self::NotSent(_) | Self::Lost(_) | Self::Streaming { .. } | Self::Truncated { .. } => None,
+        }
+    }
+}
+
+/// Why a request was not sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NotSent {
+    /// Connecting failed, or the connection failed before the upstream accepted the request.
+    Unreachable,
+    /// Timed out waiting for one of the `upstream.max_connections` slots.
+    Overloaded,
+    /// Half the lease had passed since the store last confirmed the claim.
+    StaleLease,
+    /// The shutdown grace period has expired.
+    Draining,
+}
+
+impl NotSent {
+    /// Returns the error type recorded on the span.
+    fn label(self) -> &'static str {
+        match self {
+            Self::Unreachable => "upstream_unreachable",
+            Self::Overloaded => "overloaded",
+            Self::StaleLease => "stale_lease",
+            Self::Draining => "draining",
+        }
+    }
+}
+
+/// One upstream call made under a claim.
+pub(crate) struct UpstreamCall<'a> {
+    pub(crate) proxy: &'a Proxy,
+    pub(crate) config: &'a Arc<ConfigSnapshot>,
+    pub(crate) lease: &'a Lease<'a>,
+    pub(crate) outgoing: BufferedRequest,
+    pub(crate) max_response_body: u64,
+    pub(crate) span: UpstreamSpan,
+    /// `max_execution` after the first send attempt.
+    pub(crate) execution_deadline: Option<Instant>,
+}
+
+impl UpstreamCall<'_> {
+    /// Sends the request and waits for the response. If no head arrives within `response_timeout`, calls
+    /// `on_response_timeout` and keeps waiting.
+    pub(crate) async fn run(&mut self, on_response_timeout: impl FnOnce()) -> UpstreamResult {
+        let upstream = &self.config.upstream;
+        let permit = tokio::select! {
+            // Biased, here and below, so that the shutdown future is polled only if the operation has to wait.
+            biased;
+            permit = upstream.acquire_permit() => match permit {
+                Some(permit) => permit,
+                None => return UpstreamResult::NotSent(NotSent::Overloaded),
+            },
+            () = self.proxy.shutdown.reached(Phase::GraceExpired) => return UpstreamResult::NotSent(NotSent::Draining),
+        };
+        let mut on_response_timeout = Some(on_response_timeout);
+        let mut sent = self.send(&permit, Freshness::Recent, &mut on_response_timeout).await;
+        if let SendResult::Retryable = sent {
+            // The upstream did not process the request, so one retry on a new connection is safe.
+            sent = self.send(&permit, Freshness::New, &mut on_response_timeout).await;
+        }
+        match sent {
+            SendResult::Response(response) => self.read_body(*response).await,
+            SendResult::Retryable => UpstreamResult::NotSent(NotSent::Unreachable),
+            SendResult::NotSent(reason) => UpstreamResult::NotSent(reason),
+            SendResult::Lost(reason) => UpstreamResult::Lost(reason),
+        }
+    }
+
+    async fn send(
+        &mut self,
+        permit: &UpstreamPermit,
+        freshness: Freshness,
+        on_response_timeout: &mut Option<impl FnOnce()>,
+    ) -> SendResult {
+        let checkout = tokio::select! {
+            biased;
+            checkout = self.config.upstream.checkout(freshness, Purpose::Protected) => checkout,
+            // Nothing has been sent, so stopping now releases the key instead of leaving an unknown outcome.
+            () = self.proxy.shutdown.reached(Phase::GraceExpired) => return SendResult::NotSent(NotSent::Draining),
+        };
+        let connection = match checkout {
+            Ok(connection) => connection.with_permit(permit),
+            Err(error) => {
+                self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Connect);
+                tracing::warn!(%error, "failed to connect to the upstream");
+                return SendResult::NotSent(NotSent::Unreachable);
+            }
+        };
+        // Check the lease after checkout, immediately before sending. Checkout can be slow, and an expired claim may
+        // have been taken over by another request.
+        if !self.lease.is_fresh() {
+            return SendResult::NotSent(NotSent::StaleLease);
+        }
+        // The biased `select!` above skips the shutdown check if a pooled connection was ready.
+        if self.proxy.shutdown.phase() >= Phase::GraceExpired {
+            return SendResult::NotSent(NotSent::Draining);
+        }
+        // Rebuilding should not fail, because the same head was built successfully before.
+        let Some(request) = self.take_request() else { return SendResult::NotSent(NotSent::Unreachable) };
+        failpoint::hit(Point::Dispatch);
+        match self.send_and_wait(connection, request, on_response_timeout).await {
+            WaitResult::Response(Ok(response)) => SendResult::Response(response),
+            WaitResult::Response(Err(error)) => {
+                self.proxy.metrics.record_upstream_failure(failure_phase(error.state));
+                tracing::warn!(
+                    %error, send_state = error.state.description(),
+                    "upstream request failed without a response"
+                );
+                match error.state {
+                    SendState::ResponseLost if failpoint::is_injected(Defect::EofIsNeverSent) => SendResult::Retryable,
+                    SendState::NeverWritten | SendState::Refused => SendResult::Retryable,
+                    SendState::HeadIncomplete | SendState::ResponseLost => {
+                        SendResult::Lost(UnknownReason::ResponseLost)
+                    }
+                }
+            }
+            WaitResult::Unwritten(reason) => SendResult::NotSent(reason),
+            WaitResult::Aborted(reason) => {
+                self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Headers);
+                SendResult::Lost(reason)
+            }
+        }
+    }
+
+    /// Returns the request for the next attempt, with trace headers added.
+    fn take_request(&mut self) -> Option<Box<Request<RequestBody>>> {
+        let BufferedRequest { request, inbound, body } = &mut self.outgoing;
+        let mut request = match request.take() {
+            Some(request) => request,
+            None => build_request(
+                inbound.outbound_head(self.proxy, self.config, headers::RequestKind::Protected).ok()?,
+                body,
+            ),
+        };
+        self.span.inject_headers(request.headers_mut());
+        Some(request)
+    }
+
+    async fn send_and_wait(
+        &mut self,
+        connection: Connection,
+        request: Box<Request<RequestBody>>,
+        on_response_timeout: &mut Option<impl FnOnce()>,
+    ) -> WaitResult {
+        let settings = self.config.upstream.settings();
+        let started = Instant::now();
+        let execution_deadline = *self.execution_deadline.get_or_insert(started + settings.max_execution);
+        let response_deadline = started + settings.response_timeout;
+        let progress = connection.progress();
+        let waited = {
+            let sending = std::pin::pin!(connection.send(request));
+            wait_for_response(sending, on_response_timeout, response_deadline, execution_deadline, &self.proxy.shutdown)
+                .await
+        };
+        let WaitResult::Aborted(reason) = waited else { return waited };
+        // Dropping the send future closes the connection. If no byte was written, the claim can still be released.
+        match progress {
+            Some(progress) if boxed(|| progress.is_unwritten()).await => {
+                let is_shutdown = reason == UnknownReason::Shutdown;
+                WaitResult::Unwritten(if is_shutdown { NotSent::Draining } else { NotSent::Unreachable })
+            }
+            Some(_) | None => WaitResult::Aborted(reason),
+        }
+    }
+
+    /// Buffers the response body, unless it is an event stream or too large.
+    async fn read_body(&mut self, response: Response<UpstreamBody>) -> UpstreamResult {
+        failpoint::hit(Point::ResponseHead);
+        let (mut head, body) = response.into_parts();
+        head.headers = response::strip_idempotency_headers(head.headers);
+        if let Some(reason) = decide::streaming_reason(&head.headers) {
+            let (rest, reservation) = (body.release_permit(), self.proxy.memory.reserve());
+            return UpstreamResult::Streaming { head, prefix: Bytes::new(), rest, reason, reservation };
+        }
+        let stall_timeout: Duration = self.config.upstream.settings().response_timeout;
+        let buffering = body::buffer_response(body, self.max_response_body, stall_timeout, &self.proxy.memory);
+        let execution_deadline = self.execution_deadline.unwrap_or_else(Instant::now);
+        let buffered = tokio::select! {
+            biased;
+            buffered = buffering => buffered,
+            () = tokio::time::sleep_until(execution_deadline) => Buffered::Truncated,
+            () = self.proxy.shutdown.reached(Phase::GraceExpired) => Buffered::Truncated,
+        };
+        match buffered {
+            Buffered::Complete { bytes, mut trailers, reservation } => {
+                trailers.retain(|(name, _)| !response::is_idempotency_header(name.as_str()));
+                UpstreamResult::Complete { head, bytes, trailers, reservation: Arc::new(reservation) }
+            }
+            Buffered::TooLarge { prefix, rest, reservation } => UpstreamResult::Streaming {
+                head,
+                prefix,
+                rest: rest.release_permit(),
+                reason: NotStored::TooLarge,
+                reservation,
+            },
+            Buffered::Truncated => {
+                self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Body);
+                UpstreamResult::Truncated { head }
+            }
+        }
+    }
+}
+
+/// Waits for the response head until `execution_deadline` or the end of the shutdown grace period.
+async fn wait_for_response(
+    mut sending: Pin<&mut impl Future<Output = Result<Response<UpstreamBody>, SendError>>>,
+    on_response_timeout: &mut Option<impl FnOnce()>,
+    response_deadline: Instant,
+    execution_deadline: Instant,
+    shutdown: &Shutdown,
+) -> WaitResult {
+    // One timer serves both deadlines, since nearly all responses arrive before either.
+    let mut timer = std::pin::pin!(tokio::time::sleep_until(if on_response_timeout.is_some() {
+        response_deadline.min(execution_deadline)
+    } else {
+        execution_deadline
+    }));
+    let mut grace_expired = std::pin::pin!(shutdown.reached(Phase::GraceExpired));
+    loop {
+        tokio::select! {
+            // A response that has arrived takes priority over timeouts and shutdown.
+            biased;
+            result = &mut sending => return WaitResult::Response(result.map(Box::new).map_err(Box::new)),
+            () = &mut grace_expired => return WaitResult::Aborted(UnknownReason::Shutdown),
+            () = &mut timer => match on_response_timeout.take() {
+                Some(on_response_timeout) if Instant::now() < execution_deadline => {
+                    on_response_timeout();
+                    timer.as_mut().reset(execution_deadline);
+                }
+                Some(_) | None => return WaitResult::Aborted(UnknownReason::UpstreamTimeout),
+            },
+        }
+    }
+}
+
+/// Returns the `phase` metric label for a failed upstream request.
+pub(crate) fn failure_phase(state: SendState) -> metrics::UpstreamPhase {
+    match state {
+        SendState::NeverWritten | SendState::Refused => metrics::UpstreamPhase::Unsent,
+        SendState::HeadIncomplete => metrics::UpstreamPhase::Sent,
+        SendState::ResponseLost => metrics::UpstreamPhase::Headers,
+    }
+}
+
+/// The result of one send attempt.
+enum SendResult {
+    Response(Box<Response<UpstreamBody>>),
+    /// No byte was written, or the upstream refused the HTTP/2 stream without processing it.
+    Retryable,
+    /// The request was not sent and will not be retried.
+    NotSent(NotSent),
+    Lost(UnknownReason),
+}
+
+enum WaitResult {
+    Response(Result<Box<Response<UpstreamBody>>, Box<SendError>>),
+    Aborted(UnknownReason),
+    /// The wait was aborted before any byte was written.
+    Unwritten(NotSent),
+}

@@ -1,0 +1,207 @@
+//! Tracks the executions running in this process and the duplicate requests waiting for them.
+//!
+//! A waiter is woken as soon as a local execution of its key finishes. If another instance holds the claim, the waiter
+//! polls the store with backoff instead.
+
+pub(super) mod state;
+
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::{sync::watch, time::Instant};
+
+use self::state::InFlightState;
+use crate::idempotency::RecordId;
+
+/// This process's running executions and waiting duplicates, by record ID.
+#[derive(Debug, Default)]
+pub(super) struct InFlightTable {
+    records: Mutex<HashMap<RecordId, RecordEntry>>,
+    /// Total number of waiters. Modified only while `records` is locked.
+    waiting: AtomicUsize,
+}
+
+#[derive(Debug)]
+struct RecordEntry {
+    /// Created when the first waiter is added.
+    finished: Option<watch::Sender<()>>,
+    /// Has more than one element only if an earlier execution's claim was taken over or released.
+    executions: Vec<Arc<InFlightState>>,
+    waiting: usize,
+}
+
+/// A waiting duplicate request. Counts towards the waiter limits until dropped.
+#[derive(Debug)]
+pub(super) struct Waiter<'a> {
+    table: &'a InFlightTable,
+    record_id: RecordId,
+    finished: watch::Receiver<()>,
+}
+
+/// Registers an execution in the [`InFlightTable`]. Dropping it removes the execution and wakes its waiters.
+#[derive(Debug)]
+pub(super) struct InFlightGuard {
+    table: Arc<InFlightTable>,
+    record_id: RecordId,
+    state: Arc<InFlightState>,
+    /// Whether [`Self::hand_over`] has transferred cleanup to another guard.
+    is_handed_over: AtomicBool,
+}
+
+impl InFlightGuard {
+    pub(super) fn state(&self) -> &InFlightState {
+        &self.state
+    }
+
+    /// Records that the claim was replaced or deleted in the store, and wakes waiters so that they read the record
+    /// again.
+    pub(super) fn mark_claim_lost(&self) {
+        self.state.mark_claim_lost();
+        self.table.update(self.record_id, RecordEntry::wake);
+    }
+
+    /// Transfers the registration to a new guard. A background outcome write holds that guard, so that duplicates
+    /// cannot bypass an unavailable store in the meantime.
+    pub(super) fn hand_over(&self) -> Self {
+        self.is_handed_over.store(true, Relaxed);
+        let (table, state) = (Arc::clone(&self.table), Arc::clone(&self.state));
+        Self { table, record_id: self.record_id, state, is_handed_over: AtomicBool::new(false) }
+    }
+
+    /// Removes the execution and wakes its waiters. Does nothing after [`Self::hand_over`].
+    pub(super) fn finish(&self) {
+        if !self.is_handed_over.load(Relaxed) && self.state.mark_finished() {
+            self.table.update(self.record_id, |entry| {
+                entry.executions.retain(|execution| !Arc::ptr_eq(execution, &self.state));
+                entry.wake();
+            });
+        }
+    }
+}
+
+/// How a claim was obtained.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClaimKind {
+    /// The store had no record. Registration fails if a local execution still holds a claim on the key.
+    New,
+    /// The claim replaced an existing record and supersedes any local execution.
+    Takeover,
+}
+
+impl InFlightTable {
+    /// Adds a waiter, or returns `None` if either limit is reached.
+    ///
+    /// The waiter observes any execution that finishes after this call, even before it starts waiting.
+    pub(super) fn add_waiter(&self, record_id: RecordId, max_per_key: usize, max_total: usize) -> Option<Waiter<'_>> {
+        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.waiting.load(Relaxed) >= max_total {
+            return None;
+        }
+        let entry = records.entry(record_id).or_insert_with(RecordEntry::empty);
+        if entry.waiting >= max_per_key {
+            if entry.is_unused() {
+                records.remove(&record_id);
+            }
+            return None;
+        }
+        entry.waiting += 1;
+        self.waiting.fetch_add(1, Relaxed);
+        let finished = entry.finished.get_or_insert_with(|| watch::Sender::new(())).subscribe();
+        Some(Waiter { table: self, record_id, finished })
+    }
+
+    /// Registers an execution. Returns `None` for a new claim if another local execution still holds one.
+    pub(super) fn register(self: &Arc<Self>, record_id: RecordId, kind: ClaimKind) -> Option<InFlightGuard> {
+        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let executions = &mut records.entry(record_id).or_insert_with(RecordEntry::empty).executions;
+        if kind == ClaimKind::New && executions.iter().any(|execution| execution.holds_claim()) {
+            return None;
+        }
+        for other in executions.iter() {
+            other.mark_claim_lost();
+        }
+        let state = Arc::new(InFlightState::new());
+        executions.push(Arc::clone(&state));
+        Some(InFlightGuard { table: Arc::clone(self), record_id, state, is_handed_over: AtomicBool::new(false) })
+    }
+
+    /// Returns the local execution that holds the claim, if any.
+    pub(super) fn holder(&self, record_id: &RecordId) -> Option<Arc<InFlightState>> {
+        let records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        records.get(record_id)?.executions.iter().find(|execution| execution.holds_claim()).cloned()
+    }
+
+    /// Returns whether any local execution is running for the record, including one that has lost its claim.
+    pub(super) fn is_executing(&self, record_id: &RecordId) -> bool {
+        let records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        records.get(record_id).is_some_and(|entry| !entry.executions.is_empty())
+    }
+
+    fn update(&self, record_id: RecordId, change: impl FnOnce(&mut RecordEntry)) {
+        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Entry::Occupied(mut entry) = records.entry(record_id) {
+            change(entry.get_mut());
+            if entry.get().is_unused() {
+                entry.remove();
+            }
+        }
+    }
+}
+
+impl RecordEntry {
+    fn empty() -> Self {
+        Self { finished: None, executions: Vec::new(), waiting: 0 }
+    }
+
+    fn wake(&mut self) {
+        if let Some(finished) = &self.finished {
+            finished.send_replace(());
+        }
+    }
+
+    fn is_unused(&self) -> bool {
+        self.executions.is_empty() && self.waiting == 0
+    }
+}
+
+impl Waiter<'_> {
+    /// Waits until a local execution finishes or the next store poll is due. The interval grows with `polls`, the
+    /// number of polls so far. Returns `false` if `deadline` has already passed.
+    pub(super) async fn changed(&mut self, deadline: Instant, polls: u32) -> bool {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        let next_poll = if self.table.holder(&self.record_id).is_some() {
+            deadline
+        } else {
+            deadline.min(Instant::now() + Duration::from_millis(50 << polls.min(4)))
+        };
+        // The channel cannot close, because the table keeps the sender while this waiter exists.
+        let _ = tokio::time::timeout_at(next_poll, self.finished.changed()).await;
+        true
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.table.update(self.record_id, |entry| {
+            entry.waiting -= 1;
+            self.table.waiting.fetch_sub(1, Relaxed);
+        });
+    }
+}
+
+impl Drop for InFlightGuard {
+    fn drop(&mut self) {
+        self.finish();
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,198 @@
+//! Builds responses to protected requests: first responses, replays, and their `Idempotency-Status` header.
+
+pub(super) mod streaming;
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header, response};
+
+use super::{
+    access_log::AccessLog,
+    body::{self, Body},
+};
+use crate::{
+    idempotency::{
+        HeaderList, StoredBody, StoredResponse,
+        policy::ReplayRules,
+        response as stored_response,
+        response::{REPLAYED_HEADER, STATUS_HEADER, is_replayable},
+    },
+    telemetry::trace_context::TraceContext,
+    upstream::headers::list_members,
+};
+
+const STATUS: HeaderName = HeaderName::from_static(STATUS_HEADER);
+const REPLAYED: HeaderName = HeaderName::from_static(REPLAYED_HEADER);
+
+/// The value of the `Idempotency-Status` response header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum IdempotencyStatus {
+    /// The operation was executed, by this request or an earlier one, and its outcome is stored.
+    Executed,
+    /// This is the stored response to an earlier request.
+    Replayed,
+    /// The operation is still running.
+    InProgress,
+    /// The key was already used for a different request.
+    Mismatch,
+    /// The operation may or may not have been executed.
+    Unknown,
+    /// The upstream responded, but the outcome could not be stored before the response was sent.
+    Unrecorded,
+    /// The store was unavailable and the request was forwarded without a claim.
+    Unprotected,
+    /// The upstream's status is in `outcome.release`, so the key can be used again.
+    Released,
+    /// This request was not forwarded. An earlier one with the same key may have been.
+    NotExecuted,
+}
+
+impl IdempotencyStatus {
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Executed => "executed",
+            Self::Replayed => "replayed",
+            Self::InProgress => "in-progress",
+            Self::Mismatch => "mismatch",
+            Self::Unknown => "unknown",
+            Self::Unrecorded => "unrecorded",
+            Self::Unprotected => "unprotected",
+            Self::Released => "released",
+            Self::NotExecuted => "not-executed",
+        }
+    }
+}
+
+/// Removes `Idempotency-Status` and `Idempotent-Replayed` from upstream headers, since clients would attribute them to
+/// the proxy.
+///
+/// Rebuilds the map because `HeaderMap::remove` changes the order of the remaining headers.
+pub(super) fn strip_idempotency_headers(headers: HeaderMap) -> HeaderMap {
+    if !headers.contains_key(&STATUS) && !headers.contains_key(&REPLAYED) {
+        return headers;
+    }
+    filter_headers(&headers, |name| !is_idempotency_header(name.as_str()))
+}
+
+pub(super) fn is_idempotency_header(name: &str) -> bool {
+    name == STATUS_HEADER || name == REPLAYED_HEADER
+}
+
+/// Spare capacity for the headers that the proxy adds.
+const ADDED_HEADERS: usize = 4;
+
+fn filter_headers(headers: &HeaderMap, keep: impl Fn(&HeaderName) -> bool) -> HeaderMap {
+    let mut filtered = HeaderMap::with_capacity(headers.keys_len() + ADDED_HEADERS);
+    for (name, value) in headers {
+        if keep(name) {
+            let _ = filtered.try_append(name.clone(), value.clone());
+        }
+    }
+    filtered
+}
+
+/// Adds the idempotency headers to the response and records the status in the access log.
+pub(super) fn with_idempotency_status(
+    parts: &http::request::Parts,
+    access: &mut AccessLog,
+    mut response: Response<Body>,
+    status: IdempotencyStatus,
+) -> Response<Body> {
+    add_idempotency_headers(response.headers_mut(), status, parts.headers.contains_key(header::ORIGIN));
+    access.set_idempotency_status(status);
+    response
+}
+
+/// Adds `Idempotency-Status` and, for a replay, `Idempotent-Replayed`. If `cors` is set, exposes both to browser
+/// scripts.
+fn add_idempotency_headers(headers: &mut HeaderMap, idempotency_status: IdempotencyStatus, cors: bool) {
+    headers.insert(STATUS, HeaderValue::from_static(idempotency_status.as_str()));
+    if idempotency_status == IdempotencyStatus::Replayed {
+        headers.insert(REPLAYED, HeaderValue::from_static("true"));
+    }
+    if cors {
+        headers.append(
+            header::ACCESS_CONTROL_EXPOSE_HEADERS,
+            HeaderValue::from_static("Idempotency-Status, Idempotent-Replayed"),
+        );
+    }
+}
+
+/// Builds the client response from a fully buffered upstream response.
+///
+/// Removes framing headers so that hyper derives them from the body, as it does for a replay. A response to HEAD keeps
+/// its `Content-Length`.
+pub(super) fn buffered(
+    parts: response::Parts,
+    bytes: Bytes,
+    trailers: &HeaderList,
+    wants_trailers: bool,
+    method: &Method,
+) -> Response<Body> {
+    let is_framing = |name: &HeaderName| match *name {
+        header::CONTENT_LENGTH => method != Method::HEAD,
+        header::TRANSFER_ENCODING | header::TRAILER => true,
+        _ => false,
+    };
+    let mut headers = parts.headers;
+    match (headers.keys().filter(|name| is_framing(name)).count(), headers.keys().last()) {
+        (0, _) => {}
+        // Fast path: removing the last header preserves the order of the others.
+        (1, Some(last)) if is_framing(last) => {
+            let last = last.clone();
+            headers.remove(last);
+        }
+        _any => headers = filter_headers(&headers, |name| !is_framing(name)),
+    }
+    assemble(parts.status, headers, bytes, trailers, wants_trailers)
+}
+
+/// Builds a replay. Returns `None` if the status or body was not stored, which `arbitrate` has already ruled out.
+pub(super) fn replay(stored: StoredResponse, rules: &ReplayRules, wants_trailers: bool) -> Option<Response<Body>> {
+    let StoredBody::Full { bytes, trailers } = stored.body else { return None };
+    let mut headers = HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS);
+    for (name, value) in stored.headers {
+        // Filter again, because the rules may have changed since the response was stored.
+        if is_replayable(&name, rules) || name == header::CONTENT_LENGTH {
+            let _ = headers.try_append(name, value);
+        }
+    }
+    let trailers: HeaderList = trailers.into_iter().filter(|(name, _)| is_replayable(name, rules)).collect();
+    Some(assemble(stored.status?, headers, bytes, &trailers, wants_trailers))
+}
+
+/// Returns the trace context of the request that produced the stored response.
+pub(super) fn original_trace(stored: &StoredResponse) -> Option<TraceContext> {
+    stored_response::trace_link(&stored.headers).and_then(|line| TraceContext::parse(line.as_bytes()))
+}
+
+fn assemble(
+    status: StatusCode,
+    mut headers: HeaderMap,
+    bytes: Bytes,
+    trailers: &HeaderList,
+    wants_trailers: bool,
+) -> Response<Body> {
+    let names = body::trailer_names(trailers).filter(|_| wants_trailers);
+    let body = match names {
+        Some(names) => {
+            headers.insert(header::TRAILER, names);
+            body::with_trailers(bytes, trailers)
+        }
+        None => body::full(bytes),
+    };
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
+    response
+}
+
+/// Returns whether the client sent `TE: trailers` (RFC 9110 §10.1.4).
+pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
+    headers.get_all(header::TE).iter().flat_map(list_members).any(|coding| {
+        let name = coding.split(|&byte| byte == b';').next().unwrap_or_default();
+        name.trim_ascii().eq_ignore_ascii_case(b"trailers")
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,138 @@
+//! Streams a protected response whose body is not stored, because it is too large or is an event stream.
+//!
+//! The outcome is written before streaming starts, and the upstream is read only as fast as the client reads. If the
+//! client disconnects, the rest is read and discarded for up to `max_execution`, so that an upstream that is still
+//! working is not interrupted. At most `upstream.max_connections` large responses, and as many event streams, are
+//! drained at once. Further ones are aborted.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use http_body::{Body as _, Frame};
+use http_body_util::BodyExt;
+use tokio::runtime::Handle;
+
+use crate::{
+    idempotency::{NotStored, RecordId, RouteName},
+    proxy::{
+        ConfigSnapshot, Proxy,
+        body::{Body, BoxError},
+        execute::{Execution, RunningGuard},
+        response,
+    },
+    runtime::{boxed::boxed, shutdown::Phase},
+    telemetry::metrics,
+    upstream::UpstreamBody,
+};
+
+/// A response body that is forwarded as it arrives, and drained in the background if dropped early.
+pub(crate) struct StreamingBody {
+    /// Bytes that were buffered before the response turned out to be too large.
+    prefix: Bytes,
+    /// `None` once the body has ended or failed.
+    rest: Option<UpstreamBody>,
+    is_event_stream: bool,
+    /// Released when the body ends or the client disconnects, so that an abandoned endless stream does not hold a
+    /// permit.
+    running: Option<RunningGuard>,
+    record_id: RecordId,
+    route: RouteName,
+    proxy: Arc<Proxy>,
+    config: Arc<ConfigSnapshot>,
+    /// Completes when the shutdown grace period expires.
+    grace_expired: Pin<Box<dyn Future<Output = ()> + Send>>,
+}
+
+impl StreamingBody {
+    /// Returns a body that yields `prefix` and then `rest`.
+    pub(crate) fn boxed(
+        execution: &Execution,
+        prefix: Bytes,
+        rest: UpstreamBody,
+        reason: NotStored,
+        running: Option<RunningGuard>,
+    ) -> Body {
+        let Execution { proxy, config, held, .. } = execution;
+        let shutdown = proxy.shutdown.clone();
+        let body = Self {
+            prefix,
+            rest: Some(rest),
+            is_event_stream: reason == NotStored::Streamed,
+            running,
+            record_id: held.claim.id,
+            route: held.claim.route.clone(),
+            proxy: Arc::clone(proxy),
+            config: Arc::clone(config),
+            grace_expired: boxed(|| async move { shutdown.reached(Phase::GraceExpired).await }),
+        };
+        body.boxed_unsync()
+    }
+
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if !self.prefix.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.prefix)))));
+        }
+        let Some(rest) = &mut self.rest else { return Poll::Ready(None) };
+        match Pin::new(rest).poll_frame(cx) {
+            Poll::Pending => {
+                self.grace_expired.as_mut().poll(cx).map(|()| Some(Err("the proxy is shutting down".into())))
+            }
+            Poll::Ready(Some(Err(error))) => {
+                self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Body);
+                tracing::warn!(
+                    record_id = %self.record_id, route = %self.route, %error,
+                    "upstream response body was truncated while streaming"
+                );
+                Poll::Ready(Some(Err(error)))
+            }
+            Poll::Ready(Some(Ok(frame))) => Poll::Ready(Some(Ok(match frame.into_trailers() {
+                Ok(trailers) => Frame::trailers(response::strip_idempotency_headers(trailers)),
+                Err(frame) => frame,
+            }))),
+            Poll::Ready(None) => Poll::Ready(None),
+        }
+    }
+}
+
+impl http_body::Body for StreamingBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let polled = self.poll_next(cx);
+        // hyper does not poll a body of known length again after its last byte.
+        let has_ended = self.rest.as_ref().is_none_or(http_body::Body::is_end_stream);
+        if has_ended || matches!(polled, Poll::Ready(None | Some(Err(_)))) {
+            self.rest = None;
+            self.running = None;
+        }
+        polled
+    }
+}
+
+impl Drop for StreamingBody {
+    fn drop(&mut self) {
+        let (Some(mut rest), Ok(runtime)) = (self.rest.take(), Handle::try_current()) else { return };
+        let Some(permit) = self.config.upstream.try_acquire_drain_permit(self.is_event_stream) else {
+            return tracing::info!(
+                record_id = %self.record_id, route = %self.route,
+                "aborted an upstream response after its client disconnected; too many responses are being drained"
+            );
+        };
+        let proxy = Arc::clone(&self.proxy);
+        let max_execution = self.config.upstream.settings().max_execution;
+        let tracker = self.proxy.requests.clone();
+        runtime.spawn(tracker.track_future(async move {
+            let reading = async { while let Some(Ok(_)) = rest.frame().await {} };
+            tokio::select! {
+                _ = tokio::time::timeout(max_execution, reading) => {}
+                () = proxy.shutdown.reached(Phase::GraceExpired) => {}
+            }
+            drop(permit);
+        }));
+    }
+}

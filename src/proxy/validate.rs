@@ -1,0 +1,190 @@
+//! Rejects request heads that hyper accepts but a proxy must not forward (RFC 9110, 9112 and 9113).
+
+use std::net::Ipv6Addr;
+
+use http::{HeaderMap, HeaderValue, Method, Uri, Version, header, request::Parts};
+
+use crate::upstream::{HeaderFlags, headers::list_members};
+
+/// Values derived from a valid request head.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ValidatedHead {
+    /// The effective authority. Empty if `Host` is empty, or absent from an HTTP/1.0 request.
+    pub(super) authority: String,
+    /// Whether this is an OPTIONS request with `Max-Forwards: 0`, which must not be forwarded (RFC 9110 §7.6.2).
+    pub(super) is_final_recipient: bool,
+    /// Which headers that need special handling are present.
+    pub(super) header_flags: HeaderFlags,
+}
+
+/// Why a request is rejected at the HTTP level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ProtocolError {
+    /// 400, with a description for the client.
+    Invalid(&'static str),
+    /// 400. The connection is closed because the message boundaries cannot be trusted.
+    Framing(&'static str),
+    /// 405 for CONNECT (which also closes the connection, RFC 9931) and TRACE.
+    MethodNotAllowed { close: bool },
+    /// 501: a transfer coding other than `chunked`.
+    UnsupportedCoding,
+    /// 508: `Via` shows that the request has already passed through this process.
+    Loop,
+}
+
+/// Validates a request head. `pseudonym` is this process's name in `Via`.
+///
+/// # Errors
+/// Returns the first violation found.
+pub(super) fn validate_head(
+    parts: &Parts,
+    header_flags: HeaderFlags,
+    pseudonym: &str,
+) -> Result<ValidatedHead, ProtocolError> {
+    if parts.method == Method::CONNECT {
+        return Err(ProtocolError::MethodNotAllowed { close: true });
+    }
+    if header_flags.has_any(HeaderFlags::TRANSFER_ENCODING) {
+        check_transfer_encoding(&parts.headers)?;
+    }
+    if header_flags.has_any(HeaderFlags::INVALID_NAME) {
+        return Err(ProtocolError::Invalid("a header name contains invalid characters"));
+    }
+    if parts.method == Method::TRACE {
+        return Err(ProtocolError::MethodNotAllowed { close: false });
+    }
+    let authority = effective_authority(parts)?;
+    check_target(parts)?;
+    if header_flags.has_any(HeaderFlags::VIA) && via_contains(&parts.headers, pseudonym) {
+        return Err(ProtocolError::Loop);
+    }
+    Ok(ValidatedHead { authority, is_final_recipient: is_final_recipient(parts)?, header_flags })
+}
+
+/// Accepts only a single `chunked` coding. hyper decodes only the last coding and the proxy removes the header, so any
+/// other value would reach the upstream partly decoded.
+fn check_transfer_encoding(headers: &HeaderMap) -> Result<(), ProtocolError> {
+    let mut lines = headers.get_all(header::TRANSFER_ENCODING).iter();
+    let Some(line) = lines.next() else { return Ok(()) };
+    if lines.next().is_some() || !line.as_bytes().trim_ascii().eq_ignore_ascii_case(b"chunked") {
+        return Err(ProtocolError::UnsupportedCoding);
+    }
+    Ok(())
+}
+
+/// Returns the authority from the request target or `Host` (RFC 9112 §3.2, RFC 9113 §8.3.1).
+fn effective_authority(parts: &Parts) -> Result<String, ProtocolError> {
+    let mut lines = parts.headers.get_all(header::HOST).iter();
+    let host = match (lines.next(), lines.next()) {
+        (None, _) => None,
+        (Some(line), None) => Some(parse_host(line)?),
+        (Some(_), Some(_)) => return Err(ProtocolError::Framing("the Host header appears more than once")),
+    };
+    let from_target = match parts.uri.authority() {
+        Some(authority) => Some(parse_authority(authority.as_str())?),
+        None => None,
+    };
+    if parts.version == Version::HTTP_2 {
+        return match (from_target, host) {
+            (Some(from_target), Some(host)) if !from_target.eq_ignore_ascii_case(&host) => {
+                Err(ProtocolError::Invalid("the Host header differs from :authority"))
+            }
+            (Some(from_target), _) => Ok(from_target),
+            (None, Some(host)) => Ok(host),
+            (None, None) => Err(ProtocolError::Invalid("both :authority and Host are missing")),
+        };
+    }
+    match (from_target, host) {
+        (_, None) if parts.version == Version::HTTP_11 => {
+            Err(ProtocolError::Framing("HTTP/1.1 requires a Host header"))
+        }
+        // An absolute target replaces Host (RFC 9112 §3.2.2).
+        (Some(from_target), _) => Ok(from_target),
+        (None, Some(host)) => Ok(host),
+        (None, None) => Ok(String::new()),
+    }
+}
+
+fn parse_host(line: &HeaderValue) -> Result<String, ProtocolError> {
+    const INVALID_HOST: ProtocolError = ProtocolError::Framing("the Host header contains invalid characters");
+    let text = line.to_str().map_err(|_| INVALID_HOST)?.trim_matches([' ', '\t']);
+    // An empty `Host` is meant for targets without an authority. Accept it anyway, because old clients send it.
+    if text.is_empty() {
+        return Ok(String::new());
+    }
+    parse_authority(text)
+}
+
+/// Validates `HOST[:PORT]`, where the host is a name, an IPv4 address, or a bracketed IPv6 address.
+fn parse_authority(text: &str) -> Result<String, ProtocolError> {
+    let (is_host, rest) = match text.strip_prefix('[').and_then(|text| text.split_once(']')) {
+        Some((address, rest)) => (address.parse::<Ipv6Addr>().is_ok(), rest),
+        None => {
+            let (host, rest) = text.split_at(text.find(':').unwrap_or(text.len()));
+            (!host.is_empty() && host.bytes().all(is_host_byte), rest)
+        }
+    };
+    let is_port =
+        |port: &str| port.is_empty() || (port.bytes().all(|b| b.is_ascii_digit()) && port.parse::<u16>().is_ok());
+    if is_host && (rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port)) {
+        Ok(text.to_owned())
+    } else {
+        Err(ProtocolError::Framing("the host must have the form HOST[:PORT]"))
+    }
+}
+
+/// Accepts RFC 3986 `reg-name` characters, except percent-encoding and delimiters that the upstream could parse as a
+/// list or path.
+fn is_host_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~' | b'!' | b'$' | b'&' | b'+' | b'=')
+}
+
+fn check_target(parts: &Parts) -> Result<(), ProtocolError> {
+    let uri: &Uri = &parts.uri;
+    if let Some(scheme) = uri.scheme_str()
+        && !scheme.eq_ignore_ascii_case("http")
+        && !scheme.eq_ignore_ascii_case("https")
+    {
+        return Err(ProtocolError::Invalid("the request target's scheme must be http or https"));
+    }
+    let Some(target) = uri.path_and_query() else {
+        return Err(ProtocolError::Invalid("the request target has no path"));
+    };
+    // `http::Uri` gives an authority-form target the path "": only CONNECT may have one.
+    if uri.scheme().is_none() && uri.authority().is_some() && parts.version != Version::HTTP_2 {
+        return Err(ProtocolError::Invalid("the request target has no path"));
+    }
+    if target.path() == "*" && parts.method != Method::OPTIONS {
+        return Err(ProtocolError::Invalid("the request target * is only allowed with OPTIONS"));
+    }
+    if target.path() != "*" && !target.path().starts_with('/') && !target.path().is_empty() {
+        return Err(ProtocolError::Invalid("the request path must start with /"));
+    }
+    Ok(())
+}
+
+fn via_contains(headers: &HeaderMap, pseudonym: &str) -> bool {
+    headers.get_all(header::VIA).iter().flat_map(list_members).any(|hop| {
+        let mut tokens = hop.split(u8::is_ascii_whitespace).filter(|token| !token.is_empty());
+        tokens.nth(1).is_some_and(|received_by| received_by.eq_ignore_ascii_case(pseudonym.as_bytes()))
+    })
+}
+
+fn is_final_recipient(parts: &Parts) -> Result<bool, ProtocolError> {
+    if parts.method != Method::OPTIONS {
+        return Ok(false);
+    }
+    let mut lines = parts.headers.get_all(header::MAX_FORWARDS).iter();
+    let Some(line) = lines.next() else { return Ok(false) };
+    if lines.next().is_some() {
+        return Err(ProtocolError::Invalid("the Max-Forwards header appears more than once"));
+    }
+    let digits = line.as_bytes().trim_ascii();
+    if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
+        return Err(ProtocolError::Invalid("Max-Forwards is not a number"));
+    }
+    Ok(digits.iter().all(|&digit| digit == b'0'))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,41 @@
+//! A lock-free "last activity" timestamp that tasks and threads can share.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+/// An atomically updatable [`Instant`] with millisecond precision.
+#[derive(Debug)]
+pub struct AtomicInstant {
+    created: Instant,
+    /// Milliseconds from `created` to the last update.
+    last: AtomicU64,
+}
+
+impl AtomicInstant {
+    /// Creates a timestamp set to the current time.
+    #[must_use]
+    pub fn now() -> Self {
+        Self { created: Instant::now(), last: AtomicU64::new(0) }
+    }
+
+    /// Sets the timestamp to the current time.
+    pub fn touch(&self) {
+        self.last.store(u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// Returns the time at which this value was created.
+    #[must_use]
+    pub fn created(&self) -> Instant {
+        self.created
+    }
+
+    /// Returns the time of the last update, rounded down by up to a millisecond.
+    #[must_use]
+    pub fn last(&self) -> Instant {
+        self.created + Duration::from_millis(self.last.load(Relaxed))
+    }
+}

@@ -1,0 +1,72 @@
+//! Graceful shutdown phases, and a handle that tasks use to wait for them.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::watch;
+
+/// The progress of a graceful shutdown. Phases only advance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Phase {
+    /// Shutdown has not started.
+    Running,
+    /// Readiness fails, but requests are still served (`server.shutdown_delay`).
+    NotReady,
+    /// The listener is closed. Running requests finish and new ones get 503 (`server.shutdown_grace`).
+    Draining,
+    /// The grace period has expired. Executions still awaiting a response are stored as unknown outcomes.
+    GraceExpired,
+}
+
+/// A handle to observe and advance the shutdown phase. Clones share the same state.
+#[derive(Clone, Debug)]
+pub struct Shutdown {
+    phase: Arc<watch::Sender<Phase>>,
+}
+
+impl Default for Shutdown {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Shutdown {
+    /// Creates a handle in [`Phase::Running`].
+    #[must_use]
+    pub fn new() -> Self {
+        Self { phase: Arc::new(watch::Sender::new(Phase::Running)) }
+    }
+
+    /// Returns the current phase.
+    #[must_use]
+    pub fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    /// Advances to `phase`, unless it has already been reached.
+    pub fn advance(&self, phase: Phase) {
+        self.phase.send_if_modified(|current| {
+            let is_later = phase > *current;
+            if is_later {
+                *current = phase;
+            }
+            is_later
+        });
+    }
+
+    /// Waits until `phase` or a later one is reached.
+    pub async fn reached(&self, phase: Phase) {
+        let mut watcher = self.phase.subscribe();
+        // Cannot fail, because `self` owns the sender.
+        let _ = watcher.wait_for(|current| *current >= phase).await;
+    }
+
+    /// Steps through the phases, waiting for `delay` and then `grace`. A concurrent [`advance`](Self::advance) shortens
+    /// the waits.
+    pub async fn run(&self, delay: Duration, grace: Duration) {
+        self.advance(Phase::NotReady);
+        let _ = tokio::time::timeout(delay, self.reached(Phase::Draining)).await;
+        self.advance(Phase::Draining);
+        let _ = tokio::time::timeout(grace, self.reached(Phase::GraceExpired)).await;
+        self.advance(Phase::GraceExpired);
+    }
+}

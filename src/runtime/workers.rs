@@ -1,0 +1,134 @@
+//! Worker threads that serve connections, each with its own single-threaded tokio runtime.
+//!
+//! A connection and all its tasks stay on one worker. This avoids cross-thread wake-ups, and measured 20–33% less CPU
+//! than tokio's work-stealing runtime.
+
+use std::{
+    cell::Cell,
+    env, io,
+    num::NonZero,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    thread::{self, JoinHandle},
+};
+
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio_util::sync::CancellationToken;
+
+thread_local! {
+    static CURRENT_INDEX: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Returns the current worker's index, starting at 1, or 0 on any other thread.
+pub(crate) fn current_index() -> usize {
+    CURRENT_INDEX.get()
+}
+
+/// Returns `TOKIO_WORKER_THREADS` if it is set, and otherwise the number of available CPUs.
+#[must_use]
+pub fn default_count() -> usize {
+    let configured = env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse::<NonZero<usize>>().ok());
+    configured.or_else(|| thread::available_parallelism().ok()).map_or(1, NonZero::get)
+}
+
+/// The worker pool. With more than one worker, the main runtime serves no clients, so client load does not delay the
+/// store's background tasks or the admin API.
+#[derive(Debug)]
+pub struct Workers {
+    all: Vec<Worker>,
+    stop: CancellationToken,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+}
+
+#[derive(Debug)]
+struct Worker {
+    connections: Arc<AtomicUsize>,
+    /// `None` if this worker is the main runtime.
+    runtime: Option<Handle>,
+}
+
+/// Counts one connection towards a worker's load until dropped.
+#[derive(Debug)]
+pub(crate) struct Assignment {
+    connections: Arc<AtomicUsize>,
+    /// The worker's runtime, or `None` for the main runtime.
+    pub(crate) runtime: Option<Handle>,
+}
+
+impl Workers {
+    /// Starts `count` worker threads. If `count` is 0 or 1, starts none and uses the main runtime.
+    ///
+    /// # Errors
+    /// Fails if a thread or runtime cannot be created. Workers that were already started are stopped.
+    pub fn start(count: usize) -> io::Result<Self> {
+        let stop = CancellationToken::new();
+        if count <= 1 {
+            let current = Worker { connections: Arc::default(), runtime: None };
+            return Ok(Self { all: vec![current], stop, threads: Mutex::default() });
+        }
+        let start_worker = |index| {
+            let (runtime, thread) = spawn_worker(index, stop.clone())?;
+            Ok((Worker { connections: Arc::default(), runtime: Some(runtime) }, thread))
+        };
+        let started: io::Result<(Vec<_>, Vec<_>)> = (1..=count).map(start_worker).collect();
+        let (all, threads) = started.inspect_err(|_| stop.cancel())?;
+        Ok(Self { all, stop, threads: Mutex::new(threads) })
+    }
+
+    /// Returns the worker runtimes, indexed by [`current_index`] − 1. Empty if only the main runtime is used.
+    pub(crate) fn runtimes(&self) -> Arc<[Handle]> {
+        self.all.iter().filter_map(|worker| worker.runtime.clone()).collect()
+    }
+
+    /// Assigns a connection to the worker that has the fewest.
+    pub(crate) fn assign(&self) -> Assignment {
+        let least_loaded =
+            self.all.iter().min_by_key(|worker| worker.connections.load(Relaxed)).unwrap_or(&self.all[0]);
+        least_loaded.connections.fetch_add(1, Relaxed);
+        Assignment { connections: Arc::clone(&least_loaded.connections), runtime: least_loaded.runtime.clone() }
+    }
+
+    /// Cancels all worker tasks and blocks until the threads have exited.
+    pub fn stop(&self) {
+        self.stop.cancel();
+        for thread in self.threads.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+            // An error means that the thread panicked, so it has exited anyway.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Drop for Assignment {
+    fn drop(&mut self) {
+        self.connections.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Builds a single-threaded runtime.
+///
+/// It checks for tasks woken by other threads every 3 ticks instead of tokio's default of 31, which reduces the latency
+/// of store replies.
+///
+/// # Errors
+/// Fails if the I/O driver cannot be created, for example for lack of file descriptors.
+pub fn build_runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().global_queue_interval(3).thread_name("oncegate").build()
+}
+
+/// Spawns a worker thread that runs until `stop` is cancelled.
+fn spawn_worker(index: usize, stop: CancellationToken) -> io::Result<(Handle, JoinHandle<()>)> {
+    let runtime = build_runtime()?;
+    let handle = runtime.handle().clone();
+    let thread = thread::Builder::new().name(format!("oncegate-{index}")).spawn(move || {
+        CURRENT_INDEX.set(index);
+        runtime.block_on(stop.cancelled());
+        // Do not wait for blocking tasks, whose results are no longer needed.
+        runtime.shutdown_background();
+    })?;
+    Ok((handle, thread))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,116 @@
+//! The HTTP server that clients connect to.
+//!
+//! `listener` accepts connections, `connection` drives hyper on each one, and `request` passes each request to the
+//! [`Proxy`]. The other modules handle sockets, timeouts and safe connection closing.
+
+mod client;
+mod connection;
+mod keep_alive;
+mod lingering_close;
+pub mod listener;
+mod request;
+mod stall_timeout;
+mod timeouts;
+mod transport;
+
+use std::{sync::Arc, time::Duration};
+
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use self::listener::{ConnectionLimiter, Listener, accept_loop};
+use crate::{
+    proxy::{ConfigSnapshot, Proxy},
+    runtime::{shutdown::Phase, workers::Workers},
+    telemetry::metrics::Sample,
+};
+
+/// Time allowed after the grace period for storing unknown outcomes. The process must exit within one second.
+const FINAL_WRITES_TIMEOUT: Duration = Duration::from_millis(300);
+/// Time allowed after that for sending the resulting error responses.
+const FINAL_RESPONSES_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Serves a [`Proxy`] to clients and tracks their connections.
+pub struct Server {
+    proxy: Arc<Proxy>,
+    /// Open client connections. Shutdown waits for them to flush their last responses.
+    connections: TaskTracker,
+    connection_limiter: ConnectionLimiter,
+    /// Cancelled when shutdown has drained all requests. Connections then flush and close.
+    drained: CancellationToken,
+}
+
+impl Server {
+    /// Creates a server for `proxy`. Call [`serve`](Self::serve) to start accepting connections.
+    #[must_use]
+    pub fn new(proxy: Arc<Proxy>) -> Arc<Self> {
+        Arc::new(Self {
+            proxy,
+            connections: TaskTracker::new(),
+            connection_limiter: ConnectionLimiter::default(),
+            drained: CancellationToken::new(),
+        })
+    }
+
+    /// Replaces the configuration for new connections and requests.
+    pub fn reload(&self, config: ConfigSnapshot) {
+        self.proxy.reload(config);
+        self.connection_limiter.notify();
+    }
+
+    /// Returns the server's and the proxy's metrics that are sampled at scrape time.
+    #[must_use]
+    pub fn samples(&self) -> Vec<Sample> {
+        let (open, limit) = (self.connections.len(), self.proxy.config.load().settings.max_connections);
+        let mut samples = vec![
+            Sample::gauge("oncegate_connections", "Open client connections", open as f64),
+            Sample::gauge(
+                "oncegate_connections_limit",
+                "Maximum number of client connections (server.max_connections)",
+                limit as f64,
+            ),
+        ];
+        samples.extend(self.proxy.samples());
+        samples
+    }
+
+    /// Serves connections on `workers` until shutdown has drained all requests or its grace period has expired.
+    pub async fn serve(self: Arc<Self>, listener: Listener, workers: Arc<Workers>) {
+        let proxy = &self.proxy;
+        accept_loop(&self, &listener, &workers).await;
+        drop(listener);
+        for tracker in [&proxy.requests, &proxy.outcome_tasks, &self.connections] {
+            tracker.close();
+        }
+        let drain = async {
+            proxy.requests.wait().await;
+            proxy.outcome_tasks.wait().await;
+            // Wait again: a finished execution may have spawned a task to drain an abandoned response.
+            proxy.requests.wait().await;
+            proxy.config.load_full().upstream.wait_for_uploads().await;
+            self.drained.cancel();
+            self.connections.wait().await;
+        };
+        tokio::select! {
+            () = drain => return,
+            () = proxy.shutdown.reached(Phase::GraceExpired) => {}
+        }
+        // The grace period has expired. Executions now store unknown outcomes and reply; all other work is aborted.
+        if tokio::time::timeout(FINAL_WRITES_TIMEOUT, proxy.outcome_tasks.wait()).await.is_err() {
+            tracing::error!(
+                claims = proxy.outcome_tasks.len(),
+                "shutting down before all outcomes were stored; they become unknown when their leases expire"
+            );
+        }
+        let final_responses = async {
+            proxy.requests.wait().await;
+            self.drained.cancel();
+            self.connections.wait().await;
+        };
+        if tokio::time::timeout(FINAL_RESPONSES_TIMEOUT, final_responses).await.is_err() {
+            tracing::warn!(
+                requests = proxy.requests.len(),
+                "aborted requests that were still running after server.shutdown_grace"
+            );
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! Client sockets and disconnect detection.
+
+use std::{
+    io,
+    net::IpAddr,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use rustix::net::{RecvFlags, sockopt::set_socket_linger};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
+    net::{TcpStream, UnixStream},
+};
+
+use crate::{
+    failpoint::{self, Point},
+    idempotency::scope::CertificateName,
+    proxy::client::ClientConnection,
+    runtime::boxed::boxed,
+    tls::Identity,
+};
+
+/// An accepted client socket.
+#[derive(Debug)]
+pub(super) enum Socket {
+    Tcp(TcpStream),
+    Unix(UnixStream),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CloseState {
+    Open,
+    /// The client has closed its write side.
+    HalfClosed,
+    Reset,
+}
+
+/// How long a client that has closed its write side is assumed to be still reading.
+///
+/// A FIN can mean either "no more requests" or a full close (RFC 9112 §9.6), and the socket cannot distinguish them.
+/// After this long without output, an unprotected request is cancelled. Responses that cannot be replayed get longer:
+/// see [`ClientConnection::disconnected_during_response`].
+const HALF_CLOSE_GRACE: Duration = Duration::from_secs(2);
+
+/// The client connection that a request arrived on.
+#[derive(Debug)]
+pub(super) struct Client {
+    pub(super) socket: Arc<Socket>,
+    /// The peer's address; `None` on a unix socket.
+    pub(super) peer: Option<IpAddr>,
+    /// Whether the connection uses TLS.
+    is_encrypted: bool,
+    /// The identity in the verified client certificate.
+    certificate: Option<CertificateName>,
+}
+
+impl Client {
+    pub(super) fn new(socket: Arc<Socket>) -> Self {
+        let peer = match &*socket {
+            Socket::Tcp(stream) => stream.peer_addr().ok().map(|address| address.ip().to_canonical()),
+            Socket::Unix(_) => None,
+        };
+        Self { socket, peer, is_encrypted: false, certificate: None }
+    }
+
+    /// Records the result of the TLS handshake.
+    pub(super) fn with_tls(self, identity: Option<&Identity>) -> Self {
+        let certificate = identity.map(|identity| CertificateName(identity.encoded().into()));
+        Self { is_encrypted: true, certificate, ..self }
+    }
+}
+
+impl ClientConnection for Client {
+    fn peer(&self) -> Option<IpAddr> {
+        self.peer
+    }
+
+    fn is_encrypted(&self) -> bool {
+        self.is_encrypted
+    }
+
+    fn certificate(&self) -> Option<&CertificateName> {
+        self.certificate.as_ref()
+    }
+
+    fn disconnected(&self) -> BoxFuture<'_, ()> {
+        boxed(|| async move {
+            loop {
+                match self.socket.peek_len(self.is_encrypted).await {
+                    Ok(0) => return tokio::time::sleep(HALF_CLOSE_GRACE).await,
+                    // Unread upload or pipelined bytes hide a FIN from `peek`, so check again later.
+                    Ok(_) => tokio::time::sleep(HALF_CLOSE_GRACE / 2).await,
+                    Err(_) => return,
+                }
+            }
+        })
+    }
+
+    fn disconnected_during_response(
+        self: Arc<Self>,
+        is_unrepeatable: bool,
+        response_timeout: Duration,
+    ) -> BoxFuture<'static, ()> {
+        let grace = if is_unrepeatable { response_timeout } else { HALF_CLOSE_GRACE };
+        boxed(|| async move {
+            loop {
+                match self.socket.peek_len(self.is_encrypted).await {
+                    Ok(0) => return tokio::time::sleep(grace).await,
+                    // Input may stay unread until the response ends, so check the socket's close flags instead.
+                    Ok(_) => match self.socket.close_state().await {
+                        Ok(CloseState::Open) => tokio::time::sleep(HALF_CLOSE_GRACE / 2).await,
+                        // The unread input may be an upload that the upstream is consuming slowly.
+                        Ok(CloseState::HalfClosed) => return tokio::time::sleep(response_timeout).await,
+                        Ok(CloseState::Reset) | Err(_) => return,
+                    },
+                    Err(_) => return,
+                }
+            }
+        })
+    }
+}
+
+impl Socket {
+    /// Registers the socket with the calling thread's runtime.
+    pub(super) fn move_to_current_runtime(self) -> io::Result<Self> {
+        match self {
+            Self::Tcp(stream) => TcpStream::from_std(stream.into_std()?).map(Self::Tcp),
+            Self::Unix(stream) => UnixStream::from_std(stream.into_std()?).map(Self::Unix),
+        }
+    }
+
+    /// Makes closing the socket send a TCP reset, even if the process crashes. Has no effect on Unix sockets.
+    pub(super) fn set_reset_on_close(&self, enabled: bool) {
+        if let Self::Tcp(stream) = self
+            && let Err(error) = set_socket_linger(stream, enabled.then_some(Duration::ZERO))
+        {
+            tracing::debug!(%error, "failed to set SO_LINGER on a client connection");
+        }
+    }
+
+    /// Waits for input and returns how many bytes were peeked, or 0 at the end of the stream. A TLS `close_notify`
+    /// followed by a FIN also returns 0, because the alert stays unread while a request is being served.
+    async fn peek_len(&self, encrypted: bool) -> io::Result<usize> {
+        let mut buffer = [0_u8; MAX_CLOSE_NOTIFY_BYTES + 1];
+        let peeked = match self {
+            Self::Tcp(stream) => stream.async_io(Interest::READABLE, || peek(stream, &mut buffer)).await?,
+            Self::Unix(stream) => stream.async_io(Interest::READABLE, || peek(stream, &mut buffer)).await?,
+        };
+        if !encrypted || peeked > MAX_CLOSE_NOTIFY_BYTES {
+            return Ok(peeked);
+        }
+        let ready = match self {
+            Self::Tcp(stream) => stream.ready(Interest::READABLE).await?,
+            Self::Unix(stream) => stream.ready(Interest::READABLE).await?,
+        };
+        Ok(if ready.is_read_closed() { 0 } else { peeked })
+    }
+
+    /// Returns whether the peer has closed the connection, regardless of unread input.
+    async fn close_state(&self) -> io::Result<CloseState> {
+        let both = Interest::READABLE | Interest::WRITABLE;
+        let ready = match self {
+            Self::Tcp(stream) => stream.ready(both).await?,
+            Self::Unix(stream) => stream.ready(both).await?,
+        };
+        Ok(match (ready.is_read_closed(), ready.is_write_closed()) {
+            (_, true) => CloseState::Reset,
+            (true, false) => CloseState::HalfClosed,
+            (false, false) => CloseState::Open,
+        })
+    }
+
+    /// Returns whether data or an end-of-stream is waiting. Makes a system call only if the socket is marked readable.
+    pub(super) fn has_unread_input(&self) -> bool {
+        let mut buffer = [0_u8; 1];
+        match self {
+            Self::Tcp(stream) => stream.try_io(Interest::READABLE, || peek(stream, &mut buffer)).is_ok(),
+            Self::Unix(stream) => stream.try_io(Interest::READABLE, || peek(stream, &mut buffer)).is_ok(),
+        }
+    }
+
+    /// Waits for data or the end of the stream.
+    pub(super) async fn readable(&self) -> io::Result<()> {
+        match self {
+            Self::Tcp(stream) => stream.readable().await,
+            Self::Unix(stream) => stream.readable().await,
+        }
+    }
+
+    /// Returns the first byte without consuming it, or `None` at the end of the stream.
+    pub(super) async fn peek_first_byte(&self) -> io::Result<Option<u8>> {
+        let mut buffer = [0_u8; 1];
+        let peeked = match self {
+            Self::Tcp(stream) => stream.async_io(Interest::READABLE, || peek(stream, &mut buffer)).await?,
+            Self::Unix(stream) => stream.async_io(Interest::READABLE, || peek(stream, &mut buffer)).await?,
+        };
+        Ok((peeked > 0).then_some(buffer[0]))
+    }
+}
+
+/// Maximum size of an encrypted `close_notify` record (RFC 8446 §6.1, RFC 5288 §3).
+const MAX_CLOSE_NOTIFY_BYTES: usize = 31;
+
+fn peek(socket: impl std::os::fd::AsFd, buffer: &mut [u8]) -> io::Result<usize> {
+    let (_, length) = rustix::net::recv(socket, buffer, RecvFlags::PEEK | RecvFlags::DONTWAIT)?;
+    Ok(length)
+}
+
+/// Implements async I/O on a shared [`Socket`]. Only the connection task reads and writes; requests only peek.
+#[derive(Debug)]
+pub(super) struct SocketIo(pub(super) Arc<Socket>);
+
+impl AsyncRead for SocketIo {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        loop {
+            match &*self.0 {
+                Socket::Tcp(stream) => std::task::ready!(stream.poll_read_ready(cx))?,
+                Socket::Unix(stream) => std::task::ready!(stream.poll_read_ready(cx))?,
+            }
+            let mut drained = false;
+            let read =
+                match &*self.0 {
+                    Socket::Tcp(stream) => stream
+                        .try_io(Interest::READABLE, || read_once(buf, &mut drained, |buf| stream.try_read_buf(buf))),
+                    Socket::Unix(stream) => stream
+                        .try_io(Interest::READABLE, || read_once(buf, &mut drained, |buf| stream.try_read_buf(buf))),
+                };
+            match read {
+                Ok(()) => return Poll::Ready(Ok(())),
+                Err(_) if drained => return Poll::Ready(Ok(())),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => return Poll::Ready(Err(error)),
+            }
+        }
+    }
+}
+
+/// Reads once. After a short read, sets `drained` and returns `WouldBlock` so that tokio clears the socket's readiness.
+/// This saves a system call, as in tokio's own `poll_read`.
+fn read_once(
+    buf: &mut ReadBuf<'_>,
+    drained: &mut bool,
+    read: impl FnOnce(&mut ReadBuf<'_>) -> io::Result<usize>,
+) -> io::Result<()> {
+    let capacity = buf.remaining();
+    let length = read(buf)?;
+    *drained = (1..capacity).contains(&length);
+    if *drained { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+}
+
+impl SocketIo {
+    fn poll_write_with(
+        &self,
+        cx: &mut Context<'_>,
+        mut attempt: impl FnMut(&Socket) -> io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            match &*self.0 {
+                Socket::Tcp(stream) => std::task::ready!(stream.poll_write_ready(cx))?,
+                Socket::Unix(stream) => std::task::ready!(stream.poll_write_ready(cx))?,
+            }
+            match attempt(&self.0) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                done => {
+                    failpoint::hit(Point::ResponseSent);
+                    return Poll::Ready(done);
+                }
+            }
+        }
+    }
+}
+
+impl AsyncWrite for SocketIo {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_with(cx, |socket| match socket {
+            Socket::Tcp(stream) => stream.try_write(buf),
+            Socket::Unix(stream) => stream.try_write(buf),
+        })
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_with(cx, |socket| match socket {
+            Socket::Tcp(stream) => stream.try_write_vectored(bufs),
+            Socket::Unix(stream) => stream.try_write_vectored(bufs),
+        })
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = match &*self.0 {
+            Socket::Tcp(stream) => rustix::net::shutdown(stream, rustix::net::Shutdown::Write),
+            Socket::Unix(stream) => rustix::net::shutdown(stream, rustix::net::Shutdown::Write),
+        };
+        match result {
+            // `NOTCONN` means that the peer closed the connection first.
+            Ok(()) | Err(rustix::io::Errno::NOTCONN) => Poll::Ready(Ok(())),
+            Err(error) => Poll::Ready(Err(error.into())),
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Serves one client connection over HTTP/1.1 or HTTP/2.
+//!
+//! An idle HTTP/1.1 connection is *parked*: its hyper state and buffers are dropped, and recreated when more input
+//! arrives.
+
+use std::sync::Arc;
+
+use hyper::{
+    server::conn::{http1, http2},
+    service::service_fn,
+};
+use hyper_util::rt::{TokioIo, TokioTimer};
+
+use super::{
+    Server,
+    client::{Client, SocketIo},
+    lingering_close,
+    request::handle,
+    stall_timeout::StreamExecutor,
+    timeouts::{self, Activity, StopReason, TimedConnection, TrackedIo},
+    transport::Transport,
+};
+use crate::{
+    proxy::Settings,
+    runtime::{boxed::boxed, shutdown::Phase, wake_filter::WakeFilter},
+};
+
+type Io = TrackedIo<Transport>;
+
+enum ServeResult {
+    /// The connection has closed or must be closed.
+    Closed(StopReason),
+    /// The connection is idle and hyper has returned its I/O.
+    Parked(Io),
+}
+
+/// Serves HTTP/1.1 requests until the connection closes.
+pub(super) async fn serve_http1(
+    server: &Server,
+    settings: &Settings,
+    mut io: Io,
+    client: Arc<Client>,
+    activity: Arc<Activity>,
+) {
+    let reason = loop {
+        // Boxed so that parking frees this state. Buffers are three quarters of a connection's memory.
+        match boxed(|| serve_until_idle(server, settings, io, &client, &activity)).await {
+            Some(ServeResult::Parked(parked)) => io = parked,
+            Some(ServeResult::Closed(reason)) => break reason,
+            None => break StopReason::Idle,
+        }
+        // Part of a pipelined request has already been read.
+        if io.has_buffered_bytes() {
+            continue;
+        }
+        tokio::select! {
+            // Check the socket first, so that a request that has arrived is served even if the timeout is also due.
+            // Socket errors surface on the next read.
+            biased;
+            _ = client.socket.readable() => {}
+            () = activity.timed_out(settings.header_timeout, settings.idle_timeout) => break StopReason::TimedOut,
+            () = server.drained.cancelled() => return,
+        }
+    };
+    if activity.is_close_delimited() {
+        // These are the only ways for a connection to end mid-response. Reset it, so that the truncated body does not
+        // appear complete.
+        if matches!(reason, StopReason::Closed { cleanly: false }) || activity.is_blocked() {
+            return tracing::debug!("reset a client connection because its response was incomplete");
+        }
+        client.socket.set_reset_on_close(false);
+    }
+    match reason {
+        StopReason::TimedOut => tracing::debug!("closed a client connection after a timeout"),
+        StopReason::Closed { .. }
+            if !activity.has_http_ended() && (activity.is_in_request() || client.socket.has_unread_input()) =>
+        {
+            // Boxed to keep this rare path out of the connection future.
+            let lingering =
+                boxed(|| lingering_close::close_with_shutdown(SocketIo(Arc::clone(&client.socket)), &server.drained));
+            tokio::select! {
+                () = lingering => {}
+                () = server.proxy.shutdown.reached(Phase::GraceExpired) => {}
+            }
+        }
+        StopReason::Closed { .. } | StopReason::Idle => {}
+    }
+}
+
+/// Serves requests until the connection closes or can be parked. Returns `None` if shutdown closes it.
+async fn serve_until_idle(
+    server: &Server,
+    settings: &Settings,
+    io: Io,
+    client: &Arc<Client>,
+    activity: &Arc<Activity>,
+) -> Option<ServeResult> {
+    let service =
+        service_fn(|request| handle(Arc::clone(&server.proxy), client.clone(), activity.begin_request(), request));
+    let connection = http1::Builder::new()
+        .preserve_header_case(true)
+        // Applies to headers whose original case is unknown. Some old clients match `Content-Type` case-sensitively.
+        .title_case_headers(true)
+        // A half-closed client still receives its response. `Client` detects real disconnects.
+        .half_close(true)
+        // hyper requires at least 8 KiB.
+        .max_buf_size(settings.max_header_bytes.max(8 * 1024))
+        .max_header_size(settings.max_header_bytes)
+        .serve_connection(TokioIo::new(io), service)
+        .with_upgrades();
+    let mut timed = TimedConnection::new(
+        WakeFilter::new(connection),
+        Arc::clone(activity),
+        settings.header_timeout,
+        settings.idle_timeout,
+    );
+    let reason = tokio::select! {
+        // Poll the connection first, so that it flushes before `is_blocked` is checked.
+        biased;
+        reason = &mut timed => reason,
+        // Keep-alive connections stay open until draining has finished. A request in transit then gets 503 `draining`
+        // instead of a closed connection.
+        () = server.drained.cancelled() => {
+            if !activity.is_blocked() {
+                return None;
+            }
+            std::pin::Pin::new(timed.connection().get_mut().get_mut()).graceful_shutdown();
+            (&mut timed).await
+        }
+    };
+    if !matches!(reason, StopReason::Idle) {
+        return Some(ServeResult::Closed(reason));
+    }
+    // Returns `None` only after an upgrade, and upgraded connections are never parked.
+    let parts = timed.into_inner().into_inner().into_parts()?;
+    let mut io = parts.io.into_inner();
+    io.put_back(&parts.read_buf);
+    Some(ServeResult::Parked(io))
+}
+
+/// Serves an HTTP/2 connection until it closes. Sends GOAWAY when draining starts.
+pub(super) async fn serve_http2(
+    server: &Server,
+    settings: &Settings,
+    io: Io,
+    client: Arc<Client>,
+    activity: Arc<Activity>,
+) {
+    let service =
+        service_fn(|request| handle(Arc::clone(&server.proxy), client.clone(), activity.begin_request(), request));
+    let connection =
+        http2::Builder::new(StreamExecutor::new(timeouts::stall_timeout(settings.idle_timeout), Arc::clone(&activity)))
+            .timer(TokioTimer::new())
+            .max_header_list_size(u32::try_from(settings.max_header_bytes).unwrap_or(u32::MAX))
+            .max_concurrent_streams(200)
+            .serve_connection(TokioIo::new(io), service);
+    let mut timed =
+        TimedConnection::new(connection, Arc::clone(&activity), settings.header_timeout, settings.idle_timeout);
+    tokio::select! {
+        _ = &mut timed => return,
+        () = server.proxy.shutdown.reached(Phase::Draining) => {}
+    }
+    timed.connection().graceful_shutdown();
+    tokio::select! {
+        biased;
+        _ = &mut timed => return,
+        () = server.drained.cancelled() => {}
+    }
+    if activity.is_blocked() {
+        let _ = timed.await;
+    }
+}

@@ -1,0 +1,66 @@
+//! Closes a connection in stages (RFC 9112 §9.6).
+//!
+//! Closing a socket while the client is still sending causes a TCP reset, which can destroy a response that the client
+//! has not read yet.
+
+use std::{
+    future::poll_fn,
+    io,
+    mem::MaybeUninit,
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf},
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+/// Total time allowed for a client that keeps sending.
+const MAX_DURATION: Duration = Duration::from_secs(10);
+
+/// Time allowed for a client that neither sends nor closes.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time allowed once shutdown has drained all requests.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum amount of input to discard.
+const MAX_BYTES: usize = 256 << 20;
+
+/// Shuts down the write side, then discards input until the client closes or a limit is reached.
+pub(super) async fn close(mut io: impl AsyncRead + AsyncWrite + Unpin) {
+    if io.shutdown().await.is_err() {
+        return;
+    }
+    let discard_all = async {
+        let mut remaining = MAX_BYTES;
+        while remaining > 0 {
+            match timeout(READ_TIMEOUT, poll_fn(|cx| poll_discard(&mut io, cx))).await {
+                Ok(Ok(read @ 1..)) => remaining = remaining.saturating_sub(read),
+                Ok(Ok(0) | Err(_)) | Err(_) => return,
+            }
+        }
+    };
+    let _ = timeout(MAX_DURATION, discard_all).await;
+}
+
+/// Reads and discards one chunk. The buffer is on the stack so that waiting connections do not each hold one.
+fn poll_discard(io: &mut (impl AsyncRead + Unpin), cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    let mut buffer = [MaybeUninit::uninit(); 64 << 10];
+    let mut read = ReadBuf::uninit(&mut buffer);
+    Pin::new(io).poll_read(cx, &mut read).map_ok(|()| read.filled().len())
+}
+
+/// Like [`close`], but stops [`SHUTDOWN_TIMEOUT`] after `drained` is cancelled.
+pub(super) async fn close_with_shutdown(io: impl AsyncRead + AsyncWrite + Unpin, drained: &CancellationToken) {
+    tokio::select! {
+        () = close(io) => {}
+        () = async { drained.cancelled().await; sleep(SHUTDOWN_TIMEOUT).await } => {}
+    }
+}
+
+#[cfg(test)]
+mod tests;

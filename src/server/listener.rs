@@ -1,0 +1,287 @@
+//! Accepts connections, performs the TLS handshake, and detects the HTTP version.
+
+use std::{
+    io,
+    os::unix::fs::FileTypeExt,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, UnixListener},
+    runtime::Handle,
+    sync::Notify,
+    time::Instant,
+};
+
+use super::{
+    Server,
+    client::{Client, Socket, SocketIo},
+    connection, lingering_close,
+    timeouts::{Activity, TrackedIo},
+    transport::Transport,
+};
+use crate::{
+    proxy::ListenAddress,
+    runtime::{boxed::boxed, shutdown::Phase, workers::Workers},
+    tls::{self, server::Accepted},
+    upstream::limit_unsent_bytes,
+};
+
+/// A bound TCP or Unix socket listener.
+#[derive(Debug)]
+pub struct Listener {
+    acceptor: Acceptor,
+    local_address: String,
+    _file: Option<SocketFile>,
+}
+
+#[derive(Debug)]
+enum Acceptor {
+    Tcp(TcpListener),
+    Unix(UnixListener),
+}
+
+/// Removes a Unix socket file on drop.
+#[derive(Debug)]
+struct SocketFile(PathBuf);
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        // The file may already have been removed.
+        let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+impl Listener {
+    /// Binds to `listen`. An existing Unix socket file is replaced only if connecting to it fails.
+    ///
+    /// # Errors
+    /// Fails if the address is in use, is not local, or requires more privileges.
+    pub async fn bind(listen: &ListenAddress) -> io::Result<Self> {
+        match listen {
+            ListenAddress::Tcp(address) => {
+                let listener = TcpListener::bind(address.as_str()).await?;
+                // Raise tokio's default backlog, if the OS allows it. A full queue drops SYNs, which clients resend
+                // only after a second.
+                let _ = rustix::net::listen(&listener, BACKLOG);
+                limit_unsent_bytes(&listener);
+                let local_address = listener.local_addr()?.to_string();
+                Ok(Self { acceptor: Acceptor::Tcp(listener), local_address, _file: None })
+            }
+            ListenAddress::Unix(path) => {
+                let is_socket = std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
+                if is_socket && tokio::net::UnixStream::connect(path).await.is_err() {
+                    std::fs::remove_file(path)?;
+                }
+                let listener = UnixListener::bind(path)?;
+                let local_address = format!("unix:{}", path.display());
+                Ok(Self { acceptor: Acceptor::Unix(listener), local_address, _file: Some(SocketFile(path.clone())) })
+            }
+        }
+    }
+
+    /// Returns the bound address, such as `127.0.0.1:8080` or `unix:/path`.
+    #[must_use]
+    pub fn local_address(&self) -> &str {
+        &self.local_address
+    }
+
+    async fn accept(&self) -> io::Result<Socket> {
+        match &self.acceptor {
+            Acceptor::Tcp(listener) => {
+                let (stream, _) = listener.accept().await?;
+                // Nagle's algorithm would delay small responses. If this fails because the client is gone, the first
+                // read fails too.
+                let _ = stream.set_nodelay(true);
+                Ok(Socket::Tcp(stream))
+            }
+            Acceptor::Unix(listener) => Ok(Socket::Unix(listener.accept().await?.0)),
+        }
+    }
+}
+
+/// Requested length of the accept queue. Linux caps it at `net.core.somaxconn`.
+const BACKLOG: i32 = 16 * 1024;
+
+/// Accepts connections and spawns each on a worker, until draining starts.
+pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, workers: &Workers) {
+    let mut last_warning: Option<Instant> = None;
+    loop {
+        let permit = tokio::select! {
+            permit = ConnectionPermit::acquire(server) => permit,
+            () = server.proxy.shutdown.reached(Phase::Draining) => return,
+        };
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            () = server.proxy.shutdown.reached(Phase::Draining) => return,
+        };
+        match accepted {
+            Ok(socket) => {
+                let (task_server, assignment) = (Arc::clone(server), workers.assign());
+                // Create the connection future inside the task. A future moved into an async block is stored twice.
+                let worker = assignment.runtime.clone();
+                worker.unwrap_or_else(Handle::current).spawn(server.connections.track_future(async move {
+                    let socket =
+                        if assignment.runtime.is_some() { socket.move_to_current_runtime() } else { Ok(socket) };
+                    match socket {
+                        Ok(socket) => serve_connection(task_server, socket).await,
+                        Err(error) => {
+                            tracing::warn!(%error, "failed to move a connection to its worker thread; closing it")
+                        }
+                    }
+                    drop((permit, assignment));
+                }));
+            }
+            // No backoff here, or a client that resets many connections could delay all others.
+            Err(error) if is_connection_error(&error) => {
+                tracing::debug!(%error, "connection closed before it was accepted")
+            }
+            Err(error) => {
+                // Usually the process is out of file descriptors. Back off so that other connections can close.
+                if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= Duration::from_secs(60)) {
+                    last_warning = Some(Instant::now());
+                    tracing::warn!(
+                        %error,
+                        "failed to accept a connection; raise the open file limit or lower server.max_connections \
+                         (logged once per minute)"
+                    );
+                }
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        }
+    }
+}
+
+/// Counts open connections for `server.max_connections`.
+#[derive(Debug, Default)]
+pub(super) struct ConnectionLimiter {
+    open: AtomicUsize,
+    changed: Notify,
+}
+
+impl ConnectionLimiter {
+    /// Wakes the accept loop after a connection closes or the limit changes.
+    pub(super) fn notify(&self) {
+        self.changed.notify_one();
+    }
+}
+
+/// Counts one connection towards `server.max_connections` until dropped.
+struct ConnectionPermit(Arc<Server>);
+
+impl ConnectionPermit {
+    /// Waits until the count is below the limit. Only the accept loop may call this, because the check and the
+    /// increment are not atomic.
+    async fn acquire(server: &Arc<Server>) -> Self {
+        while server.connection_limiter.open.load(Relaxed) >= server.proxy.config.load().settings.max_connections {
+            server.connection_limiter.changed.notified().await;
+        }
+        server.connection_limiter.open.fetch_add(1, Relaxed);
+        Self(Arc::clone(server))
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.0.connection_limiter.open.fetch_sub(1, Relaxed);
+        self.0.connection_limiter.notify();
+    }
+}
+
+fn is_connection_error(error: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
+    matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted)
+}
+
+const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+async fn serve_connection(server: Arc<Server>, socket: Socket) {
+    let config = server.proxy.config.load_full();
+    let settings = &config.settings;
+    let socket = Arc::new(socket);
+    let client = Client::new(Arc::clone(&socket));
+    let activity = Activity::start();
+    let timeout = settings.header_timeout.min(settings.idle_timeout);
+    // Each stage is boxed separately, so that an idle connection holds only the memory of its current stage.
+    let negotiation = boxed(|| tokio::time::timeout(timeout, negotiate(settings.tls.as_ref(), socket, client)));
+    let negotiated = tokio::select! {
+        negotiated = negotiation => match negotiated {
+            Ok(Some(negotiated)) => negotiated,
+            Ok(None) | Err(_) => return,
+        },
+        // No request has started, so the connection can be closed immediately.
+        () = server.proxy.shutdown.reached(Phase::Draining) => return,
+    };
+    let Negotiated { sniffed, h2, io, client } = negotiated;
+    let io = TrackedIo::new(sniffed, io, Arc::clone(&activity));
+    if h2 {
+        activity.set_h2();
+        boxed(|| connection::serve_http2(&server, settings, io, Arc::new(client), activity)).await;
+    } else {
+        boxed(|| connection::serve_http1(&server, settings, io, Arc::new(client), activity)).await;
+    }
+}
+
+/// A connection whose transport and HTTP version are known.
+struct Negotiated {
+    /// Bytes already read to detect the HTTP version.
+    sniffed: Bytes,
+    h2: bool,
+    io: Transport,
+    client: Client,
+}
+
+/// Performs the TLS handshake, if configured, and detects the HTTP version. Returns `None` if either fails.
+async fn negotiate(tls: Option<&tls::server::Server>, socket: Arc<Socket>, client: Client) -> Option<Negotiated> {
+    let Some(tls) = tls else {
+        let mut io = SocketIo(socket);
+        let sniffed = sniff(&mut io).await.ok()?;
+        return Some(Negotiated { h2: sniffed == H2_PREFACE, sniffed, io: Transport::Plain(io), client });
+    };
+    let first = socket.peek_first_byte().await.ok()??;
+    if first.is_ascii_uppercase() {
+        reject_plaintext(socket).await;
+        return None;
+    }
+    let Accepted { mut stream, h2, identity } = match tls.accept(SocketIo(socket)).await {
+        Ok(accepted) => accepted,
+        Err(error) => {
+            tracing::debug!(
+                %error, peer = client.peer.map(tracing::field::display),
+                "TLS handshake with a client failed"
+            );
+            return None;
+        }
+    };
+    let sniffed = sniff(&mut stream).await.ok()?;
+    Some(Negotiated { sniffed, h2, io: Transport::Tls(stream), client: client.with_tls(identity.as_ref()) })
+}
+
+/// Sends a plaintext 400 to a client that used HTTP on the HTTPS port.
+async fn reject_plaintext(socket: Arc<Socket>) {
+    const RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 33\r\n\
+        Connection: close\r\n\r\nThis port speaks HTTPS, not HTTP\n";
+    let mut io = SocketIo(socket);
+    if io.write_all(RESPONSE).await.is_ok() {
+        lingering_close::close(io).await;
+    }
+}
+
+/// Reads enough bytes to distinguish the HTTP/2 preface from an HTTP/1 request line.
+async fn sniff(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
+    let mut first = BytesMut::with_capacity(H2_PREFACE.len());
+    while H2_PREFACE.starts_with(&first) && first.len() < H2_PREFACE.len() {
+        let mut limited = io.take(u64::try_from(H2_PREFACE.len() - first.len()).unwrap_or(0));
+        if limited.read_buf(&mut first).await? == 0 {
+            break;
+        }
+    }
+    Ok(first.freeze())
+}

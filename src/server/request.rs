@@ -1,0 +1,88 @@
+//! Passes one request to the proxy, and decides whether its connection stays open after the response.
+
+use std::{convert::Infallible, pin::Pin, sync::Arc};
+
+use http::{HeaderValue, Request, Response, StatusCode, Version, header};
+use http_body::Body as _;
+use hyper::body::Incoming;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::{client::Client, keep_alive::KeepAliveBody, stall_timeout, timeouts::ActiveRequest};
+use crate::{
+    proxy::{
+        Proxy,
+        access_log::AccessLog,
+        body::{Body, BodyGuard, CheckedBody, GuardedBody},
+        client::Upload,
+        response, service,
+    },
+    runtime::{boxed::boxed, shutdown::Phase},
+};
+
+/// Handles one request. Every error becomes a response. The future is boxed so that idle connections do not reserve
+/// space for it.
+pub(super) fn handle(
+    proxy: Arc<Proxy>,
+    client: Arc<Client>,
+    active: ActiveRequest,
+    request: Request<Incoming>,
+) -> Pin<Box<impl Future<Output = Result<Response<Body>, Infallible>> + Send>> {
+    let version = request.version();
+    let uploading = (version != Version::HTTP_2 && !request.body().is_end_stream()).then(|| active.begin_upload());
+    let access = AccessLog::new(&request, &proxy);
+    let mut guard = RequestGuard { access, active, _running: proxy.requests.token() };
+    // Only HTTP/1.0 responses can be close-delimited and need the socket option set below.
+    let socket = (version == Version::HTTP_10).then(|| Arc::clone(&client.socket));
+    // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2.
+    let wants_trailers = version != Version::HTTP_2 || response::wants_trailers(request.headers());
+    let draining = proxy.shutdown.phase() >= Phase::Draining;
+    let (parts, body) = request.into_parts();
+    let body = KeepAliveBody::new(body, version, uploading);
+    let keep_alive = body.keep_alive();
+    let prepared = service::prepare(proxy, client, Request::from_parts(parts, CheckedBody::new(body, version)));
+    // An async block, because an `async fn` would store its arguments twice.
+    boxed(|| async move {
+        let mut response = service::respond(prepared, &mut guard.access).await;
+        // HTTP/1.0 has no chunked coding, so a body of unknown length ends when the connection closes (RFC 9112 §9.3).
+        let close_delimited = version == Version::HTTP_10
+            && response.body().size_hint().exact().is_none()
+            && !response.headers().contains_key(header::CONTENT_LENGTH);
+        // hyper closes the connection if the response precedes the end of the request body. Announce that, or the
+        // client could send another request and never learn its outcome.
+        let must_close =
+            (draining || !keep_alive.is_safe() || guard.active.is_uploading()) && version != Version::HTTP_2;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            // Keep the response's `Connection: upgrade` header.
+            guard.active.set_upgraded();
+        } else if must_close || close_delimited {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        if close_delimited && let Some(socket) = socket {
+            guard.active.set_close_delimited();
+            // Reset the connection on any failure, so that a truncated body does not appear complete.
+            socket.set_reset_on_close(true);
+        }
+        guard.access.record_response(response.status());
+        // Progress tracking must be outermost, so that the guards live until the last chunk is passed to hyper.
+        Ok(response.map(|body| stall_timeout::track_progress(GuardedBody::boxed(body, guard), wants_trailers)))
+    })
+}
+
+/// Keeps a request active for the access log, connection timeouts and shutdown until its response has been sent.
+struct RequestGuard {
+    access: AccessLog,
+    active: ActiveRequest,
+    _running: TaskTrackerToken,
+}
+
+impl BodyGuard for RequestGuard {
+    fn on_data(&mut self, bytes: usize) {
+        self.access.on_data(bytes);
+    }
+}
+
+impl Upload for CheckedBody<KeepAliveBody<Incoming>> {
+    fn read_on_connection_task(&mut self) {
+        self.get_mut().read_on_connection_task();
+    }
+}

@@ -1,0 +1,194 @@
+//! Resets HTTP/2 streams whose client has stopped reading the response.
+//!
+//! A client that keeps its flow-control window closed would otherwise hold the response's memory for the life of the
+//! connection. hyper polls a body only when the previous chunk can be sent, so the time between polls measures the
+//! stall. A stall of the whole socket is handled in `timeouts`.
+
+use std::{
+    future::Future,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http_body::{Frame, SizeHint};
+use http_body_util::BodyExt;
+use hyper::rt::Executor;
+use tokio::time::{Instant, Sleep};
+
+use super::timeouts::Activity;
+use crate::{
+    proxy::body::{Body, BoxError},
+    runtime::{atomic_instant::AtomicInstant, boxed::boxed},
+};
+
+/// Bodies are split into chunks of one HTTP/2 frame, so that a slow reader still shows regular progress.
+const CHUNK_BYTES: usize = 16 << 10;
+
+/// A final chunk larger than this has its last byte sent separately.
+///
+/// hyper accepts a chunk as soon as part of it fits the window, and the stream task ends after the last chunk. Holding
+/// back one byte keeps the task, and so the timeout, alive until the rest fits. Small chunks nearly always fit.
+const MAX_UNSPLIT_BYTES: usize = 1 << 10;
+
+tokio::task_local! {
+    /// The progress of the stream that the current task serves.
+    static PROGRESS: Arc<StreamProgress>;
+}
+
+/// Tracks how long a stream has been waiting for the client to accept a chunk.
+#[derive(Debug)]
+struct StreamProgress {
+    is_waiting: AtomicBool,
+    since: AtomicInstant,
+}
+
+impl StreamProgress {
+    fn new() -> Arc<Self> {
+        Arc::new(Self { is_waiting: AtomicBool::new(false), since: AtomicInstant::now() })
+    }
+
+    fn chunk_consumed(&self) {
+        self.is_waiting.store(false, Relaxed);
+    }
+
+    fn chunk_offered(&self) {
+        self.since.touch();
+        self.is_waiting.store(true, Relaxed);
+    }
+
+    fn deadline(&self, timeout: Duration) -> Option<Instant> {
+        self.is_waiting.load(Relaxed).then(|| self.since.last() + timeout)
+    }
+}
+
+/// A hyper executor that spawns each HTTP/2 stream with a stall timeout.
+#[derive(Clone, Debug)]
+pub(super) struct StreamExecutor {
+    timeout: Duration,
+    activity: Arc<Activity>,
+}
+
+impl StreamExecutor {
+    pub(super) fn new(timeout: Duration, activity: Arc<Activity>) -> Self {
+        Self { timeout, activity }
+    }
+}
+
+impl<F> Executor<F> for StreamExecutor
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    fn execute(&self, stream: F) {
+        let progress = StreamProgress::new();
+        let timed = TimedStream {
+            stream: Box::pin(stream),
+            progress: Arc::clone(&progress),
+            executor: self.clone(),
+            timer: None,
+        };
+        tokio::spawn(PROGRESS.scope(progress, timed));
+    }
+}
+
+/// A stream task that ends early if the client stalls. Dropping hyper's future resets the stream.
+struct TimedStream<F> {
+    stream: Pin<Box<F>>,
+    progress: Arc<StreamProgress>,
+    executor: StreamExecutor,
+    /// Created lazily, because most streams never wait.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl<F: Future<Output = ()>> Future for TimedStream<F> {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        if self.stream.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(());
+        }
+        loop {
+            // The body updates `progress` during the poll above.
+            let StreamExecutor { timeout, activity } = &self.executor;
+            let Some(mut deadline) = self.progress.deadline(*timeout) else { return Poll::Pending };
+            if deadline <= Instant::now() {
+                // If the socket itself is blocked, this stream may only be queued behind others.
+                deadline = activity.last_blocked() + *timeout;
+            }
+            if deadline <= Instant::now() {
+                tracing::debug!("reset an HTTP/2 stream because the client stopped reading the response");
+                return Poll::Ready(());
+            }
+            let timer = self.timer.get_or_insert_with(|| boxed(|| tokio::time::sleep_until(deadline)));
+            if timer.is_elapsed() {
+                timer.as_mut().reset(deadline);
+            }
+            ready!(timer.as_mut().poll(cx));
+        }
+    }
+}
+
+/// Wraps an HTTP/2 response body to report progress, and to drop trailers unless `wants_trailers` is set. Returns an
+/// HTTP/1 body unchanged, since hyper filters those trailers itself.
+pub(super) fn track_progress(body: Body, wants_trailers: bool) -> Body {
+    match PROGRESS.try_with(Arc::clone) {
+        Ok(progress) => TrackedBody { body, rest: Bytes::new(), progress, wants_trailers }.boxed_unsync(),
+        Err(_) => body,
+    }
+}
+
+struct TrackedBody {
+    body: Body,
+    rest: Bytes,
+    progress: Arc<StreamProgress>,
+    wants_trailers: bool,
+}
+
+impl http_body::Body for TrackedBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        self.progress.chunk_consumed();
+        if self.rest.is_empty() {
+            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(data) => self.rest = data,
+                    Err(trailers) => return Poll::Ready(self.wants_trailers.then_some(Ok(trailers))),
+                },
+                end => return Poll::Ready(end),
+            }
+        }
+        let length = match self.rest.len() {
+            more if more > CHUNK_BYTES => CHUNK_BYTES,
+            last if last > MAX_UNSPLIT_BYTES => last - 1,
+            small => small,
+        };
+        let chunk = self.rest.split_to(length);
+        self.progress.chunk_offered();
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let rest = u64::try_from(self.rest.len()).unwrap_or(u64::MAX);
+        let inner = self.body.size_hint();
+        let mut hint = SizeHint::new();
+        hint.set_lower(inner.lower().saturating_add(rest));
+        if let Some(upper) = inner.upper() {
+            hint.set_upper(upper.saturating_add(rest));
+        }
+        hint
+    }
+}
+
+#[cfg(test)]
+mod tests;

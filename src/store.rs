@@ -1,0 +1,320 @@
+//! Record storage: the [`Store`] trait and its memory, embedded and Redis backends.
+//!
+//! A store provides compare-and-swap on records with expiry. It contains no policy: [`crate::idempotency`] decides what
+//! to write and how to respond when the store fails.
+
+use std::{future::Future, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
+
+use tokio::runtime::Handle;
+
+use self::encoding::encrypt::RecordEncoder;
+pub use self::listing::{Cursor, ListedRecord, Page};
+use crate::{
+    idempotency::{
+        Expect, Keyring, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError,
+        decide::StoreFailure,
+    },
+    runtime::memory_budget::MemoryBudget,
+    tls,
+};
+
+pub mod admission;
+pub mod config_check;
+pub mod embedded;
+mod encoding;
+#[cfg(any(test, feature = "failpoints"))]
+mod failpoints;
+pub mod inspect;
+pub mod listing;
+pub mod memory;
+mod metered;
+pub mod redis;
+mod response_memory;
+pub mod retry;
+mod tombstones;
+
+pub use self::{
+    config_check::{StoreStatus, naming_keys::NamingKeys},
+    metered::metered,
+};
+
+/// The future returned by store operations, boxed so that [`Store`] can be a trait object.
+pub type StoreFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + Send + 'a>>;
+
+/// A type-erased error.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Linearizable record storage with expiry, timed by the store's own clock.
+///
+/// Every operation finishes within `store.timeout`, except that reading a large response may queue and then takes up to
+/// one timeout per chunk. Dropping a future leaves the result unknown, as with [`StoreError::Indeterminate`].
+pub trait Store: Send + Sync + 'static {
+    /// Atomically applies `write` if the record matches `expect`, as specified by
+    /// [`RecordSlot::swap`](crate::idempotency::RecordSlot::swap).
+    ///
+    /// Makes one attempt. On success the write is as durable as the backend allows. A refused swap returns the existing
+    /// record, but omits a large response unless `Write::needs_response` is true.
+    ///
+    /// After an operator releases a record, its former claim holder cannot recreate it by renewing or by marking it
+    /// unknown. A late completion is still written.
+    fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult>;
+
+    /// Returns the record, if it exists and has not expired.
+    fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>>;
+
+    /// Determines whether a record that disappeared before its expiry was deleted deliberately or lost.
+    ///
+    /// `seen` is the outcome or live claim that the caller read at most `ago` earlier. Succeeds if an operator released
+    /// it, or if an instance took it over and then released it.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::Suspended`] if the record was lost, which starts a quarantine. After any other error the
+    /// cause is unknown.
+    fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()>;
+
+    /// Compares `digests` with the stored configuration digest, and reports data loss and low capacity.
+    ///
+    /// Stores the first digest if none is stored yet or `accept_change` is set. See [`config_check`].
+    fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus>;
+
+    /// Returns whether records are spread over shards that fail independently.
+    ///
+    /// If so, [`StoreError::Suspended`] applies to one shard only, unless the reason is a configuration mismatch.
+    fn is_sharded(&self) -> bool;
+
+    /// Returns a page of up to `limit` records, capped at [`MAX_PAGE_SIZE`](listing::MAX_PAGE_SIZE), or `None` if the
+    /// cursor is not from this store. The work per call is bounded regardless of the store's size.
+    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>>;
+
+    /// Checks that the store is reachable and can accept claims. Used for readiness.
+    fn ping(&self) -> StoreFuture<'_, ()>;
+}
+
+/// A failed store operation.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    /// The operation was never sent, so it was not applied.
+    #[error("the store cannot be reached")]
+    NotSent(#[source] BoxError),
+    /// The store replied with an error. The operation was not applied.
+    #[error("the store rejected the operation: {0}")]
+    Refused(String),
+    /// Writes are disabled until the process restarts. The operation was not applied.
+    #[error("the store is no longer writable: {0}")]
+    Frozen(String),
+    /// New claims are suspended. The operation was not applied.
+    #[error("new claims suspended: {0}")]
+    Suspended(admission::SuspendReason),
+    /// The store is overloaded. The operation was not applied, and a retry may succeed.
+    #[error("the store is overloaded with claims")]
+    Busy,
+    /// No usable reply arrived. The operation may or may not have been applied.
+    #[error("the store did not confirm the operation")]
+    Indeterminate(#[source] BoxError),
+    /// The record exists, but its response does not fit in the available `limits.body_memory`. Nothing was changed.
+    #[error("stored response exceeds available `limits.body_memory`")]
+    MemoryLimit,
+    /// The stored value cannot be decoded.
+    #[error("the record cannot be read: {0}")]
+    Corrupt(#[source] DecodeError),
+}
+
+impl StoreError {
+    /// Classifies the error for the decision on a failed claim attempt.
+    #[must_use]
+    pub fn failure(&self) -> StoreFailure {
+        match self {
+            Self::NotSent(_) | Self::Refused(_) | Self::Frozen(_) => StoreFailure::NotApplied,
+            Self::Suspended(reason) if reason.allows_bypass() => StoreFailure::NotApplied,
+            // An overloaded store is not down, so it must not be bypassed.
+            Self::Suspended(_) | Self::Busy => StoreFailure::ClaimsSuspended,
+            Self::Indeterminate(_) => StoreFailure::Indeterminate,
+            Self::Corrupt(_) => StoreFailure::Unreadable,
+            Self::MemoryLimit => StoreFailure::MemoryLimit,
+        }
+    }
+}
+
+/// The validated `[store]` settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The backend and its address.
+    pub location: Location,
+    /// The prefix of every Redis key. Also an input to record IDs.
+    pub namespace: String,
+    /// The timeout for one operation.
+    pub timeout: Duration,
+    /// Whether to accept a Redis eviction policy, which can lose records.
+    pub allow_eviction: bool,
+    /// The keys that encrypt and decrypt stored responses.
+    pub keys: Keyring,
+    /// The embedded store's size limit in bytes. New claims are suspended above it.
+    pub max_size: u64,
+    /// How long claims are suspended after data loss. Always [`QUARANTINE`] outside tests.
+    pub quarantine: Duration,
+    /// The TLS client configuration for Redis, if enabled.
+    pub tls: Option<tls::Client>,
+    /// The number of Redis replicas that must acknowledge each claim and outcome.
+    pub wait_replicas: u32,
+    /// The credentials for the Sentinels.
+    pub sentinel_auth: Option<Credentials>,
+}
+
+/// How long claims are suspended after data loss. Most clients stop retrying automatically within a minute.
+pub const QUARANTINE: Duration = Duration::from_secs(60);
+
+/// The parsed `store.url`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Location {
+    /// `memory:`
+    Memory,
+    /// `file:PATH`, already resolved against the configuration file's folder.
+    File(PathBuf),
+    /// `redis://…`, `rediss://…` or `redis+unix:PATH`
+    Redis(RedisAddress),
+    /// `redis+sentinel://…`
+    Sentinel(SentinelAddress),
+    /// `redis+cluster://…`
+    Cluster(ClusterAddress),
+}
+
+/// The address of a Redis primary managed by Sentinel.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SentinelAddress {
+    /// Hosts and ports of the Sentinels.
+    pub sentinels: Vec<(String, u16)>,
+    /// The primary's name in the Sentinel configuration.
+    pub master: String,
+    /// The credentials for the primary.
+    pub credentials: Credentials,
+    /// Database number.
+    pub database: u32,
+}
+
+/// The address of a Redis Cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterAddress {
+    /// Hosts and ports of the nodes used to discover the rest.
+    pub seeds: Vec<(String, u16)>,
+    /// The credentials for all nodes.
+    pub credentials: Credentials,
+}
+
+/// A Redis username and password.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Credentials {
+    /// ACL user; `None` is `default`.
+    pub username: Option<String>,
+    /// Password.
+    pub password: Option<String>,
+}
+
+impl std::fmt::Debug for Credentials {
+    /// Redacts the password.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let password = self.password.as_ref().map(|_| "***");
+        f.debug_struct("Credentials").field("username", &self.username).field("password", &password).finish()
+    }
+}
+
+/// The address of a standalone Redis server.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RedisAddress {
+    /// TCP or unix socket.
+    pub endpoint: RedisEndpoint,
+    /// ACL user; `None` is `default`.
+    pub username: Option<String>,
+    /// Password.
+    pub password: Option<String>,
+    /// Database number.
+    pub database: u32,
+}
+
+/// The transport address of a Redis server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RedisEndpoint {
+    /// Host and port.
+    Tcp(String, u16),
+    /// Host and port, with TLS.
+    Tls(String, u16),
+    /// A unix socket.
+    Unix(PathBuf),
+}
+
+impl std::fmt::Debug for RedisAddress {
+    /// Redacts the password.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RedisAddress")
+            .field("endpoint", &self.endpoint)
+            .field("username", &self.username)
+            .field("password", &self.password.as_ref().map(|_| "***"))
+            .field("database", &self.database)
+            .finish()
+    }
+}
+
+/// A failure to open a store. An unreachable Redis is not an error at this stage.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// Another process uses the file (exit code 73).
+    #[error(
+        "the store {} is in use by another process. Only one oncegate may use an embedded store: stop the other \
+         process, or use Redis (store.url = \"redis://…\") to run several instances", .0.display()
+    )]
+    InUse(PathBuf),
+    /// The file cannot be opened or created, or is not a store (exit code 73).
+    #[error("the store {} (store.url) cannot be opened: {source}", path.display())]
+    File {
+        /// The path of the store file.
+        path: PathBuf,
+        /// The underlying error.
+        #[source]
+        source: BoxError,
+    },
+    /// Redis is reachable but has the wrong version, role, eviction policy or credentials (exit code 69).
+    #[error("{0}")]
+    Unusable(String),
+}
+
+/// Opens the configured store with no memory limit on the responses read from it.
+///
+/// # Errors
+/// See [`open_with_budget`].
+pub async fn open(settings: &Settings) -> Result<Arc<dyn Store>, OpenError> {
+    open_with_budget(settings, &MemoryBudget::new(u64::MAX), &Arc::default()).await
+}
+
+/// Opens the configured store, charging responses read from disk or Redis to `budget`.
+///
+/// Each runtime in `workers` gets its own Redis connection. If Redis is unreachable, the store still opens, and its
+/// operations fail until it connects.
+///
+/// # Errors
+/// Returns an [`OpenError`] if the store is locked, damaged or misconfigured.
+pub async fn open_with_budget(
+    settings: &Settings,
+    budget: &MemoryBudget,
+    workers: &Arc<[Handle]>,
+) -> Result<Arc<dyn Store>, OpenError> {
+    let store: Arc<dyn Store> = match &settings.location {
+        Location::Memory => Arc::new(memory::MemoryStore::new()),
+        Location::File(path) => {
+            let (path, timeout, max_size) = (path.clone(), settings.timeout, settings.max_size);
+            let encoder = RecordEncoder::new(&settings.keys);
+            let opened = tokio::task::spawn_blocking({
+                let path = path.clone();
+                move || embedded::open(&path, timeout, max_size, encoder)
+            });
+            match opened.await {
+                Ok(opened) => Arc::new(opened?.with_memory_budget(budget)),
+                Err(error) => return Err(OpenError::File { path, source: error.into() }),
+            }
+        }
+        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
+            Arc::new(redis::RedisStore::open(settings, budget, workers).await?)
+        }
+    };
+    #[cfg(any(test, feature = "failpoints"))]
+    let store = failpoints::wrap(store);
+    Ok(store)
+}

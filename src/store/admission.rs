@@ -1,0 +1,394 @@
+//! Claim admission: suspends new claims while the store cannot safely accept them.
+//!
+//! During a suspension, new keys and takeovers are rejected. Running executions still renew and complete, and existing
+//! records are still returned unless record IDs may be wrong. A claim that races with the start of a suspension is
+//! released before it is used.
+//!
+//! The `config_check` module decides when to call [`Admission::suspend`] and [`Admission::resume`].
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use tokio::{sync::Notify, task::AbortHandle, time::Instant};
+
+use super::{Cursor, Page, Store, StoreError, StoreFuture, StoreStatus, tombstones::Tombstones};
+use crate::{
+    idempotency::{ClaimToken, Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write},
+    runtime::boxed::boxed,
+};
+
+/// Longer than a quarantine, so that each quarantine is logged only once.
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(90);
+
+/// Why new claims are suspended, ordered from most to least restrictive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum SuspendReason {
+    /// This instance derives record IDs differently from the configuration recorded in the store.
+    ConfigMismatch,
+    /// The configuration has not been compared with the store's yet.
+    ConfigUnverified,
+    /// The store lost records. Claims wait until clients have stopped retrying the lost keys.
+    DataLoss,
+    /// The stored configuration just changed, and other instances may not have detected it yet.
+    ConfigChanging,
+    /// The last successful check is too old to rule out a configuration change.
+    ConfigStale,
+    /// The store is nearly full. The remaining space is reserved for running executions.
+    Full,
+    /// The embedded store's disk is nearly full.
+    LowDisk,
+}
+
+impl SuspendReason {
+    /// All variants.
+    pub const ALL: [Self; 7] = [
+        Self::ConfigMismatch,
+        Self::ConfigUnverified,
+        Self::DataLoss,
+        Self::ConfigChanging,
+        Self::ConfigStale,
+        Self::Full,
+        Self::LowDisk,
+    ];
+
+    /// Returns the metric label value.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::ConfigMismatch => "config_mismatch",
+            Self::ConfigUnverified => "config_unverified",
+            Self::ConfigStale => "config_stale",
+            Self::ConfigChanging => "config_changing",
+            Self::DataLoss => "data_loss",
+            Self::Full => "full",
+            Self::LowDisk => "low_disk",
+        }
+    }
+
+    /// Returns the fixed text used in `/readyz` and logs.
+    #[must_use]
+    pub fn description(self) -> &'static str {
+        match self {
+            Self::ConfigMismatch => "store: configuration mismatch",
+            Self::ConfigUnverified => "store: configuration not verified yet",
+            Self::ConfigStale => "store: configuration not verified recently",
+            Self::ConfigChanging => "store: configuration change in progress",
+            Self::DataLoss => "store: data loss detected, new keys suspended",
+            Self::Full => "store: full",
+            Self::LowDisk => "store: low disk space",
+        }
+    }
+
+    /// Returns whether existing records may be used. They may not if this instance's record IDs could be wrong.
+    fn allows_replay(self) -> bool {
+        match self {
+            Self::ConfigMismatch | Self::ConfigUnverified => false,
+            Self::ConfigStale | Self::ConfigChanging | Self::DataLoss | Self::Full | Self::LowDisk => true,
+        }
+    }
+
+    /// Returns whether a route with `store_down = "bypass"` may forward the request unprotected.
+    ///
+    /// Bypass is not allowed if existing records may be lost or stored under other IDs, because their retries would
+    /// execute again.
+    #[must_use]
+    pub fn allows_bypass(self) -> bool {
+        match self {
+            Self::Full | Self::LowDisk => true,
+            Self::ConfigMismatch
+            | Self::ConfigUnverified
+            | Self::ConfigStale
+            | Self::ConfigChanging
+            | Self::DataLoss => false,
+        }
+    }
+
+    fn is_error(self) -> bool {
+        match self {
+            Self::ConfigMismatch | Self::DataLoss | Self::Full | Self::LowDisk => true,
+            Self::ConfigUnverified | Self::ConfigStale | Self::ConfigChanging => false,
+        }
+    }
+}
+
+impl fmt::Display for SuspendReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.description())
+    }
+}
+
+/// The set of active suspensions. New claims are admitted while it is empty.
+#[derive(Debug, Default)]
+pub struct Admission {
+    /// Whether `reasons` is non-empty. Lets claims skip the lock.
+    suspended: AtomicBool,
+    reasons: Mutex<BTreeMap<SuspendReason, LastLogged>>,
+}
+
+/// When a suspension was last logged, or `None` if it has not been logged.
+type LastLogged = Option<Instant>;
+
+impl Admission {
+    /// Creates the initial state, which suspends claims until the first configuration check succeeds.
+    pub(super) fn unverified() -> Self {
+        Self {
+            suspended: AtomicBool::new(true),
+            reasons: Mutex::new(BTreeMap::from([(SuspendReason::ConfigUnverified, None)])),
+        }
+    }
+
+    /// Suspends claims for `reason`. Logs `message` on the first call and periodically on repeated calls.
+    pub fn suspend(&self, reason: SuspendReason, message: &str) {
+        let now = Instant::now();
+        let mut reasons = self.reasons();
+        let last_logged = reasons.entry(reason).or_default();
+        let logged_recently = last_logged.is_some_and(|when| now - when < LOG_REPEAT_INTERVAL);
+        if !logged_recently {
+            *last_logged = Some(now);
+        }
+        self.suspended.store(true, Ordering::SeqCst);
+        drop(reasons);
+        match (logged_recently, reason.is_error()) {
+            (true, _) => {}
+            (false, true) => tracing::error!(reason = reason.description(), "new claims suspended: {message}"),
+            (false, false) => tracing::warn!(reason = reason.description(), "new claims suspended: {message}"),
+        }
+    }
+
+    /// Suspends claims without logging. The next configuration check logs the details.
+    fn suspend_silently(&self, reason: SuspendReason) {
+        let mut reasons = self.reasons();
+        reasons.entry(reason).or_default();
+        self.suspended.store(true, Ordering::SeqCst);
+    }
+
+    /// Clears the suspension for `reason`. Claims resume if no other reason is active.
+    pub fn resume(&self, reason: SuspendReason) {
+        let mut reasons = self.reasons();
+        let removed = reasons.remove(&reason);
+        let accepting_claims = reasons.is_empty();
+        self.suspended.store(!accepting_claims, Ordering::SeqCst);
+        drop(reasons);
+        if let Some(Some(_)) = removed {
+            tracing::info!(reason = reason.description(), accepting_claims, "claim suspension cleared");
+        }
+    }
+
+    /// Returns the most restrictive active reason, or `None` if claims are admitted.
+    #[must_use]
+    pub fn reason(&self) -> Option<SuspendReason> {
+        if !self.suspended.load(Ordering::SeqCst) {
+            return None;
+        }
+        self.reasons().keys().next().copied()
+    }
+
+    /// Returns whether `reason` is among the active reasons.
+    #[must_use]
+    pub fn is_suspended_for(&self, reason: SuspendReason) -> bool {
+        self.reasons().contains_key(&reason)
+    }
+
+    fn reasons(&self) -> MutexGuard<'_, BTreeMap<SuspendReason, LastLogged>> {
+        // Poisoning is harmless: no critical section leaves the map inconsistent.
+        self.reasons.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A store wrapper that enforces [`Admission`].
+pub struct AdmissionStore {
+    inner: Arc<dyn Store>,
+    admission: Arc<Admission>,
+    tombstones: Tombstones,
+    /// Triggers an immediate configuration check.
+    recheck: Arc<Notify>,
+    /// The configuration check task, aborted on drop.
+    checker: Option<AbortHandle>,
+}
+
+impl AdmissionStore {
+    /// Wraps `inner`. Notifies `recheck` when `inner` reports a suspension of its own.
+    #[must_use]
+    pub fn new(inner: Arc<dyn Store>, admission: Arc<Admission>, recheck: Arc<Notify>) -> Self {
+        Self { inner, admission, tombstones: Tombstones::default(), recheck, checker: None }
+    }
+
+    /// Returns the admission state.
+    #[must_use]
+    pub fn admission(&self) -> &Arc<Admission> {
+        &self.admission
+    }
+
+    /// Aborts `task` when the store is dropped.
+    pub(super) fn with_checker(mut self, task: AbortHandle) -> Self {
+        self.checker = Some(task);
+        self
+    }
+
+    async fn claim(&self, id: &RecordId, expect: Expect, write: &Write) -> Result<SwapResult, StoreError> {
+        let Some(token) = write.record().map(|record| record.token) else {
+            return self.inner.swap(id, expect, write).await;
+        };
+        // Rare paths are boxed to keep this future small, since every claim creates one.
+        if let Some(reason) = self.admission.reason() {
+            return boxed(|| self.claim_while_suspended(id, expect, token, reason)).await;
+        }
+        let swapped = match self.inner.swap(id, expect, write).await {
+            Ok(swapped) => swapped,
+            Err(StoreError::Suspended(reason)) => {
+                self.propagate_suspension(reason);
+                return boxed(|| self.claim_while_suspended(id, expect, token, reason)).await;
+            }
+            Err(error) => return Err(error),
+        };
+        let holds_claim = match &swapped {
+            SwapResult::Applied | SwapResult::Recreated => true,
+            SwapResult::Conflict { current: stored } => {
+                stored.as_ref().is_some_and(|stored| stored.record.token == token)
+            }
+        };
+        match self.admission.reason() {
+            // A suspension began during the swap, so the claim may be unsafe. A takeover is reported as indeterminate,
+            // because only the caller has the previous record and can restore it.
+            Some(reason) if holds_claim && expect != Expect::Absent => {
+                Err(StoreError::Indeterminate(format!("claims were suspended during the takeover ({reason})").into()))
+            }
+            Some(reason) if holds_claim => Err(boxed(|| self.release_unused_claim(id, token, reason)).await),
+            Some(reason) if !reason.allows_replay() => Err(StoreError::Suspended(reason)),
+            Some(_) | None => Ok(swapped),
+        }
+    }
+
+    /// Extends a suspension reported by the inner store to all claims until the next check, unless it affects only one
+    /// shard.
+    fn propagate_suspension(&self, reason: SuspendReason) {
+        if !self.inner.is_sharded() || reason == SuspendReason::ConfigMismatch {
+            self.admission.suspend_silently(reason);
+            self.recheck.notify_one();
+        }
+    }
+
+    /// Returns the existing record if `reason` allows it, and rejects the claim otherwise.
+    async fn claim_while_suspended(
+        &self,
+        id: &RecordId,
+        expect: Expect,
+        token: ClaimToken,
+        reason: SuspendReason,
+    ) -> Result<SwapResult, StoreError> {
+        let read = match expect {
+            // Retry once: a slow store may still confirm that there is no record.
+            Expect::Absent => match self.inner.read(id).await {
+                Err(StoreError::Indeterminate(_)) => self.inner.read(id).await,
+                read => read,
+            },
+            Expect::HeldBy(_)
+            | Expect::OutcomeUnknown(_)
+            | Expect::UnknownFor(..)
+            | Expect::AnyState(_)
+            | Expect::Unreadable => {
+                return Err(StoreError::Suspended(reason));
+            }
+        };
+        match read {
+            // An earlier attempt of this claim was applied.
+            Ok(Some(stored)) if stored.record.token == token => Err(self.release_unused_claim(id, token, reason).await),
+            Ok(stored @ Some(_)) if reason.allows_replay() => Ok(SwapResult::Conflict { current: stored }),
+            Ok(_) => Err(StoreError::Suspended(reason)),
+            Err(error @ (StoreError::Corrupt(_) | StoreError::MemoryLimit)) if reason.allows_replay() => Err(error),
+            // The check is failing because the store is down. Report an outage, so that `store_down` applies.
+            Err(StoreError::NotSent(error) | StoreError::Indeterminate(error))
+                if matches!(reason, SuspendReason::ConfigUnverified | SuspendReason::ConfigStale) =>
+            {
+                Err(StoreError::NotSent(error))
+            }
+            // A record may exist. Return the read error, so that the caller retries if it was indeterminate.
+            Err(error @ (StoreError::NotSent(_) | StoreError::Indeterminate(_))) if reason.allows_bypass() => {
+                Err(error)
+            }
+            Err(_) => Err(StoreError::Suspended(reason)),
+        }
+    }
+
+    /// Swaps only if the record exists, so that a released record is not recreated.
+    async fn swap_if_present(&self, id: &RecordId, expect: Expect, write: &Write) -> Result<SwapResult, StoreError> {
+        match self.inner.read(id).await? {
+            None => Ok(SwapResult::Conflict { current: None }),
+            Some(_) => self.inner.swap(id, expect, write).await,
+        }
+    }
+
+    /// Releases a claim written during a suspension. Its request has not been sent upstream.
+    async fn release_unused_claim(&self, id: &RecordId, token: ClaimToken, reason: SuspendReason) -> StoreError {
+        match self.inner.swap(id, Expect::HeldBy(token), &Write::Delete).await {
+            Ok(_) => StoreError::Suspended(reason),
+            Err(_) => StoreError::Indeterminate(format!("failed to release an unused claim ({reason})").into()),
+        }
+    }
+}
+
+impl Store for AdmissionStore {
+    fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
+        match write {
+            Write::Claim(_) => boxed(|| self.claim(id, expect, write)),
+            Write::Renew(_) | Write::MarkUnknown(_) if self.tombstones.would_recreate(expect, write) => {
+                boxed(|| self.swap_if_present(id, expect, write))
+            }
+            Write::Renew(_) | Write::Complete(_) | Write::MarkUnknown(_) | Write::Delete | Write::Restore(_) => {
+                self.tombstones.record_release(expect, write);
+                self.inner.swap(id, expect, write)
+            }
+        }
+    }
+
+    fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
+        self.inner.read(id)
+    }
+
+    fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
+        boxed(|| async move {
+            let result = self.inner.check_missing(id, seen, ago).await;
+            if let Err(StoreError::Suspended(reason)) = result {
+                self.propagate_suspension(reason);
+            }
+            result
+        })
+    }
+
+    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
+        self.inner.list(from, limit)
+    }
+
+    fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
+        self.inner.check_config(digests, accept_change)
+    }
+
+    fn is_sharded(&self) -> bool {
+        self.inner.is_sharded()
+    }
+
+    fn ping(&self) -> StoreFuture<'_, ()> {
+        boxed(|| async {
+            self.inner.ping().await?;
+            self.admission.reason().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
+        })
+    }
+}
+
+impl Drop for AdmissionStore {
+    fn drop(&mut self) {
+        if let Some(checker) = &self.checker {
+            checker.abort();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,184 @@
+//! Opens a single Redis connection, including TLS and authentication.
+//!
+//! The socket is opened here instead of by the `redis` crate, to control socket options and to detect a closed
+//! connection immediately.
+
+use std::{io, sync::Arc, time::Duration};
+
+use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError, aio::MultiplexedConnection, cmd};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
+    net::{TcpStream, UnixStream},
+    runtime::Handle,
+    task::JoinSet,
+    time::timeout,
+};
+
+use super::{errors::TopologyKind, write_batching::WriteBatcher};
+use crate::{store::RedisEndpoint, tls};
+
+/// Maximum number of commands queued on one connection.
+const PIPELINE_BUFFER_SIZE: usize = 1024;
+
+/// Closes a connection whose data stays unacknowledged this long, so that an abandoned command is not delivered when a
+/// network partition heals.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Connection settings shared by all nodes.
+#[derive(Clone)]
+pub(crate) struct ConnectOptions {
+    pub(crate) username: Option<String>,
+    pub(crate) password: Option<String>,
+    pub(crate) database: u32,
+    /// Ignored for Unix sockets.
+    pub(crate) tls: Option<tls::Client>,
+    /// The number of replicas that must acknowledge a claim.
+    pub(crate) wait_replicas: u32,
+    pub(crate) namespace: String,
+    pub(crate) kind: TopologyKind,
+    /// The worker runtimes, each of which gets its own connection.
+    pub(crate) workers: Arc<[Handle]>,
+}
+
+/// The tasks that perform connection I/O. Dropping the set closes the connections.
+pub(crate) type Drivers = JoinSet<()>;
+
+/// Connects, authenticates and selects the database, without write batching.
+pub(crate) async fn open(
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+    store_timeout: Duration,
+    drivers: &mut Drivers,
+) -> Result<MultiplexedConnection, RedisError> {
+    open_batched(&WriteBatcher::default(), endpoint, options, store_timeout, drivers).await
+}
+
+/// Like [`open`], but batches the writes of concurrent operations.
+pub(crate) async fn open_batched(
+    batcher: &WriteBatcher,
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+    store_timeout: Duration,
+    drivers: &mut Drivers,
+) -> Result<MultiplexedConnection, RedisError> {
+    match endpoint {
+        RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => {
+            let stream = with_timeout(store_timeout, TcpStream::connect((host.as_str(), *port))).await?;
+            stream.set_nodelay(true)?;
+            // Reset on close, so that buffered commands are discarded instead of arriving late.
+            stream.set_zero_linger()?;
+            rustix::net::sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT.as_millis() as u32)
+                .map_err(io::Error::from)?;
+            match &options.tls {
+                // Allow extra time for the handshake's round trips and cryptography.
+                Some(tls) => {
+                    let handshake = with_timeout(store_timeout * 4, async {
+                        let mut stream = tls.connect(host, stream).await?;
+                        confirm_tls_accepted(&mut stream).await.map(|()| stream)
+                    });
+                    authenticate(batcher, options, handshake.await?, store_timeout, drivers).await
+                }
+                None => authenticate(batcher, options, stream, store_timeout, drivers).await,
+            }
+        }
+        RedisEndpoint::Unix(path) => {
+            let stream = with_timeout(store_timeout, UnixStream::connect(path)).await?;
+            authenticate(batcher, options, stream, store_timeout, drivers).await
+        }
+    }
+}
+
+/// Reads the error that Redis sends before closing a rejected connection (`maxclients`, protected mode).
+///
+/// Connects without sending anything, because unread data would cause a reset that can discard the error.
+pub(crate) async fn read_rejection(
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+    store_timeout: Duration,
+) -> Option<RedisError> {
+    if options.tls.is_some() {
+        return None;
+    }
+    let read = async {
+        match endpoint {
+            RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => {
+                read_line(TcpStream::connect((host.as_str(), *port)).await?).await
+            }
+            RedisEndpoint::Unix(path) => read_line(UnixStream::connect(path).await?).await,
+        }
+    };
+    let line: io::Result<Vec<u8>> = timeout(store_timeout, read).await.ok()?;
+    redis::parse_redis_value(&line.ok()?).ok()?.extract_error().err()
+}
+
+/// Reads one line of at most 512 bytes.
+async fn read_line(stream: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    BufReader::new(stream.take(512)).read_until(b'\n', &mut line).await?;
+    Ok(line)
+}
+
+/// Exchanges a `PING` to surface TLS errors. A TLS 1.3 server rejects a client certificate only after the handshake.
+async fn confirm_tls_accepted(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
+    // Read even if the write fails, because the TLS alert has the real cause.
+    let sent = async {
+        stream.write_all(b"PING\r\n").await?;
+        stream.flush().await
+    };
+    let sent: io::Result<()> = sent.await;
+    let mut line = Vec::new();
+    let mut byte = [0];
+    // Both `PONG` and `NOAUTH` show that the TLS session works.
+    while line.len() < 512 && byte != *b"\n" {
+        if stream.read(&mut byte).await? == 0 {
+            sent?;
+            let text = "the server closed the connection after the TLS handshake; it may require a client certificate \
+                 (store.tls.cert and store.tls.key)";
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
+        }
+        line.extend(byte);
+    }
+    Ok(())
+}
+
+async fn authenticate(
+    batcher: &WriteBatcher,
+    options: &ConnectOptions,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    store_timeout: Duration,
+    drivers: &mut Drivers,
+) -> Result<MultiplexedConnection, RedisError> {
+    let mut info = RedisConnectionInfo::default().set_skip_set_lib_name();
+    if let Some(username) = &options.username {
+        info = info.set_username(username);
+    }
+    if let Some(password) = &options.password {
+        info = info.set_password(password);
+    }
+    // Callers apply their own deadlines, so the library's timers would be redundant.
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None)
+        .set_pipeline_buffer_size(PIPELINE_BUFFER_SIZE);
+    let setup = MultiplexedConnection::new_with_config(&info, stream, config);
+    let (mut connection, driver) = with_timeout(store_timeout, setup).await?;
+    drivers.spawn(batcher.wrap(driver));
+    if options.database != 0 {
+        // The library's own `SELECT` does not distinguish a missing permission from a missing database.
+        let mut select = cmd("SELECT");
+        select.arg(options.database);
+        with_timeout(store_timeout, select.query_async::<()>(&mut connection)).await?;
+    }
+    Ok(connection)
+}
+
+/// Runs `step`, converting a timeout into a Redis I/O error.
+pub(crate) async fn with_timeout<T, E: Into<RedisError>>(
+    limit: Duration,
+    step: impl Future<Output = Result<T, E>>,
+) -> Result<T, RedisError> {
+    match timeout(limit, step).await {
+        Ok(result) => result.map_err(Into::into),
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no reply within {limit:?}")).into()),
+    }
+}

@@ -1,0 +1,164 @@
+//! Classifies Redis errors by whether the command may have been applied, and adds remedies for operators.
+//!
+//! Redis validates a command before running it, and the swap script writes last, so a known error code proves that
+//! nothing was written. Timeouts and unrecognized errors are indeterminate.
+
+use redis::{ErrorKind, RedisError, ServerErrorKind};
+
+use super::routed::Redirect;
+use crate::{idempotency::codec::DecodeError, store::StoreError};
+
+/// The type of Redis deployment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TopologyKind {
+    /// One server at a fixed address.
+    Standalone,
+    /// A primary discovered through Sentinel.
+    Sentinel,
+    /// Redis Cluster.
+    Cluster,
+}
+
+/// Error codes that prove a command was not applied, each with its remedy.
+const REJECTION_CODES: [(&str, &str); 21] = [
+    ("OOM", "Redis is full: raise maxmemory, or use a dedicated Redis for oncegate"),
+    ("MISCONF", "Redis cannot write to disk: check its log, free space and data directory permissions"),
+    ("READONLY", "this Redis is a replica: point store.url at the primary"),
+    ("MASTERDOWN", "this Redis is a disconnected replica: point store.url at the primary"),
+    ("LOADING", "Redis is still loading its data: wait for it to finish"),
+    ("NOREPLICAS", "fewer replicas are connected than min-replicas-to-write requires"),
+    ("BUSY", "a long-running script is blocking Redis: find the client that runs it"),
+    ("NOAUTH", "Redis requires a password: add it to store.url (redis://:PASSWORD@host)"),
+    ("WRONGPASS", "Redis rejected the username or password in store.url"),
+    ("NOPERM", "the Redis user in store.url lacks a permission: the log lists the required ACL"),
+    ("NOSCRIPT", "the Redis script cache was flushed twice in quick succession"),
+    ("CLUSTERDOWN", "the Redis cluster is not currently serving this key"),
+    ("MOVED", UNEXPECTED_CLUSTER_NODE),
+    ("ASK", UNEXPECTED_CLUSTER_NODE),
+    ("TRYAGAIN", UNEXPECTED_CLUSTER_NODE),
+    ("CROSSSLOT", "a command used keys in different slots; this is a bug in oncegate, please report it"),
+    ("NOPROTO", "the server does not support the Redis 7 protocol"),
+    ("DENIED", "Redis is in protected mode: set a password or a bind address"),
+    ("EXECABORT", "Redis aborted a transaction"),
+    ("UNKILLABLE", "a long-running script is blocking Redis: find the client that runs it"),
+    ("NOTBUSY", "Redis has no running script to stop"),
+];
+
+pub(crate) const UNEXPECTED_CLUSTER_NODE: &str = "this Redis is a cluster node: use redis+cluster:// in store.url";
+
+/// Prefixes of `ERR` replies that prove a command was not applied. Any other `ERR` may come from a proxy in front of
+/// Redis.
+const REJECTION_PREFIXES: [(&str, &str); 8] = [
+    ("max number of clients", "raise maxclients in Redis, or close unused client connections"),
+    ("The user executing the script can't", "the Redis user in store.url lacks a permission"),
+    ("unknown command", "unsupported command: Redis 7.0 or later with scripting is required"),
+    ("unknown subcommand", "unsupported command: Redis 7.0 or later is required"),
+    ("syntax error", "unsupported SET option: Redis 7.0 or later is required"),
+    ("invalid expire time", "check the clock on the Redis host"),
+    ("invalid DB index", "the database number in store.url does not exist"),
+    ("DB index is out of range", "the database number in store.url does not exist"),
+];
+
+/// Classifies a failed command as corrupt, refused or indeterminate.
+pub(crate) fn to_store_error(error: RedisError) -> StoreError {
+    if error.code() == Some("WRONGTYPE") {
+        return StoreError::Corrupt(DecodeError::Corrupt("the Redis key holds a non-string value"));
+    }
+    match rejection_message(&error) {
+        Some(text) => StoreError::Refused(text),
+        None => StoreError::Indeterminate(error.into()),
+    }
+}
+
+/// Adjusts an error for a record that is known to exist. "Not applied" errors become indeterminate, so that `store_down
+/// = "bypass"` cannot forward a known duplicate.
+pub(crate) fn for_existing_record(error: StoreError) -> StoreError {
+    match error {
+        error @ (StoreError::Corrupt(_)
+        | StoreError::MemoryLimit
+        | StoreError::Indeterminate(_)
+        | StoreError::Suspended(_)) => error,
+        error @ (StoreError::NotSent(_) | StoreError::Refused(_) | StoreError::Frozen(_) | StoreError::Busy) => {
+            StoreError::Indeterminate(error.into())
+        }
+    }
+}
+
+/// Returns `CODE: remedy (detail)` if the error proves that the command was not applied.
+pub(crate) fn rejection_message(error: &RedisError) -> Option<String> {
+    // The library replaces the server's error code on authentication failures.
+    let code = if error.kind() == ErrorKind::AuthenticationFailed { "WRONGPASS" } else { error.code()? };
+    let detail = error.detail().unwrap_or_default();
+    let remedy = match code {
+        "ERR" => REJECTION_PREFIXES.iter().find(|(prefix, _)| detail.starts_with(prefix))?.1,
+        _ => REJECTION_CODES.iter().find(|(known, _)| *known == code)?.1,
+    };
+    Some(format!("{code}: {remedy} ({detail})"))
+}
+
+/// Returns the message for an operation that ran out of time while following redirects.
+pub(crate) fn redirect_timeout_message(kind: TopologyKind, redirect: &Redirect, original: &str) -> String {
+    match (kind, redirect) {
+        (TopologyKind::Standalone, _) => original.to_owned(),
+        (TopologyKind::Sentinel, Redirect::Demoted) => {
+            "READONLY: the primary has changed; querying the Sentinels for the new one".to_owned()
+        }
+        (TopologyKind::Sentinel, Redirect::Moved(..) | Redirect::Ask(_) | Redirect::TryAgain) => {
+            UNEXPECTED_CLUSTER_NODE.to_owned()
+        }
+        (TopologyKind::Cluster, Redirect::Demoted) => {
+            "READONLY: the primary of this slot has changed; refreshing the slot map".to_owned()
+        }
+        (TopologyKind::Cluster, Redirect::Moved(..) | Redirect::Ask(_)) => {
+            "MOVED: the command was still being redirected when store.timeout expired".to_owned()
+        }
+        (TopologyKind::Cluster, Redirect::TryAgain) => {
+            "CLUSTERDOWN: the cluster is not serving this slot: check CLUSTER INFO for failed nodes".to_owned()
+        }
+    }
+}
+
+/// Returns whether the error will persist until an operator changes the configuration.
+pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
+    match error.code() {
+        Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" | "NOPROTO" | "READONLY" | "MOVED") => true,
+        Some("ERR") => error
+            .detail()
+            .is_some_and(|detail| REJECTION_PREFIXES[1..].iter().any(|(prefix, _)| detail.starts_with(prefix))),
+        Some(_) | None => error.kind() == ErrorKind::AuthenticationFailed,
+    }
+}
+
+/// Returns whether a [`rejection_message`] reports a forbidden or unsupported command, which affects all records.
+pub(crate) fn is_permission_error(message: &str) -> bool {
+    ["NOPERM:", "NOAUTH:", "ERR:"].iter().any(|code| message.starts_with(code))
+}
+
+/// Returns whether a [`rejection_message`] reports that `maxmemory` is reached.
+pub(crate) fn is_out_of_memory(message: &str) -> bool {
+    message.starts_with("OOM:")
+}
+
+/// Returns whether a [`rejection_message`] reports that Redis temporarily accepts only reads.
+pub(crate) fn is_write_blocked(message: &str) -> bool {
+    ["NOREPLICAS:", "MISCONF:", "OOM:"].iter().any(|code| message.starts_with(code))
+}
+
+/// Returns whether the key's slot is on another node, migrating or unserved.
+pub(crate) fn is_redirect(error: &RedisError) -> bool {
+    matches!(error.code(), Some("MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN"))
+}
+
+/// Returns whether a [`rejection_message`] reports a lost permission or a demotion to replica. Both require a new
+/// preflight check before the next claim.
+pub(crate) fn needs_immediate_recheck(message: &str) -> bool {
+    is_permission_error(message) || ["READONLY:", "MASTERDOWN:"].iter().any(|code| message.starts_with(code))
+}
+
+/// Returns whether `EVALSHA` failed because the script is not cached.
+pub(crate) fn is_unknown_script(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::Server(ServerErrorKind::NoScript)
+}
+
+#[cfg(test)]
+mod tests;

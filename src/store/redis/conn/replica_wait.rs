@@ -1,0 +1,278 @@
+//! Waits for replicas to acknowledge writes (`store.wait_replicas`).
+//!
+//! `WAIT` covers only its own connection's writes and blocks that connection. A dedicated task therefore collects all
+//! waiting operations, writes a watermark key on its own connection, and waits for that write. Replication is ordered,
+//! so a replica with the watermark also has every earlier write.
+//!
+//! An unchanged replication ID proves that the server was not demoted in between.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use redis::{Pipeline, RedisError, Value, aio::MultiplexedConnection, cmd, from_redis_value};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{Instant, timeout},
+};
+
+use super::{errors, supervisor::MAX_MISSED_HEARTBEATS};
+use crate::{
+    failpoint::{self, Defect},
+    store::redis::preflight::info_field,
+};
+
+/// Longer than any wait.
+const WATERMARK_TTL_MS: u64 = 60_000;
+/// How often to check whether missing replicas have returned.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of candidate keys. A cluster node accepts only keys in its own slots.
+const WATERMARK_KEYS: u64 = 4096;
+/// Uses `allow-oom`, so that outcomes can still be confirmed when Redis is full.
+const WATERMARK_SCRIPT: &str = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], '', 'PX', ARGV[1])";
+
+/// The result of waiting for replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Confirmation {
+    /// Enough replicas acknowledged the write.
+    Replicated,
+    /// Too few replicas acknowledged in time, or the wait failed.
+    Unconfirmed(String),
+    /// The Redis user lacks a required permission.
+    Forbidden(String),
+}
+
+/// A handle to the task that waits for one node's replicas.
+#[derive(Clone, Debug)]
+pub(crate) struct ReplicaWaitQueue {
+    queue: mpsc::UnboundedSender<oneshot::Sender<Confirmation>>,
+    last_error: Arc<Mutex<Option<String>>>,
+}
+
+impl ReplicaWaitQueue {
+    /// Waits for replicas to acknowledge all writes that completed before this call.
+    pub(crate) async fn confirm(&self) -> Confirmation {
+        let ended = || Confirmation::Unconfirmed("the replica wait connection was closed".to_owned());
+        let (sender, confirmed) = oneshot::channel();
+        if self.queue.send(sender).is_err() {
+            return ended();
+        }
+        confirmed.await.unwrap_or_else(|_| ended())
+    }
+
+    /// Returns the error of the last wait, if it failed.
+    pub(crate) fn last_error(&self) -> Option<String> {
+        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// Returns a queue and the task that serves it. The task exits if the server changes role or stops replying.
+pub(crate) fn waiter(
+    connection: MultiplexedConnection,
+    namespace: &str,
+    required: u32,
+    replication_id: String,
+    store_timeout: Duration,
+) -> (ReplicaWaitQueue, impl Future<Output = ()> + Send + 'static) {
+    let (queue, requests) = mpsc::unbounded_channel();
+    let last_error = Arc::new(Mutex::new(None));
+    let waiter = Waiter {
+        connection,
+        namespace: namespace.to_owned(),
+        required,
+        replication_id,
+        store_timeout,
+        key_index: 0,
+        key_is_local: false,
+        last_error: Arc::clone(&last_error),
+        last_logged: None,
+    };
+    (ReplicaWaitQueue { queue, last_error }, waiter.run(requests))
+}
+
+struct Waiter {
+    connection: MultiplexedConnection,
+    namespace: String,
+    required: u32,
+    replication_id: String,
+    store_timeout: Duration,
+    /// The suffix of the current watermark key.
+    key_index: u64,
+    /// Whether this node is known to serve that key.
+    key_is_local: bool,
+    last_error: Arc<Mutex<Option<String>>>,
+    last_logged: Option<Instant>,
+}
+
+enum WaitError {
+    Unconfirmed(String),
+    Forbidden(String),
+    /// The server's role or replication ID changed since connecting.
+    RoleChanged,
+    /// The watermark key belongs to another cluster node.
+    WrongNode,
+    TimedOut,
+}
+
+impl Waiter {
+    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<oneshot::Sender<Confirmation>>) {
+        let mut timeouts = 0;
+        loop {
+            let mut batch = Vec::new();
+            let failing = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+            if failing {
+                // Claims are rejected while replicas are missing, so recheck even if the queue stays empty.
+                if let Ok(None) =
+                    timeout(RECHECK_INTERVAL, requests.recv_many(&mut batch, usize::MAX)).await.map(nonzero)
+                {
+                    return;
+                }
+            } else if requests.recv_many(&mut batch, usize::MAX).await == 0 {
+                return;
+            }
+            let confirmed = self.confirm().await;
+            timeouts = if matches!(confirmed, Err(WaitError::TimedOut)) { timeouts + 1 } else { 0 };
+            let confirmation = match confirmed {
+                Ok(()) => Confirmation::Replicated,
+                Err(WaitError::TimedOut) => Confirmation::Unconfirmed("Redis did not reply".to_owned()),
+                Err(WaitError::Unconfirmed(text)) => Confirmation::Unconfirmed(text),
+                Err(WaitError::WrongNode) => {
+                    Confirmation::Unconfirmed("found no writable slot on this node".to_owned())
+                }
+                Err(WaitError::Forbidden(text)) => Confirmation::Forbidden(text),
+                Err(WaitError::RoleChanged) => {
+                    tracing::warn!("Redis changed role during a replica wait; reconnecting");
+                    return;
+                }
+            };
+            self.record_result(&confirmation);
+            for waiter in batch {
+                // The receiver may already have timed out.
+                let _ = waiter.send(confirmation.clone());
+            }
+            // A middlebox may have dropped just this connection without closing it.
+            if timeouts >= MAX_MISSED_HEARTBEATS {
+                tracing::warn!("the replica wait connection is unresponsive; reconnecting to Redis");
+                return;
+            }
+        }
+    }
+
+    /// Writes a watermark and waits for it, trying other keys until one belongs to this node.
+    async fn confirm(&mut self) -> Result<(), WaitError> {
+        let deadline = Instant::now() + self.store_timeout * 2;
+        loop {
+            match self.attempt().await {
+                Err(WaitError::WrongNode) if Instant::now() < deadline => {
+                    self.key_index = (self.key_index + 1) % WATERMARK_KEYS;
+                    self.key_is_local = false;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn attempt(&mut self) -> Result<(), WaitError> {
+        let unconfirmed = |text: String| Err(WaitError::Unconfirmed(text));
+        // Cannot collide with a record key, whose suffix is hexadecimal.
+        let redis_key = format!("{}:watermark:{}", self.namespace, self.key_index);
+        let writes_watermark = !failpoint::is_injected(Defect::WaitOnForeignConnection);
+        let mut watermark = cmd("EVAL");
+        watermark.arg(WATERMARK_SCRIPT).arg(1).arg(redis_key).arg(WATERMARK_TTL_MS);
+        if writes_watermark && !self.key_is_local {
+            // Test a new key on its own, to avoid a pointless `WAIT` if it is redirected.
+            match timeout(self.store_timeout, self.connection.send_packed_command(&watermark)).await {
+                Ok(Ok(reply)) => drop(check_reply(reply)?),
+                Ok(Err(error)) => return unconfirmed(error.to_string()),
+                Err(_) => return Err(WaitError::TimedOut),
+            }
+            self.key_is_local = true;
+        }
+        let mut commands = Pipeline::new();
+        if writes_watermark {
+            commands.add_command(watermark);
+        }
+        // A timeout of zero would wait forever.
+        commands.cmd("WAIT").arg(self.required).arg(self.store_timeout.as_millis().max(1) as u64);
+        commands.cmd("INFO").arg("replication");
+        let send = self.connection.send_packed_commands(&commands, 0, commands.len());
+        let replies = match timeout(self.store_timeout * 2, send).await {
+            Ok(Ok(replies)) => replies,
+            Ok(Err(error)) => return unconfirmed(error.to_string()),
+            Err(_) => return Err(WaitError::TimedOut),
+        };
+        let mut replies = replies.into_iter().map(check_reply);
+        let written = if writes_watermark { replies.next() } else { Some(Ok(Value::Okay)) };
+        let (Some(written), Some(waited), Some(info)) = (written, replies.next(), replies.next()) else {
+            return unconfirmed("unexpected Redis reply to WAIT pipeline".to_owned());
+        };
+        written?;
+        let confirmed: u32 = from_redis_value(waited?).map_err(|error| WaitError::Unconfirmed(error.to_string()))?;
+        let info: String = from_redis_value(info?).map_err(|error| WaitError::Unconfirmed(error.to_string()))?;
+        if info_field(&info, "role") != Some("master")
+            || info_field(&info, "master_replid") != Some(&self.replication_id)
+        {
+            return Err(WaitError::RoleChanged);
+        }
+        if confirmed < self.required {
+            return unconfirmed(format!(
+                "{confirmed} of {} replicas (store.wait_replicas) confirmed a write within {:?}",
+                self.required, self.store_timeout
+            ));
+        }
+        Ok(())
+    }
+
+    /// Updates `last_error`, and logs failures (rate-limited) and recovery.
+    fn record_result(&mut self, confirmation: &Confirmation) {
+        let mut last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
+        match confirmation {
+            Confirmation::Replicated => {
+                *last_error = None;
+                if self.last_logged.take().is_some() {
+                    tracing::info!("replicas confirm writes again: new keys are accepted");
+                }
+            }
+            Confirmation::Unconfirmed(text) | Confirmation::Forbidden(text) => {
+                *last_error = Some(text.clone());
+                if self.last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_REPEAT_INTERVAL) {
+                    self.last_logged = Some(Instant::now());
+                    match confirmation {
+                        Confirmation::Forbidden(_) => {
+                            tracing::error!(
+                                "new keys are rejected because waiting for replicas is not permitted: {text}"
+                            );
+                        }
+                        Confirmation::Replicated | Confirmation::Unconfirmed(_) => {
+                            tracing::error!("new keys are rejected: {text}. Check the Redis replicas");
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Maps the result of `recv_many` to `None` if the channel is closed.
+fn nonzero(received: usize) -> Option<usize> {
+    (received > 0).then_some(received)
+}
+
+/// Converts an error reply into a [`WaitError`].
+fn check_reply(reply: Value) -> Result<Value, WaitError> {
+    let error: RedisError = match reply.extract_error() {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+    Err(match error.code() {
+        Some("MOVED" | "ASK" | "TRYAGAIN") => WaitError::WrongNode,
+        Some("NOPERM") => WaitError::Forbidden(errors::rejection_message(&error).unwrap_or_else(|| error.to_string())),
+        // `UNBLOCKED` means that the role changed during `WAIT`.
+        Some("READONLY" | "MASTERDOWN" | "UNBLOCKED") => WaitError::RoleChanged,
+        Some(_) | None => {
+            WaitError::Unconfirmed(errors::rejection_message(&error).unwrap_or_else(|| error.to_string()))
+        }
+    })
+}

@@ -1,0 +1,134 @@
+//! A per-operation connection wrapper that records redirects and sends `ASKING` during slot migration.
+//!
+//! `Topology::run` follows the recorded redirect.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use redis::{
+    Cmd, Pipeline, RedisFuture, ServerError, Value,
+    aio::{ConnectionLike, MultiplexedConnection},
+    cmd,
+};
+
+use super::write_batching::WriteBatcher;
+use crate::runtime::boxed::boxed;
+
+/// A handle to a shared connection, used for one operation.
+#[derive(Clone)]
+pub(crate) struct RoutedConnection {
+    connection: MultiplexedConnection,
+    batcher: WriteBatcher,
+    asking: bool,
+    redirects: RedirectTracker,
+    /// The number of leading pipeline commands whose redirects are recorded.
+    routed_commands: usize,
+}
+
+/// An error reply that requires retrying the operation on another node or later.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Redirect {
+    /// The slot has moved permanently to this address (`MOVED`).
+    Moved(u16, String),
+    /// Only this command should go to this address (`ASK`).
+    Ask(String),
+    /// The slot is migrating or unserved (`TRYAGAIN`, `CLUSTERDOWN`).
+    TryAgain,
+    /// The node has become a replica (`READONLY`, `MASTERDOWN`).
+    Demoted,
+}
+
+/// Holds the last redirect that an operation received.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RedirectTracker(Arc<Mutex<Option<Redirect>>>);
+
+impl RedirectTracker {
+    /// Returns and clears the recorded redirect.
+    pub(crate) fn take(&self) -> Option<Redirect> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    fn observe(&self, value: &Value) {
+        if let Value::ServerError(error) = value
+            && let Some(redirect) = parse_redirect(error)
+        {
+            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(redirect);
+        }
+    }
+}
+
+fn parse_redirect(error: &ServerError) -> Option<Redirect> {
+    // "<slot> <host>:<port>"
+    let mut parts = error.details().unwrap_or_default().split_ascii_whitespace();
+    let (slot, node) = (parts.next().and_then(|slot| slot.parse().ok()), parts.next());
+    match (error.code(), slot, node) {
+        ("MOVED", Some(slot), Some(node)) => Some(Redirect::Moved(slot, node.to_owned())),
+        ("ASK", Some(_), Some(node)) => Some(Redirect::Ask(node.to_owned())),
+        ("TRYAGAIN" | "CLUSTERDOWN", ..) => Some(Redirect::TryAgain),
+        ("READONLY" | "MASTERDOWN", ..) => Some(Redirect::Demoted),
+        _ => None,
+    }
+}
+
+impl RoutedConnection {
+    pub(crate) fn new(
+        connection: MultiplexedConnection,
+        batcher: WriteBatcher,
+        asking: bool,
+        redirects: RedirectTracker,
+    ) -> Self {
+        Self { connection, batcher, asking, redirects, routed_commands: 1 }
+    }
+
+    /// Records redirects only for the first `commands` of a pipeline. Later commands may use keys in other slots.
+    pub(crate) fn with_routed_commands(self, commands: usize) -> Self {
+        Self { routed_commands: commands, ..self }
+    }
+}
+
+impl ConnectionLike for RoutedConnection {
+    fn req_packed_command<'a>(&'a mut self, command: &'a Cmd) -> RedisFuture<'a, Value> {
+        boxed(|| async move {
+            let _in_flight = self.batcher.enter();
+            let value = if self.asking {
+                let mut pipeline = Pipeline::new();
+                pipeline.add_command(cmd("ASKING")).add_command(command.clone());
+                let values = self.connection.send_packed_commands(&pipeline, 0, 2).await?;
+                values.into_iter().nth(1).unwrap_or(Value::Nil)
+            } else {
+                self.connection.send_packed_command(command).await?
+            };
+            self.redirects.observe(&value);
+            Ok(value)
+        })
+    }
+
+    fn req_packed_commands<'a>(
+        &'a mut self,
+        pipeline: &'a Pipeline,
+        offset: usize,
+        count: usize,
+    ) -> RedisFuture<'a, Vec<Value>> {
+        boxed(|| async move {
+            let _in_flight = self.batcher.enter();
+            let values = if self.asking {
+                let mut asking = Pipeline::new();
+                for command in pipeline.cmd_iter() {
+                    asking.add_command(cmd("ASKING")).add_command(command.clone());
+                }
+                let values = self.connection.send_packed_commands(&asking, 0, asking.len()).await?;
+                values.into_iter().skip(1).step_by(2).collect()
+            } else {
+                self.connection.send_packed_commands(pipeline, offset, count).await?
+            };
+            values.iter().take(self.routed_commands).for_each(|value| self.redirects.observe(value));
+            Ok(values)
+        })
+    }
+
+    fn get_db(&self) -> i64 {
+        self.connection.get_db()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,243 @@
+//! Claims a new key in one round trip.
+//!
+//! The pipeline sends `SET NX PX`, reads the start of any existing record, and reads the metadata key. If the metadata
+//! shows data loss or a configuration change, the claim is released before it is used.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
+
+use redis::{Cmd, Pipeline, RedisError, Value};
+
+use super::{
+    record::{self, FoundRecord, SwapOutcome},
+    scripts::{EvalMode, MAX_INLINE_LEN},
+};
+use crate::{
+    idempotency::{Expect, Record, RecordId, State, StoredRecord, Write, codec},
+    runtime::boxed::boxed,
+    store::{
+        StoreError,
+        admission::SuspendReason,
+        redis::{
+            RedisStore,
+            conn::{
+                errors::{self, to_store_error},
+                node::NodeConnections,
+            },
+            is_held_by,
+            monitor::ExpectedMetadata,
+        },
+    },
+    telemetry::timestamp,
+};
+
+impl RedisStore {
+    /// Writes the claim if no record exists, and returns the existing record otherwise.
+    pub(crate) async fn claim(
+        &self,
+        conns: &NodeConnections,
+        (id, redis_key): (&RecordId, &str),
+        write: &Write,
+        record: &Record,
+        record_exists: &AtomicBool,
+    ) -> Result<SwapOutcome, StoreError> {
+        let expected = self.monitor.admit_claim(conns, redis_key, &self.topology).await?;
+        let replies = {
+            let bytes = self.encoder.encode(id, record);
+            let mut commands = Pipeline::with_capacity(5);
+            // Preallocate each command's buffer.
+            let mut set = Cmd::with_capacity(6, redis_key.len() + bytes.len() + 32);
+            set.arg("SET").arg(redis_key).arg(&bytes).arg("NX").arg("PX").arg(codec::millis(record.retention));
+            let mut get_prefix = Cmd::with_capacity(4, redis_key.len() + 16);
+            get_prefix.arg("GETRANGE").arg(redis_key).arg(0).arg(MAX_INLINE_LEN - 1);
+            commands.add_command(set).add_command(get_prefix);
+            if let Some(expected) = &expected {
+                let mut get = Cmd::with_capacity(2, expected.names.metadata.len() + 8);
+                get.arg("GET").arg(&expected.names.metadata);
+                commands.add_command(get);
+                if let Some(marker) = &expected.marker {
+                    commands.cmd("GET").arg(&marker.key).cmd("PTTL").arg(&marker.quarantine_key);
+                }
+            }
+            commands.ignore_errors();
+            let mut connection = conns.connection(bytes.len() > MAX_INLINE_LEN).with_routed_commands(2);
+            async move { commands.query_async::<Replies>(&mut connection).await }
+        };
+        let replies = replies.await.map_err(to_store_error)?;
+        if is_clean_claim(&replies, expected.as_ref()) {
+            return Ok(SwapOutcome::Done);
+        }
+        boxed(|| self.interpret_claim_replies(conns, (id, write), record, record_exists, replies, expected)).await
+    }
+
+    /// Handles all replies that [`is_clean_claim`] does not accept.
+    async fn interpret_claim_replies(
+        &self,
+        conns: &NodeConnections,
+        (id, write): (&RecordId, &Write),
+        record: &Record,
+        record_exists: &AtomicBool,
+        replies: Replies,
+        expected: Option<ExpectedMetadata>,
+    ) -> Result<SwapOutcome, StoreError> {
+        let mut replies = replies.into_iter();
+        let (set, existing, metadata) = (replies.next(), replies.next(), replies.next());
+        let unexpected_reply = || StoreError::Indeterminate("unexpected Redis reply to claim pipeline".into());
+        let outcome = match set {
+            Some(Ok(Value::Okay)) => SwapOutcome::Done,
+            Some(Ok(Value::Nil)) => {
+                record_exists.store(true, Relaxed);
+                let outcome = match existing {
+                    Some(Ok(Value::BulkString(prefix))) => self.read_existing(conns, id, write, prefix).await?,
+                    Some(Err(error)) => return Err(to_store_error(error)),
+                    Some(Ok(_)) | None => return Err(unexpected_reply()),
+                };
+                // If the token is ours, an earlier attempt succeeded but its reply was lost. It still needs the
+                // metadata checks below.
+                if !is_held_by(&outcome, record.token) {
+                    return Ok(outcome);
+                }
+                outcome
+            }
+            Some(Err(error)) => return self.handle_rejected_claim(conns, id, to_store_error(error)).await,
+            Some(Ok(_)) | None => return Err(unexpected_reply()),
+        };
+        let Some(expected) = expected else { return Ok(outcome) };
+        if let Some(marker) = &expected.marker
+            && let Some(reason) =
+                self.monitor.check_claim_slot(conns, marker, [replies.next(), replies.next()], &self.topology).await?
+        {
+            return self.release_unused_claim(conns, id, write, reason).await;
+        }
+        match metadata {
+            Some(Ok(Value::BulkString(metadata))) if metadata == expected.metadata => Ok(outcome),
+            Some(Ok(metadata @ (Value::BulkString(_) | Value::Nil))) => {
+                let metadata =
+                    if let Value::BulkString(metadata) = &metadata { Some(metadata.as_slice()) } else { None };
+                self.release_unused_claim(
+                    conns,
+                    id,
+                    write,
+                    self.monitor.handle_changed_metadata(conns, &expected, metadata),
+                )
+                .await
+            }
+            // The metadata key's slot moved. The claim is valid if a new poll of the node finds no data loss.
+            Some(Err(error)) if self.monitor.handle_metadata_redirect(conns, &error) => {
+                match self.monitor.admit_claim(conns, &self.redis_key(id), &self.topology).await {
+                    Ok(_) => Ok(outcome),
+                    Err(StoreError::Suspended(reason)) => self.release_unused_claim(conns, id, write, reason).await,
+                    Err(error) => Err(StoreError::Indeterminate(error.into())),
+                }
+            }
+            Some(Ok(_) | Err(_)) | None => {
+                Err(StoreError::Indeterminate("failed to read the metadata key after the claim".into()))
+            }
+        }
+    }
+
+    /// Decodes the record that blocked a claim, reading it again if its age is needed.
+    async fn read_existing(
+        &self,
+        conns: &NodeConnections,
+        id: &RecordId,
+        write: &Write,
+        prefix: Vec<u8>,
+    ) -> Result<SwapOutcome, StoreError> {
+        let read =
+            || async { record::read(conns, &self.encoder, id, &self.redis_key(id)).await.map(SwapOutcome::Refused) };
+        // The key was deleted after the `SET`, or holds an empty string.
+        if prefix.is_empty() {
+            return read().await;
+        }
+        let is_complete = prefix.len() < MAX_INLINE_LEN;
+        let (record, partial) = record::decode(conns, &self.encoder, id, prefix.into(), is_complete)?;
+        match record.state {
+            // A completed record is final, so its age does not affect the decision.
+            State::Completed(_)
+                if partial.as_ref().is_none_or(|partial| partial.is_complete) || !write.needs_response(&record) =>
+            {
+                return Ok(SwapOutcome::Refused(Some(FoundRecord {
+                    stored: StoredRecord { record, idle: Duration::ZERO },
+                    partial,
+                })));
+            }
+            State::Completed(_) | State::Claimed | State::Unknown { .. } => {}
+        }
+        let found = read().await?;
+        // If the record has disappeared, rule out normal expiry. Its TTL was never read, so estimate it from the
+        // claim's wall-clock timestamp.
+        if found.existing().is_none() && record.has_recorded_outcome() && is_far_from_expiry(&record) {
+            self.check_missing_on_node(conns, id, &record, self.timeout).await?;
+        }
+        Ok(found)
+    }
+
+    /// Releases a claim that was written after data loss or a configuration change.
+    async fn release_unused_claim(
+        &self,
+        conns: &NodeConnections,
+        id: &RecordId,
+        write: &Write,
+        reason: SuspendReason,
+    ) -> Result<SwapOutcome, StoreError> {
+        let Some(record) = write.record() else { return Err(StoreError::Suspended(reason)) };
+        let holder = Expect::HeldBy(record.token);
+        match record::swap(conns, &self.encoder, id, &self.redis_key(id), holder, &Write::Delete, EvalMode::ByHash)
+            .await
+        {
+            Ok(_) => Err(StoreError::Suspended(reason)),
+            Err(_) => Err(StoreError::Indeterminate(format!("failed to release an unused claim ({reason})").into())),
+        }
+    }
+
+    /// Falls back to a read when Redis rejects writes (out of memory, read-only, disk error), so that replays still
+    /// work.
+    pub(crate) async fn handle_rejected_claim(
+        &self,
+        conns: &NodeConnections,
+        id: &RecordId,
+        error: StoreError,
+    ) -> Result<SwapOutcome, StoreError> {
+        if let StoreError::Refused(_) = &error {
+            match record::read(conns, &self.encoder, id, &self.redis_key(id)).await {
+                Ok(found @ Some(_)) => return Ok(SwapOutcome::Refused(found)),
+                // There is no record, or Redis also rejects reads. Report the original error.
+                Ok(None) | Err(StoreError::Refused(_)) => {}
+                Err(read_error @ (StoreError::Corrupt(_) | StoreError::MemoryLimit)) => return Err(read_error),
+                // A record may exist, so the request must not be forwarded under `store_down = "bypass"`.
+                Err(
+                    read_error @ (StoreError::NotSent(_)
+                    | StoreError::Suspended(_)
+                    | StoreError::Frozen(_)
+                    | StoreError::Busy
+                    | StoreError::Indeterminate(_)),
+                ) => return Err(StoreError::Indeterminate(read_error.into())),
+            }
+        }
+        if matches!(&error, StoreError::Refused(text) if errors::is_out_of_memory(text)) {
+            return Err(self.monitor.report_full(conns));
+        }
+        Err(error)
+    }
+}
+
+/// One reply per command of the claim pipeline.
+type Replies = Vec<Result<Value, RedisError>>;
+
+/// Returns whether the claim succeeded with unchanged metadata and no slot marker to check. This is the common case.
+fn is_clean_claim(replies: &Replies, expected: Option<&ExpectedMetadata>) -> bool {
+    match (replies.as_slice(), expected) {
+        ([Ok(Value::Okay), _, Ok(Value::BulkString(found))], Some(expected)) => {
+            expected.marker.is_none() && *found == expected.metadata
+        }
+        _any => false,
+    }
+}
+
+/// Returns whether more than a minute of retention remains, counted from the start of the claim.
+fn is_far_from_expiry(record: &Record) -> bool {
+    timestamp::now().since(record.started_at) + Duration::from_secs(60) < record.retention
+}

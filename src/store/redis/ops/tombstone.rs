@@ -1,0 +1,115 @@
+//! Tombstones, which distinguish a deliberately deleted record from a lost one.
+//!
+//! A tombstone is written when an operator releases a record, or when an instance releases a record that it took over.
+//! It lists the tokens of the released claims, oldest first, and `swap.lua` refuses to renew those claims.
+//!
+//! Writing a tombstone is best effort. Without one, the missing record is treated as data loss, which is the safe
+//! default.
+
+use std::time::Duration;
+
+use redis::{cmd, pipe};
+
+use crate::{
+    idempotency::{ClaimToken, RecordId, codec},
+    store::{
+        StoreError,
+        redis::{
+            conn::{errors::to_store_error, node::NodeConnections},
+            redis_key_for,
+        },
+    },
+};
+
+/// Long enough for any former claim holder to have finished.
+const TTL: Duration = Duration::from_secs(24 * 3600);
+/// Maximum number of tokens in one tombstone.
+const MAX_TOKENS: usize = 16;
+/// A placeholder token that marks a release after a takeover.
+const TAKEOVER_TOKEN: [u8; TOKEN_LEN] = [0; TOKEN_LEN];
+const TOKEN_LEN: usize = 16;
+
+/// The contents of a tombstone key.
+#[derive(Debug, Default)]
+pub(crate) struct Tombstone {
+    tokens: Vec<u8>,
+    /// Time since the last write, or `None` if there is no tombstone.
+    age: Option<Duration>,
+}
+
+impl Tombstone {
+    /// Returns whether the claim with this token was released.
+    pub(crate) fn contains(&self, token: ClaimToken) -> bool {
+        self.tokens.chunks(TOKEN_LEN).any(|entry| entry == token.0)
+    }
+
+    /// Returns whether an instance took the record over and then released it.
+    pub(crate) fn is_from_takeover(&self) -> bool {
+        self.tokens.chunks(TOKEN_LEN).any(|entry| entry == TAKEOVER_TOKEN)
+    }
+
+    /// Returns whether the tombstone was written at most `ago` earlier.
+    pub(crate) fn written_within(&self, ago: Duration) -> bool {
+        self.age.is_some_and(|age| age <= ago)
+    }
+}
+
+/// Records an upcoming deletion. `holder` is the claim that an operator is releasing, or `None` after a takeover.
+pub(crate) async fn add(conns: &NodeConnections, namespace: &str, id: &RecordId, holder: Option<ClaimToken>) {
+    let token = holder.map_or(TAKEOVER_TOKEN, |token| token.0);
+    let update = async {
+        // This update need not be atomic: concurrent releases add the same token.
+        let mut tokens = without(read(conns, namespace, id).await?.tokens, &token);
+        tokens.drain(..tokens.len().saturating_sub((MAX_TOKENS - 1) * TOKEN_LEN));
+        tokens.extend(token);
+        let mut command = cmd("SET");
+        command.arg(key_for(&redis_key_for(namespace, id))).arg(tokens).arg("PX").arg(codec::millis(TTL));
+        command.query_async::<()>(&mut conns.connection(false)).await.map_err(to_store_error)
+    };
+    if let Err(error) = update.await {
+        tracing::debug!(record_id = %id, %error, "failed to write tombstone");
+    }
+}
+
+/// Removes `holder` from the tombstone after a refused release.
+pub(crate) async fn remove(conns: &NodeConnections, namespace: &str, id: &RecordId, holder: ClaimToken) {
+    let update = async {
+        let tokens = without(read(conns, namespace, id).await?.tokens, &holder.0);
+        let redis_key = key_for(&redis_key_for(namespace, id));
+        let command = if tokens.is_empty() {
+            cmd("DEL").arg(redis_key).to_owned()
+        } else {
+            cmd("SET").arg(redis_key).arg(tokens).arg("XX").arg("KEEPTTL").to_owned()
+        };
+        command.query_async::<()>(&mut conns.connection(false)).await.map_err(to_store_error)
+    };
+    if let Err(error) = update.await {
+        tracing::debug!(record_id = %id, %error, "failed to remove tombstone");
+    }
+}
+
+/// Returns whether the record has a tombstone. A failed read returns `false`.
+pub(crate) async fn exists(conns: &NodeConnections, namespace: &str, id: &RecordId) -> bool {
+    read(conns, namespace, id).await.is_ok_and(|tombstone| tombstone.age.is_some())
+}
+
+/// Reads the record's tombstone, which is empty if none exists.
+pub(crate) async fn read(conns: &NodeConnections, namespace: &str, id: &RecordId) -> Result<Tombstone, StoreError> {
+    let redis_key = key_for(&redis_key_for(namespace, id));
+    let mut commands = pipe();
+    commands.cmd("GET").arg(&redis_key).cmd("PTTL").arg(&redis_key);
+    let (tokens, ttl_ms): (Option<Vec<u8>>, i64) =
+        commands.query_async(&mut conns.connection(false).with_routed_commands(2)).await.map_err(to_store_error)?;
+    let age = u64::try_from(ttl_ms).ok().map(|ttl_ms| TTL.saturating_sub(Duration::from_millis(ttl_ms)));
+    Ok(tokens.map_or_else(Tombstone::default, |tokens| Tombstone { tokens, age }))
+}
+
+fn without(tokens: Vec<u8>, token: &[u8; TOKEN_LEN]) -> Vec<u8> {
+    tokens.chunks(TOKEN_LEN).filter(|entry| entry != token).flatten().copied().collect()
+}
+
+/// Returns the tombstone's Redis key. Its hash tag is the record's key, so both are in the same cluster slot.
+pub(crate) fn key_for(record_key: &str) -> String {
+    let namespace = record_key.rsplit_once(':').map_or(record_key, |(namespace, _)| namespace);
+    [namespace, ":freed:{", record_key, "}"].concat()
+}

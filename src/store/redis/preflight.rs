@@ -1,0 +1,310 @@
+//! Checks that a Redis server can safely hold records. Runs on every new connection and periodically afterwards.
+//!
+//! Settings are read from `INFO`, so the `CONFIG` permission is not needed. Permissions are verified by writing,
+//! reading and deleting a test record.
+
+pub(super) mod acl;
+pub(super) mod inspect;
+
+use std::time::Duration;
+
+use redis::{RedisError, cmd, pipe};
+
+use self::acl::setuser_hint;
+use super::{
+    conn::{
+        errors::{self, TopologyKind},
+        node::NodeConnections,
+        routed::Redirect,
+    },
+    ops::{
+        record::{read, swap},
+        scripts::EvalMode,
+    },
+    redis_key_for,
+};
+use crate::{
+    idempotency::{
+        CallerTag, ClaimToken, Expect, Fingerprint, Keyring, Record, RecordId, RouteName, State, WallMillis, Write,
+    },
+    store::{RecordEncoder, StoreError},
+    tls,
+};
+
+/// Maximum number of random keys to try when searching for one that a cluster node serves.
+const MAX_KEY_ATTEMPTS: usize = 500;
+
+/// The store settings that a server is checked against.
+#[derive(Clone, Debug)]
+pub(super) struct Requirements {
+    /// The prefix of every Redis key.
+    pub(super) namespace: String,
+    /// Whether an eviction policy is acceptable.
+    pub(super) allow_eviction: bool,
+    pub(super) kind: TopologyKind,
+    /// The number of replicas that must acknowledge a claim.
+    pub(super) wait_replicas: u32,
+}
+
+/// Why a Redis node is unavailable.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum NodeError {
+    /// A transient failure. Retrying may help.
+    Unreachable(String),
+    /// The node is reachable but misconfigured. The message names the setting to change.
+    Unusable(String),
+}
+
+/// Classifies an error from connecting to a node or querying its settings.
+pub(super) fn classify_error(error: &RedisError, requirements: &Requirements) -> NodeError {
+    if let Some(text) = tls::explain_error(error, "store.tls") {
+        return NodeError::Unusable(text);
+    }
+    let text = errors::rejection_message(error).unwrap_or_else(|| error.to_string());
+    if error.code() == Some("NOPERM") {
+        NodeError::Unusable(format!("{text}. {}", setuser_hint(requirements)))
+    } else if errors::is_misconfiguration(error) {
+        NodeError::Unusable(text)
+    } else {
+        NodeError::Unreachable(text)
+    }
+}
+
+/// A server setting that is allowed but risky.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SettingWarning {
+    /// No append-only file.
+    NotDurable,
+    /// An eviction policy is set, and `store.allow_eviction` permits it.
+    Evicting,
+    /// No `maxmemory`.
+    Unbounded,
+    /// Fewer replicas are connected than `store.wait_replicas`.
+    FewerReplicas { connected: u32, required: u32 },
+    /// More replicas are connected than `store.wait_replicas`.
+    MoreReplicas { connected: u32, required: u32 },
+}
+
+impl SettingWarning {
+    /// Returns the risk and its remedy.
+    pub(super) fn message(self) -> String {
+        match self {
+            Self::NotDurable => {
+                "a Redis restart can lose all records, and retries would execute again: set appendonly yes".to_owned()
+            }
+            Self::Evicting => {
+                "Redis may evict records (store.allow_eviction), and their retries would execute again".to_owned()
+            }
+            Self::Unbounded => {
+                "Redis has no maxmemory and may be killed when the host runs out of memory: set maxmemory, with \
+                 maxmemory-policy noeviction"
+                    .to_owned()
+            }
+            Self::FewerReplicas { connected, required } => format!(
+                "{connected} replicas are connected and store.wait_replicas is {required}: new keys are rejected \
+                 until enough replicas connect"
+            ),
+            Self::MoreReplicas { connected, required } => format!(
+                "{connected} replicas are connected and store.wait_replicas is {required}: after a network \
+                 partition, two primaries could both accept claims; set store.wait_replicas to {connected}"
+            ),
+        }
+    }
+}
+
+/// Fetches `INFO` and checks it with [`check_primary_info`].
+pub(super) async fn check_server(
+    conns: &NodeConnections,
+    requirements: &Requirements,
+) -> Result<Vec<SettingWarning>, NodeError> {
+    let mut connection = conns.connection(false);
+    let info: String =
+        cmd("INFO").query_async(&mut connection).await.map_err(|error| classify_error(&error, requirements))?;
+    check_primary_info(&info, requirements)
+}
+
+/// Checks a primary's version, role, durability settings and replica count.
+pub(super) fn check_primary_info(info: &str, requirements: &Requirements) -> Result<Vec<SettingWarning>, NodeError> {
+    check_version_and_mode(info, requirements)?;
+    if let Some(role) = info_field(info, "role").filter(|role| *role != "master") {
+        return Err(match requirements.kind {
+            TopologyKind::Standalone => {
+                NodeError::Unusable(format!("this Redis is a {role}: point store.url at the primary"))
+            }
+            // A failover is in progress, and discovery has not caught up yet.
+            TopologyKind::Sentinel | TopologyKind::Cluster => {
+                NodeError::Unreachable(format!("the node is now a {role}, not the primary"))
+            }
+        });
+    }
+    let mut warnings = check_durability(info, requirements)?;
+    let connected = info_field(info, "connected_slaves").and_then(|count| count.parse::<u32>().ok());
+    match (requirements.wait_replicas, connected) {
+        (0, _) | (_, None) => {}
+        (required, Some(connected)) if connected < required => {
+            warnings.push(SettingWarning::FewerReplicas { connected, required })
+        }
+        (required, Some(connected)) if connected > required => {
+            warnings.push(SettingWarning::MoreReplicas { connected, required })
+        }
+        (_, Some(_)) => {}
+    }
+    Ok(warnings)
+}
+
+/// Checks that a replica would be usable after promotion.
+pub(super) fn check_replica_info(info: &str, requirements: &Requirements) -> Result<Vec<SettingWarning>, NodeError> {
+    check_version_and_mode(info, requirements)?;
+    check_durability(info, requirements)
+}
+
+/// Checks that the server has finished loading, is Redis 7 or later, and has the expected cluster mode.
+fn check_version_and_mode(info: &str, requirements: &Requirements) -> Result<(), NodeError> {
+    let unusable = |text: String| Err(NodeError::Unusable(text));
+    if info_field(info, "loading") == Some("1") {
+        return Err(NodeError::Unreachable("LOADING: Redis is still loading its data".to_owned()));
+    }
+    let Some(version) = info_field(info, "redis_version") else {
+        return unusable("the server is not Redis: INFO has no redis_version".to_owned());
+    };
+    let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
+    if major.is_none_or(|major| major < 7) {
+        return unusable(format!("Redis {version} is too old: 7.0 or later is required for script flags"));
+    }
+    match (requirements.kind, info_field(info, "cluster_enabled") == Some("1")) {
+        (TopologyKind::Standalone | TopologyKind::Sentinel, true) => {
+            unusable(errors::UNEXPECTED_CLUSTER_NODE.to_owned())
+        }
+        (TopologyKind::Cluster, false) => {
+            unusable("this Redis is not a cluster node: use redis:// in store.url for standalone Redis".to_owned())
+        }
+        (TopologyKind::Standalone | TopologyKind::Sentinel, false) | (TopologyKind::Cluster, true) => Ok(()),
+    }
+}
+
+/// Checks the eviction policy, memory limit and persistence.
+fn check_durability(info: &str, requirements: &Requirements) -> Result<Vec<SettingWarning>, NodeError> {
+    let mut warnings = Vec::new();
+    match info_field(info, "maxmemory_policy") {
+        Some("noeviction") | None => {}
+        Some(_) if requirements.allow_eviction => warnings.push(SettingWarning::Evicting),
+        Some(policy) => {
+            return Err(NodeError::Unusable(format!(
+                "maxmemory-policy is {policy}: Redis may evict records, and their retries would execute again. Set \
+                 maxmemory-policy noeviction (with CONFIG SET and in redis.conf), use a dedicated Redis, or accept \
+                 the risk with store.allow_eviction = true"
+            )));
+        }
+    }
+    if info_field(info, "maxmemory") == Some("0") {
+        warnings.push(SettingWarning::Unbounded);
+    }
+    if info_field(info, "aof_enabled") == Some("0") {
+        warnings.push(SettingWarning::NotDurable);
+    }
+    Ok(warnings)
+}
+
+/// Returns the value of a field in `INFO` output.
+pub(super) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
+}
+
+/// Writes, reads and deletes a test record, to find missing permissions before a request needs them.
+///
+/// Returns a message if Redis is temporarily rejecting writes. That is not an error, because replays still work.
+pub(super) async fn check_commands(
+    conns: &NodeConnections,
+    requirements: &Requirements,
+) -> Result<Option<String>, NodeError> {
+    check_result(conns.ping().await, requirements)?;
+    if requirements.kind == TopologyKind::Cluster {
+        // `ASKING` is needed during slot migration. It applies to the next command, so `PING` consumes it.
+        let reply = pipe().cmd("ASKING").cmd("PING").query_async::<()>(&mut conns.connection(false)).await;
+        check_result(reply.map_err(first_error).map_err(errors::to_store_error), requirements)?;
+    }
+    let token = ClaimToken([0; 16]);
+    let record = Record {
+        token,
+        fingerprint: Fingerprint([0; 32]),
+        caller: CallerTag([0; 32]),
+        lease: Duration::from_millis(1),
+        retention: Duration::from_secs(1),
+        started_at: WallMillis(0),
+        route: RouteName::from("_rehearsal"),
+        state: State::Claimed,
+    };
+    let claim = Write::Claim(record);
+    // A claim has no response to encrypt.
+    let encoder = RecordEncoder::new(&Keyring::none());
+    let (conns, redirects) = conns.for_operation(false);
+    let conns = &conns;
+    // A random ID avoids collisions with other instances' checks. In a cluster, retry until the key is on this node.
+    for _ in 0..MAX_KEY_ATTEMPTS {
+        let mut id = RecordId([0; 32]);
+        getrandom::fill(&mut id.0).map_err(|error| NodeError::Unreachable(error.to_string()))?;
+        let redis_key = redis_key_for(&requirements.namespace, &id);
+        let claimed = swap(conns, &encoder, &id, &redis_key, Expect::Absent, &claim, EvalMode::BySource).await;
+        if requirements.kind == TopologyKind::Cluster
+            && let Some(Redirect::Moved(..) | Redirect::Ask(_) | Redirect::TryAgain) = redirects.take()
+        {
+            continue;
+        }
+        let write_error = match &claimed {
+            Err(StoreError::Refused(text)) if errors::is_write_blocked(text) => Some(text.clone()),
+            Ok(_) | Err(_) => None,
+        };
+        check_result(claimed, requirements)?;
+        check_read_and_delete(conns, &encoder, &id, &redis_key, token, requirements).await?;
+        return Ok(write_error);
+    }
+    // The node appears to serve no slots, so it will receive no claims.
+    Ok(None)
+}
+
+async fn check_read_and_delete(
+    conns: &NodeConnections,
+    encoder: &RecordEncoder,
+    id: &RecordId,
+    redis_key: &str,
+    token: ClaimToken,
+    requirements: &Requirements,
+) -> Result<(), NodeError> {
+    check_result(read(conns, encoder, id, redis_key).await, requirements)?;
+    // The claim pipeline also uses `GET`. The scripts cover the remaining commands.
+    let read = cmd("GET").arg(redis_key).query_async::<()>(&mut conns.connection(false)).await;
+    check_result(read.map_err(errors::to_store_error), requirements)?;
+    check_result(
+        swap(conns, encoder, id, redis_key, Expect::AnyState(token), &Write::Delete, EvalMode::ByHash).await,
+        requirements,
+    )?;
+    match conns.wait_for_replicas().await {
+        // Missing replicas are transient and are logged separately.
+        Err(StoreError::Indeterminate(_)) => Ok(()),
+        confirmed => check_result(confirmed, requirements),
+    }
+}
+
+/// Unwraps the first server error from a pipeline error.
+fn first_error(error: RedisError) -> RedisError {
+    let first = error.clone().into_server_errors().and_then(|errors| errors.first().map(|(_, error)| error.clone()));
+    first.map_or(error, RedisError::from)
+}
+
+/// Fails if a test command was forbidden or got no reply.
+fn check_result<T>(outcome: Result<T, StoreError>, requirements: &Requirements) -> Result<(), NodeError> {
+    match outcome {
+        Ok(_) | Err(StoreError::Corrupt(_) | StoreError::MemoryLimit | StoreError::Busy) => Ok(()),
+        Err(StoreError::Refused(text)) if errors::is_permission_error(&text) => {
+            Err(NodeError::Unusable(format!("{text}. {}", setuser_hint(requirements))))
+        }
+        // A full disk or full memory is transient, and replays still work.
+        Err(StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_)) => Ok(()),
+        Err(StoreError::NotSent(error) | StoreError::Indeterminate(error)) => {
+            Err(NodeError::Unreachable(error.to_string()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

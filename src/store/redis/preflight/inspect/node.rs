@@ -1,0 +1,423 @@
+//! Diagnostics for one Redis node: version, persistence, memory, replication, clock, permissions and latency.
+//!
+//! The checks leave no data behind. Permissions are tested on a nonexistent key, and write latency on short-lived keys
+//! that cannot be mistaken for records.
+
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use redis::{RedisError, Value, aio::MultiplexedConnection, cmd};
+
+use super::{query, unreachable_finding};
+use crate::{
+    idempotency::RecordId,
+    store::{
+        RedisEndpoint,
+        inspect::{CheckStatus, Finding},
+        redis::{
+            conn::{
+                connect::{ConnectOptions, Drivers, open},
+                errors::TopologyKind,
+            },
+            monitor::node_state::{MemoryUsage, SUSPEND_PERCENT, format_mib, info_number, memory_usage},
+            preflight::{self, Requirements, acl, info_field},
+            redis_key_for,
+            topology::target::format_endpoint,
+        },
+    },
+};
+
+const PING_SAMPLES: usize = 20;
+const WRITE_SAMPLES: usize = 10;
+/// Warning threshold for write latency. Each new key waits for two writes.
+const SLOW_WRITE: Duration = Duration::from_millis(20);
+/// Maximum number of random keys to try when searching for ones that a cluster node serves.
+const MAX_KEY_ATTEMPTS: usize = 500;
+/// A larger skew makes timestamps in logs and records hard to correlate.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(2);
+/// Warning threshold for replication lag. Promoting a lagging replica loses records.
+const MAX_LAG_SECONDS: u64 = 5;
+
+/// The role that a node is expected to have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Primary,
+    Replica,
+}
+
+/// Runs the diagnostics for one node.
+pub(super) struct NodeInspector<'a> {
+    pub(super) name: String,
+    pub(super) endpoint: RedisEndpoint,
+    pub(super) role: Role,
+    pub(super) options: &'a ConnectOptions,
+    pub(super) requirements: &'a Requirements,
+    pub(super) store_timeout: Duration,
+}
+
+impl NodeInspector<'_> {
+    fn check_name(&self, subject: &str) -> String {
+        format!("{} {subject}", self.name)
+    }
+
+    /// Appends the node's findings and returns the addresses of its replicas.
+    pub(super) async fn inspect(&self, findings: &mut Vec<Finding>) -> Vec<(String, u16)> {
+        let mut drivers = Drivers::new();
+        let mut connection = match open(&self.endpoint, self.options, self.store_timeout, &mut drivers).await {
+            Ok(connection) => connection,
+            Err(error) => {
+                findings.push(unreachable_finding(&self.name, preflight::classify_error(&error, self.requirements)));
+                return Vec::new();
+            }
+        };
+        let started = SystemTime::now();
+        let info: String = match query(&mut connection, &cmd("INFO"), self.store_timeout).await {
+            Ok(info) => info,
+            Err(error) => {
+                findings.push(unreachable_finding(&self.name, preflight::classify_error(&error, self.requirements)));
+                return Vec::new();
+            }
+        };
+        let elapsed = started.elapsed().unwrap_or_default();
+        let clock = started + elapsed / 2;
+        let value = |name| info_field(&info, name).unwrap_or("?");
+        let checked = match self.role {
+            Role::Primary => preflight::check_primary_info(&info, self.requirements),
+            Role::Replica => preflight::check_replica_info(&info, self.requirements),
+        };
+        match checked {
+            Ok(warnings) => {
+                let message =
+                    format!("{}: Redis {}, {}", format_endpoint(&self.endpoint), value("redis_version"), value("role"));
+                findings.push(Finding::ok(self.check_name("server"), message));
+                findings.push(Finding::ok(self.check_name("eviction"), value("maxmemory_policy")));
+                for warning in warnings {
+                    findings.push(Finding::problem(
+                        CheckStatus::Warning,
+                        self.check_name("setting"),
+                        warning.message(),
+                        "edit redis.conf",
+                    ));
+                }
+            }
+            Err(preflight::NodeError::Unusable(text)) => {
+                findings.push(Finding::problem(
+                    CheckStatus::Error,
+                    self.check_name("server"),
+                    text,
+                    "edit redis.conf or store.url",
+                ));
+            }
+            Err(error @ preflight::NodeError::Unreachable(_)) => findings.push(unreachable_finding(&self.name, error)),
+        }
+        findings.push(self.persistence(&info, &mut connection).await);
+        findings.push(self.memory(&info));
+        findings.push(self.connections(&info));
+        findings.extend(match self.role {
+            Role::Primary => self.replicas(&info),
+            Role::Replica => Some(self.replication(&info)),
+        });
+        findings.extend(self.clock(&info, clock));
+        findings.push(self.permissions(&mut connection).await);
+        findings.push(self.latency(&mut connection).await);
+        if self.role == Role::Primary {
+            findings.extend(self.write_latency(&info, &mut connection).await);
+        }
+        let count = info_number(&info, "connected_slaves").unwrap_or_default();
+        let replicas = (0..count).filter_map(|index| ReplicaInfo::find(&info, index));
+        replicas
+            .filter_map(|replica| Some((replica.get("ip")?.to_owned(), replica.get("port")?.parse().ok()?)))
+            .collect()
+    }
+
+    async fn persistence(&self, info: &str, connection: &mut MultiplexedConnection) -> Finding {
+        let check = self.check_name("persistence");
+        for name in ["aof_last_write_status", "aof_last_bgrewrite_status", "rdb_last_bgsave_status"] {
+            if let Some(status) = info_field(info, name).filter(|status| *status != "ok") {
+                let remedy = "Redis cannot write to disk: check its log";
+                return Finding::problem(CheckStatus::Error, check, format!("{name} is {status}"), remedy);
+            }
+        }
+        if info_field(info, "aof_enabled") != Some("1") {
+            let message = "no append-only file: a Redis restart loses all records written since the last snapshot";
+            return Finding::problem(CheckStatus::Warning, check, message, "set appendonly yes and appendfsync always");
+        }
+        let reply: Result<Vec<String>, _> =
+            query(connection, cmd("CONFIG").arg("GET").arg("appendfsync"), self.store_timeout).await;
+        match reply.ok().and_then(|pair| pair.into_iter().nth(1)).as_deref() {
+            Some("always") => Finding::ok(check, "appendonly yes, appendfsync always"),
+            Some(other) => {
+                let message = format!("appendfsync {other}: a power failure loses the most recent records");
+                Finding::problem(CheckStatus::Warning, check, message, "set appendfsync always")
+            }
+            None => Finding::ok(check, "appendonly yes; this user cannot read appendfsync, which should be `always`"),
+        }
+    }
+
+    fn memory(&self, info: &str) -> Finding {
+        let check = self.check_name("memory");
+        let evicted = info_number(info, "evicted_keys").unwrap_or_default();
+        if evicted > 0 {
+            let message = format!("{evicted} keys were evicted, possibly including oncegate records");
+            return Finding::problem(
+                CheckStatus::Error,
+                check,
+                message,
+                "set maxmemory-policy noeviction and raise maxmemory",
+            );
+        }
+        let Some(MemoryUsage { used, max }) = memory_usage(info) else {
+            return Finding::problem(CheckStatus::Warning, check, "INFO does not report memory usage", "");
+        };
+        if max == 0 {
+            return Finding::ok(check, format!("{} used, no maxmemory", format_mib(used)));
+        }
+        let percent = used.saturating_mul(100) / max;
+        let message = format!("{} of {} used ({percent} %)", format_mib(used), format_mib(max));
+        match percent {
+            SUSPEND_PERCENT.. => {
+                let message = format!("{message}: new keys get 503 above {SUSPEND_PERCENT} %");
+                Finding::problem(CheckStatus::Error, check, message, "raise maxmemory or shorten `retention`")
+            }
+            60.. => Finding::problem(
+                CheckStatus::Warning,
+                check,
+                message,
+                format!("raise maxmemory: new keys get 503 above {SUSPEND_PERCENT} %"),
+            ),
+            _ => Finding::ok(check, message),
+        }
+    }
+
+    fn connections(&self, info: &str) -> Finding {
+        let check = self.check_name("connections");
+        let count = |name| info_number(info, name).unwrap_or_default();
+        let (connected, max) = (count("connected_clients"), count("maxclients"));
+        let message = format!("{connected} of {max}");
+        if max > 0 && connected.saturating_mul(10) > max.saturating_mul(9) {
+            return Finding::problem(CheckStatus::Warning, check, message, "raise maxclients in Redis");
+        }
+        Finding::ok(check, message)
+    }
+
+    fn replicas(&self, info: &str) -> Option<Finding> {
+        let connected = info_number(info, "connected_slaves")?;
+        let required = self.requirements.wait_replicas;
+        if connected == 0 && required == 0 {
+            return None;
+        }
+        let replicas = || (0..connected).filter_map(|index| ReplicaInfo::find(info, index));
+        let online = replicas().filter(|replica| replica.get("state") == Some("online")).count();
+        let lag = replicas().filter_map(|replica| replica.get("lag")?.parse::<u64>().ok()).max().unwrap_or_default();
+        let message = format!(
+            "{connected} connected, {online} online, at most {lag} s behind; store.wait_replicas is {required}"
+        );
+        let check = self.check_name("replicas");
+        Some(if (online as u64) < u64::from(required) {
+            Finding::problem(
+                CheckStatus::Error,
+                check,
+                message,
+                "new keys get 503: restore the replicas, or lower store.wait_replicas",
+            )
+        } else if lag > MAX_LAG_SECONDS {
+            Finding::problem(CheckStatus::Warning, check, message, "check the replicas' network and load")
+        } else {
+            Finding::ok(check, message)
+        })
+    }
+
+    /// Checks that a replica is connected to its primary and up to date.
+    fn replication(&self, info: &str) -> Finding {
+        let check = self.check_name("replication");
+        if info_field(info, "role") != Some("slave") {
+            return Finding::problem(
+                CheckStatus::Warning,
+                check,
+                "expected a replica, but the node is a primary",
+                "a failover may be in progress: run the check again",
+            );
+        }
+        let count = |name| info_number(info, name).unwrap_or_default();
+        if info_field(info, "master_link_status") != Some("up") {
+            let message = format!("no connection to its primary for {} s", count("master_link_down_since_seconds"));
+            return Finding::problem(
+                CheckStatus::Error,
+                check,
+                message,
+                "check the network to the primary, masterauth, and the replica's log",
+            );
+        }
+        let idle_seconds = count("master_last_io_seconds_ago");
+        // Bytes received but not yet applied.
+        let behind = count("slave_read_repl_offset").saturating_sub(count("slave_repl_offset"));
+        let message = format!("last contact with the primary {idle_seconds} s ago, {behind} bytes to apply");
+        // An idle primary pings every ten seconds by default (`repl-ping-replica-period`).
+        if idle_seconds > 10 + MAX_LAG_SECONDS {
+            return Finding::problem(
+                CheckStatus::Warning,
+                check,
+                message,
+                "check the network to the primary, and the primary's load",
+            );
+        }
+        Finding::ok(check, message)
+    }
+
+    /// Compares the server's clock with `local_time`, the estimated time at which `INFO` ran.
+    fn clock(&self, info: &str, local_time: SystemTime) -> Option<Finding> {
+        let micros = info_field(info, "server_time_usec")?.parse::<u64>().ok()?;
+        let server_time = UNIX_EPOCH + Duration::from_micros(micros);
+        let offset = server_time.duration_since(local_time).unwrap_or_else(|behind| behind.duration());
+        let direction = if server_time >= local_time { "ahead of" } else { "behind" };
+        let message = format!("{:.3} s {direction} the local clock", offset.as_secs_f64());
+        let check = self.check_name("clock");
+        Some(if offset > MAX_CLOCK_SKEW {
+            let remedy = "run chrony or ntpd on both hosts; leases and retention use only the Redis clock";
+            Finding::problem(CheckStatus::Warning, check, message, remedy)
+        } else {
+            Finding::ok(check, message)
+        })
+    }
+
+    /// Runs each required command on a nonexistent key, without side effects.
+    async fn permissions(&self, connection: &mut MultiplexedConnection) -> Finding {
+        let check = self.check_name("permissions");
+        let mut id = RecordId([0; 32]);
+        if let Err(error) = getrandom::fill(&mut id.0) {
+            return Finding::problem(CheckStatus::Warning, check, error.to_string(), "");
+        }
+        let redis_key = redis_key_for(&self.requirements.namespace, &id);
+        let mut missing = Vec::new();
+        for permission in acl::required(self.requirements) {
+            let Some(command) = permission.test_command(&redis_key) else { continue };
+            match query::<Value>(connection, &command, self.store_timeout).await {
+                Err(error) if error.code() == Some("NOPERM") => missing.push(permission.acl_name()),
+                // Other errors, such as redirects or a full memory, are unrelated to permissions.
+                Ok(_) | Err(_) => {}
+            }
+        }
+        if missing.is_empty() {
+            return Finding::ok(check, "all required commands are allowed");
+        }
+        let message = format!("missing permissions: {}", missing.join(", "));
+        // `SCAN` is needed only to list records.
+        let severity = if missing == ["scan"] { CheckStatus::Warning } else { CheckStatus::Error };
+        Finding::problem(severity, check, message, acl::setuser_hint(self.requirements))
+    }
+
+    async fn latency(&self, connection: &mut MultiplexedConnection) -> Finding {
+        let check = self.check_name("latency");
+        let mut times = Vec::with_capacity(PING_SAMPLES);
+        for _ in 0..PING_SAMPLES {
+            let started = Instant::now();
+            if let Err(error) = query::<Value>(connection, &cmd("PING"), self.store_timeout).await {
+                return unreachable_finding(&check, preflight::classify_error(&error, self.requirements));
+            }
+            times.push(started.elapsed());
+        }
+        let (message, max) = summarize(times);
+        if max * 2 > self.store_timeout {
+            let remedy = "raise store.timeout, or reduce network latency or the load on Redis";
+            return Finding::problem(CheckStatus::Warning, check, message, remedy);
+        }
+        Finding::ok(check, message)
+    }
+
+    /// Measures a write like a claim's, including any fsync and replica wait. Returns `None` if writing is forbidden.
+    async fn write_latency(&self, info: &str, connection: &mut MultiplexedConnection) -> Option<Finding> {
+        let check = self.check_name("write latency");
+        let required = self.requirements.wait_replicas;
+        let mut times = Vec::with_capacity(WRITE_SAMPLES);
+        for _ in 0..MAX_KEY_ATTEMPTS {
+            let mut id = RecordId([0; 32]);
+            getrandom::fill(&mut id.0).ok()?;
+            // The suffix keeps this from parsing as a record key.
+            let redis_key = format!("{}:doctor", redis_key_for(&self.requirements.namespace, &id));
+            let started = Instant::now();
+            // The TTL removes the key if the check is interrupted.
+            let write = cmd("SET").arg(&redis_key).arg("").arg("NX").arg("PX").arg(1000).to_owned();
+            match query::<Value>(connection, &write, self.store_timeout).await {
+                Err(error) if error.code() == Some("MOVED") && self.requirements.kind == TopologyKind::Cluster => {
+                    continue;
+                }
+                Err(error) => return self.write_failure(&check, &error),
+                Ok(_) => {}
+            }
+            if required > 0 {
+                let wait = cmd("WAIT").arg(required).arg(self.store_timeout.as_millis() as u64).to_owned();
+                match query::<u32>(connection, &wait, self.store_timeout * 2).await {
+                    Ok(confirmed) if confirmed < required => {
+                        let message =
+                            format!("{confirmed} of {required} replicas confirmed a write within store.timeout");
+                        let remedy = "new keys get 503: restore the replicas, or lower store.wait_replicas";
+                        return Some(Finding::problem(CheckStatus::Error, check, message, remedy));
+                    }
+                    Ok(_) => {}
+                    Err(error) => return self.write_failure(&check, &error),
+                }
+            }
+            times.push(started.elapsed());
+            let _ = query::<Value>(connection, cmd("DEL").arg(&redis_key), self.store_timeout).await;
+            if times.len() == WRITE_SAMPLES {
+                break;
+            }
+        }
+        if times.is_empty() {
+            return Some(Finding::problem(CheckStatus::Warning, check, "this node has no slot to write to", ""));
+        }
+        let (message, max) = summarize(times);
+        let mut message = format!("{message}, including any fsync required by appendfsync");
+        if info_field(info, "aof_enabled") != Some("1") {
+            message = message.replace(", including any fsync required by appendfsync", ", without fsync");
+        }
+        if required > 0 {
+            message += &format!(", confirmed by {required} replicas");
+        }
+        let delayed = info_number(info, "aof_delayed_fsync").unwrap_or_default();
+        if delayed > 0 {
+            message += &format!("; {delayed} writes delayed by fsync so far");
+        }
+        Some(if max > SLOW_WRITE {
+            let remedy = "check the disk (appendfsync) and load of Redis: each new key waits for two writes";
+            Finding::problem(CheckStatus::Warning, check, message, remedy)
+        } else {
+            Finding::ok(check, message)
+        })
+    }
+
+    fn write_failure(&self, check: &str, error: &RedisError) -> Option<Finding> {
+        // Already reported by the permissions check.
+        if error.code() == Some("NOPERM") {
+            return None;
+        }
+        let message = format!("test write failed: {error}");
+        let remedy = "new keys get 503 until writes succeed: see the other checks and the Redis log";
+        Some(Finding::problem(CheckStatus::Error, check, message, remedy))
+    }
+}
+
+/// A `slaveN` line from a primary's `INFO` output.
+struct ReplicaInfo<'a>(&'a str);
+
+impl<'a> ReplicaInfo<'a> {
+    fn find(info: &'a str, index: u64) -> Option<Self> {
+        info_field(info, &format!("slave{index}")).map(Self)
+    }
+
+    fn get(&self, name: &str) -> Option<&'a str> {
+        self.0.split(',').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+    }
+}
+
+/// Returns a text summary of the samples and their maximum.
+fn summarize(mut times: Vec<Duration>) -> (String, Duration) {
+    times.sort_unstable();
+    let (median, max) = (times.get(times.len() / 2).copied(), times.last().copied().unwrap_or_default());
+    let millis = |time: Duration| format!("{:.2} ms", time.as_secs_f64() * 1000.0);
+    let message =
+        format!("median {}, max {} ({} samples)", millis(median.unwrap_or_default()), millis(max), times.len());
+    (message, max)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,371 @@
+//! Tracks which Redis Cluster primary serves each slot, and keeps a connection to each primary.
+//!
+//! The slot map is polled periodically, more often while a primary is down, and immediately after a routing error.
+//! `MOVED` replies patch single slots between polls. Record operations never go to replicas.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use redis::Pipeline;
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, watch},
+    task::AbortHandle,
+    time::{Instant, timeout, timeout_at},
+};
+
+use super::{
+    discovery::{Discovery, PeerReply},
+    slots::{ClusterView, SLOTS, is_cluster_disabled},
+    target::{Target, format_endpoint},
+};
+use crate::store::{
+    RedisEndpoint, StoreError,
+    redis::{
+        conn::{connect::ConnectOptions, supervisor::SupervisedNode},
+        preflight::{self, NodeError, Requirements},
+    },
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const DEGRADED_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Rate limit for on-demand refreshes.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a node without slots stays connected after its last use.
+const UNUSED_NODE_TTL: Duration = Duration::from_secs(60);
+const UNUSED_DOWN_NODE_TTL: Duration = Duration::from_secs(10);
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A Redis Cluster client. Dropping it stops polling and closes its connections.
+pub(crate) struct Cluster {
+    map: Arc<watch::Sender<SlotMap>>,
+    refresh: Arc<Notify>,
+    factory: NodeFactory,
+    task: AbortHandle,
+}
+
+/// The settings needed to connect to a newly discovered node.
+#[derive(Clone)]
+struct NodeFactory {
+    options: ConnectOptions,
+    requirements: Requirements,
+    store_timeout: Duration,
+    /// The runtime for supervisor tasks, regardless of which worker discovers the node.
+    runtime: Handle,
+}
+
+/// The last known assignment of slots to nodes.
+#[derive(Clone, Debug)]
+struct SlotMap {
+    /// For each slot, the index of its primary in `nodes`.
+    owners: Vec<Option<usize>>,
+    nodes: Vec<Node>,
+    /// Set if the last poll failed or none has finished yet.
+    error: Option<NodeError>,
+    /// Whether a `MOVED` reply has changed the map since the last successful poll.
+    patched: bool,
+    /// The number of finished polls.
+    polls: u64,
+}
+
+/// A cluster node and its supervised connections.
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    pub(crate) endpoint: RedisEndpoint,
+    pub(crate) supervised: Arc<SupervisedNode>,
+    last_used: Instant,
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster").field("nodes", &self.map.borrow().nodes).finish()
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Cluster {
+    /// Discovers the cluster through `seeds` and connects to its primaries.
+    ///
+    /// # Errors
+    /// Returns a message if a node fails the preflight checks. An unreachable cluster is not an error.
+    pub(crate) async fn open(
+        seeds: &[(String, u16)],
+        options: ConnectOptions,
+        requirements: Requirements,
+        store_timeout: Duration,
+    ) -> Result<Self, String> {
+        let error = NodeError::Unreachable("no cluster node has replied yet".to_owned());
+        let owners = vec![None; usize::from(SLOTS)];
+        let map = SlotMap { owners, nodes: Vec::new(), error: Some(error), patched: false, polls: 0 };
+        let map = Arc::new(watch::Sender::new(map));
+        let refresh = Arc::new(Notify::new());
+        let factory = NodeFactory { options, requirements, store_timeout, runtime: Handle::current() };
+        let seeds: Vec<_> = seeds.iter().map(|(host, port)| RedisEndpoint::Tcp(host.clone(), *port)).collect();
+        let poller = SlotMapPoller {
+            discovery: Discovery::new(factory.options.clone(), store_timeout),
+            seeds,
+            factory: factory.clone(),
+            map: Arc::clone(&map),
+            refresh: Arc::clone(&refresh),
+            last_logged: None,
+        };
+        let task = tokio::spawn(poller.run()).abort_handle();
+        let cluster = Self { map, refresh, factory, task };
+        cluster.wait_for_first_connect().await.map(|()| cluster)
+    }
+
+    async fn wait_for_first_connect(&self) -> Result<(), String> {
+        let mut watcher = self.map.subscribe();
+        let nodes = match watcher.wait_for(|map| map.polls > 0).await.as_deref() {
+            Ok(SlotMap { error: Some(NodeError::Unusable(text)), .. }) => {
+                return Err(format!("the cluster cannot be used: {text}"));
+            }
+            Ok(map) => map.nodes.clone(),
+            Err(_) => Vec::new(),
+        };
+        for node in nodes {
+            let connected = node.supervised.wait_for_connect().await;
+            connected.map_err(|text| format!("Redis at {} cannot be used: {text}", format_endpoint(&node.endpoint)))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the primary for `slot`, waiting until `deadline` for the first poll if necessary.
+    pub(crate) async fn owner(&self, slot: u16, deadline: Instant) -> Result<Node, StoreError> {
+        let mut watcher = self.map.subscribe();
+        let _ = timeout_at(deadline, watcher.wait_for(|map| map.polls > 0)).await;
+        let map = self.map.borrow();
+        match map.owners.get(usize::from(slot)).copied().flatten().and_then(|owner| map.nodes.get(owner)) {
+            Some(node) => Ok(node.clone()),
+            None => Err(match &map.error {
+                Some(NodeError::Unusable(text)) => StoreError::Refused(text.clone()),
+                Some(NodeError::Unreachable(text)) => StoreError::NotSent(text.clone().into()),
+                None => StoreError::NotSent("no cluster node serves this slot".into()),
+            }),
+        }
+    }
+
+    /// Returns the node at `endpoint`, connecting to it if it is new.
+    pub(crate) fn node(&self, endpoint: &RedisEndpoint) -> Node {
+        let mut found = None;
+        self.map.send_if_modified(|map| {
+            let index = map.find_or_insert(endpoint, &self.factory);
+            found = map.nodes.get(index).cloned();
+            false
+        });
+        found.unwrap_or_else(|| self.factory.node(endpoint))
+    }
+
+    /// Applies a `MOVED` reply to the map and requests a full refresh.
+    pub(crate) fn record_moved(&self, slot: u16, endpoint: &RedisEndpoint) {
+        self.map.send_if_modified(|map| {
+            let index = map.find_or_insert(endpoint, &self.factory);
+            if let Some(owner) = map.owners.get_mut(usize::from(slot)) {
+                map.patched |= *owner != Some(index);
+                *owner = Some(index);
+            }
+            false
+        });
+        self.refresh();
+    }
+
+    /// Requests an immediate poll of the slot map.
+    pub(crate) fn refresh(&self) {
+        self.refresh.notify_one();
+    }
+
+    /// Returns the known primaries and whether they cover all slots.
+    pub(crate) fn serving(&self) -> (Vec<Node>, bool) {
+        let map = self.map.borrow();
+        (map.serving().cloned().collect(), map.owners.iter().all(Option::is_some))
+    }
+
+    /// Returns the sorted slots of the node at `endpoint`. After a `MOVED` reply, waits briefly for a full refresh,
+    /// because other slots may have moved too.
+    pub(crate) async fn slots_of(&self, endpoint: &RedisEndpoint) -> Vec<u16> {
+        let mut watcher = self.map.subscribe();
+        let _ = timeout(self.factory.store_timeout / 4, watcher.wait_for(|map| !map.patched)).await;
+        let map = self.map.borrow();
+        let Some(index) = map.nodes.iter().position(|node| node.endpoint == *endpoint) else { return Vec::new() };
+        (0..SLOTS).filter(|slot| map.owners.get(usize::from(*slot)) == Some(&Some(index))).collect()
+    }
+
+    /// Returns all primaries, or an error if the cluster is unusable or a slot has no primary.
+    pub(crate) fn primaries(&self) -> Result<Vec<Node>, StoreError> {
+        let map = self.map.borrow();
+        if let Some(NodeError::Unusable(text)) = &map.error {
+            return Err(StoreError::Refused(text.clone()));
+        }
+        if map.owners.iter().any(Option::is_none) {
+            let text = match &map.error {
+                Some(NodeError::Unreachable(text) | NodeError::Unusable(text)) => text.clone(),
+                None => "some cluster slots are not served by any node".to_owned(),
+            };
+            return Err(StoreError::NotSent(text.into()));
+        }
+        Ok(map.serving().cloned().collect())
+    }
+}
+
+impl SlotMap {
+    /// Returns the node's index in `nodes`, adding the node if it is new.
+    fn find_or_insert(&mut self, endpoint: &RedisEndpoint, factory: &NodeFactory) -> usize {
+        if let Some(index) = self.nodes.iter().position(|node| node.endpoint == *endpoint) {
+            self.nodes[index].last_used = Instant::now();
+            return index;
+        }
+        self.nodes.push(factory.node(endpoint));
+        self.nodes.len() - 1
+    }
+
+    /// Returns the nodes that serve at least one slot.
+    fn serving(&self) -> impl Iterator<Item = &Node> {
+        let mut serving = vec![false; self.nodes.len()];
+        self.owners.iter().flatten().for_each(|owner| serving[*owner] = true);
+        self.nodes.iter().zip(serving).filter_map(|(node, serving)| serving.then_some(node))
+    }
+
+    /// Replaces the map with `view`, and drops nodes that have no slots and were not used recently.
+    fn update(&mut self, view: &ClusterView, factory: &NodeFactory) {
+        let mut owners = vec![None; usize::from(SLOTS)];
+        let mut nodes: Vec<Node> = Vec::new();
+        for owner in self.owners.iter().flatten() {
+            self.nodes[*owner].last_used = Instant::now();
+        }
+        for (from, to, endpoint) in &view.ranges {
+            let index = match nodes.iter().position(|node| node.endpoint == *endpoint) {
+                Some(index) => index,
+                None => {
+                    let known = self.nodes.iter().find(|node| node.endpoint == *endpoint);
+                    nodes.push(known.cloned().unwrap_or_else(|| factory.node(endpoint)));
+                    nodes.len() - 1
+                }
+            };
+            owners[usize::from(*from)..=usize::from(*to)].fill(Some(index));
+        }
+        let should_keep = |node: &Node| {
+            node.last_used.elapsed() < if node.supervised.is_up() { UNUSED_NODE_TTL } else { UNUSED_DOWN_NODE_TTL }
+        };
+        let retained = self.nodes.iter().filter(|node| should_keep(node));
+        for node in retained {
+            if !nodes.iter().any(|known| known.endpoint == node.endpoint) {
+                nodes.push(node.clone());
+            }
+        }
+        (self.owners, self.nodes, self.error, self.patched) = (owners, nodes, None, false);
+    }
+}
+
+impl NodeFactory {
+    fn node(&self, endpoint: &RedisEndpoint) -> Node {
+        let target = Target::Fixed(endpoint.clone());
+        let _runtime_guard = self.runtime.enter();
+        let supervised =
+            SupervisedNode::start(target, self.options.clone(), self.requirements.clone(), self.store_timeout);
+        Node { endpoint: endpoint.clone(), supervised: Arc::new(supervised), last_used: Instant::now() }
+    }
+}
+
+/// The background task that refreshes the slot map.
+struct SlotMapPoller {
+    discovery: Discovery,
+    seeds: Vec<RedisEndpoint>,
+    factory: NodeFactory,
+    map: Arc<watch::Sender<SlotMap>>,
+    refresh: Arc<Notify>,
+    last_logged: Option<(NodeError, Instant)>,
+}
+
+impl SlotMapPoller {
+    async fn run(mut self) {
+        let mut query = Pipeline::new();
+        query.cmd("CLUSTER").arg("SLOTS");
+        query.cmd("CLUSTER").arg("INFO");
+        loop {
+            let mut endpoints = self.seeds.clone();
+            endpoints.extend(self.map.borrow().nodes.iter().map(|node| node.endpoint.clone()));
+            self.discovery.set_endpoints(&endpoints);
+            let view = best_view(self.discovery.query_all(&query).await, &self.factory.requirements);
+            if let Err(error) = &view {
+                self.log_error(error);
+            } else if self.last_logged.take().is_some() {
+                tracing::info!("the cluster is reachable again");
+            }
+            self.map.send_modify(|map| {
+                map.polls += 1;
+                match &view {
+                    Ok(view) => map.update(view, &self.factory),
+                    // Keep the previous assignments. Each node's supervisor tracks its health separately.
+                    Err(error) => map.error = Some(error.clone()),
+                }
+            });
+            let healthy = {
+                let map = self.map.borrow();
+                map.owners.iter().all(Option::is_some) && map.serving().all(|node| node.supervised.is_up())
+            };
+            let delay = if healthy { POLL_INTERVAL } else { DEGRADED_POLL_INTERVAL };
+            tokio::time::sleep(MIN_POLL_INTERVAL).await;
+            let _ = timeout(delay, self.refresh.notified()).await;
+        }
+    }
+
+    fn log_error(&mut self, error: &NodeError) {
+        if self
+            .last_logged
+            .as_ref()
+            .is_some_and(|(last_logged, when)| last_logged == error && when.elapsed() < LOG_REPEAT_INTERVAL)
+        {
+            return;
+        }
+        match error {
+            NodeError::Unreachable(text) => tracing::error!("the cluster cannot be reached: {text}"),
+            NodeError::Unusable(text) => tracing::error!("the cluster cannot be used: {text}"),
+        }
+        self.last_logged = Some((error.clone(), Instant::now()));
+    }
+}
+
+/// Returns the most current view among the replies, or the most actionable error if there is none.
+fn best_view(replies: Vec<(RedisEndpoint, PeerReply)>, requirements: &Requirements) -> Result<ClusterView, NodeError> {
+    let mut best: Option<ClusterView> = None;
+    let mut errors = Vec::new();
+    for (node, reply) in replies {
+        match parse_view(&node, reply, requirements) {
+            Ok(view) => best = Some(best.map_or_else(|| view.clone(), |best| best.better(view.clone()))),
+            Err(NodeError::Unusable(text)) => {
+                errors.push(NodeError::Unusable(format!("Redis at {}: {text}", format_endpoint(&node))))
+            }
+            Err(NodeError::Unreachable(text)) => {
+                errors.push(NodeError::Unreachable(format!("Redis at {}: {text}", format_endpoint(&node))));
+            }
+        }
+    }
+    best.ok_or_else(|| {
+        let unusable = errors.iter().find(|error| matches!(error, NodeError::Unusable(_)));
+        let no_nodes = || NodeError::Unreachable("no cluster node is known".to_owned());
+        unusable.or(errors.first()).cloned().unwrap_or_else(no_nodes)
+    })
+}
+
+fn parse_view(node: &RedisEndpoint, reply: PeerReply, requirements: &Requirements) -> Result<ClusterView, NodeError> {
+    let classify = |error| {
+        if is_cluster_disabled(&error) {
+            let text = "the server is not a cluster node: use redis:// in store.url for standalone Redis";
+            return NodeError::Unusable(text.to_owned());
+        }
+        preflight::classify_error(&error, requirements)
+    };
+    let mut reply = reply.map_err(classify)?.into_iter();
+    let unexpected_reply = || NodeError::Unreachable("unexpected reply to CLUSTER SLOTS or CLUSTER INFO".to_owned());
+    let (Some(slots), Some(info)) = (reply.next(), reply.next()) else { return Err(unexpected_reply()) };
+    let view =
+        ClusterView::parse(node, slots.map_err(classify)?, info.map_err(classify)?).ok_or_else(unexpected_reply)?;
+    if view.ranges.is_empty() {
+        return Err(NodeError::Unreachable("no slots are assigned yet".to_owned()));
+    }
+    Ok(view)
+}

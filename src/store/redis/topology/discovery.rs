@@ -1,0 +1,76 @@
+//! Sends a topology query to several Sentinels or cluster nodes concurrently.
+//!
+//! Connections are reused between queries and reopened after a failure.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redis::{Pipeline, RedisError, Value, aio::MultiplexedConnection};
+
+use crate::store::{
+    RedisEndpoint,
+    redis::conn::connect::{ConnectOptions, Drivers, open, with_timeout},
+};
+
+/// The servers to query and their connection settings.
+pub(crate) struct Discovery {
+    options: ConnectOptions,
+    store_timeout: Duration,
+    peers: Vec<Peer>,
+}
+
+struct Peer {
+    endpoint: RedisEndpoint,
+    connection: Option<(MultiplexedConnection, Drivers)>,
+}
+
+/// One server's reply to each command, or a connection error.
+pub(crate) type PeerReply = Result<Vec<Result<Value, RedisError>>, RedisError>;
+
+impl Discovery {
+    pub(crate) fn new(options: ConnectOptions, store_timeout: Duration) -> Self {
+        Self { options, store_timeout, peers: Vec::new() }
+    }
+
+    /// Replaces the set of servers, keeping the connections to those that remain.
+    pub(crate) fn set_endpoints(&mut self, endpoints: &[RedisEndpoint]) {
+        self.peers.retain(|peer| endpoints.contains(&peer.endpoint));
+        for endpoint in endpoints {
+            if !self.peers.iter().any(|peer| peer.endpoint == *endpoint) {
+                self.peers.push(Peer { endpoint: endpoint.clone(), connection: None });
+            }
+        }
+    }
+
+    /// Sends `query` to every server and collects the replies.
+    pub(crate) async fn query_all(&mut self, query: &Pipeline) -> Vec<(RedisEndpoint, PeerReply)> {
+        let (options, store_timeout) = (&self.options, self.store_timeout);
+        let queries = self.peers.iter_mut().map(|peer| async move {
+            let reply = peer.query(options, query, store_timeout).await;
+            if reply.is_err() {
+                peer.connection = None;
+            }
+            (peer.endpoint.clone(), reply)
+        });
+        join_all(queries).await
+    }
+}
+
+impl Peer {
+    async fn query(&mut self, options: &ConnectOptions, query: &Pipeline, store_timeout: Duration) -> PeerReply {
+        // Discard a closed connection first, so that this query does not fail on it.
+        if self.connection.as_mut().is_some_and(|(_, drivers)| drivers.try_join_next().is_some()) {
+            self.connection = None;
+        }
+        let (connection, _) = match &mut self.connection {
+            Some(existing) => existing,
+            none @ None => {
+                let mut drivers = Drivers::new();
+                let connection = open(&self.endpoint, options, store_timeout, &mut drivers).await?;
+                none.insert((connection, drivers))
+            }
+        };
+        let values = with_timeout(store_timeout, connection.send_packed_commands(query, 0, query.len())).await?;
+        Ok(values.into_iter().map(Value::extract_error).collect())
+    }
+}

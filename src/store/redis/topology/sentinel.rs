@@ -1,0 +1,210 @@
+//! Finds the current primary by polling all Sentinels, periodically and before each reconnect.
+//!
+//! A partitioned Sentinel keeps reporting the old primary, so the reply with the highest configuration epoch wins. This
+//! detects a failover even while the old primary is still reachable.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use redis::{Pipeline, RedisError, Value, from_redis_value};
+use tokio::{
+    sync::{Notify, watch},
+    task::AbortHandle,
+    time::timeout,
+};
+
+use super::{
+    discovery::{Discovery, PeerReply},
+    target::format_endpoint,
+};
+use crate::{
+    store::{
+        RedisEndpoint,
+        redis::{
+            conn::{connect::ConnectOptions, errors},
+            preflight::NodeError,
+        },
+    },
+    tls,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A handle to the task that polls the Sentinels. Dropping it stops the task.
+pub(crate) struct Sentinels {
+    master: String,
+    latest: watch::Receiver<PollResult>,
+    refresh: Arc<Notify>,
+    task: AbortHandle,
+}
+
+/// The result and sequence number of a poll.
+#[derive(Clone, Debug)]
+struct PollResult {
+    number: u64,
+    primary: Result<RedisEndpoint, NodeError>,
+}
+
+impl fmt::Debug for Sentinels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Sentinels").field("master", &self.master).field("latest", &self.latest).finish()
+    }
+}
+
+impl Drop for Sentinels {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Sentinels {
+    /// Starts polling the Sentinels at `addresses` for the primary named `master`.
+    pub(crate) fn start(
+        addresses: &[(String, u16)],
+        master: &str,
+        options: ConnectOptions,
+        store_timeout: Duration,
+    ) -> Self {
+        let initial = NodeError::Unreachable("the Sentinels have not replied yet".to_owned());
+        let (sender, latest) = watch::channel(PollResult { number: 0, primary: Err(initial) });
+        let refresh = Arc::new(Notify::new());
+        let endpoints: Vec<_> = addresses.iter().map(|(host, port)| RedisEndpoint::Tcp(host.clone(), *port)).collect();
+        let mut discovery = Discovery::new(options, store_timeout);
+        discovery.set_endpoints(&endpoints);
+        let task_refresh = Arc::clone(&refresh);
+        let name = master.to_owned();
+        let task = tokio::spawn(async move {
+            let query = primary_query(&name);
+            loop {
+                let primary = select_primary(&name, discovery.query_all(&query).await);
+                sender.send_modify(|result| *result = PollResult { number: result.number + 1, primary });
+                // Poll early if `find_primary` is waiting.
+                let _ = timeout(POLL_INTERVAL, task_refresh.notified()).await;
+            }
+        });
+        Self { master: master.to_owned(), latest, refresh, task: task.abort_handle() }
+    }
+
+    /// Triggers a poll and returns the primary.
+    pub(crate) async fn find_primary(&self, store_timeout: Duration) -> Result<RedisEndpoint, NodeError> {
+        let mut latest = self.latest.clone();
+        let before = latest.borrow().number;
+        self.refresh.notify_one();
+        // Connecting, TLS and authentication each have their own timeout.
+        let polled = timeout(store_timeout * 8, latest.wait_for(|result| result.number > before)).await;
+        match polled {
+            Ok(Ok(result)) => result.primary.clone(),
+            Ok(Err(_)) | Err(_) => Err(NodeError::Unreachable("no Sentinel replied within store.timeout".to_owned())),
+        }
+    }
+
+    /// Waits until the Sentinels report a primary other than `current`.
+    pub(crate) async fn wait_for_new_primary(&self, current: &RedisEndpoint) -> RedisEndpoint {
+        let mut latest = self.latest.clone();
+        let has_changed = |result: &PollResult| matches!(&result.primary, Ok(primary) if primary != current);
+        if let Ok(result) = latest.wait_for(has_changed).await
+            && let Ok(primary) = &result.primary
+        {
+            return primary.clone();
+        }
+        std::future::pending().await
+    }
+
+    /// Returns a description for messages.
+    pub(crate) fn describe(&self) -> String {
+        format!("Redis primary {} (via Sentinel)", self.master)
+    }
+}
+
+/// Returns a pipeline that queries the primary's address and details.
+pub(crate) fn primary_query(master: &str) -> Pipeline {
+    let mut query = Pipeline::new();
+    query.cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(master);
+    query.cmd("SENTINEL").arg("MASTER").arg(master);
+    query
+}
+
+/// Returns the primary with the highest epoch, or the most actionable error if no Sentinel reports one.
+pub(crate) fn select_primary(
+    master: &str,
+    replies: Vec<(RedisEndpoint, PeerReply)>,
+) -> Result<RedisEndpoint, NodeError> {
+    let mut primary: Option<(u64, RedisEndpoint)> = None;
+    let mut name_unknown = false;
+    let mut errors = Vec::new();
+    for (sentinel, reply) in replies {
+        match reply.map_err(|error| classify_error(&error)).and_then(parse_reply) {
+            Ok(Some((epoch, endpoint))) => {
+                if primary.as_ref().is_none_or(|(highest, _)| epoch > *highest) {
+                    primary = Some((epoch, endpoint));
+                }
+            }
+            Ok(None) => name_unknown = true,
+            Err(error) => errors.push((sentinel, error)),
+        }
+    }
+    if let Some((_, endpoint)) = primary {
+        return Ok(endpoint);
+    }
+    if name_unknown {
+        return Err(NodeError::Unusable(format!(
+            "the Sentinels have no primary called `{master}`: use a name from SENTINEL MASTERS in store.url \
+             (redis+sentinel://HOST:PORT,…/NAME/DB)"
+        )));
+    }
+    let unusable = errors.iter().find(|(_, error)| matches!(error, NodeError::Unusable(_)));
+    match unusable.or(errors.first()) {
+        Some((sentinel, NodeError::Unusable(text))) => {
+            Err(NodeError::Unusable(format!("Sentinel at {}: {text}", format_endpoint(sentinel))))
+        }
+        Some((sentinel, NodeError::Unreachable(text))) => {
+            Err(NodeError::Unreachable(format!("no Sentinel is reachable; {}: {text}", format_endpoint(sentinel))))
+        }
+        None => Err(NodeError::Unreachable("store.url lists no Sentinels".to_owned())),
+    }
+}
+
+/// Returns the epoch and address in a reply, or `None` if the Sentinel does not monitor this primary.
+fn parse_reply(reply: Vec<Result<Value, RedisError>>) -> Result<Option<(u64, RedisEndpoint)>, NodeError> {
+    let unexpected_reply = || NodeError::Unusable("unexpected reply to SENTINEL command".to_owned());
+    let mut reply = reply.into_iter();
+    let (Some(address), Some(details)) = (reply.next(), reply.next()) else { return Err(unexpected_reply()) };
+    let address: Option<(String, u16)> =
+        from_redis_value(address.map_err(|error| classify_error(&error))?).map_err(|_| unexpected_reply())?;
+    let Some((host, port)) = address else { return Ok(None) };
+    // The primary may have been removed between the two commands.
+    let details: Vec<String> = details.ok().and_then(|value| from_redis_value(value).ok()).unwrap_or_default();
+    let epoch = details.iter().zip(details.iter().skip(1)).find(|(name, _)| *name == "config-epoch");
+    let epoch = epoch.and_then(|(_, epoch)| epoch.parse().ok()).unwrap_or(0);
+    Ok(Some((epoch, RedisEndpoint::Tcp(host, port))))
+}
+
+/// Classifies a Sentinel error and adds a remedy.
+fn classify_error(error: &RedisError) -> NodeError {
+    if let Some(text) = tls::explain_error(error, "store.tls") {
+        return NodeError::Unusable(text);
+    }
+    match error.code() {
+        Some("NOAUTH") => {
+            NodeError::Unusable("a password is required: set store.sentinel_auth = \"USER:PASSWORD\"".to_owned())
+        }
+        Some("WRONGPASS") => NodeError::Unusable("the credentials in store.sentinel_auth were rejected".to_owned()),
+        Some("NOPERM") => NodeError::Unusable(
+            "the user in store.sentinel_auth needs these permissions: +sentinel|get-master-addr-by-name \
+             +sentinel|master"
+                .to_owned(),
+        ),
+        Some("ERR") if error.detail().is_some_and(|text| text.starts_with("unknown command")) => NodeError::Unusable(
+            "the server is not a Sentinel: check that store.url uses the Sentinel port, not the Redis port".to_owned(),
+        ),
+        Some("ERR") if error.detail().is_some_and(|text| text.contains("No such master")) => {
+            NodeError::Unreachable("the Sentinel does not monitor this primary".to_owned())
+        }
+        Some(_) | None if errors::is_misconfiguration(error) => {
+            NodeError::Unusable("the credentials in store.sentinel_auth were rejected".to_owned())
+        }
+        Some(_) | None => NodeError::Unreachable(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,115 @@
+//! Redis Cluster key hashing and parsing of slot maps.
+
+use redis::{RedisError, Value, from_redis_value};
+
+use crate::store::{RedisEndpoint, redis::preflight::info_field};
+
+/// The number of hash slots in a cluster.
+pub(crate) const SLOTS: u16 = 16_384;
+
+/// Returns the key's slot: the CRC-16/XMODEM of its `{hash tag}`, or of the whole key if it has none.
+pub(crate) fn slot(redis_key: &str) -> u16 {
+    let tag = redis_key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map(|(tag, _)| tag);
+    crc(tag.filter(|tag| !tag.is_empty()).unwrap_or(redis_key)) % SLOTS
+}
+
+fn crc(text: &str) -> u16 {
+    text.bytes().fold(0_u16, |crc, byte| {
+        (0..8)
+            .fold(crc ^ (u16::from(byte) << 8), |crc, _| if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 })
+    })
+}
+
+/// Returns a short, deterministic, alphanumeric hash tag that maps to `slot`. One exists for every slot.
+///
+/// Two trailing bytes can produce any CRC, and running the CRC backwards yields them. A numeric prefix is incremented
+/// until both bytes are alphanumeric.
+pub(crate) fn hash_tag_for(slot: u16) -> Option<String> {
+    let sums = [0, 1, 2, 3].map(|quarter| {
+        let sum = slot % SLOTS + quarter * SLOTS;
+        (0..16).fold(sum, |crc, _| if crc & 1 == 0 { crc >> 1 } else { ((crc ^ 0x1021) >> 1) | 0x8000 })
+    });
+    (0..1000).find_map(|number| {
+        let start = number.to_string();
+        let ends = sums.iter().map(|sum| (sum ^ crc(&start)).to_be_bytes());
+        let end = ends.into_iter().find(|end| end.iter().all(u8::is_ascii_alphanumeric))?;
+        Some(start + &end.map(char::from).iter().collect::<String>())
+    })
+}
+
+/// The cluster topology as reported by one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClusterView {
+    /// `cluster_current_epoch`, which increases with topology changes.
+    pub(crate) epoch: u64,
+    /// Whether `cluster_state` is `ok`.
+    pub(crate) healthy: bool,
+    /// Inclusive slot ranges and their primaries.
+    pub(crate) ranges: Vec<(u16, u16, RedisEndpoint)>,
+}
+
+impl ClusterView {
+    /// Parses the `CLUSTER SLOTS` and `CLUSTER INFO` replies from `source`.
+    pub(crate) fn parse(source: &RedisEndpoint, slots: Value, info: Value) -> Option<Self> {
+        let info: String = from_redis_value(info).ok()?;
+        let Value::Array(rows) = slots else { return None };
+        let ranges = rows.into_iter().map(|row| parse_range(source, row)).collect::<Option<Vec<_>>>()?;
+        Some(Self {
+            epoch: info_field(&info, "cluster_current_epoch")?.parse().ok()?,
+            healthy: info_field(&info, "cluster_state") == Some("ok"),
+            ranges,
+        })
+    }
+
+    /// Returns the number of slots that have a primary.
+    pub(crate) fn served_slots(&self) -> usize {
+        self.ranges.iter().map(|(from, to, _)| usize::from(to - from) + 1).sum()
+    }
+
+    /// Returns the preferred view, comparing epoch, then health, then slot coverage.
+    pub(crate) fn better(self, other: Self) -> Self {
+        let rank = |view: &Self| (view.epoch, view.healthy, view.served_slots());
+        if rank(&other) > rank(&self) { other } else { self }
+    }
+}
+
+/// Parses one row of `CLUSTER SLOTS`, ignoring replicas.
+fn parse_range(source: &RedisEndpoint, row: Value) -> Option<(u16, u16, RedisEndpoint)> {
+    let Value::Array(row) = row else { return None };
+    let mut row = row.into_iter();
+    let from: u16 = from_redis_value(row.next()?).ok()?;
+    let to: u16 = from_redis_value(row.next()?).ok()?;
+    let Value::Array(primary) = row.next()? else { return None };
+    let mut primary = primary.into_iter();
+    let host: Option<String> = from_redis_value(primary.next()?).ok()?;
+    let port: u16 = from_redis_value(primary.next()?).ok()?;
+    if from > to || to >= SLOTS {
+        return None;
+    }
+    Some((from, to, resolve_endpoint(source, host.as_deref().unwrap_or_default(), port)))
+}
+
+/// Builds an endpoint. An empty or unknown host means the host of `source`.
+fn resolve_endpoint(source: &RedisEndpoint, host: &str, port: u16) -> RedisEndpoint {
+    match (host, source) {
+        ("" | "?", RedisEndpoint::Tcp(host, _) | RedisEndpoint::Tls(host, _)) => RedisEndpoint::Tcp(host.clone(), port),
+        (host, RedisEndpoint::Tcp(..) | RedisEndpoint::Tls(..) | RedisEndpoint::Unix(_)) => {
+            RedisEndpoint::Tcp(host.to_owned(), port)
+        }
+    }
+}
+
+/// Parses the address in a `MOVED` or `ASK` reply from `source`.
+pub(crate) fn parse_redirect_address(source: &RedisEndpoint, text: &str) -> Option<RedisEndpoint> {
+    // Redis sends IPv6 addresses without brackets.
+    let (host, port) = text.rsplit_once(':')?;
+    Some(resolve_endpoint(source, host, port.parse().ok()?))
+}
+
+/// Returns whether the error shows that the server is not in cluster mode.
+pub(crate) fn is_cluster_disabled(error: &RedisError) -> bool {
+    error.code() == Some("ERR") && error.detail().is_some_and(|text| text.contains("cluster support disabled"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,70 @@
+//! Retries a swap with the same claim token until it has a definite result or a deadline passes.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Store, StoreError};
+use crate::{
+    idempotency::{Expect, RecordId, SwapResult, Write},
+    runtime::boxed::boxed,
+};
+
+/// The retry deadline, as a multiple of `store.timeout`.
+const MAX_TIMEOUTS: u32 = 4;
+
+/// The result of [`swap_with_retry`].
+#[derive(Debug)]
+pub struct RetriedSwap {
+    /// The result of the last attempt.
+    pub swapped: SwapResult,
+    /// Whether an earlier attempt got no reply and could still be applied later.
+    pub delayed_write: bool,
+}
+
+/// Retries an indeterminate or busy swap for up to four times `timeout`. The claim token makes the swap idempotent.
+///
+/// # Errors
+/// Returns the last error. An earlier [`StoreError::Indeterminate`] takes precedence over all errors except `Corrupt`,
+/// because a later failure does not prove that the earlier write was not applied.
+pub async fn swap_with_retry(
+    store: &dyn Store,
+    id: &RecordId,
+    expect: Expect,
+    write: &Write,
+    timeout: Duration,
+) -> Result<RetriedSwap, StoreError> {
+    let deadline = Instant::now() + timeout * MAX_TIMEOUTS;
+    let mut indeterminate = None;
+    loop {
+        let error = match store.swap(id, expect, write).await {
+            Ok(swapped) => return Ok(RetriedSwap { swapped, delayed_write: indeterminate.is_some() }),
+            Err(error @ StoreError::Corrupt(_)) => return Err(error),
+            // A record exists, so stop. The caller releases any claim that an earlier attempt wrote.
+            Err(StoreError::MemoryLimit) => return Err(indeterminate.unwrap_or(StoreError::MemoryLimit)),
+            Err(StoreError::Busy) if Instant::now() >= deadline => {
+                return Err(indeterminate.unwrap_or(StoreError::Busy));
+            }
+            Err(StoreError::Busy) => None,
+            // Definitely not applied. Fail fast instead of queueing requests for a store that is down.
+            Err(
+                error @ (StoreError::NotSent(_)
+                | StoreError::Refused(_)
+                | StoreError::Suspended(_)
+                | StoreError::Frozen(_)),
+            ) if indeterminate.is_none() => return Err(error),
+            Err(StoreError::NotSent(_) | StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_)) => {
+                None
+            }
+            Err(error @ StoreError::Indeterminate(_)) => Some(error),
+        };
+        indeterminate = error.or(indeterminate);
+        if Instant::now() >= deadline
+            && let Some(error) = indeterminate
+        {
+            return Err(error);
+        }
+        // Avoid a busy loop when attempts fail immediately. Boxed because retries are rare.
+        boxed(|| tokio::time::sleep(Duration::from_millis(10))).await;
+    }
+}

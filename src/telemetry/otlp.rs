@@ -1,0 +1,93 @@
+//! Exports OpenTelemetry traces of protected requests over OTLP/HTTP.
+//!
+//! Requires the `otlp` cargo feature. Without it, the same types exist as no-ops. Unprotected requests are not traced,
+//! and their `traceparent` is forwarded unchanged.
+//!
+//! The OpenTelemetry crates provide spans, sampling and encoding. The batch queue is custom because the SDK's blocks a
+//! thread and does not expose its drop count. The HTTP client is custom so that it uses oncegate's TLS stack.
+
+use http::{Method, StatusCode, Version};
+use tokio::time::Instant;
+
+use super::trace_context::TraceContext;
+use crate::idempotency::RecordId;
+
+#[cfg(feature = "otlp")]
+mod exporter;
+#[cfg(not(feature = "otlp"))]
+mod noop;
+#[cfg(feature = "otlp")]
+mod queue;
+#[cfg(feature = "otlp")]
+mod spans;
+#[cfg(feature = "otlp")]
+mod tracer;
+
+#[cfg(feature = "otlp")]
+pub use spans::{RequestSpan, SpanParent, UpstreamSpan};
+#[cfg(feature = "otlp")]
+pub use tracer::Tracer;
+#[cfg(not(feature = "otlp"))]
+pub use {noop::RequestSpan, noop::SpanParent, noop::Tracer, noop::UpstreamSpan};
+
+/// Whether this binary can export traces.
+pub const BUILT_IN: bool = cfg!(feature = "otlp");
+
+/// The `[telemetry]` section of the configuration. `OTEL_*` variables take precedence.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    /// The collector's base URL, without `/v1/traces`.
+    pub endpoint: Option<String>,
+}
+
+/// The endpoint variables, in order of precedence. The first holds a full URL and the second a base URL.
+pub const ENDPOINT_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+
+/// Returns the first of [`ENDPOINT_VARS`] that is set, unless export is disabled.
+fn endpoint_variable() -> Option<&'static str> {
+    let is_set = |name: &str| env_var(name).is_some();
+    (!is_disabled()).then(|| ENDPOINT_VARS.into_iter().find(|name| is_set(name))).flatten()
+}
+
+/// Whether the environment turns export off.
+fn is_disabled() -> bool {
+    let disabled = env_var("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    disabled || env_var("OTEL_TRACES_EXPORTER").is_some_and(|value| value.eq_ignore_ascii_case("none"))
+}
+
+/// Reads an environment variable, treating an empty value as unset as the OpenTelemetry specification requires.
+fn env_var(name: &str) -> Option<String> {
+    std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+}
+
+/// The data needed to start a request's span.
+#[derive(Debug)]
+pub struct RequestInfo<'a> {
+    /// The request method.
+    pub method: &'a Method,
+    /// The client's trace context, if the span should continue that trace.
+    pub parent: Option<TraceContext>,
+    /// The route name.
+    pub route: &'a str,
+    /// The route's path template, if any.
+    pub template: Option<&'a str>,
+    /// Whether the client connected over TLS.
+    pub is_tls: bool,
+    /// The client's HTTP version.
+    pub version: Version,
+    /// When the request headers were received.
+    pub started: Instant,
+}
+
+/// The data added to a request's span when it ends.
+#[derive(Debug)]
+pub struct ResponseInfo {
+    /// The response status, or `None` if the client disconnected first.
+    pub status: Option<StatusCode>,
+    /// The outcome, as in the access log.
+    pub outcome: Option<&'static str>,
+    /// The problem type, such as `key-reused`, if oncegate returned an error.
+    pub problem: Option<&'static str>,
+    /// The record ID. It is a hash, so it does not expose the key or the caller.
+    pub record_id: Option<RecordId>,
+}

@@ -1,0 +1,88 @@
+//! Parses and formats the `traceparent` header (W3C Trace Context, Level 1).
+
+use std::fmt;
+
+use http::{HeaderMap, HeaderName};
+
+use crate::idempotency::Hex;
+
+const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+
+/// The contents of a `traceparent` header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TraceContext {
+    /// The trace ID.
+    pub trace: TraceId,
+    /// The ID of the sender's span.
+    pub parent: [u8; 8],
+    /// Whether the sender is recording the trace.
+    pub sampled: bool,
+}
+
+/// A trace ID. Never all zeros.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TraceId(pub [u8; 16]);
+
+impl fmt::Display for TraceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Hex(&self.0).fmt(f)
+    }
+}
+
+impl fmt::Display for TraceContext {
+    /// Formats the context as a `traceparent` value.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parent = u64::from_be_bytes(self.parent);
+        write!(f, "00-{}-{parent:016x}-{:02x}", self.trace, u8::from(self.sampled))
+    }
+}
+
+impl TraceContext {
+    /// Parses the `traceparent` header. Returns `None` if it is missing, repeated or invalid.
+    #[must_use]
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
+        let mut values = headers.get_all(TRACEPARENT).iter();
+        let value = values.next()?;
+        if values.next().is_some() {
+            return None;
+        }
+        Self::parse(value.as_bytes().trim_ascii())
+    }
+
+    /// Parses a value such as `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`. Versions above 00 may append
+    /// more dash-separated fields, which are ignored.
+    #[must_use]
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        let (fixed, rest) = text.split_at_checked(55)?;
+        let [version] = decode_hex(&fixed[..2])?;
+        let valid_suffix = rest.is_empty() || (version > 0 && rest.starts_with(b"-"));
+        if version == 0xFF || !valid_suffix || [2, 35, 52].iter().any(|&dash| fixed[dash] != b'-') {
+            return None;
+        }
+        let trace: [u8; 16] = decode_hex(&fixed[3..35])?;
+        let parent: [u8; 8] = decode_hex(&fixed[36..52])?;
+        let [flags] = decode_hex(&fixed[53..])?;
+        let ids_nonzero = trace != [0; 16] && parent != [0; 8];
+        ids_nonzero.then_some(Self { trace: TraceId(trace), parent, sampled: flags & 1 == 1 })
+    }
+}
+
+/// Decodes lowercase hex. The specification does not allow uppercase.
+fn decode_hex<const N: usize>(digits: &[u8]) -> Option<[u8; N]> {
+    let value = |digit: u8| match digit {
+        b'0'..=b'9' => Some(digit - b'0'),
+        b'a'..=b'f' => Some(digit - b'a' + 10),
+        _ => None,
+    };
+    let mut bytes = [0; N];
+    if digits.len() != 2 * N {
+        return None;
+    }
+    for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
+        *byte = value(pair[0])? << 4 | value(pair[1])?;
+    }
+    Some(bytes)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,403 @@
+//! HTTP/1.1 upstream connections: sending one request, and deciding whether to reuse the connection.
+//!
+//! ```text
+//! Http1Connection --checkout--> Http1Checkout --send--> UpstreamBody --read to end--> back to the pool
+//! ```
+//!
+//! The connection is closed instead if sending fails, the body is dropped early, or the response forbids reuse.
+//! Dropping an [`Http1Connection`] closes its socket, even with a request in flight.
+
+pub(super) mod tracked_io;
+
+use std::{
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode, Version, header, response};
+use hyper::{
+    body::Incoming,
+    client::conn::{TrySendError, http1::SendRequest},
+};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
+
+use self::tracked_io::{WriteProgress, WriteTracker};
+use super::{
+    BoxError, HeaderFlags, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
+    body::TrackedBody,
+    headers::{self, NominatedHeaders, framing},
+    pool::{IDLE_TIMEOUT, MAX_IDLE_CONNECTIONS, Pool},
+};
+use crate::runtime::{boxed::boxed, workers};
+
+/// How long to wait for a failed connection's task to exit before aborting it.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long to wait after a response for the connection to become ready for another request.
+const READY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long an upload may stall after an early response before the connection is closed.
+const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How often to check the progress of an upload after an early response.
+const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An open HTTP/1.1 connection and the task that drives it.
+#[derive(Debug)]
+pub(super) struct Http1Connection {
+    sender: SendRequest<TrackedBody>,
+    /// `None` once the connection has been upgraded or closed.
+    task: Option<JoinHandle<()>>,
+    tracker: Arc<WriteTracker>,
+    /// Maximum idle time: the upstream's `Keep-Alive: timeout=` minus a safety margin.
+    keep_alive: Duration,
+    after_response: AfterResponse,
+    /// Index of the worker thread that runs `task`.
+    worker: usize,
+}
+
+/// The action to take on a connection when the response ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AfterResponse {
+    /// Return it to the pool.
+    Reuse,
+    /// The upstream responded early. Send the rest of the request body, then close.
+    FinishUpload,
+    Close,
+}
+
+/// A connection checked out of the pool for one request.
+#[derive(Debug)]
+pub(super) struct Http1Checkout {
+    connection: Http1Connection,
+    pool: Weak<Pool>,
+}
+
+/// The parts of a request needed to process its response.
+struct RequestInfo {
+    method: Method,
+    /// The protocols offered in `Upgrade`, in lower case.
+    upgrade: Vec<Vec<u8>>,
+    /// Whether the credentials authenticate the whole connection (NTLM or Negotiate).
+    connection_auth: bool,
+}
+
+impl Http1Checkout {
+    pub(super) fn new(connection: Http1Connection, pool: &Arc<Pool>) -> Self {
+        Self { connection, pool: Arc::downgrade(pool) }
+    }
+
+    /// See [`super::Connection::with_permit`].
+    pub(super) fn hold_permit(&mut self, permit: UpstreamPermit) {
+        self.connection.tracker.hold_permit(permit);
+    }
+
+    /// See [`super::Connection::progress`].
+    pub(super) fn progress(&self) -> WriteProgress {
+        WriteProgress::new(&self.connection.tracker)
+    }
+
+    /// See [`super::Connection::send`]. Dropping the future closes the connection.
+    ///
+    /// An unusable response (a 101 for a protocol that was not offered, or a transfer coding other than `chunked`)
+    /// fails with [`SendState::ResponseLost`].
+    pub(super) async fn send(
+        mut self: Box<Self>,
+        mut request: Box<Request<RequestBody>>,
+    ) -> Result<Response<UpstreamBody>, SendError> {
+        // Do not send if the upstream has closed the connection, or has sent data that would be mistaken for the
+        // response. The event loop may not have processed either yet, so check the socket directly.
+        if self.connection.is_closed() || !self.connection.tracker.is_open_and_idle() {
+            return Err(unsent_error(
+                request,
+                "the upstream closed the connection or sent unexpected data before the request was sent",
+            ));
+        }
+        let flags = HeaderFlags::scan(request.headers());
+        if framing::set_framing(&mut request, flags).is_err() {
+            return Err(unsent_error(request, "too many headers"));
+        }
+        let request_info = RequestInfo::new(&request, flags);
+        // The block keeps the request out of this future's state, so the future stays small.
+        let sending = {
+            let nominated = request.extensions().get::<NominatedHeaders>().cloned().unwrap_or_default();
+            self.connection.tracker.start_request(http_body::Body::is_end_stream(request.body()));
+            let request = request.map(|body| TrackedBody::http1(body, Arc::clone(&self.connection.tracker), nominated));
+            self.connection.sender.try_send_request(request)
+        };
+        match sending.await {
+            Ok(response) => self.handle_response(response, &request_info).await,
+            Err(error) => Err(boxed(|| self.handle_send_error(error)).await),
+        }
+    }
+
+    async fn handle_send_error(self: Box<Self>, mut error: TrySendError<Request<TrackedBody>>) -> SendError {
+        match error.take_message() {
+            Some(request) => SendError {
+                state: SendState::NeverWritten,
+                request: Some(Box::new(request.map(TrackedBody::into_inner))),
+                source: error.into_error().into(),
+            },
+            None => self.close_with_error(error.into_error().into(), CLOSE_TIMEOUT).await,
+        }
+    }
+
+    async fn handle_response(
+        self: Box<Self>,
+        response: Response<Incoming>,
+        request_info: &RequestInfo,
+    ) -> Result<Response<UpstreamBody>, SendError> {
+        if self.connection.tracker.send_state() == SendState::NeverWritten {
+            // The request has not been written yet, so this cannot be its response.
+            drop(response);
+            return Err(boxed(|| {
+                self.close_with_error("the upstream responded before the request was sent".into(), Duration::ZERO)
+            })
+            .await);
+        }
+        let (head, body) = response.into_parts();
+        let flags = HeaderFlags::scan(&head.headers);
+        if let Err(reason) = request_info.validate_response(&head, flags) {
+            return Err(SendError { state: SendState::ResponseLost, request: None, source: reason.into() });
+        }
+        let Self { mut connection, pool } = *self;
+        let nominated = if flags.has_any(HeaderFlags::CONNECTION) {
+            headers::nominated(&head.headers)
+        } else {
+            NominatedHeaders::default()
+        };
+        if head.status == StatusCode::SWITCHING_PROTOCOLS {
+            connection.detach();
+            return Ok(Response::from_parts(
+                headers::rewrite_response(head, flags, &nominated),
+                UpstreamBody::detached(body),
+            ));
+        }
+        let connection_auth =
+            request_info.connection_auth || uses_connection_auth(&head.headers, flags, &header::WWW_AUTHENTICATE);
+        let is_error = head.status.is_client_error() || head.status.is_server_error();
+        connection.after_response = match (is_persistent(&head, flags), connection.tracker.is_sent()) {
+            (true, true) if !connection_auth => AfterResponse::Reuse,
+            // An upstream may respond first and read the body afterwards. A protected request will be replayed as
+            // successful, so its buffered body must still be delivered. A body streamed from the client ends with the
+            // response.
+            (true, false) if connection.tracker.has_permit() && !is_error => AfterResponse::FinishUpload,
+            _any => AfterResponse::Close,
+        };
+        let advertised = if flags.has_any(HeaderFlags::HOP_BY_HOP) { parse_keep_alive(&head.headers) } else { None };
+        connection.keep_alive = advertised.unwrap_or(IDLE_TIMEOUT);
+        let head = headers::rewrite_response(head, flags, &nominated);
+        Ok(Response::from_parts(head, UpstreamBody::http1(body, connection, pool, nominated)))
+    }
+
+    /// Closes the connection, then builds the error. The order matters: a failed connection may still flush buffered
+    /// bytes, which changes the [`SendState`].
+    async fn close_with_error(mut self: Box<Self>, source: BoxError, grace_period: Duration) -> SendError {
+        self.connection.close(grace_period).await;
+        SendError { state: self.connection.tracker.send_state(), request: None, source }
+    }
+}
+
+impl RequestInfo {
+    fn new(request: &Request<RequestBody>, flags: HeaderFlags) -> Self {
+        let mut upgrade = Vec::new();
+        if flags.has_any(HeaderFlags::UPGRADE) {
+            let protocols = request.headers().get_all(header::UPGRADE);
+            upgrade.extend(protocols.iter().flat_map(headers::list_members).map(<[u8]>::to_ascii_lowercase));
+        }
+        let connection_auth = uses_connection_auth(request.headers(), flags, &header::AUTHORIZATION);
+        Self { method: request.method().clone(), upgrade, connection_auth }
+    }
+
+    fn validate_response(&self, head: &response::Parts, flags: HeaderFlags) -> Result<(), &'static str> {
+        if head.status == StatusCode::SWITCHING_PROTOCOLS {
+            let mut chosen = head.headers.get_all(header::UPGRADE).iter().flat_map(headers::list_members).peekable();
+            let was_offered =
+                chosen.peek().is_some() && chosen.all(|protocol| self.upgrade.contains(&protocol.to_ascii_lowercase()));
+            return if was_offered {
+                Ok(())
+            } else {
+                Err("the upstream switched to a protocol that the request did not offer")
+            };
+        }
+        if !flags.has_any(HeaderFlags::TRANSFER_ENCODING) {
+            return Ok(());
+        }
+        let bodyless = self.method == Method::HEAD
+            || head.status == StatusCode::NO_CONTENT
+            || head.status == StatusCode::NOT_MODIFIED;
+        let codings = head.headers.get_all(header::TRANSFER_ENCODING);
+        let mut codings = codings.iter().flat_map(headers::list_members);
+        match (codings.next(), codings.next()) {
+            (None, _) => Ok(()),
+            (Some(coding), None) if coding.eq_ignore_ascii_case(b"chunked") => Ok(()),
+            _any if bodyless => Ok(()),
+            _any => Err("the upstream used a transfer coding other than chunked"),
+        }
+    }
+}
+
+fn unsent_error(request: Box<Request<RequestBody>>, reason: &'static str) -> SendError {
+    SendError { state: SendState::NeverWritten, request: Some(request), source: reason.into() }
+}
+
+/// Returns whether the response allows the connection to be reused.
+fn is_persistent(head: &response::Parts, flags: HeaderFlags) -> bool {
+    let closes = || {
+        let mut options = head.headers.get_all(header::CONNECTION).iter().flat_map(headers::list_members);
+        options.any(|option| option.eq_ignore_ascii_case(b"close"))
+    };
+    head.version == Version::HTTP_11 && !(flags.has_any(HeaderFlags::CONNECTION) && closes())
+}
+
+/// Returns whether header `name` uses NTLM or Negotiate. These schemes authenticate the connection, so it must not be
+/// reused for another caller.
+fn uses_connection_auth(headers: &HeaderMap, flags: HeaderFlags, name: &HeaderName) -> bool {
+    let is_connection_scheme = |member: &[u8]| {
+        let scheme = member.split(|byte| *byte == b' ').next().unwrap_or_default();
+        scheme.eq_ignore_ascii_case(b"ntlm") || scheme.eq_ignore_ascii_case(b"negotiate")
+    };
+    flags.has_any(HeaderFlags::CREDENTIALS)
+        && headers.get_all(name).iter().flat_map(headers::list_members).any(is_connection_scheme)
+}
+
+/// Returns the maximum idle time implied by `Keep-Alive: timeout=N`. Subtracts one second, or half of N if that is
+/// less, to avoid reusing the connection just as the upstream closes it.
+fn parse_keep_alive(headers: &HeaderMap) -> Option<Duration> {
+    const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
+    let value = headers.get(KEEP_ALIVE)?.to_str().ok()?;
+    let seconds = value.split(',').find_map(|parameter| {
+        let (name, value) = parameter.trim().split_once('=')?;
+        name.trim().eq_ignore_ascii_case("timeout").then(|| value.trim().parse::<u32>().ok())?
+    })?;
+    let announced = Duration::from_secs(seconds.into());
+    Some((announced - (announced / 2).min(Duration::from_secs(1))).min(IDLE_TIMEOUT))
+}
+
+impl Http1Connection {
+    pub(super) fn new(sender: SendRequest<TrackedBody>, task: JoinHandle<()>, tracker: Arc<WriteTracker>) -> Self {
+        Self {
+            sender,
+            task: Some(task),
+            tracker,
+            keep_alive: IDLE_TIMEOUT,
+            after_response: AfterResponse::Close,
+            worker: workers::current_index(),
+        }
+    }
+
+    pub(super) fn keep_alive(&self) -> Duration {
+        self.keep_alive
+    }
+
+    /// Returns the index of the worker thread that drives this connection.
+    pub(super) fn worker(&self) -> usize {
+        self.worker
+    }
+
+    /// Returns whether the connection task has exited.
+    pub(super) fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+
+    /// Returns whether hyper is ready for another request. This can lag behind the socket, so [`Http1Checkout::send`]
+    /// checks the socket itself just before writing.
+    pub(super) fn is_usable(&self) -> bool {
+        self.sender.is_ready() && !self.sender.is_closed()
+    }
+
+    /// Returns the connection to `pool` after a response. Closes it instead if it is not reusable, does not become
+    /// ready in time, or the pool no longer exists.
+    pub(super) fn recycle(mut self, pool: Weak<Pool>) {
+        let Some(live_pool) = pool.upgrade().filter(|_| !self.sender.is_closed()) else { return };
+        match self.after_response {
+            AfterResponse::Close => {}
+            AfterResponse::Reuse if self.sender.is_ready() => self.return_to_pool(&live_pool),
+            // The body can end slightly before the connection task becomes ready.
+            AfterResponse::Reuse => {
+                tokio::spawn(async move {
+                    if let (Ok(Ok(())), Some(pool)) =
+                        (timeout(READY_TIMEOUT, self.sender.ready()).await, pool.upgrade())
+                    {
+                        self.return_to_pool(&pool);
+                    }
+                });
+            }
+            AfterResponse::FinishUpload => {
+                self.release_permit();
+                tokio::spawn(self.finish_upload(live_pool.pending_uploads.token(), live_pool.lingering.clone()));
+            }
+        }
+    }
+
+    /// Sends the rest of a request after an early response, for as long as the upstream keeps reading. Drops
+    /// `upload_token` once everything is written. The connection is never reused, because the upstream may leave part
+    /// of the body unread.
+    async fn finish_upload(self, upload_token: TaskTrackerToken, lingering: TaskTracker) {
+        let (responded_at, progress) = (tokio::time::Instant::now(), WriteProgress::new(&self.tracker));
+        let (mut upload_token, mut linger_token) = (Some(upload_token), None);
+        // hyper has no notification for a fully written request, so poll. Stay connected afterwards: the upstream may
+        // still be processing the request and could abort it on disconnect.
+        while !self.sender.is_closed() && progress.last_write().max(responded_at).elapsed() < UPLOAD_STALL_TIMEOUT {
+            if self.tracker.is_sent() && upload_token.take().is_some() {
+                if lingering.len() >= MAX_IDLE_CONNECTIONS {
+                    return;
+                }
+                linger_token = Some(lingering.token());
+            }
+            sleep(UPLOAD_POLL_INTERVAL).await;
+        }
+        drop((upload_token, linger_token));
+    }
+
+    fn return_to_pool(self, pool: &Arc<Pool>) {
+        // Release the permit last, so that the request waiting for it finds this connection in the pool.
+        let permit = self.tracker.take_permit();
+        pool.put(self, Instant::now());
+        drop(permit);
+    }
+
+    /// See [`UpstreamBody::release_permit`].
+    pub(super) fn release_permit(&self) {
+        self.tracker.take_permit();
+    }
+
+    /// Detaches the connection task, so that dropping `self` does not close an upgraded connection.
+    fn detach(&mut self) {
+        self.task = None;
+    }
+
+    /// Waits for the connection task to exit, aborting it after `grace_period`.
+    async fn close(&mut self, grace_period: Duration) {
+        if let Some(mut task) = self.task.take() {
+            // The guard closes the connection if this future is cancelled.
+            let guard = AbortOnDrop(task.abort_handle());
+            if timeout(grace_period, &mut task).await.is_err() {
+                task.abort();
+                // Joining the aborted task guarantees that it has dropped the socket.
+                let _ = task.await;
+            }
+            drop(guard);
+        }
+    }
+}
+
+impl Drop for Http1Connection {
+    fn drop(&mut self) {
+        if let Some(task) = &self.task {
+            task.abort();
+        }
+    }
+}
+
+struct AbortOnDrop(tokio::task::AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}

@@ -1,0 +1,300 @@
+//! A socket wrapper for HTTP/1.1 that tracks how much of the current request has been written.
+//!
+//! The byte count, and whether those bytes include the blank line that ends the head, determine the [`SendState`] of a
+//! failed request. Both are final only after the connection task has exited.
+
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    time::{Instant, sleep},
+};
+
+use crate::{
+    failpoint::{self, Point},
+    runtime::atomic_instant::AtomicInstant,
+    upstream::{SendState, UpstreamPermit, socket::Socket},
+};
+
+/// How long to wait for an aborted connection to close. Short, because this wait is part of the last step of shutdown.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
+
+const HEAD_END: &[u8; 4] = b"\r\n\r\n";
+
+/// The socket and its write state, shared between the connection task and the sender of the request.
+#[derive(Debug)]
+pub(in crate::upstream) struct WriteTracker {
+    /// `None` once the connection task has closed the socket.
+    socket: Mutex<Option<Socket>>,
+    /// Bytes of the current request accepted by the kernel or buffered by TLS.
+    written: AtomicU64,
+    /// How many bytes of [`HEAD_END`] the written data ends with. Stays at the full length once the head is complete.
+    matched: AtomicU8,
+    body_ended: AtomicBool,
+    /// Whether all bytes written so far have been flushed.
+    flushed: AtomicBool,
+    /// Once set, later writes are discarded.
+    write_failed: AtomicBool,
+    /// The time of the last write, not counting the first write of each request.
+    write_times: AtomicInstant,
+    permit: Mutex<Option<UpstreamPermit>>,
+}
+
+/// A handle for checking how far an HTTP/1.1 request has been written.
+#[derive(Debug)]
+pub struct WriteProgress(Arc<WriteTracker>);
+
+impl WriteProgress {
+    pub(super) fn new(tracker: &Arc<WriteTracker>) -> Self {
+        Self(Arc::clone(tracker))
+    }
+
+    /// Returns the time of the last write, not counting the first write of a request. The time may therefore predate
+    /// the current request.
+    #[must_use]
+    pub fn last_write(&self) -> Instant {
+        self.0.write_times.last()
+    }
+
+    /// Returns `true` if no byte of a cancelled request was written or can still be written.
+    ///
+    /// The request may still be queued for the connection task, so this waits briefly for the socket to close. Returns
+    /// `false` if it stays open.
+    pub async fn is_unwritten(&self) -> bool {
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while self.0.lock().is_some() {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+        self.0.send_state() == SendState::NeverWritten
+    }
+}
+
+/// Continues a search for [`HEAD_END`] of which `matched` bytes have matched so far. Returns the full length if it is
+/// found, and otherwise the length of the partial match at the end of `bytes`.
+fn match_head_end(bytes: &[u8], mut matched: usize) -> usize {
+    let mut rest = bytes.iter();
+    while matched > 0 {
+        let Some(byte) = rest.next() else { return matched };
+        matched = advance_match(matched, *byte);
+        if matched == HEAD_END.len() {
+            return matched;
+        }
+    }
+    let rest = rest.as_slice();
+    // Fast path: the head is usually written as one slice of its own.
+    if rest.ends_with(HEAD_END) || memchr::memmem::find(rest, HEAD_END).is_some() {
+        return HEAD_END.len();
+    }
+    rest[rest.len().saturating_sub(HEAD_END.len() - 1)..].iter().fold(0, |matched, byte| advance_match(matched, *byte))
+}
+
+/// Returns the match length after `byte`. `matched` must be less than the full length.
+fn advance_match(matched: usize, byte: u8) -> usize {
+    match (byte == HEAD_END[matched], byte == HEAD_END[0]) {
+        (true, _) => matched + 1,
+        (false, true) => 1,
+        (false, false) => 0,
+    }
+}
+
+/// The I/O object given to hyper, which records writes in a [`WriteTracker`]. Dropping it closes the socket.
+#[derive(Debug)]
+pub(in crate::upstream) struct TrackedIo(Arc<WriteTracker>);
+
+impl WriteTracker {
+    pub(in crate::upstream) fn new(socket: Socket) -> (Arc<Self>, TrackedIo) {
+        let tracker = Arc::new(Self {
+            socket: Mutex::new(Some(socket)),
+            written: AtomicU64::new(0),
+            matched: AtomicU8::new(0),
+            body_ended: AtomicBool::new(false),
+            flushed: AtomicBool::new(false),
+            write_failed: AtomicBool::new(false),
+            write_times: AtomicInstant::now(),
+            permit: Mutex::new(None),
+        });
+        (Arc::clone(&tracker), TrackedIo(tracker))
+    }
+
+    /// Resets the counters for a new request.
+    pub(super) fn start_request(&self, is_body_empty: bool) {
+        self.written.store(0, Ordering::Release);
+        self.matched.store(0, Ordering::Release);
+        self.flushed.store(false, Ordering::Release);
+        self.body_ended.store(is_body_empty, Ordering::Release);
+    }
+
+    /// Records the end of the request body. Its last bytes may still be buffered.
+    pub(in crate::upstream) fn mark_body_ended(&self) {
+        self.flushed.store(false, Ordering::Release);
+        self.body_ended.store(true, Ordering::Release);
+    }
+
+    /// Returns whether the kernel has accepted the whole request.
+    pub(super) fn is_sent(&self) -> bool {
+        self.body_ended.load(Ordering::Acquire)
+            && self.flushed.load(Ordering::Acquire)
+            && !self.write_failed.load(Ordering::Acquire)
+    }
+
+    /// Returns how much of the current request the peer may have received. Final only once writing has stopped.
+    pub(super) fn send_state(&self) -> SendState {
+        if self.written.load(Ordering::Acquire) == 0 {
+            SendState::NeverWritten
+        } else if usize::from(self.matched.load(Ordering::Acquire)) < HEAD_END.len() {
+            SendState::HeadIncomplete
+        } else {
+            SendState::ResponseLost
+        }
+    }
+
+    /// Holds `permit` until [`Self::take_permit`] is called or the socket closes.
+    pub(super) fn hold_permit(&self, permit: UpstreamPermit) {
+        *self.permit.lock().unwrap_or_else(PoisonError::into_inner) = Some(permit);
+    }
+
+    /// Returns whether a permit is held, which means that the request is protected.
+    pub(super) fn has_permit(&self) -> bool {
+        self.permit.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
+    pub(super) fn take_permit(&self) -> Option<UpstreamPermit> {
+        self.permit.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    /// See [`Socket::is_open_and_idle`].
+    pub(super) fn is_open_and_idle(&self) -> bool {
+        self.lock().as_mut().is_some_and(Socket::is_open_and_idle)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Socket>> {
+        self.socket.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn with_socket<T>(&self, operation: impl FnOnce(Pin<&mut Socket>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        match self.lock().as_mut() {
+            Some(socket) => operation(Pin::new(socket)),
+            None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+        }
+    }
+
+    /// Records the result of a write.
+    ///
+    /// If the peer closed the connection mid-request, reports success and discards the data, so that hyper still reads
+    /// any early response. Without one, the read fails promptly. If nothing was written there can be no response, so
+    /// the error is returned.
+    fn record_write(&self, result: io::Result<usize>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        match result {
+            Ok(written) => {
+                self.flushed.store(false, Ordering::Release);
+                self.scan_for_head_end(slices, written);
+                if self.written.fetch_add(written as u64, Ordering::AcqRel) == 0 {
+                    failpoint::hit(Point::Dispatched);
+                } else {
+                    self.write_times.touch();
+                }
+                Ok(written)
+            }
+            Err(error) => self.record_write_error(error).map(|()| total_len(slices)),
+        }
+    }
+
+    fn record_write_error(&self, error: io::Error) -> io::Result<()> {
+        self.write_failed.store(true, Ordering::Release);
+        let peer_closed = matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset);
+        if peer_closed && self.written.load(Ordering::Acquire) > 0 { Ok(()) } else { Err(error) }
+    }
+
+    fn scan_for_head_end(&self, slices: &[IoSlice<'_>], written: usize) {
+        let mut matched = usize::from(self.matched.load(Ordering::Acquire));
+        if matched == HEAD_END.len() {
+            return;
+        }
+        let mut remaining = written;
+        for slice in slices {
+            let slice = &slice[..slice.len().min(remaining)];
+            remaining -= slice.len();
+            matched = match_head_end(slice, matched);
+            if matched == HEAD_END.len() {
+                break;
+            }
+        }
+        // `matched` is at most 4.
+        self.matched.store(u8::try_from(matched).unwrap_or(u8::MAX), Ordering::Release);
+    }
+}
+
+fn total_len(slices: &[IoSlice<'_>]) -> usize {
+    slices.iter().map(|slice| slice.len()).sum()
+}
+
+impl AsyncRead for TrackedIo {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.0.with_socket(|stream| stream.poll_read(cx, buf))
+    }
+}
+
+impl AsyncWrite for TrackedIo {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let slices = [IoSlice::new(buf)];
+        if self.0.write_failed.load(Ordering::Acquire) {
+            return Poll::Ready(Ok(buf.len()));
+        }
+        self.0.with_socket(|stream| stream.poll_write(cx, buf)).map(|result| self.0.record_write(result, &slices))
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if self.0.write_failed.load(Ordering::Acquire) {
+            return Poll::Ready(Ok(total_len(bufs)));
+        }
+        self.0
+            .with_socket(|stream| stream.poll_write_vectored(cx, bufs))
+            .map(|result| self.0.record_write(result, bufs))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // hyper flushes only when its own buffer is empty. TLS may still hold data, so treat a flush error as a write
+        // error.
+        if !self.0.write_failed.load(Ordering::Acquire)
+            && let Err(error) = ready!(self.0.with_socket(|stream| stream.poll_flush(cx)))
+        {
+            self.0.record_write_error(error)?;
+        }
+        self.0.flushed.store(true, Ordering::Release);
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.with_socket(|stream| stream.poll_shutdown(cx))
+    }
+}
+
+impl Drop for TrackedIo {
+    fn drop(&mut self) {
+        self.0.lock().take();
+        self.0.take_permit();
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,315 @@
+//! Tests for the [`SendState`] reported when a request fails.
+
+use futures_util::FutureExt;
+
+use super::*;
+
+/// Sends `request` while `script` acts as the server, and returns the error.
+async fn expect_send_error<S>(
+    connection: Connection,
+    request: Request<RequestBody>,
+    peer: Peer<S>,
+    script: impl AsyncFnOnce(Peer<S>),
+) -> SendError {
+    let (response, ()) = with_timeout(async { tokio::join!(connection.send(request), script(peer)) }).await;
+    response.expect_err("the request should fail")
+}
+
+#[tokio::test]
+async fn close_after_request_is_response_lost() {
+    let fixture = TcpFixture::new().await;
+    let (connection, peer) = fixture.connect().await;
+    let error = expect_send_error(connection, post("/pay", "body"), peer, async |mut peer| {
+        peer.read_until("body").await;
+    })
+    .await;
+    assert_eq!(error.state, SendState::ResponseLost);
+    assert!(error.request.is_none());
+}
+
+#[tokio::test]
+async fn close_after_head_is_response_lost() {
+    let fixture = TcpFixture::new().await;
+    let (connection, peer) = fixture.connect().await;
+    let (body, request) = channel_body();
+    let request = Request::post("/pay").body(request).unwrap();
+    let error = expect_send_error(connection, request, peer, async |mut peer| {
+        peer.read_head().await;
+    })
+    .await;
+    assert_eq!(error.state, SendState::ResponseLost);
+    drop(body);
+}
+
+#[tokio::test]
+async fn reset_after_request_is_response_lost() {
+    let fixture = TcpFixture::new().await;
+    let (connection, peer) = fixture.connect().await;
+    let error = expect_send_error(connection, post("/pay", "body"), peer, async |mut peer| {
+        peer.read_until("body").await;
+        peer.stream.set_zero_linger().unwrap();
+    })
+    .await;
+    assert_eq!(error.state, SendState::ResponseLost);
+}
+
+#[tokio::test]
+async fn malformed_response_is_response_lost() {
+    for garbage in [
+        "SSH-2.0-OpenSSH_9.2\r\n\r\n",
+        "HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nab",
+        "HTTP/1.1 200 OK\r\nfolded: a\r\n b\r\n\r\n",
+        "HTTP/1.1 200 OK\r\nspaced : a\r\n\r\n",
+        "HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+        "HTTP/1.1 200 OK\r\nContent-Le",
+        "HTTP/1.1 100 Continue\r\n\r\n",
+    ] {
+        let fixture = TcpFixture::new().await;
+        let (connection, peer) = fixture.connect().await;
+        let error = expect_send_error(connection, post("/pay", "body"), peer, async |mut peer| {
+            peer.read_until("body").await;
+            peer.write(garbage).await;
+        })
+        .await;
+        assert_eq!(error.state, SendState::ResponseLost, "{garbage:?}");
+    }
+}
+
+#[tokio::test]
+async fn unsupported_transfer_coding_is_response_lost() {
+    for codings in ["gzip, chunked", "chunked, chunked", "gzip", "identity"] {
+        let fixture = TcpFixture::new().await;
+        let (connection, peer) = fixture.connect().await;
+        let error = expect_send_error(connection, post("/pay", "body"), peer, async |mut peer| {
+            peer.read_until("body").await;
+            peer.write(&format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: {codings}\r\n\r\n0\r\n\r\n")).await;
+            peer.wait_closed().await;
+        })
+        .await;
+        assert_eq!(error.state, SendState::ResponseLost, "{codings:?}");
+    }
+}
+
+#[tokio::test]
+async fn unrequested_upgrade_is_response_lost_and_closes() {
+    for (offered, switched) in [(None, "websocket"), (Some("websocket"), "h2c"), (Some("websocket"), "")] {
+        let fixture = TcpFixture::new().await;
+        let (connection, peer) = fixture.connect().await;
+        let mut request = get("/ws");
+        if let Some(protocol) = offered {
+            request.headers_mut().insert("upgrade", protocol.parse().unwrap());
+        }
+        let error = expect_send_error(connection, request, peer, async |mut peer| {
+            peer.read_head().await;
+            peer.write(&format!("HTTP/1.1 101 Switching Protocols\r\nUpgrade: {switched}\r\n\r\n")).await;
+            peer.wait_closed().await;
+        })
+        .await;
+        assert_eq!(error.state, SendState::ResponseLost, "{switched:?}");
+    }
+}
+
+#[tokio::test]
+async fn new_connection_closed_before_send_is_never_written() {
+    let fixture = TcpFixture::new().await;
+    let (connection, peer) = fixture.connect().await;
+    drop(peer);
+    let error = with_timeout(connection.send(post("/pay", "body"))).await.unwrap_err();
+    assert_eq!(error.state, SendState::NeverWritten);
+    let request = error.request.expect("the error should return the request");
+    assert_eq!(request.uri(), "/pay");
+    assert_eq!(request.into_body().collect().await.unwrap().to_bytes(), "body");
+}
+
+#[tokio::test]
+async fn pooled_connection_closed_after_checkout_is_never_written() {
+    let fixture = TcpFixture::new().await;
+    let peer = fixture.add_pooled_connection().await;
+    let connection = fixture.upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
+    assert!(connection.is_reused());
+    drop(peer);
+    let error = with_timeout(connection.send(post("/pay", "body"))).await.unwrap_err();
+    assert_eq!(error.state, SendState::NeverWritten);
+    let request = error.request.expect("the error should return the request");
+    assert!(!request.headers().contains_key("content-length"), "the request should be unmodified");
+}
+
+#[tokio::test]
+async fn cancelled_request_reports_whether_it_was_written() {
+    let fixture = TcpFixture::new().await;
+    for is_written in [false, true] {
+        let (connection, mut peer) = fixture.connect().await;
+        let progress = connection.progress().expect("HTTP/1.1 connections track progress");
+        let mut sending = Box::pin(connection.send(get("/pay")));
+        // One poll queues the request. The connection task has not written it yet.
+        assert!((&mut sending).now_or_never().is_none());
+        if is_written {
+            peer.read_head().await;
+        }
+        drop(sending);
+        assert_eq!(progress.is_unwritten().await, !is_written);
+    }
+}
+
+#[tokio::test]
+async fn partially_written_head_is_head_incomplete() {
+    let fixture = UnixFixture::new();
+    let (connection, peer) = fixture.connect().await;
+    let mut request = get("/pay");
+    // Larger than the socket buffers.
+    request.headers_mut().insert("x-large", "a".repeat(4 << 20).parse().unwrap());
+    let error = expect_send_error(connection, request, peer, async |mut peer| {
+        assert!(peer.read_more().await > 0);
+    })
+    .await;
+    assert_eq!(error.state, SendState::HeadIncomplete);
+}
+
+#[tokio::test]
+async fn partially_written_body_is_response_lost() {
+    let fixture = UnixFixture::new();
+    let (connection, peer) = fixture.connect().await;
+    let error = expect_send_error(connection, post("/pay", vec![b'a'; 4 << 20]), peer, async |mut peer| {
+        peer.read_head().await;
+    })
+    .await;
+    assert_eq!(error.state, SendState::ResponseLost);
+}
+
+#[tokio::test]
+async fn failed_request_body_sends_no_final_chunk() {
+    let fixture = TcpFixture::new().await;
+    let (connection, peer) = fixture.connect().await;
+    let body = StreamBody::new(futures_util::stream::iter([
+        Ok(http_body::Frame::data(Bytes::from_static(b"half"))),
+        Err(BoxError::from("the client disconnected")),
+    ]));
+    let request = Request::post("/upload").body(body.boxed_unsync()).unwrap();
+    let mut received = String::new();
+    let error = expect_send_error(connection, request, peer, async |mut peer| {
+        peer.wait_closed().await;
+        received = latin1(&peer.received);
+    })
+    .await;
+    assert_ne!(error.state, SendState::HeadIncomplete);
+    assert!(!received.ends_with("0\r\n\r\n"), "{received:?}");
+}
+
+const TOO_LARGE: &str = "HTTP/1.1 413 Content Too Large\r\nContent-Length: 3\r\n\r\nbig";
+
+/// Responds with 413 and closes without reading the body.
+async fn reject_upload<S: AsyncRead + AsyncWrite + Unpin>(mut peer: Peer<S>) {
+    peer.read_head().await;
+    peer.write(TOO_LARGE).await;
+}
+
+async fn assert_upload_rejected<S: AsyncRead + AsyncWrite + Unpin>(connection: Connection, peer: Peer<S>) {
+    let request = post("/upload", vec![b'a'; 16 << 20]);
+    let (response, ()) = with_timeout(async { tokio::join!(connection.send(request), reject_upload(peer)) }).await;
+    let response = response.unwrap();
+    assert_eq!(response.status(), 413);
+    assert_eq!(body_text(response).await, "big");
+}
+
+#[tokio::test]
+async fn early_response_is_returned_despite_write_error() {
+    let fixture = UnixFixture::new();
+    let (connection, peer) = fixture.connect().await;
+    assert_upload_rejected(connection, peer).await;
+    assert_eq!(fixture.upstream.pool.len(), 0);
+    let fixture = TcpFixture::new().await;
+    let (connection, peer) = fixture.connect().await;
+    assert_upload_rejected(connection, peer).await;
+    assert_eq!(fixture.upstream.pool.len(), 0);
+}
+
+#[tokio::test]
+async fn data_received_before_request_is_not_its_response() {
+    let fixture = TcpFixture::new().await;
+    let (connection, mut peer) = fixture.connect().await;
+    peer.write("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+    let error = with_timeout(connection.send(post("/pay", "body"))).await.unwrap_err();
+    assert_eq!(error.state, SendState::NeverWritten);
+}
+
+#[tokio::test]
+async fn cancelled_send_closes_connection() {
+    let fixture = TcpFixture::new().await;
+    let (connection, mut peer) = fixture.connect().await;
+    {
+        let exchange = connection.send(post("/pay", "body"));
+        tokio::pin!(exchange);
+        tokio::select! {
+            _ = &mut exchange => panic!("send finished although the server did not respond"),
+            _ = peer.read_until("body") => {}
+        }
+    }
+    peer.wait_closed().await;
+}
+
+/// Records and echoes each request's path, then closes without warning after `max_responses`.
+async fn serve_then_close(stream: TcpStream, max_responses: usize, received: Arc<std::sync::Mutex<Vec<String>>>) {
+    let mut peer = Peer::new(stream);
+    for _ in 0..max_responses {
+        while !peer.received.ends_with(b"\r\n\r\n") {
+            if !matches!(peer.stream.read_buf(&mut peer.received).await, Ok(1..)) {
+                return;
+            }
+        }
+        let head = peer.read_head().await;
+        let path = head.split(' ').nth(1).unwrap().to_owned();
+        received.lock().unwrap().push(path.clone());
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{path}", path.len());
+        if peer.stream.write_all(response.as_bytes()).await.is_err() {
+            return;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn never_written_is_accurate_when_racing_with_close() {
+    let TcpFixture { listener, upstream } = TcpFixture::new().await;
+    let received = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let server_log = Arc::clone(&received);
+    let server = tokio::spawn(async move {
+        for max_responses in (1..=4).cycle() {
+            let (stream, _) = listener.accept().await.unwrap();
+            tokio::spawn(serve_then_close(stream, max_responses, Arc::clone(&server_log)));
+        }
+    });
+    let upstream = Arc::new(upstream);
+    let clients: Vec<_> = (0..8)
+        .map(|client| {
+            let upstream = Arc::clone(&upstream);
+            tokio::spawn(async move {
+                let mut outcomes = Vec::new();
+                for round in 0..150 {
+                    let path = format!("/{client}/{round}");
+                    let connection = upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
+                    let outcome = match connection.send(get(&path)).await {
+                        Ok(response) => {
+                            assert_eq!(body_text(response).await, path, "received the response to another request");
+                            None
+                        }
+                        Err(error) => Some(error.state),
+                    };
+                    outcomes.push((path, outcome));
+                }
+                outcomes
+            })
+        })
+        .collect();
+    for client in clients {
+        for (path, outcome) in with_timeout(client).await.unwrap() {
+            let times = received.lock().unwrap().iter().filter(|received| **received == path).count();
+            match outcome {
+                None => assert_eq!(times, 1, "{path}"),
+                Some(SendState::NeverWritten | SendState::HeadIncomplete | SendState::Refused) => {
+                    assert_eq!(times, 0, "{path}")
+                }
+                Some(SendState::ResponseLost) => assert!(times <= 1, "{path}"),
+            }
+        }
+    }
+    server.abort();
+}

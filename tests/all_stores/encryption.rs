@@ -1,0 +1,101 @@
+//! Rotating, removing and disabling `store.encryption_key`.
+
+use crate::support::{
+    backend::{Backend, each_durable_store},
+    client::Req,
+    proxy::{Proxy, ProxyBuilder},
+    upstream::{Script, Upstream},
+};
+
+pub(crate) const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+
+const OTHER: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
+
+/// Starts an upstream whose responses have a per-caller body and a header that is easy to locate in a record.
+pub(crate) fn secret_upstream() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        let owner = exchange.request.header("authorization").unwrap_or_default().to_owned();
+        let body = format!("secret of {owner}");
+        exchange.respond(201, &[("X-Filler", "AAAAAAAAAAAAAAAAAAAAAAAA"), ("X-Second", "b")], body.as_bytes());
+    }))
+}
+
+pub(crate) fn with_keys(builder: ProxyBuilder, keys: &str) -> ProxyBuilder {
+    builder.set("store", &format!("encryption_key = {keys}"))
+}
+
+/// Asserts that a retry gets `outcome-unknown` and no part of the stored response.
+#[track_caller]
+pub(crate) fn assert_unreadable(proxy: &Proxy, request: &Req) {
+    let response = proxy.send(request);
+    response.expect(409, "outcome-unknown", "unknown");
+    assert!(!response.text().contains("secret of") && !response.has_header("x-filler"), "{response:?}");
+}
+
+/// Restarts the proxy on the same store with different encryption keys.
+fn restart_with_keys(builder: &ProxyBuilder, proxy: Proxy, keys: &str) -> Proxy {
+    drop(proxy);
+    with_keys(builder.clone(), keys).start()
+}
+
+fn rotate_keys(backend: &Backend) {
+    let upstream = secret_upstream();
+    let builder = backend.proxy(&upstream);
+    let request = Req::pay("k1");
+    let first = with_keys(builder.clone(), &format!("{KEY:?}")).start();
+    first.send(&request).expect(201, "", "executed");
+    first.send(&request).expect(201, "", "replayed");
+
+    // After a rotation, the old key still decrypts.
+    let rotated = restart_with_keys(&builder, first, &format!("[{OTHER:?}, {KEY:?}]"));
+    rotated.send(&request).expect(201, "", "replayed");
+    rotated.send(&Req::pay("k2")).expect(201, "", "executed");
+
+    // Turn encryption off and on again.
+    let off = restart_with_keys(&builder, rotated, &format!("[\"\", {KEY:?}, {OTHER:?}]"));
+    off.send(&request).expect(201, "", "replayed");
+    off.send(&Req::pay("k2")).expect(201, "", "replayed");
+    off.send(&Req::pay("k3")).expect(201, "", "executed");
+    let on = restart_with_keys(&builder, off, &format!("[{KEY:?}, {OTHER:?}, \"\"]"));
+    for key in ["k1", "k2", "k3"] {
+        on.send(&Req::pay(key)).expect(201, "", "replayed");
+        assert_eq!(upstream.executions(key), 1);
+    }
+}
+
+fn remove_key(backend: &Backend) {
+    let upstream = secret_upstream();
+    // Even `retry` must not re-execute: another instance may be able to read the record.
+    let builder = backend.proxy(&upstream).defaults("unknown = \"retry\"");
+    // `OTHER` derives the record IDs, so it stays in the list throughout.
+    let old = with_keys(builder.clone(), &format!("{OTHER:?}")).start();
+    let both = restart_with_keys(&builder, old, &format!("[{KEY:?}, {OTHER:?}]"));
+    both.send(&Req::pay("k1")).expect(201, "", "executed");
+    let without = restart_with_keys(&builder, both, &format!("{OTHER:?}"));
+    assert_unreadable(&without, &Req::pay("k1"));
+    without.wait_log_text("which is not listed in store.encryption_key");
+    let back = restart_with_keys(&builder, without, &format!("[{KEY:?}, {OTHER:?}]"));
+    back.send(&Req::pay("k1")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+fn unencrypted_record(backend: &Backend) {
+    let upstream = secret_upstream();
+    let builder = backend.proxy(&upstream);
+    let encrypting = with_keys(builder.clone(), &format!("{KEY:?}")).start();
+    let plain = restart_with_keys(&builder, encrypting, &format!("[\"\", {KEY:?}]"));
+    plain.send(&Req::pay("k1")).expect(201, "", "executed");
+    let strict = restart_with_keys(&builder, plain, &format!("{KEY:?}"));
+    assert_unreadable(&strict, &Req::pay("k1"));
+    strict.wait_log_text("the stored response is not encrypted");
+    let lenient = restart_with_keys(&builder, strict, &format!("[{KEY:?}, \"\"]"));
+    lenient.send(&Req::pay("k1")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+each_durable_store! {
+    records_survive_key_rotation => rotate_keys;
+    undecryptable_record_is_neither_replayed_nor_executed => remove_key;
+    unencrypted_record_is_rejected_unless_allowed => unencrypted_record;
+}

@@ -1,0 +1,24 @@
+//! Tests that run against every store backend.
+//!
+//! Two test binaries include this module: `it` runs it on the memory and embedded stores, and `system` runs it on
+//! Redis. Define tests here only with `each_store!` or `each_durable_store!`, because a plain `#[test]` would run twice.
+
+pub(crate) mod admin_records;
+pub(crate) mod caller_scope;
+mod client_disconnect;
+mod compression;
+mod concurrency;
+pub(crate) mod encryption;
+mod key_reuse;
+pub(crate) mod keys_command;
+mod kill;
+pub(crate) mod limits;
+pub(crate) mod outcomes;
+pub(crate) mod probe;
+pub(crate) mod replay;
+pub(crate) mod secret_leaks;
+pub(crate) mod shadow;
+pub(crate) mod shutdown;
+pub(crate) mod store;
+mod takeover;
+pub(crate) mod waiting;

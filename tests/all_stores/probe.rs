@@ -1,0 +1,299 @@
+//! `unknown = "probe"`: a retry resolves an unknown outcome by querying the upstream for the operation.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    time::{Duration, Instant},
+};
+
+use crate::support::{
+    backend::{Backend, each_durable_store, each_store},
+    client::{Req, in_background, parallel},
+    proxy::ProxyBuilder,
+    sync::Latch,
+    upstream::{Exchange, Script, Upstream},
+};
+
+each_store! {
+    executed_operation_replays_probe_response => found_executed;
+    unexecuted_operation_runs_after_settle_time => found_not_executed;
+    inconclusive_probe_leaves_outcome_unknown => inconclusive;
+    oversized_probe_response_still_proves_execution => oversized_response;
+    concurrent_retries_share_one_probe => concurrent_retries;
+}
+
+each_durable_store! {
+    crash_during_probe_leaves_record_unchanged => crash_during_probe;
+    expired_claim_of_crashed_instance_is_probed => expired_claim;
+}
+
+/// Enables probing on all routes. A "not executed" result is ignored until `settle` has elapsed.
+pub(crate) fn with_probe(builder: ProxyBuilder, settle: &str) -> ProxyBuilder {
+    builder
+        .defaults("unknown = \"probe\"")
+        .defaults(&format!("probe = {{ path = \"/payments/{{key}}\", settle = {settle:?} }}"))
+        .defaults("lease = \"1s\"")
+}
+
+/// Returns a script that handles probes with `get` and all other requests with `post`.
+pub(crate) fn by_method(
+    post: impl Fn(&mut Exchange) + Send + Sync + 'static,
+    get: impl Fn(&mut Exchange) + Send + Sync + 'static,
+) -> Script {
+    Script::on_request(move |exchange| if exchange.request.method == "GET" { get(exchange) } else { post(exchange) })
+}
+
+/// Executes, then disconnects without responding.
+pub(crate) fn lose_response(exchange: &mut Exchange) {
+    exchange.execute();
+    exchange.close();
+}
+
+pub(crate) fn pay(exchange: &mut Exchange) {
+    exchange.pay();
+}
+
+/// Disconnects without executing.
+pub(crate) fn lose_request(exchange: &mut Exchange) {
+    exchange.close();
+}
+
+pub(crate) fn not_found(exchange: &mut Exchange) {
+    exchange.respond(404, &[], b"no such payment");
+}
+
+pub(crate) fn probe_count(upstream: &Upstream) -> usize {
+    upstream.requests().iter().filter(|request| request.method == "GET").count()
+}
+
+fn found_executed(backend: &Backend) {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| {
+        let headers = [
+            ("Content-Type", "application/json"),
+            ("Link", "</a>"),
+            ("Link", "</b>"),
+            ("Set-Cookie", "session=secret"),
+            ("X-Request-Id", "of the probe"),
+            ("Idempotency-Status", "forged"),
+            ("ETag", "\"7\""),
+        ];
+        exchange.respond(200, &headers, b"{\"paid\": true}");
+    }));
+    let proxy = with_probe(backend.proxy(&upstream), "1h").start();
+    let request = Req::pay("k1");
+    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    assert_eq!(probe_count(&upstream), 0, "only retries should trigger a probe");
+    let first = proxy.send(&request);
+    first.expect(200, "", "replayed");
+    assert!(first.is_replay());
+    assert_eq!(first.text(), "{\"paid\": true}");
+    assert_eq!(first.headers("link"), ["</a>", "</b>"]);
+    assert_eq!(first.header("etag"), Some("\"7\""));
+    assert_eq!(first.header("content-type"), Some("application/json"));
+    assert!(!first.has_header("set-cookie") && !first.has_header("x-request-id"));
+    assert_eq!(first.headers("idempotency-status"), ["replayed"]);
+    for _ in 0..2 {
+        let retry = proxy.send(&request);
+        retry.expect(200, "", "replayed");
+        assert_eq!(
+            (retry.body.clone(), retry.headers_except_date()),
+            (first.body.clone(), first.headers_except_date())
+        );
+    }
+    assert_eq!((probe_count(&upstream), upstream.executions("k1")), (1, 1), "expected one probe and one execution");
+}
+
+fn found_not_executed(backend: &Backend) {
+    let settle = Duration::from_millis(700);
+    let upstream = Upstream::start(by_method(lose_request, not_found));
+    let proxy = with_probe(backend.proxy(&upstream), "700ms")
+        .route("name = \"patient\"\npath = \"/patient\"\nprobe = { settle = \"1h\" }")
+        .start();
+    let (request, unsettled) = (Req::pay("k1"), Req::post("/patient").auth("a").key("k2"));
+    let started = Instant::now();
+    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    proxy.send(&unsettled).expect(502, "outcome-unknown", "unknown");
+    // Before `settle` elapses, a 404 may only mean that the operation is still running.
+    for _ in 0..2 {
+        let response = proxy.send(&unsettled);
+        response.expect(409, "outcome-unknown", "unknown");
+        assert!(response.json()["since"].is_string());
+    }
+    assert_eq!(probe_count(&upstream), 2, "each retry should probe");
+    upstream.set_script(by_method(pay, not_found));
+    let second = proxy.send_until_not(&request, "outcome-unknown");
+    second.expect(201, "", "executed");
+    assert!(started.elapsed() >= settle, "executed again after {:?}", started.elapsed());
+    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&unsettled).expect(409, "outcome-unknown", "unknown");
+    assert_eq!((upstream.executions("k1"), upstream.executions("k2")), (1, 0));
+}
+
+fn inconclusive(backend: &Backend) {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(500, &[], b"oops")));
+    let proxy = with_probe(backend.proxy(&upstream), "0s").set("upstream", "response_timeout = \"1s\"").start();
+    let request = Req::pay("k1");
+    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    let failures: [fn(&mut Exchange); 6] = [
+        |exchange| exchange.respond(500, &[], b"oops"),
+        |exchange| exchange.respond(401, &[("WWW-Authenticate", "Bearer")], b""),
+        |exchange| exchange.respond(302, &[("Location", "/elsewhere")], b""),
+        |exchange| exchange.close(),
+        // A truncated 200.
+        |exchange| {
+            exchange.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf of i");
+            exchange.close();
+        },
+        // No response.
+        |exchange| exchange.read_to_end(),
+    ];
+    for (round, failure) in failures.into_iter().enumerate() {
+        upstream.set_script(by_method(lose_response, failure));
+        proxy.send(&request).expect(409, "outcome-unknown", "unknown");
+        assert!(probe_count(&upstream) > round, "each retry should probe");
+    }
+    upstream.stop();
+    proxy.send(&request).expect(409, "outcome-unknown", "unknown");
+    proxy.wait_until("every inconclusive probe is logged", || proxy.log_count("probe was inconclusive") >= 7);
+    upstream.restart();
+    upstream.set_script(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
+    let found = proxy.send(&request);
+    found.expect(200, "", "replayed");
+    assert_eq!(found.text(), "found");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+fn oversized_response(backend: &Backend) {
+    let large = vec![b'x'; 3000];
+    let chunked = large.clone();
+    let upstream = Upstream::start(by_method(lose_response, move |exchange| {
+        if exchange.request.target.ends_with("chunked") {
+            exchange.chunked(200, &[]);
+            exchange.chunk(&chunked);
+            exchange.last_chunk(&[]);
+        } else {
+            exchange.respond(200, &[], &large);
+        }
+    }));
+    let proxy = with_probe(backend.proxy(&upstream), "0s").defaults("max_response_body = \"1KiB\"").start();
+    for key in ["announced", "chunked"] {
+        proxy.send(&Req::pay(key)).expect(502, "outcome-unknown", "unknown");
+        for _ in 0..2 {
+            let rejected = proxy.send(&Req::pay(key));
+            rejected.expect(409, "answer-not-kept", "executed");
+            assert!(rejected.json()["original_status"].is_null(), "a probe cannot recover the original status");
+        }
+        assert_eq!(upstream.executions(key), 1);
+    }
+    assert_eq!(probe_count(&upstream), 2);
+}
+
+/// The current and peak number of concurrent probes.
+#[derive(Clone, Default)]
+pub(crate) struct ConcurrencyGauge(Arc<(AtomicUsize, AtomicUsize)>);
+
+impl ConcurrencyGauge {
+    pub(crate) fn track(&self, work: impl FnOnce()) {
+        let now = self.0.0.fetch_add(1, SeqCst) + 1;
+        self.0.1.fetch_max(now, SeqCst);
+        work();
+        self.0.0.fetch_sub(1, SeqCst);
+    }
+
+    pub(crate) fn peak(&self) -> usize {
+        self.0.1.load(SeqCst)
+    }
+}
+
+fn concurrent_retries(backend: &Backend) {
+    const RETRIES: usize = 12;
+    let (gauge, latch) = (ConcurrencyGauge::default(), Latch::new());
+    let (script_gauge, script_latch) = (gauge.clone(), latch.clone());
+    let upstream = Upstream::start(by_method(lose_request, move |exchange| {
+        script_gauge.track(|| script_latch.wait());
+        not_found(exchange);
+    }));
+    let proxy = with_probe(backend.proxy(&upstream), "0s").start();
+    let request = Req::pay("k1");
+    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    let start_retries = |script: Script| {
+        upstream.set_script(script);
+        let address = proxy.address().clone();
+        in_background(move || parallel(RETRIES, |_| Req::pay("k1").send(&address)))
+    };
+    let (script_gauge, script_latch) = (gauge.clone(), latch.clone());
+    let racing = start_retries(by_method(pay, move |exchange| {
+        script_gauge.track(|| script_latch.wait());
+        not_found(exchange);
+    }));
+    latch.wait_for_waiters(1);
+    latch.open();
+    let responses = racing.join().unwrap();
+    let count = |status: &str| responses.iter().filter(|response| response.idempotency_status() == status).count();
+    assert_eq!(count("executed"), 1, "{responses:?}");
+    assert_eq!(count("executed") + count("in-progress") + count("replayed"), RETRIES, "{responses:?}");
+    assert_eq!(gauge.peak(), 1, "probes must not overlap");
+    assert_eq!(upstream.executions("k1"), 1);
+
+    // If the operation did execute, one probe resolves all retries.
+    let request = Req::pay("k2");
+    upstream.set_script(by_method(lose_response, not_found));
+    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    let before = probe_count(&upstream);
+    upstream.set_script(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
+    let address = proxy.address().clone();
+    let responses = parallel(RETRIES, |_| Req::pay("k2").send(&address));
+    assert!(
+        responses.iter().all(|response| response.idempotency_status() == "replayed" && response.text() == "found"),
+        "{responses:?}"
+    );
+    assert_eq!((probe_count(&upstream) - before, upstream.executions("k2")), (1, 1));
+}
+
+fn crash_during_probe(backend: &Backend) {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(by_method(lose_response, move |exchange| {
+        script_latch.wait();
+        exchange.respond(200, &[], b"found");
+    }));
+    let mut proxy = with_probe(backend.proxy(&upstream), "0s").start();
+    let request = Req::pay("k1");
+    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    let mut client = request.begin(proxy.address());
+    latch.wait_for_waiters(1);
+    proxy.kill_9();
+    assert!(client.try_response_to("POST").is_none());
+    latch.open();
+    proxy.restart();
+    let found = proxy.send(&request);
+    found.expect(200, "", "replayed");
+    assert_eq!(found.text(), "found");
+    assert_eq!((probe_count(&upstream), upstream.executions("k1")), (2, 1));
+}
+
+fn expired_claim(backend: &Backend) {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(by_method(
+        move |exchange| {
+            exchange.execute();
+            script_latch.wait();
+            exchange.close();
+        },
+        |exchange| exchange.respond(200, &[], b"found"),
+    ));
+    let mut proxy = with_probe(backend.proxy(&upstream), "1h").start();
+    let request = Req::pay("k1");
+    let mut client = request.begin(proxy.address());
+    upstream.wait_executions(1);
+    proxy.kill_9();
+    assert!(client.try_response_to("POST").is_none());
+    latch.open();
+    proxy.restart();
+    let found = proxy.send_until_not(&request, "in-progress");
+    found.expect(200, "", "replayed");
+    assert_eq!((found.text().as_str(), upstream.executions("k1")), ("found", 1));
+}

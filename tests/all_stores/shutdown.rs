@@ -1,0 +1,94 @@
+//! Graceful shutdown stores the outcome of every in-flight request.
+
+use std::time::{Duration, Instant};
+
+use crate::support::{
+    backend::{Backend, each_durable_store, each_store},
+    client::Req,
+    proxy::Proxy,
+    sync::Latch,
+    upstream::{Script, Upstream},
+};
+
+each_store! {
+    sigterm_finishes_in_flight_and_rejects_new_requests => drains;
+}
+
+each_durable_store! {
+    unfinished_execution_is_unknown_after_grace => grace_ends;
+}
+
+/// Starts an upstream that executes immediately but responds only once the latch opens.
+pub(crate) fn blocking_upstream() -> (Upstream, Latch) {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        let count = exchange.execute();
+        script_latch.wait();
+        exchange.respond(201, &[], format!("paid {count}").as_bytes());
+    }));
+    (upstream, latch)
+}
+
+/// Waits until the listener closes, which shows that draining has started.
+pub(crate) fn wait_listener_closed(proxy: &Proxy) {
+    proxy.wait_until("the listener is closed", || proxy.address().connect().is_err());
+}
+
+fn drains(backend: &Backend) {
+    let (upstream, latch) = blocking_upstream();
+    let mut proxy = backend.proxy(&upstream).start();
+    // Open two idle keep-alive connections and one with a request in flight.
+    let mut idle = proxy.connect();
+    idle.send(&Req::new("TRACE", "/").bytes());
+    assert_eq!(idle.response().status, 405);
+    let mut other_idle = proxy.connect();
+    other_idle.send(&Req::new("TRACE", "/").bytes());
+    assert_eq!(other_idle.response().status, 405);
+    let mut running = Req::pay("k1").begin(proxy.address());
+    upstream.wait_executions(1);
+    proxy.sigterm();
+    wait_listener_closed(&proxy);
+    idle.send(&Req::pay("k2").bytes());
+    let rejected = idle.try_response_to("POST");
+    let rejected = rejected.expect("a keep-alive connection should get a response");
+    rejected.expect(503, "draining", "not-executed");
+    assert!(rejected.has_header("retry-after"));
+    assert_eq!(rejected.header("connection"), Some("close"));
+    idle.expect_closed();
+    other_idle.send(&Req::get("/x").bytes());
+    let rejected = other_idle.try_response_to("GET").expect("an unprotected request should get a response");
+    assert_eq!((rejected.status, rejected.problem_type().as_str()), (503, "draining"));
+    assert!(proxy.is_running());
+    latch.open();
+    let response = running.response();
+    response.expect(201, "", "executed");
+    assert_eq!(response.text(), "paid 1");
+    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert_eq!(upstream.executions_total(), 1);
+    if !matches!(backend, Backend::Memory) {
+        proxy.restart();
+        proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    }
+}
+
+fn grace_ends(backend: &Backend) {
+    let (upstream, latch) = blocking_upstream();
+    let mut proxy = backend.proxy(&upstream).set("server", "shutdown_grace = \"300ms\"").start();
+    let mut running = Req::pay("k1").begin(proxy.address());
+    upstream.wait_executions(1);
+    let started = Instant::now();
+    proxy.sigterm();
+    let response = running.response();
+    response.expect(504, "outcome-unknown", "unknown");
+    assert!(!response.has_header("retry-after"));
+    assert_eq!(proxy.wait_exit(Duration::from_secs(5)), 0);
+    let elapsed = started.elapsed();
+    assert!(elapsed >= Duration::from_millis(290) && elapsed < Duration::from_secs(8), "{elapsed:?}");
+    proxy.restart();
+    // The unknown outcome was stored at shutdown, so there is no wait for the lease to expire.
+    proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+    latch.open();
+    assert_eq!(upstream.executions("k1"), 1);
+}

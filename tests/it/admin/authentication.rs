@@ -1,0 +1,93 @@
+//! Access control on the admin listener.
+
+use crate::support::{
+    client::Req,
+    proxy::{ADMIN_TOKEN, Proxy},
+    upstream::Upstream,
+};
+
+#[test]
+fn health_endpoints_need_no_token() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    for path in ["/livez", "/readyz"] {
+        assert_eq!(proxy.admin_get(path).status, 200, "{path}");
+        assert_eq!(Req::new("HEAD", path).send(proxy.admin()).status, 200, "{path}");
+        let rejected = Req::new("POST", path).send(proxy.admin());
+        assert_eq!(rejected.status, 405);
+        assert!(rejected.has_header("allow"));
+    }
+}
+
+#[test]
+fn other_endpoints_require_the_token() {
+    let upstream = Upstream::payments();
+    let mut proxy = Proxy::builder(&upstream).start();
+    for path in ["/drain", "/records", "/nothing", "/", "/livez/x"] {
+        for request in [
+            Req::new("POST", path),
+            Req::new("POST", path).auth("wrong"),
+            Req::new("POST", path).auth(""),
+            Req::new("POST", path).header("Authorization", &format!("Basic {ADMIN_TOKEN}")),
+            Req::new("POST", path).auth(&ADMIN_TOKEN[1..]),
+            Req::new("POST", path).auth(ADMIN_TOKEN).header("Authorization", "Bearer x"),
+            Req::new("POST", &format!("{path}?token={ADMIN_TOKEN}")),
+        ] {
+            let response = request.send(proxy.admin());
+            assert_eq!(response.status, 401, "{path}: {response:?}");
+            assert!(response.header("www-authenticate").unwrap().starts_with("Bearer"));
+        }
+    }
+    assert!(proxy.is_running());
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let response = Req::get("/nothing").auth(ADMIN_TOKEN).send(proxy.admin());
+    assert_eq!(response.status, 404);
+    let response = Req::get("/drain").auth(ADMIN_TOKEN).send(proxy.admin());
+    assert_eq!((response.status, response.header("allow")), (405, Some("POST")));
+}
+
+#[test]
+fn other_endpoints_are_forbidden_if_no_token_is_configured() {
+    let upstream = Upstream::payments();
+    let mut proxy = Proxy::builder(&upstream).set("admin", "token = \"\"").start();
+    assert_eq!(proxy.admin_get("/livez").status, 200);
+    for request in
+        [Req::new("POST", "/drain"), Req::new("POST", "/drain").auth(""), Req::new("POST", "/drain").auth("x")]
+    {
+        assert_eq!(request.send(proxy.admin()).status, 403);
+    }
+    assert!(proxy.is_running());
+}
+
+#[test]
+fn token_can_be_read_from_a_file() {
+    let upstream = Upstream::payments();
+    let builder = Proxy::builder(&upstream);
+    let secret = builder.dir().join("admin.token");
+    std::fs::write(&secret, "from-a-file\n").unwrap();
+    let proxy = builder.set("admin", &format!("token = \"${{file:{}}}\"", secret.display())).start();
+    assert_eq!(Req::get("/nothing").auth("from-a-file").send(proxy.admin()).status, 404);
+    assert_eq!(Req::get("/nothing").auth("other").send(proxy.admin()).status, 401);
+}
+
+#[test]
+fn proxy_listener_forwards_admin_paths() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    for path in ["/livez", "/readyz", "/metrics", "/drain"] {
+        proxy.send(&Req::get(path)).expect(201, "", "");
+    }
+    assert_eq!(upstream.requests().len(), 4);
+}
+
+#[test]
+fn admin_listener_can_be_disabled() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .set("admin", "token = \"\"")
+        .set("admin", "listen = \"off\"")
+        .skip_ready_wait()
+        .start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    assert_eq!(proxy.log_count("admin listening"), 0);
+}

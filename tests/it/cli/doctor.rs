@@ -1,0 +1,55 @@
+//! Tests the exit codes of `oncegate doctor` and its checks of the embedded store.
+
+use crate::support::{
+    client::Req,
+    doctor::{check_status, doctor, row},
+    proxy::{Proxy, ProxyBuilder, run_cli},
+    upstream::{Upstream, refused_port},
+};
+
+#[test]
+fn exits_69_if_unreachable_and_78_if_config_is_invalid() {
+    let upstream = Upstream::payments();
+    let config = Proxy::builder(&upstream).store(&format!("redis://127.0.0.1:{}/0", refused_port()));
+    config.write();
+    let (code, rows) = doctor(&config.file());
+    assert_eq!(code, 69, "{rows:?}");
+    assert_eq!(check_status(&rows, "store"), "fail");
+    assert_eq!(check_status(&rows, "upstream"), "ok");
+    assert!(row(&rows, "store").contains("store.url"), "{rows:?}");
+
+    let config = ProxyBuilder::new(&format!("http://127.0.0.1:{}", refused_port()));
+    config.write();
+    let (code, rows) = doctor(&config.file());
+    assert_eq!(code, 69, "{rows:?}");
+    assert_eq!(check_status(&rows, "upstream"), "fail");
+    assert!(row(&rows, "upstream").contains("upstream.url"), "{rows:?}");
+
+    std::fs::write(config.file(), "[nonsense]\n").unwrap();
+    let output = run_cli(&["doctor", "--config", config.file().to_str().unwrap()]);
+    assert_eq!(output.code, 78, "{output:?}");
+}
+
+#[test]
+fn embedded_store_is_checked_while_in_use() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store("file:records.redb").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let (code, rows) = doctor(&proxy.config.file());
+    assert_eq!(code, 0, "{rows:?}");
+    for check in ["store file", "store disk", "store sync"] {
+        assert_ne!(check_status(&rows, check), "fail", "{}", row(&rows, check));
+    }
+    assert!(row(&rows, "store file").contains("in use by an instance"), "{}", row(&rows, "store file"));
+    // The temporary file was removed, and the proxy can still use the store.
+    let names: Vec<_> =
+        std::fs::read_dir(proxy.config.dir()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert!(!names.iter().any(|name| name.to_string_lossy().contains("doctor")), "{names:?}");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+
+    let config = Proxy::builder(&upstream).store("file:nowhere/records.redb");
+    config.write();
+    let (code, rows) = doctor(&config.file());
+    assert_eq!(code, 1, "{rows:?}");
+    assert!(row(&rows, "store directory").contains("create it"), "{rows:?}");
+}

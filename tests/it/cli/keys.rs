@@ -1,0 +1,191 @@
+//! Tests `oncegate keys`, which lists, shows, resolves and releases records.
+
+use serde_json::{Value, json};
+
+use crate::{
+    all_stores::keys_command::{admin_address, execute_and_disconnect, expect_failure, expect_success, records},
+    support::{
+        client::Req,
+        proxy::{ADMIN_TOKEN, Proxy, run_cli, run_cli_in},
+        upstream::{Upstream, refused_port},
+    },
+};
+
+#[test]
+fn key_lookup_works_after_encryption_key_rotation() {
+    const OLD: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+    const NEW: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
+    let upstream = Upstream::start(execute_and_disconnect());
+    let builder = Proxy::builder(&upstream).store("file:records.redb");
+    let with = |keys: &[&str]| builder.clone().set("store", &format!("encryption_key = {keys:?}"));
+    drop(with(&[OLD]).start());
+    // The new key encrypts, while record IDs are still derived from the old one.
+    let proxy = with(&[NEW, OLD]).start();
+    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    let (file, address) = (proxy.config.file(), admin_address(&proxy));
+    let config = ["--config", file.to_str().unwrap()];
+    let connection_args = [&config[..], &["--admin", &address, "--token", ADMIN_TOKEN]].concat();
+    let key_args = ["--key", "k1", "--caller", "Authorization: Bearer a"];
+    let record_id = records(&proxy, &[])[0]["id"].as_str().unwrap().to_owned();
+
+    let explained = expect_success(run_cli(
+        &[
+            &["explain"],
+            &config[..],
+            &["POST", "/pay", "-H", "Authorization: Bearer a", "-H", "Idempotency-Key: k1", "-H", "Host: api.test"],
+        ]
+        .concat(),
+    ));
+    assert!(explained.contains(&format!("{record_id} (with entry 2 of store.encryption_key)")), "{explained}");
+    assert!(explained.contains("`oncegate keys show --key` tries each one"), "{explained}");
+    let shown = expect_success(run_cli(&[&["keys", "show"], &connection_args[..], &key_args].concat()));
+    assert!(shown.contains(&record_id), "{shown}");
+    let resolve_args = ["keys", "resolve", "--not-executed", "--reason", "no trace of it"];
+    let resolved = expect_success(run_cli(&[&resolve_args[..], &connection_args, &key_args].concat()));
+    assert_eq!(resolved, format!("{record_id}  unknown -> free\n"));
+    // If no candidate ID exists, the command reports 404 for one of them.
+    expect_failure(&run_cli(&[&["keys", "show"], &connection_args[..], &key_args].concat()), 1, "404");
+}
+
+#[test]
+fn record_is_found_by_key_and_caller() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let proxy = Proxy::builder(&upstream)
+        .set("admin", "listen = \"127.0.0.1:0\"")
+        .route("name = \"partners\"\npath = \"/partners/{*rest}\"\nscope = [\"header:X-Partner-Key\"]")
+        .start();
+    proxy.send(&Req::pay("k 1")).expect(502, "outcome-unknown", "unknown");
+    let partner = Req::post("/partners/x").header("X-Partner-Key", "p").header("Authorization", "Bearer a").key("k1");
+    proxy.send(&partner).expect(502, "outcome-unknown", "unknown");
+    let (file, address) = (proxy.config.file(), admin_address(&proxy));
+    let connection_args = ["--config", file.to_str().unwrap(), "--admin", &address];
+    let show = |args: &[&str]| run_cli(&[&["keys", "show", "--format", "json"], &connection_args[..], args].concat());
+    let route_of = |output| serde_json::from_str::<Value>(&expect_success(output)).unwrap()["route"].clone();
+
+    let pay = show(&["--key", "\"k 1\"", "--caller", "Authorization: Bearer a"]);
+    assert_eq!(route_of(pay), json!("_defaults"));
+    let partner = show(&["--key", "k1", "--caller", "X-Partner-Key: p"]);
+    assert_eq!(route_of(partner), json!("partners"));
+    // These headers identify a different caller on each route.
+    let both = ["--key", "k1", "--caller", "X-Partner-Key: p", "--caller", "authorization: Bearer a"];
+    expect_failure(&show(&both), 2, "--route");
+    assert_eq!(route_of(show(&[&both[..], &["--route", "partners"]].concat())), json!("partners"));
+    expect_failure(&show(&[&both[..], &["--route", "_defaults"]].concat()), 1, "404");
+    expect_failure(&show(&[&both[..], &["--route", "nothing"]].concat()), 2, "no such route");
+    expect_failure(&show(&["--key", "k1", "--caller", "X-Other: p"]), 2, "cannot identify the caller");
+    expect_failure(&show(&["--key", "k1", "--caller", "secret-without-a-name"]), 2, "number 1");
+    expect_failure(&show(&["--key", "k,1", "--caller", "Authorization: Bearer a"]), 2, "--key");
+    let explained = run_cli(&[
+        "explain",
+        "--config",
+        file.to_str().unwrap(),
+        "POST",
+        "/pay",
+        "-H",
+        "Authorization: Bearer a",
+        "-H",
+        "Idempotency-Key: \"k 1\"",
+    ]);
+    let record_id = expect_success(explained)
+        .lines()
+        .find_map(|line| line.strip_prefix("record ID ").map(|record_id| record_id.trim().to_owned()))
+        .unwrap();
+    let done = run_cli(
+        &[
+            &["keys", "release"],
+            &connection_args[..],
+            &["--key", "\"k 1\"", "--caller", "Authorization: Bearer a", "--reason", "r"],
+        ]
+        .concat(),
+    );
+    assert_eq!(expect_success(done), format!("{record_id}  unknown -> free\n"));
+}
+
+#[test]
+fn admin_address_and_token_are_read_from_the_config() {
+    let upstream = Upstream::payments();
+    // The port is assigned at startup, so write it to the file afterwards.
+    let proxy = Proxy::builder(&upstream).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.config.clone().set("admin", &format!("listen = {:?}", admin_address(&proxy))).write();
+    let file = proxy.config.file();
+    let file = file.to_str().unwrap();
+    assert_eq!(expect_success(run_cli(&["keys", "list", "--config", file])).lines().count(), 2);
+    // An empty token, a disabled listener and an invalid file each produce an error.
+    proxy.config.clone().set("admin", "token = \"\"").write();
+    expect_failure(&run_cli(&["keys", "list", "--config", file]), 69, "admin.token");
+    proxy.config.clone().set("admin", "listen = \"off\"").write();
+    expect_failure(&run_cli(&["keys", "list", "--config", file]), 69, "off");
+    proxy.config.clone().set("admin", "listen = 1").write();
+    expect_failure(&run_cli(&["keys", "list", "--config", file]), 78, "oncegate.toml");
+    proxy.config.write();
+}
+
+#[test]
+fn authentication_and_connection_errors_are_reported() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let address = admin_address(&proxy);
+    let record_id = "0".repeat(64);
+    expect_failure(&run_cli(&["keys", "list", "--admin", &address, "--token", "wrong"]), 69, "401");
+    // The exit code is the same as for a configuration without a token.
+    expect_failure(&run_cli(&["keys", "list", "--admin", &address]), 69, "ONCEGATE_ADMIN_TOKEN");
+    let free = format!("127.0.0.1:{}", refused_port());
+    expect_failure(&run_cli(&["keys", "show", &record_id, "--admin", &free, "--token", "t"]), 69, "cannot connect");
+    // This address is an HTTP server, but not oncegate.
+    let other = upstream.address().to_string();
+    expect_failure(&run_cli(&["keys", "list", "--admin", &other, "--token", "t"]), 1, "is this the oncegate admin API");
+    let tokenless = Proxy::builder(&upstream).set("admin", "token = \"\"").start();
+    expect_failure(&run_cli(&["keys", "list", "--admin", &admin_address(&tokenless), "--token", "t"]), 69, "403");
+}
+
+#[test]
+fn invalid_arguments_are_usage_errors() {
+    let dir = tempfile::tempdir().unwrap();
+    let record_id = "0".repeat(64);
+    let record_id = record_id.as_str();
+    for args in [
+        &["keys"][..],
+        &["keys", "forget", record_id],
+        &["keys", "show"],
+        &["keys", "show", "abc", "--admin", "127.0.0.1:1", "--token", "t"],
+        &["keys", "show", record_id, "--key", "k"],
+        &["keys", "show", record_id, "--caller", "A: b"],
+        &["keys", "list", "--state", "expired"],
+        &["keys", "list", "--format", "yaml"],
+        &["keys", "resolve", record_id, "--reason", "r"],
+        &["keys", "resolve", record_id, "--executed"],
+        &["keys", "resolve", record_id, "--executed", "--not-executed", "--reason", "r"],
+        &["keys", "resolve", record_id, "--not-executed", "--status", "200", "--reason", "r"],
+        &["keys", "resolve", record_id, "--executed", "--body", "x", "--reason", "r"],
+        &["keys", "resolve", record_id, "--executed", "--status", "many", "--reason", "r"],
+        &["keys", "release", record_id],
+        &["keys", "show", "--key", "k", "--admin", "127.0.0.1:1", "--token", "t"],
+    ] {
+        let output = run_cli_in(dir.path(), args);
+        assert_eq!(output.code, 2, "{args:?}: {output:?}");
+        assert!(!output.stderr.is_empty());
+    }
+}
+
+#[test]
+fn missing_argument_error_lists_the_alternatives() {
+    let record_id = "0".repeat(64);
+    let choices = "<--executed|--not-executed>";
+    expect_failure(&run_cli(&["keys", "resolve", &record_id, "--reason", "r"]), 2, choices);
+    let help = expect_success(run_cli(&["keys", "resolve", "--help"]));
+    assert!(help.contains(choices), "{help}");
+    for args in [&["show"][..], &["release", "--reason", "r"], &["resolve", "--executed", "--reason", "r"]] {
+        expect_failure(&run_cli(&[&["keys"], args].concat()), 2, "<RECORD_ID|--key <KEY>>");
+    }
+}
+
+#[test]
+fn help_lists_connection_options() {
+    let help = expect_success(run_cli(&["keys", "list", "--help"]));
+    assert!(help.contains("ONCEGATE_ADMIN_TOKEN"), "{help}");
+    for command in ["list", "show", "resolve", "release"] {
+        let help = expect_success(run_cli(&["keys", command, "--help"]));
+        assert!(help.contains("--config") && help.contains("--admin"), "{help}");
+    }
+}

@@ -1,0 +1,304 @@
+//! `oncegate openapi` adds idempotency parameters and responses to a document and preserves everything else.
+
+use std::{
+    fs::Permissions,
+    os::unix::fs::{PermissionsExt, symlink},
+    path::Path,
+    process::Command,
+};
+
+use serde_json::Value;
+
+use crate::support::{
+    proxy::{BINARY, run_cli_in},
+    repo::read_repo_file,
+};
+
+const CONFIG: &str = include_str!("../../fixtures/openapi/oncegate.toml");
+
+/// A temporary directory with a configuration and an OpenAPI document.
+struct Workspace(tempfile::TempDir);
+
+impl Workspace {
+    fn new(config: &str, name: &str, document: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("c.toml"), config).unwrap();
+        std::fs::write(dir.path().join(name), document).unwrap();
+        Self(dir)
+    }
+
+    fn path(&self) -> &Path {
+        self.0.path()
+    }
+
+    /// Runs `oncegate openapi` and returns its stdout and stderr.
+    fn run(&self, name: &str, extra_args: &[&str]) -> (String, String) {
+        let mut args = vec!["openapi", "--config", "c.toml", name];
+        args.extend(extra_args);
+        let output = run_cli_in(self.path(), &args);
+        assert_eq!(output.code, 0, "{output:?}");
+        (output.stdout, output.stderr)
+    }
+}
+
+fn fixture(name: &str) -> String {
+    read_repo_file(&format!("tests/fixtures/openapi/{name}"))
+}
+
+fn yaml(text: &str) -> Value {
+    serde_saphyr::from_str(text).unwrap_or_else(|error| panic!("{error}\n{text}"))
+}
+
+/// Asserts that `after` contains all lines of `before` in order, plus new ones. A line that ends in a bracket may have
+/// gained items.
+fn assert_only_added(before: &str, after: &str) {
+    let mut lines = after.lines();
+    for line in before.lines() {
+        let open = line.trim_end_matches([']', '}']);
+        assert!(
+            lines.any(|other| other == line || (open != line && other.starts_with(open))),
+            "{line:?} is gone or has moved\n{after}"
+        );
+    }
+    assert!(after.lines().count() > before.lines().count());
+}
+
+/// Removes all members and items that are not in `before`.
+fn without_additions(mut document: Value, before: &Value) -> Value {
+    fn prune(value: &mut Value, before: &Value) {
+        match (value, before) {
+            (Value::Object(map), Value::Object(old)) => {
+                map.retain(|key, _| old.contains_key(key));
+                for (key, value) in map {
+                    prune(value, &old[key]);
+                }
+            }
+            (Value::Array(items), Value::Array(old)) => {
+                items.truncate(old.len());
+                for (value, old) in items.iter_mut().zip(old) {
+                    prune(value, old);
+                }
+            }
+            _ => {}
+        }
+    }
+    prune(&mut document, before);
+    document
+}
+
+fn parameter(document: &Value, path: &str, method: &str) -> Value {
+    let list = document["paths"][path][method]["parameters"].as_array().cloned().unwrap_or_default();
+    let mut matching = list.into_iter().filter(|parameter| parameter["name"] == "Idempotency-Key");
+    let first = matching.next().unwrap_or(Value::Null);
+    assert!(matching.next().is_none(), "{path} {method}: twice");
+    first
+}
+
+fn statuses(document: &Value, path: &str, method: &str) -> Vec<String> {
+    let responses = document["paths"][path][method]["responses"].as_object().cloned().unwrap_or_default();
+    let mut statuses: Vec<String> = responses.keys().cloned().collect();
+    statuses.sort();
+    statuses
+}
+
+#[test]
+fn yaml_document_is_annotated_and_otherwise_preserved() {
+    let before = fixture("petstore.yaml");
+    let workspace = Workspace::new(CONFIG, "api.yaml", &before);
+    let (after, messages) = workspace.run("api.yaml", &[]);
+    assert_only_added(&before, &after);
+    let (old, new) = (yaml(&before), yaml(&after));
+    assert_eq!(without_additions(new.clone(), &old), old);
+
+    let create = parameter(&new, "/pets", "post");
+    assert_eq!(create["required"], true);
+    assert_eq!(create["in"], "header");
+    assert_eq!(create["schema"]["maxLength"], 36);
+    assert_eq!(create["schema"]["pattern"], "^(?:[0-9a-f-]{36})$");
+    assert!(create["description"].as_str().unwrap().contains("3 days"), "{create}");
+    assert_eq!(statuses(&new, "/pets", "post"), ["201", "400", "409", "422", "503", "default"]);
+    // The existing 409 response is preserved.
+    assert_eq!(new["paths"]["/pets"]["post"]["responses"]["409"]["description"], "There is a pet of this name already");
+    let problem = &new["paths"]["/pets"]["post"]["responses"]["422"]["content"]["application/problem+json"];
+    assert_eq!(problem["schema"]["$ref"], "#/components/schemas/IdempotencyProblem");
+    assert_eq!(new["components"]["schemas"]["IdempotencyProblem"]["type"], "object");
+    // This route sets `mismatch_status = 409`, so 422 is not added.
+    assert_eq!(statuses(&new, "/pets/{petId}/orders", "post"), ["201", "400", "409", "503"]);
+    assert_eq!(statuses(&new, "/pets/{petId}/orders", "patch"), ["200", "400", "409", "503"]);
+    assert_eq!(parameter(&new, "/pets/{petId}/orders", "patch")["required"], false);
+    // An existing key parameter that conflicts with the configuration is preserved and reported.
+    assert_eq!(parameter(&new, "/pets/{petId}/orders", "post")["schema"]["maxLength"], 64);
+    assert!(messages.contains("POST /pets/{petId}/orders") && messages.contains("key.required"), "{messages}");
+    // Operations with an unprotected method or route are unchanged.
+    for (path, method) in [("/pets", "get"), ("/hooks", "post")] {
+        assert_eq!(new["paths"][path][method], old["paths"][path][method]);
+    }
+    assert!(messages.contains("6 operations, 4 protected, 4 changed"), "{messages}");
+}
+
+#[test]
+fn json_numbers_escapes_and_indentation_are_preserved() {
+    let before = fixture("ledger.json");
+    let config = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[[route]]\nname = \"close\"\npath = \"/api/v2/accounts/{id}/close\"\nkey = { header = \"X-Once\" }\n";
+    let workspace = Workspace::new(config, "api.json", &before);
+    let (after, messages) = workspace.run("api.json", &[]);
+    for preserved in [
+        "\"x-rate\": 1.10, \"x-big\": 12345678901234567890.000",
+        "\\ud83d\\udcb8 \\/ once",
+        "            \"post\": {\n",
+    ] {
+        assert!(after.contains(preserved), "{preserved} in {after}");
+    }
+    let (old, new): (Value, Value) = (serde_json::from_str(&before).unwrap(), serde_json::from_str(&after).unwrap());
+    assert_eq!(without_additions(new.clone(), &old), old);
+    assert_eq!(statuses(&new, "/transfers", "post"), ["201", "400", "409", "422", "503"]);
+    assert_eq!(statuses(&new, "/transfers", "patch"), ["400", "409", "422", "503"]);
+    assert_eq!(parameter(&new, "/transfers", "post")["schema"]["maxLength"], 255);
+    let close = &new["paths"]["/accounts/{account}/close"]["post"];
+    assert_eq!(close["parameters"][0]["name"], "X-Once");
+    assert_eq!(new["webhooks"], old["webhooks"]);
+    assert!(messages.contains("3 operations, 3 protected, 3 changed"), "{messages}");
+    // Additions use the document's indentation.
+    assert!(after.contains("\n                    \"409\": {\n                        \"description\""), "{after}");
+
+    // A minified document stays minified.
+    let minified = serde_json::to_string(&old).unwrap();
+    std::fs::write(workspace.path().join("min.json"), &minified).unwrap();
+    let (after, _) = workspace.run("min.json", &[]);
+    assert!(!after.contains('\n') && !after.contains("\": "), "{after}");
+    let minified: Value = serde_json::from_str(&after).unwrap();
+    assert_eq!(minified["paths"]["/transfers"], new["paths"]["/transfers"]);
+}
+
+#[test]
+fn inherited_and_referenced_parameters_are_not_duplicated() {
+    let before = fixture("references.yaml");
+    let workspace = Workspace::new("[upstream]\nurl = \"http://127.0.0.1:9000\"\n", "api.yaml", &before);
+    let (after, messages) = workspace.run("api.yaml", &[]);
+    assert_only_added(&before, &after);
+    let new = yaml(&after);
+    // A referenced path item is edited where it is defined.
+    assert!(new["paths"]["/one"].as_object().unwrap().len() == 1);
+    let one = &new["components"]["pathItems"]["One"]["post"];
+    assert_eq!(one["parameters"][0]["name"], "Idempotency-Key");
+    assert!(one["responses"]["409"].is_object());
+    // `/two` inherits the key from its path. `/four` refers to an external file, which may declare it.
+    assert_eq!(parameter(&new, "/two", "post"), Value::Null);
+    assert_eq!(new["paths"]["/two"]["post"]["responses"]["400"]["$ref"], "#/components/responses/Bad");
+    assert_eq!(new["paths"]["/four"]["post"]["parameters"].as_array().unwrap().len(), 1);
+    // Additions go next to existing parameters and YAML merge keys.
+    assert_eq!(new["paths"]["/three"]["post"]["parameters"][1]["name"], "Idempotency-Key");
+    assert_eq!(after.matches("\"503\":").count(), 4, "{after}");
+    assert!(messages.contains("4 operations, 4 protected, 4 changed"), "{messages}");
+}
+
+#[test]
+fn second_run_changes_nothing() {
+    for (name, config) in [("petstore.yaml", CONFIG), ("ledger.json", CONFIG), ("references.yaml", CONFIG)] {
+        // `[defaults]` protects operations that match no route.
+        let workspace = Workspace::new(config, name, &fixture(name));
+        let (once, _) = workspace.run(name, &["--out", "-"]);
+        let output = run_cli_in(workspace.path(), &["openapi", "--config", "c.toml", name, "--out", name]);
+        assert_eq!(output.code, 0, "{output:?}");
+        assert!(output.stdout.is_empty());
+        assert_eq!(std::fs::read_to_string(workspace.path().join(name)).unwrap(), once);
+        let (twice, messages) = workspace.run(name, &[]);
+        assert_eq!(twice, once, "{name}");
+        assert!(messages.contains(" 0 changed"), "{name}: {messages}");
+    }
+}
+
+#[test]
+fn crlf_bom_and_missing_final_newline_are_preserved() {
+    let before = "\u{FEFF}openapi: 3.0.0\r\ninfo: {title: x, version: '1'}\r\npaths:\r\n  /a:\r\n    post:\r\n      responses:\r\n        '200':\r\n          description: ok";
+    let workspace = Workspace::new("[upstream]\nurl = \"http://127.0.0.1:9000\"\n", "api.yaml", before);
+    let (after, _) = workspace.run("api.yaml", &[]);
+    assert!(after.starts_with('\u{FEFF}'));
+    assert!(!after.ends_with('\n'));
+    assert_eq!(after.matches('\n').count(), after.matches("\r\n").count(), "{after:?}");
+    let new = yaml(after.trim_start_matches('\u{FEFF}'));
+    assert_eq!(statuses(&new, "/a", "post"), ["200", "400", "409", "422", "503"]);
+}
+
+#[test]
+fn routes_are_matched_by_host_and_base_path() {
+    let config = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[defaults]\nmode = \"off\"\n\
+                  [[route]]\nname = \"api\"\npath = \"/v1/accounts/{account}/transfers\"\nhost = \"api.test\"\nmode = \"enforce\"\n\
+                  [[route]]\nname = \"self\"\npath = \"/v1/accounts/me/close\"\nmode = \"enforce\"\n";
+    let document = |server: &str| {
+        format!(
+            "openapi: 3.0.0\ninfo: {{title: x, version: '1'}}\nservers:\n  - url: {server}\npaths:\n  \
+             /accounts/{{id}}/transfers:\n    post:\n      responses: {{}}\n  /accounts/{{id}}/close:\n    post:\n      responses: {{}}\n"
+        )
+    };
+    for (server, extra_args, protected) in [
+        ("https://api.test/v1", &[][..], 1),
+        ("https://api.test:8443/v1/", &[], 1),
+        ("https://other.test/v1", &[], 0),
+        ("/v1", &[], 0),
+        ("/v1", &["--server", "https://api.test/v1"], 1),
+        ("https://api.test", &[], 0),
+    ] {
+        let workspace = Workspace::new(config, "api.yaml", &document(server));
+        let (after, messages) = workspace.run("api.yaml", extra_args);
+        // The template `{id}` does not match the literal segment `me`.
+        assert!(messages.contains(&format!("2 operations, {protected} protected")), "{server}: {messages}");
+        assert_eq!(after.contains("Idempotency-Key"), protected == 1, "{server}");
+    }
+}
+
+#[test]
+fn unsupported_construct_is_reported_with_its_location() {
+    let head = "openapi: 3.0.0\ninfo: {title: x, version: '1'}\n";
+    for (rest, location) in [
+        ("x-std: &std\n  '200': {description: ok}\npaths:\n  /a:\n    post:\n      responses: *std\n", "api.yaml:8:18"),
+        (
+            "paths:\n  /a:\n    post:\n      responses: &std\n        '200': {description: ok}\n    get:\n      responses: *std\n",
+            "api.yaml:7:9",
+        ),
+        (
+            "x-op: &op\n  responses:\n    '200': {description: ok}\npaths:\n  /a:\n    post:\n      <<: *op\n",
+            "api.yaml:5:5",
+        ),
+        ("paths:\n  /a:\n    post:\n      parameters: none\n      responses: {}\n", "api.yaml:6:19"),
+        ("paths:\n  /a:\n    $ref: 'a.yaml#/a'\n", "api.yaml:5:11"),
+    ] {
+        let document = format!("{head}{rest}");
+        let workspace = Workspace::new("[upstream]\nurl = \"http://127.0.0.1:9000\"\n", "api.yaml", &document);
+        let output = run_cli_in(workspace.path(), &["openapi", "--config", "c.toml", "api.yaml", "--out", "api.yaml"]);
+        assert_eq!(output.code, 1, "{document}{output:?}");
+        assert!(output.stderr.contains(location) && output.stderr.contains("hint:"), "{document}{output:?}");
+        assert_eq!(std::fs::read_to_string(workspace.path().join("api.yaml")).unwrap(), document);
+    }
+    let workspace =
+        Workspace::new("[upstream]\nurl = \"http://127.0.0.1:9000\"\n", "old.json", "{\"swagger\": \"2.0\"}");
+    let output = run_cli_in(workspace.path(), &["openapi", "--config", "c.toml", "old.json"]);
+    assert_eq!(output.code, 1, "{output:?}");
+    assert!(output.stderr.contains("Swagger 2.0") && output.stderr.contains("old.json:1:13"), "{output:?}");
+}
+
+#[test]
+fn output_is_written_atomically() {
+    let document = fixture("petstore.yaml");
+    let workspace = Workspace::new(CONFIG, "real.yaml", &document);
+    let (real, link) = (workspace.path().join("real.yaml"), workspace.path().join("api.yaml"));
+    std::fs::set_permissions(&real, Permissions::from_mode(0o640)).unwrap();
+    symlink("real.yaml", &link).unwrap();
+    let files = || std::fs::read_dir(workspace.path()).unwrap().count();
+    let before = files();
+
+    // A one-block file size limit simulates a full disk. The child inherits the ignored SIGXFSZ.
+    let run = "trap '' XFSZ; ulimit -f 1; exec \"$0\" openapi --config c.toml api.yaml --out api.yaml";
+    let output = Command::new("sh").args(["-c", run, BINARY]).current_dir(workspace.path()).output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("cannot write api.yaml"), "{output:?}");
+    assert_eq!(std::fs::read_to_string(&real).unwrap(), document);
+
+    workspace.run("api.yaml", &["--out", "api.yaml"]);
+    assert_only_added(&document, &std::fs::read_to_string(&real).unwrap());
+    assert!(link.is_symlink());
+    assert_eq!(real.metadata().unwrap().permissions().mode() & 0o777, 0o640);
+    assert_eq!(files(), before, "a temporary file was left behind");
+    // Special files can be written too.
+    assert_eq!(workspace.run("api.yaml", &["--out", "/dev/stdout"]).0, std::fs::read_to_string(&real).unwrap());
+}

@@ -1,0 +1,93 @@
+//! Command-line behaviour of a live process: `explain` agrees with the proxy, and a blocked stderr is harmless.
+
+use std::{
+    process::{Child, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::support::{
+    client::Req,
+    http1::Address,
+    proxy::{BINARY, Proxy, run_cli},
+    upstream::Upstream,
+};
+
+#[test]
+fn explain_prints_the_record_id_that_the_proxy_logs() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let request = Req::pay("k1").host("api.test").body("{}");
+    proxy.send(&request).expect(201, "", "executed");
+    let event = proxy.wait_log("the request", |event| event["message"] == "request");
+    let logged = event["record_id"].as_str().unwrap().to_owned();
+    assert!(logged.len() >= 8, "{event}");
+
+    let file = proxy.config.file();
+    let mut arguments = vec!["explain".to_owned(), "--config".to_owned(), file.to_str().unwrap().to_owned()];
+    arguments.extend(["POST".to_owned(), "/pay".to_owned(), "-d".to_owned(), "{}".to_owned()]);
+    let head = String::from_utf8(request.head_bytes()).unwrap();
+    for line in head.lines().skip(1).filter(|line| !line.is_empty()) {
+        arguments.extend(["-H".to_owned(), line.to_owned()]);
+    }
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let output = run_cli(&arguments);
+    assert_eq!(output.code, 0, "{output:?}");
+    let record_id = output.stdout.lines().find_map(|line| line.strip_prefix("record ID ")).unwrap().trim().to_owned();
+    assert_eq!(record_id.len(), 64, "{record_id}");
+    assert!(record_id.starts_with(&logged), "{record_id} {logged}");
+}
+
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn full_log_pipe_blocks_neither_requests_nor_shutdown() {
+    let upstream = Upstream::payments();
+    let config =
+        Proxy::builder(&upstream).set("server", "listen = \"unix:proxy.sock\"").set("admin", "listen = \"off\"");
+    config.write();
+    let socket = config.dir().join("proxy.sock");
+    let text = config.toml().replace("unix:proxy.sock", &format!("unix:{}", socket.display()));
+    std::fs::write(config.file(), text).unwrap();
+    // stderr is never read, so the pipe fills after 64 KiB (about 300 lines).
+    let mut proxy = KillOnDrop(
+        Command::new(BINARY)
+            .arg("run")
+            .arg("--config")
+            .arg(config.file())
+            .current_dir(config.dir())
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap(),
+    );
+    let started = Instant::now();
+    while std::os::unix::net::UnixStream::connect(&socket).is_err() {
+        assert!(started.elapsed() < Duration::from_secs(20), "the proxy did not start listening");
+        thread::sleep(Duration::from_millis(5));
+    }
+    let address = Address::Unix(socket);
+    for number in 0..1000 {
+        Req::pay(&format!("k{number}")).send(&address).expect(201, "", "executed");
+    }
+    kill_process(Pid::from_child(&proxy.0), Signal::TERM).unwrap();
+    let started = Instant::now();
+    let status = loop {
+        if let Some(status) = proxy.0.try_wait().unwrap() {
+            break status;
+        }
+        assert!(started.elapsed() < Duration::from_secs(20), "the proxy did not exit");
+        thread::sleep(Duration::from_millis(5));
+    };
+    assert_eq!(status.code(), Some(0));
+}

@@ -1,0 +1,12 @@
+//! HTTP proxying: parsing, headers, streaming, TLS, timeouts and limits.
+
+mod access_log;
+mod cors;
+mod framing;
+mod headers;
+mod limits;
+mod lingering_close;
+mod problem_details;
+mod routing;
+mod streaming;
+mod tls;

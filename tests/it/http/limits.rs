@@ -1,0 +1,325 @@
+//! Size, time and concurrency limits. A rejected request neither claims its key nor executes.
+
+use std::time::{Duration, Instant};
+
+use crate::{
+    all_stores::limits::body_memory,
+    support::{
+        client::{Req, parallel},
+        h2_client::H2Client,
+        proxy::Proxy,
+        sync::Latch,
+        upstream::{Script, Upstream},
+    },
+};
+
+#[test]
+fn oversized_body_is_413_and_claims_nothing() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).defaults("max_request_body = \"1KiB\"").start();
+    proxy.send(&Req::pay("fits").body(vec![b'x'; 1024])).expect(201, "", "executed");
+    proxy.send(&Req::pay("fits chunked").body(vec![b'x'; 1024]).chunked()).expect(201, "", "executed");
+    for request in [
+        Req::pay("k1").body(vec![b'x'; 1025]),
+        Req::pay("k1").body(vec![b'x'; 1025]).chunked(),
+        Req::pay("k1").body(vec![b'x'; 300_000]),
+    ] {
+        proxy.send(&request).expect(413, "request-too-large", "not-executed");
+    }
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    // Unprotected bodies have no limit.
+    proxy.send(&Req::post("/pay").body(vec![b'x'; 300_000])).expect(201, "", "");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn slow_upload_is_408_and_claims_nothing() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).set("server", "body_timeout = \"1s\"").start();
+    let request = Req::pay("k1");
+    let bytes = request.bytes();
+    let mut client = proxy.send_raw(&bytes[..bytes.len() - 1]);
+    client.response().expect(408, "request-timeout", "not-executed");
+    client.expect_closed();
+    proxy.send(&request).expect(201, "", "executed");
+    assert_eq!(upstream.requests().len(), 1);
+}
+
+#[test]
+fn header_timeout_closes_connection() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "header_timeout = \"1s\"")
+        .set("server", "idle_timeout = \"20s\"")
+        .start();
+    let started = Instant::now();
+    let mut client = proxy.send_raw("GET / HTTP/1.1\r\nHost: api");
+    let response = client.try_response_to("GET");
+    assert!(response.is_none_or(|response| response.status == 408));
+    assert!(started.elapsed() < Duration::from_secs(9));
+    // A new connection that sends nothing also times out.
+    let mut client = proxy.connect();
+    let _ = client.try_response_to("GET");
+    assert!(client.read_to_end().1, "the connection should be closed");
+    // On a keep-alive connection, the timer starts at the first byte of the next request.
+    let mut client = proxy.connect();
+    client.expect_usable(&Req::get("/"));
+    assert!(
+        client.is_silent_for(Duration::from_millis(1500)),
+        "header_timeout must not close an idle keep-alive connection"
+    );
+    client.expect_usable(&Req::get("/"));
+    client.send(b"GET / HT");
+    let response = client.try_response_to("GET");
+    assert!(response.is_none_or(|response| response.status == 408));
+    assert_eq!(upstream.requests().len(), 2);
+}
+
+#[test]
+fn idle_timeout_closes_keep_alive_connection() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).set("server", "idle_timeout = \"1s\"").start();
+    let mut client = proxy.connect();
+    let started = Instant::now();
+    client.expect_usable(&Req::get("/"));
+    client.expect_closed();
+    let elapsed = started.elapsed();
+    assert!(elapsed >= Duration::from_millis(950) && elapsed < Duration::from_secs(9), "{elapsed:?}");
+    // A connection that is waiting for a response is not idle.
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    upstream.set_script(Script::on_request(move |exchange| {
+        script_latch.wait();
+        exchange.pay();
+    }));
+    let mut client = Req::get("/slow").begin(proxy.address());
+    assert!(client.is_silent_for(Duration::from_millis(1500)));
+    latch.open();
+    assert_eq!(client.response().status, 201);
+}
+
+#[test]
+fn oversized_headers_are_431() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).set("server", "max_header_bytes = \"16KiB\"").start();
+    let large = Req::pay("k1").header("X-Large", &"x".repeat(20_000));
+    let mut client = large.begin(proxy.address());
+    assert_eq!(client.response().status, 431);
+    let many = (0..600)
+        .fold(Req::pay("k1"), |request, index| request.header(&format!("X-{index}"), "0123456789abcdef0123456789"));
+    let mut client = many.begin(proxy.address());
+    assert_eq!(client.response().status, 431);
+    let long = Req::get(&format!("/{}", "x".repeat(20_000)));
+    let mut client = long.begin(proxy.address());
+    let status = client.response().status;
+    assert!([414, 431].contains(&status), "{status}");
+    proxy.send(&Req::pay("k1").header("X-Fits", &"x".repeat(12_000))).expect(201, "", "executed");
+    // In HTTP/2, the limit applies to the header list size.
+    let mut h2 = H2Client::connect(proxy.address());
+    let response = h2.try_send(H2Client::request("GET", "/").header("x-large", "x".repeat(20_000)), b"");
+    assert!(response.is_err() || response.is_ok_and(|response| response.status == 431));
+    assert_eq!(upstream.requests().len(), 1);
+}
+
+#[test]
+fn target_over_64_kib_is_414() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).set("server", "max_header_bytes = \"256KiB\"").start();
+    let mut client = Req::get(&format!("/{}", "x".repeat(70_000))).begin(proxy.address());
+    assert_eq!(client.response().status, 414);
+    assert_eq!(proxy.send(&Req::get(&format!("/{}", "x".repeat(60_000)))).status, 201);
+    assert_eq!(upstream.requests().len(), 1);
+}
+
+#[test]
+fn exhausted_body_memory_is_503() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream)
+        .set("limits", "body_memory = \"1MiB\"")
+        .defaults("max_request_body = \"900KiB\"")
+        .defaults("max_response_body = \"64KiB\"")
+        .start();
+    let request = |key: &str| Req::pay(key).body(vec![b'x'; 800_000]);
+    let mut first = request("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    let rejected = proxy.send(&request("k2"));
+    rejected.expect(503, "overloaded", "not-executed");
+    assert!(rejected.has_header("retry-after"));
+    // Chunked bodies count too.
+    proxy.send(&request("k3").chunked()).expect(503, "overloaded", "not-executed");
+    // Unprotected bodies are streamed and do not count.
+    let mut unprotected = Req::post("/pay").body(vec![b'x'; 800_000]).begin(proxy.address());
+    upstream.wait_requests(2);
+    latch.open();
+    unprotected.response().expect(201, "", "");
+    first.response().expect(201, "", "executed");
+    proxy.wait_until("body memory is released", || proxy.send(&request("k2")).status == 201);
+    assert_eq!(upstream.executions("k2"), 1);
+}
+
+#[test]
+fn full_upstream_pool_queues_then_rejects() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "max_connections = 2")
+        .set("upstream", "connect_timeout = \"2s\"")
+        .start();
+    let mut running: Vec<_> = (0..2).map(|index| Req::pay(&format!("r{index}")).begin(proxy.address())).collect();
+    upstream.wait_requests(2);
+    proxy.send(&Req::pay("k1")).expect(503, "overloaded", "not-executed");
+    // A queued request proceeds once a connection is free.
+    let mut queued = Req::pay("k2").begin(proxy.address());
+    assert!(queued.is_silent_for(Duration::from_millis(50)));
+    latch.open();
+    queued.response().expect(201, "", "executed");
+    for client in &mut running {
+        client.response().expect(201, "", "executed");
+    }
+    // The claim was released.
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn connections_beyond_the_limit_wait_to_be_accepted() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).set("server", "max_connections = 2").start();
+    let mut first = proxy.connect();
+    first.expect_usable(&Req::get("/1"));
+    let mut second = proxy.connect();
+    second.expect_usable(&Req::get("/2"));
+    let mut third = Req::get("/3").begin(proxy.address());
+    assert!(third.is_silent_for(Duration::from_millis(150)));
+    drop(first);
+    assert_eq!(third.response().status, 201);
+}
+
+#[test]
+fn requests_sharing_a_small_pool_all_execute() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "max_connections = 4")
+        .set("upstream", "connect_timeout = \"10s\"")
+        .start();
+    let summaries = parallel(100, |index| proxy.send(&Req::pay(&format!("k{index}"))).summary());
+    assert!(summaries.iter().all(|summary| summary == &(201, String::new(), "executed".to_owned())), "{summaries:?}");
+    assert!(upstream.connections() <= 4, "{} connections", upstream.connections());
+}
+
+#[test]
+fn body_limits_apply_to_h2() {
+    static LARGE: [u8; 2000] = [b'x'; 2000];
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_request_body = \"1KiB\"")
+        .set("server", "body_timeout = \"1s\"")
+        .start();
+    let mut h2 = H2Client::connect(proxy.address());
+    let large = h2.send(H2Client::pay("k1"), &LARGE);
+    assert_eq!((large.status.as_u16(), large.problem_type().as_str()), (413, "request-too-large"));
+    assert_eq!(large.header("idempotency-status"), Some("not-executed"));
+    let mut slow = h2.start(H2Client::pay("k1"), false);
+    slow.body.send_data(bytes::Bytes::from_static(b"{"), false).unwrap();
+    let slow = h2.finish(slow).unwrap();
+    assert_eq!((slow.status.as_u16(), slow.problem_type().as_str()), (408, "request-timeout"));
+    // Other streams on the connection are unaffected.
+    let complete = h2.send(H2Client::pay("k1"), b"{}");
+    assert_eq!(complete.header("idempotency-status"), Some("executed"));
+    assert_eq!(upstream.executions("k1"), 1);
+    assert_eq!(upstream.requests().len(), 1);
+}
+
+#[test]
+fn execution_counts_toward_limit_after_disconnect_timeout_and_reload() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream).set("upstream", "response_timeout = \"300ms\"").start();
+    let client = Req::pay("left").begin(proxy.address());
+    let mut late = Req::pay("late").begin(proxy.address());
+    latch.wait_for_waiters(2);
+    client.reset();
+    late.response().expect(504, "outcome-unknown", "in-progress");
+    // Both executions started before the limit was configured.
+    proxy.config.clone().defaults("max_executions = 2").write();
+    proxy.sighup();
+    proxy.wait_event("reloaded");
+    proxy.send(&Req::pay("beyond")).expect(503, "overloaded", "not-executed");
+    latch.open();
+    proxy.send_until_not(&Req::pay("left"), "in-progress").expect(201, "", "replayed");
+    proxy.send_until_not(&Req::pay("late"), "in-progress").expect(201, "", "replayed");
+    proxy.send(&Req::pay("beyond")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("beyond"), 1);
+}
+
+#[test]
+fn takeover_over_execution_limit_leaves_record_unchanged() {
+    let latch = Latch::new();
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.close();
+    }));
+    let proxy = Proxy::builder(&upstream).defaults("max_executions = 1").defaults("unknown = \"retry\"").start();
+    proxy.send(&Req::pay("lost")).expect(502, "outcome-unknown", "unknown");
+    let script_latch = latch.clone();
+    upstream.set_script(Script::on_request(move |exchange| {
+        script_latch.wait();
+        exchange.pay();
+    }));
+    let mut running = Req::pay("running").begin(proxy.address());
+    latch.wait_for_waiters(1);
+    proxy.send(&Req::pay("lost")).expect(503, "overloaded", "not-executed");
+    // The record and its fingerprint are still stored.
+    proxy.send(&Req::pay("lost").body("other")).expect(422, "key-reused", "mismatch");
+    latch.open();
+    running.response().expect(201, "", "executed");
+    proxy.send(&Req::pay("lost")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("lost"), 2);
+}
+
+#[test]
+fn streaming_response_releases_request_body_memory() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.begin_events(b"hello");
+        exchange.read_to_end();
+    }));
+    let proxy = Proxy::builder(&upstream).set("limits", "body_memory = \"1MiB\"").start();
+    let clients: Vec<_> = (0..4)
+        .map(|index| {
+            let mut client = Req::pay(&format!("k{index}")).body(vec![b'x'; 700 << 10]).begin(proxy.address());
+            client.read_until(b"hello");
+            proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
+            client
+        })
+        .collect();
+    drop(clients);
+}
+
+#[test]
+fn streaming_execution_counts_until_it_ends_or_client_disconnects() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        exchange.execute();
+        exchange.begin_events(b"hello");
+        script_latch.wait();
+        exchange.last_chunk(&[]);
+    }));
+    let proxy = Proxy::builder(&upstream).defaults("max_executions = 2").start();
+    let mut connected = Req::pay("stays").begin(proxy.address());
+    let mut disconnecting = Req::pay("leaves").begin(proxy.address());
+    connected.read_until(b"hello");
+    disconnecting.read_until(b"hello");
+    proxy.send(&Req::pay("beyond")).expect(503, "overloaded", "not-executed");
+    disconnecting.reset();
+    let mut next = None;
+    proxy.wait_until("the disconnected client's permit is released", || {
+        let mut client = Req::pay("next").begin(proxy.address());
+        let admitted = client.next_head().is_some_and(|head| head.start_line.contains(" 200 "));
+        next = admitted.then_some(client);
+        admitted
+    });
+    proxy.send(&Req::pay("beyond")).expect(503, "overloaded", "not-executed");
+    latch.open();
+    connected.read_until(b"0\r\n\r\n");
+    assert_eq!(proxy.send_until_not(&Req::pay("beyond"), "overloaded").text(), "hello");
+    assert_eq!(upstream.executions_total(), 4);
+}

@@ -1,0 +1,145 @@
+//! Error responses are RFC 9457 problem documents. Neither they nor the log contain request secrets.
+
+use std::collections::BTreeMap;
+
+use crate::support::{
+    client::{Req, Response},
+    proxy::Proxy,
+    sync::Latch,
+    upstream::{Script, Upstream},
+};
+
+/// Checks the headers and members of a problem document, but not its wording, and returns it.
+#[track_caller]
+fn assert_problem(
+    response: &Response,
+    problem_type: &str,
+    extra_members: &[&str],
+) -> BTreeMap<String, serde_json::Value> {
+    assert_eq!(response.headers("content-type"), ["application/problem+json"]);
+    assert_eq!(response.headers("content-language"), ["en"]);
+    assert_eq!(response.headers("cache-control"), ["no-store"]);
+    let document: BTreeMap<String, serde_json::Value> = serde_json::from_slice(&response.body).unwrap();
+    let mut members = vec!["detail", "status", "title", "type"];
+    members.extend(extra_members);
+    members.sort_unstable();
+    assert_eq!(document.keys().collect::<Vec<_>>(), members, "{}", response.text());
+    assert_eq!(document["type"], format!("urn:oncegate:problem:{problem_type}"));
+    assert_eq!(document["status"], response.status);
+    for member in ["title", "detail"] {
+        let text = document[member].as_str().unwrap();
+        assert!(!text.is_empty() && !text.contains("canary"), "{member}: {text}");
+    }
+    document
+}
+
+#[test]
+fn every_rejection_is_a_problem_document() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| match exchange.request.target.as_str() {
+        "/slow" => {
+            script_latch.wait();
+            exchange.pay();
+        }
+        "/lost" => exchange.close(),
+        "/large" => exchange.respond(201, &[], &[b'x'; 5000]),
+        _ => exchange.pay(),
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_request_body = \"1KiB\"")
+        .defaults("max_response_body = \"1KiB\"")
+        .route("name = \"required\"\npath = \"/required\"\nkey = { required = true }")
+        .start();
+    let post = |path: &str, key: &str| Req::post(path).auth("canary").key(key).body("canary");
+
+    assert_problem(&proxy.send(&Req::post("/required").auth("canary")), "key-missing", &[]);
+    assert_problem(&proxy.send(&post("/pay", "\u{e9}canary")), "key-invalid", &[]);
+    assert_problem(&proxy.send(&Req::post("/pay").key("canary")), "caller-unknown", &[]);
+    assert_problem(&proxy.send(&post("/pay", "canary").header("Authorization", "canary")), "request-invalid", &[]);
+    assert_problem(&proxy.send(&post("/pay", "canary").body(vec![b'x'; 2000])), "request-too-large", &[]);
+    assert_problem(&proxy.send(&Req::new("TRACE", "/")), "method-not-allowed", &[]);
+
+    proxy.send(&post("/pay", "canary")).expect(201, "", "executed");
+    assert_problem(&proxy.send(&post("/pay?", "canary")), "key-reused", &[]);
+
+    let mut slow = post("/slow", "canary-slow").begin(proxy.address());
+    upstream.wait_requests(2);
+    assert_problem(&proxy.send(&post("/slow", "canary-slow")), "in-progress", &[]);
+    latch.open();
+    slow.response().expect(201, "", "executed");
+
+    assert_problem(&proxy.send(&post("/lost", "canary-lost")), "outcome-unknown", &[]);
+    let unknown = assert_problem(&proxy.send(&post("/lost", "canary-lost")), "outcome-unknown", &["since"]);
+    assert!(unknown["since"].is_string());
+
+    proxy.send(&post("/large", "canary-large")).expect(201, "", "executed");
+    let not_stored =
+        assert_problem(&proxy.send(&post("/large", "canary-large")), "answer-not-kept", &["original_status"]);
+    assert_eq!(not_stored["original_status"], 201);
+
+    upstream.stop();
+    assert_problem(&proxy.send(&post("/pay", "canary-refused")), "upstream-unreachable", &[]);
+}
+
+#[test]
+fn problem_base_is_configurable() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).set("server", "problem_base = \"https://errors.example/\"").start();
+    let response = proxy.send(&Req::pay("bad key\u{e9}"));
+    assert_eq!(response.json()["type"], "https://errors.example/key-invalid");
+}
+
+#[test]
+fn a_problem_for_a_head_request_has_no_body() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    upstream.stop();
+    let mut client = proxy.connect();
+    let response = client.expect_usable(&Req::new("HEAD", "/"));
+    assert_eq!(response.status, 502);
+    client.expect_usable(&Req::new("HEAD", "/"));
+}
+
+#[test]
+fn keys_credentials_and_bodies_are_never_logged() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        if exchange.request.target.starts_with("/lost") {
+            exchange.close();
+        } else {
+            exchange.respond(201, &[("X-Secret", "canary-response-header")], b"canary-answer-body");
+        }
+    }));
+    let proxy = Proxy::builder(&upstream).set("log", "level = \"trace\"").store("file:records.redb").start();
+    let request = |path: &str, key: &str| {
+        Req::post(path)
+            .auth("canary-credential")
+            .header("Cookie", "sid=canary-cookie")
+            .header("X-API-Key", "canary-api-key")
+            .key(key)
+            .body("canary-body")
+    };
+    for (path, key) in [("/pay", "canary-key"), ("/lost", "canary-lost"), ("/pay", "canary-\u{e9}")] {
+        proxy.send(&request(path, key));
+        proxy.send(&request(path, key));
+        proxy.send(&request(path, key).body("canary-other"));
+    }
+    proxy.send(&request("/pay", "canary-key").header("Connection", "Idempotency-Key"));
+    proxy.send(&request("/pay", "canary-key").header("X-API-Key", "canary-second"));
+    proxy.send_raw("POST /pay HTTP/1.1\r\nHost: canary host\r\nIdempotency-Key: canary\r\n\r\n").response();
+    upstream.stop();
+    proxy.send(&request("/pay", "canary-refused"));
+    let mut proxy = proxy;
+    proxy.sigterm();
+    proxy.wait_exit(std::time::Duration::from_secs(10));
+    let log = proxy.log_text();
+    assert!(log.lines().count() > 2, "the log should not be empty");
+    for line in log.lines() {
+        assert!(!line.contains("canary"), "{line}");
+    }
+    // All output is JSON lines on stderr.
+    for line in log.lines().filter(|line| !line.is_empty()) {
+        assert!(serde_json::from_str::<serde_json::Value>(line).is_ok(), "not JSON: {line}");
+    }
+}

@@ -1,0 +1,14 @@
+//! Idempotency keys, replays and unknown outcomes. Tests that run on every store are in `tests/all_stores`.
+
+mod client_disconnect;
+mod delayed_writes;
+mod fingerprint;
+mod key_reuse;
+mod key_validation;
+mod outcome_classes;
+mod probe;
+mod replay;
+mod shadow;
+mod unknown_outcomes;
+mod unprotected;
+mod waiting;

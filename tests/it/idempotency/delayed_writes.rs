@@ -1,0 +1,199 @@
+//! A claim that timed out can still reach the store later, and must not block its key. These tests run the proxy
+//! in-process on a store that delays writes.
+
+use std::{
+    path::Path,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use oncegate::{
+    app::Workers,
+    config,
+    idempotency::{ClaimToken, Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write},
+    proxy::{ConfigSnapshot, ListenAddress, Proxy},
+    runtime::{
+        memory_budget::MemoryBudget,
+        shutdown::{Phase, Shutdown},
+    },
+    server::{Server, listener::Listener},
+    store::{self, Cursor, NamingKeys, Page, Store, StoreError, StoreFuture, StoreStatus},
+    telemetry::{metrics::Metrics, otlp::Tracer},
+    upstream::Upstream as Pool,
+};
+
+use crate::support::{
+    client::Req,
+    http1::{Address, DEADLINE},
+    upstream::{Script, Upstream},
+};
+
+/// A memory store that reports its first claims as indeterminate and applies them only on [`DelayingStore::deliver`].
+struct DelayingStore {
+    inner: Arc<dyn Store>,
+    claims_to_delay: Mutex<usize>,
+    delayed: Mutex<Vec<(RecordId, Expect, Write)>>,
+}
+
+impl DelayingStore {
+    /// Applies the delayed writes and returns their results.
+    async fn deliver(&self) -> Vec<SwapResult> {
+        let late = std::mem::take(&mut *self.delayed.lock().unwrap());
+        let mut results = Vec::new();
+        for (key, expect, write) in late {
+            results.push(self.inner.swap(&key, expect, &write).await.unwrap());
+        }
+        results
+    }
+}
+
+impl Store for DelayingStore {
+    fn swap<'a>(&'a self, key: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
+        let mut claims_to_delay = self.claims_to_delay.lock().unwrap();
+        if *claims_to_delay > 0 && matches!(write, Write::Claim(_)) {
+            *claims_to_delay -= 1;
+            self.delayed.lock().unwrap().push((*key, expect, write.clone()));
+            return Box::pin(async { Err(StoreError::Indeterminate("write delayed by the test".into())) });
+        }
+        self.inner.swap(key, expect, write)
+    }
+
+    fn check_missing<'a>(&'a self, key: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
+        self.inner.check_missing(key, seen, ago)
+    }
+
+    fn read<'a>(&'a self, key: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
+        self.inner.read(key)
+    }
+
+    fn is_sharded(&self) -> bool {
+        self.inner.is_sharded()
+    }
+
+    fn check_config<'a>(&'a self, digests: &'a [NamingDigest], adopt: bool) -> StoreFuture<'a, StoreStatus> {
+        self.inner.check_config(digests, adopt)
+    }
+
+    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
+        self.inner.list(from, limit)
+    }
+
+    fn ping(&self) -> StoreFuture<'_, ()> {
+        self.inner.ping()
+    }
+}
+
+struct InProcessProxy {
+    runtime: tokio::runtime::Runtime,
+    store: Arc<DelayingStore>,
+    shutdown: Shutdown,
+    address: Address,
+}
+
+impl InProcessProxy {
+    fn start(upstream: &Upstream, claims_to_delay: usize) -> Self {
+        let api = upstream.address();
+        let text = format!(
+            "[upstream]\nurl = \"http://{api}\"\n[store]\nurl = \"memory:\"\ntimeout = \"400ms\"\n[defaults]\nlease = \"2s\"\n"
+        );
+        let settings = config::parse(&text, "test", Path::new("/"), &|_| None).expect("a valid file").settings;
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let shutdown = Shutdown::new();
+        let inner = runtime.block_on(store::open(&settings.store)).unwrap();
+        let store =
+            Arc::new(DelayingStore { inner, claims_to_delay: Mutex::new(claims_to_delay), delayed: Mutex::default() });
+        let bound = runtime.block_on(Listener::bind(&ListenAddress::Tcp("127.0.0.1:0".to_owned()))).unwrap();
+        let address = Address::Tcp(bound.local_address().parse().unwrap());
+        let _entered = runtime.enter();
+        let upstream = Arc::new(Pool::new(settings.upstream));
+        let metrics = Metrics::new();
+        let snapshot =
+            ConfigSnapshot::new(settings.proxy, settings.routes, upstream, None, Tracer::default(), &metrics);
+        let dyn_store: Arc<dyn Store> = store.clone();
+        let names = NamingKeys::new(&settings.store.keys);
+        let proxy = Proxy::new(
+            snapshot,
+            dyn_store,
+            names,
+            Arc::default(),
+            shutdown.clone(),
+            metrics,
+            MemoryBudget::new(u64::MAX),
+        );
+        runtime.spawn(Server::new(proxy).serve(bound, Arc::new(Workers::start(1).unwrap())));
+        drop(_entered);
+        Self { runtime, store, shutdown, address }
+    }
+
+    fn deliver(&self) -> Vec<SwapResult> {
+        self.runtime.block_on(self.store.deliver())
+    }
+}
+
+impl Drop for InProcessProxy {
+    fn drop(&mut self) {
+        self.shutdown.advance(Phase::GraceExpired);
+    }
+}
+
+/// Starts an upstream that responds with 429 once and with 201 afterwards.
+fn busy_once() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| match exchange.execute() {
+        1 => exchange.respond(429, &[], b"later"),
+        _ => exchange.respond(201, &[], b"paid"),
+    }))
+}
+
+#[test]
+fn claim_applied_after_its_release_is_released_again() {
+    let upstream = busy_once();
+    let proxy = InProcessProxy::start(&upstream, 1);
+    let request = Req::pay("k1");
+    // The first write is delayed and the second succeeds. The upstream's 429 then releases the key.
+    request.send(&proxy.address).expect(429, "", "released");
+    assert_eq!(proxy.deliver(), [SwapResult::Applied], "the delayed claim is applied");
+    let started = Instant::now();
+    loop {
+        let response = request.send(&proxy.address);
+        if response.status == 201 {
+            response.expect(201, "", "executed");
+            break;
+        }
+        // The delayed claim blocks the key until the release is repeated, one lease later.
+        assert_eq!(response.status, 409, "{response:?}");
+        assert!(started.elapsed() < DEADLINE, "an orphaned claim still blocks the key");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    assert_eq!(upstream.executions("k1"), 2);
+}
+
+#[test]
+fn abandoned_claim_is_released_even_if_applied_late() {
+    let upstream = busy_once();
+    let proxy = InProcessProxy::start(&upstream, usize::MAX);
+    let request = Req::pay("k1");
+    request.send(&proxy.address).expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k1"), 0);
+    *proxy.store.claims_to_delay.lock().unwrap() = 0;
+    // The writes share a token. The first one applies, and the others conflict with it.
+    let results = proxy.deliver();
+    assert_eq!(results[0], SwapResult::Applied);
+    assert!(results[1..].iter().all(|swapped| matches!(swapped, SwapResult::Conflict { current: Some(_) })));
+    let started = Instant::now();
+    while request.send(&proxy.address).status == 409 {
+        assert!(started.elapsed() < DEADLINE, "an orphaned claim still blocks the key");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn retried_claim_writes_share_one_token() {
+    let upstream = busy_once();
+    let proxy = InProcessProxy::start(&upstream, 3);
+    Req::pay("k1").send(&proxy.address).expect(429, "", "released");
+    let attempts = proxy.store.delayed.lock().unwrap();
+    let tokens: Vec<ClaimToken> = attempts.iter().filter_map(|(_, _, write)| Some(write.record()?.token)).collect();
+    assert_eq!(tokens.len(), 3);
+    assert!(tokens.iter().all(|token| *token == tokens[0]));
+}

@@ -1,0 +1,158 @@
+//! The `fingerprint` setting, which determines whether a retry matches the original request.
+
+use crate::support::{client::Req, proxy::Proxy, upstream::Upstream};
+
+fn start_proxy(upstream: &Upstream, fingerprint: &str) -> Proxy {
+    Proxy::builder(upstream).defaults(&format!("fingerprint = {fingerprint}")).start()
+}
+
+fn post_body(content_type: &str, key: &str, body: &str) -> Req {
+    Req::new("POST", "/pay").auth("a").key(key).header("Content-Type", content_type).body(body)
+}
+
+/// Sends `first`, then reuses its key. Bodies in `same` must be replayed, and those in `different` must get 422.
+#[track_caller]
+fn assert_fingerprints(fingerprint: &str, content_type: &str, first: &str, same: &[&str], different: &[&str]) {
+    let upstream = Upstream::payments();
+    let proxy = start_proxy(&upstream, fingerprint);
+    proxy.send(&post_body(content_type, "k", first)).expect(201, "", "executed");
+    for body in same {
+        let response = proxy.send(&post_body(content_type, "k", body));
+        assert_eq!(response.idempotency_status(), "replayed", "{body:?} should match {first:?}");
+    }
+    for body in different {
+        let response = proxy.send(&post_body(content_type, "k", body));
+        assert_eq!(
+            (response.status, response.idempotency_status()),
+            (422, "mismatch"),
+            "{body:?} should not match {first:?}"
+        );
+    }
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
+fn json_ignores_only_member_order_and_whitespace() {
+    assert_fingerprints(
+        r#"{ body = "json" }"#,
+        "application/json",
+        r#"{"amount":10.0,"to":{"iban":"DE1","name":"A"},"tags":["a","b"]}"#,
+        &[
+            r#"{ "to" : {"name":"A","iban":"DE1"}, "tags": [ "a", "b" ], "amount" : 10.0 }"#,
+            "{\"tags\":[\"a\",\"b\"],\r\n\t\"amount\":10.0,\"to\":{\"iban\":\"DE1\",\"name\":\"A\"}}\n",
+        ],
+        &[
+            r#"{"amount":10.00,"to":{"iban":"DE1","name":"A"},"tags":["a","b"]}"#,
+            r#"{"amount":10,"to":{"iban":"DE1","name":"A"},"tags":["a","b"]}"#,
+            r#"{"amount":1e1,"to":{"iban":"DE1","name":"A"},"tags":["a","b"]}"#,
+            r#"{"amount":"10.0","to":{"iban":"DE1","name":"A"},"tags":["a","b"]}"#,
+            r#"{"amount":10.0,"to":{"iban":"DE1","name":"A"},"tags":["b","a"]}"#,
+            r#"{"amount":10.0,"to":{"iban":"DE1","name":"A"}}"#,
+            r#"{"amount":10.0,"to":{"iban":"DE1","name":"A"},"tags":["a","b"],"x":null}"#,
+        ],
+    );
+}
+
+#[test]
+fn json_compares_large_numbers_byte_for_byte() {
+    assert_fingerprints(
+        r#"{ body = "json" }"#,
+        "application/json",
+        r#"{"id":12345678901234567890123}"#,
+        &[r#"{ "id": 12345678901234567890123 }"#],
+        &[r#"{"id":12345678901234567890124}"#, r#"{"id":1.2345678901234567890123e22}"#],
+    );
+}
+
+#[test]
+fn json_skips_ignored_pointers() {
+    assert_fingerprints(
+        r#"{ body = "json", ignore = ["/sent_at", "/meta/trace", "/items/0/nonce"] }"#,
+        "application/json",
+        r#"{"amount":1,"sent_at":"1","meta":{"trace":"a","k":1},"items":[{"nonce":1,"n":1}]}"#,
+        &[
+            r#"{"amount":1,"sent_at":"2","meta":{"trace":"b","k":1},"items":[{"nonce":2,"n":1}]}"#,
+            r#"{"amount":1,"meta":{"k":1},"items":[{"n":1}]}"#,
+        ],
+        &[
+            r#"{"amount":2,"sent_at":"1","meta":{"trace":"a","k":1},"items":[{"nonce":1,"n":1}]}"#,
+            r#"{"amount":1,"sent_at":"1","meta":{"trace":"a","k":2},"items":[{"nonce":1,"n":1}]}"#,
+        ],
+    );
+}
+
+#[test]
+fn invalid_json_or_duplicate_members_are_compared_raw() {
+    assert_fingerprints(r#"{ body = "json" }"#, "application/json", "{not json", &[], &["{not  json", "{}"]);
+    assert_fingerprints(
+        r#"{ body = "json" }"#,
+        "application/json",
+        r#"{"a":1,"a":2}"#,
+        &[],
+        &[r#"{"a":2,"a":1}"#, r#"{"a":2}"#],
+    );
+    assert_fingerprints(r#"{ body = "json" }"#, "application/json", "", &[], &["{}", "null"]);
+}
+
+#[test]
+fn form_ignores_name_order_and_encoding() {
+    assert_fingerprints(
+        r#"{ body = "form", ignore = ["ts"] }"#,
+        "application/x-www-form-urlencoded",
+        "to=a+b&amount=1&tag=x&tag=y&ts=1",
+        &["amount=1&to=a%20b&tag=x&tag=y&ts=2", "tag=x&tag=y&%74o=a+b&amount=1"],
+        &["amount=1&to=a+b&tag=y&tag=x", "amount=2&to=a+b&tag=x&tag=y", "amount=1&to=a+b&tag=x"],
+    );
+}
+
+#[test]
+fn multipart_ignores_its_boundary() {
+    let upstream = Upstream::payments();
+    let proxy = start_proxy(&upstream, r#"{ body = "multipart" }"#);
+    let body = |boundary: &str, value: &str| {
+        format!(
+            "--{boundary}\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n{value}\r\n--{boundary}\r\n\
+             Content-Disposition: form-data; name=\"f\"; filename=\"x\"\r\nContent-Type: text/plain\r\n\r\nfile\r\n--{boundary}--\r\n"
+        )
+    };
+    let request = |boundary: &str, value: &str| {
+        post_body(&format!("multipart/form-data; boundary={boundary}"), "k", &body(boundary, value))
+    };
+    proxy.send(&request("one", "1")).expect(201, "", "executed");
+    proxy.send(&request("another-boundary", "1")).expect(201, "", "replayed");
+    proxy.send(&request("one", "2")).expect(422, "key-reused", "mismatch");
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
+fn body_none_ignores_only_the_body() {
+    assert_fingerprints(r#"{ body = "none" }"#, "text/plain", "one", &["two", ""], &[]);
+    let upstream = Upstream::payments();
+    let proxy = start_proxy(&upstream, r#"{ body = "none" }"#);
+    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::post("/pay?x").auth("a").key("k")).expect(422, "key-reused", "mismatch");
+}
+
+#[test]
+fn all_values_of_listed_headers_are_compared() {
+    let upstream = Upstream::payments();
+    let proxy = start_proxy(&upstream, r#"{ headers = ["If-Match", "X-Tenant"] }"#);
+    let request = || Req::pay("k").header("If-Match", "\"1\"").header("X-Tenant", "t");
+    proxy.send(&request()).expect(201, "", "executed");
+    proxy.send(&request()).expect(201, "", "replayed");
+    proxy.send(&request().header("X-Tenant", "u")).expect(422, "key-reused", "mismatch");
+    proxy.send(&Req::pay("k").header("If-Match", "\"1\"")).expect(422, "key-reused", "mismatch");
+    proxy.send(&Req::pay("k").header("If-Match", "\"2\"").header("X-Tenant", "t")).expect(
+        422,
+        "key-reused",
+        "mismatch",
+    );
+}
+
+#[test]
+fn moving_a_byte_from_body_to_path_is_a_mismatch() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    proxy.send(&Req::post("/pay").auth("a").key("k").body("xbody")).expect(201, "", "executed");
+    proxy.send(&Req::post("/payx").auth("a").key("k").body("body")).expect(422, "key-reused", "mismatch");
+}

@@ -1,0 +1,133 @@
+//! The `outcome` setting, which maps each upstream status to storing the response, releasing the key, or marking the
+//! outcome unknown.
+
+use crate::support::{
+    client::Req,
+    proxy::{Proxy, ProxyBuilder},
+    upstream::{Script, Upstream},
+};
+
+/// Starts an upstream that responds with the status given in the request path.
+fn status_upstream() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        let (status, option) = exchange.request.target.trim_start_matches('/').split_once('?').unwrap();
+        let headers: &[(&str, &str)] = if option == "retry-after" { &[("Retry-After", "1")] } else { &[] };
+        exchange.respond(status.parse().unwrap(), headers, b"");
+    }))
+}
+
+/// Asserts the `Idempotency-Status` of the first request and of its retry, for each upstream status.
+#[track_caller]
+fn assert_classes(builder: ProxyBuilder, expected: &[(u16, &str)]) {
+    let proxy = builder.start();
+    for (status, class) in expected {
+        let request = Req::post(&format!("/{status}?")).auth("a").key(&status.to_string());
+        let response = proxy.send(&request);
+        assert_eq!((response.status, response.idempotency_status()), (*status, *class));
+        let retry = proxy.send(&request);
+        let expected = match *class {
+            "executed" => (*status, "replayed"),
+            "released" => (*status, "released"),
+            _ => (409, "unknown"),
+        };
+        assert_eq!((retry.status, retry.idempotency_status()), expected, "the retry after {status}");
+    }
+}
+
+#[test]
+fn stripe_preset_releases_only_401_403_409_and_429() {
+    let upstream = status_upstream();
+    assert_classes(
+        Proxy::builder(&upstream).defaults("outcome = \"stripe\""),
+        &[
+            (200, "executed"),
+            (307, "executed"),
+            (400, "executed"),
+            (401, "released"),
+            (403, "released"),
+            (408, "executed"),
+            (409, "released"),
+            (429, "released"),
+            (500, "executed"),
+            (502, "executed"),
+            (503, "executed"),
+            (504, "executed"),
+        ],
+    );
+}
+
+#[test]
+fn success_only_stores_success_releases_4xx_and_holds_5xx() {
+    let upstream = status_upstream();
+    assert_classes(
+        Proxy::builder(&upstream).defaults("outcome = \"success-only\""),
+        &[
+            (200, "executed"),
+            (303, "executed"),
+            (307, "executed"),
+            (400, "released"),
+            (404, "released"),
+            (422, "released"),
+            (500, "unknown"),
+            (501, "unknown"),
+            (503, "unknown"),
+            (521, "unknown"),
+        ],
+    );
+}
+
+#[test]
+fn exact_status_overrides_range_which_overrides_class() {
+    let upstream = status_upstream();
+    assert_classes(
+        Proxy::builder(&upstream).defaults(
+            "outcome = { store = [\"5xx\", 409], release = [\"4xx\", \"500-510\"], unknown = [\"410-419\", 500] }",
+        ),
+        &[
+            (201, "executed"),
+            (404, "released"),
+            (409, "executed"),
+            (410, "unknown"),
+            (422, "released"),
+            (500, "unknown"),
+            (505, "released"),
+            (511, "executed"),
+            (599, "executed"),
+        ],
+    );
+}
+
+#[test]
+fn explicit_503_rule_ignores_retry_after() {
+    let upstream = status_upstream();
+    let proxy = Proxy::builder(&upstream).start();
+    let request = |key: &str| Req::post("/503?retry-after").auth("a").key(key);
+    proxy.send(&request("k1")).expect(503, "", "released");
+    assert_eq!(proxy.send(&request("k1")).header("retry-after"), Some("1"));
+    let proxy = Proxy::builder(&upstream).defaults("outcome = { unknown = [503] }").start();
+    proxy.send(&request("k1")).expect(503, "", "unknown");
+    let proxy = Proxy::builder(&upstream).defaults("outcome = { store = [503] }").start();
+    proxy.send(&request("k1")).expect(503, "", "executed");
+}
+
+#[test]
+fn a_status_in_two_lists_is_an_error() {
+    let upstream = status_upstream();
+    let proxy = Proxy::builder(&upstream).defaults("outcome = { store = [500], release = [500] }");
+    let (code, log) = proxy.start_expecting_exit();
+    assert_eq!(code, 78, "{log}");
+    assert!(log.contains("500"), "{log}");
+}
+
+#[test]
+fn route_overrides_individual_outcome_lists() {
+    let upstream = status_upstream();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("outcome = { release = [404], unknown = [500] }")
+        .route("name = \"r\"\npath = \"/404\"\noutcome = { release = [] }")
+        .start();
+    let request = |path: &str| Req::post(path).auth("a").key(path);
+    proxy.send(&request("/404?")).expect(404, "", "executed");
+    proxy.send(&request("/500?")).expect(500, "", "unknown");
+}

@@ -1,0 +1,162 @@
+//! `unknown = "probe"`: when the proxy queries the upstream about an unknown outcome, and what the query contains.
+
+use std::time::Duration;
+
+use crate::{
+    all_stores::probe::{ConcurrencyGauge, by_method, lose_response, probe_count, with_probe},
+    support::{
+        client::{Req, in_background, parallel},
+        proxy::Proxy,
+        sync::Latch,
+        upstream::{Upstream, pairs},
+    },
+};
+
+#[test]
+fn concurrent_retries_share_an_inconclusive_probe() {
+    let (gauge, latch) = (ConcurrencyGauge::default(), Latch::new());
+    let (script_gauge, script_latch) = (gauge.clone(), latch.clone());
+    let upstream = Upstream::start(by_method(lose_response, move |exchange| {
+        script_gauge.track(|| script_latch.wait());
+        exchange.respond(500, &[], b"");
+    }));
+    let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
+    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    let address = proxy.address().clone();
+    let retries = in_background(move || parallel(8, |_| Req::pay("k1").send(&address)));
+    latch.wait_for_waiters(1);
+    // Waiting retries are not observable, so allow time for them to arrive. Late ones start a new probe, which is also
+    // valid.
+    std::thread::sleep(Duration::from_millis(200));
+    latch.open();
+    for response in retries.join().unwrap() {
+        response.expect(409, "outcome-unknown", "unknown");
+    }
+    assert_eq!(gauge.peak(), 1);
+    println!("{} probes for 8 retries", probe_count(&upstream));
+}
+
+#[test]
+fn probe_carries_only_credentials_and_forwarding_headers() {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
+    let proxy = with_probe(Proxy::builder(&upstream), "0s")
+        .route("name = \"session\"\npath = \"/session\"\nscope = [\"cookie:sid\", \"header:X-Tenant\"]")
+        .route("name = \"all\"\npath = \"/all\"\nscope = []")
+        .start();
+    let with_extra_headers = |request: Req| {
+        request
+            .header("X-Junk", "junk")
+            .header("Accept-Encoding", "gzip")
+            .header("X-HTTP-Method-Override", "DELETE")
+            .header("If-None-Match", "*")
+            .header("X-Forwarded-For", "6.6.6.6")
+            .header("Via", "1.1 other")
+    };
+    let probe_for = |request: Req| {
+        proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+        proxy.send(&request).expect(200, "", "replayed");
+        upstream.last_request()
+    };
+    let forwarding =
+        [("X-Forwarded-For", "127.0.0.1"), ("X-Forwarded-Host", "api.test"), ("X-Forwarded-Proto", "http")];
+    let lower = |name: &str| name.to_ascii_lowercase();
+    let check = |request: crate::support::upstream::Request, credentials: &[(&str, &str)]| {
+        let mut headers: Vec<(String, String)> =
+            pairs(&request.head.headers).iter().map(|(name, value)| (lower(name), (*value).to_owned())).collect();
+        let via = headers.iter().position(|(name, _)| name == "via").expect("the probe should have a Via header");
+        assert!(headers.remove(via).1.starts_with("1.1 oncegate-"), "Via should list only oncegate");
+        headers.sort();
+        let mut expected: Vec<(String, String)> = [("Host", "api.test")]
+            .iter()
+            .chain(credentials)
+            .chain(&forwarding)
+            .map(|(name, value)| (lower(name), (*value).to_owned()))
+            .collect();
+        expected.sort();
+        assert_eq!(headers, expected);
+        assert!(request.body.bytes.is_empty());
+    };
+    let request =
+        probe_for(with_extra_headers(Req::pay("k1").header("x-api-key", "k").header("Cookie", "sid=1; other=2")));
+    assert_eq!((request.method.as_str(), request.target.as_str()), ("GET", "/payments/k1"));
+    assert!(
+        request.header_names().contains(&"Authorization") && request.header_names().contains(&"x-api-key"),
+        "header case should be preserved"
+    );
+    check(request, &[("Authorization", "Bearer a"), ("x-api-key", "k")]);
+    let cookies = Req::post("/session").key("k2").auth("not a source").header("Cookie", "other=2; sid=s3cret; x=y");
+    check(
+        probe_for(with_extra_headers(cookies.header("X-Tenant", "t"))),
+        &[("Cookie", "sid=s3cret"), ("X-Tenant", "t")],
+    );
+    check(probe_for(with_extra_headers(Req::post("/all").key("k3").auth("a"))), &[]);
+}
+
+#[test]
+fn key_is_percent_encoded_in_probe_path() {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
+    let proxy = with_probe(Proxy::builder(&upstream), "0s")
+        .route("name = \"query\"\npath = \"/query\"\nprobe = { path = \"/payments?by=key&key={key}\" }")
+        .start();
+    for (key, target) in [
+        ("a/b", "/payments/a%2Fb"),
+        ("100%", "/payments/100%25"),
+        ("%2F..%2f", "/payments/%252F..%252f"),
+        ("%C3%BC", "/payments/%25C3%25BC"),
+        ("a b?c#d", "/payments/a%20b%3Fc%23d"),
+        ("../admin", "/payments/..%2Fadmin"),
+        ("x;y,z", "/payments/x%3By%2Cz"),
+        ("{key}", "/payments/%7Bkey%7D"),
+        ("8e03978e-40d5-43dd-bc93-6894a57f9324", "/payments/8e03978e-40d5-43dd-bc93-6894a57f9324"),
+    ] {
+        proxy.send(&Req::pay(key)).expect(502, "outcome-unknown", "unknown");
+        proxy.send(&Req::pay(key)).expect(200, "", "replayed");
+        assert_eq!(upstream.last_request().target, target);
+        assert_eq!(upstream.executions(key), 1);
+    }
+    let query = Req::post("/query").auth("a").key("a&key=b");
+    proxy.send(&query).expect(502, "outcome-unknown", "unknown");
+    proxy.send(&query).expect(200, "", "replayed");
+    assert_eq!(upstream.last_request().target, "/payments?by=key&key=a%26key%3Db");
+    // Servers resolve dot segments even when encoded, so these keys are never probed.
+    let before = upstream.requests().len();
+    for key in [".", ".."] {
+        proxy.send(&Req::pay(key)).expect(502, "outcome-unknown", "unknown");
+        proxy.send(&Req::pay(key)).expect(409, "outcome-unknown", "unknown");
+    }
+    assert_eq!(upstream.requests().len(), before + 2);
+}
+
+#[test]
+fn mismatch_or_changed_caller_does_not_probe() {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
+    let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
+    // Header `{"alg":"none"}`, payload `{"sub":"me"}`.
+    let token = |signature: &str| format!("eyJhbGciOiJub25lIn0.eyJzdWIiOiJtZSJ9.{signature}");
+    let request = Req::post("/pay").key("k1").auth(&token("AAAA"));
+    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    proxy.send(&request.clone().auth(&token("BBBB"))).expect(409, "caller-changed", "not-executed");
+    proxy.send(&request.clone().body("{}")).expect(422, "key-reused", "mismatch");
+    assert_eq!(probe_count(&upstream), 0);
+    proxy.send(&request).expect(200, "", "replayed");
+    proxy.send(&request.auth(&token("BBBB"))).expect(409, "caller-changed", "not-executed");
+    assert_eq!((probe_count(&upstream), upstream.executions("k1")), (1, 1));
+}
+
+#[test]
+fn probe_is_cancelled_after_shutdown_grace() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(by_method(lose_response, move |exchange| {
+        script_latch.wait();
+        exchange.respond(200, &[], b"found");
+    }));
+    let mut proxy = with_probe(Proxy::builder(&upstream), "0s").set("server", "shutdown_grace = \"300ms\"").start();
+    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    let mut client = Req::pay("k1").begin(proxy.address());
+    latch.wait_for_waiters(1);
+    proxy.sigterm();
+    client.response().expect(409, "outcome-unknown", "unknown");
+    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    latch.open();
+}

@@ -1,0 +1,103 @@
+//! Replay details that do not depend on the store: header filtering, framing and retention.
+
+use crate::{
+    all_stores::replay::{all_bytes, many_headers},
+    support::{
+        client::Req,
+        proxy::Proxy,
+        upstream::{Script, Upstream},
+    },
+};
+
+/// The proxy regenerates `Content-Length`, which must not make the header order differ in a replay.
+#[test]
+fn content_length_has_same_position_in_replay() {
+    for headers in ["X-A: 1\r\nContent-Length: 2\r\nX-B: 2", "X-A: 1\r\nX-B: 2\r\nContent-Length: 2"] {
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            exchange.send(format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\nok").as_bytes());
+        }));
+        let proxy = Proxy::builder(&upstream).start();
+        let responses = [proxy.send(&Req::pay("k1")), proxy.send(&Req::pay("k1"))];
+        let orders = responses.map(|response| {
+            let generated = ["date", "idempotency-status", "idempotent-replayed"];
+            let names = response.head.headers.iter().map(|(name, _)| name.to_ascii_lowercase());
+            names.filter(|name| !generated.contains(&name.as_str())).collect::<Vec<_>>()
+        });
+        assert_eq!(orders, [["x-a", "x-b", "content-length"], ["x-a", "x-b", "content-length"]]);
+    }
+}
+
+#[test]
+fn keep_headers_and_drop_headers_override_defaults() {
+    let upstream = Upstream::start(many_headers());
+    let proxy = Proxy::builder(&upstream)
+        .defaults(
+            "replay = { keep_headers = [\"set-cookie\", \"X-Request-Id\"], drop_headers = [\"Server\", \"etag\"] }",
+        )
+        .start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let replay = proxy.send(&Req::pay("k1"));
+    assert_eq!(replay.headers("set-cookie"), ["session=1; HttpOnly", "theme=dark"]);
+    assert_eq!(replay.headers("x-request-id"), ["r-1"]);
+    assert!(!replay.has_header("server") && !replay.has_header("etag"));
+    assert!(!replay.has_header("cf-ray"), "unlisted headers should follow the default rules");
+}
+
+#[test]
+fn replay_ignores_conditional_and_range_headers() {
+    let upstream = Upstream::start(many_headers());
+    let proxy = Proxy::builder(&upstream).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let retry = Req::pay("k1").header("If-None-Match", "\"v1\"").header("Range", "bytes=0-1");
+    let replay = proxy.send(&retry);
+    replay.expect(201, "", "replayed");
+    assert_eq!(replay.body, all_bytes());
+}
+
+#[test]
+fn key_executes_again_after_retention() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "response_timeout = \"1s\"")
+        .set("upstream", "max_execution = \"1s\"")
+        .defaults("lease = \"1s\"")
+        .defaults("retention = \"3s\"")
+        .start();
+    let first = proxy.send(&Req::pay("k1"));
+    first.expect(201, "", "executed");
+    let mut response = proxy.send(&Req::pay("k1"));
+    response.expect(201, "", "replayed");
+    proxy.wait_until("the retention ends", || {
+        response = proxy.send(&Req::pay("k1"));
+        response.idempotency_status() != "replayed"
+    });
+    response.expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 2);
+}
+
+#[test]
+fn close_delimited_response_is_replayed_with_content_length() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.send(b"HTTP/1.0 200 OK\r\nContent-Type: text/plain\r\n\r\nuntil the end");
+        exchange.close();
+    }));
+    let proxy = Proxy::builder(&upstream).start();
+    assert_eq!(proxy.send(&Req::pay("k1")).expect(200, "", "executed").text(), "until the end");
+    let mut client = proxy.connect();
+    let replay = client.expect_usable(&Req::pay("k1"));
+    replay.expect(200, "", "replayed");
+    assert_eq!((replay.text().as_str(), replay.header("content-length")), ("until the end", Some("13")));
+    client.expect_usable(&Req::pay("k1")).expect(200, "", "replayed");
+}
+
+#[test]
+fn nonstandard_status_is_replayed() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.send(b"HTTP/1.1 299 Warmly Accepted\r\nContent-Length: 2\r\n\r\nok");
+    }));
+    let proxy = Proxy::builder(&upstream).start();
+    proxy.send(&Req::pay("k1")).expect(299, "", "executed");
+    proxy.send(&Req::pay("k1")).expect(299, "", "replayed");
+}

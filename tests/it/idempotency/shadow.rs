@@ -1,0 +1,181 @@
+//! Shadow mode forwards every request unchanged and counts the decisions that enforcement would have made.
+
+use serde_json::Value;
+
+use crate::{
+    all_stores::shadow::{PAY, report, send_and_count, shadow_stats},
+    support::{
+        client::Req,
+        proxy::{Proxy, ProxyBuilder, run_cli},
+        upstream::{Script, Upstream, refused_port},
+    },
+};
+
+fn proxy_builder(upstream: &Upstream) -> ProxyBuilder {
+    Proxy::builder(upstream).route(PAY)
+}
+
+#[test]
+fn would_be_rejections_are_forwarded_and_counted() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .route(&format!("{PAY}\nkey = {{ required = true }}\nmax_request_body = \"10B\""))
+        .start();
+    let cases = [
+        (Req::post("/pay").auth("a"), "key-missing"),
+        (Req::post("/pay").auth("a").header("Idempotency-Key", "a,b"), "key-invalid"),
+        (Req::post("/pay").key("k"), "caller-unknown"),
+        (Req::pay("k").header("Authorization", "Bearer b"), "request-invalid"),
+        (Req::pay("k").header("Connection", "Authorization"), "request-invalid"),
+        (Req::pay("k").body("01234567890"), "request-too-large"),
+    ];
+    for (index, (request, reason)) in cases.iter().enumerate() {
+        let before = shadow_stats(&proxy)["would_reject"][reason].as_u64().unwrap_or_default();
+        let (status, stats) = send_and_count(&proxy, request);
+        assert_eq!(status, 201, "{reason}");
+        assert_eq!(stats["would_reject"][reason], before + 1, "{reason}");
+        assert_eq!(upstream.executions_total(), index + 1);
+    }
+}
+
+#[test]
+fn request_without_key_is_counted_separately() {
+    let upstream = Upstream::payments();
+    let proxy = proxy_builder(&upstream).start();
+    let (status, stats) = send_and_count(&proxy, &Req::post("/pay").auth("a"));
+    assert_eq!((status, &stats["without_key"]), (201, &1.into()));
+    assert_eq!(report(&proxy, &[]).matches("1 request had no key").count(), 1);
+}
+
+#[test]
+fn concurrent_duplicate_counts_as_would_block() {
+    let upstream = Upstream::start(Script::on_head(|exchange| {
+        exchange.read_body();
+        let n = exchange.execute();
+        if n == 1 {
+            exchange.read_some();
+        }
+        exchange.respond(201, &[], b"x");
+    }));
+    let proxy = proxy_builder(&upstream).start();
+    let first = Req::pay("k1").begin(proxy.address());
+    upstream.wait_executions(1);
+    let (status, stats) = send_and_count(&proxy, &Req::pay("k1"));
+    assert_eq!((status, &stats["would_block"], &stats["duplicates"]["running -> 201"]), (201, &1.into(), &1.into()));
+    drop(first);
+}
+
+#[test]
+fn retry_after_lost_response_counts_as_outcome_unknown() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        if exchange.execute() == 1 {
+            exchange.close();
+        } else {
+            exchange.respond(201, &[], b"x");
+        }
+    }));
+    let proxy = proxy_builder(&upstream).start();
+    let (status, stats) = send_and_count(&proxy, &Req::pay("k1"));
+    assert_eq!((status, &stats["would_execute"]), (502, &1.into()));
+    let (status, stats) = send_and_count(&proxy, &Req::pay("k1"));
+    assert_eq!((status, &stats["would_reject"]["outcome-unknown"]), (201, &1.into()));
+    assert_eq!(stats["duplicates"]["unknown -> 201"], 1);
+    // A 429 releases the key, so the retry is not a duplicate.
+    upstream.set_script(Script::on_request(|exchange| exchange.respond(429, &[], b"")));
+    send_and_count(&proxy, &Req::pay("k2"));
+    let (_, stats) = send_and_count(&proxy, &Req::pay("k2"));
+    assert_eq!((&stats["would_execute"], stats["duplicates"].as_object().unwrap().len()), (&3.into(), 1));
+}
+
+#[test]
+fn bodies_are_fingerprinted_while_streaming() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(&format!("{PAY}\nfingerprint = {{ body = \"json\" }}")).start();
+    let json =
+        |body: &str| Req::pay("k1").without("Content-Type").header("Content-Type", "application/json").body(body);
+    send_and_count(&proxy, &json(r#"{"a": 1, "b": 2}"#));
+    let (_, stats) = send_and_count(&proxy, &json(r#"{"b":2,"a":1}"#).chunked());
+    assert_eq!(stats["would_replay"], 1, "{stats}");
+    let (_, stats) = send_and_count(&proxy, &json(r#"{"b":2,"a":3}"#));
+    assert_eq!(stats["would_reject"]["key-reused"], 1);
+
+    // The upstream receives the start of the body before the client sends the rest.
+    let upstream = Upstream::start(Script::on_head(|exchange| {
+        assert_eq!(exchange.read_exactly(5), b"first");
+        exchange.execute();
+        exchange.read_exactly(6);
+        exchange.respond(200, &[], b"");
+    }));
+    let proxy = proxy_builder(&upstream).start();
+    let mut client = proxy.connect();
+    client.send(
+        b"POST /pay HTTP/1.1\r\nHost: a\r\nAuthorization: a\r\nIdempotency-Key: k\r\nContent-Length: 11\r\n\r\nfirst",
+    );
+    upstream.wait_executions(1);
+    client.send(b"second");
+    assert_eq!(client.response().status, 200);
+    proxy.wait_until("the request is counted", || would_execute_count(&proxy) == 1);
+}
+
+fn would_execute_count(proxy: &Proxy) -> u64 {
+    shadow_stats(proxy)["would_execute"].as_u64().unwrap_or_default()
+}
+
+#[test]
+fn shadow_only_config_is_ready_without_a_store() {
+    let upstream = Upstream::payments();
+    let url = format!("redis://127.0.0.1:{}/0", refused_port());
+    let proxy = Proxy::builder(&upstream).defaults("mode = \"shadow\"").store(&url).start();
+    assert_eq!(proxy.admin_get("/readyz").status, 200);
+    proxy.send(&Req::pay("k1")).expect(201, "", "");
+    let config = std::fs::read_to_string(proxy.config.file()).unwrap();
+    std::fs::write(proxy.config.file(), config.replace("mode = \"shadow\"", "mode = \"enforce\"")).unwrap();
+    proxy.sighup();
+    proxy.wait_event("reloaded");
+    assert_eq!(proxy.admin_get("/readyz").status, 503);
+}
+
+#[test]
+fn enforce_mode_ignores_shadow_records() {
+    let upstream = Upstream::payments();
+    let proxy = proxy_builder(&upstream).start();
+    send_and_count(&proxy, &Req::pay("k1"));
+    let config = std::fs::read_to_string(proxy.config.file()).unwrap();
+    std::fs::write(proxy.config.file(), config.replace("mode = \"shadow\"", "mode = \"enforce\"")).unwrap();
+    proxy.sighup();
+    proxy.wait_event("reloaded");
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 2);
+}
+
+#[test]
+fn report_can_be_built_from_logs() {
+    let upstream = Upstream::payments();
+    let proxy = proxy_builder(&upstream).start();
+    let secret = "4711-secret-key";
+    send_and_count(&proxy, &Req::pay(secret));
+    send_and_count(&proxy, &Req::pay(secret));
+    proxy.wait_log_text("would_replay");
+    let log = proxy.log_text();
+    assert!(!log.contains(secret));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), log).unwrap();
+    let path = file.path().to_str().unwrap();
+    let output = run_cli(&["report", "--log", path, "--log", path, "--format", "json"]);
+    let json: Value = serde_json::from_str(&output.stdout).unwrap();
+    let pay = &json["routes"]["pay"];
+    assert_eq!((&pay["would_execute"], &pay["would_replay"]), (&2.into(), &2.into()), "{output:?}");
+    assert_eq!(pay["duplicates"]["201 -> 201"], 2);
+    assert_eq!(run_cli(&["report", "--log", "/does/not/exist"]).code, 1);
+    assert_eq!(run_cli(&["report", "--log", path, "--admin", "127.0.0.1:1"]).code, 2);
+}
+
+#[test]
+fn report_rejects_non_json_log() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "2026-12-01T10:00:02.000Z INFO  shadow route=pay verdict=would_execute\n").unwrap();
+    let output = run_cli(&["report", "--log", file.path().to_str().unwrap()]);
+    assert_eq!((output.code, output.stdout.as_str()), (1, ""), "{output:?}");
+    assert!(output.stderr.contains("log.format = \"json\""), "{output:?}");
+}

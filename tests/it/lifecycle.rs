@@ -1,0 +1,6 @@
+//! Process lifecycle: reload, shutdown and service manager notifications.
+
+mod reload;
+mod shutdown;
+mod store_lock;
+mod systemd_notify;

@@ -1,0 +1,199 @@
+//! SIGHUP reloads the configuration atomically, without affecting in-flight requests.
+
+use std::time::Duration;
+
+use crate::support::{
+    client::Req,
+    proxy::{Proxy, ProxyBuilder},
+    sync::Latch,
+    upstream::{Script, Upstream},
+};
+
+/// Overwrites the config file and sends SIGHUP.
+fn reload(proxy: &Proxy, config: &str) {
+    std::fs::write(proxy.config.file(), config).unwrap();
+    proxy.sighup();
+}
+
+fn reload_with(proxy: &Proxy, builder: &ProxyBuilder) {
+    reload(proxy, &builder.toml());
+}
+
+/// Sends a request twice and returns the second `Idempotency-Status`.
+fn retry_status(proxy: &Proxy, key: &str) -> String {
+    let request = Req::pay(key);
+    proxy.send(&request);
+    proxy.send(&request).idempotency_status().to_owned()
+}
+
+#[test]
+fn a_reload_changes_routes_and_defaults() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    assert_eq!(retry_status(&proxy, "before"), "replayed");
+    let changed = proxy
+        .config
+        .clone()
+        .defaults("mismatch_status = 409")
+        .route("name = \"required\"\npath = \"/required\"\nkey = { required = true }");
+    reload_with(&proxy, &changed);
+    proxy.wait_until("the new route is active", || proxy.send(&Req::post("/required").auth("a")).status == 400);
+    proxy.send(&Req::pay("before").body("{}")).expect(409, "key-reused", "mismatch");
+    // Records survive the reload.
+    proxy.send(&Req::pay("before")).expect(201, "", "replayed");
+}
+
+#[test]
+fn reload_changes_connection_limit() {
+    const SILENCE: Duration = Duration::from_millis(150);
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).set("server", "max_connections = 1").start();
+    let set_limit = |max: u32| {
+        let limit = format!("max_connections = {max}");
+        reload(&proxy, &proxy.config.toml().replace("max_connections = 1", &limit));
+        let line = format!("oncegate_connections_limit {max}");
+        proxy.wait_until("the new limit is active", || proxy.admin_get("/metrics").text().contains(&line));
+    };
+    let mut first = proxy.connect();
+    first.expect_usable(&Req::get("/1"));
+    let mut second = Req::get("/2").begin(proxy.address());
+    assert!(second.is_silent_for(SILENCE));
+    set_limit(2);
+    assert_eq!(second.response().status, 201);
+    set_limit(1);
+    let mut third = Req::get("/3").begin(proxy.address());
+    drop(first);
+    assert!(third.is_silent_for(SILENCE), "the remaining connection should still fill the limit");
+    drop(second);
+    assert_eq!(third.response().status, 201);
+}
+
+#[test]
+fn invalid_config_is_logged_and_ignored() {
+    let upstream = Upstream::payments();
+    let mut proxy = Proxy::builder(&upstream).start();
+    let good = proxy.config.toml();
+    let broken = [
+        "this is not toml".to_owned(),
+        good.replace("[upstream]", "[upstream]\nunknown_key = 1"),
+        format!(
+            "{good}\n[[route]]\nname = \"x\"\npath = \"/required\"\nretention = \"1x\"\nkey = {{ required = true }}\n"
+        ),
+        String::new(),
+    ];
+    for (index, config) in broken.iter().enumerate() {
+        let errors =
+            || proxy.log_lines().iter().filter(|line| line.to_lowercase().contains("\"level\":\"error\"")).count();
+        let before = errors();
+        reload(&proxy, config);
+        proxy.wait_until("the error is reported", || errors() > before);
+        assert_eq!(retry_status(&proxy, &format!("k{index}")), "replayed");
+        assert_eq!(
+            proxy.send(&Req::post("/required").auth("a")).status,
+            201,
+            "an invalid config must not be partly applied"
+        );
+    }
+    std::fs::remove_file(proxy.config.file()).unwrap();
+    proxy.sighup();
+    assert_eq!(retry_status(&proxy, "gone"), "replayed");
+    assert!(proxy.is_running());
+    // A later valid config is applied.
+    let changed = proxy.config.clone().defaults("mode = \"off\"");
+    reload_with(&proxy, &changed);
+    proxy.wait_until("protection is off", || {
+        retry_status(&proxy, &format!("off{}", upstream.executions_total())).is_empty()
+    });
+}
+
+#[test]
+fn listener_and_store_changes_require_restart() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let address = proxy.address().clone();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let changed = proxy
+        .config
+        .clone()
+        .set("server", "listen = \"127.0.0.1:1\"")
+        .set("store", "namespace = \"other\"")
+        .defaults("mismatch_status = 409");
+    reload_with(&proxy, &changed);
+    proxy.wait_log_text("restart");
+    assert_eq!(proxy.address(), &address);
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+}
+
+#[test]
+fn in_flight_request_keeps_its_upstream() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let old = Upstream::start(Script::on_request(move |exchange| {
+        if exchange.request.method == "GET" {
+            return exchange.respond(404, &[], b"the old one");
+        }
+        exchange.execute();
+        script_latch.wait();
+        exchange.respond(201, &[], b"from the old one");
+    }));
+    let new = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(200, &[], b"from the new one");
+    }));
+    let proxy = Proxy::builder(&old).start();
+    let mut running = Req::pay("k1").begin(proxy.address());
+    old.wait_executions(1);
+    let changed = proxy.config.clone().set("upstream", &format!("url = {:?}", new.url()));
+    reload_with(&proxy, &changed);
+    proxy.wait_until("the new upstream is used", || proxy.send(&Req::get("/")).status == 200);
+    proxy.send(&Req::pay("k1")).expect(409, "in-progress", "in-progress");
+    latch.open();
+    assert_eq!(running.response().expect(201, "", "executed").text(), "from the old one");
+    assert_eq!(proxy.send(&Req::pay("k1")).text(), "from the old one");
+    assert_eq!(proxy.send(&Req::pay("k2")).text(), "from the new one");
+}
+
+#[test]
+fn keep_alive_connections_use_new_config() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let mut client = proxy.connect();
+    client.expect_usable(&Req::post("/required").auth("a")).expect(201, "", "");
+    let changed = proxy.config.clone().route("name = \"required\"\npath = \"/required\"\nkey = { required = true }");
+    reload_with(&proxy, &changed);
+    proxy.wait_until("the new route is active", || proxy.send(&Req::post("/required").auth("a")).status == 400);
+    client.expect_usable(&Req::post("/required").auth("a")).expect(400, "key-missing", "not-executed");
+}
+
+#[test]
+fn a_reload_under_traffic_loses_nothing() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let address = proxy.address().clone();
+    let sending = crate::support::client::in_background(move || {
+        crate::support::client::parallel(4, |worker| {
+            (0..100).all(|index| Req::pay(&format!("w{worker}-{index}")).send(&address).status == 201)
+        })
+    });
+    for round in 0..10 {
+        reload_with(&proxy, &proxy.config.clone().defaults(&format!("max_request_body = \"{}KiB\"", 100 + round)));
+        upstream.wait_executions(upstream.executions_total().min(399) + 1);
+    }
+    assert_eq!(sending.join().unwrap(), [true; 4]);
+    assert_eq!(upstream.executions_total(), 400);
+}
+
+#[test]
+fn lease_is_validated_against_active_store_timeout() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).set("store", "timeout = \"2s\"").start();
+    let good = proxy.config.toml();
+    // This file is valid by itself, but `store.timeout` only changes on restart.
+    let shorter = proxy.config.clone().defaults("lease = \"1s\"").defaults("mismatch_status = 409").toml();
+    reload(&proxy, &shorter.replace("timeout = \"2s\"", "timeout = \"250ms\""));
+    proxy.wait_log_text("at least four times `store.timeout`, which stays 2s until a restart");
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1").body("other")).expect(422, "key-reused", "mismatch");
+    reload(&proxy, &good);
+    proxy.wait_event("reloaded");
+}

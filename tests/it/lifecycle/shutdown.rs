@@ -1,0 +1,223 @@
+//! Graceful shutdown: in-flight requests finish and are stored, new ones get 503, and the process exits on time.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+
+use crate::{
+    all_stores::shutdown::{blocking_upstream, wait_listener_closed},
+    support::{
+        client::{Client, Req},
+        h2_client::H2Client,
+        proxy::{ADMIN_TOKEN, Proxy},
+        sync::Latch,
+        upstream::{Script, Upstream},
+    },
+};
+
+#[test]
+fn shutdown_waits_for_execution_after_client_disconnect() {
+    let (upstream, latch) = blocking_upstream();
+    let mut proxy = Proxy::builder(&upstream).store("file:records.redb").start();
+    let client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_executions(1);
+    client.reset();
+    proxy.sigterm();
+    wait_listener_closed(&proxy);
+    assert!(proxy.is_running());
+    latch.open();
+    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    proxy.restart();
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+}
+
+#[test]
+fn shutdown_waits_for_execution_after_504() {
+    let (upstream, latch) = blocking_upstream();
+    let mut proxy =
+        Proxy::builder(&upstream).store("file:records.redb").set("upstream", "response_timeout = \"100ms\"").start();
+    proxy.send(&Req::pay("k1")).expect(504, "outcome-unknown", "in-progress");
+    proxy.sigterm();
+    wait_listener_closed(&proxy);
+    latch.open();
+    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    proxy.restart();
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn idle_connections_do_not_delay_shutdown() {
+    let upstream = Upstream::payments();
+    let mut proxy = Proxy::builder(&upstream).start();
+    let mut idle: Vec<Client> = (0..5).map(|_| proxy.connect()).collect();
+    for client in &mut idle[..3] {
+        client.expect_usable(&Req::get("/"));
+    }
+    let started = Instant::now();
+    proxy.sigterm();
+    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+    for client in &mut idle {
+        client.expect_closed();
+    }
+}
+
+#[test]
+fn second_signal_skips_grace_period() {
+    let (upstream, latch) = blocking_upstream();
+    let mut proxy = Proxy::builder(&upstream).store("file:records.redb").start();
+    let mut running = Req::pay("k1").begin(proxy.address());
+    upstream.wait_executions(1);
+    proxy.sigterm();
+    wait_listener_closed(&proxy);
+    let started = Instant::now();
+    proxy.sigterm();
+    running.response().expect(504, "outcome-unknown", "unknown");
+    assert_eq!(proxy.wait_exit(Duration::from_secs(5)), 0);
+    assert!(started.elapsed() < Duration::from_secs(8));
+    latch.open();
+    proxy.restart();
+    proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+}
+
+#[test]
+fn shutdown_delay_fails_readiness_but_keeps_serving() {
+    let upstream = Upstream::payments();
+    let mut proxy = Proxy::builder(&upstream).set("server", "shutdown_delay = \"3s\"").start();
+    let started = Instant::now();
+    proxy.sigterm();
+    proxy.wait_not_ready();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::get("/")).expect(201, "", "");
+    assert_eq!(proxy.admin_get("/livez").status, 200);
+    assert!(started.elapsed() < Duration::from_secs(3), "the test outlasted shutdown_delay");
+    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert!(started.elapsed() >= Duration::from_millis(2950));
+}
+
+#[test]
+fn sigint_and_admin_drain_shut_down_gracefully() {
+    let upstream = Upstream::payments();
+    let mut proxy = Proxy::builder(&upstream).start();
+    proxy.signal(Signal::INT);
+    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    let mut proxy = Proxy::builder(&upstream).start();
+    let response = Req::new("POST", "/drain").auth(ADMIN_TOKEN).send(proxy.admin());
+    assert!((200..300).contains(&response.status), "{response:?}");
+    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+}
+
+#[test]
+fn websocket_is_closed_after_grace() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.send(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n");
+        exchange.echo();
+    }));
+    let mut proxy = Proxy::builder(&upstream).set("server", "shutdown_grace = \"300ms\"").start();
+    let request = Req::get("/chat")
+        .header("Connection", "Upgrade")
+        .header("Upgrade", "websocket")
+        .header("Sec-WebSocket-Key", "dGhlIHNhbXBsZSBub25jZQ==")
+        .header("Sec-WebSocket-Version", "13");
+    let mut client = request.begin(proxy.address());
+    client.next_head().unwrap();
+    client.send(b"x");
+    client.read_exactly(1);
+    proxy.sigterm();
+    assert_eq!(proxy.wait_exit(Duration::from_secs(5)), 0);
+    client.expect_closed();
+}
+
+#[test]
+fn waiting_duplicate_gets_a_response_during_shutdown() {
+    let (upstream, latch) = blocking_upstream();
+    let mut proxy =
+        Proxy::builder(&upstream).defaults("in_flight = \"wait\"").defaults("wait_timeout = \"30s\"").start();
+    let mut running = Req::pay("k1").begin(proxy.address());
+    upstream.wait_executions(1);
+    let mut waiting = Req::pay("k1").begin(proxy.address());
+    proxy.wait_for_waiters(1);
+    proxy.sigterm();
+    wait_listener_closed(&proxy);
+    latch.open();
+    running.response().expect(201, "", "executed");
+    // Any of these responses is valid. A dropped connection is not.
+    let response = waiting.response();
+    assert!(["replayed", "in-progress", "not-executed"].contains(&response.idempotency_status()), "{response:?}");
+    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+}
+
+#[test]
+fn unfinished_stream_is_not_reported_as_unsaved_outcome() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.begin_events(b"hello");
+        if exchange.request.target == "/endless" {
+            while exchange.chunk(&[b'x'; 1 << 16]) {}
+        }
+        exchange.read_to_end();
+    }));
+    for (target, disconnects) in [("/silent", true), ("/silent", false), ("/endless", false)] {
+        let mut proxy = Proxy::builder(&upstream).set("server", "shutdown_grace = \"300ms\"").start();
+        let mut client = Req::post(target).key("k1").auth("alice").body("{}").begin(proxy.address());
+        client.read_until(b"hello");
+        let client = if disconnects {
+            client.reset();
+            None
+        } else {
+            Some(client)
+        };
+        proxy.sigterm();
+        assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0, "{target}");
+        assert_eq!(proxy.log_count("before all outcomes were stored"), 0, "{target} {disconnects}");
+        // The truncated stream must not appear complete.
+        assert!(client.is_none_or(|mut client| !client.read_to_end().0.ends_with(b"0\r\n\r\n")), "{target}");
+    }
+}
+
+#[test]
+fn shutdown_waits_for_stream_that_starts_after_504() {
+    let (start_stream, end_stream) = (Latch::new(), Latch::new());
+    let script_latch = (start_stream.clone(), end_stream.clone());
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        script_latch.0.wait();
+        exchange.begin_events(b"hello");
+        script_latch.1.wait();
+        exchange.last_chunk(&[]);
+        exchange.execute();
+    }));
+    let mut proxy = Proxy::builder(&upstream).set("upstream", "response_timeout = \"200ms\"").start();
+    proxy.send(&Req::pay("k1")).expect(504, "outcome-unknown", "in-progress");
+    proxy.sigterm();
+    wait_listener_closed(&proxy);
+    start_stream.open();
+    proxy.wait_log_text("stored a late response");
+    end_stream.wait_for_waiters(1);
+    std::thread::sleep(Duration::from_millis(300));
+    assert!(proxy.is_running() && !upstream.is_closed(0), "shutdown should wait for the stream to end");
+    end_stream.open();
+    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+}
+
+#[test]
+fn shutdown_waits_for_flow_controlled_h2_response() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(200, &[], &vec![b'x'; 48 << 10]);
+    }));
+    let mut proxy = Proxy::builder(&upstream).start();
+    // The window is slightly smaller than the response.
+    let mut client = H2Client::connect_with_window(proxy.address(), 40_000);
+    // Make sure that the proxy has applied the window setting.
+    client.round_trip();
+    let stream = client.start(H2Client::pay("k1"), true);
+    upstream.wait_executions(1);
+    proxy.send_until_settled(&Req::pay("k1").body(""));
+    client.round_trip();
+    proxy.sigterm();
+    wait_listener_closed(&proxy);
+    std::thread::sleep(Duration::from_millis(300));
+    assert!(proxy.is_running());
+    assert_eq!(client.finish(stream).unwrap().body.len(), 48 << 10);
+    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+}

@@ -1,0 +1,30 @@
+//! Every file in `config/` is valid without environment variables.
+
+use std::path::{Path, PathBuf};
+
+use oncegate::config::{self, Severity};
+
+fn example_files() -> Vec<PathBuf> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("config");
+    let mut files: Vec<_> = std::fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "toml"))
+        .collect();
+    files.sort();
+    files
+}
+
+#[test]
+fn example_configs_load_without_warnings() {
+    let files = example_files();
+    let names: Vec<_> = files.iter().map(|path| path.file_name().unwrap().to_str().unwrap()).collect();
+    assert_eq!(names, ["minimal.toml", "oncegate.toml", "payments.toml", "sidecar.toml"]);
+    for file in files {
+        let loaded =
+            config::load(&file, &|_| None).unwrap_or_else(|diagnostics| panic!("{}", diagnostics.render(false)));
+        let warnings: Vec<_> =
+            loaded.warnings.iter().filter(|diagnostic| diagnostic.severity != Severity::Note).collect();
+        assert!(warnings.is_empty(), "{}", config::render(&loaded.warnings, false));
+    }
+}

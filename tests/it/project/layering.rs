@@ -1,0 +1,145 @@
+//! Checks that modules import only from lower layers, and that the pure modules have no side effects.
+
+mod scan;
+
+use std::collections::BTreeSet;
+
+use self::scan::{code, has_word, paths};
+use crate::support::repo::{list_files, read_repo_file};
+
+/// Each top-level module, and the space-separated modules that it may import.
+const LAYERS: &[(&str, &str)] = &[
+    ("idempotency", ""),
+    ("runtime", ""),
+    ("failpoint", ""),
+    ("tls", ""),
+    ("routes", "idempotency"),
+    ("telemetry", "idempotency tls"),
+    ("generate", "idempotency routes"),
+    ("jwt", "idempotency tls telemetry"),
+    ("store", "idempotency runtime failpoint tls telemetry"),
+    ("upstream", "idempotency runtime failpoint tls telemetry"),
+    ("proxy", "idempotency runtime failpoint tls routes telemetry jwt store upstream"),
+    ("server", "idempotency runtime failpoint tls telemetry upstream proxy"),
+    ("admin", "idempotency runtime failpoint tls routes telemetry jwt store upstream"),
+    ("config", "idempotency tls routes telemetry jwt store upstream proxy server admin"),
+    ("app", "idempotency runtime failpoint tls routes telemetry jwt store upstream proxy server admin config"),
+    ("cli", "idempotency failpoint routes generate jwt config app"),
+];
+
+/// Modules that must not use I/O, clocks, tasks, threads or randomness.
+const PURE: [&str; 3] = ["idempotency", "routes", "generate"];
+
+/// Returns the top-level module that contains `file`, or `None` for `lib.rs` and `main.rs`.
+fn top_module(file: &str) -> Option<&str> {
+    let name = file.strip_prefix("src/")?.split('/').next()?.trim_end_matches(".rs");
+    (!["lib", "main"].contains(&name)).then_some(name)
+}
+
+/// Returns the imports in `text` that [`LAYERS`] does not allow for `file`.
+fn forbidden_imports(file: &str, text: &str) -> BTreeSet<String> {
+    let Some(module) = top_module(file) else { return BTreeSet::new() };
+    let Some((_, allowed)) = LAYERS.iter().find(|(name, ..)| *name == module) else {
+        return BTreeSet::from([format!("{module} is missing from LAYERS")]);
+    };
+    let mut forbidden = BTreeSet::new();
+    for path in paths(&code(text)) {
+        let mut segments = path.split("::").peekable();
+        let mut levels_up = 0;
+        while segments.next_if_eq(&"super").is_some() {
+            levels_up += 1;
+        }
+        let from_root = levels_up >= file.matches('/').count()
+            || segments.next_if(|name| ["crate", "oncegate"].contains(name)).is_some();
+        let Some(target) = segments.next().filter(|_| from_root) else { continue };
+        let known = LAYERS.iter().any(|(name, ..)| *name == target);
+        if target == "*" || (known && target != module && !allowed.split(' ').any(|name| name == target)) {
+            forbidden.insert(path.clone());
+        }
+    }
+    forbidden
+}
+
+/// Returns the keywords and paths in `text` that a pure module must not use.
+fn impurities(text: &str) -> BTreeSet<String> {
+    const WORDS: [&str; 10] =
+        ["async", "await", "tokio", "Instant", "SystemTime", "getrandom", "rand", "rustix", "hyper", "unsafe"];
+    const MODULES: [&str; 7] = ["std::net", "std::fs", "std::env", "std::thread", "std::process", "std::io", "std::os"];
+    let code = code(text);
+    let paths = paths(&code);
+    let words = WORDS.into_iter().filter(|word| has_word(&code, word)).map(str::to_owned);
+    let roots =
+        ["redis", "redb"].into_iter().filter(|root| paths.iter().any(|path| path.split("::").next() == Some(*root)));
+    // IP address types perform no I/O.
+    let is_data = |path: &str| ["std::net::IpAddr", "std::net::Ipv4Addr", "std::net::Ipv6Addr"].contains(&path);
+    let modules = MODULES.into_iter().filter(|module| {
+        let inside = format!("{module}::");
+        paths.iter().any(|path| path == module || (path.starts_with(&inside) && !is_data(path)))
+    });
+    words.chain(roots.chain(modules).map(str::to_owned)).collect()
+}
+
+#[test]
+fn modules_import_only_from_lower_layers() {
+    for file in list_files("src", "rs") {
+        assert_eq!(forbidden_imports(&file, &read_repo_file(&file)), BTreeSet::new(), "{file}");
+    }
+}
+
+#[test]
+fn pure_modules_have_no_side_effects() {
+    for module in PURE {
+        for file in list_files(&format!("src/{module}"), "rs").into_iter().chain([format!("src/{module}.rs")]) {
+            assert_eq!(impurities(&read_repo_file(&file)), BTreeSet::new(), "{file}");
+        }
+    }
+}
+
+#[test]
+fn forbidden_imports_are_detected_in_any_syntax() {
+    for (file, text, forbidden) in [
+        ("src/store/redis.rs", "use crate::proxy::Settings;", "crate::proxy::Settings"),
+        ("src/store/redis.rs", "use crate::{idempotency::Record, proxy::{Settings}};", "crate::proxy::Settings"),
+        ("src/store/redis.rs", "fn f() { crate::admin::run() }", "crate::admin::run"),
+        ("src/store/redis.rs", "use super::super::proxy::Settings;", "super::super::proxy::Settings"),
+        ("src/store.rs", "use super::proxy::Settings;", "super::proxy::Settings"),
+        ("src/idempotency/swap/tests.rs", "use crate::store::Store;", "crate::store::Store"),
+        ("src/runtime.rs", "use crate::idempotency;", "crate::idempotency"),
+        ("src/admin.rs", "use crate::proxy;", "crate::proxy"),
+        ("src/routes.rs", "use crate::*;", "crate::*"),
+        ("src/unlisted.rs", "", "unlisted is missing from LAYERS"),
+    ] {
+        assert_eq!(forbidden_imports(file, text), BTreeSet::from([forbidden.to_owned()]), "{file}: {text}");
+    }
+    for (file, text) in [
+        ("src/store/redis.rs", "use crate::{idempotency::Record, store::Store, telemetry::log};"),
+        ("src/store/redis.rs", "use super::proxy;"),
+        ("src/store/redis.rs", "// crate::proxy\nlet x = \"crate::proxy\";"),
+        ("src/app.rs", "use crate::{proxy, admin, config};"),
+        ("src/main.rs", "use oncegate::cli::Cli;"),
+    ] {
+        assert_eq!(forbidden_imports(file, text), BTreeSet::new(), "{file}: {text}");
+    }
+}
+
+#[test]
+fn impurities_are_detected_in_any_syntax() {
+    for (text, impure) in [
+        ("async fn f() {}", "async"),
+        ("x.await", "await"),
+        ("use tokio::sync::watch;", "tokio"),
+        ("use std::{fmt, net::{IpAddr, TcpStream}};", "std::net"),
+        ("use std::net;", "std::net"),
+        ("let t = std::fs::read(p);", "std::fs"),
+        ("use std::time::{Duration, Instant};", "Instant"),
+        ("use std::time::SystemTime as T;", "SystemTime"),
+        ("redis::cmd(x)", "redis"),
+        ("use std::thread;", "std::thread"),
+    ] {
+        assert_eq!(impurities(text), BTreeSet::from([impure.to_owned()]), "{text}");
+    }
+    for text in ["// async is not here", "/// An `Instant` of tokio.", "let asynchronous = \"tokio::spawn\";", "redis"]
+    {
+        assert_eq!(impurities(text), BTreeSet::new(), "{text}");
+    }
+}

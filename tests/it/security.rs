@@ -1,0 +1,6 @@
+//! Attacks from clients, the upstream and the store. SECURITY.md describes the threat model.
+
+mod caller_isolation;
+mod malicious_upstream;
+mod request_smuggling;
+mod secrets;

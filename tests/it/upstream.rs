@@ -1,0 +1,5 @@
+//! Upstream connections: HTTP/2, TLS, timeouts and failures.
+
+mod http2;
+mod outcomes;
+mod tls;

@@ -1,0 +1,169 @@
+//! The outcome of a request when the upstream stalls, times out or closes its connection.
+
+use std::{thread, time::Duration};
+
+use crate::{
+    all_stores::outcomes::{HELD, LOST, assert_attempt_and_retry},
+    support::{
+        client::Req,
+        proxy::Proxy,
+        sync::Latch,
+        upstream::{Script, Upstream},
+    },
+};
+
+#[test]
+fn connection_closed_on_accept_has_consistent_outcome() {
+    let upstream = Upstream::start(Script::on_accept(|exchange| exchange.close()));
+    let proxy = Proxy::builder(&upstream).start();
+    let first = proxy.send(&Req::pay("closed"));
+    assert_eq!(first.status, 502);
+    assert!(upstream.connections() <= 2, "one retry at most");
+    upstream.set_script(Script::pay());
+    let retry = proxy.send(&Req::pay("closed"));
+    // The outcome depends on whether any bytes were written before the close. The retry must be consistent with it.
+    match first.idempotency_status() {
+        "not-executed" => retry.expect(201, "", "executed"),
+        "unknown" => retry.expect(409, "outcome-unknown", "unknown"),
+        other => panic!("{other}"),
+    };
+}
+
+#[test]
+fn unprotected_request_errors_have_no_idempotency_status() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).set("upstream", "response_timeout = \"200ms\"").start();
+    upstream.set_script(Script::on_request(|exchange| exchange.read_to_end()));
+    proxy.send(&Req::get("/slow")).expect(504, "upstream-timeout", "");
+    // The timeout cancels an unprotected request.
+    upstream.wait_closed(0);
+    upstream.stop();
+    proxy.send(&Req::get("/refused")).expect(502, "upstream-unreachable", "");
+    proxy.send(&Req::post("/refused")).expect(502, "upstream-unreachable", "");
+}
+
+#[test]
+fn stalled_response_body_counts_as_truncated() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.send(b"HTTP/1.1 201 Created\r\nContent-Length: 10\r\n\r\nhalf");
+        exchange.read_to_end();
+    }));
+    let proxy = Proxy::builder(&upstream).set("upstream", "response_timeout = \"1s\"").start();
+    assert_attempt_and_retry(
+        &proxy,
+        &upstream,
+        "stalled",
+        (502, "answer-not-kept", "executed"),
+        (409, "answer-not-kept", "executed"),
+        1,
+    );
+}
+
+#[test]
+fn recorded_stream_outlives_max_execution() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        exchange.execute();
+        exchange.chunked(200, &[("Content-Type", "text/event-stream")]);
+        exchange.chunk(b"data: 1\n\n");
+        script_latch.wait();
+        exchange.chunk(b"data: 2\n\n");
+        exchange.last_chunk(&[]);
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "response_timeout = \"1s\"")
+        .set("upstream", "max_execution = \"1s\"")
+        .start();
+    let mut client = Req::pay("long").begin(proxy.address());
+    client.read_until(b"data: 1\n\n");
+    assert!(client.is_silent_for(Duration::from_millis(1500)), "max_execution must not close the stream");
+    latch.open();
+    client.read_until(b"data: 2\n\n");
+}
+
+#[test]
+fn trickling_response_is_aborted_at_max_execution() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.chunked(201, &[]);
+        // Send often enough to avoid `response_timeout`.
+        while exchange.chunk(b".") {
+            thread::sleep(Duration::from_millis(20));
+        }
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "response_timeout = \"1s\"")
+        .set("upstream", "max_execution = \"2s\"")
+        .start();
+    assert_attempt_and_retry(
+        &proxy,
+        &upstream,
+        "trickle",
+        (502, "answer-not-kept", "executed"),
+        (409, "answer-not-kept", "executed"),
+        1,
+    );
+}
+
+#[test]
+fn connection_older_than_idle_reuse_is_not_used() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).set("upstream", "idle_reuse = \"200ms\"").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let mut client = proxy.connect();
+    assert!(client.is_silent_for(Duration::from_millis(400)));
+    client.expect_usable(&Req::pay("k2")).expect(201, "", "executed");
+    assert_eq!(upstream.requests()[1].connection, 1);
+}
+
+#[test]
+fn responses_over_memory_limit_are_streamed_unstored() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        exchange.execute();
+        script_latch.wait();
+        exchange.respond(201, &[], &vec![b'x'; 700_000]);
+    }));
+    let proxy = Proxy::builder(&upstream).set("limits", "body_memory = \"1MiB\"").start();
+    let mut clients: Vec<_> = (0..6).map(|index| Req::pay(&format!("k{index}")).begin(proxy.address())).collect();
+    upstream.wait_requests(6);
+    latch.open();
+    for client in &mut clients {
+        let response = client.response();
+        response.expect(201, "", "executed");
+        assert_eq!((response.body.len(), response.complete), (700_000, true));
+    }
+    drop(clients);
+    for index in 0..6 {
+        let key = format!("k{index}");
+        let retry = proxy.send_until_not(&Req::pay(&key), "overloaded");
+        match retry.status {
+            201 => drop(retry.expect(201, "", "replayed")),
+            _ => drop(retry.expect(409, "answer-not-kept", "executed")),
+        }
+        assert_eq!(upstream.executions(&key), 1);
+    }
+}
+
+#[test]
+fn partially_written_head_is_an_unknown_outcome() {
+    // Some servers treat EOF as the end of the headers and execute the request.
+    let lenient = Script::on_accept(|exchange| {
+        if !exchange.read_some().is_empty() {
+            exchange.execute();
+        }
+        exchange.close();
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start_unix(dir.path().join("api.sock"), lenient);
+    let proxy = Proxy::builder(&upstream).set("server", "max_header_bytes = \"4MiB\"").start();
+    // Larger than the socket buffers.
+    let request = Req::pay("k1").header("X-Large", &"a".repeat(2 << 20));
+    for expected in [LOST, HELD] {
+        proxy.send(&request).expect(expected.0, expected.1, expected.2);
+    }
+    assert_eq!(upstream.executions_total(), 1);
+}

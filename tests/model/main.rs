@@ -1,0 +1,427 @@
+//! Exhaustive model check of the claim protocol, using stateright.
+//!
+//! The model has several proxy instances, several client attempts and one record. It runs the real `RecordSlot::swap`,
+//! `arbitrate`, `settle` and `Claim` writes through every interleaving of lost and delayed store commands, crashes,
+//! lease expiry, late and lost responses, timeouts, takeovers, operator actions and record expiry. Process pauses need
+//! no step of their own, because any step can be delayed.
+//!
+//! It assumes that the store never loses an acknowledged write, and that the upstream executes each request it receives
+//! at most once.
+//!
+//! Run it with `cargo test --test model`. Add `-- --nocapture` to see state counts and counterexamples.
+
+mod driver;
+mod mutants;
+mod properties;
+mod scenarios;
+mod state;
+
+use std::{collections::BTreeSet, path::Path, time::Duration};
+
+use http::StatusCode;
+use oncegate::{
+    config,
+    idempotency::{
+        CallerTag, Claim, ClaimToken, Fingerprint, Outcome, Policy, RecordId, RouteName, UnknownReason, WallMillis,
+        policy::{InFlight, OnUnknown},
+    },
+};
+use stateright::{Model, Property};
+
+use self::{
+    mutants::Mutant,
+    state::{
+        Attempt, Budget, Command, EXPIRED, Event, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, Phase, Precondition, RETENTION,
+        SETTLE, StoreOp, Token, UpstreamState, World,
+    },
+};
+
+/// A client attempt's request, and the instance that receives it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Client {
+    instance: u8,
+    kind: RequestKind,
+}
+
+/// How a request relates to the others that use the same key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RequestKind {
+    /// The same request from the same caller.
+    Retry,
+    /// A request with a different fingerprint.
+    OtherRequest,
+    /// The same request with a different credential for the same subject.
+    OtherCredential,
+}
+
+/// One configuration of the model.
+#[derive(Clone, Debug)]
+struct Protocol {
+    unknown: OnUnknown,
+    clients: Vec<Client>,
+    budget: Budget,
+    mutant: Option<Mutant>,
+    /// Indexed by token.
+    claims: Vec<Claim>,
+    policy: Policy,
+}
+
+impl Protocol {
+    fn new(unknown: OnUnknown, in_flight: InFlight, clients: &[Client], budget: Budget) -> Self {
+        let seconds = |age: u8| Duration::from_secs(age.into());
+        let policy = Policy {
+            unknown: unknown.clone(),
+            in_flight,
+            lease: seconds(LEASE),
+            retention: seconds(RETENTION),
+            ..default_policy()
+        };
+        let tokens = 0..MAX_CLAIMS * u8::try_from(clients.len()).expect("the client count fits in a u8");
+        let claims = tokens
+            .map(|token| {
+                let kind = clients[usize::from(token / MAX_CLAIMS)].kind;
+                Claim {
+                    token: ClaimToken([token; 16]),
+                    fingerprint: Fingerprint([u8::from(kind == RequestKind::OtherRequest); 32]),
+                    caller: CallerTag([u8::from(kind == RequestKind::OtherCredential); 32]),
+                    id: RecordId([7; 32]),
+                    route: RouteName::from("create-payment"),
+                    started_at: WallMillis::default(),
+                    lease: policy.lease,
+                    retention: policy.retention,
+                    previous: None,
+                }
+            })
+            .collect();
+        Self { unknown, clients: clients.to_vec(), budget, mutant: None, claims, policy }
+    }
+
+    fn mutated(self, mutant: Mutant) -> Self {
+        Self { policy: driver::mutate_policy(self.policy, Some(mutant)), mutant: Some(mutant), ..self }
+    }
+
+    fn attempts(&self) -> impl Iterator<Item = u8> + use<> {
+        0..u8::try_from(self.clients.len()).expect("the client count fits in a u8")
+    }
+
+    /// Symmetry reduction: identical attempts are interchangeable, so they arrive in index order.
+    fn may_arrive(&self, world: &World, attempt: u8) -> bool {
+        let this_client = self.clients[usize::from(attempt)];
+        let mut earlier = self.clients.iter().zip(&world.attempts).take(usize::from(attempt));
+        !earlier.any(|(client, other)| *client == this_client && other.phase == Phase::Idle)
+    }
+}
+
+fn default_policy() -> Policy {
+    let text = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n";
+    let loaded = config::parse(text, "model.toml", Path::new("."), &|_| None).expect("valid configuration");
+    loaded.settings.routes.defaults.policy.clone()
+}
+
+/// A state transition. A `u8` argument is an attempt index, or an instance index for `Crash`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Arrive(u8),
+    /// The store applies a command, and replies if the sender is still waiting.
+    Deliver(Command),
+    /// A command times out. The store may still apply it later.
+    Delay(Command),
+    ResendClaim(u8),
+    GiveUp(u8),
+    Send(u8),
+    Reclaim(u8),
+    Renew(u8),
+    Respond(u8),
+    LoseResponse(u8),
+    /// The upstream responds with 502, which leaves the outcome unknown.
+    BadGateway(u8),
+    ProveUnsent(u8),
+    /// The upstream responds with 429 and does not execute the request.
+    RateLimit(u8),
+    ResponseTimeout(u8),
+    Wake(u8),
+    /// A probe reports that the request was executed.
+    ProbeExecuted(u8),
+    /// A probe reports that the request has not been executed.
+    ProbeNotExecuted(u8),
+    /// A probe is inconclusive.
+    ProbeFails(u8),
+    WaitTimeout(u8),
+    Crash(u8),
+    HalfLeaseElapses,
+    LeaseExpires,
+    RetentionEnds,
+    /// An operator confirms that a request with an unknown outcome was not and will not be executed. This is impossible
+    /// while an instance is still waiting for the response.
+    OperatorInspects,
+    OperatorReleases(Token),
+}
+
+impl Model for Protocol {
+    type State = World;
+    type Action = Step;
+
+    fn init_states(&self) -> Vec<World> {
+        vec![World {
+            record: None,
+            attempts: vec![Attempt { claim_index: 0, phase: Phase::Idle }; self.clients.len()],
+            network: Vec::new(),
+            previous: vec![None; self.claims.len()],
+            upstream: vec![UpstreamState::Unsent; self.claims.len()],
+            operator: None,
+            period: 0,
+            takeovers: [0; 2],
+            responses: [None; 2],
+            budget: self.budget,
+            event: Event::Nothing,
+        }]
+    }
+
+    fn actions(&self, world: &World, steps: &mut Vec<Step>) {
+        for attempt in self.attempts() {
+            self.attempt_steps(world, attempt, steps);
+        }
+        self.store_steps(world, steps);
+        self.environment_steps(world, steps);
+    }
+
+    fn next_state(&self, last: &World, step: Step) -> Option<World> {
+        let mut world = World { event: Event::Nothing, ..last.clone() };
+        match step {
+            Step::Arrive(attempt) => Self::start_claim(&mut world, attempt, Precondition::Absent),
+            Step::Deliver(command) => {
+                world.take(command);
+                let result = self.deliver(&mut world, command);
+                Self::handle_renewal(&mut world, command, &result);
+                let violated = matches!(world.event, Event::Violated(_));
+                if command.awaited && !violated {
+                    self.handle_reply(&mut world, command, result);
+                }
+            }
+            Step::Delay(command) => {
+                world.budget.store_faults -= 1;
+                Self::delay(&mut world, command);
+            }
+            Step::ResendClaim(attempt) => self.resend_claim(&mut world, attempt),
+            Step::GiveUp(attempt) => Self::give_up(&mut world, attempt),
+            Step::Send(attempt) => {
+                // Only probes depend on the request's age. Using a constant otherwise reduces the state space.
+                let age = if matches!(self.unknown, OnUnknown::Probe(_)) { 0 } else { EXPIRED };
+                world.set_upstream_state(world.token(attempt), UpstreamState::Sent { period: world.period, age });
+                world.set_phase(attempt, Phase::Executing { timed_out: false });
+            }
+            Step::Reclaim(attempt) => Self::reclaim(&mut world, attempt),
+            Step::Renew(attempt) => {
+                world.budget.renewals -= 1;
+                world.send(Command { token: world.token(attempt), op: StoreOp::Renew { age: 0 }, awaited: false });
+            }
+            Step::Respond(attempt) => {
+                if let Some(period) = world.upstream_state(world.token(attempt)).period() {
+                    world.set_upstream_state(world.token(attempt), UpstreamState::Executed { period });
+                }
+                self.settle(&mut world, attempt, Self::response_outcome(last.token(attempt), StatusCode::CREATED));
+            }
+            Step::LoseResponse(attempt) => self.settle(&mut world, attempt, Outcome::Lost(UnknownReason::ResponseLost)),
+            Step::BadGateway(attempt) => {
+                self.settle(&mut world, attempt, Self::response_outcome(last.token(attempt), StatusCode::BAD_GATEWAY));
+            }
+            Step::ProveUnsent(attempt) => {
+                world.set_upstream_state(world.token(attempt), UpstreamState::Unsent);
+                self.settle(&mut world, attempt, Outcome::NotSent);
+            }
+            Step::RateLimit(attempt) => {
+                world.set_upstream_state(world.token(attempt), UpstreamState::Unsent);
+                self.settle(
+                    &mut world,
+                    attempt,
+                    Self::response_outcome(last.token(attempt), StatusCode::TOO_MANY_REQUESTS),
+                );
+            }
+            Step::ResponseTimeout(attempt) => {
+                world.budget.response_timeouts -= 1;
+                if self.mutant == Some(Mutant::ReleaseOnTimeout) {
+                    world.send(Command { token: world.token(attempt), op: StoreOp::Release, awaited: true });
+                    world.set_phase(attempt, Phase::Settling);
+                } else {
+                    world.set_phase(attempt, Phase::Executing { timed_out: true });
+                }
+            }
+            Step::Wake(attempt) => {
+                world.budget.wakes -= 1;
+                Self::start_claim(&mut world, attempt, Precondition::Absent);
+            }
+            Step::ProbeExecuted(attempt) => self.probe_executed(&mut world, attempt),
+            Step::ProbeNotExecuted(attempt) => self.probe_not_executed(&mut world, attempt),
+            Step::ProbeFails(attempt) => world.set_phase(attempt, Phase::Done),
+            Step::WaitTimeout(attempt) => world.set_phase(attempt, Phase::Done),
+            Step::Crash(instance) => self.crash(&mut world, instance),
+            Step::HalfLeaseElapses => {
+                world.budget.half_leases -= 1;
+                world.advance_time(OVER_HALF_LEASE);
+            }
+            Step::LeaseExpires => {
+                world.budget.lease_expiries -= 1;
+                world.advance_time(EXPIRED);
+            }
+            Step::RetentionEnds => {
+                world.budget.retentions -= 1;
+                world.period += 1;
+                world.operator = None;
+                world.advance_time(RETENTION);
+            }
+            Step::OperatorInspects => {
+                world.budget.operators -= 1;
+                world.operator = world.record.map(|slot| slot.token);
+                if let Some(token) = world.operator {
+                    world.set_upstream_state(token, UpstreamState::Unsent);
+                }
+            }
+            Step::OperatorReleases(token) => {
+                world.operator = None;
+                self.operator_releases(&mut world, token);
+            }
+        }
+        world.drop_noop_releases();
+        Some(world)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        properties::for_protocol(self)
+    }
+}
+
+impl Protocol {
+    fn attempt_steps(&self, world: &World, attempt: u8, steps: &mut Vec<Step>) {
+        let renewable = world.budget.renewals > 0;
+        match world.phase(attempt) {
+            Phase::Idle if self.may_arrive(world, attempt) => steps.push(Step::Arrive(attempt)),
+            Phase::ClaimTimedOut { .. } => steps.extend([Step::ResendClaim(attempt), Step::GiveUp(attempt)]),
+            Phase::Waiting => {
+                if world.budget.wakes > 0 {
+                    steps.push(Step::Wake(attempt));
+                }
+                if self.mutant != Some(Mutant::WaitsForever) {
+                    steps.push(Step::WaitTimeout(attempt));
+                }
+            }
+            Phase::Probing { holder, .. } => {
+                steps.push(Step::ProbeFails(attempt));
+                if world.upstream_state(holder).may_have_executed() {
+                    steps.push(Step::ProbeExecuted(attempt));
+                }
+                if !matches!(world.upstream_state(holder), UpstreamState::Executed { .. }) {
+                    steps.push(Step::ProbeNotExecuted(attempt));
+                }
+            }
+            Phase::Claimed { age } => {
+                steps.push(if self.may_send(age) { Step::Send(attempt) } else { Step::Reclaim(attempt) });
+                if renewable {
+                    steps.push(Step::Renew(attempt));
+                }
+            }
+            Phase::Executing { timed_out } => {
+                steps.push(Step::LoseResponse(attempt));
+                // The response must be consistent with earlier probe results.
+                match world.upstream_state(world.token(attempt)) {
+                    UpstreamState::Unsent => {}
+                    UpstreamState::Executed { .. } => steps.extend([Step::Respond(attempt), Step::BadGateway(attempt)]),
+                    UpstreamState::Sent { .. } => {
+                        steps.extend([Step::Respond(attempt), Step::BadGateway(attempt)]);
+                        steps.extend([Step::ProveUnsent(attempt), Step::RateLimit(attempt)]);
+                    }
+                }
+                if !timed_out && world.budget.response_timeouts > 0 {
+                    steps.push(Step::ResponseTimeout(attempt));
+                }
+                if renewable {
+                    steps.push(Step::Renew(attempt));
+                }
+            }
+            Phase::Idle
+            | Phase::Claiming { .. }
+            | Phase::MarkingUnknown
+            | Phase::Resolving
+            | Phase::Settling
+            | Phase::Done => {}
+        }
+    }
+
+    fn store_steps(&self, world: &World, steps: &mut Vec<Step>) {
+        let mut before = None;
+        for &command in &world.network {
+            if before.replace(command) == Some(command) {
+                continue;
+            }
+            steps.push(Step::Deliver(command));
+            if command.awaited && world.budget.store_faults > 0 {
+                steps.push(Step::Delay(command));
+            }
+        }
+    }
+
+    fn environment_steps(&self, world: &World, steps: &mut Vec<Step>) {
+        let time_matters = world.record.is_some() || !world.network.is_empty();
+        if time_matters && world.budget.half_leases > 0 {
+            steps.push(Step::HalfLeaseElapses);
+        }
+        if time_matters && world.budget.lease_expiries > 0 {
+            steps.push(Step::LeaseExpires);
+        }
+        if world.record.is_some() && world.budget.retentions > 0 {
+            steps.push(Step::RetentionEnds);
+        }
+        if world.budget.crashes > 0 {
+            let instances: BTreeSet<u8> = self
+                .attempts()
+                .filter(|attempt| Self::is_active(world, *attempt))
+                .map(|attempt| self.instance_of(attempt))
+                .collect();
+            steps.extend(instances.into_iter().map(Step::Crash));
+        }
+        if let Some(token) = world.operator {
+            steps.push(Step::OperatorReleases(token));
+        } else if world.budget.operators > 0
+            && let Some(current) = self.current(world)
+            && current.is_outcome_unknown()
+            && self.may_be_proved_unsent(world, current.record.token.0[0])
+        {
+            steps.push(Step::OperatorInspects);
+        }
+    }
+
+    fn instance_of(&self, attempt: u8) -> u8 {
+        self.clients[usize::from(attempt)].instance
+    }
+
+    /// Returns whether the request of `token` can still turn out not to have executed: no response has arrived, and no
+    /// instance is waiting for one.
+    fn may_be_proved_unsent(&self, world: &World, token: Token) -> bool {
+        let attempt = token / MAX_CLAIMS;
+        let is_executing = matches!(world.phase(attempt), Phase::Executing { .. }) && world.token(attempt) == token;
+        let has_response = world.network.iter().any(|other| other.token == token && other.op == StoreOp::Complete);
+        !is_executing && !has_response
+    }
+
+    fn is_active(world: &World, attempt: u8) -> bool {
+        !matches!(world.phase(attempt), Phase::Idle | Phase::Done)
+    }
+
+    /// Ends all attempts on `instance`. Its store commands may still be applied, and its requests may still execute.
+    fn crash(&self, world: &mut World, instance: u8) {
+        world.budget.crashes -= 1;
+        for attempt in self.attempts().filter(|attempt| self.instance_of(*attempt) == instance) {
+            if Self::is_active(world, attempt) {
+                if matches!(world.phase(attempt), Phase::Executing { .. }) {
+                    world.event = Event::CrashedInFlight;
+                }
+                world.set_phase(attempt, Phase::Done);
+            }
+        }
+        for command in &mut world.network {
+            if self.instance_of(command.token / MAX_CLAIMS) == instance {
+                command.awaited = false;
+            }
+        }
+        world.network.sort_unstable();
+    }
+}

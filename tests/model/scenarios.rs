@@ -1,0 +1,292 @@
+//! Runs the model checker on each policy, and verifies that it detects each mutant.
+
+use oncegate::idempotency::{ProbePlan, probe::ProbePath};
+use stateright::{Checker, HasDiscoveries};
+
+use super::{
+    properties::{
+        ALL_ATTEMPTS_FINISH, AT_MOST_ONCE, CORRECT_REPLAY, EXECUTION_HAS_RECORD, FENCED, MISMATCH, NEVER_REVIVED,
+        NO_DEADLOCK, ONE_RESPONSE, RELEASED_ONLY_UNSENT, TAKEOVERS_ONLY,
+    },
+    *,
+};
+
+const REJECT: InFlight = InFlight::Reject;
+const WAIT: InFlight = InFlight::Wait { timeout: Duration::from_secs(10) };
+
+const fn client(instance: u8, kind: RequestKind) -> Client {
+    Client { instance, kind }
+}
+
+/// Two attempts through two instances.
+const TWO: [Client; 2] = [client(0, RequestKind::Retry), client(1, RequestKind::Retry)];
+/// Three attempts through two instances.
+const THREE: [Client; 3] =
+    [client(0, RequestKind::Retry), client(1, RequestKind::Retry), client(0, RequestKind::Retry)];
+/// Two attempts, and a different request with the same key.
+const WITH_OTHER_REQUEST: [Client; 3] =
+    [client(0, RequestKind::Retry), client(1, RequestKind::Retry), client(1, RequestKind::OtherRequest)];
+/// Two attempts, and a different credential for the same subject.
+const WITH_OTHER_CREDENTIAL: [Client; 3] =
+    [client(0, RequestKind::Retry), client(1, RequestKind::Retry), client(1, RequestKind::OtherCredential)];
+
+fn probe() -> OnUnknown {
+    OnUnknown::Probe(ProbePlan {
+        path: ProbePath::parse("/payments/{key}").expect("a path"),
+        executed: Vec::new(),
+        not_executed: Vec::new(),
+        settle: Duration::from_secs(SETTLE.into()),
+    })
+}
+
+const NO_FAULTS: Budget = Budget {
+    half_leases: 0,
+    lease_expiries: 0,
+    retentions: 0,
+    store_faults: 0,
+    crashes: 0,
+    renewals: 0,
+    response_timeouts: 0,
+    wakes: 0,
+    operators: 0,
+};
+
+/// Explores every reachable state and asserts all properties.
+fn assert_holds(name: &str, protocol: Protocol) {
+    let checker = protocol.checker().threads(2).spawn_bfs().join();
+    println!(
+        "model: {name}: {} states, {} of them distinct, depth {}",
+        checker.state_count(),
+        checker.unique_state_count(),
+        checker.max_depth()
+    );
+    checker.assert_properties();
+    assert!(checker.unique_state_count() > 1_000, "{name}: too few states for a meaningful check");
+}
+
+/// Asserts that the checker finds a counterexample to `property`.
+fn assert_violates(protocol: Protocol, property: &'static str) {
+    let mutant = protocol.mutant.expect("a mutant");
+    let found = HasDiscoveries::AnyOf(BTreeSet::from([property]));
+    let checker = protocol.checker().threads(2).finish_when(found).spawn_bfs().join();
+    let Some(path) = checker.discovery(property) else {
+        panic!("the mutant {mutant:?} passes \"{property}\" in {} states", checker.unique_state_count());
+    };
+    let steps: Vec<_> = path.into_actions();
+    println!(
+        "model: mutant {mutant:?} breaks \"{property}\" in {} steps ({} states): {steps:?}",
+        steps.len(),
+        checker.unique_state_count()
+    );
+}
+
+// The correct protocol
+
+#[test]
+fn hold_with_crash_lost_reply_and_lease_expiry() {
+    let budget = Budget { store_faults: 1, crashes: 1, lease_expiries: 1, ..NO_FAULTS };
+    assert_holds("hold: crash, lost reply, lease expiry", Protocol::new(OnUnknown::Hold, REJECT, &THREE, budget));
+}
+
+#[test]
+fn retry_with_crash_and_lost_reply() {
+    let budget = Budget { store_faults: 1, crashes: 1, ..NO_FAULTS };
+    assert_holds("retry: crash, lost reply", Protocol::new(OnUnknown::Retry, REJECT, &THREE, budget));
+}
+
+#[test]
+fn retry_with_crash_and_lease_expiry() {
+    let budget = Budget { crashes: 1, lease_expiries: 1, ..NO_FAULTS };
+    assert_holds("retry: crash, lease expiry", Protocol::new(OnUnknown::Retry, REJECT, &THREE, budget));
+}
+
+#[test]
+fn probe_with_crash_lost_reply_and_lease_expiry() {
+    let crash = Budget { crashes: 1, lease_expiries: 2, ..NO_FAULTS };
+    let faulty = Budget { store_faults: 1, lease_expiries: 2, ..NO_FAULTS };
+    let renewed = Budget { renewals: 1, half_leases: 1, ..crash };
+    let expiring = Budget { lease_expiries: 1, retentions: 1, ..NO_FAULTS };
+    assert_holds("probe: crash, two lease expiries", Protocol::new(probe(), REJECT, &TWO, crash));
+    assert_holds("probe: lost reply, two lease expiries", Protocol::new(probe(), REJECT, &TWO, faulty));
+    assert_holds("probe: crash, renewal, pauses", Protocol::new(probe(), REJECT, &TWO, renewed));
+    assert_holds("probe: lease and record expiry", Protocol::new(probe(), REJECT, &TWO, expiring));
+    let three = Budget { lease_expiries: 1, ..NO_FAULTS };
+    assert_holds("probe: three attempts, lease expiry", Protocol::new(probe(), REJECT, &THREE, three));
+}
+
+#[test]
+fn hold_and_retry_with_record_expiry() {
+    let budget = Budget { lease_expiries: 1, retentions: 1, ..NO_FAULTS };
+    let with_fault = Budget { store_faults: 1, ..budget };
+    let with_crash = Budget { crashes: 1, response_timeouts: 1, ..budget };
+    assert_holds("hold: lost reply, lease and record expiry", Protocol::new(OnUnknown::Hold, REJECT, &TWO, with_fault));
+    assert_holds("hold: crash, lease and record expiry", Protocol::new(OnUnknown::Hold, REJECT, &TWO, with_crash));
+    assert_holds("retry: lease and record expiry", Protocol::new(OnUnknown::Retry, REJECT, &TWO, budget));
+    let three = Budget { retentions: 1, ..NO_FAULTS };
+    assert_holds("hold: three attempts, record expiry", Protocol::new(OnUnknown::Hold, REJECT, &THREE, three));
+}
+
+#[test]
+fn renewals_pauses_and_operator_actions() {
+    let budget = Budget { lease_expiries: 1, renewals: 1, ..NO_FAULTS };
+    let paused = Budget { half_leases: 1, operators: 1, ..budget };
+    let faulty = Budget { store_faults: 1, ..budget };
+    let with_operator = Budget { lease_expiries: 1, operators: 1, store_faults: 1, ..NO_FAULTS };
+    assert_holds("hold: renewal, pauses, operator", Protocol::new(OnUnknown::Hold, REJECT, &TWO, paused));
+    assert_holds("hold: renewal, lost reply, lease expiry", Protocol::new(OnUnknown::Hold, REJECT, &TWO, faulty));
+    assert_holds(
+        "hold: operator, lost reply, lease expiry",
+        Protocol::new(OnUnknown::Hold, REJECT, &TWO, with_operator),
+    );
+    let two_expiries = Budget { lease_expiries: 2, ..budget };
+    assert_holds("retry: renewal, two lease expiries", Protocol::new(OnUnknown::Retry, REJECT, &TWO, two_expiries));
+}
+
+#[test]
+fn different_request_or_credential_is_rejected() {
+    let expiry = Budget { lease_expiries: 1, ..NO_FAULTS };
+    let fault = Budget { store_faults: 1, ..NO_FAULTS };
+    for (name, clients) in [("request", WITH_OTHER_REQUEST), ("credential", WITH_OTHER_CREDENTIAL)] {
+        assert_holds(&format!("hold: other {name}"), Protocol::new(OnUnknown::Hold, REJECT, &clients, expiry));
+        assert_holds(&format!("retry: other {name}"), Protocol::new(OnUnknown::Retry, REJECT, &clients, fault));
+    }
+}
+
+#[test]
+fn waiting_duplicate_finishes() {
+    let expiry = Budget { lease_expiries: 1, wakes: 1, ..NO_FAULTS };
+    let crash = Budget { crashes: 1, wakes: 2, ..NO_FAULTS };
+    assert_holds("hold: waiting", Protocol::new(OnUnknown::Hold, WAIT, &THREE, expiry));
+    assert_holds("retry: waiting", Protocol::new(OnUnknown::Retry, WAIT, &THREE, crash));
+}
+
+// Mutants
+
+fn mutant_on(unknown: OnUnknown, clients: &[Client], budget: Budget, mutant: Mutant) -> Protocol {
+    Protocol::new(unknown, REJECT, clients, budget).mutated(mutant)
+}
+
+#[test]
+fn detects_lease_used_as_ttl() {
+    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::LeaseIsTimeToLive), AT_MOST_ONCE);
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::LeaseIsTimeToLive), EXECUTION_HAS_RECORD);
+    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::LeaseIsTimeToLive), TAKEOVERS_ONLY);
+}
+
+#[test]
+fn detects_release_on_timeout() {
+    let budget = Budget { response_timeouts: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::ReleaseOnTimeout), AT_MOST_ONCE);
+    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::ReleaseOnTimeout), RELEASED_ONLY_UNSENT);
+}
+
+#[test]
+fn detects_release_on_lost_response() {
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, NO_FAULTS, Mutant::ReleaseOnLostResponse), AT_MOST_ONCE);
+    assert_violates(mutant_on(OnUnknown::Retry, &TWO, NO_FAULTS, Mutant::ReleaseOnLostResponse), RELEASED_ONLY_UNSENT);
+}
+
+#[test]
+fn detects_takeover_on_hold_route() {
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, NO_FAULTS, Mutant::TakeoverOnHold), AT_MOST_ONCE);
+}
+
+#[test]
+fn detects_unfenced_completion() {
+    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedCompletion), FENCED);
+    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedCompletion), ONE_RESPONSE);
+}
+
+#[test]
+fn detects_execution_after_claim_conflict() {
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, NO_FAULTS, Mutant::LoserRuns), AT_MOST_ONCE);
+    assert_violates(mutant_on(OnUnknown::Retry, &TWO, NO_FAULTS, Mutant::LoserRuns), TAKEOVERS_ONLY);
+}
+
+#[test]
+fn detects_execution_without_claim() {
+    let budget = Budget { lease_expiries: 1, retentions: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Hold, &THREE, budget, Mutant::RunsUnclaimed), AT_MOST_ONCE);
+}
+
+#[test]
+fn detects_renewal_reviving_unknown_outcome() {
+    let budget = Budget { lease_expiries: 1, renewals: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::RenewalRevives), NEVER_REVIVED);
+    // This can execute twice: between an operator's inspection and release, the claim is revived, its request is sent,
+    // and its lease expires again.
+    let budget = Budget { lease_expiries: 2, renewals: 1, operators: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::RenewalRevives), AT_MOST_ONCE);
+}
+
+#[test]
+fn detects_missing_dispatch_guard() {
+    let budget = Budget { lease_expiries: 1, operators: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::NoDispatchGuard), AT_MOST_ONCE);
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::NoDispatchGuard), EXECUTION_HAS_RECORD);
+}
+
+#[test]
+fn detects_missing_dispatch_guard_with_probe() {
+    // The probe correctly reports "not executed", and then the paused claim holder sends its request.
+    let budget = Budget { lease_expiries: 2, ..NO_FAULTS };
+    assert_violates(mutant_on(probe(), &TWO, budget, Mutant::NoDispatchGuard), AT_MOST_ONCE);
+}
+
+#[test]
+fn detects_probe_without_settle_period() {
+    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(probe(), &TWO, budget, Mutant::ProbeWithoutSettle), AT_MOST_ONCE);
+}
+
+#[test]
+fn detects_unfenced_takeover_after_probe() {
+    let budget = Budget { lease_expiries: 2, ..NO_FAULTS };
+    assert_violates(mutant_on(probe(), &THREE, budget, Mutant::UnfencedTakeover), FENCED);
+}
+
+#[test]
+fn detects_resend_resetting_lease_age() {
+    let budget = Budget { lease_expiries: 1, operators: 1, store_faults: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::ResendResetsLeaseAge), AT_MOST_ONCE);
+}
+
+#[test]
+fn detects_unfenced_release() {
+    let budget = Budget { store_faults: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::UnfencedRelease), FENCED);
+    assert_violates(mutant_on(OnUnknown::Hold, &THREE, budget, Mutant::UnfencedRelease), AT_MOST_ONCE);
+}
+
+#[test]
+fn detects_unfenced_takeover() {
+    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedTakeover), FENCED);
+    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedTakeover), ONE_RESPONSE);
+}
+
+#[test]
+fn detects_unfenced_mark_unknown() {
+    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::UnfencedMarkUnknown), ONE_RESPONSE);
+}
+
+#[test]
+fn detects_missing_fingerprint_check() {
+    assert_violates(mutant_on(OnUnknown::Hold, &WITH_OTHER_REQUEST, NO_FAULTS, Mutant::NoFingerprint), MISMATCH);
+    assert_violates(mutant_on(OnUnknown::Hold, &WITH_OTHER_REQUEST, NO_FAULTS, Mutant::NoFingerprint), CORRECT_REPLAY);
+}
+
+#[test]
+fn detects_aborted_takeover_without_restore() {
+    assert_violates(mutant_on(OnUnknown::Retry, &TWO, NO_FAULTS, Mutant::NoRestore), EXECUTION_HAS_RECORD);
+}
+
+#[test]
+fn detects_wait_without_timeout() {
+    let protocol = Protocol::new(OnUnknown::Hold, WAIT, &TWO, NO_FAULTS).mutated(Mutant::WaitsForever);
+    assert_violates(protocol.clone(), NO_DEADLOCK);
+    assert_violates(protocol, ALL_ATTEMPTS_FINISH);
+}

@@ -1,0 +1,14 @@
+//! Soak tests: check the at-most-once guarantee under sustained load and random faults. They need Redis.
+//!
+//! `tests/run soak` runs a short version, and `tests/soak/run` runs them at full scale.
+
+#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+
+#[path = "../support/mod.rs"]
+#[allow(dead_code, unused_imports, unused_macros, reason = "each test binary uses only part of the harness")]
+mod support;
+
+mod checker_tests;
+mod contended_keys;
+mod random_faults;
+mod simulation;

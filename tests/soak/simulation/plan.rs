@@ -1,0 +1,134 @@
+//! The parameters of a simulation run: store, workload, faults and proxy configuration.
+
+use std::{path::PathBuf, time::Duration};
+
+use super::{fault_injector::Fault, upstream_behavior::BehaviorMix};
+use crate::support::proxy::BINARY;
+
+/// The store used in a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StoreKind {
+    /// The embedded store, which supports only one instance.
+    Embedded,
+    /// Standalone Redis with `appendfsync always`.
+    Redis,
+    /// A primary, a replica and three Sentinels. Claims wait for the replica.
+    Sentinel,
+    /// Three primaries with one replica each. Claims wait for the replica.
+    Cluster,
+}
+
+impl StoreKind {
+    /// Returns whether every record that can be read will survive a fault.
+    pub(crate) fn reads_are_durable(self) -> bool {
+        match self {
+            Self::Embedded | Self::Redis => true,
+            Self::Sentinel | Self::Cluster => false,
+        }
+    }
+}
+
+/// The parameters of one run.
+#[derive(Clone, Debug)]
+pub(crate) struct Plan {
+    /// The label in the report.
+    pub(crate) name: String,
+    /// Seeds the operations, faults and upstream behaviour. `ONCEGATE_SOAK_SEED` overrides it.
+    pub(crate) seed: u64,
+    pub(crate) store: StoreKind,
+    pub(crate) proxies: usize,
+    /// The number of distinct keys. Each gets at least three attempts.
+    pub(crate) operations: usize,
+    /// The kinds of fault to cycle through until `fault_count` have been injected.
+    pub(crate) faults: Vec<Fault>,
+    pub(crate) fault_count: usize,
+    /// The minimum and maximum duration of a fault.
+    pub(crate) fault_duration: [Duration; 2],
+    pub(crate) behaviors: BehaviorMix,
+    /// The number of concurrent clients.
+    pub(crate) workers: usize,
+    /// The maximum delay between two attempts.
+    pub(crate) longest_pause: Duration,
+    pub(crate) lease: Duration,
+    /// The oncegate binary to run.
+    pub(crate) binary: PathBuf,
+    pub(crate) env: Vec<(String, String)>,
+    /// Extra configuration, as pairs of section name and `key = value` line.
+    pub(crate) config: Vec<(String, String)>,
+    /// Whether a second execution is a violation. False with `unknown = "retry"`.
+    pub(crate) at_most_once: bool,
+}
+
+impl Plan {
+    /// Three instances on standalone Redis, with all applicable faults.
+    pub(crate) fn redis() -> Self {
+        Self {
+            name: "Redis, AOF, 3 instances".to_owned(),
+            seed: 1,
+            store: StoreKind::Redis,
+            proxies: 3,
+            operations: 3_000,
+            faults: Fault::FOR_REDIS.to_vec(),
+            fault_count: 2 * Fault::FOR_REDIS.len(),
+            fault_duration: [Duration::from_millis(100), Duration::from_millis(1400)],
+            behaviors: BehaviorMix::unreliable(),
+            workers: 24,
+            longest_pause: Duration::from_millis(400),
+            lease: Duration::from_secs(1),
+            binary: PathBuf::from(BINARY),
+            env: Vec::new(),
+            config: Vec::new(),
+            at_most_once: true,
+        }
+    }
+
+    /// One instance on the embedded store.
+    pub(crate) fn embedded() -> Self {
+        Self {
+            name: "embedded, 1 instance".to_owned(),
+            store: StoreKind::Embedded,
+            proxies: 1,
+            faults: Fault::FOR_EMBEDDED.to_vec(),
+            fault_count: 4 * Fault::FOR_EMBEDDED.len(),
+            ..Self::redis()
+        }
+    }
+
+    /// Three instances on Redis Sentinel, with repeated failovers.
+    pub(crate) fn sentinel() -> Self {
+        Self {
+            name: "Sentinel, 1 replica, wait_replicas = 1, 3 instances".to_owned(),
+            store: StoreKind::Sentinel,
+            faults: Fault::FOR_SENTINEL.to_vec(),
+            fault_count: 2 * Fault::FOR_SENTINEL.len(),
+            config: vec![("store".to_owned(), "wait_replicas = 1".to_owned())],
+            ..Self::redis()
+        }
+    }
+
+    /// Three instances on Redis Cluster, with failovers and slot migrations.
+    pub(crate) fn cluster() -> Self {
+        Self {
+            name: "Cluster, 3 + 3, wait_replicas = 1, 3 instances".to_owned(),
+            store: StoreKind::Cluster,
+            faults: Fault::FOR_CLUSTER.to_vec(),
+            fault_count: 2 * Fault::FOR_CLUSTER.len(),
+            config: vec![("store".to_owned(), "wait_replicas = 1".to_owned())],
+            ..Self::redis()
+        }
+    }
+
+    /// Removes all faults and sets the upstream's behaviour.
+    pub(crate) fn without_faults(self, behaviors: BehaviorMix) -> Self {
+        Self { faults: Vec::new(), fault_count: 0, behaviors, ..self }
+    }
+
+    pub(crate) fn seed(self, seed: u64) -> Self {
+        Self { seed, ..self }
+    }
+
+    /// Returns how soon after the last fault every key must have a final response.
+    pub(crate) fn settle_within(&self) -> Duration {
+        self.lease + Duration::from_secs(5)
+    }
+}

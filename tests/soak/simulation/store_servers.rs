@@ -1,0 +1,161 @@
+//! Starts the Redis servers for a run, and kills, suspends or fails over their primaries.
+
+use std::{thread, time::Duration};
+
+use super::plan::StoreKind;
+use crate::support::{
+    fault_relay::FaultRelay,
+    redis::RedisServer,
+    redis_topology::{RedisCluster, Sentinels},
+};
+
+/// The servers behind the store. The embedded store has none.
+pub(crate) enum StoreServers {
+    Embedded,
+    Redis(RedisServer),
+    Sentinels(Sentinels),
+    Cluster(RedisCluster),
+}
+
+impl StoreServers {
+    pub(crate) fn start(kind: StoreKind) -> Self {
+        match kind {
+            StoreKind::Embedded => Self::Embedded,
+            StoreKind::Redis => Self::Redis(RedisServer::start()),
+            StoreKind::Sentinel => Self::Sentinels(Sentinels::start(1)),
+            StoreKind::Cluster => Self::Cluster(RedisCluster::start(3, 1)),
+        }
+    }
+
+    /// Starts a fault-injecting TCP relay between each instance and standalone Redis.
+    pub(crate) fn networks(&self, proxies: usize) -> Vec<FaultRelay> {
+        match self {
+            Self::Redis(server) => (0..proxies).map(|_| FaultRelay::start(server.address())).collect(),
+            // Sentinel and Cluster nodes advertise their own addresses, which would bypass a relay.
+            Self::Embedded | Self::Sentinels(_) | Self::Cluster(_) => Vec::new(),
+        }
+    }
+
+    /// Returns the value for `store.url`, pointing at the relay if there is one.
+    pub(crate) fn url(&self, network: Option<&FaultRelay>) -> String {
+        match (self, network) {
+            (Self::Embedded, _) => "file:records.redb".to_owned(),
+            (Self::Redis(_), Some(network)) => format!("redis://{}/0", network.address()),
+            (Self::Redis(server), None) => server.url(),
+            (Self::Sentinels(sentinels), _) => sentinels.url(),
+            (Self::Cluster(cluster), _) => cluster.url(),
+        }
+    }
+
+    fn primaries(&mut self) -> Vec<&mut RedisServer> {
+        match self {
+            Self::Embedded => Vec::new(),
+            Self::Redis(server) => vec![server],
+            Self::Sentinels(sentinels) => {
+                let primary = sentinels.primary();
+                vec![&mut sentinels.servers[primary]]
+            }
+            Self::Cluster(cluster) => {
+                let primaries = cluster.primaries();
+                let nodes = cluster.nodes.iter_mut().enumerate();
+                nodes.filter(|(index, _)| primaries.contains(index)).map(|(_, node)| node).collect()
+            }
+        }
+    }
+
+    /// Runs `SCRIPT FLUSH` on every primary.
+    pub(crate) fn flush_scripts(&mut self) {
+        for server in self.primaries() {
+            server.command(&["SCRIPT", "FLUSH"]);
+        }
+    }
+
+    /// Kills a primary, waits for failover if it has a replica, and restarts it after `duration`. Returns the time at
+    /// which a primary was available again.
+    pub(crate) fn kill(&mut self, choice: usize, duration: Duration, now: impl Fn() -> Duration) -> Duration {
+        self.interrupt_primary(choice, duration, now, RedisServer::kill, RedisServer::restart)
+    }
+
+    /// Like `kill`, but with SIGSTOP and SIGCONT, so the server resumes still acting as a primary.
+    pub(crate) fn suspend(&mut self, choice: usize, duration: Duration, now: impl Fn() -> Duration) -> Duration {
+        self.interrupt_primary(choice, duration, now, |server| server.pause(), |server| server.resume())
+    }
+
+    fn interrupt_primary(
+        &mut self,
+        choice: usize,
+        duration: Duration,
+        now: impl Fn() -> Duration,
+        stop: impl Fn(&mut RedisServer),
+        resume: impl Fn(&mut RedisServer),
+    ) -> Duration {
+        match self {
+            Self::Embedded => now(),
+            Self::Redis(server) => {
+                stop(server);
+                thread::sleep(duration);
+                resume(server);
+                now()
+            }
+            Self::Sentinels(sentinels) => {
+                let lost = sentinels.primary();
+                stop(&mut sentinels.servers[lost]);
+                sentinels.wait_switched_from(lost);
+                let switched = now();
+                thread::sleep(duration);
+                resume(&mut sentinels.servers[lost]);
+                sentinels.wait_healthy();
+                switched
+            }
+            Self::Cluster(cluster) => {
+                let primaries = cluster.primaries();
+                let lost = primaries[choice % primaries.len()];
+                stop(&mut cluster.nodes[lost]);
+                cluster.wait_promoted(&primaries, lost);
+                let switched = now();
+                thread::sleep(duration);
+                resume(&mut cluster.nodes[lost]);
+                cluster.wait_healthy();
+                switched
+            }
+        }
+    }
+
+    /// Promotes a replica while its primary is running. Returns the time of the promotion.
+    pub(crate) fn fail_over(&mut self, choice: usize, now: impl Fn() -> Duration) -> Duration {
+        match self {
+            Self::Embedded | Self::Redis(_) => now(),
+            Self::Sentinels(sentinels) => {
+                sentinels.failover();
+                let switched = now();
+                sentinels.wait_healthy();
+                switched
+            }
+            Self::Cluster(cluster) => {
+                let primaries = cluster.primaries();
+                let replicas: Vec<usize> = (0..cluster.nodes.len()).filter(|node| !primaries.contains(node)).collect();
+                cluster.failover(replicas[choice % replicas.len()]);
+                let switched = now();
+                cluster.wait_healthy();
+                switched
+            }
+        }
+    }
+
+    /// Migrates several slots to another primary, one key at a time.
+    pub(crate) fn move_slots(&mut self, first: usize, duration: Duration) {
+        const SLOTS: usize = 16_384;
+        const MOVED: usize = 24;
+        let Self::Cluster(cluster) = self else { return };
+        for number in 0..MOVED {
+            let slot = u16::try_from((first * 977 + number * (SLOTS / MOVED)) % SLOTS).unwrap();
+            let from = cluster.owner(slot);
+            let primaries = cluster.primaries();
+            let to = primaries.into_iter().find(|primary| *primary != from).expect("a cluster has several primaries");
+            cluster.begin_slot_migration(slot, to);
+            thread::sleep(duration / MOVED as u32);
+            cluster.finish_slot_migration(slot, to);
+        }
+        cluster.wait_healthy();
+    }
+}

@@ -1,0 +1,403 @@
+//! The simulated upstream: an HTTP server that logs every request and execution before responding, and misbehaves
+//! according to a [`BehaviorMix`].
+//!
+//! The log holds the caller, key and body variant as received. A header that is not fingerprinted identifies the client
+//! attempt.
+
+use std::{
+    collections::HashMap,
+    io::Write,
+    net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use super::{
+    history::{Operation, OutcomeClass, UpstreamRequest, UpstreamResponse, digest},
+    upstream_behavior::{Behavior, BehaviorMix, MAX_RESPONSE_BODY, Reaction},
+};
+use crate::support::{
+    http1::{Address, Framing, Head, MessageReader, Socket},
+    sync::Watched,
+};
+
+/// The upstream server. Dropping it closes the listener and all connections.
+pub(crate) struct RecordingUpstream {
+    shared: Arc<Shared>,
+    address: SocketAddr,
+    acceptor: Mutex<Option<JoinHandle<()>>>,
+}
+
+struct Shared {
+    seed: u64,
+    clock: Instant,
+    behaviors: Mutex<BehaviorMix>,
+    log: Mutex<RequestLog>,
+    /// The number of requests in progress from each instance.
+    in_flight: Watched<Vec<usize>>,
+    connections: Mutex<HashMap<usize, Socket>>,
+    accepted: AtomicUsize,
+    closing: AtomicBool,
+}
+
+#[derive(Default)]
+struct RequestLog {
+    requests: Vec<UpstreamRequest>,
+    request_counts: HashMap<(Operation, u8), u64>,
+    behavior_counts: HashMap<Behavior, usize>,
+    unexpected_requests: Vec<String>,
+}
+
+impl RecordingUpstream {
+    pub(crate) fn start(seed: u64, clock: Instant, behaviors: BehaviorMix, proxies: usize) -> Self {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let address = listener.local_addr().unwrap();
+        let shared = Arc::new(Shared {
+            seed,
+            clock,
+            behaviors: Mutex::new(behaviors),
+            log: Mutex::default(),
+            in_flight: Watched::new(vec![0; proxies]),
+            connections: Mutex::default(),
+            accepted: AtomicUsize::new(0),
+            closing: AtomicBool::new(false),
+        });
+        let upstream = Self { shared, address, acceptor: Mutex::default() };
+        upstream.accept(listener);
+        upstream
+    }
+
+    /// Returns the value for `upstream.url`.
+    pub(crate) fn url(&self) -> String {
+        format!("http://{}", self.address)
+    }
+
+    pub(crate) fn set_behaviors(&self, set_behaviors: BehaviorMix) {
+        *self.shared.behaviors.lock().unwrap() = set_behaviors;
+    }
+
+    /// Returns all requests received, in order.
+    pub(crate) fn requests(&self) -> Vec<UpstreamRequest> {
+        self.shared.log.lock().unwrap().requests.clone()
+    }
+
+    /// Describes the received requests that do not match anything a client sent.
+    pub(crate) fn unexpected_requests(&self) -> Vec<String> {
+        self.shared.log.lock().unwrap().unexpected_requests.clone()
+    }
+
+    pub(crate) fn behavior_counts(&self) -> HashMap<Behavior, usize> {
+        self.shared.log.lock().unwrap().behavior_counts.clone()
+    }
+
+    /// Waits until a request from each of `proxies` is in progress (`None` matches any instance), or until `timeout`.
+    /// Returns the count for each entry.
+    pub(crate) fn wait_in_flight(&self, proxies: &[Option<usize>], timeout: Duration) -> Vec<usize> {
+        let count_all = |in_flight: &[usize]| -> Vec<usize> {
+            let count = |proxy: &Option<usize>| proxy.map_or_else(|| in_flight.iter().sum(), |proxy| in_flight[proxy]);
+            proxies.iter().map(count).collect()
+        };
+        let counts = self.shared.in_flight.wait_for(timeout, |in_flight| {
+            let counts = count_all(in_flight);
+            counts.iter().all(|&n| n > 0).then_some(counts)
+        });
+        counts.unwrap_or_else(|| count_all(&self.shared.in_flight.lock()))
+    }
+
+    /// Closes the listener and all connections.
+    pub(crate) fn stop(&self) {
+        if let Some(acceptor) = self.acceptor.lock().unwrap().take() {
+            self.shared.closing.store(true, Ordering::SeqCst);
+            let _ = Address::Tcp(self.address).connect();
+            acceptor.join().unwrap();
+        }
+        self.close_connections();
+    }
+
+    /// Listens on the same port again.
+    pub(crate) fn restart(&self) {
+        self.shared.closing.store(false, Ordering::SeqCst);
+        self.accept(TcpListener::bind(self.address).unwrap());
+    }
+
+    /// Closes all connections, including those with a response pending.
+    pub(crate) fn close_connections(&self) {
+        for (_, socket) in self.shared.connections.lock().unwrap().drain() {
+            socket.shutdown(Shutdown::Both);
+        }
+    }
+
+    fn accept(&self, listener: TcpListener) {
+        let shared = Arc::clone(&self.shared);
+        *self.acceptor.lock().unwrap() = Some(thread::spawn(move || {
+            while let Ok((stream, _)) = listener.accept() {
+                if shared.closing.load(Ordering::SeqCst) {
+                    return;
+                }
+                stream.set_nodelay(true).unwrap();
+                let socket = Socket::Tcp(stream);
+                let number = shared.accepted.fetch_add(1, Ordering::SeqCst);
+                shared.connections.lock().unwrap().insert(number, socket.try_clone());
+                let shared = Arc::clone(&shared);
+                thread::spawn(move || {
+                    Connection { shared: &shared, reader: MessageReader::new(socket) }.run(number);
+                    shared.connections.lock().unwrap().remove(&number);
+                });
+            }
+        }));
+    }
+}
+
+impl Drop for RecordingUpstream {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+struct Connection<'a> {
+    shared: &'a Shared,
+    reader: MessageReader,
+}
+
+/// The identifiers parsed from a request's headers.
+#[derive(Clone, Copy)]
+struct RequestInfo {
+    attempt_id: u64,
+    proxy: usize,
+    operation: Operation,
+    variant: u8,
+}
+
+/// Decrements an instance's in-flight count on drop.
+struct InFlightGuard<'a>(&'a Shared, usize);
+
+impl Drop for InFlightGuard<'_> {
+    fn drop(&mut self) {
+        self.0.in_flight.update(|in_flight| in_flight[self.1] -= 1);
+    }
+}
+
+impl Connection<'_> {
+    fn run(mut self, number: usize) {
+        self.reader.skip_recording = true;
+        // Pooled connections can stay idle for a long time.
+        self.reader.socket().set_read_timeout(None);
+        while let Some(head) = self.reader.head() {
+            match self.serve(&head) {
+                Next::KeepAlive(None) => {}
+                Next::KeepAlive(Some(idle)) => {
+                    self.reader.socket().set_read_timeout(Some(idle.max(Duration::from_micros(1))));
+                    if !self.reader.fill() {
+                        break;
+                    }
+                    self.reader.socket().set_read_timeout(None);
+                }
+                Next::Close => break,
+                Next::Reset => {
+                    // Drop the cloned handle first, because the reset is sent only when the last handle closes.
+                    self.shared.connections.lock().unwrap().remove(&number);
+                    self.reader.socket().reset_on_close();
+                    return;
+                }
+            }
+        }
+        self.reader.socket().shutdown(Shutdown::Both);
+    }
+
+    fn serve(&mut self, head: &Head) -> Next {
+        let info = match parse_request_info(head) {
+            Ok(info) if info.proxy < self.shared.in_flight.lock().len() => info,
+            _ => return self.shared.report_unexpected(format!("request was not sent by any client: {head:?}")),
+        };
+        let proxy = info.proxy;
+        self.shared.in_flight.update(|in_flight| in_flight[proxy] += 1);
+        let _guard = InFlightGuard(self.shared, proxy);
+        let reaction = self.choose_reaction(info);
+        if reaction.behavior == Behavior::Busy {
+            let (_, message) = self.shared.record(info, &reaction);
+            self.write(&message);
+            return Next::Close;
+        }
+        let Some(length) = head.value("content-length").and_then(|length| length.parse().ok()) else {
+            return self.shared.report_unexpected(format!("request has no Content-Length: {head:?}"));
+        };
+        let body = self.reader.body(Framing::Length(length));
+        if !body.complete {
+            return Next::Close;
+        }
+        if body.bytes != request_body(info.operation, info.variant).as_bytes() {
+            return self.shared.report_unexpected(format!("request was modified in transit: {head:?}, {body:?}"));
+        }
+        thread::sleep(reaction.delays[0]);
+        let (response, message) = self.shared.record(info, &reaction);
+        thread::sleep(reaction.delays[1]);
+        self.respond(&reaction, response, &message)
+    }
+
+    fn choose_reaction(&self, info: RequestInfo) -> Reaction {
+        let mut log = self.shared.log.lock().unwrap();
+        let nth = log.request_counts.entry((info.operation, info.variant)).or_default();
+        *nth += 1;
+        let nth = *nth;
+        let reaction =
+            self.shared.behaviors.lock().unwrap().reaction(self.shared.seed, info.operation, info.variant, nth);
+        *log.behavior_counts.entry(reaction.behavior).or_default() += 1;
+        reaction
+    }
+
+    fn respond(&mut self, reaction: &Reaction, response: Option<UpstreamResponse>, message: &[u8]) -> Next {
+        match reaction.behavior {
+            Behavior::Succeed
+            | Behavior::Slow
+            | Behavior::Late
+            | Behavior::Fail
+            | Behavior::Large
+            | Behavior::GatewayError
+            | Behavior::Reject => {
+                assert!(response.is_some());
+                if self.write(message) { Next::KeepAlive(None) } else { Next::Close }
+            }
+            Behavior::CloseIdle => {
+                if self.write(message) {
+                    Next::KeepAlive(Some(reaction.idle))
+                } else {
+                    Next::Close
+                }
+            }
+            Behavior::TruncateBody | Behavior::TruncateHead => {
+                let cutoff = if reaction.behavior == Behavior::TruncateBody { message.len() - 7 } else { 14 };
+                self.write(&message[..cutoff]);
+                Next::Close
+            }
+            Behavior::Garbage => {
+                self.write(b"\x15\x03\x01 this is not HTTP\r\n\r\n");
+                Next::Close
+            }
+            Behavior::Hang | Behavior::Close | Behavior::Busy => Next::Close,
+            Behavior::Reset => Next::Reset,
+        }
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> bool {
+        self.reader.socket_mut().write_all(bytes).is_ok()
+    }
+}
+
+/// What to do with the connection after a request.
+enum Next {
+    /// Wait for another request, with an optional idle timeout.
+    KeepAlive(Option<Duration>),
+    Close,
+    Reset,
+}
+
+impl Shared {
+    fn report_unexpected(&self, detail: String) -> Next {
+        self.log.lock().unwrap().unexpected_requests.push(detail);
+        Next::Close
+    }
+
+    /// Logs the request and builds its response.
+    fn record(&self, info: RequestInfo, reaction: &Reaction) -> (Option<UpstreamResponse>, Vec<u8>) {
+        let mut log = self.log.lock().unwrap();
+        let serial = log.requests.len() as u64;
+        let (digest, message) = build_response(serial, info, reaction);
+        let response = match reaction.behavior {
+            Behavior::Hang | Behavior::Close | Behavior::Reset | Behavior::TruncateHead | Behavior::Garbage => None,
+            Behavior::TruncateBody | Behavior::Large => {
+                Some(UpstreamResponse { status: reaction.status, class: reaction.class, storable: false, digest })
+            }
+            Behavior::Succeed
+            | Behavior::Slow
+            | Behavior::Late
+            | Behavior::Fail
+            | Behavior::CloseIdle
+            | Behavior::GatewayError
+            | Behavior::Reject
+            | Behavior::Busy => {
+                Some(UpstreamResponse { status: reaction.status, class: reaction.class, storable: true, digest })
+            }
+        };
+        let at = self.clock.elapsed();
+        let RequestInfo { attempt_id, operation, variant, .. } = info;
+        log.requests.push(UpstreamRequest {
+            serial,
+            attempt_id,
+            operation,
+            variant,
+            at,
+            executed: reaction.executes,
+            response,
+        });
+        (response, message)
+    }
+}
+
+/// Builds a unique response. Returns its digest and its bytes.
+fn build_response(serial: u64, info: RequestInfo, reaction: &Reaction) -> (u64, Vec<u8>) {
+    let RequestInfo { operation, variant, .. } = info;
+    let status = if reaction.status == 0 { 201 } else { reaction.status };
+    let mut body = format!("receipt {serial} {} {} {variant} ", operation.caller, operation.key);
+    if reaction.behavior == Behavior::Large {
+        body += &"x".repeat(MAX_RESPONSE_BODY);
+    }
+    let serial = serial.to_string();
+    let mut headers = vec![
+        ("Content-Type", "text/plain"),
+        ("X-Serial", &serial),
+        ("X-Twice", "first"),
+        ("X-Request-Id", &serial),
+        ("Set-Cookie", &serial),
+        ("X-Twice", &serial),
+    ];
+    if status == 302 {
+        headers.push(("Location", "/elsewhere"));
+    }
+    // The proxy groups headers that have the same name.
+    let mut ordered = headers.clone();
+    ordered.sort_by_key(|(name, _)| headers.iter().position(|(first, _)| first == name));
+    let digest = digest(status, ordered.into_iter(), body.as_bytes());
+    if matches!(status, 429 | 503) && reaction.class == OutcomeClass::Release {
+        headers.push(("Retry-After", "1"));
+    }
+    if reaction.behavior == Behavior::Busy {
+        headers.push(("Connection", "close"));
+    }
+    let mut message = format!("HTTP/1.1 {status} Whatever\r\n");
+    for (name, value) in headers {
+        message += &format!("{name}: {value}\r\n");
+    }
+    message += &format!("Content-Length: {}\r\n\r\n{body}", body.len());
+    (digest, message.into_bytes())
+}
+
+/// Returns the request body, which is the same for every attempt with this variant.
+pub(crate) fn request_body(operation: Operation, variant: u8) -> String {
+    format!("order {} {} {variant}", operation.caller, operation.key)
+}
+
+/// The header that carries the attempt ID, instance index and body variant to the upstream.
+pub(crate) const ATTEMPT_HEADER: &str = "X-Attempt";
+
+fn parse_request_info(head: &Head) -> Result<RequestInfo, &'static str> {
+    let number = |name: &str, prefix: &str| -> Result<u64, &'static str> {
+        let value = head.value(name).unwrap_or_default().trim_matches('"');
+        value.strip_prefix(prefix).and_then(|number| number.parse().ok()).ok_or("header has no valid number")
+    };
+    let numbers: Vec<u64> =
+        head.value(ATTEMPT_HEADER).unwrap_or_default().split(' ').filter_map(|number| number.parse().ok()).collect();
+    let [attempt_id, proxy, variant] = numbers[..] else { return Err("invalid attempt header") };
+    Ok(RequestInfo {
+        attempt_id,
+        proxy: usize::try_from(proxy).map_err(|_| "invalid instance index")?,
+        operation: Operation {
+            caller: u32::try_from(number("authorization", "Bearer caller-")?).map_err(|_| "no caller")?,
+            key: number("idempotency-key", "soak-")?,
+        },
+        variant: u8::try_from(variant).map_err(|_| "no variant")?,
+    })
+}

@@ -1,0 +1,75 @@
+//! Runs the same test against each store backend.
+
+use super::{
+    proxy::{Proxy, ProxyBuilder},
+    redis::RedisServer,
+    upstream::Upstream,
+};
+
+/// A store backend. The Redis variant owns its server.
+pub(crate) enum Backend {
+    Memory,
+    Embedded,
+    Redis(RedisServer),
+}
+
+impl Backend {
+    pub(crate) fn memory() -> Self {
+        Self::Memory
+    }
+
+    pub(crate) fn embedded() -> Self {
+        Self::Embedded
+    }
+
+    pub(crate) fn redis() -> Self {
+        Self::Redis(RedisServer::start())
+    }
+
+    /// Returns the value for `store.url`. The embedded store's path is relative to the config directory.
+    pub(crate) fn url(&self) -> String {
+        match self {
+            Self::Memory => "memory:".to_owned(),
+            Self::Embedded => "file:records.redb".to_owned(),
+            Self::Redis(server) => server.url(),
+        }
+    }
+
+    /// Returns a builder for a proxy that uses this store and `upstream`.
+    pub(crate) fn proxy(&self, upstream: &Upstream) -> ProxyBuilder {
+        Proxy::builder(upstream).store(&self.url())
+    }
+}
+
+/// Defines one test per store. `each_store!(name => function;)` expands to tests such as `name::memory`, each of which
+/// calls `fn function(backend: &Backend)`.
+///
+/// The `tier_stores!` macro in the test binary's `main.rs` selects the stores.
+macro_rules! each_store {
+    ($($name:ident => $body:ident;)+) => {$(
+        tier_stores!(all, $name => $body);
+    )+};
+}
+
+/// Like `each_store!`, for the stores whose records survive a proxy restart.
+macro_rules! each_durable_store {
+    ($($name:ident => $body:ident;)+) => {$(
+        tier_stores!(durable, $name => $body);
+    )+};
+}
+
+/// Like `each_store!`, for an explicit list of stores: `on_stores!([embedded, redis], name => function)`.
+macro_rules! on_stores {
+    ([$($store:ident),+], $name:ident => $body:ident) => {
+        mod $name {$(
+            #[test]
+            fn $store() {
+                super::$body(&$crate::support::backend::Backend::$store());
+            }
+        )+}
+    };
+}
+
+pub(crate) use each_durable_store;
+pub(crate) use each_store;
+pub(crate) use on_stores;

@@ -1,0 +1,226 @@
+//! A TCP relay that injects network faults between oncegate and Redis: disconnects, stalls and lost replies.
+
+use std::{
+    io::{Read, Write},
+    net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use super::{
+    http1::{Address, DEADLINE, Socket, find},
+    sync::Watched,
+};
+
+#[derive(Default)]
+struct State {
+    stall_requests: bool,
+    stall_replies: bool,
+    refuse: bool,
+    /// When a request contains these bytes, its reply is dropped and the connection is closed. Applies once.
+    lose_reply_to: Option<Vec<u8>>,
+    lost_replies: usize,
+    /// When a request contains these bytes, it is delayed along with the rest of its connection. Applies once.
+    hold_at: Option<Vec<u8>>,
+    holding: bool,
+    /// Incremented by `cut`. Connections from an earlier generation are closed.
+    generation: usize,
+    handles: Vec<Socket>,
+}
+
+struct Shared {
+    state: Watched<State>,
+    requests: AtomicUsize,
+    stopped: AtomicUsize,
+}
+
+/// A running relay. Dropping it closes all connections.
+pub(crate) struct FaultRelay {
+    shared: Arc<Shared>,
+    address: SocketAddr,
+}
+
+impl FaultRelay {
+    /// Starts a relay to `target` on a free port.
+    pub(crate) fn start(target: Address) -> Self {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let address = listener.local_addr().unwrap();
+        let shared =
+            Arc::new(Shared { state: Watched::default(), requests: AtomicUsize::new(0), stopped: AtomicUsize::new(0) });
+        let accepting = Arc::clone(&shared);
+        thread::spawn(move || {
+            while let Ok((client, _)) = listener.accept() {
+                if accepting.stopped.load(Ordering::SeqCst) > 0 {
+                    return;
+                }
+                if accepting.state.lock().refuse {
+                    continue;
+                }
+                client.set_nodelay(true).unwrap();
+                let Ok(server) = target.connect() else { continue };
+                server.set_read_timeout(None);
+                relay_connection(&accepting, client, server);
+            }
+        });
+        Self { shared, address }
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Delays all requests until `restore` is called.
+    pub(crate) fn stall_requests(&self) {
+        self.shared.state.update(|state| state.stall_requests = true);
+    }
+
+    /// Delays all replies until `restore` is called.
+    pub(crate) fn stall_replies(&self) {
+        self.shared.state.update(|state| state.stall_replies = true);
+    }
+
+    /// Delays the next request containing `pattern`, and later requests on its connection, until `restore` is called.
+    /// Other connections are unaffected.
+    pub(crate) fn hold_at(&self, pattern: &[u8]) {
+        self.shared.state.update(|state| {
+            state.hold_at = Some(pattern.to_vec());
+            state.holding = false;
+        });
+    }
+
+    /// Waits for the request selected by `hold_at` to arrive.
+    pub(crate) fn wait_held(&self) {
+        let script_latch = self.shared.state.wait_for(DEADLINE, |state| state.holding.then_some(()));
+        script_latch.expect("timed out waiting for a request matching the `hold_at` pattern");
+    }
+
+    /// Closes all connections and rejects new ones.
+    pub(crate) fn cut(&self) {
+        self.shared.state.update(|state| {
+            state.refuse = true;
+            state.generation += 1;
+            for handle in state.handles.drain(..) {
+                handle.shutdown(Shutdown::Both);
+            }
+        });
+    }
+
+    /// Clears all faults and delivers any delayed data.
+    pub(crate) fn restore(&self) {
+        self.shared.state.update(|state| {
+            state.refuse = false;
+            state.stall_requests = false;
+            state.stall_replies = false;
+            state.lose_reply_to = None;
+            state.hold_at = None;
+            state.holding = false;
+        });
+    }
+
+    /// Delivers the next request containing `pattern`, then closes its connection without delivering the reply.
+    pub(crate) fn lose_reply_to(&self, pattern: &[u8]) {
+        self.shared.state.update(|state| state.lose_reply_to = Some(pattern.to_vec()));
+    }
+
+    /// Calls `lose_reply_to` and waits for the reply to be dropped. Returns false on timeout.
+    pub(crate) fn lose_next_reply_to(&self, pattern: &[u8], timeout: Duration) -> bool {
+        let before = self.lost_replies();
+        self.lose_reply_to(pattern);
+        let lost = self.shared.state.wait_for(timeout, |state| (state.lost_replies > before).then_some(()));
+        lost.is_some()
+    }
+
+    /// Returns the number of replies dropped by `lose_reply_to`.
+    pub(crate) fn lost_replies(&self) -> usize {
+        self.shared.state.lock().lost_replies
+    }
+
+    /// Waits until `n` replies have been dropped in total.
+    pub(crate) fn wait_lost_replies(&self, n: usize) {
+        self.shared
+            .state
+            .wait_for(DEADLINE, |state| (state.lost_replies >= n).then_some(()))
+            .unwrap_or_else(|| panic!("timed out with only {} of {n} replies dropped", self.lost_replies()));
+    }
+
+    /// Returns the number of socket reads from clients. One read may contain several pipelined commands.
+    pub(crate) fn requests(&self) -> usize {
+        self.shared.requests.load(Ordering::SeqCst)
+    }
+}
+
+impl Drop for FaultRelay {
+    fn drop(&mut self) {
+        self.shared.stopped.store(1, Ordering::SeqCst);
+        let _ = TcpStream::connect(self.address);
+        self.cut();
+    }
+}
+
+/// Spawns one thread per direction to copy data and apply the active faults.
+fn relay_connection(shared: &Arc<Shared>, client: TcpStream, server: Socket) {
+    let generation = shared.state.update(|state| {
+        state.handles.push(Socket::Tcp(client.try_clone().unwrap()));
+        state.handles.push(server.try_clone());
+        state.generation
+    });
+    let drop_reply = Arc::new(Watched::new(false));
+    let (mut from_client, mut to_server) = (client.try_clone().unwrap(), server.try_clone());
+    let (requests, drop_reply_setter) = (Arc::clone(shared), Arc::clone(&drop_reply));
+    thread::spawn(move || {
+        let mut buffer = vec![0; 64 * 1024];
+        while let Ok(n @ 1..) = from_client.read(&mut buffer) {
+            requests.requests.fetch_add(1, Ordering::SeqCst);
+            let script_latch = requests.state.update(|state| {
+                let script_latch = state.hold_at.as_ref().is_some_and(|pattern| find(&buffer[..n], pattern).is_some());
+                if script_latch {
+                    state.hold_at = None;
+                    state.holding = true;
+                }
+                script_latch
+            });
+            let alive = requests.state.wait_for(DEADLINE * 10, |state| {
+                if state.generation != generation {
+                    return Some(false);
+                }
+                if state.stall_requests || script_latch && state.holding {
+                    return None;
+                }
+                if state.lose_reply_to.as_ref().is_some_and(|pattern| find(&buffer[..n], pattern).is_some()) {
+                    state.lose_reply_to = None;
+                    drop_reply_setter.update(|flag| *flag = true);
+                }
+                Some(true)
+            });
+            if alive != Some(true) || to_server.write_all(&buffer[..n]).is_err() {
+                break;
+            }
+        }
+        to_server.shutdown(Shutdown::Both);
+    });
+    let (mut from_server, mut to_client) = (server, client);
+    let replies = Arc::clone(shared);
+    thread::spawn(move || {
+        let mut buffer = vec![0; 64 * 1024];
+        while let Ok(n @ 1..) = from_server.read(&mut buffer) {
+            if *drop_reply.lock() {
+                replies.state.update(|state| state.lost_replies += 1);
+                break;
+            }
+            let alive = replies.state.wait_for(DEADLINE * 10, |state| {
+                if state.generation != generation {
+                    return Some(false);
+                }
+                (!state.stall_replies).then_some(true)
+            });
+            if alive != Some(true) || to_client.write_all(&buffer[..n]).is_err() {
+                break;
+            }
+        }
+        let _ = to_client.shutdown(Shutdown::Both);
+    });
+}

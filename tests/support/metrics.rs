@@ -1,0 +1,41 @@
+//! Fetches and parses a proxy's `/metrics`.
+
+use std::collections::BTreeMap;
+
+use super::proxy::Proxy;
+
+/// A parsed scrape, mapping each series (name and labels) to its value.
+pub(crate) struct Scrape(BTreeMap<String, f64>);
+
+impl Scrape {
+    pub(crate) fn fetch(proxy: &Proxy) -> Self {
+        let response = proxy.admin_get("/metrics");
+        assert_eq!(response.status, 200);
+        let text = response.text();
+        let series = text.lines().filter(|line| !line.starts_with('#')).map(|line| {
+            let (name, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("malformed series: {line}"));
+            (name.to_owned(), value.parse().unwrap_or_else(|_| panic!("malformed value: {line}")))
+        });
+        Self(series.collect())
+    }
+
+    #[track_caller]
+    pub(crate) fn get(&self, series: &str) -> f64 {
+        *self.0.get(series).unwrap_or_else(|| panic!("there is no {series} in {:#?}", self.0))
+    }
+
+    /// Returns the non-zero request counts of `route` by outcome.
+    pub(crate) fn requests(&self, route: &str) -> BTreeMap<String, f64> {
+        let prefix = format!("oncegate_requests_total{{route=\"{route}\",mode=\"enforce\",outcome=\"");
+        let counted = self.0.iter().filter(|(_, value)| **value > 0.0);
+        counted
+            .filter_map(|(name, value)| Some((name.strip_prefix(&prefix)?.trim_end_matches("\"}").to_owned(), *value)))
+            .collect()
+    }
+
+    #[track_caller]
+    pub(crate) fn expect(&self, route: &str, requests: &[(&str, u32)]) {
+        let expected = requests.iter().map(|(outcome, count)| ((*outcome).to_owned(), f64::from(*count))).collect();
+        assert_eq!(self.requests(route), expected);
+    }
+}

@@ -1,0 +1,547 @@
+//! Runs the oncegate binary as a child process.
+//!
+//! The proxy binds free ports, which the harness reads from its log. Tests can wait for log lines, and a failing test
+//! prints the whole log.
+
+use std::{
+    io::{BufRead, BufReader, Read},
+    path::{Path, PathBuf},
+    process::{Child, Command, ExitStatus, Stdio},
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use super::{
+    client::{Client, Req, Response},
+    http1::{Address, DEADLINE},
+    sync::Watched,
+    upstream::Upstream,
+};
+
+/// Path of the binary under test.
+pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_oncegate");
+
+/// The admin token of every test proxy.
+pub(crate) const ADMIN_TOKEN: &str = "admin-token-of-the-tests";
+
+/// Builds the config file and command line of a [`Proxy`].
+#[derive(Clone, Debug)]
+pub(crate) struct ProxyBuilder {
+    sections: Vec<(String, Vec<String>)>,
+    routes: Vec<String>,
+    dir: Arc<TempDir>,
+    wait_ready: bool,
+    /// Extra environment variables.
+    pub(crate) environment: Vec<(String, String)>,
+    /// Whether a panic in the proxy is expected. By default, any panic fails the test.
+    pub(crate) may_panic: bool,
+    /// The executable to run. Defaults to [`BINARY`].
+    pub(crate) binary: PathBuf,
+    /// Drops access log lines to bound memory use in long runs.
+    pub(crate) discard_access_log: bool,
+    flags: Vec<String>,
+}
+
+impl ProxyBuilder {
+    /// Creates a configuration for `upstream_url` that uses the memory store and free ports.
+    pub(crate) fn new(upstream_url: &str) -> Self {
+        let dir = Arc::new(tempfile::Builder::new().prefix("oncegate-it-").tempdir().unwrap());
+        let builder = Self {
+            sections: Vec::new(),
+            routes: Vec::new(),
+            dir,
+            wait_ready: true,
+            environment: Vec::new(),
+            may_panic: false,
+            binary: PathBuf::from(BINARY),
+            discard_access_log: false,
+            flags: Vec::new(),
+        };
+        builder
+            .set("server", "listen = \"127.0.0.1:0\"")
+            .set("admin", "listen = \"127.0.0.1:0\"")
+            .set("admin", &format!("token = {ADMIN_TOKEN:?}"))
+            .set("upstream", &format!("url = {upstream_url:?}"))
+            .set("store", "url = \"memory:\"")
+    }
+
+    /// Sets a `key = value` line in `section`, replacing any earlier value of that key.
+    pub(crate) fn set(mut self, section: &str, line: &str) -> Self {
+        let key = |line: &str| line.split('=').next().unwrap_or_default().trim().to_owned();
+        let index = match self.sections.iter().position(|(name, _)| name == section) {
+            Some(index) => index,
+            None => {
+                self.sections.push((section.to_owned(), Vec::new()));
+                self.sections.len() - 1
+            }
+        };
+        let lines = &mut self.sections[index].1;
+        lines.retain(|old| key(old) != key(line));
+        lines.push(line.to_owned());
+        self
+    }
+
+    pub(crate) fn store(self, url: &str) -> Self {
+        self.set("store", &format!("url = {url:?}"))
+    }
+
+    /// Sets a `key = value` line in `[defaults]`.
+    pub(crate) fn defaults(self, line: &str) -> Self {
+        self.set("defaults", line)
+    }
+
+    /// Adds a `[[route]]`.
+    pub(crate) fn route(mut self, lines: &str) -> Self {
+        self.routes.push(lines.to_owned());
+        self
+    }
+
+    /// Sets an environment variable.
+    pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
+        self.environment.push((name.to_owned(), value.to_owned()));
+        self
+    }
+
+    /// Adds a flag to `oncegate run`.
+    pub(crate) fn flag(mut self, flag: &str) -> Self {
+        self.flags.push(flag.to_owned());
+        self
+    }
+
+    /// Makes `start` return without waiting for `/readyz` to succeed.
+    pub(crate) fn skip_ready_wait(mut self) -> Self {
+        self.wait_ready = false;
+        self
+    }
+
+    /// Returns the config directory, against which relative paths are resolved.
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    pub(crate) fn file(&self) -> PathBuf {
+        self.dir.path().join("oncegate.toml")
+    }
+
+    pub(crate) fn toml(&self) -> String {
+        let mut toml = String::new();
+        for (name, lines) in &self.sections {
+            toml += &format!("[{name}]\n{}\n\n", lines.join("\n"));
+        }
+        for route in &self.routes {
+            toml += &format!("[[route]]\n{route}\n\n");
+        }
+        toml
+    }
+
+    pub(crate) fn write(&self) {
+        std::fs::write(self.file(), self.toml()).unwrap();
+    }
+
+    /// Starts the proxy and waits until it is listening and, by default, ready.
+    pub(crate) fn start(&self) -> Proxy {
+        self.write();
+        let mut proxy = Proxy::spawn(self.clone());
+        proxy.find_listeners();
+        if self.wait_ready {
+            proxy.wait_ready();
+        }
+        proxy
+    }
+
+    /// Starts a proxy that is expected to exit, and returns its exit code and log.
+    pub(crate) fn start_expecting_exit(&self) -> (i32, String) {
+        self.write();
+        let mut proxy = Proxy::spawn(self.clone());
+        let code = proxy.wait_exit(DEADLINE);
+        (code, proxy.log_text())
+    }
+}
+
+/// A running oncegate process, killed on drop.
+pub(crate) struct Proxy {
+    pub(crate) config: ProxyBuilder,
+    child: Child,
+    log: Arc<Watched<Log>>,
+    address: Address,
+    admin: Address,
+}
+
+#[derive(Debug, Default)]
+struct Log {
+    lines: Vec<String>,
+    ended: bool,
+}
+
+impl Proxy {
+    /// Returns a builder for a proxy in front of `upstream`, using the memory store.
+    pub(crate) fn builder(upstream: &Upstream) -> ProxyBuilder {
+        ProxyBuilder::new(&upstream.url())
+    }
+
+    /// Starts the process without waiting for it to listen. The config file must already exist.
+    pub(crate) fn spawn(config: ProxyBuilder) -> Self {
+        let mut command = Command::new(&config.binary);
+        command.arg("run").args(&config.flags).arg("--config").arg(config.file()).current_dir(config.dir());
+        Self::spawn_command(config, command)
+    }
+
+    /// Starts the process with `args` in the directory of `config`, and waits until it is listening.
+    pub(crate) fn spawn_with(config: &ProxyBuilder, args: &[&str]) -> Self {
+        let mut command = Command::new(&config.binary);
+        command.args(args).current_dir(config.dir());
+        let mut proxy = Self::spawn_command(config.clone(), command);
+        proxy.find_listeners();
+        proxy
+    }
+
+    fn spawn_command(config: ProxyBuilder, mut command: Command) -> Self {
+        let mut child = command
+            .env_remove("ONCEGATE_CONFIG")
+            .env_remove("RUST_LOG")
+            .envs(config.environment.iter().cloned())
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap_or_else(|error| panic!("cannot start {}: {error}", config.binary.display()));
+        let log = Arc::new(Watched::<Log>::default());
+        let stderr = child.stderr.take().unwrap();
+        let log_writer = Arc::clone(&log);
+        let discard_access_log = config.discard_access_log;
+        thread::spawn(move || {
+            for line in BufReader::new(stderr).split(b'\n') {
+                let Ok(line) = line else { break };
+                let line = String::from_utf8_lossy(&line).into_owned();
+                if discard_access_log && line.contains("\"oncegate::access\"") {
+                    continue;
+                }
+                log_writer.update(|log| log.lines.push(line));
+            }
+            log_writer.update(|log| log.ended = true);
+        });
+        let stdout = child.stdout.take().unwrap();
+        let log_writer = Arc::clone(&log);
+        thread::spawn(move || {
+            // stdout should be empty. Capture it anyway so that tests for leaked secrets cover it.
+            for line in BufReader::new(stdout).split(b'\n') {
+                let Ok(line) = line else { break };
+                let line = format!("stdout: {}", String::from_utf8_lossy(&line));
+                log_writer.update(|log| log.lines.push(line));
+            }
+        });
+        let placeholder = Address::Unix(PathBuf::from("/nonexistent"));
+        Self { config, child, log, address: placeholder.clone(), admin: placeholder }
+    }
+
+    /// Waits until the listeners are bound and reads their addresses from the log.
+    pub(crate) fn find_listeners(&mut self) {
+        self.address = address_of(&self.wait_event("listening"));
+        if self.config.toml().contains("listen = \"off\"") {
+            return;
+        }
+        self.admin = address_of(&self.wait_event("admin listening"));
+    }
+
+    /// Returns the address of the client-facing listener.
+    pub(crate) fn address(&self) -> &Address {
+        &self.address
+    }
+
+    pub(crate) fn admin(&self) -> &Address {
+        &self.admin
+    }
+
+    /// Sends a request on a new connection and reads the response.
+    pub(crate) fn send(&self, request: &Req) -> Response {
+        request.send(&self.address)
+    }
+
+    pub(crate) fn connect(&self) -> Client {
+        Client::connect(&self.address)
+    }
+
+    /// Sends `bytes` on a new connection and returns the connection.
+    pub(crate) fn send_raw(&self, bytes: impl AsRef<[u8]>) -> Client {
+        let mut client = self.connect();
+        client.send(bytes.as_ref());
+        client
+    }
+
+    /// Sends an unauthenticated GET to the admin listener.
+    pub(crate) fn admin_get(&self, path: &str) -> Response {
+        Req::get(path).send(&self.admin)
+    }
+
+    /// Waits until `/readyz` returns 200.
+    pub(crate) fn wait_ready(&self) {
+        self.wait_until("the proxy is ready", || self.admin_get("/readyz").status == 200);
+    }
+
+    /// Waits until `/readyz` fails.
+    pub(crate) fn wait_not_ready(&self) {
+        self.wait_until("the proxy is not ready", || self.admin_get("/readyz").status != 200);
+    }
+
+    /// Waits until exactly `n` duplicate requests are waiting for their original request.
+    pub(crate) fn wait_for_waiters(&self, n: u32) {
+        self.wait_until(&format!("{n} duplicates are waiting"), || {
+            let metrics = self.admin_get("/metrics").text();
+            let series = metrics.lines().filter(|line| line.starts_with("oncegate_waiters{"));
+            series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum::<f64>() == f64::from(n)
+        });
+    }
+
+    /// Polls `condition` until it holds. Panics after [`DEADLINE`].
+    pub(crate) fn wait_until(&self, description: &str, mut condition: impl FnMut() -> bool) {
+        let deadline = Instant::now() + DEADLINE;
+        while !condition() {
+            assert!(Instant::now() < deadline, "timed out waiting until {description}");
+            thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Retries `request` for as long as it fails with `problem_type`.
+    pub(crate) fn send_until_not(&self, request: &Req, problem_type: &str) -> Response {
+        let mut response = self.send(request);
+        self.wait_until(&format!("the response is no longer {problem_type}"), || {
+            if response.problem_type() == problem_type {
+                response = self.send(request);
+            }
+            response.problem_type() != problem_type
+        });
+        response
+    }
+
+    /// Retries `request` for as long as it fails with `in-progress` or `store-unavailable`.
+    pub(crate) fn send_until_settled(&self, request: &Req) -> Response {
+        let mut response = self.send(request);
+        self.wait_until("the store is available and the first attempt has finished", || {
+            let settled = !["in-progress", "store-unavailable"].contains(&response.problem_type().as_str());
+            if !settled {
+                response = self.send(request);
+            }
+            settled
+        });
+        response
+    }
+
+    pub(crate) fn log_lines(&self) -> Vec<String> {
+        self.log.lock().lines.clone()
+    }
+
+    pub(crate) fn log_text(&self) -> String {
+        self.log_lines().join("\n")
+    }
+
+    /// Waits for a JSON log line with exactly this message.
+    pub(crate) fn wait_event(&self, message: &str) -> serde_json::Value {
+        self.wait_log(&format!("message {message:?}"), |event| {
+            log_field(event, "message").and_then(serde_json::Value::as_str) == Some(message)
+        })
+    }
+
+    /// Waits for a JSON log line that satisfies `predicate`.
+    pub(crate) fn wait_log(
+        &self,
+        description: &str,
+        predicate: impl Fn(&serde_json::Value) -> bool,
+    ) -> serde_json::Value {
+        let found = self.log.wait_for(DEADLINE, |log| {
+            let line = log.lines.iter().find_map(|line| {
+                let event = serde_json::from_str(line).ok()?;
+                predicate(&event).then_some(event)
+            });
+            line.map(Some).or(log.ended.then_some(None))
+        });
+        found.flatten().unwrap_or_else(|| panic!("the proxy did not log {description}; log:\n{}", self.log_text()))
+    }
+
+    /// Returns the number of log lines containing `text`.
+    pub(crate) fn log_count(&self, text: &str) -> usize {
+        self.log_lines().iter().filter(|line| line.contains(text)).count()
+    }
+
+    /// Waits until a log line contains `text`.
+    pub(crate) fn wait_log_text(&self, text: &str) {
+        self.log
+            .wait_for(DEADLINE, |log| log.lines.iter().any(|line| line.contains(text)).then_some(()))
+            .unwrap_or_else(|| panic!("the proxy did not log {text:?}; log:\n{}", self.log_text()));
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) {
+        let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
+        kill_process(pid, signal).unwrap();
+    }
+
+    pub(crate) fn sigterm(&self) {
+        self.signal(Signal::TERM);
+    }
+
+    pub(crate) fn sighup(&self) {
+        self.signal(Signal::HUP);
+    }
+
+    /// Sends SIGSTOP and waits until the process has stopped.
+    pub(crate) fn sigstop(&self) {
+        self.signal(Signal::STOP);
+        self.wait_until("the process is stopped", || self.status_field("State").starts_with('T'));
+    }
+
+    pub(crate) fn sigcont(&self) {
+        self.signal(Signal::CONT);
+    }
+
+    /// Sends SIGKILL and waits for the process to exit.
+    pub(crate) fn kill_9(&mut self) {
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
+    }
+
+    /// Starts a new process with the same configuration. The previous one must have exited.
+    pub(crate) fn restart(&mut self) {
+        assert!(self.exited().is_some(), "the proxy is still running");
+        let mut next = Self::spawn(self.config.clone());
+        next.find_listeners();
+        next.wait_ready();
+        *self = next;
+    }
+
+    fn exited(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().unwrap()
+    }
+
+    pub(crate) fn is_running(&mut self) -> bool {
+        self.exited().is_none()
+    }
+
+    /// Waits for the process to exit and returns its exit code, or `128 + signal` if it was killed.
+    pub(crate) fn wait_exit(&mut self, timeout: Duration) -> i32 {
+        let deadline = Instant::now() + timeout;
+        let status = loop {
+            if let Some(status) = self.exited() {
+                break status;
+            }
+            assert!(Instant::now() < deadline, "the proxy did not exit within {timeout:?}; log:\n{}", self.log_text());
+            thread::sleep(Duration::from_millis(5));
+        };
+        // Drain stderr so that the log is complete.
+        self.log.wait_for(DEADLINE, |log| log.ended.then_some(()));
+        use std::os::unix::process::ExitStatusExt;
+        status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap()
+    }
+
+    /// Returns the peak resident set size in bytes.
+    pub(crate) fn peak_memory(&self) -> u64 {
+        let peak = self.status_field("VmHWM");
+        peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() * 1024
+    }
+
+    /// Sets the file descriptor limit of the running process.
+    pub(crate) fn limit_descriptors(&self, max: u64) {
+        let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap());
+        let limit = rustix::process::Rlimit { current: Some(max), maximum: Some(max) };
+        rustix::process::prlimit(pid, rustix::process::Resource::Nofile, limit).unwrap();
+    }
+
+    /// Returns the number of open file descriptors.
+    pub(crate) fn descriptors(&self) -> usize {
+        std::fs::read_dir(format!("/proc/{}/fd", self.child.id())).unwrap().count()
+    }
+
+    /// Returns the user and system CPU time consumed so far.
+    pub(crate) fn cpu_time(&self) -> Duration {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap();
+        // The process name may contain spaces. `utime` and `stime` are the 12th and 13th columns after its closing
+        // parenthesis.
+        let columns: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
+        let ticks: u64 = columns[11].parse::<u64>().unwrap() + columns[12].parse::<u64>().unwrap();
+        // `USER_HZ` is 100, so one tick is 10 ms.
+        Duration::from_millis(ticks * 10)
+    }
+
+    fn status_field(&self, name: &str) -> String {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
+        let prefix = format!("{name}:");
+        status.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap().trim().to_owned()
+    }
+
+    /// Returns the port of the client-facing listener.
+    pub(crate) fn port(&self) -> u16 {
+        self.address.tcp().port()
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        // Every test also checks that the proxy did not panic.
+        if !thread::panicking() && !self.config.may_panic {
+            self.log.wait_for(DEADLINE, |log| log.ended.then_some(()));
+            assert_eq!(self.log_count("a task panicked"), 0, "{}", self.log_text());
+        }
+        if thread::panicking() {
+            eprintln!("---- proxy log ----\n{}\n---- end of proxy log ----", self.log_text());
+        }
+    }
+}
+
+/// Returns a field of a JSON log line, either top-level or nested under `fields`.
+pub(crate) fn log_field<'a>(event: &'a serde_json::Value, name: &str) -> Option<&'a serde_json::Value> {
+    event.get(name).or_else(|| event.get("fields")?.get(name))
+}
+
+fn address_of(event: &serde_json::Value) -> Address {
+    let text =
+        log_field(event, "address").and_then(|value| value.as_str()).unwrap_or_else(|| panic!("no address in {event}"));
+    match text.strip_prefix("unix:") {
+        Some(path) => Address::Unix(PathBuf::from(path)),
+        None => Address::Tcp(text.parse().unwrap_or_else(|error| panic!("invalid address {text:?}: {error}"))),
+    }
+}
+
+/// The exit code and output of a command.
+#[derive(Clone, Debug)]
+pub(crate) struct CliOutput {
+    pub(crate) code: i32,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+}
+
+/// Runs `oncegate` to completion in an empty directory.
+pub(crate) fn run_cli(args: &[&str]) -> CliOutput {
+    let dir = tempfile::tempdir().unwrap();
+    run_cli_in(dir.path(), args)
+}
+
+/// Runs `oncegate` to completion in `dir`.
+pub(crate) fn run_cli_in(dir: &Path, args: &[&str]) -> CliOutput {
+    let mut child = Command::new(BINARY)
+        .args(args)
+        .current_dir(dir)
+        .env_remove("ONCEGATE_CONFIG")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let (mut stdout, mut stderr) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
+    let stdout_reader = thread::spawn(move || {
+        let mut text = Vec::new();
+        stdout.read_to_end(&mut text).unwrap();
+        text
+    });
+    let mut errors = Vec::new();
+    stderr.read_to_end(&mut errors).unwrap();
+    let status = child.wait().unwrap();
+    CliOutput {
+        code: status.code().unwrap_or(-1),
+        stdout: String::from_utf8_lossy(&stdout_reader.join().unwrap()).into_owned(),
+        stderr: String::from_utf8_lossy(&errors).into_owned(),
+    }
+}

@@ -1,0 +1,236 @@
+//! Runs `redis-server` as a child process on a free port, in a temporary directory. See `redis_topology` for
+//! replicated, Sentinel and cluster setups.
+
+use std::{
+    io::{self, Read, Write},
+    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    process::{Child, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use super::{
+    http1::{Address, DEADLINE},
+    port::ReservedPort,
+};
+
+/// A running `redis-server`, killed on drop.
+pub(crate) struct RedisServer {
+    child: Child,
+    port: ReservedPort,
+    dir: TempDir,
+    args: Vec<String>,
+    role: Role,
+    password: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Server,
+    /// For a Sentinel, `args` holds the lines of its config file.
+    Sentinel,
+}
+
+impl RedisServer {
+    /// Starts a server whose data survives `kill` and `restart`.
+    pub(crate) fn start() -> Self {
+        Self::start_with(&["--appendonly", "yes", "--appendfsync", "always"])
+    }
+
+    pub(crate) fn start_with(args: &[&str]) -> Self {
+        Self::start_as(Role::Server, args)
+    }
+
+    /// Starts a Sentinel with `lines` in its config file.
+    pub(crate) fn start_sentinel(lines: &[&str]) -> Self {
+        Self::start_as(Role::Sentinel, lines)
+    }
+
+    fn start_as(role: Role, args: &[&str]) -> Self {
+        let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
+        let dir = tempfile::Builder::new().prefix("oncegate-redis-").tempdir().unwrap();
+        let port = ReservedPort::new();
+        if role == Role::Sentinel {
+            let lines = format!("port {}\nbind 127.0.0.1\n{}\n", port.address.port(), args.join("\n"));
+            std::fs::write(dir.path().join(SENTINEL_FILE), lines).unwrap();
+        }
+        let child = spawn(role, port.address.port(), &dir, &args);
+        let mut server = Self { child, port, dir, args, role, password: None };
+        assert!(server.wait_until_up(), "redis-server failed to start with {:?}", server.args);
+        server
+    }
+
+    pub(crate) fn address(&self) -> Address {
+        Address::Tcp(SocketAddr::from((Ipv4Addr::LOCALHOST, self.port())))
+    }
+
+    /// Returns the value for `store.url`.
+    pub(crate) fn url(&self) -> String {
+        format!("redis://127.0.0.1:{}/0", self.port())
+    }
+
+    pub(crate) fn port(&self) -> u16 {
+        self.port.address.port()
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Sends SIGKILL and waits for the process to exit.
+    pub(crate) fn kill(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+
+    /// Restarts the server on the same port, keeping its data.
+    pub(crate) fn restart(&mut self) {
+        self.kill();
+        self.child = spawn(self.role, self.port(), &self.dir, &self.args);
+        assert!(self.wait_until_up(), "redis-server failed to restart");
+    }
+
+    /// Restarts the server on the same port with an empty database.
+    pub(crate) fn restart_empty(&mut self) {
+        self.kill();
+        std::fs::remove_dir_all(self.dir.path().join("appendonlydir")).unwrap();
+        self.restart();
+    }
+
+    /// Sends SIGSTOP.
+    pub(crate) fn pause(&self) {
+        self.signal(Signal::STOP);
+    }
+
+    /// Sends SIGCONT.
+    pub(crate) fn resume(&self) {
+        self.signal(Signal::CONT);
+    }
+
+    /// Runs a command and returns the raw RESP reply.
+    pub(crate) fn command(&self, args: &[&str]) -> String {
+        self.command_with_timeout(args, DEADLINE).unwrap()
+    }
+
+    /// Like `command`, but returns `None` if the server is down or unresponsive.
+    pub(crate) fn try_command(&self, args: &[&str]) -> Option<String> {
+        self.command_with_timeout(args, Duration::from_millis(500)).ok()
+    }
+
+    fn command_with_timeout(&self, args: &[&str], timeout: Duration) -> io::Result<String> {
+        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port()))?;
+        stream.set_read_timeout(Some(timeout))?;
+        let mut request = String::new();
+        if let Some(password) = &self.password {
+            request += &encode_command(&["AUTH", password]);
+        }
+        request += &encode_command(args);
+        if self.role == Role::Server {
+            // QUIT closes the connection, so the reply can be read to EOF without parsing it.
+            request += "*1\r\n$4\r\nQUIT\r\n";
+            stream.write_all(request.as_bytes())?;
+            let mut reply = Vec::new();
+            stream.read_to_end(&mut reply)?;
+            return Ok(self.extract_reply(&reply, "+OK\r\n"));
+        }
+        // Sentinel does not support QUIT, so a PONG marks the end of the reply.
+        request += "*1\r\n$4\r\nPING\r\n";
+        stream.write_all(request.as_bytes())?;
+        let mut reply = Vec::new();
+        let mut part = [0; 4096];
+        while !reply.ends_with(b"+PONG\r\n") && !reply.starts_with(b"-NOAUTH") {
+            match stream.read(&mut part)? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                n => reply.extend_from_slice(&part[..n]),
+            }
+        }
+        Ok(self.extract_reply(&reply, "+PONG\r\n"))
+    }
+
+    /// Strips the replies to the leading AUTH and the trailing QUIT or PING.
+    fn extract_reply(&self, reply: &[u8], last: &str) -> String {
+        let reply = String::from_utf8_lossy(reply);
+        let reply = reply.strip_suffix(last).unwrap_or(&reply);
+        let login = if self.password.is_some() { "+OK\r\n" } else { "" };
+        reply.strip_prefix(login).unwrap_or(reply).to_owned()
+    }
+
+    /// Sets the password with which later commands authenticate.
+    pub(crate) fn set_password(&mut self, password: Option<&str>) {
+        self.password = password.map(str::to_owned);
+    }
+
+    /// Returns the Redis keys of all idempotency records, excluding oncegate's metadata keys.
+    pub(crate) fn record_keys(&self) -> Vec<String> {
+        let reply = self.command(&["KEYS", "*"]);
+        let is_record_key = |name: &&str| {
+            !name.contains('{')
+                && name
+                    .rsplit(':')
+                    .next()
+                    .is_some_and(|hex| hex.len() == 64 && hex.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        };
+        reply.split("\r\n").filter(is_record_key).map(str::to_owned).collect()
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_raw(i32::try_from(self.pid()).unwrap()).unwrap(), signal).unwrap();
+    }
+
+    /// Waits until the server replies. Returns false if it exits or the deadline passes.
+    fn wait_until_up(&mut self) -> bool {
+        let deadline = Instant::now() + DEADLINE;
+        while Instant::now() < deadline {
+            if self.child.try_wait().unwrap().is_some() {
+                return false;
+            }
+            // NOAUTH also shows that the server is up.
+            if let Some(reply) = self.try_command(&["PING"])
+                && ["PONG", "NOAUTH"].iter().any(|marker| reply.contains(marker))
+            {
+                return true;
+            }
+            thread::sleep(Duration::from_millis(5));
+        }
+        false
+    }
+}
+
+impl Drop for RedisServer {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// Encodes a command as a RESP array.
+fn encode_command(args: &[&str]) -> String {
+    let args = args.iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len()));
+    format!("*{}\r\n{}", args.len(), args.collect::<String>())
+}
+
+const SENTINEL_FILE: &str = "sentinel.conf";
+
+fn spawn(role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
+    let mut command = Command::new("redis-server");
+    match role {
+        Role::Server => command
+            .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--dir"])
+            .arg(dir.path())
+            .args(args),
+        Role::Sentinel => command.arg(dir.path().join(SENTINEL_FILE)).arg("--sentinel"),
+    };
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap_or_else(|error| panic!("cannot run redis-server: {error}; install it or use tests/run"))
+}
+
+/// Returns a currently unused port. The port is not reserved.
+pub(crate) fn free_port() -> u16 {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
+}

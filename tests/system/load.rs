@@ -1,0 +1,8 @@
+//! Resource limits under heavy load. These tests run one at a time.
+
+mod concurrent_duplicates;
+mod hostile_connections;
+mod keys_list;
+mod large_bodies;
+mod resource_limits;
+mod unread_uploads;

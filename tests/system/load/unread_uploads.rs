@@ -1,0 +1,98 @@
+//! Large protected uploads to an upstream that responds early or reads late.
+
+use std::time::Duration;
+
+use crate::support::{
+    client::Req,
+    proxy::Proxy,
+    sync::Latch,
+    upstream::{Script, Upstream},
+};
+
+#[test]
+fn upstream_that_does_not_read_is_504() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_head(move |exchange| {
+        script_latch.wait();
+        exchange.read_body();
+        exchange.pay();
+    }));
+    // The body must exceed the socket buffers.
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "response_timeout = \"300ms\"")
+        .defaults("max_request_body = \"32MiB\"")
+        .start();
+    let request = Req::pay("unread").body(vec![b'x'; 24 << 20]);
+    proxy.send(&request).expect(504, "outcome-unknown", "in-progress");
+    proxy.send(&request).expect(409, "in-progress", "in-progress");
+    latch.open();
+    proxy.send_until_not(&request, "in-progress").expect(201, "", "replayed");
+    assert_eq!(upstream.executions("unread"), 1);
+}
+
+#[test]
+fn early_response_is_stored() {
+    let upstream = Upstream::start(Script::on_head(|exchange| {
+        exchange.execute();
+        exchange.respond(422, &[("Connection", "close")], b"early");
+        exchange.read_to_end();
+    }));
+    let proxy = Proxy::builder(&upstream).defaults("max_request_body = \"32MiB\"").start();
+    let request = Req::pay("early").body(vec![b'x'; 8 << 20]);
+    for status in ["executed", "replayed"] {
+        let response = proxy.send(&request);
+        response.expect(422, "", status);
+        assert_eq!(response.text(), "early");
+    }
+    assert_eq!(upstream.executions("early"), 1);
+    // The connection must not be reused, because its request body may be unfinished.
+    upstream.set_script(Script::pay());
+    proxy.send(&Req::pay("after")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("after"), 1);
+}
+
+/// Starts an upstream that responds immediately and reads the body only once the latch opens.
+fn late_reading_upstream(size: usize) -> (Upstream, Latch) {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_head(move |exchange| {
+        exchange.respond(202, &[], b"accepted");
+        script_latch.wait();
+        exchange.read_body();
+        if exchange.request.body.bytes.len() == size {
+            exchange.execute();
+        }
+        exchange.read_to_end();
+    }));
+    (upstream, latch)
+}
+
+/// Larger than the socket buffers.
+const LARGE: usize = 16 << 20;
+
+#[test]
+fn upload_continues_after_early_response() {
+    let (upstream, latch) = late_reading_upstream(LARGE);
+    let proxy = Proxy::builder(&upstream).defaults("max_request_body = \"32MiB\"").start();
+    let request = Req::pay("k1").body(vec![b'x'; LARGE]);
+    proxy.send(&request).expect(202, "", "executed");
+    proxy.send(&request).expect(202, "", "replayed");
+    latch.open();
+    upstream.wait_executions(1);
+    // The upstream may still be processing, so the connection stays open but is not reused.
+    proxy.send(&Req::pay("k2")).expect(202, "", "executed");
+    assert_eq!((upstream.connections(), upstream.is_closed(0)), (2, false));
+}
+
+#[test]
+fn shutdown_waits_for_upload_after_early_response() {
+    let (upstream, latch) = late_reading_upstream(LARGE);
+    let mut proxy = Proxy::builder(&upstream).defaults("max_request_body = \"32MiB\"").start();
+    proxy.send(&Req::pay("k1").body(vec![b'x'; LARGE])).expect(202, "", "executed");
+    proxy.sigterm();
+    proxy.wait_until("the listener is closed", || proxy.address().connect().is_err());
+    latch.open();
+    upstream.wait_executions(1);
+    assert_eq!(proxy.wait_exit(Duration::from_secs(5)), 0);
+}

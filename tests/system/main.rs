@@ -1,0 +1,27 @@
+//! Tests that need external programs (Redis, Prometheus, Python), or are too slow or heavy for plain `cargo test`.
+//!
+//! `tests/run` installs the dependencies and runs these tests.
+
+#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+
+#[path = "../support/mod.rs"]
+#[allow(dead_code, unused_imports, unused_macros, reason = "each test binary uses only part of the harness")]
+mod support;
+
+/// Selects the stores on which this binary runs `each_store!` and `each_durable_store!` tests.
+macro_rules! tier_stores {
+    (all, $name:ident => $body:ident) => { $crate::support::backend::on_stores!([redis], $name => $body); };
+    (durable, $name:ident => $body:ident) => { $crate::support::backend::on_stores!([redis], $name => $body); };
+}
+
+#[path = "../all_stores/mod.rs"]
+mod all_stores;
+
+mod http;
+mod load;
+mod monitoring;
+mod openapi_validation;
+mod redis;
+mod security;
+mod store;
+mod topologies;

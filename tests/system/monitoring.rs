@@ -1,0 +1,4 @@
+//! Metrics, alert rules and the Grafana dashboard.
+
+mod metrics;
+mod prometheus;

@@ -1,0 +1,19 @@
+//! End-to-end tests on a standalone Redis server.
+
+mod admin_records;
+mod data_loss;
+mod deleted_records;
+mod doctor;
+mod large_records;
+mod lease_expiry;
+mod outages;
+
+/// Returns whether `log` contains any of the messages that report actual or suspected data loss.
+pub(crate) fn mentions_data_loss(log: &str) -> bool {
+    ["data loss detected", "lost data", "lost all data", "the store has lost"].iter().any(|part| log.contains(part))
+}
+mod completion;
+mod probe_races;
+mod shadow;
+mod shutdown;
+mod waiting;

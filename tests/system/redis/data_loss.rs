@@ -1,0 +1,280 @@
+//! When Redis loses data, the proxy detects it before executing a request again, logs it, and suspends new claims.
+
+use crate::{
+    redis::mentions_data_loss,
+    support::{
+        client::Req,
+        fault_relay::FaultRelay,
+        proxy::{ADMIN_TOKEN, Proxy},
+        redis::RedisServer,
+        sync::Latch,
+        upstream::{Script, Upstream},
+    },
+};
+
+fn expect_quarantined(proxy: &Proxy, upstream: &Upstream, key: &str) {
+    let before = upstream.executions(key);
+    proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions(key), before, "{key}");
+}
+
+fn expect_loss_reported(proxy: &Proxy, message: &str) {
+    proxy.wait_log(message, |event| event["level"] == "ERROR" && event.to_string().contains(message));
+    proxy.wait_not_ready();
+    let ready = proxy.admin_get("/readyz");
+    assert!(ready.text().contains("data loss"), "{}", ready.text());
+}
+
+#[test]
+fn flush_is_detected_by_the_next_claim_on_every_instance() {
+    for flush in ["FLUSHALL", "FLUSHDB"] {
+        let redis = RedisServer::start();
+        let upstream = Upstream::payments();
+        let proxy = || Proxy::builder(&upstream).store(&redis.url()).start();
+        let (one, two) = (proxy(), proxy());
+        one.send(&Req::pay("k1")).expect(201, "", "executed");
+        redis.command(&[flush]);
+        expect_quarantined(&one, &upstream, "k1");
+        expect_quarantined(&two, &upstream, "k1");
+        expect_loss_reported(&one, "flushed");
+        expect_loss_reported(&two, "Redis lost");
+        // The quarantine also applies to an instance that starts later.
+        let late = Proxy::builder(&upstream).store(&redis.url()).skip_ready_wait().start();
+        expect_quarantined(&late, &upstream, "k1");
+        assert_eq!(upstream.executions("k1"), 1);
+    }
+}
+
+#[test]
+fn unacknowledged_claim_after_flush_is_not_used() {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let upstream = Upstream::payments();
+    let url = format!("redis://{}/0", relay.address());
+    let proxy = Proxy::builder(&upstream).store(&url).set("store", "timeout = \"600ms\"").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let claims = || {
+        let stats = redis.command(&["INFO", "commandstats"]);
+        let calls = stats.split_once("cmdstat_getrange:calls=").and_then(|(_, rest)| rest.split_once(','));
+        calls.map_or(0, |(calls, _)| calls.parse::<u32>().unwrap())
+    };
+    let before = claims();
+    relay.stall_replies();
+    redis.command(&["FLUSHALL"]);
+    let mut retry = Req::pay("k1").begin(proxy.address());
+    // Redis applies the first claim, but its reply times out.
+    proxy.wait_until("the claim is resent", || claims() >= before + 2);
+    relay.restore();
+    retry.response().expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn flush_is_detected_without_traffic() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    redis.command(&["FLUSHALL"]);
+    expect_loss_reported(&proxy, "flushed");
+}
+
+#[test]
+fn request_in_flight_during_flush_completes_and_is_stored() {
+    let redis = RedisServer::start();
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    let mut client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    redis.command(&["FLUSHALL"]);
+    proxy.wait_not_ready();
+    latch.open();
+    client.response().expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    expect_quarantined(&proxy, &upstream, "k2");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn restart_without_data_is_detected_and_not_bypassed() {
+    let mut redis = RedisServer::start_with(&[]);
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).defaults("store_down = \"bypass\"").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.restart();
+    proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
+    expect_quarantined(&proxy, &upstream, "k1");
+    expect_loss_reported(&proxy, "appendonly");
+}
+
+#[test]
+fn restart_with_data_is_not_data_loss() {
+    let mut redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.restart();
+    proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send_until_settled(&Req::pay("k2")).expect(201, "", "executed");
+    assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+}
+
+#[test]
+fn rollback_to_an_old_snapshot_is_detected() {
+    let mut redis = RedisServer::start_with(&["--dbfilename", "dump.rdb"]);
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    proxy.send(&Req::pay("k0")).expect(201, "", "executed");
+    redis.command(&["SAVE"]);
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.restart();
+    proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
+    expect_quarantined(&proxy, &upstream, "k1");
+    expect_loss_reported(&proxy, "rolled back acknowledged writes");
+    // Records in the snapshot are still replayed.
+    proxy.send(&Req::pay("k0")).expect(201, "", "replayed");
+    assert_eq!((upstream.executions("k0"), upstream.executions("k1")), (1, 1));
+}
+
+#[test]
+fn eviction_is_detected() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.command(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
+    redis.command(&["CONFIG", "SET", "maxmemory", "1mb"]);
+    redis.command(&["SET", "filler", "x", "PX", "100000"]);
+    redis.command(&["CONFIG", "SET", "maxmemory", "0"]);
+    redis.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
+    assert!(!redis.command(&["INFO", "stats"]).contains("evicted_keys:0"));
+    proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
+    expect_quarantined(&proxy, &upstream, "k2");
+}
+
+#[test]
+fn first_start_and_proxy_restart_are_not_data_loss() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    for key in ["k1", "k2"] {
+        let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+    }
+}
+
+#[test]
+fn records_deleted_along_with_an_active_claim_are_data_loss() {
+    let redis = RedisServer::start();
+    let latch = Latch::new();
+    let held = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        if exchange.request.header("idempotency-key").is_some_and(|key| key.contains("slow")) {
+            held.wait();
+        }
+        exchange.pay();
+    }));
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let mut client = Req::pay("slow").begin(proxy.address());
+    upstream.wait_requests(2);
+    for record_id in redis.record_keys() {
+        redis.command(&["DEL", &record_id]);
+    }
+    latch.open();
+    client.response().expect(201, "", "executed");
+    expect_quarantined(&proxy, &upstream, "k1");
+    expect_loss_reported(&proxy, "deleted or evicted");
+    proxy.send(&Req::pay("slow")).expect(201, "", "replayed");
+}
+
+#[test]
+fn owner_does_not_reexecute_a_deleted_claim() {
+    for in_flight in ["reject", "wait"] {
+        let redis = RedisServer::start();
+        let latch = Latch::new();
+        let held = latch.clone();
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            exchange.execute();
+            held.wait();
+            exchange.respond(201, &[], b"once");
+        }));
+        // The long lease prevents a scheduled renewal during the test.
+        let proxy = Proxy::builder(&upstream)
+            .store(&redis.url())
+            .defaults("lease = \"10m\"")
+            .defaults(&format!("in_flight = \"{in_flight}\""))
+            .start();
+        let request = Req::pay("k1");
+        let mut first = request.begin(proxy.address());
+        upstream.wait_executions(1);
+        redis.command(&["DEL", &redis.record_keys()[0]]);
+        let mut retry = request.begin(proxy.address());
+        proxy.wait_log_text("renewal recreated a missing claim");
+        assert_eq!(redis.record_keys().len(), 1);
+        if in_flight == "reject" {
+            retry.response().expect(409, "in-progress", "in-progress");
+        }
+        latch.open();
+        first.response().expect(201, "", "executed");
+        if in_flight == "wait" {
+            retry.response().expect(201, "", "replayed");
+        }
+        proxy.send(&request).expect(201, "", "replayed");
+        assert_eq!(upstream.executions("k1"), 1, "{in_flight}");
+    }
+}
+
+#[test]
+fn operator_release_is_not_data_loss() {
+    let redis = RedisServer::start();
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    let mut client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    let record_id = redis.record_keys()[0].rsplit(':').next().unwrap().to_owned();
+    let release = Req::post(&format!("/records/{record_id}/release"))
+        .header("Authorization", &format!("Bearer {ADMIN_TOKEN}"))
+        .body("{\"reason\": \"a test\", \"force\": true}");
+    assert_eq!(release.send(proxy.admin()).status, 200);
+    latch.open();
+    client.response().expect(201, "", "executed");
+    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    assert_eq!(proxy.admin_get("/readyz").status, 200);
+}
+
+#[test]
+fn instance_started_after_a_flush_waits_for_older_instances() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let builder = || Proxy::builder(&upstream).store(&redis.url());
+    let old = builder().start();
+    old.send(&Req::pay("k1")).expect(201, "", "executed");
+    old.sigstop();
+    redis.command(&["FLUSHALL"]);
+    let new = builder().skip_ready_wait().start();
+    // The new instance cannot detect the loss. It delays claims because other connected clients might report one.
+    expect_quarantined(&new, &upstream, "k1");
+    old.sigcont();
+    expect_loss_reported(&new, "Redis lost");
+    expect_loss_reported(&old, "Redis lost");
+    expect_quarantined(&new, &upstream, "k1");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn takeover_and_release_by_another_instance_is_not_data_loss() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.close();
+    }));
+    let proxy = || Proxy::builder(&upstream).store(&redis.url()).defaults("unknown = \"retry\"").start();
+    let (one, two) = (proxy(), proxy());
+    one.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    upstream.set_script(Script::on_request(|exchange| exchange.respond(429, &[], b"later")));
+    two.send(&Req::pay("k1")).expect(429, "", "released");
+    redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);
+    upstream.set_script(Script::pay());
+    one.send_until_settled(&Req::pay("k2")).expect(201, "", "executed");
+    assert!(!mentions_data_loss(&one.log_text()), "{}", one.log_text());
+}

@@ -1,0 +1,364 @@
+//! A record disappears while a request is using it. Unless an operator released it or it expired, the proxy treats this
+//! as data loss: it does not execute the request again, and it starts a quarantine.
+
+use std::{
+    sync::{Arc, Mutex},
+    thread,
+};
+
+use h2::Reason;
+
+use crate::{
+    redis::mentions_data_loss,
+    support::{
+        client::{Req, Response},
+        fault_relay::FaultRelay,
+        h2_client::H2Client,
+        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
+        redis::RedisServer,
+        sync::Latch,
+        upstream::{Script, Upstream, incompressible_bytes},
+    },
+};
+
+const LARGE: usize = 300 << 10;
+
+fn proxy_via(upstream: &Upstream, relay: &FaultRelay) -> ProxyBuilder {
+    let url = format!("redis://{}/0", relay.address());
+    Proxy::builder(upstream).store(&url).set("store", "timeout = \"5s\"").defaults("lease = \"30s\"")
+}
+
+fn release(proxy: &Proxy, redis_key: &str) {
+    let record_id = redis_key.rsplit(':').next().unwrap();
+    let release = Req::post(&format!("/records/{record_id}/release"))
+        .header("Authorization", &format!("Bearer {ADMIN_TOKEN}"))
+        .body("{\"reason\": \"a test\", \"force\": true}");
+    assert_eq!(release.send(proxy.admin()).status, 200);
+}
+
+/// Asserts that new keys are rejected and that the data loss is reported.
+fn expect_quarantined(proxy: &Proxy, upstream: &Upstream) {
+    proxy.send(&Req::pay("another")).expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("another"), 0);
+    proxy.wait_log("the loss", |event| event["level"] == "ERROR" && event.to_string().contains("deleted or evicted"));
+    proxy.wait_until("/readyz reports data loss", || proxy.admin_get("/readyz").text().contains("data loss"));
+}
+
+fn expect_no_quarantine(proxy: &Proxy) {
+    proxy.send(&Req::pay("another")).expect(201, "", "executed");
+    assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+}
+
+/// The responses are large enough that a replay reads them in chunks.
+fn large_response_upstream() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(201, &[], &incompressible_bytes(LARGE, 1));
+    }))
+}
+
+/// Sends a retry, runs `action` partway through the read of its stored response, and returns the result.
+fn interrupt_replay(proxy: &Proxy, relay: &FaultRelay, action: impl FnOnce()) -> Response {
+    // Stall the read of the second chunk. A claim returns the first 16 KiB, and each chunk is 64 KiB.
+    relay.hold_at(format!("\r\n{}\r\n", (16 + 64) << 10).as_bytes());
+    thread::scope(|scope| {
+        let replaying = scope.spawn(|| proxy.send(&Req::pay("k1")));
+        relay.wait_held();
+        action();
+        relay.restore();
+        replaying.join().unwrap()
+    })
+}
+
+#[test]
+fn record_deleted_during_replay_is_not_reexecuted() {
+    for policy in ["store_down = \"reject\"", "store_down = \"bypass\""] {
+        let redis = RedisServer::start();
+        let relay = FaultRelay::start(redis.address());
+        let upstream = large_response_upstream();
+        let proxy = proxy_via(&upstream, &relay).defaults(policy).start();
+        proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+        let redis_key = redis.record_keys().remove(0);
+        let retry = interrupt_replay(&proxy, &relay, || drop(redis.command(&["DEL", &redis_key])));
+        retry.expect(503, "store-unavailable", "not-executed");
+        assert_eq!(upstream.executions("k1"), 1);
+        expect_quarantined(&proxy, &upstream);
+    }
+}
+
+#[test]
+fn record_replaced_during_replay_is_data_loss() {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let upstream = large_response_upstream();
+    let proxy = proxy_via(&upstream, &relay).start();
+    let other = Proxy::builder(&upstream).store(&redis.url()).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let redis_key = redis.record_keys().remove(0);
+    let retry = interrupt_replay(&proxy, &relay, || {
+        redis.command(&["DEL", &redis_key]);
+        // The other instance never read the record, so it cannot detect the loss.
+        other.send(&Req::pay("k1")).expect(201, "", "executed");
+    });
+    retry.expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 2);
+    expect_quarantined(&proxy, &upstream);
+}
+
+#[test]
+fn record_released_during_replay_is_reexecuted() {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let upstream = large_response_upstream();
+    let proxy = proxy_via(&upstream, &relay).start();
+    let other = Proxy::builder(&upstream).store(&redis.url()).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let redis_key = redis.record_keys().remove(0);
+    interrupt_replay(&proxy, &relay, || release(&other, &redis_key)).expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 2);
+    expect_no_quarantine(&proxy);
+}
+
+#[test]
+fn record_expiring_during_replay_is_reexecuted() {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let upstream = large_response_upstream();
+    let proxy =
+        proxy_via(&upstream, &relay).set("upstream", "max_execution = \"60s\"").defaults("retention = \"61s\"").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let redis_key = redis.record_keys().remove(0);
+    // Skip to the end of the retention period.
+    redis.command(&["PEXPIRE", &redis_key, "700"]);
+    let retry = interrupt_replay(&proxy, &relay, || {
+        proxy.wait_until("the record is gone", || redis.record_keys().is_empty());
+    });
+    retry.expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 2);
+    expect_no_quarantine(&proxy);
+}
+
+/// Starts an upstream that executes each request and closes the connection without responding.
+fn disconnecting_upstream() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.close();
+    }))
+}
+
+fn start_with_retry_policy() -> (RedisServer, FaultRelay, Upstream, Proxy) {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let upstream = disconnecting_upstream();
+    let proxy = proxy_via(&upstream, &relay).defaults("unknown = \"retry\"").start();
+    (redis, relay, upstream, proxy)
+}
+
+#[test]
+fn record_deleted_before_takeover_is_not_reexecuted() {
+    let (redis, relay, upstream, proxy) = start_with_retry_policy();
+    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    let name = redis.record_keys().remove(0);
+    // Stall the takeover script.
+    relay.hold_at(format!("\r\n{name}\r\n$1\r\nd\r\n").as_bytes());
+    let mut retry = Req::pay("k1").begin(proxy.address());
+    relay.wait_held();
+    redis.command(&["DEL", &name]);
+    relay.restore();
+    retry.response().expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k1"), 1);
+    assert!(redis.record_keys().is_empty(), "nothing was claimed");
+    expect_quarantined(&proxy, &upstream);
+}
+
+#[test]
+fn claim_is_released_if_client_cancels_during_tombstone_check() {
+    let (redis, relay, upstream, proxy) = start_with_retry_policy();
+    let mut client = H2Client::connect(proxy.address());
+    assert_eq!(client.send(H2Client::pay("k1"), b"").problem_type(), "outcome-unknown");
+    let name = redis.record_keys().remove(0);
+    relay.hold_at(format!("\r\n{name}\r\n$1\r\nd\r\n").as_bytes());
+    let mut retry = client.start(H2Client::pay("k1"), true);
+    relay.wait_held();
+    redis.command(&["DEL", &name]);
+    // The takeover finds no record. The next claim succeeds, and the proxy then reads the tombstone to find out why the
+    // record is gone.
+    let tombstone = format!("oncegate:freed:{{{name}}}");
+    relay.hold_at(format!("\r\nGET\r\n${}\r\n{tombstone}\r\n", tombstone.len()).as_bytes());
+    relay.wait_held();
+    assert_eq!(redis.record_keys(), [name]);
+    H2Client::reset(&mut retry, Reason::CANCEL);
+    proxy.wait_log("the abandoned request", |event| event["message"] == "request" && event["outcome"] == "abandoned");
+    relay.restore();
+    proxy.wait_until("the claim is released", || redis.record_keys().is_empty());
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+/// Stops the servers on drop. They are shared with an upstream script, which is never dropped.
+struct ServerGuard(Arc<Mutex<Option<(RedisServer, Proxy)>>>);
+
+impl Drop for ServerGuard {
+    fn drop(&mut self) {
+        drop(self.0.lock().unwrap().take());
+    }
+}
+
+/// Creates an unknown outcome and retries it. During the probe, the upstream runs `action` on the record, then responds
+/// with `probe_status`.
+fn interrupt_probe(
+    probe_status: u16,
+    action: impl Fn(&RedisServer, &Proxy, &str) + Send + Sync + 'static,
+) -> (Proxy, Upstream, Response, ServerGuard) {
+    let redis = RedisServer::start();
+    let upstream = disconnecting_upstream();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("store", "timeout = \"5s\"")
+        .defaults("lease = \"30s\"")
+        .defaults("unknown = \"probe\"")
+        .defaults("probe = { path = \"/payments/{key}\", settle = \"0s\" }")
+        .start();
+    let operator = Proxy::builder(&upstream).store(&redis.url()).start();
+    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    let redis_key = redis.record_keys().remove(0);
+    let servers = Arc::new(Mutex::new(Some((redis, operator))));
+    let script_servers = Arc::clone(&servers);
+    upstream.set_script(Script::on_request(move |exchange| {
+        if exchange.request.method == "GET" {
+            let servers = script_servers.lock().unwrap();
+            let (redis, operator) = servers.as_ref().unwrap();
+            action(redis, operator, &redis_key);
+            return exchange.respond(probe_status, &[], b"probe response");
+        }
+        exchange.pay();
+    }));
+    let retry = proxy.send(&Req::pay("k1"));
+    (proxy, upstream, retry, ServerGuard(servers))
+}
+
+#[test]
+fn record_deleted_during_probe_is_not_reexecuted() {
+    for probe_status in [200, 404] {
+        let (proxy, upstream, retry, _servers) =
+            interrupt_probe(probe_status, |redis, _, redis_key| drop(redis.command(&["DEL", redis_key])));
+        retry.expect(503, "store-unavailable", "not-executed");
+        assert_eq!(upstream.executions("k1"), 1, "{probe_status}");
+        expect_quarantined(&proxy, &upstream);
+    }
+}
+
+#[test]
+fn record_released_during_probe_is_reexecuted() {
+    let (proxy, upstream, retry, _servers) =
+        interrupt_probe(404, |_, operator, redis_key| release(operator, redis_key));
+    retry.expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 2);
+    expect_no_quarantine(&proxy);
+}
+
+#[test]
+fn store_failure_while_waiting_is_not_bypassed() {
+    let mut redis = RedisServer::start();
+    let (upstream, latch) = Upstream::with_latch();
+    let other = Proxy::builder(&upstream).store(&redis.url()).start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .defaults("store_down = \"bypass\"")
+        .defaults("in_flight = \"wait\"")
+        .start();
+    let mut first = Req::pay("k1").begin(other.address());
+    upstream.wait_requests(1);
+    let mut retry = Req::pay("k1").begin(proxy.address());
+    proxy.wait_until("the retry waits", || {
+        proxy.admin_get("/metrics").text().contains("oncegate_waiters{route=\"_defaults\"} 1")
+    });
+    redis.kill();
+    retry.response().expect(503, "store-unavailable", "not-executed");
+    latch.open();
+    first.response().expect(201, "", "unrecorded");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+/// Removes the claim of a request that one instance is executing, and lets a second instance execute the same key.
+/// `check` gets the first instance and a closure that finishes its request.
+fn with_replaced_claim(
+    lease: &str,
+    remove_claim: impl FnOnce(&RedisServer, &Proxy, &str),
+    check: impl FnOnce(&Proxy, &Upstream, Box<dyn FnOnce() -> Response>),
+) {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let latch = Latch::new();
+    let held = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        let is_first = exchange.execute() == 1;
+        if is_first {
+            held.wait();
+        }
+        exchange.respond(201, &[], b"once more");
+    }));
+    let one = Proxy::builder(&upstream)
+        .store(&format!("redis://{}/0", relay.address()))
+        .defaults(&format!("lease = {lease:?}"))
+        .start();
+    let two = Proxy::builder(&upstream).store(&redis.url()).start();
+    let mut first = Req::pay("k1").begin(one.address());
+    upstream.wait_executions(1);
+    let redis_key = redis.record_keys().remove(0);
+    // Prevent a renewal from recreating the claim.
+    relay.stall_requests();
+    remove_claim(&redis, &two, &redis_key);
+    two.send(&Req::pay("k1")).expect(201, "", "executed");
+    relay.restore();
+    check(
+        &one,
+        &upstream,
+        Box::new(move || {
+            latch.open();
+            first.response()
+        }),
+    );
+}
+
+#[test]
+fn replaced_claim_found_at_completion_is_data_loss() {
+    with_replaced_claim(
+        "10m",
+        |redis, _, redis_key| drop(redis.command(&["DEL", redis_key])),
+        |one, upstream, finish| {
+            finish().expect(201, "", "unrecorded");
+            one.wait_log_text("another request claimed the key");
+            expect_quarantined(one, upstream);
+        },
+    );
+}
+
+#[test]
+fn replaced_claim_found_at_renewal_is_data_loss() {
+    with_replaced_claim(
+        "6s",
+        |redis, _, redis_key| drop(redis.command(&["DEL", redis_key])),
+        |one, upstream, finish| {
+            one.wait_log_text("another request claimed the key");
+            expect_quarantined(one, upstream);
+            finish().expect(201, "", "unrecorded");
+        },
+    );
+}
+
+#[test]
+fn claim_replaced_after_operator_release_is_not_data_loss() {
+    for lease in ["10m", "6s"] {
+        with_replaced_claim(
+            lease,
+            |_, two, redis_key| release(two, redis_key),
+            |one, _, finish| {
+                if lease == "6s" {
+                    one.wait_log_text("taken over or resolved during execution");
+                }
+                finish().expect(201, "", "unrecorded");
+                expect_no_quarantine(one);
+            },
+        );
+    }
+}

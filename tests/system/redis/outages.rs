@@ -1,0 +1,575 @@
+//! When Redis is down, slow or loses a reply, no request executes twice, and none executes without a claim unless the
+//! route allows a bypass.
+
+use std::{
+    io::Write,
+    net::{Ipv4Addr, TcpStream},
+    thread,
+    time::{Duration, Instant},
+};
+
+use crate::support::{
+    client::Req,
+    fault_relay::FaultRelay,
+    proxy::{Proxy, ProxyBuilder},
+    redis::RedisServer,
+    sync::Latch,
+    upstream::{Script, Upstream},
+};
+
+fn proxy_via(upstream: &Upstream, relay: &FaultRelay) -> ProxyBuilder {
+    Proxy::builder(upstream).store(&format!("redis://{}/0", relay.address()))
+}
+
+#[test]
+fn outage_returns_503_without_executing() {
+    let mut redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.kill();
+    let response = proxy.send(&Req::pay("k2"));
+    response.expect(503, "store-unavailable", "not-executed");
+    assert!(response.has_header("retry-after"));
+    // Replays need the store too.
+    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    // Unprotected requests are still forwarded.
+    proxy.send(&Req::get("/x")).expect(201, "", "");
+    proxy.wait_not_ready();
+    assert_eq!(proxy.admin_get("/livez").status, 200);
+    redis.restart();
+    proxy.wait_ready();
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    assert_eq!((upstream.executions("k1"), upstream.executions("k2")), (1, 1));
+}
+
+#[test]
+fn revoked_permission_stops_executions_until_restored() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let acl = |permissions: &str| {
+        let args: Vec<&str> =
+            "ACL SETUSER proxy on >secret ~oncegate:*".split(' ').chain(permissions.split(' ')).collect();
+        assert_eq!(redis.command(&args), "+OK\r\n");
+    };
+    acl("resetchannels -@all +ping +info +select +get +getrange +strlen +set +del +pttl +eval +evalsha +scan");
+    let proxy = Proxy::builder(&upstream).store(&redis.url().replace("://", "://proxy:secret@")).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    acl("-eval -evalsha");
+    // This claim succeeds before the revocation is detected, but its outcome cannot be stored.
+    proxy.send(&Req::pay("k2")).expect(201, "", "unrecorded");
+    for key in ["k3", "k4", "k5"] {
+        proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
+        assert_eq!(upstream.executions(key), 0);
+    }
+    proxy.wait_not_ready();
+    let logged = proxy.wait_log("the missing permission", |event| {
+        event["level"] == "ERROR" && event.to_string().contains("the store cannot be used")
+    });
+    assert!(logged.to_string().contains("eval") && logged.to_string().contains("ACL SETUSER"), "{logged}");
+    acl("+eval +evalsha");
+    proxy.wait_ready();
+    proxy.send(&Req::pay("k3")).expect(201, "", "executed");
+    proxy.send_until_settled(&Req::pay("k2")).expect(201, "", "replayed");
+    assert_eq!((upstream.executions("k2"), upstream.executions("k3")), (1, 1));
+}
+
+#[test]
+fn existing_key_is_not_bypassed_when_its_read_is_denied() {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let latch = Latch::new();
+    let held = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        exchange.execute();
+        held.wait();
+        exchange.respond(201, &[], b"once");
+    }));
+    let acl = |permissions: &str| {
+        let args: Vec<&str> =
+            "ACL SETUSER proxy on >secret ~oncegate:*".split(' ').chain(permissions.split(' ')).collect();
+        assert_eq!(redis.command(&args), "+OK\r\n");
+    };
+    acl("resetchannels -@all +ping +info +select +get +getrange +strlen +set +del +pttl +eval +evalsha +scan");
+    let other = Proxy::builder(&upstream).store(&redis.url()).start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&format!("redis://proxy:secret@{}/0", relay.address()))
+        .set("store", "timeout = \"500ms\"")
+        .defaults("store_down = \"bypass\"")
+        .start();
+    let mut first = Req::pay("k1").begin(other.address());
+    upstream.wait_executions(1);
+    // Stall the single-key script that reads the record after a conflicting claim.
+    let name = redis.record_keys().remove(0);
+    relay.hold_at(format!("\r\n$1\r\n1\r\n${}\r\n{name}\r\n", name.len()).as_bytes());
+    let mut retry = Req::pay("k1").begin(proxy.address());
+    relay.wait_held();
+    acl("-eval -evalsha");
+    relay.restore();
+    retry.response().expect(503, "store-unavailable", "not-executed");
+    latch.open();
+    first.response().expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn full_redis_is_not_bypassed_when_the_key_lookup_fails() {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let upstream = Upstream::payments();
+    let proxy =
+        proxy_via(&upstream, &relay).set("store", "timeout = \"500ms\"").defaults("store_down = \"bypass\"").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
+    // Redis rejects the claim, and the reply to the following read is lost.
+    let name = redis.record_keys().remove(0);
+    relay.lose_reply_to(format!("\r\n$1\r\n1\r\n${}\r\n{name}\r\n", name.len()).as_bytes());
+    let retry = proxy.send(&Req::pay("k1"));
+    relay.wait_lost_replies(1);
+    // The proxy may repeat the read in time to find the record.
+    match retry.status {
+        503 => retry.expect(503, "store-unavailable", "not-executed"),
+        _ => retry.expect(201, "", "replayed"),
+    };
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn bypassed_request_is_marked_unprotected() {
+    let mut redis = RedisServer::start();
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(201, &[("Idempotent-Replayed", "true")], b"");
+    }));
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).defaults("store_down = \"bypass\"").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.kill();
+    proxy.wait_not_ready();
+    let response = proxy.send(&Req::pay("k2"));
+    response.expect(201, "", "unprotected");
+    assert!(!response.has_header("idempotent-replayed"), "the upstream's replay header must be removed");
+    assert_eq!(upstream.executions("k2"), 1);
+    redis.restart();
+    proxy.wait_ready();
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+}
+
+#[test]
+fn key_with_pending_outcome_write_is_not_bypassed() {
+    // With several encryption keys, a record has several candidate IDs.
+    let key = |letter: &str| format!("\"{}=\"", letter.repeat(43));
+    for keys in [String::new(), format!("encryption_key = [{}, {}]", key("A"), key("E"))] {
+        let mut redis = RedisServer::start();
+        let (upstream, latch) = Upstream::with_latch();
+        let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", &keys);
+        let proxy = proxy.defaults("store_down = \"bypass\"").start();
+        let mut client = Req::pay("k1").begin(proxy.address());
+        upstream.wait_requests(1);
+        redis.kill();
+        proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+        latch.open();
+        client.response().expect(201, "", "unrecorded");
+        for _ in 0..2 {
+            proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+        }
+        proxy.send(&Req::pay("k2")).expect(201, "", "unprotected");
+        redis.restart();
+        // Retries find the claim until the background write completes.
+        proxy.wait_until("the response is stored", || proxy.send(&Req::pay("k1")).is_replay());
+        assert_eq!(upstream.executions("k1"), 1, "{keys}");
+    }
+}
+
+#[test]
+fn indeterminate_claim_is_not_bypassed() {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let upstream = Upstream::payments();
+    let proxy =
+        proxy_via(&upstream, &relay).set("store", "timeout = \"250ms\"").defaults("store_down = \"bypass\"").start();
+    proxy.send(&Req::pay("warm")).expect(201, "", "executed");
+    relay.stall_replies();
+    let response = proxy.send(&Req::pay("k1"));
+    response.expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k1"), 0);
+    // Redis applied the claim. The proxy releases it once replies arrive again.
+    relay.restore();
+    let retry = proxy.send_until_settled(&Req::pay("k1"));
+    retry.expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn claim_with_lost_reply_executes_once() {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let upstream = Upstream::payments();
+    let proxy = proxy_via(&upstream, &relay).start();
+    proxy.send(&Req::pay("warm")).expect(201, "", "executed");
+    for round in 1..=5 {
+        relay.lose_reply_to(b"SET");
+        let key = format!("k{round}");
+        let first = proxy.send(&Req::pay(&key));
+        relay.wait_lost_replies(round);
+        // The proxy either repeats the claim and finds its own token, or returns 503 without executing.
+        match first.status {
+            201 => drop(first.expect(201, "", "executed")),
+            _ => drop(first.expect(503, "store-unavailable", "not-executed")),
+        }
+        let so_far = upstream.executions(&key);
+        assert_eq!(so_far, usize::from(first.status == 201));
+        let retry = proxy.send_until_settled(&Req::pay(&key));
+        assert_eq!(retry.status, 201, "{retry:?}");
+        assert_eq!(upstream.executions(&key), 1);
+    }
+}
+
+#[test]
+fn completion_with_lost_reply_is_retried() {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = proxy_via(&upstream, &relay).start();
+    let mut client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    relay.lose_reply_to(b"EVAL");
+    latch.open();
+    let first = client.response();
+    assert_eq!(first.status, 201);
+    assert!(["executed", "unrecorded"].contains(&first.idempotency_status()), "{first:?}");
+    relay.wait_lost_replies(1);
+    proxy.send_until_not(&Req::pay("k1"), "in-progress").expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn unrecorded_response_is_sent_and_stored_later() {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = proxy_via(&upstream, &relay).start();
+    let mut client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    relay.cut();
+    latch.open();
+    let first = client.response();
+    first.expect(201, "", "unrecorded");
+    assert_eq!(first.text(), "{\"paid\":1}");
+    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    relay.restore();
+    proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn failed_renewals_do_not_abort_the_execution() {
+    let redis = RedisServer::start();
+    let relay = FaultRelay::start(redis.address());
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = proxy_via(&upstream, &relay).defaults("lease = \"1s\"").start();
+    let mut client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    relay.cut();
+    // Let the lease expire.
+    assert!(client.is_silent_for(Duration::from_millis(1500)));
+    relay.restore();
+    proxy.wait_ready();
+    proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+    latch.open();
+    client.response().expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn unresponsive_store_returns_503() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", "timeout = \"250ms\"").start();
+    proxy.send(&Req::pay("warm")).expect(201, "", "executed");
+    redis.pause();
+    let started = Instant::now();
+    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
+    redis.resume();
+    proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn proxy_starts_unready_without_its_store() {
+    let mut redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    redis.kill();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).skip_ready_wait().start();
+    proxy.wait_not_ready();
+    assert_eq!(proxy.admin_get("/livez").status, 200);
+    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    proxy.send(&Req::get("/x")).expect(201, "", "");
+    redis.restart();
+    proxy.wait_ready();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn eviction_policy_is_rejected_at_startup_unless_allowed() {
+    let redis = RedisServer::start_with(&["--maxmemory-policy", "allkeys-lru"]);
+    let upstream = Upstream::payments();
+    let (code, log) = Proxy::builder(&upstream).store(&redis.url()).start_expecting_exit();
+    assert_eq!(code, 69, "{log}");
+    assert!(log.contains("maxmemory-policy") && log.contains("allow_eviction"), "{log}");
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", "allow_eviction = true").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+}
+
+#[test]
+fn wrong_password_is_rejected_at_startup() {
+    let redis = RedisServer::start_with(&["--requirepass", "right"]);
+    let upstream = Upstream::payments();
+    let url = |password: &str| redis.url().replace("redis://", &format!("redis://:{password}@"));
+    let (code, log) = Proxy::builder(&upstream).store(&url("wrong-canary")).start_expecting_exit();
+    assert_eq!(code, 69, "{log}");
+    assert!(!log.contains("wrong-canary"), "a password is never logged: {log}");
+    let proxy = Proxy::builder(&upstream).store(&url("right")).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+}
+
+#[test]
+fn eviction_policy_set_at_runtime_suspends_claims_without_exiting() {
+    let mut redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let mut proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.command(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    // The policy is checked on each new connection.
+    redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);
+    proxy.wait_not_ready();
+    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    assert!(proxy.is_running());
+    redis.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
+    proxy.wait_ready();
+    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    redis.kill();
+}
+
+#[test]
+fn every_lost_connection_is_reestablished() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).env("TOKIO_WORKER_THREADS", "3").start();
+    let connections = || {
+        let list = redis.command(&["CLIENT", "LIST"]);
+        let from_proxy = list.lines().filter(|line| line.starts_with("id=") && !line.contains("cmd=client"));
+        from_proxy.filter_map(|line| line.split(['=', ' ']).nth(1).map(str::to_owned)).collect::<Vec<_>>()
+    };
+    // One connection per worker thread, one for large records, and one for all other threads.
+    assert_eq!(connections().len(), 5);
+    for index in 0..5 {
+        let lost = connections().swap_remove(index);
+        redis.command(&["CLIENT", "KILL", "ID", &lost]);
+        proxy.wait_until("the proxy has reconnected", || connections().len() == 5 && !connections().contains(&lost));
+        // Each client is assigned to a different worker thread.
+        let mut clients = [proxy.connect(), proxy.connect(), proxy.connect()];
+        for (thread, client) in clients.iter_mut().enumerate() {
+            let key = format!("k{index}-{thread}");
+            client.send(&Req::pay(&key).bytes());
+            client.response().expect(201, "", "executed");
+            client.send(&Req::pay(&key).bytes());
+            client.response().expect(201, "", "replayed");
+            assert_eq!(upstream.executions(&key), 1);
+        }
+    }
+}
+
+#[test]
+fn unreadable_record_blocks_execution() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    for policy in ["unknown = \"hold\"", "unknown = \"retry\"", "store_down = \"bypass\""] {
+        redis.command(&["FLUSHALL"]);
+        let proxy = Proxy::builder(&upstream).store(&redis.url()).defaults(policy).start();
+        let executed = upstream.executions("k1");
+        proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+        let redis_key = only_record_key(&redis);
+        for garbage in ["", "x", "\u{1}\u{2}\u{3}", "{\"state\":\"completed\"}"] {
+            redis.command(&["SET", &redis_key, garbage, "KEEPTTL"]);
+            let response = proxy.send(&Req::pay("k1"));
+            assert_eq!(
+                response.summary(),
+                (409, "outcome-unknown".to_owned(), "unknown".to_owned()),
+                "{policy}, {garbage:?}"
+            );
+        }
+        // A value without a TTL is also invalid.
+        redis.command(&["SET", &redis_key, "x"]);
+        proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+        redis.command(&["DEL", &redis_key]);
+        redis.command(&["RPUSH", &redis_key, "x"]);
+        let response = proxy.send(&Req::pay("k1"));
+        assert!([409, 503].contains(&response.status), "a list where a record should be: {response:?}");
+        assert_eq!(upstream.executions("k1"), executed + 1);
+    }
+}
+
+fn only_record_key(redis: &RedisServer) -> String {
+    let [redis_key] = &redis.record_keys()[..] else {
+        panic!("expected exactly one record, got {:?}", redis.record_keys())
+    };
+    redis_key.clone()
+}
+
+#[test]
+fn namespaces_are_isolated() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = |namespace: &str| {
+        Proxy::builder(&upstream).store(&redis.url()).set("store", &format!("namespace = {namespace:?}")).start()
+    };
+    let (one, two) = (proxy("one"), proxy("two"));
+    one.send(&Req::pay("k1")).expect(201, "", "executed");
+    two.send(&Req::pay("k1")).expect(201, "", "executed");
+    one.send(&Req::pay("k1")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 2);
+}
+
+#[test]
+fn keys_credentials_and_request_bodies_are_not_stored() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    let request = Req::post("/pay").auth("canary-credential").key("canary-key").body("canary-body");
+    proxy.send(&request).expect(201, "", "executed");
+    let redis_key = only_record_key(&redis);
+    assert!(!redis_key.contains("canary"), "{redis_key}");
+    let record = redis.command(&["GET", &redis_key]);
+    assert!(record.len() > 20 && !record.contains("canary"), "{record}");
+}
+
+#[test]
+fn flushed_scripts_are_resent() {
+    let redis = RedisServer::start();
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    let mut client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    redis.command(&["SCRIPT", "FLUSH"]);
+    latch.open();
+    client.response().expect(201, "", "executed");
+    redis.command(&["SCRIPT", "FLUSH"]);
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+}
+
+#[test]
+fn rejected_write_returns_503_or_is_bypassed() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let reject = Proxy::builder(&upstream).store(&redis.url()).start();
+    let bypass = Proxy::builder(&upstream).store(&redis.url()).defaults("store_down = \"bypass\"").start();
+    reject.send(&Req::pay("k0")).expect(201, "", "executed");
+    // Redis is out of memory.
+    redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
+    reject.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k1"), 0);
+    bypass.send(&Req::pay("k1")).expect(201, "", "unprotected");
+    redis.command(&["CONFIG", "SET", "maxmemory", "0"]);
+    reject.send_until_settled(&Req::pay("k2")).expect(201, "", "executed");
+    // Redis is demoted to a replica.
+    redis.command(&["REPLICAOF", "127.0.0.1", "1"]);
+    reject.send(&Req::pay("k3")).expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k3"), 0);
+    redis.command(&["REPLICAOF", "NO", "ONE"]);
+    reject.send_until_settled(&Req::pay("k3")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("k3"), 1);
+}
+
+#[test]
+fn connects_over_unix_socket() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("redis.sock");
+    let _redis = RedisServer::start_with(&["--unixsocket", socket.to_str().unwrap()]);
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&format!("redis+unix:{}", socket.display())).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+}
+
+#[test]
+fn read_only_redis_is_unready_but_still_replays() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", "timeout = \"400ms\"").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    proxy.wait_not_ready();
+    proxy.wait_log("the rejected write", |event| event["level"] == "ERROR" && event.to_string().contains("NOREPLICAS"));
+    // Continue for longer than a config check stays valid.
+    for _ in 0..70 {
+        proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+        assert_eq!(proxy.admin_get("/readyz").status, 503);
+        thread::sleep(Duration::from_millis(100));
+    }
+    assert_eq!(proxy.log_count("store did not confirm a claim"), 0);
+    assert_eq!(proxy.log_count("store is healthy again"), 0);
+    redis.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
+    proxy.wait_ready();
+    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn maxclients_error_is_logged() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    // This connection survives `CLIENT KILL` and uses the only slot.
+    let mut last = TcpStream::connect((Ipv4Addr::LOCALHOST, redis.port())).unwrap();
+    last.write_all(b"CONFIG SET maxclients 1\r\nCLIENT KILL TYPE normal\r\n").unwrap();
+    proxy.wait_not_ready();
+    proxy.wait_log("maxclients", |event| {
+        event["level"] == "ERROR" && event.to_string().contains("raise maxclients in Redis")
+    });
+}
+
+#[test]
+fn pending_outcome_is_not_reported_unknown_after_an_outage() {
+    for (unknown, in_flight) in [("retry", "reject"), ("hold", "reject"), ("retry", "wait")] {
+        let mut redis = RedisServer::start();
+        let (upstream, latch) = Upstream::with_latch();
+        let proxy = Proxy::builder(&upstream)
+            .store(&redis.url())
+            .defaults(&format!("unknown = {unknown:?}"))
+            .defaults(&format!("in_flight = {in_flight:?}"))
+            .defaults("lease = \"1s\"")
+            .start();
+        let keys: Vec<_> = (0..10).map(|number| format!("k{number}")).collect();
+        let mut clients: Vec<_> = keys.iter().map(|key| Req::pay(key).begin(proxy.address())).collect();
+        upstream.wait_requests(10);
+        redis.kill();
+        latch.open();
+        for client in &mut clients {
+            client.response().expect(201, "", "unrecorded");
+        }
+        // Let all leases expire.
+        thread::sleep(Duration::from_millis(1500));
+        redis.restart();
+        for key in &keys {
+            proxy.wait_until("the response is replayed", || {
+                let response = proxy.send(&Req::pay(key));
+                let problem_type = response.problem_type();
+                assert!(
+                    ["", "in-progress", "store-unavailable"].contains(&problem_type.as_str()),
+                    "{unknown}: {problem_type}"
+                );
+                response.is_replay()
+            });
+        }
+        assert_eq!(upstream.executions_total(), 10, "{unknown}");
+    }
+}

@@ -1,0 +1,21 @@
+//! `in_flight = "wait"` across instances that share one Redis.
+
+use crate::{
+    all_stores::waiting::with_wait,
+    support::{client::Req, proxy::Proxy, redis::RedisServer, upstream::Upstream},
+};
+
+#[test]
+fn waiter_on_another_instance_receives_the_response() {
+    let redis = RedisServer::start();
+    let (upstream, latch) = Upstream::with_latch();
+    let proxies = [0, 1].map(|_| with_wait(Proxy::builder(&upstream).store(&redis.url())).start());
+    let mut first = Req::pay("k1").begin(proxies[0].address());
+    upstream.wait_requests(1);
+    let mut waiter = Req::pay("k1").begin(proxies[1].address());
+    proxies[1].wait_for_waiters(1);
+    latch.open();
+    first.response().expect(201, "", "executed");
+    waiter.response().expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 1);
+}

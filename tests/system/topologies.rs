@@ -1,0 +1,125 @@
+//! End-to-end tests on production Redis setups: TLS, replicas, Sentinel and Cluster.
+
+mod cluster;
+mod cluster_monitoring;
+mod cluster_slot_reassignment;
+mod replicas;
+mod sentinel;
+mod tls;
+
+use std::{
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use crate::support::{
+    client::Req,
+    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
+    redis::RedisServer,
+    upstream::Upstream,
+};
+
+/// Uses a store timeout and lease that allow for many processes sharing few cores.
+fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
+    Proxy::builder(upstream).store(url).set("store", "timeout = \"400ms\"").defaults("lease = \"3s\"")
+}
+
+/// Returns the Redis keys of all records on `server`.
+fn record_keys(server: &RedisServer) -> Vec<String> {
+    let reply = server.command(&["KEYS", "oncegate:*"]);
+    let is_record = |line: &&str| line.len() == "oncegate:".len() + 64 && line.starts_with("oncegate:");
+    reply.split("\r\n").filter(is_record).map(str::to_owned).collect()
+}
+
+const CLIENTS: usize = 4;
+
+struct Executed {
+    key: String,
+    body: String,
+    /// Whether the outcome was stored before the response was sent.
+    recorded: bool,
+}
+
+/// The client results of [`under_load`].
+struct LoadResult {
+    executed: Vec<Executed>,
+    /// The number of keys with an unknown outcome.
+    unknown: usize,
+    /// The longest interval without a final response to any client.
+    longest_gap: Duration,
+}
+
+/// Runs `fault` while clients send new keys, retrying each until it has a final response.
+fn under_load(proxy: &Proxy, upstream: &Upstream, fault: impl FnOnce()) -> LoadResult {
+    let done = AtomicBool::new(false);
+    let load = Mutex::new(LoadResult { executed: Vec::new(), unknown: 0, longest_gap: Duration::ZERO });
+    let served = Mutex::new(Instant::now());
+    thread::scope(|scope| {
+        for client in 0..CLIENTS {
+            let (done, load, served) = (&done, &load, &served);
+            scope.spawn(move || {
+                for number in 0.. {
+                    if done.load(Ordering::SeqCst) {
+                        return;
+                    }
+                    let key = format!("c{client}-{number}");
+                    let response = proxy.send_until_settled(&Req::pay(&key));
+                    let mut load = load.lock().unwrap();
+                    let mut last = served.lock().unwrap();
+                    load.longest_gap = load.longest_gap.max(last.elapsed());
+                    *last = Instant::now();
+                    match (response.status, response.problem_type().as_str()) {
+                        (201, _) => {
+                            let recorded = response.idempotency_status() != "unrecorded";
+                            load.executed.push(Executed { key, body: response.text(), recorded });
+                        }
+                        (409, "outcome-unknown") => load.unknown += 1,
+                        other => panic!("{key}: {other:?}"),
+                    }
+                }
+            });
+        }
+        thread::sleep(Duration::from_millis(300));
+        fault();
+        thread::sleep(Duration::from_millis(300));
+        done.store(true, Ordering::SeqCst);
+    });
+    let load = load.into_inner().unwrap();
+    for Executed { key, .. } in &load.executed {
+        assert_eq!(upstream.executions(key), 1, "{key}");
+    }
+    eprintln!(
+        "{} executed, {} of them unrecorded at first, {} unknown, {} executions, longest gap {:?}",
+        load.executed.len(),
+        load.executed.iter().filter(|executed| !executed.recorded).count(),
+        load.unknown,
+        upstream.executions_total(),
+        load.longest_gap
+    );
+    load
+}
+
+/// Asserts that a sample of the executed keys, and all unrecorded ones, are replayed without executing again.
+fn expect_replays(proxy: &Proxy, upstream: &Upstream, load: &LoadResult) {
+    let before = upstream.executions_total();
+    let step = load.executed.len().div_ceil(300).max(1);
+    let late = load.executed.iter().filter(|executed| !executed.recorded);
+    for Executed { key, body: response, recorded } in load.executed.iter().step_by(step).chain(late) {
+        let mut replay = proxy.send_until_settled(&Req::pay(key));
+        // Unrecorded responses are stored in the background once the store recovers.
+        proxy.wait_until("the response is stored", || {
+            if !recorded && replay.status != 201 {
+                replay = proxy.send_until_settled(&Req::pay(key));
+            }
+            *recorded || replay.status == 201
+        });
+        replay.expect(201, "", "replayed");
+        assert_eq!(replay.text(), *response, "{key}");
+    }
+    assert_eq!(upstream.executions_total(), before);
+}
+mod harness;

@@ -1,0 +1,433 @@
+//! Each cluster primary is monitored separately. Data loss, low memory or an outage suspends claims on that node only,
+//! while the config check covers all nodes.
+
+use super::*;
+use crate::{
+    redis::mentions_data_loss,
+    support::{
+        http1::DEADLINE,
+        proxy::ADMIN_TOKEN,
+        redis_topology::{RedisCluster, wait_for},
+    },
+};
+
+const OTHER_SCOPE: &str = "scope = [\"header:X-API-Key\"]";
+const ACCEPT_FLAG: &str = "--accept-config-change";
+
+fn tenant_request(key: &str) -> Req {
+    Req::pay(key).header("X-API-Key", "tenant")
+}
+
+/// Executes `count` new keys, alternating between `proxies`. Returns each key with its node.
+fn execute_keys(cluster: &RedisCluster, proxies: &[&Proxy], prefix: &str, count: usize) -> Vec<(String, usize)> {
+    let counts = || cluster.nodes.iter().map(|node| record_keys(node).len()).collect::<Vec<_>>();
+    let mut before = counts();
+    let keys = (0..count).map(|number| {
+        let key = format!("{prefix}{number}");
+        // Retry, because a busy machine can exceed `store.timeout` and a new config check briefly delays claims.
+        proxies[number % proxies.len()].send_until_settled(&tenant_request(&key)).expect(201, "", "executed");
+        let now = counts();
+        let node = (0..now.len()).find(|node| now[*node] > before[*node]).unwrap();
+        before = now;
+        (key, node)
+    });
+    keys.collect()
+}
+
+/// Asserts that new keys are rejected on the `suspended` nodes and executed on the others.
+fn expect_suspended(cluster: &RedisCluster, proxy: &Proxy, upstream: &Upstream, prefix: &str, suspended: &[usize]) {
+    let record_count = |node: usize| record_keys(&cluster.nodes[node]).len();
+    let before: Vec<_> = suspended.iter().map(|node| record_count(*node)).collect();
+    let mut rejected = 0;
+    let started = Instant::now();
+    // Data loss triggers a new config check, which can suspend the other nodes for a second or two. Send batches until
+    // they accept about their share.
+    let share = BATCH_SIZE * (cluster.nodes.len() - suspended.len()) / cluster.nodes.len();
+    let is_open = loop {
+        let (more_rejected, executed) = send_batch(proxy, upstream, &format!("{prefix}{rejected}-"));
+        rejected += more_rejected;
+        if executed * 4 >= share * 3 || started.elapsed() > DEADLINE {
+            break executed * 4 >= share * 3;
+        }
+    };
+    assert_eq!(
+        before,
+        suspended.iter().map(|node| record_count(*node)).collect::<Vec<_>>(),
+        "a claim was written to a suspended node"
+    );
+    assert!(rejected > 0, "{prefix}: no key was rejected");
+    assert!(is_open, "{prefix}: healthy nodes were suspended too");
+}
+
+const BATCH_SIZE: usize = 24;
+
+/// Sends a batch of new keys. Returns the numbers rejected and executed.
+fn send_batch(proxy: &Proxy, upstream: &Upstream, prefix: &str) -> (usize, usize) {
+    let (mut rejected, mut executed) = (0, 0);
+    for number in 0..BATCH_SIZE {
+        let key = format!("{prefix}{number}");
+        let response = proxy.send(&tenant_request(&key));
+        match response.status {
+            503 => {
+                response.expect(503, "store-unavailable", "not-executed");
+                assert_eq!(upstream.executions(&key), 0, "{key}");
+                rejected += 1;
+            }
+            _ => {
+                response.expect(201, "", "executed");
+                assert_eq!(upstream.executions(&key), 1, "{key}");
+                executed += 1;
+            }
+        }
+    }
+    (rejected, executed)
+}
+
+#[test]
+fn flush_quarantines_only_the_flushed_primary() {
+    let cluster = RedisCluster::start(3, 0);
+    let upstream = Upstream::payments();
+    let proxies = [proxy_on(&cluster.url(), &upstream).start(), proxy_on(&cluster.url(), &upstream).start()];
+    let keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 30);
+    let mut suspended = Vec::new();
+    for flushed in [1, 0, 2] {
+        cluster.nodes[flushed].command(&["FLUSHALL"]);
+        suspended.push(flushed);
+        for proxy in &proxies {
+            for (key, node) in &keys {
+                let response = proxy.send(&tenant_request(key));
+                if suspended.contains(node) {
+                    response.expect(503, "store-unavailable", "not-executed");
+                } else {
+                    response.expect(201, "", "replayed");
+                }
+                assert_eq!(upstream.executions(key), 1, "{key}");
+            }
+            expect_suspended(&cluster, proxy, &upstream, &format!("new{flushed}-{}-", proxy.port()), &suspended);
+            proxy.wait_not_ready();
+            assert!(proxy.admin_get("/readyz").text().contains("data loss"));
+            let port = cluster.nodes[flushed].port().to_string();
+            proxy.wait_log("an error that names the node", |event| {
+                let text = event.to_string();
+                event["level"] == "ERROR" && text.contains(&port) && mentions_data_loss(&text)
+            });
+        }
+    }
+}
+
+#[test]
+fn empty_restart_quarantines_only_that_primary() {
+    let mut cluster = RedisCluster::start(3, 0);
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let keys = execute_keys(&cluster, &[&proxy], "k", 20);
+    cluster.nodes[1].restart_empty();
+    cluster.wait_healthy();
+    proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
+    for (key, node) in &keys {
+        let (status, problem_type, idempotency_status) =
+            if *node == 1 { (503, "store-unavailable", "not-executed") } else { (201, "", "replayed") };
+        proxy.send(&tenant_request(key)).expect(status, problem_type, idempotency_status);
+    }
+    expect_suspended(&cluster, &proxy, &upstream, "new", &[1]);
+}
+
+#[test]
+fn primary_that_lost_its_last_claim_is_quarantined() {
+    let mut cluster = RedisCluster::start(3, 0);
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let keys = execute_keys(&cluster, &[&proxy], "k", 20);
+    // Simulate failover to a lagging replica: the metadata keys exist, but the last claim is missing.
+    let (lost, _) = keys.iter().rfind(|(_, node)| *node == 2).unwrap();
+    let ttl = |redis_key: &String| cluster.nodes[2].command(&["PEXPIRETIME", redis_key]);
+    let redis_key = record_keys(&cluster.nodes[2]).into_iter().max_by_key(ttl).unwrap();
+    cluster.nodes[2].command(&["DEL", &redis_key]);
+    cluster.nodes[2].restart();
+    proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
+    proxy.send(&tenant_request(lost)).expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions(lost), 1);
+    expect_suspended(&cluster, &proxy, &upstream, "new", &[2]);
+    assert!(proxy.log_text().contains("rolled back acknowledged writes"));
+}
+
+#[test]
+fn nearly_full_node_suspends_only_its_own_keys() {
+    let cluster = RedisCluster::start(3, 0);
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let keys = execute_keys(&cluster, &[&proxy], "k", 12);
+    let node = &cluster.nodes[0];
+    let filler =
+        (0..).map(|number| format!("filler{number}")).find(|name| cluster.owner(cluster.slot(name)) == 0).unwrap();
+    node.command(&["SETRANGE", &filler, "20971520", "x"]);
+    let info = node.command(&["INFO", "memory"]);
+    let used: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().trim().parse().unwrap();
+    node.command(&["CONFIG", "SET", "maxmemory", &(used * 10 / 9).to_string()]);
+    proxy.wait_not_ready();
+    assert!(proxy.admin_get("/readyz").text().contains("store: full"));
+    proxy.wait_log("an error that names the setting", |event| {
+        event["level"] == "ERROR" && event.to_string().contains("maxmemory")
+    });
+    expect_suspended(&cluster, &proxy, &upstream, "new", &[0]);
+    for (key, _) in &keys {
+        proxy.send(&tenant_request(key)).expect(201, "", "replayed");
+    }
+    node.command(&["DEL", &filler]);
+    proxy.wait_ready();
+    execute_keys(&cluster, &[&proxy], "after", 12);
+}
+
+#[test]
+fn long_node_outage_affects_only_its_own_keys() {
+    let mut cluster = RedisCluster::start(3, 0);
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    // Kill the node that owns the standalone config check key. A cluster must not depend on it.
+    let down = cluster.owner(cluster.slot("oncegate:{agreement}:record"));
+    cluster.nodes[down].kill();
+    let started = Instant::now();
+    let (mut executed, mut late) = (0, 0);
+    for number in 0.. {
+        let key = format!("k{number}");
+        let response = proxy.send(&tenant_request(&key));
+        if response.status == 201 {
+            executed += 1;
+            late += usize::from(started.elapsed() > Duration::from_secs(7));
+        } else {
+            response.expect(503, "store-unavailable", "not-executed");
+        }
+        assert_eq!(upstream.executions(&key), usize::from(response.status == 201), "{key}");
+        if late >= 5 {
+            break;
+        }
+        assert!(started.elapsed() < Duration::from_secs(30), "healthy nodes stopped accepting new keys");
+    }
+    assert_eq!(upstream.executions_total(), executed);
+    // An instance started during the outage also uses the healthy nodes.
+    let other = proxy_on(&cluster.url(), &upstream).skip_ready_wait().start();
+    other.wait_until("a new key is accepted", || {
+        let key = format!("other{}", upstream.executions_total() * 1000 + started.elapsed().subsec_millis() as usize);
+        other.send(&tenant_request(&key)).status == 201
+    });
+    cluster.nodes[down].restart();
+    proxy.wait_ready();
+    assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+}
+
+#[test]
+fn migrating_metadata_keys_neither_causes_nor_hides_data_loss() {
+    let cluster = RedisCluster::start(3, 0);
+    let upstream = Upstream::payments();
+    let proxies = [proxy_on(&cluster.url(), &upstream).start(), proxy_on(&cluster.url(), &upstream).start()];
+    let mut keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 20);
+    // Repeatedly migrate node 1's first and last slots, which hold its metadata keys.
+    for round in 0..3 {
+        cluster.move_slot(10_921 - round, 2);
+        cluster.move_slot(5_461 + round, 0);
+        keys.extend(execute_keys(&cluster, &[&proxies[0], &proxies[1]], &format!("r{round}-"), 9));
+    }
+    for proxy in &proxies {
+        proxy.wait_ready();
+        assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+    }
+    cluster.nodes[1].command(&["FLUSHALL"]);
+    for (key, _) in &keys {
+        let response = proxies[0].send(&tenant_request(key));
+        assert!([201, 503].contains(&response.status), "{response:?}");
+        assert_eq!(upstream.executions(key), 1, "{key}");
+    }
+    for proxy in &proxies {
+        expect_suspended(&cluster, proxy, &upstream, &format!("new-{}-", proxy.port()), &[1]);
+    }
+}
+
+#[test]
+fn promoted_replica_is_monitored_without_false_alarm() {
+    let cluster = RedisCluster::start(3, 1);
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let keys = execute_keys(&cluster, &[&proxy], "k", 12);
+    cluster.failover(4);
+    cluster.wait_healthy();
+    for (key, _) in &keys {
+        proxy.send_until_settled(&tenant_request(key)).expect(201, "", "replayed");
+    }
+    for number in 0..12 {
+        proxy.send_until_settled(&tenant_request(&format!("after{number}"))).expect(201, "", "executed");
+    }
+    assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+    cluster.nodes[4].command(&["FLUSHALL"]);
+    let (mut rejected, before) = (0, upstream.executions_total());
+    for (key, _) in &keys {
+        rejected += usize::from(proxy.send(&tenant_request(key)).status == 503);
+    }
+    assert!(rejected > 0);
+    assert_eq!(upstream.executions_total(), before);
+}
+
+#[test]
+fn new_node_is_monitored_once_it_has_slots() {
+    let cluster = RedisCluster::start_with_spare(3, 1);
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    for slot in 100..500 {
+        cluster.move_slot(slot, 3);
+    }
+    cluster.wait_healthy();
+    proxy.wait_until("the new node has a record", || {
+        let number = upstream.executions_total();
+        proxy.send_until_settled(&tenant_request(&format!("k{number}"))).expect(201, "", "executed");
+        !record_keys(&cluster.nodes[3]).is_empty()
+    });
+    let keys: Vec<_> = (0..upstream.executions_total()).map(|number| format!("k{number}")).collect();
+    assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+    cluster.nodes[3].command(&["FLUSHALL"]);
+    let rejected = keys.iter().filter(|key| proxy.send(&tenant_request(key)).status == 503).count();
+    assert!(rejected > 0);
+    assert_eq!(upstream.executions_total(), keys.len());
+}
+
+#[test]
+fn operator_release_is_not_data_loss() {
+    let cluster = RedisCluster::start(3, 0);
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = proxy_on(&cluster.url(), &upstream).defaults("lease = \"30s\"").start();
+    let mut clients: Vec<_> =
+        (0..6).map(|number| tenant_request(&format!("k{number}")).begin(proxy.address())).collect();
+    upstream.wait_requests(6);
+    for redis_key in cluster.nodes.iter().flat_map(record_keys) {
+        let record_id = redis_key.rsplit(':').next().unwrap().to_owned();
+        let release = Req::post(&format!("/records/{record_id}/release"))
+            .header("Authorization", &format!("Bearer {ADMIN_TOKEN}"))
+            .body("{\"reason\": \"a test\", \"force\": true}");
+        assert_eq!(release.send(proxy.admin()).status, 200);
+    }
+    latch.open();
+    for client in &mut clients {
+        client.response().expect(201, "", "executed");
+    }
+    execute_keys(&cluster, &[&proxy], "after", 9);
+    assert_eq!(proxy.log_count("data loss detected"), 0, "{}", proxy.log_text());
+}
+
+#[test]
+fn eviction_on_one_node_is_detected() {
+    let cluster = RedisCluster::start(3, 0);
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    execute_keys(&cluster, &[&proxy], "k", 9);
+    let node = &cluster.nodes[2];
+    let filler =
+        (0..).map(|number| format!("filler{number}")).find(|name| cluster.owner(cluster.slot(name)) == 2).unwrap();
+    node.command(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
+    node.command(&["CONFIG", "SET", "maxmemory", "1mb"]);
+    node.command(&["SET", &filler, "x", "PX", "100000"]);
+    node.command(&["CONFIG", "SET", "maxmemory", "0"]);
+    node.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
+    assert!(!node.command(&["INFO", "stats"]).contains("evicted_keys:0"));
+    proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
+    expect_suspended(&cluster, &proxy, &upstream, "new", &[2]);
+}
+
+#[test]
+fn instance_with_mismatched_config_cannot_claim() {
+    let cluster = RedisCluster::start(3, 0);
+    let upstream = Upstream::payments();
+    let first = proxy_on(&cluster.url(), &upstream).start();
+    let keys = execute_keys(&cluster, &[&first], "k", 9);
+    let second = proxy_on(&cluster.url(), &upstream).defaults(OTHER_SCOPE).skip_ready_wait().start();
+    second.wait_log("an error that names the flag", |event| {
+        event["level"] == "ERROR" && event.to_string().contains(ACCEPT_FLAG)
+    });
+    for (key, _) in &keys {
+        second.send(&tenant_request(key)).expect(503, "store-unavailable", "not-executed");
+        first.send(&tenant_request(key)).expect(201, "", "replayed");
+    }
+    assert!(second.admin_get("/readyz").text().contains("configuration mismatch"));
+    // This also holds on a node that has just lost its stored config digest.
+    cluster.nodes[0].command(&["FLUSHALL"]);
+    for (key, _) in &keys {
+        second.send(&tenant_request(key)).expect(503, "store-unavailable", "not-executed");
+        assert_eq!(upstream.executions(key), 1);
+    }
+    first.wait_until("data loss is detected", || first.admin_get("/readyz").text().contains("data loss"));
+    expect_suspended(&cluster, &first, &upstream, "new", &[0]);
+}
+
+#[test]
+fn config_change_waits_for_every_node() {
+    let mut cluster = RedisCluster::start(3, 0);
+    let upstream = Upstream::payments();
+    let old = proxy_on(&cluster.url(), &upstream).start();
+    execute_keys(&cluster, &[&old], "k", 6);
+    cluster.nodes[2].kill();
+    old.wait_not_ready();
+    let new = proxy_on(&cluster.url(), &upstream).defaults(OTHER_SCOPE).flag(ACCEPT_FLAG).skip_ready_wait().start();
+    let port = cluster.nodes[2].port().to_string();
+    new.wait_log("an error that names the node", |event| {
+        event["level"] == "ERROR"
+            && event.to_string().contains(&port)
+            && event.to_string().contains("has not reached every cluster node")
+    });
+    let started = Instant::now();
+    old.wait_log("an error that names the flag", |event| {
+        event["level"] == "ERROR" && event.to_string().contains(ACCEPT_FLAG)
+    });
+    // Claims stay suspended, because an old instance might still reach the unavailable node.
+    let mut sent = 0;
+    while started.elapsed() < Duration::from_secs(12) {
+        for proxy in [&old, &new] {
+            proxy.send(&tenant_request(&format!("wait{sent}"))).expect(503, "store-unavailable", "not-executed");
+            sent += 1;
+        }
+        thread::sleep(Duration::from_millis(100));
+    }
+    cluster.nodes[2].restart();
+    cluster.wait_healthy();
+    let restarted = Instant::now();
+    new.wait_ready();
+    assert!(restarted.elapsed() > Duration::from_secs(5), "{:?}", restarted.elapsed());
+    let keys = execute_keys(&cluster, &[&new], "new", 12);
+    for (key, _) in &keys {
+        old.send(&tenant_request(key)).expect(503, "store-unavailable", "not-executed");
+        assert_eq!(upstream.executions(key), 1);
+    }
+    assert_eq!(upstream.executions_total(), 6 + 12);
+}
+
+#[test]
+fn config_digest_unused_during_a_change_is_updated_later() {
+    let cluster = RedisCluster::start(3, 0);
+    let upstream = Upstream::payments();
+    let mut old = proxy_on(&cluster.url(), &upstream).start();
+    execute_keys(&cluster, &[&old], "k", 3);
+    // Slot 5460 holds a config digest. After these moves it is not at either end of node 2's slots, so it is not read.
+    cluster.move_slot(5_460, 2);
+    cluster.move_slot(5_459, 2);
+    old.kill_9();
+    let mut accepting =
+        proxy_on(&cluster.url(), &upstream).defaults(OTHER_SCOPE).flag(ACCEPT_FLAG).skip_ready_wait().start();
+    accepting.wait_ready();
+    accepting.kill_9();
+    let proxies: Vec<_> = (0..2).map(|_| proxy_on(&cluster.url(), &upstream).defaults(OTHER_SCOPE).start()).collect();
+    // Slot 5460 becomes node 2's first slot, so its outdated digest is read again.
+    cluster.move_slot(5_459, 1);
+    let record = wait_for("the outdated config digest", || {
+        let reply = cluster.nodes[2].command(&["CLUSTER", "GETKEYSINSLOT", "5460", "10"]);
+        reply.split("\r\n").find(|name| name.ends_with(":record")).map(str::to_owned)
+    });
+    let other = wait_for("a current config digest", || {
+        let reply = cluster.nodes[0].command(&["CLUSTER", "GETKEYSINSLOT", "0", "10"]);
+        reply.split("\r\n").find(|name| name.ends_with(":record")).map(str::to_owned)
+    });
+    wait_for("the outdated digest to be updated", || {
+        let digest = |node: usize, name: &str| cluster.nodes[node].command(&["GETRANGE", name, "0", "7"]);
+        (digest(2, &record) == digest(0, &other)).then_some(())
+    });
+    for proxy in &proxies {
+        proxy.wait_ready();
+        assert_eq!(proxy.log_count(ACCEPT_FLAG), 0, "{}", proxy.log_text());
+    }
+    execute_keys(&cluster, &[&proxies[0], &proxies[1]], "after", 9);
+}

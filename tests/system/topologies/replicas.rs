@@ -1,0 +1,129 @@
+//! Tests `store.wait_replicas`: a claim or outcome counts as stored only once replicas acknowledge it.
+
+use super::*;
+use crate::support::redis_topology::{Replicated, wait_for};
+
+fn proxy_with_wait(redis: &Replicated, upstream: &Upstream) -> ProxyBuilder {
+    proxy_on(&redis.url(), upstream).set("store", "wait_replicas = 1")
+}
+
+/// Asserts that `key` was not executed and that the record count returns to `before`.
+fn expect_claim_released(redis: &Replicated, upstream: &Upstream, key: &str, before: usize) {
+    assert_eq!(upstream.executions(key), 0);
+    wait_for("the claim to be released", || (record_keys(&redis.primary).len() == before).then_some(()));
+}
+
+#[test]
+fn unreplicated_claim_returns_503_and_is_released() {
+    let mut redis = Replicated::start(1);
+    let upstream = Upstream::payments();
+    let proxy = proxy_with_wait(&redis, &upstream).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.replicas[0].pause();
+    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    expect_claim_released(&redis, &upstream, "k2", 1);
+    proxy.wait_not_ready();
+    proxy.wait_log_text("store.wait_replicas");
+    // Replays do not need replicas.
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    for number in 0..10 {
+        proxy.send(&Req::pay(&format!("n{number}"))).expect(503, "store-unavailable", "not-executed");
+    }
+    redis.replicas[0].resume();
+    proxy.wait_ready();
+    proxy.send_until_settled(&Req::pay("k2")).expect(201, "", "executed");
+    redis.replicas[0].kill();
+    proxy.send(&Req::pay("k3")).expect(503, "store-unavailable", "not-executed");
+    expect_claim_released(&redis, &upstream, "k3", 2);
+    redis.replicas[0].restart();
+    proxy.wait_ready();
+    proxy.send_until_settled(&Req::pay("k3")).expect(201, "", "executed");
+    assert_eq!((upstream.executions("k2"), upstream.executions("k3"), upstream.executions_total()), (1, 1, 3));
+}
+
+#[test]
+fn response_is_unrecorded_until_replicated() {
+    let redis = Replicated::start(1);
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = proxy_with_wait(&redis, &upstream).defaults("lease = \"30s\"").start();
+    let mut client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    redis.replicas[0].pause();
+    latch.open();
+    client.response().expect(201, "", "unrecorded");
+    redis.replicas[0].resume();
+    proxy.wait_log_text("outcome stored after retrying");
+    proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn too_few_replicas_return_503_and_extra_replicas_warn() {
+    let redis = Replicated::start(2);
+    let upstream = Upstream::payments();
+    let one = proxy_with_wait(&redis, &upstream).start();
+    one.wait_log_text("set store.wait_replicas to 2");
+    let three = proxy_on(&redis.url(), &upstream).set("store", "wait_replicas = 3").skip_ready_wait().start();
+    three.wait_log_text("2 replicas are connected and store.wait_replicas is 3");
+    three.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    three.wait_not_ready();
+    one.send_until_settled(&Req::pay("k1")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn concurrent_claims_are_all_replicated() {
+    let redis = Replicated::start(1);
+    let upstream = Upstream::payments();
+    let proxy = proxy_with_wait(&redis, &upstream).start();
+    let load = under_load(&proxy, &upstream, || thread::sleep(Duration::from_secs(1)));
+    assert_eq!(load.unknown, 0);
+    assert_eq!(upstream.executions_total(), load.executed.len());
+    expect_replays(&proxy, &upstream, &load);
+}
+
+#[test]
+fn full_redis_still_replicates_outcomes() {
+    let redis = Replicated::start(1);
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = proxy_with_wait(&redis, &upstream).start();
+    let mut client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    redis.primary.command(&["CONFIG", "SET", "maxmemory", "1"]);
+    latch.open();
+    client.response().expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+}
+
+#[test]
+fn replay_and_bypass_work_during_long_replica_outage() {
+    let redis = Replicated::start(1);
+    let upstream = Upstream::payments();
+    let rejecting = proxy_with_wait(&redis, &upstream).start();
+    let bypassing = proxy_with_wait(&redis, &upstream).defaults("store_down = \"bypass\"").start();
+    rejecting.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.replicas[0].pause();
+    rejecting.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    // Continue for longer than a config check stays valid.
+    let deadline = Instant::now() + Duration::from_secs(7);
+    for number in 0.. {
+        if Instant::now() > deadline {
+            break;
+        }
+        rejecting.send(&Req::pay("k1")).expect(201, "", "replayed");
+        bypassing.send(&Req::pay("k1")).expect(201, "", "replayed");
+        let new = format!("n{number}");
+        rejecting.send(&Req::pay(&new)).expect(503, "store-unavailable", "not-executed");
+        bypassing.send_until_settled(&Req::pay(&new)).expect(201, "", "unprotected");
+        thread::sleep(Duration::from_millis(100));
+    }
+    for proxy in [&rejecting, &bypassing] {
+        assert_eq!(proxy.log_count("configuration not verified yet"), 0, "{}", proxy.log_text());
+    }
+    // The outage is logged once, not for each request.
+    assert_eq!(rejecting.log_count("store did not accept a claim"), 0);
+    redis.replicas[0].resume();
+    rejecting.wait_ready();
+    rejecting.send_until_settled(&Req::pay("k2")).expect(201, "", "executed");
+}

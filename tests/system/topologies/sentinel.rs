@@ -1,0 +1,116 @@
+//! Tests `redis+sentinel://`: primary discovery and failover.
+
+use super::*;
+use crate::support::redis_topology::Sentinels;
+
+fn proxy_with_wait(redis: &Sentinels, upstream: &Upstream) -> ProxyBuilder {
+    proxy_on(&redis.url(), upstream).set("store", "wait_replicas = 1")
+}
+
+#[test]
+fn forced_failovers_under_load_cause_no_loss_or_duplicates() {
+    let redis = Sentinels::start(1);
+    let upstream = Upstream::payments();
+    let proxy = proxy_with_wait(&redis, &upstream).start();
+    let load = under_load(&proxy, &upstream, || {
+        for _ in 0..2 {
+            redis.failover();
+            let switched = Instant::now();
+            proxy.wait_ready();
+            let ready_after = switched.elapsed();
+            eprintln!("ready {ready_after:?} after all Sentinels switched");
+            assert!(ready_after < Duration::from_secs(15), "{ready_after:?}");
+            redis.wait_healthy();
+        }
+    });
+    expect_replays(&proxy, &upstream, &load);
+    assert!(load.executed.len() > 20, "{}", load.executed.len());
+}
+
+#[test]
+fn killed_primary_fails_over_without_duplicates() {
+    let mut redis = Sentinels::start(2);
+    let upstream = Upstream::payments();
+    let proxy = proxy_with_wait(&redis, &upstream).start();
+    let load = under_load(&proxy, &upstream, || {
+        let before = redis.primary();
+        redis.servers[before].kill();
+        redis.wait_switched_from(before);
+        let switched = Instant::now();
+        proxy.wait_ready();
+        let ready_after = switched.elapsed();
+        eprintln!("ready {ready_after:?} after all Sentinels switched");
+        assert!(ready_after < Duration::from_secs(15), "{ready_after:?}");
+    });
+    expect_replays(&proxy, &upstream, &load);
+}
+
+#[test]
+fn proxy_leaves_old_primary_that_was_not_demoted() {
+    // Simulate a partition in which the old primary keeps its role and stays reachable from the proxy.
+    let redis = Sentinels::start_with_primary_args(
+        1,
+        &["--rename-command", "SLAVEOF", "", "--rename-command", "REPLICAOF", ""],
+        &[],
+    );
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&redis.url(), &upstream).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let old = redis.primary();
+    redis.failover();
+    let new = redis.primary();
+    proxy.wait_log_text("report a new primary");
+    let old = &redis.servers[old];
+    assert!(old.command(&["INFO", "replication"]).contains("role:master"));
+    // After the flush, only the new primary has the record. New keys may get 503: without `wait_replicas`, the failover
+    // can lose recent writes and start a quarantine.
+    old.command(&["FLUSHALL"]);
+    proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "replayed");
+    for key in ["k2", "k3", "k4"] {
+        let response = proxy.send(&Req::pay(key));
+        assert_eq!(upstream.executions(key), usize::from(response.status == 201), "{response:?}");
+    }
+    assert_eq!(record_keys(old), [""; 0]);
+    assert_eq!(record_keys(&redis.servers[new]).len(), upstream.executions_total());
+}
+
+#[test]
+fn proxy_waits_for_sentinels_at_startup() {
+    let mut redis = Sentinels::start(1);
+    let upstream = Upstream::payments();
+    redis.sentinels.iter_mut().for_each(RedisServer::kill);
+    let proxy = proxy_on(&redis.url(), &upstream).skip_ready_wait().start();
+    proxy.wait_not_ready();
+    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    redis.sentinels[0].restart();
+    proxy.wait_ready();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    // Once connected, the proxy needs Sentinels only for a failover.
+    redis.sentinels[0].kill();
+    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+}
+
+#[test]
+fn misconfiguration_is_rejected_at_startup() {
+    let redis = Sentinels::start_with(1, &["requirepass secret", "sentinel sentinel-pass secret"]);
+    let upstream = Upstream::payments();
+    let expect_startup_error = |builder: ProxyBuilder, part: &str| {
+        let (code, log) = builder.start_expecting_exit();
+        assert_eq!(code, 69, "{log}");
+        assert!(log.contains(part) && !log.contains("wrong-canary"), "{part}: {log}");
+    };
+    let builder = || proxy_on(&redis.url(), &upstream);
+    let authenticated = || builder().set("store", "sentinel_auth = \":secret\"");
+    expect_startup_error(builder(), "store.sentinel_auth");
+    expect_startup_error(builder().set("store", "sentinel_auth = \":wrong-canary\""), "store.sentinel_auth");
+    expect_startup_error(
+        authenticated().store(&redis.url().replace("mymaster", "yourmaster")),
+        "no primary called `yourmaster`",
+    );
+    expect_startup_error(authenticated().store(&redis.url().replace("://", "://:wrong-canary@")), "password");
+    let proxy = authenticated().start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let server = format!("redis+sentinel://127.0.0.1:{}/mymaster", redis.servers[0].port());
+    expect_startup_error(builder().store(&server), "not a Sentinel");
+}

@@ -1,0 +1,99 @@
+//! Tests `rediss://`: server verification, client certificates and the related error messages.
+
+use super::*;
+use crate::support::{redis::free_port, tls::TestCa};
+
+/// Starts Redis with a certificate for `name`. Returns the server and its TLS URL.
+fn start_tls_redis(authority: &TestCa, name: &str, auth_clients: &str) -> (RedisServer, String) {
+    authority.issue("server", name);
+    let path = |file: &str| authority.path(file).to_str().unwrap().to_owned();
+    let (port, cert, key, ca) = (free_port().to_string(), path("server.crt"), path("server.key"), path("ca.crt"));
+    let redis = RedisServer::start_with(&[
+        "--tls-port",
+        &port,
+        "--tls-cert-file",
+        &cert,
+        "--tls-key-file",
+        &key,
+        "--tls-ca-cert-file",
+        &ca,
+        "--tls-auth-clients",
+        auth_clients,
+    ]);
+    (redis, format!("rediss://127.0.0.1:{port}/0"))
+}
+
+fn proxy_with_tls(url: &str, upstream: &Upstream, tls: &str) -> ProxyBuilder {
+    proxy_on(url, upstream).set("store", &format!("tls = {{ {tls} }}"))
+}
+
+#[track_caller]
+fn expect_startup_error(proxy: &ProxyBuilder, part: &str) {
+    let (code, log) = proxy.start_expecting_exit();
+    assert_eq!(code, 69, "{log}");
+    assert!(log.contains(part), "{part}: {log}");
+}
+
+#[test]
+fn server_certificate_must_be_trusted() {
+    let authority = TestCa::new();
+    let (_redis, url) = start_tls_redis(&authority, "127.0.0.1", "no");
+    let upstream = Upstream::payments();
+    let ca = format!("ca = {:?}", authority.path("ca.crt"));
+    let trusting = proxy_with_tls(&url, &upstream, &ca).start();
+    trusting.send(&Req::pay("k1")).expect(201, "", "executed");
+    trusting.send(&Req::pay("k1")).expect(201, "", "replayed");
+    let large = Req::post("/pay").auth("a").key("k2").body(vec![b'x'; 200_000]);
+    trusting.send(&large).expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 1);
+    expect_startup_error(&proxy_on(&url, &upstream), "store.tls.ca");
+    let other = TestCa::new();
+    expect_startup_error(&proxy_with_tls(&url, &upstream, &format!("ca = {:?}", other.path("ca.crt"))), "store.tls.ca");
+    let plain = url.replace("rediss://", "redis://");
+    let proxy = proxy_on(&plain, &upstream).skip_ready_wait().start();
+    proxy.wait_log_text("may require TLS: use rediss://");
+}
+
+#[test]
+fn certificate_for_another_name_needs_server_name() {
+    let authority = TestCa::new();
+    let (redis, url) = start_tls_redis(&authority, "redis.internal", "no");
+    let upstream = Upstream::payments();
+    let ca = format!("ca = {:?}", authority.path("ca.crt"));
+    expect_startup_error(&proxy_with_tls(&url, &upstream, &ca), "store.tls.server_name");
+    let named = proxy_with_tls(&url, &upstream, &format!("{ca}, server_name = \"redis.internal\"")).start();
+    named.send(&Req::pay("k1")).expect(201, "", "executed");
+    let not_tls = redis.url().replace("redis://", "rediss://");
+    let proxy = proxy_with_tls(&not_tls, &upstream, &ca).skip_ready_wait().start();
+    proxy.wait_log_text("TLS port");
+}
+
+#[test]
+fn client_certificate_is_sent_when_required() {
+    let authority = TestCa::new();
+    let (_redis, url) = start_tls_redis(&authority, "127.0.0.1", "yes");
+    let upstream = Upstream::payments();
+    authority.issue("proxy", "proxy.internal");
+    let ca = format!("ca = {:?}", authority.path("ca.crt"));
+    expect_startup_error(&proxy_with_tls(&url, &upstream, &ca), "store.tls.cert");
+    let pair = format!("{ca}, cert = {:?}, key = {:?}", authority.path("proxy.crt"), authority.path("proxy.key"));
+    let authenticated = proxy_with_tls(&url, &upstream, &pair).start();
+    authenticated.send(&Req::pay("k1")).expect(201, "", "executed");
+    let untrusted = TestCa::new();
+    untrusted.issue("proxy", "proxy.internal");
+    let pair = format!("{ca}, cert = {:?}, key = {:?}", untrusted.path("proxy.crt"), untrusted.path("proxy.key"));
+    expect_startup_error(&proxy_with_tls(&url, &upstream, &pair), "store.tls.cert");
+}
+
+#[test]
+fn missing_ca_file_is_a_config_error() {
+    let authority = TestCa::new();
+    let upstream = Upstream::payments();
+    let builder = proxy_with_tls("rediss://127.0.0.1:1/0", &upstream, "ca = \"absent.pem\"");
+    let (code, log) = builder.start_expecting_exit();
+    assert_eq!(code, 78, "{log}");
+    assert!(log.contains("store.tls.ca") && log.contains("absent.pem"), "{log}");
+    // The path is relative to the configuration file.
+    std::fs::copy(authority.path("ca.crt"), builder.dir().join("absent.pem")).unwrap();
+    builder.skip_ready_wait().start().wait_not_ready();
+}
