@@ -82,8 +82,9 @@ if __name__ == "__main__":
     if os.path.exists(FILE):
         with open(FILE, encoding="ascii") as file:
             LEDGER.extend(json.loads(line) for line in file)
-    print(f"legacy API on http://{address[0]}:{address[1]}", flush=True)
+    server = ThreadingHTTPServer(address, Payments)
+    print(f"example API listening on http://{address[0]}:{server.server_port}", flush=True)
     try:
-        ThreadingHTTPServer(address, Payments).serve_forever()
+        server.serve_forever()
     except KeyboardInterrupt:
         pass

@@ -21,6 +21,7 @@ mod http;
 mod load;
 mod monitoring;
 mod openapi_validation;
+mod quick_start;
 mod redis;
 mod security;
 mod store;

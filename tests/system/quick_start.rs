@@ -1,0 +1,47 @@
+//! Runs the README's quick start with the example API and curl, changing only the ports.
+
+use std::{
+    io::{BufRead, BufReader},
+    process::{Child, Command, Stdio},
+};
+
+use crate::support::{
+    proxy::{Proxy, ProxyBuilder},
+    repo::{code_blocks, repo_root},
+};
+
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn commands_print_the_documented_output() {
+    let script = repo_root().join("docker/legacy_api.py");
+    let address = [("HOST", "127.0.0.1"), ("PORT", "0")];
+    let mut api = KillOnDrop(Command::new("python3").arg(script).envs(address).stdout(Stdio::piped()).spawn().unwrap());
+    let mut banner = String::new();
+    BufReader::new(api.0.stdout.as_mut().unwrap()).read_line(&mut banner).unwrap();
+    let api_url = banner.split_whitespace().last().unwrap();
+
+    let start = code_blocks("README.md", "sh")[0].replace("http://127.0.0.1:9000", api_url);
+    let mut args: Vec<_> = start.strip_prefix("cargo run -- ").unwrap().split_whitespace().collect();
+    args.extend(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
+    let proxy = Proxy::spawn_with(&ProxyBuilder::new(api_url), &args);
+    proxy.wait_ready();
+
+    let transcript = code_blocks("README.md", "console").concat().replace(":8080", &format!(":{}", proxy.port()));
+    let steps: Vec<_> = transcript.split("$ ").filter_map(|step| step.split_once('\n')).collect();
+    assert_eq!(steps.len(), 4);
+    for (command, documented) in steps {
+        let output = Command::new("sh").args(["-c", command]).env("no_proxy", "*").output().unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        for expected in documented.lines().filter(|line| !line.is_empty()) {
+            assert!(stdout.lines().any(|line| line == expected), "{command}: missing `{expected}` in {output:?}");
+        }
+    }
+}
