@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{
     Exit,
     admin_http::{self, Limits, RequestError},
-    config_lookup::{self, ConfigPath},
+    config_lookup,
     error::CliError,
     output,
 };
@@ -74,8 +74,7 @@ impl AdminArgs {
     }
 
     fn settings(&self) -> Result<Option<Settings>, CliError> {
-        let (ConfigPath::Explicit(file) | ConfigPath::Default(file)) = config_lookup::locate(self.config.as_deref())
-        else {
+        let Some(file) = config_lookup::locate(self.config.as_deref()) else {
             return Ok(None);
         };
         config_lookup::read(&file).map(|loaded| Some(loaded.settings))
@@ -87,9 +86,8 @@ pub(super) fn resolve_address(config: Option<&Path>, admin: Option<&str>) -> Res
     if let Some(address) = admin {
         return Ok(admin_http::connect_address(address));
     }
-    let file = match config_lookup::locate(config) {
-        ConfigPath::Explicit(file) | ConfigPath::Default(file) => file,
-        ConfigPath::NotFound => return Ok(admin_http::DEFAULT_ADDRESS.to_owned()),
+    let Some(file) = config_lookup::locate(config) else {
+        return Ok(admin_http::DEFAULT_ADDRESS.to_owned());
     };
     match config_lookup::read(&file) {
         Ok(loaded) => match loaded.settings.admin.listen {

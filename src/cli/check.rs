@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 
-use super::{Exit, output};
+use super::{Exit, config_lookup, output};
 use crate::{
     app::ConfigSource,
     config::{self, Diagnostic, Severity},
@@ -17,7 +17,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Files to validate [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
-    #[arg(required = true, value_name = "FILE")]
+    #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
 
     /// Diagnostic format: text goes to standard error; json goes to standard output as an array of {file, line, column,
@@ -33,9 +33,16 @@ enum Format {
 }
 
 pub(super) fn execute(args: &Args) -> Exit {
+    let mut files = args.files.clone();
+    if files.is_empty() {
+        match config_lookup::require(None, "check") {
+            Ok(file) => files.push(file),
+            Err(error) => return error.report(),
+        }
+    }
     let mut all: Vec<Diagnostic> = Vec::new();
     let mut exit = Exit::Ok;
-    for file in &args.files {
+    for file in &files {
         let (diagnostics, routes) = match ConfigSource::File(file.clone()).load() {
             Ok(loaded) => (loaded.warnings, Some(loaded.settings.routes.routes.len())),
             Err(diagnostics) => (diagnostics.0, None),

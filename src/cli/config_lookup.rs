@@ -12,32 +12,31 @@ use crate::{
 };
 
 pub(super) const ENV_VAR: &str = "ONCEGATE_CONFIG";
+const LOCAL_PATH: &str = "oncegate.toml";
 pub(super) const SYSTEM_PATH: &str = "/etc/oncegate/oncegate.toml";
 
-/// The result of searching for the configuration file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ConfigPath {
-    /// Set by the flag or the environment variable. A missing file is an error.
-    Explicit(PathBuf),
-    /// Found in a default location.
-    Default(PathBuf),
-    NotFound,
-}
-
 /// Returns the path of the configuration file, given the value of `--config`.
-pub(super) fn locate(flag: Option<&Path>) -> ConfigPath {
-    find(flag, std::env::var_os(ENV_VAR), Path::new(SYSTEM_PATH))
+pub(super) fn locate(flag: Option<&Path>) -> Option<PathBuf> {
+    find(flag, std::env::var_os(ENV_VAR), &[LOCAL_PATH, SYSTEM_PATH].map(Path::new))
 }
 
-/// Finds and loads the configuration. `purpose` completes the error message "no configuration file to …".
+/// Like [`locate`], for a command that needs a file. `purpose` completes the error "no configuration file to …".
+pub(super) fn require(flag: Option<&Path>, purpose: &str) -> Result<PathBuf, CliError> {
+    locate(flag).ok_or_else(|| {
+        let text = format!(
+            "no configuration file to {purpose}: create one with `oncegate init > {LOCAL_PATH}`, or name one on the \
+             command line or in ${ENV_VAR}"
+        );
+        CliError::new(Exit::Config, &text)
+    })
+}
+
+/// Finds the configuration file with [`require`] and loads it.
 ///
 /// # Errors
 /// Fails if the file is missing or invalid.
 pub(super) fn load(flag: Option<&Path>, purpose: &str) -> Result<(PathBuf, LoadedConfig), CliError> {
-    let (ConfigPath::Explicit(file) | ConfigPath::Default(file)) = locate(flag) else {
-        let text = format!("no configuration file to {purpose}: create ./oncegate.toml or pass --config FILE");
-        return Err(CliError::new(Exit::Config, &text));
-    };
+    let file = require(flag, purpose)?;
     let loaded = read(&file)?;
     Ok((file, loaded))
 }
@@ -54,19 +53,16 @@ pub(super) fn read(file: &Path) -> Result<LoadedConfig, CliError> {
     })
 }
 
-fn find(flag: Option<&Path>, variable: Option<OsString>, system: &Path) -> ConfigPath {
+fn find(flag: Option<&Path>, variable: Option<OsString>, defaults: &[&Path]) -> Option<PathBuf> {
     if let Some(file) = flag {
-        return ConfigPath::Explicit(file.to_owned());
+        return Some(file.to_owned());
     }
     // Compose files and systemd units use an empty value to mean unset.
     if let Some(file) = variable.filter(|file| !file.is_empty()) {
-        return ConfigPath::Explicit(file.into());
+        return Some(file.into());
     }
     // If the check itself fails (permission denied), select the file so that loading it reports the error.
-    match system.try_exists() {
-        Ok(false) => ConfigPath::NotFound,
-        Ok(true) | Err(_) => ConfigPath::Default(system.to_owned()),
-    }
+    defaults.iter().find(|path| path.try_exists().unwrap_or(true)).map(PathBuf::from)
 }
 
 #[cfg(test)]

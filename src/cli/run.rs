@@ -9,11 +9,7 @@ use std::{
 
 use tokio::runtime::Runtime;
 
-use super::{
-    Exit,
-    config_lookup::{self, ConfigPath},
-    output,
-};
+use super::{Exit, config_lookup, output};
 use crate::{
     app::{self, ConfigChange, ConfigSource, Workers, config_source::ConfigFlags, log, workers},
     config,
@@ -131,10 +127,7 @@ fn source(args: &Args) -> Option<ConfigSource> {
             require: args.require.clone(),
         }));
     }
-    match config_lookup::locate(args.config.as_deref()) {
-        ConfigPath::Explicit(file) | ConfigPath::Default(file) => Some(ConfigSource::File(file)),
-        ConfigPath::NotFound => None,
-    }
+    config_lookup::locate(args.config.as_deref()).map(ConfigSource::File)
 }
 
 fn report_error(reason: &str) -> Exit {

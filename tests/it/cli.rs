@@ -1,6 +1,7 @@
 //! The `oncegate` subcommands.
 
 mod commands;
+mod config_lookup;
 mod doctor;
 mod drain;
 mod init;
