@@ -387,5 +387,5 @@ impl MessageReader {
 
 /// Returns the offset of the first occurrence of `needle`.
 pub(crate) fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
-    haystack.windows(needle.len()).position(|window| window == needle)
+    memchr::memmem::find(haystack, needle)
 }

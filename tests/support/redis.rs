@@ -37,7 +37,8 @@ enum Role {
 impl RedisServer {
     /// Starts a server whose data survives `kill` and `restart`.
     pub(crate) fn start() -> Self {
-        Self::start_with(&["--appendonly", "yes", "--appendfsync", "always"])
+        // Surviving SIGKILL needs no fsync, and an fsync on a busy disk can stall Redis beyond `store.timeout`.
+        Self::start_with(&["--appendonly", "yes", "--appendfsync", "no"])
     }
 
     pub(crate) fn start_with(args: &[&str]) -> Self {

@@ -70,7 +70,7 @@ class Benchmark:
         if scenario in ("32", "h2") and not selected:
             cases.append((self.haproxy, "unprotected", "HAProxy"))
         if scenario == "1":
-            cases.append((report.Direct(self.testbed), "unprotected", "upstream, direct"))
+            cases.append((report.DirectUpstream(self.testbed), "unprotected", "upstream, direct"))
         for workload in report.WORKLOADS:
             if workload == "conflict" and scenario in MAX_SECONDS:
                 continue

@@ -139,7 +139,7 @@ def render(results, options, sync_us, elapsed):
             )
         lines.append("")
     if "ping" in results:
-        lines += [f"A round trip to Redis (PING, 1 connection) samples {results['ping']:.0f} µs.", ""]
+        lines += [f"A round trip to Redis (PING, 1 connection) took {results['ping']:.0f} µs.", ""]
     for scenario in results.get("failed", []):
         lines += [f"Scenario `{scenario}` failed.", ""]
     return "\n".join(lines)

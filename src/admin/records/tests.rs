@@ -21,7 +21,7 @@ fn query_error_names_invalid_parameter() {
     for (bad, part) in [
         ("stat=unknown", "`stat`"),
         ("=x", "``"),
-        ("state=lapsed", "`state`"),
+        ("state=expired", "`state`"),
         ("state=", "`state`"),
         ("limit=0", "`limit`"),
         ("limit=501", "`limit`"),

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn flag_overrides_env_var_which_overrides_default_path() {
-    let (dir, flag) = (tempfile::tempdir().expect("a folder"), Path::new("flag.toml"));
+    let (dir, flag) = (tempfile::tempdir().expect("a temporary directory"), Path::new("flag.toml"));
     let existing = dir.path().join("oncegate.toml");
     std::fs::write(&existing, "").expect("written");
     let absent = dir.path().join("absent.toml");

@@ -9,7 +9,7 @@ async fn demo_checks_pass() {
 
 #[test]
 fn temp_dir_is_removed_on_drop() {
-    let dir = TempDir::create().expect("a folder");
+    let dir = TempDir::create().expect("a temporary directory");
     let path = dir.path().to_owned();
     std::fs::write(path.join("x"), "x").expect("written");
     drop(dir);

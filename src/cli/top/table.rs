@@ -38,9 +38,9 @@ pub(super) fn render(address: &str, previous: Option<(&Scrape, Duration)>, curre
         |outcomes: &[&str]| outcomes.iter().any(|outcome| current.sum(REQUESTS, &[("outcome", outcome)]) > 0.0);
     let optional_columns: Vec<_> =
         OPTIONAL_COLUMNS.into_iter().filter(|(_, outcomes)| has_occurred(outcomes)).collect();
-    let mut head = vec!["ROUTE", if previous.is_some() { "REQ/S" } else { "REQUESTS" }];
+    let mut head = vec!["ROUTE", if previous.is_some() { "REQ/S" } else { "TOTAL" }];
     head.extend(FIXED_COLUMNS.iter().map(|(name, _)| name));
-    head.extend(["RUNNING", "WAITING", "UNKNOWN", "P50", "P99"]);
+    head.extend(["RUN", "WAIT", "UNKNOWN", "P50", "P99"]);
     head.extend(optional_columns.iter().map(|(name, _)| name));
     let mut rows = vec![head.into_iter().map(str::to_owned).collect()];
     for route in current.label_values(REQUESTS, "route") {
@@ -62,7 +62,7 @@ pub(super) fn render(address: &str, previous: Option<(&Scrape, Duration)>, curre
     }
     let period = match previous {
         Some((_, time)) => format!("per second, over {:.1} s", time.as_secs_f64()),
-        None => "totals since startup".to_owned(),
+        None => "since startup".to_owned(),
     };
     let prevented = current.sum("oncegate_duplicates_prevented_total", &[]);
     let mut text = format!("oncegate at {address}, {period}; {prevented:.0} duplicates prevented so far\n\n");

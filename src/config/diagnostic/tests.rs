@@ -60,7 +60,7 @@ fn diagnostics_are_separated_by_blank_lines() {
     let diagnostics = Diagnostics(vec![one.clone(), one]);
     let rendered = "warning: bad value\n--> a.toml\n = help: fix it\n";
     assert_eq!(diagnostics.render(false), format!("{rendered}\n{rendered}"));
-    assert_eq!(diagnostics.to_string(), "a.toml: bad value (fix it)\na.toml: it is so (do so)");
+    assert_eq!(diagnostics.to_string(), "a.toml: bad value (fix it)\na.toml: bad value (fix it)");
     assert_eq!(render(&[], false), "");
 }
 

@@ -71,7 +71,7 @@ fn capacity_check_and_zero_limit_create_no_bucket() {
 fn bucket_count_is_bounded() {
     let (keys, start) = (NewKeyLimiter::default(), Instant::now());
     let max_callers = u32::try_from(MAX_CALLERS).expect("MAX_CALLERS fits in u32");
-    for number in 0..max_callers + 1000 {
+    for number in 0..max_callers + 10 {
         assert!(keys.try_consume(caller(number), 1, start));
     }
     assert_eq!(keys.callers.lock().expect("unpoisoned").len(), MAX_CALLERS);

@@ -31,7 +31,7 @@ fn table_shows_request_counts() {
     let head = text.lines().find(|line| line.starts_with("ROUTE")).unwrap_or_default();
     let counts: Vec<_> = head.split_whitespace().map(str::to_owned).zip(row(&text)).collect();
     let counted = |name: &str| counts.iter().find(|(column, _)| column == name).map(|(_, count)| count.as_str());
-    let shown = ["REQUESTS", "EXEC", "REPLAY", "422", "400"].map(counted);
+    let shown = ["TOTAL", "EXEC", "REPLAY", "422", "400"].map(counted);
     assert_eq!(shown, [Some("5"), Some("1"), Some("2"), Some("1"), Some("1")], "{text}");
     assert_eq!(counted("409"), None, "all-zero columns should be hidden: {text}");
     assert!(text.lines().all(|line| line.len() <= 80 || line.contains("p50 / p99")), "wider than a terminal: {text}");

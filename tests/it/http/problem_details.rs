@@ -108,7 +108,7 @@ fn keys_credentials_and_bodies_are_never_logged() {
         if exchange.request.target.starts_with("/lost") {
             exchange.close();
         } else {
-            exchange.respond(201, &[("X-Secret", "canary-response-header")], b"canary-answer-body");
+            exchange.respond(201, &[("X-Secret", "canary-response-header")], b"canary-response-body");
         }
     }));
     let proxy = Proxy::builder(&upstream).set("log", "level = \"trace\"").store("file:records.redb").start();

@@ -63,8 +63,9 @@ fn jwt_scope_hint_is_logged_once() {
         let token = jwt(&format!(r#"{{"sub":"{sub}"}}"#), "c2ln");
         proxy.send(&Req::pay("k1").auth(&token)).expect(201, "", "executed");
     }
-    proxy.wait_log_text("jwt:sub");
-    assert_eq!(proxy.log_count("jwt:sub"), 1);
+    proxy.wait_log_text("callers are sending JWTs");
+    let warnings: Vec<_> = proxy.log_lines().into_iter().filter(|line| line.contains("sending JWTs")).collect();
+    assert!(warnings.len() == 1 && warnings[0].contains("jwt:sub"), "{warnings:?}");
     assert!(!proxy.log_text().contains("alice"));
 }
 

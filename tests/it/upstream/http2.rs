@@ -90,7 +90,7 @@ fn goaway_allows_retry_only_above_last_stream_id() {
         peer.go_away(stream, NO_ERROR);
         peer.pay(stream);
     });
-    proxy.send(&Req::pay("answered")).expect(201, "", "executed");
+    proxy.send(&Req::pay("completed")).expect(201, "", "executed");
     upstream.set(|peer, stream| peer.pay(stream));
     proxy.send(&Req::pay("after")).expect(201, "", "executed");
 }

@@ -95,12 +95,12 @@ fn missing_or_untrusted_client_certificate_is_not_executed() {
     let client = |params: &mut rcgen::CertificateParams| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     };
-    authority.issue_with("proxy", "gate.internal", client);
+    authority.issue_with("proxy", "proxy.internal", client);
     let other_ca = TestCa::new();
-    other_ca.issue_with("proxy", "gate.internal", client);
+    other_ca.issue_with("proxy", "proxy.internal", client);
     let ca = ca_setting(&authority);
     let client_cert_settings = |authority: &TestCa| {
-        format!("{ca}, cert = {:?}, key = {:?}", authority.path("proxy.crt"), authority.path("gate.key"))
+        format!("{ca}, cert = {:?}, key = {:?}", authority.path("proxy.crt"), authority.path("proxy.key"))
     };
     assert_unreachable(&proxy_builder(&upstream, &ca), &upstream, "upstream.tls.cert");
     assert_unreachable(&proxy_builder(&upstream, &client_cert_settings(&other_ca)), &upstream, "upstream.tls.cert");

@@ -21,7 +21,9 @@ impl StoreServers {
     pub(crate) fn start(kind: StoreKind) -> Self {
         match kind {
             StoreKind::Embedded => Self::Embedded,
-            StoreKind::Redis => Self::Redis(RedisServer::start()),
+            StoreKind::Redis => {
+                Self::Redis(RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "always"]))
+            }
             StoreKind::Sentinel => Self::Sentinels(Sentinels::start(1)),
             StoreKind::Cluster => Self::Cluster(RedisCluster::start(3, 1)),
         }

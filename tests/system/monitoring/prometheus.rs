@@ -201,7 +201,7 @@ fn dashboard_and_alert_queries_match_real_series() {
     send_mixed_traffic(&proxy, &upstream, 0);
     // A second instance with TLS provides the certificate metrics.
     let authority = TestCa::new();
-    authority.issue("tls", "gate.test");
+    authority.issue("tls", "proxy.test");
     let (cert, key) = (authority.path("tls.crt"), authority.path("tls.key"));
     let encrypted =
         Proxy::builder(&upstream).set("server", &format!("tls = {{ cert = {cert:?}, key = {key:?} }}")).start();
