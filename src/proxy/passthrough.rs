@@ -178,7 +178,7 @@ async fn await_response(
             let (status, retry_after) = (head.status, head.headers.contains_key(header::RETRY_AFTER));
             let disconnect = context.watch_disconnect(false);
             let proxy = Arc::clone(&context.proxy);
-            let body = PassthroughBody { body, disconnect, proxy, upload: upload }.boxed_unsync();
+            let body = PassthroughBody { body, disconnect, proxy, upload }.boxed_unsync();
             (Response::from_parts(head, body), ForwardOutcome::Responded { status, retry_after })
         }
     }

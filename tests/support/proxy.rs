@@ -135,6 +135,15 @@ impl ProxyBuilder {
         for route in &self.routes {
             toml += &format!("[[route]]\n{route}\n\n");
         }
+        // One fsync on a busy disk can exceed the default `store.timeout`. Tests that set a lease keep the default,
+        // because a lease must be at least four times the timeout.
+        let sets_timeout = self
+            .sections
+            .iter()
+            .any(|(name, lines)| name == "store" && lines.iter().any(|line| line.starts_with("timeout ")));
+        if toml.contains("url = \"file:") && !sets_timeout && !toml.contains("\nlease ") {
+            toml = toml.replace("[store]\n", "[store]\ntimeout = \"5s\"\n");
+        }
         toml
     }
 
