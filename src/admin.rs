@@ -92,7 +92,8 @@ impl Admin {
         self.token.store(settings.token.as_deref().map(|token| Arc::new(Token::new(token))));
     }
 
-    /// Sets the dependencies that `/readyz` checks. The store and `verifier` are checked only if a route is protected.
+    /// Sets the dependencies that `/readyz` checks. The store and the JWT signing keys are checked only if at least one
+    /// route enforces idempotency.
     pub fn configure_readiness(&self, routes: &RouteTable, verifier: Option<Arc<Verifier>>) {
         self.readiness_check.configure(routes.enforcing().next().is_some(), verifier);
     }
@@ -139,7 +140,8 @@ impl Admin {
         match path {
             "/drain" if method == Method::POST => {
                 self.audit.drain_requested(peer);
-                // Advance the phase first, so that `/readyz` already fails when the client receives the 202.
+                // Mark the instance as not ready before responding, so that `/readyz` already fails when the client
+                // receives the 202.
                 self.shutdown.advance(Phase::NotReady);
                 self.drain.notify_one();
                 AdminResponse::json(StatusCode::ACCEPTED, &serde_json::json!({ "draining": true }))
@@ -177,8 +179,8 @@ impl Admin {
             let problem = AdminResponse::problem(StatusCode::UNAUTHORIZED, detail);
             return Err(problem.with_header("WWW-Authenticate", "Bearer realm=\"oncegate\""));
         }
-        // Reject requests from web pages, even with a valid token. No `Host` check against DNS rebinding is needed:
-        // browsers do not attach a bearer token automatically, as they do cookies.
+        // Reject requests from web pages, even with a valid token. DNS rebinding is not a threat, because browsers
+        // never attach a bearer token automatically, so `Host` is not checked.
         if headers.contains_key(header::ORIGIN) {
             return Err(AdminResponse::problem(
                 StatusCode::FORBIDDEN,
@@ -191,7 +193,8 @@ impl Admin {
 
 /// Large enough for a resolve request that includes a response body to replay.
 const MAX_AUTHORIZED_BODY_BYTES: usize = 1 << 20;
-/// The body is read only because closing a socket with unread data resets it, which can discard the response.
+/// The body limit for requests without a valid token. Their body is unused but must still be read: closing a socket
+/// with unread data resets the connection, and the client may lose the response.
 const MAX_UNAUTHORIZED_BODY_BYTES: usize = 64 << 10;
 
 fn get_only(method: &Method, respond: impl FnOnce() -> AdminResponse) -> AdminResponse {

@@ -43,8 +43,8 @@ pub use crate::{
     telemetry::log,
 };
 
-/// Extra time after `server.shutdown_grace` for persisting the last outcomes. The rest of [`EXIT_MARGIN`] is needed to
-/// stop the admin API, close the store and flush the log.
+/// Extra time after `server.shutdown_grace` for writing the outcomes of the last requests to the store. The rest of
+/// [`EXIT_MARGIN`] is needed to stop the admin API, close the store and flush the log.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_millis(450);
 
 /// The process exits within `server.shutdown_delay` + `server.shutdown_grace` + this margin.
@@ -228,8 +228,8 @@ pub async fn run(
                     event = signals.next() => pending_event = Some(event),
                 }
             }
-            // `POST /drain` does not count as the first signal: orchestrators call it from a preStop hook and then send
-            // SIGTERM.
+            // A second stop signal ends the grace period immediately. `POST /drain` does not count as a signal, because
+            // orchestrators call it from a preStop hook and then send SIGTERM.
             ControlEvent::Stop if signalled => {
                 tracing::warn!("second signal received, stopping now; running executions are recorded as unknown");
                 app.shutdown.advance(Phase::GraceExpired);

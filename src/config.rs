@@ -50,7 +50,7 @@ pub struct Settings {
     pub store: store::Settings,
     /// The `[[route]]` and `[defaults]` sections.
     pub routes: RouteTable,
-    /// The `[jwt]` section, or `None` if no scope uses a JWT claim.
+    /// The `[jwt]` section, or `None` if no `scope` setting lists `jwt:CLAIM`.
     pub jwt: Option<jwt::Settings>,
     /// The `[admin]` section.
     pub admin: admin::Settings,
@@ -61,8 +61,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Returns digests of the settings that determine record IDs, one per naming key. Instances that share a store
-    /// compare them to detect incompatible configurations.
+    /// Returns a hash of the settings that affect record IDs, one for each key that record IDs may be derived with.
+    /// Instances that share a store compare them to detect incompatible configurations.
     #[must_use]
     pub fn naming_digests(&self) -> Vec<NamingDigest> {
         let digest = |key: NamingKey| {
@@ -116,7 +116,9 @@ pub fn load(path: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
         let hint = hint.is_file().then(|| format!("did you mean {}?", hint.display()));
         return Err(file_error("expected a configuration file, found a directory".to_owned(), hint));
     }
-    let bytes = std::fs::read(path).map_err(|error| file_error(format!("cannot read the file: {error}"), None))?;
+    let bytes = std::fs::read(path).map_err(|error| {
+        file_error(format!("cannot read the file: {error}"), Some("check the path and permissions".to_owned()))
+    })?;
     let base_dir = path.parent().unwrap_or(Path::new(""));
     match std::str::from_utf8(&bytes) {
         Ok(text) => parse(text, &name, base_dir, env),

@@ -24,8 +24,8 @@ use crate::{
     tls,
 };
 
-/// Returns the caller name in the first certificate of `pem`, or `None` if it has no name. Does not verify the
-/// certificate.
+/// Returns the URI or subject that identifies the caller in the first certificate of `pem`, or `None` if it has
+/// neither. Does not verify the certificate.
 ///
 /// # Errors
 /// Fails if `pem` contains no certificate.
@@ -45,9 +45,9 @@ pub struct Settings {
 /// The location of a JSON Web Key Set (`jwt.jwks`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JwksSource {
-    /// `file:PATH`
+    /// A local file, configured as `file:PATH`.
     File(PathBuf),
-    /// `http://…` or `https://…`
+    /// An `http://` or `https://` URL to download the keys from.
     Url(Box<JwksUrl>),
 }
 
@@ -152,7 +152,7 @@ impl Verifier {
         verify(token, &cached.keys, &self.settings.rules, timestamp::now().0 / 1000)
     }
 
-    /// Checks that keys are available.
+    /// Checks that the issuer's signing keys are available, for the readiness endpoint.
     ///
     /// # Errors
     /// Returns [`NO_KEYS`] if the cache is empty or has expired.

@@ -3,7 +3,7 @@
 //! Among the routes that match all three, the most specific path template wins, and ties go to the first in the file.
 //! The host pattern does not affect precedence. If no route matches, `[defaults]` applies.
 //!
-//! Paths are [canonicalized](canonical) for matching, so that an alternative spelling cannot avoid a route. The
+//! Paths are [canonicalized](canonical) for matching, so that an alternative spelling cannot bypass a route. The
 //! upstream still receives the path exactly as the client sent it.
 
 mod host;
@@ -30,7 +30,7 @@ pub struct Route {
     pub matcher: Matcher,
     /// The idempotency settings, including the methods to match.
     pub policy: Policy,
-    /// The index in [`RouteTable::routes`], or the number of routes for the defaults.
+    /// The index in [`RouteTable::routes`]. For `[defaults]`, this is `routes.len()`.
     pub index: usize,
 }
 
@@ -59,7 +59,7 @@ impl Matcher {
             (Some(_), None) => false,
             (Some(ours), Some(theirs)) => ours.covers(theirs),
         };
-        // A case-sensitive template cannot cover a case-insensitive one.
+        // If `other` ignores case, `self` must too, or it would miss some of the paths that `other` matches.
         host && (self.ignore_case || !other.ignore_case) && self.path.is_equivalent(&other.path, self.ignore_case)
     }
 }
@@ -102,8 +102,8 @@ pub struct RouteTable {
     pub routes: Vec<Arc<Route>>,
     /// The fallback for requests that match no route.
     pub defaults: Arc<Route>,
-    /// The authority sent upstream for a request that has none. It is also used for matching, so that omitting `Host`
-    /// cannot avoid a route.
+    /// The host and port sent upstream for a request without `Host`. Such a request is also matched against this value,
+    /// so that a client cannot bypass a route by omitting `Host`.
     pub authority: String,
 }
 
@@ -117,7 +117,7 @@ pub struct UnreachableRoute {
 }
 
 impl RouteTable {
-    /// Returns the enforcing routes in file order, followed by the defaults if they enforce.
+    /// Returns the routes that enforce idempotency, in file order, with `[defaults]` last.
     pub fn enforcing(&self) -> impl Iterator<Item = &Route> {
         self.routes.iter().chain([&self.defaults]).map(AsRef::as_ref).filter(|route| route.is_enforcing())
     }
@@ -126,9 +126,9 @@ impl RouteTable {
     ///
     /// `authority` may include a port or be empty. `path` is the path as sent; a query is ignored.
     ///
-    /// Some upstreams treat `%2F` as a separator and others as part of a segment. It is matched as a separator, unless
-    /// only the other interpretation selects a route that requires a key. A client therefore cannot use `%2F` to avoid
-    /// that requirement.
+    /// Some upstreams treat `%2F` as a separator and others as part of a segment. This function first treats it as a
+    /// separator. If the resulting route does not require an idempotency key but the route for the other interpretation
+    /// does, the latter is returned. A client therefore cannot use `%2F` to bypass `key.required`.
     #[must_use]
     pub fn find(&self, method: &Method, authority: &str, path: &str) -> &Arc<Route> {
         let route = self.find_canonical(method, authority, &canonical(path));
@@ -139,10 +139,10 @@ impl RouteTable {
         }
     }
 
-    /// Returns the route for a request and its admission decision.
+    /// Returns the route for a request and the decision to protect, reject or only forward the request.
     ///
-    /// Unlike [`find`](Self::find), this tries the alternate interpretation of `%2F` only if the request would
-    /// otherwise be unprotected. The record ID of a protected request must not depend on another route's
+    /// Unlike [`find`](Self::find), this treats `%2F` as part of a segment, instead of as a separator, only if the
+    /// request would otherwise be unprotected. The record ID of a protected request must not depend on another route's
     /// `key.required`.
     #[must_use]
     pub fn admit(&self, method: &Method, authority: &str, path: &str, headers: &HeaderMap) -> (&Arc<Route>, Admission) {
@@ -180,7 +180,8 @@ impl RouteTable {
         best.unwrap_or(&self.defaults)
     }
 
-    /// Returns whether a method override would avoid a route that requires a key for the `overridden` method.
+    /// Returns whether a method override, such as `X-HTTP-Method-Override`, would bypass a route that requires an
+    /// idempotency key for the `overridden` method.
     ///
     /// The proxy selects a route by the actual method, whereas the upstream may act on the override.
     #[must_use]
@@ -190,9 +191,10 @@ impl RouteTable {
         requires_key(required, overridden) && !is_still_required
     }
 
-    /// Returns the digest of the settings that determine record IDs.
+    /// Returns a hash of the settings that affect record IDs.
     ///
-    /// A route that derives IDs like `[defaults]` is included only if it overlaps with a route that does not.
+    /// The hash covers `[defaults]`, the routes that derive IDs differently from it, and any route that can match the
+    /// same requests as one of those.
     #[must_use]
     pub fn naming_digest(&self, namespace: &str, key_id: Option<&[u8]>) -> NamingDigest {
         let defaults = &self.defaults.policy;

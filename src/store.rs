@@ -56,7 +56,7 @@ pub trait Store: Send + Sync + 'static {
     /// record, but omits a large response unless `Write::needs_response` is true.
     ///
     /// After an operator releases a record, its former claim holder cannot recreate it by renewing or by marking it
-    /// unknown. A late completion is still written.
+    /// unknown. If the holder later receives the upstream's response, that response is still stored.
     fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult>;
 
     /// Returns the record, if it exists and has not expired.
@@ -64,17 +64,18 @@ pub trait Store: Send + Sync + 'static {
 
     /// Determines whether a record that disappeared before its expiry was deleted deliberately or lost.
     ///
-    /// `seen` is the outcome or live claim that the caller read at most `ago` earlier. Succeeds if an operator released
-    /// it, or if an instance took it over and then released it.
+    /// `seen` is the record as the caller last read it, and `ago` is an upper bound on the time since that read.
+    /// Succeeds if the record was released, either by an operator or by an instance that had claimed the key again.
     ///
     /// # Errors
-    /// Returns [`StoreError::Suspended`] if the record was lost, which starts a quarantine. After any other error the
-    /// cause is unknown.
+    /// Returns [`StoreError::Suspended`] if the record was lost, which suspends new claims for [`QUARANTINE`]. Any
+    /// other error means that the cause could not be determined.
     fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()>;
 
-    /// Compares `digests` with the stored configuration digest, and reports data loss and low capacity.
+    /// Checks that this instance derives record IDs the way the store expects, and reports data loss and low capacity.
     ///
-    /// Stores the first digest if none is stored yet or `accept_change` is set. See [`config_check`].
+    /// `digests` are hashes of the settings that affect record IDs, and the store's hash must be one of them. If the
+    /// store has no hash yet or `accept_change` is set, the first one is saved. See [`config_check`].
     fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus>;
 
     /// Returns whether records are spread over shards that fail independently.
@@ -120,7 +121,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Classifies the error for the decision on a failed claim attempt.
+    /// Returns the error's category, which determines how the proxy handles a request whose key could not be claimed.
     #[must_use]
     pub fn failure(&self) -> StoreFailure {
         match self {
@@ -253,7 +254,7 @@ impl std::fmt::Debug for RedisAddress {
     }
 }
 
-/// A failure to open a store. An unreachable Redis is not an error at this stage.
+/// A failure to open a store. An unreachable Redis does not cause one, because the store keeps reconnecting.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process uses the file (exit code 73).
@@ -284,7 +285,7 @@ pub async fn open(settings: &Settings) -> Result<Arc<dyn Store>, OpenError> {
     open_with_budget(settings, &MemoryBudget::new(u64::MAX), &Arc::default()).await
 }
 
-/// Opens the configured store, charging responses read from disk or Redis to `budget`.
+/// Opens the configured store, counting responses read from disk or Redis against the memory `budget`.
 ///
 /// Each runtime in `workers` gets its own Redis connection. If Redis is unreachable, the store still opens, and its
 /// operations fail until it connects.

@@ -95,7 +95,7 @@ pub struct Client {
     validity: Option<Validity>,
     name: Option<ServerName<'static>>,
     config: Arc<ClientConfig>,
-    /// Whether any handshake so far has requested a client certificate.
+    /// Whether the server has requested a client certificate in any handshake so far.
     cert_requested: Arc<AtomicBool>,
 }
 
@@ -189,7 +189,8 @@ impl Client {
         let mut stream = connector.with_alpn(protocols).connect(name, stream).await?;
         if self.cert_requested.load(Relaxed) && stream.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_3)
         {
-            // A rejection takes one round trip, about as long as the handshake did.
+            // A certificate rejection arrives after one round trip, about the duration of the handshake. Allow twice
+            // that.
             let timeout = MIN_CERT_ACCEPTANCE_WAIT.max(started.elapsed().saturating_mul(2));
             if let Ok(result) = tokio::time::timeout(timeout, wait_for_cert_acceptance(&mut stream)).await {
                 result?;
@@ -199,7 +200,8 @@ impl Client {
     }
 }
 
-/// Minimum time to wait for a silent TLS 1.3 server to reject the client certificate.
+/// Minimum time to wait for a TLS 1.3 server to accept or reject the client certificate. If the server sends nothing,
+/// the certificate is assumed to be accepted.
 const MIN_CERT_ACCEPTANCE_WAIT: Duration = Duration::from_millis(100);
 
 /// Waits for a session ticket or application data, either of which implies that the server accepted the client
@@ -214,7 +216,7 @@ async fn wait_for_cert_acceptance<S: AsyncRead + Unpin>(stream: &mut TlsStream<S
         }
         let mut input = match io.read(&mut buffer).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            input => &buffer[..input],
+            length => &buffer[..length],
         };
         while !input.is_empty() {
             session.read_tls(&mut input)?;
@@ -318,7 +320,9 @@ pub fn explain_error(error: &(dyn std::error::Error + 'static), config_table: &s
                  the certificate"
             )
         } else {
-            "the server's certificate is invalid; check its validity period and key usage".to_owned()
+            "the server's certificate is invalid; check its validity period and key usage, and that it is an X.509 v3 \
+             server certificate rather than a CA certificate"
+                .to_owned()
         }
     } else if let Error::AlertReceived(alert) = error
         && is_client_cert_alert(*alert)

@@ -1,8 +1,9 @@
 //! The HTTP/1.1 and HTTP/2 client for the upstream API.
 //!
-//! Sending takes two steps, so that the proxy can check its lease in between: [`Upstream::checkout`] returns a
-//! [`Connection`], and [`Connection::send`] sends one request on it. On failure, [`SendError::state`] reports how much
-//! of the request the upstream may have received, which determines whether a retry is safe.
+//! Sending takes two steps, so that after connecting the proxy can check that its lease on the idempotency key is still
+//! valid: [`Upstream::checkout`] returns a [`Connection`], and [`Connection::send`] sends one request on it. On
+//! failure, [`SendError::state`] reports how much of the request the upstream may have received, which determines
+//! whether a retry is safe.
 //!
 //! [`headers`] rewrites messages for forwarding. The caller is responsible for retries and for all timeouts except
 //! `connect_timeout`.
@@ -63,12 +64,12 @@ pub struct Settings {
     pub tls: Option<tls::Client>,
     /// Timeout for opening a connection, including the DNS lookup. Also limits the wait for an [`UpstreamPermit`].
     pub connect_timeout: Duration,
-    /// Timeout for the response head, and for a stall while the response body is being buffered.
+    /// How long to wait for the response headers, and then for each chunk of a response body that is being buffered.
     pub response_timeout: Duration,
-    /// Total time limit for a protected request, which keeps running after `response_timeout` so that a late response
-    /// can be stored.
+    /// Total time limit for a protected request. The request keeps running after `response_timeout`, up to this limit,
+    /// so that a slow response can still be stored for retries.
     pub max_execution: Duration,
-    /// Maximum idle time of a pooled connection used for a protected request.
+    /// A protected request does not reuse a connection that has been idle for longer than this.
     pub idle_reuse: Duration,
     /// Maximum number of concurrent protected requests.
     pub max_connections: usize,
@@ -149,8 +150,8 @@ pub struct Upstream {
     settings: Settings,
     /// Idle HTTP/1.1 connections.
     pool: Arc<pool::Pool>,
-    /// Protected requests get separate HTTP/2 connections. Otherwise a client could cancel passthrough requests until
-    /// the stream resets made the upstream close a connection carrying protected requests.
+    /// Protected requests get separate HTTP/2 connections. An upstream may close a connection after too many stream
+    /// resets, so on a shared connection a client could break protected requests by cancelling unprotected ones.
     http2_protected: Http2Pool,
     http2_streamed: Http2Pool,
     /// Whether the upstream chose HTTP/1.1 when it was last offered both versions.
@@ -181,9 +182,9 @@ pub enum Freshness {
 /// The kind of request a connection will carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// A request executed under a claim.
+    /// A request that has claimed its idempotency key.
     Protected,
-    /// Any other request, except an upgrade.
+    /// A request without idempotency protection that is not a protocol upgrade.
     Streamed,
     /// An `Upgrade` request. Uses HTTP/1.1 unless the configuration requires HTTP/2.
     Upgrade,
@@ -305,7 +306,7 @@ impl Upstream {
         permit.ok().map(|permit| UpstreamPermit { _permit: Arc::new(permit) })
     }
 
-    /// Waits for request bodies that are still being sent after an early response.
+    /// Waits for unfinished uploads, which occur when the upstream responds before it has read the whole request body.
     pub async fn wait_for_uploads(&self) {
         self.pool.pending_uploads.close();
         self.pool.pending_uploads.wait().await;

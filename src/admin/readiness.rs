@@ -26,7 +26,8 @@ use crate::{
 /// How long a ping result is reused, so that frequent probes do not load the store.
 const PING_CACHE_TTL: Duration = Duration::from_millis(250);
 
-/// Caps a ping even if `store.timeout` is longer, because readiness probes typically time out after 1 to 3 seconds.
+/// The timeout for pinging the store. It applies even if `store.timeout` is longer, because readiness probes typically
+/// time out after 1 to 3 seconds.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Evaluates readiness on demand from the shutdown phase, the store and the JWT keys.
@@ -37,8 +38,8 @@ pub(super) struct ReadinessCheck {
     last_ping: Mutex<Option<(Instant, Result<(), &'static str>)>>,
     /// The JWT verifier, if one is configured.
     verifier: ArcSwapOption<Verifier>,
-    /// If false (for example, all routes are in shadow mode), a store outage does not affect clients and must not take
-    /// the instance out of the load balancer.
+    /// Whether any route enforces idempotency. If none does (for example, all routes are in shadow mode), a store
+    /// outage does not affect clients and must not take the instance out of the load balancer.
     has_protected_routes: AtomicBool,
 }
 
@@ -119,7 +120,7 @@ const STORE_NO_RESPONSE: &str = "store: no response";
 fn not_ready_reason(error: &StoreError) -> &'static str {
     match error {
         StoreError::NotSent(_) => "store: unreachable",
-        // The last three only occur for record operations, never for a ping.
+        // `Corrupt`, `MemoryLimit` and `Busy` occur only for record operations, never for a ping.
         StoreError::Refused(_)
         | StoreError::Frozen(_)
         | StoreError::Corrupt(_)

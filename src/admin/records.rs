@@ -21,7 +21,8 @@ use crate::{
     telemetry::{metrics::Metrics, timestamp},
 };
 
-/// How many store pages one list request scans. With a selective filter, the client continues using the cursor.
+/// The maximum number of store pages that one list request scans. If few records match the filter, the client gets a
+/// short page and a cursor to continue from.
 const MAX_STORE_PAGES: usize = 8;
 /// A list request fetches no further pages after this time.
 const LIST_TIME_BUDGET: Duration = Duration::from_secs(1);
@@ -121,8 +122,8 @@ impl RecordsApi {
                 return AdminResponse::json(StatusCode::OK, &json!({ "records": records, "cursor": null }));
             };
             cursor = next;
-            // Stop when half full. Stores may return short pages, so reaching the exact limit would take many small
-            // reads.
+            // Stop once half of the requested records have been found. Each read fetches only the number still missing,
+            // so reaching the exact limit could take many small reads.
             if records.len() * 2 >= query.limit || started.elapsed() >= LIST_TIME_BUDGET {
                 break;
             }
@@ -143,7 +144,8 @@ impl RecordsApi {
     }
 }
 
-/// Shadow records are not listed: they never need resolving, and `/shadow` summarizes them.
+/// Returns whether shadow mode wrote this record. Such records are not listed: they never need resolving, and `/shadow`
+/// summarizes them.
 fn is_shadow_record(entry: &ListedRecord) -> bool {
     entry.summary.as_ref().is_ok_and(|summary| summary.route.is_shadow())
 }

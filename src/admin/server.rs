@@ -80,7 +80,7 @@ async fn accept(admin: Arc<Admin>, listener: TcpListener, tracker: &TaskTracker)
 #[derive(Debug, Default)]
 struct IncompleteRequests(Mutex<Queue>);
 
-/// IDs increase, so the first entry is the oldest.
+/// The connections still sending a request, keyed by ID. IDs increase, so the first entry is the oldest.
 #[derive(Debug, Default)]
 struct Queue {
     next_id: u64,
@@ -98,7 +98,8 @@ impl IncompleteRequests {
         IncompleteRequestGuard { incomplete: Arc::clone(incomplete), id, evicted }
     }
 
-    /// Closes the oldest connection. If there is none, all connections are being served and a permit will be free soon.
+    /// Closes the oldest connection that is still sending its request. If there is none, every connection is already
+    /// being served, so one will close soon anyway.
     fn evict_oldest(&self) {
         if let Some((_, evicted)) = self.queue().waiting.pop_first() {
             evicted.notify_one();
@@ -119,7 +120,7 @@ struct IncompleteRequestGuard {
 }
 
 impl IncompleteRequestGuard {
-    /// Exempts the connection from eviction.
+    /// Marks the request as fully received, so that its connection is not closed to make room for a new one.
     fn mark_complete(&self) {
         self.incomplete.queue().waiting.remove(&self.id);
     }

@@ -274,7 +274,7 @@ async fn all_readiness_reasons_are_documented() {
         || StoreError::MemoryLimit,
         || StoreError::Corrupt(DecodeError::Corrupt("")),
     ];
-    let mut reasons: Vec<String> = SuspendReason::ALL.iter().map(ToString::to_string).collect();
+    let mut reasons: Vec<String> = SuspendReason::ALL.iter().map(|reason| reason.description().to_owned()).collect();
     reasons.push(crate::jwt::NO_KEYS.to_owned());
     for error in errors {
         let fixture = fixture(None);

@@ -43,7 +43,7 @@ impl CertificateWatcher {
                 self.last_error = None;
                 continue;
             };
-            // A network file system can block. Awaiting the read also delays the next poll.
+            // Read on a blocking thread, because a network file system can hang. The next poll waits for this read.
             match tokio::task::spawn_blocking(move || current.reload()).await {
                 Ok(Ok(None)) => self.last_error = None,
                 Ok(Ok(Some(new))) => {

@@ -61,7 +61,8 @@ impl App {
         self.settings.routes.naming_digest(namespace, None) != new.routes.naming_digest(namespace, None)
     }
 
-    /// Checks leases against the running `store.timeout`. File validation used the new value, which needs a restart.
+    /// Checks that each route's new `lease` is long enough for the `store.timeout` currently in use. The file was
+    /// validated against its own `store.timeout`, but that value only takes effect after a restart.
     fn validate_leases(&self, new: &Settings) -> Result<(), String> {
         let timeout = self.settings.store.timeout;
         match new.routes.enforcing().find(|route| route.policy.lease < min_lease(timeout)) {
@@ -90,10 +91,12 @@ impl App {
         }
     }
 
-    /// Applies `new`, except for settings that require a restart. Returns the names of those that differ.
+    /// Applies `new`, except for settings that require a restart. Returns the names of the changed settings that were
+    /// not applied.
     pub(super) fn apply_settings(&mut self, mut new: Settings) -> Vec<&'static str> {
         let needs_restart = self.settings.needs_restart(&new);
-        // Keep all of [store], including the proxy's copies. A new namespace would change the IDs of existing records.
+        // Keep the current `[store]` settings, including those copied into `proxy`. A new namespace would change the
+        // IDs of existing records.
         new.store = self.settings.store.clone();
         new.proxy.namespace.clone_from(&self.settings.proxy.namespace);
         new.proxy.store_timeout = self.settings.proxy.store_timeout;

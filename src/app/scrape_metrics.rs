@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-/// Registers a gauge for each reason why new claims can be suspended.
+/// Registers a gauge for each reason why the store can temporarily stop accepting new idempotency keys.
 pub(super) fn admission(metrics: &Metrics, admission: &Arc<Admission>) {
     let admission = Arc::clone(admission);
     metrics.register_sampler(move || {

@@ -31,7 +31,7 @@ use crate::{
 /// A fatal error during startup or while running.
 #[derive(Debug, thiserror::Error)]
 pub enum AppError {
-    /// The store is reachable but failed its preflight checks.
+    /// The store is reachable but failed its startup checks.
     #[error("{0}")]
     StoreUnusable(String),
     /// The store's file is in use or cannot be opened.
@@ -70,7 +70,8 @@ impl From<OpenError> for AppError {
 fn bind_hint(error: &io::Error) -> &'static str {
     let kind = error.kind();
     if kind == io::ErrorKind::AddrInUse {
-        "Stop the process that is using this address, or choose another address"
+        "Stop the process that is using this address, or choose another address in the configuration file or with \
+         --listen or --admin"
     } else if kind == io::ErrorKind::PermissionDenied {
         "Use a port above 1023 or grant CAP_NET_BIND_SERVICE. A Unix socket needs a writable directory"
     } else if kind == io::ErrorKind::AddrNotAvailable {
@@ -100,9 +101,9 @@ pub(super) async fn start(settings: Settings, change: ConfigChange, workers: &Ar
 
     let naming_keys = NamingKeys::new(&settings.store.keys);
     let accept_change = change == ConfigChange::Accepted;
-    let check_settings =
+    let local_config =
         LocalConfig { digests: settings.naming_digests(), accept_change, naming_keys: Arc::clone(&naming_keys) };
-    let store = config_check::with_admission(store, check_settings).await;
+    let store = config_check::with_admission(store, local_config).await;
     scrape_metrics::admission(&metrics, store.admission());
     let store: Arc<dyn Store> = store;
     let shutdown = Shutdown::new();
@@ -201,7 +202,8 @@ impl App {
     }
 }
 
-/// Polls in the background, because oncegate starts even if the store is down and returns 503 until it recovers.
+/// Spawns a task that logs "ready" once the store and the JWT signing keys are available. Startup does not wait for
+/// them.
 fn log_when_ready(
     store: Arc<dyn Store>,
     verifier: Option<Arc<Verifier>>,
@@ -222,7 +224,7 @@ fn log_when_ready(
                 Err(error) if !warned => {
                     warned = true;
                     let error = &error as &dyn std::error::Error;
-                    tracing::warn!(error, "not ready: requests with a key get 503 until the store is available");
+                    tracing::warn!(error, "not ready: requests with a key get 503 until this store error is resolved");
                 }
                 Err(_) => {}
             }

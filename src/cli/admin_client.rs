@@ -67,7 +67,8 @@ impl AdminArgs {
             return Err(CliError::new(
                 // The same exit code as for a 401 from the admin API.
                 Exit::Unavailable,
-                "no admin token: set admin.token in the configuration, set $ONCEGATE_ADMIN_TOKEN, or pass --token",
+                "no admin token: set admin.token in the configuration, set $ONCEGATE_ADMIN_TOKEN, or pass --token. \
+                 The instance must be running with the same token",
             ));
         };
         Ok(AdminClient { address, token, settings })
@@ -118,8 +119,8 @@ impl AdminClient {
         &self.address
     }
 
-    /// Sends a request and returns the JSON body of a 200 or 202. Other responses become errors with the server's
-    /// detail.
+    /// Sends a request and returns the JSON body of a 200 or 202. Other responses become errors that quote the `detail`
+    /// member of the response.
     pub(super) fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, CliError> {
         match self.exchange(method, path, body)? {
             (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => Ok(json),
@@ -162,7 +163,7 @@ impl AdminClient {
         let address = &self.address;
         let (status, text) = result.map_err(|error| match error {
             RequestError::Connect(reason) => {
-                CliError::new(Exit::Unavailable, &format!("cannot connect to the admin API at {address}: {reason}"))
+                CliError::new(Exit::Unavailable, &admin_http::connect_error(address, &reason))
             }
             RequestError::Response(reason) => {
                 CliError::new(Exit::Unavailable, &format!("no valid response from {address}: {reason}"))

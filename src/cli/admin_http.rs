@@ -90,3 +90,11 @@ async fn exchange(
         },
     }
 }
+
+/// Returns the message for a [`RequestError::Connect`].
+pub(super) fn connect_error(address: &str, reason: &str) -> String {
+    format!(
+        "cannot connect to the admin API at {address}: {reason}; check that oncegate is running, or pass --admin \
+         HOST:PORT"
+    )
+}

@@ -61,7 +61,7 @@ fn find(flag: Option<&Path>, variable: Option<OsString>, defaults: &[&Path]) -> 
     if let Some(file) = variable.filter(|file| !file.is_empty()) {
         return Some(file.into());
     }
-    // If the check itself fails (permission denied), select the file so that loading it reports the error.
+    // If `try_exists` fails (for example, permission denied), select the file so that loading it reports the error.
     defaults.iter().find(|path| path.try_exists().unwrap_or(true)).map(PathBuf::from)
 }
 

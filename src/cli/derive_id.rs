@@ -29,8 +29,9 @@ pub(super) fn unverified_credentials(headers: &HeaderMap, certificate: Option<Ce
     VerifiedIdentity { token: token.and_then(|token| jwt::unverified_claims(token).ok()), certificate }
 }
 
-/// Returns the caller and the possible record IDs: at least one, in the order of `store.encryption_key`. The store
-/// determines which encryption key is active, so this cannot be narrowed down offline.
+/// Returns the caller and the possible record IDs: one for each entry of `store.encryption_key`, in order, or a single
+/// ID if that setting is empty. The correct ID depends on the active encryption key, which is recorded only in the
+/// store.
 pub(super) fn caller_and_ids(
     settings: &Settings,
     policy: &Policy,
@@ -44,7 +45,7 @@ pub(super) fn caller_and_ids(
     Ok((caller, record_ids))
 }
 
-/// Returns the keys that may be used to hash record IDs and fingerprints. A new store uses the first.
+/// Returns the secret keys that may be used to hash record IDs and fingerprints. A new store uses the first.
 pub(super) fn naming_keys(settings: &Settings) -> Vec<NamingKey> {
     let keys = settings.store.keys.naming_keys();
     if keys.is_empty() { vec![NamingKey::PLAIN] } else { keys }

@@ -30,7 +30,7 @@ pub(super) struct Args {
     #[arg(short = 'H', long = "header", value_name = "HEADER")]
     headers: Vec<String>,
 
-    /// Client certificate (PEM) for the client-cert scope. It is not verified
+    /// Client certificate (PEM) that identifies the caller if `scope` lists client-cert. It is not verified
     #[arg(long, value_name = "FILE")]
     client_cert: Option<PathBuf>,
 

@@ -61,7 +61,7 @@ pub(super) fn execute(args: &Args) -> Exit {
             Exit::Failed
         }
         Health::Unreachable(reason) => {
-            output::print_stderr(&format!("cannot connect to the admin API at {address}: {reason}\n"));
+            output::print_stderr(&format!("{}\n", admin_http::connect_error(&address, &reason)));
             Exit::Unavailable
         }
     }

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::config;
 
-/// The metrics response grows with the number of routes.
+/// The body limit is large because the `/metrics` response grows with the number of routes.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(3), max_body_bytes: 16 << 20 };
 
 /// Show live traffic statistics
@@ -127,9 +127,7 @@ async fn fetch_metrics(address: &str) -> Result<Scrape, (Exit, String)> {
                 format!("{address} returned {} for /metrics; is this the oncegate admin API?", status.as_u16());
             Err((Exit::Failed, reason))
         }
-        Err(RequestError::Connect(reason)) => {
-            Err((Exit::Unavailable, format!("cannot connect to the admin API at {address}: {reason}")))
-        }
+        Err(RequestError::Connect(reason)) => Err((Exit::Unavailable, admin_http::connect_error(address, &reason))),
         Err(RequestError::Response(reason)) => {
             Err((Exit::Unavailable, format!("no valid response from {address}: {reason}")))
         }

@@ -55,7 +55,7 @@ impl<T> Located<T> {
         Self { value, span: Some(span) }
     }
 
-    /// Returns the span, unless the value was inherited from `base`.
+    /// Returns the value's position in the file, or `None` if the value was inherited from `base`.
     pub(super) fn span_if_overridden(&self, base: &Self) -> Option<Span> {
         self.span.clone().filter(|_| self.span != base.span)
     }
@@ -97,7 +97,7 @@ impl<T: FromText> Value for T {
     }
 }
 
-/// The content of a configuration key, either a value or a table, with support for defaults and inheritance.
+/// A value or table in the configuration. Parts that the file omits take a default or inherited value.
 pub(super) trait Node: Clone + PartialEq {
     /// Whether the key must be present.
     const REQUIRED: bool = false;
@@ -125,7 +125,7 @@ impl<T: Value> Node for Located<T> {
     }
 
     fn read(input: &TomlValue<'_>, base: &Self, reader: &mut Reader<'_>) -> Self {
-        // An invalid value keeps its span, which `Reader::is_invalid` relies on.
+        // An invalid value is replaced by `base` but keeps its own span, so that `Reader::is_invalid` finds the error.
         let value = T::read(input, reader).unwrap_or_else(|| base.value.clone());
         reader.locate(value, input.span())
     }
@@ -258,7 +258,8 @@ pub(super) use table;
 /// The result of expanding a string that contains `${…}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Interpolation {
-    /// Holds the string's first reference, which diagnostics show in place of the expanded value.
+    /// Expansion succeeded. Holds the string's first `${…}` reference, which diagnostics show in place of the expanded
+    /// value.
     Expanded(String),
     /// Expansion failed, and the error has been reported.
     Failed,
@@ -267,11 +268,11 @@ pub(super) enum Interpolation {
 /// Deserialization state and collected diagnostics for one configuration.
 pub(super) struct Reader<'a> {
     source: &'a Arc<Source>,
-    /// Interpolated strings, keyed by start offset.
+    /// The result of `${…}` expansion for each affected string, keyed by the string's byte offset in the file.
     interpolations: HashMap<usize, Interpolation>,
-    /// The key path of the current value.
+    /// The keys that lead to the value being read, such as `["store", "tls", "ca"]`.
     path: Vec<&'static str>,
-    /// Set while parsing built-in defaults, which get no spans.
+    /// Set while parsing built-in defaults, which have no position in the file.
     reading_defaults: bool,
     pub(super) diagnostics: Vec<Diagnostic>,
 }

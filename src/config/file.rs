@@ -63,7 +63,7 @@ table! {
 }
 
 table! {
-    /// `[server]`
+    /// The `[server]` section: the listener for client requests.
     Server {
         /// Address to listen on: `HOST:PORT` or `unix:PATH`.
         listen: Located<ListenAddress> = "\"127.0.0.1:8080\"";
@@ -85,8 +85,8 @@ table! {
         idle_timeout: Located<BoundedDuration<1>> = "\"75s\"";
         /// Time to keep serving at shutdown while `/readyz` fails, so that load balancers can remove the instance.
         shutdown_delay: Located<BoundedDuration<0>> = "\"0s\"";
-        /// Time for running requests to finish after the listener closes. Unfinished executions are recorded as
-        /// unknown.
+        /// Time for running requests to finish after the listener closes. Protected requests that are still running
+        /// after that are recorded with an unknown outcome.
         shutdown_grace: Located<BoundedDuration<0>> = "\"60s\"";
         /// Prefix of the `type` member in error responses (RFC 9457).
         problem_base: Located<ProblemBase> = "\"urn:oncegate:problem:\"";
@@ -94,7 +94,7 @@ table! {
 }
 
 table! {
-    /// `[upstream]`
+    /// The `[upstream]` section: the API that requests are forwarded to.
     Upstream {
         /// Address of the API: `http://HOST:PORT`, `https://HOST:PORT` or `unix:PATH`. Paths are not rewritten.
         url: Required<Target>;
@@ -109,7 +109,7 @@ table! {
         response_timeout: Located<BoundedDuration<1>> = "\"60s\"";
         /// Total time allowed for a protected upstream request. Must be shorter than every `retention`.
         max_execution: Located<BoundedDuration<1>> = "\"15m\"";
-        /// Maximum idle time of a pooled connection that is reused for a protected request.
+        /// A pooled connection that has been idle for longer than this is not reused for a protected request.
         idle_reuse: Located<BoundedDuration<0>> = "\"2s\"";
         /// Maximum concurrent protected upstream requests. Further requests wait up to `connect_timeout`, then get 503.
         max_connections: Located<BoundedInt<1, 1_000_000>> = "256";
@@ -121,7 +121,7 @@ table! {
 }
 
 table! {
-    /// `[store]`
+    /// The `[store]` section: storage for idempotency records.
     Store {
         /// Store location: `file:PATH` (embedded, durable), `memory:` (lost on exit),
         /// `redis://[USER:PASS@]HOST:PORT/DB`, `rediss://…` (TLS), `redis+unix:PATH`,
@@ -130,7 +130,7 @@ table! {
         url: Located<Location> = "\"file:oncegate.redb\"";
         /// Separates deployments in one store. Instances with the same store and namespace share their records.
         namespace: Located<Namespace> = "\"oncegate\"";
-        /// Timeout for one store command. Claiming a key may take up to four times as long.
+        /// Timeout for one store command. Reserving an idempotency key may take up to four times as long.
         timeout: Located<BoundedDuration<1>> = "\"250ms\"";
         /// Allow a Redis that can evict keys. A retry whose record was evicted is executed again.
         allow_eviction: Located<bool> = "false";
@@ -139,8 +139,9 @@ table! {
         /// Key for encrypting stored responses and hashing record IDs: 32 random bytes in base64, preferably from
         /// `${file:PATH}`. In a list, the first key encrypts, all keys decrypt, and `""` accepts unencrypted responses.
         encryption_key: Located<EncryptionKeys> = "\"\"";
-        /// Number of Redis replicas that must acknowledge each claim and outcome. An unacknowledged claim gives 503; an
-        /// unacknowledged outcome is marked `unrecorded`.
+        /// Number of Redis replicas that must acknowledge reserving an idempotency key and storing its outcome. If too
+        /// few acknowledge the reservation, the request gets 503. If too few acknowledge the outcome, the response has
+        /// `Idempotency-Status: unrecorded`.
         wait_replicas: Located<BoundedInt<0, 100>> = "0";
         /// Sentinel credentials: `USER:PASS` or `:PASS`. The credentials in `url` are used for Redis itself.
         sentinel_auth: Located<SentinelAuth> = "\"\"";
@@ -152,18 +153,19 @@ table! {
 table! {
     /// The keys that are valid in both `[defaults]` and `[[route]]`.
     Rules {
-        /// `enforce` protects requests, `shadow` only counts the decisions it would make, and `off` only forwards.
+        /// `enforce` protects requests, `shadow` forwards them and counts what `enforce` would have done, and `off`
+        /// only forwards.
         mode: Located<Mode> = "\"enforce\"";
         /// Methods to protect. A route matches only these methods.
         methods: List<Method> = "[\"POST\", \"PATCH\"]";
         /// Header name and format of the idempotency key.
         key: Key;
         /// Credentials that identify the caller: `header:NAME`, `cookie:NAME`, `jwt:CLAIM` (needs `[jwt]`),
-        /// `client-cert` (needs `server.tls`) or `trusted-header:NAME` (needs `server.trusted_proxies`). All sources
-        /// present in a request are combined. With an empty list, all callers share their keys.
+        /// `client-cert` (needs `server.tls`) or `trusted-header:NAME` (needs `server.trusted_proxies`). If a request
+        /// has several of them, they identify the caller together. With an empty list, all callers share their keys.
         scope: List<ScopeSource> = "[\"header:Authorization\", \"header:X-API-Key\"]";
-        /// Handling of a request with a key but no scope source: `reject` (400) or `share` (one shared anonymous
-        /// caller).
+        /// Handling of a request that has an idempotency key but none of the credentials listed in `scope`: `reject`
+        /// (400) or `share` (treat such requests as coming from one caller).
         anonymous: Located<Anonymous> = "\"reject\"";
         /// Parts of a retry that must match the original request.
         fingerprint: Fingerprint;
@@ -171,8 +173,8 @@ table! {
         in_flight: Located<WhenInFlight> = "\"reject\"";
         /// Maximum wait with `in_flight = "wait"`.
         wait_timeout: Located<BoundedDuration<1>> = "\"10s\"";
-        /// Time a claim stays valid without renewal, and so the time to detect a crashed instance. At least 1s and four
-        /// times `store.timeout`.
+        /// Time a running request's idempotency key stays reserved unless its instance renews the reservation. A
+        /// crashed instance is detected after this time. At least 1s and four times `store.timeout`.
         lease: Located<BoundedDuration<1000>> = "\"30s\"";
         /// Time a record is retained. After that, the same key executes again.
         retention: Located<BoundedDuration<1>> = "\"24h\"";
@@ -181,7 +183,8 @@ table! {
         unknown: Located<WhenUnknown> = "\"hold\"";
         /// The upstream lookup used by `unknown = "probe"`.
         probe: Probe;
-        /// Classification of upstream statuses: a table of status lists, or the preset `stripe` or `success-only`.
+        /// Which upstream statuses mean that the request was executed, was not executed, or has an unknown outcome: a
+        /// table of status lists, or the preset `stripe` or `success-only`.
         outcome: Outcome;
         /// Status returned when a key is reused for a different request: 422 or 409.
         mismatch_status: Located<MismatchStatus> = "422";
@@ -199,7 +202,7 @@ table! {
 }
 
 table! {
-    /// `key`
+    /// A route's `key` table: the header name and format of the idempotency key.
     Key {
         /// Name of the request header that carries the key.
         header: Located<HeaderName> = "\"Idempotency-Key\"";
@@ -213,7 +216,7 @@ table! {
 }
 
 table! {
-    /// `fingerprint`
+    /// A route's `fingerprint` table: the parts of a retry that must match the original request.
     Fingerprint {
         /// Body comparison mode: `raw`, `json`, `form`, `multipart` or `none`.
         body: Located<BodyFormat> = "\"raw\"";
@@ -225,7 +228,7 @@ table! {
 }
 
 table! {
-    /// `probe`
+    /// A route's `probe` table: how to query the upstream when it is unknown whether a request was executed.
     Probe {
         /// Path to `GET` with the caller's credentials, such as `/payments/{key}`.
         path: Located<ProbeTarget> = "\"\"";
@@ -239,7 +242,7 @@ table! {
 }
 
 table! {
-    /// `replay`
+    /// A route's `replay` table: header filtering and authorization for replayed responses.
     Replay {
         /// Additional headers to omit from replays. Per-response headers such as `Set-Cookie` are omitted by default.
         drop_headers: List<HeaderName> = "[]";
@@ -252,7 +255,7 @@ table! {
 }
 
 table! {
-    /// `[admin]`
+    /// The `[admin]` section: the listener for the admin API, health checks and metrics.
     Admin {
         /// Address of the admin API, health checks and metrics: `HOST:PORT` or `off`.
         listen: Located<AdminListen> = "\"127.0.0.1:9180\"";
@@ -263,13 +266,14 @@ table! {
 }
 
 table! {
-    /// `[limits]`
+    /// The `[limits]` section: resource limits for one instance.
     Limits {
         /// Total memory for buffered bodies. Requests that would exceed it get 503.
         body_memory: Located<BoundedSize<1024, { 1 << 50 }>> = "\"256MiB\"";
-        /// Maximum number of waiting duplicates. Further duplicates get 409 immediately.
+        /// Maximum number of duplicate requests waiting for an original to finish. Further duplicates get 409
+        /// immediately.
         waiters: Located<BoundedInt<1, 1_000_000>> = "1024";
-        /// Maximum number of waiting duplicates for one key.
+        /// Maximum number of duplicate requests waiting on the same idempotency key.
         waiters_per_key: Located<BoundedInt<1, 1_000_000>> = "32";
         /// Maximum new keys per caller per second, or `0` for no limit. Further keys get 503. Retries are not counted.
         new_keys_per_caller: Located<BoundedInt<0, 1_000_000>> = "0";
@@ -277,7 +281,7 @@ table! {
 }
 
 table! {
-    /// `[log]`
+    /// The `[log]` section: log level and format.
     Log {
         /// Minimum log level: `error`, `warn`, `info`, `debug` or `trace`.
         level: Located<tracing::Level> = "\"info\"";
@@ -287,7 +291,7 @@ table! {
 }
 
 table! {
-    /// `[telemetry]`
+    /// The `[telemetry]` section: OpenTelemetry trace export.
     Telemetry {
         /// OTLP/HTTP collector for traces, such as `http://HOST:4318`; `/v1/traces` is appended. Empty disables export.
         /// The `OTEL_*` environment variables take precedence.

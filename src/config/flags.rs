@@ -37,7 +37,7 @@ pub fn from_flags(
     let admin = admin.map(|value| flags.push("--admin", value));
     let store = store.map(|value| flags.push("--store", value));
     let require: Vec<_> = require.iter().map(|value| flags.push("--require", value)).collect();
-    // Diagnostics quote this reference instead of the secret token.
+    // Add the variable's name instead of its value, so that diagnostics cannot reveal the token.
     let token = flags.push("admin.token", "${ONCEGATE_ADMIN_TOKEN:-}");
 
     let source = Arc::new(Source::new("command line", &flags.text));

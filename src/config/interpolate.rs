@@ -15,7 +15,7 @@ use super::de::{Interpolation, ParseError, Reader};
 /// Size limit for `${file:PATH}`, which is intended for secrets.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
-/// The environment and directory used to resolve references.
+/// The environment and directory used to resolve `${…}` references.
 pub(super) struct Context<'a> {
     pub(super) env: &'a dyn Fn(&str) -> Option<String>,
     /// Base directory for relative `${file:PATH}` references.
@@ -57,7 +57,7 @@ fn interpolate_value(value: &mut toml::Spanned<DeValue<'_>>, context: &Context<'
 
 struct Expanded {
     text: String,
-    /// The first reference, used in error messages. `None` if the string contained only escapes.
+    /// The first `${…}` reference, used in error messages. `None` if every `${` was escaped as `$${`.
     first_expression: Option<String>,
 }
 

@@ -18,7 +18,7 @@ use crate::{
 };
 
 table! {
-    /// The `[jwt]` section.
+    /// The `[jwt]` section: verification of JWT Bearer tokens.
     Jwt {
         /// Location of the JSON Web Key Set: an `https://` URL, or `file:PATH` relative to this file. Required if a
         /// scope uses `jwt:CLAIM`.

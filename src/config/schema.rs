@@ -74,7 +74,8 @@ pub(super) fn closest_match<'n>(name: &str, known: impl IntoIterator<Item = &'n 
     known.into_iter().filter(|known| is_similar(known)).min_by_key(|known| distance(known))
 }
 
-/// Returns `(table header, key)` for every key. Route rules are listed under `[defaults]` only.
+/// Returns `(table header, key)` for every key. Keys valid in both `[defaults]` and `[[route]]` appear once, under
+/// `[defaults]`.
 pub(super) fn all_keys() -> Vec<(String, &'static str)> {
     fn collect(fields: &[Field], path: &str, keys: &mut Vec<(String, &'static str)>) {
         for field in fields {

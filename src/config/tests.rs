@@ -309,7 +309,7 @@ fn reports_missing_file_and_directory() {
     };
     assert_eq!(
         load_error(&dir.path().join("absent.toml")),
-        "DIR/absent.toml: cannot read the file: No such file or directory (os error 2)"
+        "DIR/absent.toml: cannot read the file: No such file or directory (os error 2) (check the path and permissions)"
     );
     assert_eq!(load_error(dir.path()), "DIR: expected a configuration file, found a directory");
     std::fs::write(dir.path().join("oncegate.toml"), UPSTREAM).unwrap();

@@ -15,7 +15,7 @@ use crate::tls::{
 };
 
 table! {
-    /// `store.tls`
+    /// The `store.tls` table: TLS for connections to Redis.
     ClientTls {
         /// PEM file with the CAs that verify the server, relative to this file. Empty uses the system CAs.
         ca: Located<PemSource> = "\"\"";
@@ -29,7 +29,7 @@ table! {
 }
 
 table! {
-    /// `upstream.tls`
+    /// The `upstream.tls` table: TLS for connections to the upstream.
     UpstreamTls {
         /// PEM file with the CAs that verify the upstream, relative to this file. Empty uses the system CAs.
         ca: Located<PemSource> = "\"\"";
@@ -45,7 +45,7 @@ table! {
 }
 
 table! {
-    /// `server.tls`
+    /// The `server.tls` table: TLS for connections from clients.
     ServerTls {
         /// PEM file with the server certificate chain, relative to this file. Empty disables TLS.
         cert: Located<PemSource> = "\"\"";
@@ -146,17 +146,17 @@ impl ClientOptions<'_> {
         let cert = load_pem(self.cert, section, "cert", base_dir, reader);
         let key = load_pem(self.key, section, "key", base_dir, reader);
         let server_name = Some(self.server_name.value.0.clone()).filter(|name| !name.is_empty());
-        let material = ClientSettings {
+        let settings = ClientSettings {
             ca: ca.ok()?,
             cert: cert.ok()?,
             key: key.ok()?,
             server_name,
             unverified: self.skip_verify,
         };
-        match Client::new(material) {
+        match Client::new(settings) {
             Ok(client) => Some(client),
             Err(SettingsError { setting, reason }) => {
-                // A missing `cert` or `key` has no span, so point at a key that is set.
+                // A missing `cert` or `key` has no span, so report the error at another setting in the same table.
                 let fallback_span = self.first_set_span().flatten();
                 let (name, pem) = match setting {
                     Setting::Ca => ("ca", self.ca),
@@ -251,7 +251,7 @@ fn report_unusable(
     reader.error(span, format!("`{section}.{name}`{file} cannot be used: {reason}"), None);
 }
 
-/// Returns the PEM bytes, or `None` if the key is unset. `Err` means that an error has been reported.
+/// Returns the PEM bytes, or `None` if the setting is empty. `Err` means that an error has been reported.
 fn load_pem(
     pem: &Located<PemSource>,
     section: &str,

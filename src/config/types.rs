@@ -182,7 +182,7 @@ choice!(BodyFormat {
     "multipart" => Self::Multipart,
     "none" => Self::None,
 });
-/// The value of the `unknown` key. Validation combines it with the `probe` table.
+/// The value of the `unknown` key. It selects how a retry is handled when the original request's outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum WhenUnknown {
     Hold,
@@ -210,7 +210,7 @@ choice!(tracing::Level {
     "trace" => Self::TRACE,
 });
 
-/// The value of the `in_flight` key. Validation combines it with `wait_timeout`.
+/// The value of the `in_flight` key. It selects how a duplicate is handled while the original request is running.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum WhenInFlight {
     Reject,
@@ -248,7 +248,8 @@ impl FromText for Method {
     }
 }
 
-/// Framing, routing and hop-by-hop headers (RFC 9110 §7.6.1). Proxies may change them, so rules cannot refer to them.
+/// Framing, routing and hop-by-hop headers (RFC 9110 §7.6.1). Proxies may change them, so the configuration cannot
+/// refer to them.
 const FRAMING_HEADERS: [&str; 11] = [
     "connection",
     "content-length",

@@ -51,7 +51,7 @@ pub(super) fn build_settings(file: &ConfigFile, base_dir: &Path, reader: &mut Re
     let telemetry = resolve_telemetry(telemetry, reader);
     let server_tls = server.tls.build_server(base_dir, reader);
     let all_routes = || [&defaults_route].into_iter().chain(routes.iter().flatten());
-    // Apply `?` only here, so that a missing value does not hide other errors.
+    // Return early with `?` only after all sections are checked, so that a missing value does not hide other errors.
     Some(Settings {
         proxy: proxy::Settings {
             listen,
@@ -118,7 +118,7 @@ fn key_and_scope_headers<'r>(routes: impl Iterator<Item = &'r Route>) -> Vec<Hea
     }))
 }
 
-/// Rejects an endpoint in builds without OTLP support, so that it is not silently ignored.
+/// Builds the trace export settings. Reports an error if `otlp_endpoint` is set in a build without OTLP support.
 fn resolve_telemetry(telemetry: &file::Telemetry, reader: &mut Reader<'_>) -> otlp::Settings {
     let endpoint = telemetry.otlp_endpoint.value.0.clone();
     if endpoint.is_some() && !otlp::BUILT_IN {
@@ -130,18 +130,18 @@ fn resolve_telemetry(telemetry: &file::Telemetry, reader: &mut Reader<'_>) -> ot
     otlp::Settings { endpoint }
 }
 
-fn resolve_listen(resolve_listen: &ListenAddress, base_dir: &Path) -> ListenAddress {
-    match resolve_listen {
+fn resolve_listen(listen: &ListenAddress, base_dir: &Path) -> ListenAddress {
+    match listen {
         ListenAddress::Tcp(address) => ListenAddress::Tcp(address.clone()),
         ListenAddress::Unix(path) => ListenAddress::Unix(base_dir.join(path)),
     }
 }
 
-fn resolve_location(resolve_location: &Location, base_dir: &Path) -> Location {
-    match resolve_location {
+fn resolve_location(location: &Location, base_dir: &Path) -> Location {
+    match location {
         Location::Memory => Location::Memory,
         Location::File(path) => Location::File(base_dir.join(path)),
-        Location::Sentinel(_) | Location::Cluster(_) => resolve_location.clone(),
+        Location::Sentinel(_) | Location::Cluster(_) => location.clone(),
         Location::Redis(address) => {
             let mut address = address.clone();
             if let RedisEndpoint::Unix(path) = &address.endpoint {
@@ -152,7 +152,7 @@ fn resolve_location(resolve_location: &Location, base_dir: &Path) -> Location {
     }
 }
 
-/// Returns the store's TLS client if it uses TLS, and reports keys that do not apply to the store type.
+/// Returns the store's TLS client if it uses TLS, and reports settings that do not apply to the store type.
 fn resolve_store_tls(store: &file::Store, base_dir: &Path, reader: &mut Reader<'_>) -> Option<tls::Client> {
     if reader.is_invalid(&store.url) {
         return None;

@@ -48,7 +48,7 @@ pub(super) fn header(name: &HeaderName) -> String {
     name.as_str().split('-').map(capitalize).collect::<Vec<_>>().join("-")
 }
 
-/// Describes a scope source from the client's point of view.
+/// Describes a credential listed in `scope` for API clients, such as "the client certificate".
 pub(super) fn source(source: &ScopeSource) -> String {
     match source {
         ScopeSource::Header(name) => format!("the header `{}`", header(&name.0)),

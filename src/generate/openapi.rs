@@ -40,7 +40,7 @@ impl Diagnostic {
     }
 }
 
-/// The result of [`operations`].
+/// The operations that [`operations`] found in an OpenAPI document.
 #[derive(Clone, Debug, Default)]
 pub struct Operations {
     /// The POST and PATCH operations, in document order.

@@ -11,7 +11,8 @@ use serde_json::{Map, Value};
 
 use super::token::Algorithm;
 
-/// Bounds the work for a token without `kid`, which is checked against every key of the right type.
+/// Maximum number of keys in a JWKS. It limits CPU use, because a token without a key ID (`kid`) is checked against
+/// every key of the right type.
 const MAX_KEYS: usize = 100;
 
 /// The usable public keys of a JWKS.

@@ -73,15 +73,15 @@ struct Shared {
     loads: watch::Sender<u64>,
 }
 
-/// State carried between loads. Its mutex is held for the whole load.
+/// State carried from one JWKS load to the next. Its mutex is held for the whole load.
 #[derive(Debug, Default)]
 struct RefreshState {
-    /// Time of the last refresh triggered by a token.
+    /// Time of the last refresh triggered by a token with an unknown signing key.
     last_on_demand: Option<Instant>,
     /// Number of consecutive failed loads.
     failures: u32,
     last_error_log: Option<Instant>,
-    /// The last valid document, used to log only changes.
+    /// The last valid JWKS document, so that reloading an unchanged one is not logged.
     document: Vec<u8>,
 }
 
@@ -144,7 +144,7 @@ impl KeyCache {
         self.shared.wake.notify_one();
     }
 
-    /// Refreshes the keys for a token that matched none in `previous`.
+    /// Reloads the JWKS after a token's signing key was not found in `previous`.
     ///
     /// Does nothing if the cache has since been updated, or within [`ON_DEMAND_INTERVAL`] of the last such refresh.
     /// Runs in its own task so that cancelling one request does not abort a load that other requests are waiting for.

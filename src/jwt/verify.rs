@@ -27,7 +27,7 @@ pub enum TokenError {
     Malformed,
     /// The token is unsigned or uses an unsupported algorithm.
     UnsupportedAlgorithm,
-    /// The token has a `crit` header.
+    /// The token's `crit` header requires an extension, and none are supported.
     UnsupportedExtension,
     /// No key has the token's `kid`, or the token has no `kid` and no key supports its algorithm.
     UnknownKey,
@@ -74,7 +74,7 @@ impl TokenError {
 /// Verifies `token` at time `now` (Unix seconds) and returns its claims.
 ///
 /// # Errors
-/// Returns the first check that failed.
+/// Fails if the token is malformed, or its signature, validity period, issuer or audience is not accepted.
 pub fn verify(token: &[u8], keys: &KeySet, rules: &ClaimRules, now: u64) -> Result<VerifiedToken, TokenError> {
     let token = Token::parse(token)?;
     let candidates = match keys.candidates(token.kid.as_deref(), token.algorithm) {

@@ -5,7 +5,7 @@ use std::fmt;
 /// An exact host, or all subdomains of a domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPattern {
-    /// Lowercase, without a leading `*.` or trailing dot.
+    /// The host name in lowercase, without a leading `*.` or trailing dot.
     name: String,
     /// Whether the pattern is `*.name`, where `*` matches one or more labels.
     wildcard: bool,

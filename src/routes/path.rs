@@ -56,7 +56,7 @@ fn normalize_segments(decoded: &str) -> String {
     canonical
 }
 
-/// A conservative check that lets most requests skip canonicalization and its allocations.
+/// Returns `true` if `path` is certainly canonical already, which saves most requests an allocation.
 fn is_canonical(path: &str) -> bool {
     let bytes = path.as_bytes();
     if path == "/" {
@@ -271,8 +271,9 @@ impl PathTemplate {
         all && (self.rest || path.next().is_none())
     }
 
-    /// Returns whether `self` takes precedence over `other`. The first segment that differs in kind decides, in this
-    /// order: a literal, `{name}`, the end of the template, `{*rest}`.
+    /// Returns whether `self` takes precedence over `other`. The templates are compared at the first segment that
+    /// differs in kind. From highest to lowest precedence, the kinds are: a literal, `{name}`, the end of the template,
+    /// `{*rest}`.
     pub(super) fn is_more_specific_than(&self, other: &Self) -> bool {
         self.ranks().gt(other.ranks())
     }

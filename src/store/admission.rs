@@ -1,8 +1,8 @@
 //! Claim admission: suspends new claims while the store cannot safely accept them.
 //!
-//! During a suspension, new keys and takeovers are rejected. Running executions still renew and complete, and existing
-//! records are still returned unless record IDs may be wrong. A claim that races with the start of a suspension is
-//! released before it is used.
+//! During a suspension, new keys are rejected, as are takeovers (new claims on keys whose outcome is unknown). Running
+//! executions still renew and complete, and existing records are still returned unless record IDs may be wrong. A claim
+//! that races with the start of a suspension is released before it is used.
 //!
 //! The `config_check` module decides when to call [`Admission::suspend`] and [`Admission::resume`].
 
@@ -24,7 +24,7 @@ use crate::{
     runtime::boxed::boxed,
 };
 
-/// Longer than a quarantine, so that each quarantine is logged only once.
+/// Longer than the suspension that follows data loss, so that each loss is logged only once.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(90);
 
 /// Why new claims are suspended, ordered from most to least restrictive.
@@ -38,7 +38,7 @@ pub enum SuspendReason {
     DataLoss,
     /// The stored configuration just changed, and other instances may not have detected it yet.
     ConfigChanging,
-    /// The last successful check is too old to rule out a configuration change.
+    /// The store's configuration has not been read recently, so another instance may have changed it.
     ConfigStale,
     /// The store is nearly full. The remaining space is reserved for running executions.
     Full,
@@ -72,7 +72,7 @@ impl SuspendReason {
         }
     }
 
-    /// Returns the fixed text used in `/readyz` and logs.
+    /// Returns the fixed text used in `/readyz` and in the `reason` field of logs.
     #[must_use]
     pub fn description(self) -> &'static str {
         match self {
@@ -86,7 +86,7 @@ impl SuspendReason {
         }
     }
 
-    /// Returns whether existing records may be used. They may not if this instance's record IDs could be wrong.
+    /// Returns whether existing records may be used. Returns `false` if this instance may derive the wrong record IDs.
     fn allows_replay(self) -> bool {
         match self {
             Self::ConfigMismatch | Self::ConfigUnverified => false,
@@ -120,7 +120,15 @@ impl SuspendReason {
 
 impl fmt::Display for SuspendReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.description())
+        f.write_str(match self {
+            Self::ConfigMismatch => "configuration mismatch",
+            Self::ConfigUnverified => "configuration not verified yet",
+            Self::ConfigStale => "configuration not verified recently",
+            Self::ConfigChanging => "configuration change in progress",
+            Self::DataLoss => "data loss detected",
+            Self::Full => "the store is full",
+            Self::LowDisk => "low disk space",
+        })
     }
 }
 
@@ -220,7 +228,7 @@ impl AdmissionStore {
         Self { inner, admission, tombstones: Tombstones::default(), recheck, checker: None }
     }
 
-    /// Returns the admission state.
+    /// Returns the set of active suspensions.
     #[must_use]
     pub fn admission(&self) -> &Arc<Admission> {
         &self.admission
@@ -255,8 +263,8 @@ impl AdmissionStore {
             }
         };
         match self.admission.reason() {
-            // A suspension began during the swap, so the claim may be unsafe. A takeover is reported as indeterminate,
-            // because only the caller has the previous record and can restore it.
+            // A suspension began during the swap, so the claim may be unsafe. This claim replaced an earlier record
+            // that only the caller can restore. An indeterminate error makes the caller do so.
             Some(reason) if holds_claim && expect != Expect::Absent => {
                 Err(StoreError::Indeterminate(format!("claims were suspended during the takeover ({reason})").into()))
             }
@@ -266,8 +274,8 @@ impl AdmissionStore {
         }
     }
 
-    /// Extends a suspension reported by the inner store to all claims until the next check, unless it affects only one
-    /// shard.
+    /// Suspends all claims after the inner store rejected one for `reason`, and triggers a configuration check. Does
+    /// nothing if only one shard is affected.
     fn propagate_suspension(&self, reason: SuspendReason) {
         if !self.inner.is_sharded() || reason == SuspendReason::ConfigMismatch {
             self.admission.suspend_silently(reason);
@@ -298,12 +306,13 @@ impl AdmissionStore {
             }
         };
         match read {
-            // An earlier attempt of this claim was applied.
+            // An earlier attempt already wrote this claim, so release it.
             Ok(Some(stored)) if stored.record.token == token => Err(self.release_unused_claim(id, token, reason).await),
             Ok(stored @ Some(_)) if reason.allows_replay() => Ok(SwapResult::Conflict { current: stored }),
             Ok(_) => Err(StoreError::Suspended(reason)),
             Err(error @ (StoreError::Corrupt(_) | StoreError::MemoryLimit)) if reason.allows_replay() => Err(error),
-            // The check is failing because the store is down. Report an outage, so that `store_down` applies.
+            // The configuration check is failing because the store is down. Report an outage, so that `store_down`
+            // applies.
             Err(StoreError::NotSent(error) | StoreError::Indeterminate(error))
                 if matches!(reason, SuspendReason::ConfigUnverified | SuspendReason::ConfigStale) =>
             {

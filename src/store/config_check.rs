@@ -1,8 +1,8 @@
 //! Checks that all instances sharing a store derive record IDs the same way.
 //!
-//! The store holds a digest of the settings that affect record IDs. An instance with a different digest would miss
-//! existing records and execute their retries again, so it suspends claims. Only `--accept-config-change` replaces the
-//! digest. All instances then wait for [`CONFIG_CHANGE_GRACE`], so that those with the old settings stop claiming
+//! The store holds a digest (hash) of the settings that affect record IDs. An instance with a different digest would
+//! miss existing records and execute their retries again, so it suspends claims. Only `--accept-config-change` replaces
+//! the digest. All instances then wait for [`CONFIG_CHANGE_GRACE`], so that those with the old settings stop claiming
 //! first.
 //!
 //! The same periodic check suspends claims when the store reports data loss or low capacity.
@@ -30,28 +30,28 @@ pub const CONFIG_CHANGE_GRACE: Duration = Duration::from_secs(10);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Claims are suspended when the last successful check is this old. Half of [`CONFIG_CHANGE_GRACE`].
+/// Claims are suspended when the last successful configuration check is this old. Half of [`CONFIG_CHANGE_GRACE`].
 const MAX_CHECK_AGE: Duration = Duration::from_secs(5);
 
 /// The result of [`Store::check_config`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreStatus {
-    /// Whether the stored digest matches this instance's configuration.
+    /// Whether this instance and the store agree on the settings that affect record IDs.
     pub config: ConfigMatch,
     /// Time until claims may resume after a recent configuration change, or zero.
     pub grace_period: Duration,
-    /// Set while the store is quarantined after data loss.
+    /// Set while new claims are suspended because the store lost records.
     pub data_loss: Option<DataLoss>,
     /// Set while the store has too little space for new claims.
     pub low_capacity: Option<LowCapacity>,
 }
 
-/// The result of comparing the stored digest with an instance's list of digests.
+/// Whether the store's hash of the record ID settings is in the list of hashes that an instance accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigMatch {
-    /// The stored digest is at this index in the list.
+    /// The store's hash is at this index in the list.
     Matches(usize),
-    /// The stored digest is not in the list.
+    /// The store's hash is not in the list.
     Mismatch,
 }
 
@@ -73,7 +73,7 @@ pub struct LowCapacity {
     pub message: String,
 }
 
-/// The configuration digest held by a store.
+/// A store's saved hash of the settings that affect record IDs. Each instance compares its own settings with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StoredConfig {
     pub(super) digest: NamingDigest,
@@ -82,9 +82,11 @@ pub(super) struct StoredConfig {
 }
 
 impl StoredConfig {
-    /// Compares the stored digest with `digests`. Every backend implements these semantics.
+    /// Compares the store's settings hash with `digests`, the hashes that this instance accepts. The Redis backend does
+    /// the same in `check_metadata.lua`.
     ///
-    /// Returns the value to store (if it changes), the comparison result, and the remaining grace period.
+    /// Returns the value to store (if it changes), the comparison result, and how long claims must still wait after a
+    /// configuration change.
     pub(super) fn compare(
         stored: Option<Self>,
         digests: &[NamingDigest],
@@ -116,11 +118,11 @@ impl StoredConfig {
 /// This instance's input to the configuration check.
 #[derive(Clone, Debug)]
 pub struct LocalConfig {
-    /// The acceptable digests, one per naming key, with the preferred one first.
+    /// Hashes of the settings that affect record IDs, one for each of `naming_keys`. The first is preferred.
     pub digests: Vec<NamingDigest>,
-    /// Whether to overwrite the stored digest with the preferred one (`--accept-config-change`).
+    /// Whether to overwrite the store's hash with the first of `digests` (`--accept-config-change`).
     pub accept_change: bool,
-    /// The naming keys, in the order of `digests`. The check selects the one that matches the store.
+    /// The keys that can derive record IDs, in the order of `digests`. The one whose digest matches the store is used.
     pub naming_keys: Arc<NamingKeys>,
 }
 
@@ -150,18 +152,19 @@ struct ConfigChecker {
     admission: Arc<Admission>,
     recheck: Arc<Notify>,
     local: LocalConfig,
-    /// End of the grace period. Tracked locally as well, because the store's clock may jump.
+    /// When claims may resume after a configuration change. Tracked locally as well, because the store's clock may
+    /// jump.
     grace_until: Instant,
     quarantine_until: Instant,
     last_success: Instant,
-    /// Whether the stored digest has ever matched this instance's configuration.
+    /// Whether the store's configuration has ever matched this instance's.
     has_matched: bool,
 }
 
 impl ConfigChecker {
     async fn run(mut self) {
         loop {
-            // Wake up early if a grace period or quarantine ends before the next regular check.
+            // Wake up early if a timed suspension ends before the next regular check.
             let next = [self.grace_until, self.quarantine_until].into_iter().filter(|end| *end > Instant::now()).min();
             let delay = next.map_or(CHECK_INTERVAL, |end| CHECK_INTERVAL.min(end - Instant::now()));
             let _ = timeout(delay, self.recheck.notified()).await;
@@ -191,7 +194,7 @@ impl ConfigChecker {
         self.last_success = now;
         self.grace_until = self.grace_until.max(now + grace_period);
         let in_grace_period = self.grace_until > now;
-        // Suspend first, then switch the naming key, then resume, so that no claim uses the previous key.
+        // Keep claims suspended while switching the key that derives record IDs, so that none uses the previous key.
         if in_grace_period {
             self.admission.suspend(
                 SuspendReason::ConfigChanging,

@@ -8,7 +8,7 @@
 
 mod clock;
 mod commit;
-mod disk;
+mod fail_stop_backend;
 mod files;
 mod inspect;
 mod journal;
@@ -72,7 +72,8 @@ pub struct EmbeddedStore {
 /// An entry in the writer's queue.
 struct Job {
     command: Command,
-    /// Held until the reply is sent, so the queue stays bounded even if callers time out. `None` for a delayed claim.
+    /// Held until the reply is sent, so the queue stays bounded even if callers time out. `None` for a claim that was
+    /// postponed because the journal was nearly full.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -101,7 +102,7 @@ enum WriterReply<T> {
     Deferred(DeferredRead),
 }
 
-/// A request to compare configuration digests with the stored one.
+/// The arguments of [`Store::check_config`], and the channel for its result.
 struct ConfigCheckRequest {
     digests: Vec<NamingDigest>,
     accept_change: bool,
@@ -136,8 +137,8 @@ impl EmbeddedStore {
         }
     }
 
-    /// Runs `read` on a blocking thread. A record is known to exist, so an error must not suggest that the key is
-    /// unused.
+    /// Runs `read` on a blocking thread. Failures are `Indeterminate` or `Corrupt`, so that a request whose record
+    /// exists is never forwarded under `store_down = "bypass"`.
     async fn read_blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> Result<T, AccessError> + Send + 'static,

@@ -11,7 +11,8 @@ use crate::{
     runtime::boxed::boxed,
 };
 
-/// Delay of a defective completion, long enough for the client to receive the response and retry.
+/// How long the `ResponseBeforeRecord` defect delays storing a response. Long enough for the client to receive the
+/// response and retry.
 const COMPLETION_DELAY: Duration = Duration::from_secs(10);
 
 struct FailpointStore {
@@ -84,7 +85,7 @@ impl FailpointStore {
                 if let Some(stored) = self.inner.read(id).await?
                     && stored.record.token != token
                 {
-                    // Replace the other holder's claim, as a store without fencing would.
+                    // Replace the other holder's claim, as a store that ignored claim tokens would.
                     self.inner.swap(id, Expect::AnyState(stored.record.token), &Write::Delete).await?;
                     let claimed = Record { state: State::Claimed, ..record.clone() };
                     self.inner.swap(id, Expect::Absent, &Write::Claim(claimed)).await?;

@@ -1,6 +1,7 @@
 //! A store wrapper that records latency and error metrics.
 //!
-//! It wraps the backend directly, so claims rejected by the admission layer are not counted as store operations.
+//! It wraps the backend directly, so claims rejected by `AdmissionStore` during a suspension are not counted as store
+//! operations.
 
 use std::{
     sync::Arc,

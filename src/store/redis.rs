@@ -152,10 +152,12 @@ impl RedisStore {
             (Write::Claim(_), Some(text)) => return Err(StoreError::Refused(text)),
             (Write::Claim(_), None) => {
                 drop(self.monitor.admit_claim(conns, redis_key, &self.topology).await?);
-                // Track the takeover before sending it: it may be released even if its reply is lost.
+                // This claim replaces an unknown outcome. Track it before sending, because it may be applied and later
+                // released even if the reply is lost.
                 self.monitor.track_takeover(id);
             }
-            // Write the tombstone before deleting, because the former holder may access the record at any time.
+            // A tombstone marks the deletion as deliberate. Write it first, or the former claim holder could find the
+            // record missing and report data loss.
             (Write::Delete, _) => {
                 let was_taken_over = self.monitor.track_release(id);
                 // Only operators delete with these two preconditions.
@@ -165,8 +167,8 @@ impl RedisStore {
                     tombstone::add(conns, &self.namespace, id, None).await;
                 }
             }
-            // A forced release marks the record unknown first. It can then be taken over before the deletion, so write
-            // the tombstone now.
+            // A forced release marks the record unknown first. A retry could then claim the key before the deletion, so
+            // record the release in a tombstone now.
             (Write::MarkUnknown(record), _) if is_forced_release(expect, record) => {
                 tombstone::add(conns, &self.namespace, id, Some(record.token)).await;
             }
@@ -175,7 +177,8 @@ impl RedisStore {
         ops::record::swap(conns, &self.encoder, id, redis_key, expect, write, EvalMode::ByHash).await
     }
 
-    /// Reports a lost record, removes an unneeded tombstone, and waits for replicas, as `outcome` requires.
+    /// Follows up on a swap: reports data loss if the record was missing, removes the tombstone of a refused release,
+    /// and waits for replicas if required.
     async fn finish_swap(
         &self,
         conns: &NodeConnections,
@@ -232,7 +235,7 @@ fn needs_replication(write: &Write, outcome: &SwapOutcome) -> bool {
     }
 }
 
-/// Returns whether the swap was refused by a record with this token.
+/// Returns whether the swap was refused and the existing record has this claim token.
 fn is_held_by(outcome: &SwapOutcome, token: ClaimToken) -> bool {
     outcome.existing().is_some_and(|found| found.token == token)
 }

@@ -1,7 +1,7 @@
 //! Charges responses read from a store to the `limits.body_memory` budget.
 //!
-//! The charge lasts until the last reference to the body is dropped, for example by a replay in progress or by a
-//! takeover that may have to restore the record.
+//! The charge lasts until the last reference to the body is dropped. For example, a replay holds a reference until it
+//! has been sent.
 
 use super::StoreError;
 use crate::{

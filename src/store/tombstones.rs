@@ -29,8 +29,8 @@ impl Tombstones {
         }
     }
 
-    /// Returns whether the write could recreate a released claim. A late completion is exempt, since it records the
-    /// real outcome.
+    /// Returns whether the write could recreate a released claim. Storing the response is always allowed, since it is
+    /// the real outcome.
     pub(super) fn would_recreate(&self, expect: Expect, write: &Write) -> bool {
         let (Expect::HeldBy(token), Write::Renew(_) | Write::MarkUnknown(_)) = (expect, write) else { return false };
         self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&token)

@@ -3,7 +3,7 @@
 //! A dedicated thread does the writing, so that a stalled log collector cannot block lease renewals. When the queue is
 //! full, lines are dropped and the number dropped is logged.
 //!
-//! Dependencies are limited to `warn` and above, because their verbose logs can include credentials from headers.
+//! Third-party crates log only at `warn` and above, because their verbose logs can include credentials from headers.
 
 mod format;
 mod queue;

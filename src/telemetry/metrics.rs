@@ -77,10 +77,16 @@ struct Families {
     recreated: Family<Labels, Counter>,
     failures: Family<Labels, Counter>,
     limits: Family<Labels, Counter>,
-    operations: HistogramFamily,
-    store_errors: Family<Labels, Counter>,
-    store_up: Family<Labels, Gauge>,
+    store: StoreFamilies,
     certificates: Family<Labels, Gauge>,
+}
+
+/// The metric families for store latency, errors and availability.
+#[derive(Debug)]
+struct StoreFamilies {
+    operations: HistogramFamily,
+    errors: Family<Labels, Counter>,
+    up: Family<Labels, Gauge>,
 }
 
 /// All metrics of one oncegate instance.
@@ -107,7 +113,7 @@ impl Metrics {
         let mut registry = Registry::default();
         let families = Families::register(&mut registry);
         let failures = PerLabel::new(|phase: &UpstreamPhase| {
-            // One upstream for all routes.
+            // All routes share one upstream, so the `upstream` label is constant.
             families.failures.get_or_create_owned(&labels(&[("upstream", "default"), ("phase", phase.as_str())]))
         });
         let limits =
@@ -190,7 +196,7 @@ impl Metrics {
     /// Returns the store metrics with the given `backend` label.
     #[must_use]
     pub fn store(&self, backend: &str) -> StoreMetrics {
-        StoreMetrics::new(&self.families, backend)
+        StoreMetrics::new(&self.families.store, backend)
     }
 
     /// Counts an upstream request that failed in `phase`.
@@ -203,7 +209,7 @@ impl Metrics {
         self.limits.get(limit).inc();
     }
 
-    /// Counts an outcome write as pending until the guard is dropped.
+    /// Increments the gauge of outcomes still waiting to be written to the store, until the guard is dropped.
     #[must_use]
     pub fn track_pending_write(&self) -> GaugeGuard {
         GaugeGuard::increment(&self.pending_writes)
@@ -367,28 +373,36 @@ impl Families {
                 "Requests rejected because a limit was reached",
                 Family::default(),
             ),
+            store: StoreFamilies::register(registry),
+            certificates: add(
+                registry,
+                "oncegate_tls_certificate_expiry_timestamp_seconds",
+                "Unix time at which a certificate presented to clients, the upstream or Redis expires",
+                Family::default(),
+            ),
+        }
+    }
+}
+
+impl StoreFamilies {
+    fn register(registry: &mut Registry) -> Self {
+        Self {
             operations: add(
                 registry,
                 "oncegate_store_operation_seconds",
                 "Store operation latency",
-                histogram(OVERHEAD_BUCKETS),
+                HistogramFamily::new_with_constructor(HistogramFactory(OVERHEAD_BUCKETS)),
             ),
-            store_errors: add(
+            errors: add(
                 registry,
                 "oncegate_store_errors",
                 "Failed store operations, by operation and error kind",
                 Family::default(),
             ),
-            store_up: add(
+            up: add(
                 registry,
                 "oncegate_store_up",
                 "1 if the store responded to the latest once-per-second check, otherwise 0",
-                Family::default(),
-            ),
-            certificates: add(
-                registry,
-                "oncegate_tls_certificate_expiry_timestamp_seconds",
-                "Unix time at which a certificate presented to clients, the upstream or Redis expires",
                 Family::default(),
             ),
         }

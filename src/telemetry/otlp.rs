@@ -3,8 +3,9 @@
 //! Requires the `otlp` cargo feature. Without it, the same types exist as no-ops. Unprotected requests are not traced,
 //! and their `traceparent` is forwarded unchanged.
 //!
-//! The OpenTelemetry crates provide spans, sampling and encoding. The batch queue is custom because the SDK's blocks a
-//! thread and does not expose its drop count. The HTTP client is custom so that it uses oncegate's TLS stack.
+//! The OpenTelemetry crates provide spans, sampling and encoding. The batch queue is custom because the SDK's queue
+//! blocks a thread and does not report how many spans it drops. The HTTP client is custom so that it uses oncegate's
+//! TLS stack.
 
 use http::{Method, StatusCode, Version};
 use tokio::time::Instant;
@@ -13,7 +14,7 @@ use super::trace_context::TraceContext;
 use crate::idempotency::RecordId;
 
 #[cfg(feature = "otlp")]
-mod exporter;
+mod http_client;
 #[cfg(not(feature = "otlp"))]
 mod noop;
 #[cfg(feature = "otlp")]
@@ -40,7 +41,8 @@ pub struct Settings {
     pub endpoint: Option<String>,
 }
 
-/// The endpoint variables, in order of precedence. The first holds a full URL and the second a base URL.
+/// The environment variables that set the collector's URL, in order of precedence. The first holds a full URL and the
+/// second a base URL.
 pub const ENDPOINT_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
 /// Returns the first of [`ENDPOINT_VARS`] that is set, unless export is disabled.

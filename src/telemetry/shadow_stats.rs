@@ -1,6 +1,7 @@
 //! Per-route counts of shadow mode results, updated by the proxy and served by the admin API.
 //!
-//! Results are also logged with target [`LOG_TARGET`], so that `oncegate report` can combine instances and restarts.
+//! Results are also logged with target [`LOG_TARGET`], so that `oncegate report` can add up the results of several
+//! instances and across restarts.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +30,8 @@ impl Default for ShadowRegistry {
 }
 
 impl ShadowRegistry {
-    /// Counts and logs the verdict for one request. `status` is `None` if the upstream did not respond.
+    /// Counts and logs how enforce mode would have handled one request. `status` is `None` if the upstream did not
+    /// respond.
     pub fn record_verdict(
         &self,
         route: &RouteName,

@@ -19,7 +19,7 @@ pub enum ExpiryStatus {
     NotYetValid,
     /// The certificate is valid and not close to expiry.
     Valid,
-    /// Less than a week and less than a third of the validity period remain.
+    /// The certificate expires within a week and is in the last third of its validity period.
     ExpiringSoon,
     /// The validity period has ended.
     Expired,

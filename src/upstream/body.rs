@@ -154,8 +154,8 @@ impl UpstreamBody {
         Self { inner, held: None, nominated: NominatedHeaders::default() }
     }
 
-    /// Releases the permit attached by [`super::Connection::with_permit`] early. Use this for a response streamed at
-    /// the client's pace, so that slow clients cannot exhaust the permits.
+    /// Stops counting this request against `upstream.max_connections` (see [`super::Connection::with_permit`]). Use
+    /// this for a response streamed at the client's pace, so that slow clients cannot exhaust the permits.
     #[must_use]
     pub fn release_permit(mut self) -> Self {
         match &mut self.held {
@@ -194,7 +194,7 @@ impl Body for UpstreamBody {
                 Poll::Ready(Some(Err(error.into())))
             }
             None => {
-                // If `held` is `None`, the body has already ended and needs no check.
+                // If `held` is `None`, the body has already ended and is not checked for truncation again.
                 if let Err(error) = check_complete(&self.inner, matches!(self.held, Some(HeldConnection::Http2 { .. })))
                 {
                     self.held = None;

@@ -23,7 +23,8 @@ use crate::{runtime::wake_filter::WakeFilter, tls};
 /// request that has already executed.
 const MAX_HEADERS: usize = 500;
 
-/// Size limit of hyper's buffer in bytes. Bounds both the response head and the read-ahead for a slow reader.
+/// Size limit of hyper's buffer in bytes. It limits the size of the response headers, and how much of the body is
+/// buffered for a slow client.
 const MAX_BUFFER: usize = 512 * 1024;
 
 /// Connecting to a Unix socket with a full backlog fails immediately instead of waiting, so it is retried after this
@@ -66,8 +67,8 @@ pub(super) async fn handshake_http1(socket: Socket) -> Result<Http1Connection, C
     let (tracker, tracked_io) = WriteTracker::new(socket);
     let (sender, connection) = http1::Builder::new()
         .preserve_header_case(true)
-        // Applies to names with no original case, such as those from HTTP/2 clients. Some old APIs match `Content-Type`
-        // case-sensitively.
+        // Use Title-Case for header names whose original case is unknown, such as those from HTTP/2 clients. Some old
+        // APIs match `Content-Type` case-sensitively.
         .title_case_headers(true)
         .max_headers(MAX_HEADERS)
         .max_buf_size(MAX_BUFFER)
@@ -117,7 +118,8 @@ async fn connect_tcp(host: &str, port: u16, deadline: Instant) -> Result<TcpStre
     Err(failure)
 }
 
-/// Errors are ignored because the connection works without these options.
+/// Sets the TCP latency, buffering and keepalive options. Errors are ignored because the connection works without these
+/// options.
 fn set_socket_options(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     limit_unsent_bytes(stream);

@@ -41,7 +41,8 @@ pub struct ClientHop<'a> {
 /// How a request is forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
-    /// Sent under a claim with a buffered body. `Upgrade`, `Expect` and trailers are removed.
+    /// The request has claimed its idempotency key, and its body is buffered. `Upgrade`, `Expect` and trailers are
+    /// removed.
     Protected,
     /// Passed through with a streaming body.
     Streamed {
@@ -67,7 +68,7 @@ impl From<header::MaxSizeReached> for RewriteError {
     }
 }
 
-/// The header names that `Connection` nominates as hop-by-hop, in lower case.
+/// The header names listed in `Connection`, in lower case. These headers are hop-by-hop and must not be forwarded.
 ///
 /// [`rewrite_request`] stores them in the request extensions so that they are also removed from the trailers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -93,8 +94,8 @@ const HOP_BY_HOP: [&str; 8] = [
 const HOP_BY_HOP_FLAGS: HeaderFlags =
     HeaderFlags::CONNECTION.union(HeaderFlags::HOP_BY_HOP).union(HeaderFlags::UPGRADE);
 
-/// Headers that control message parsing and routing. `Connection` cannot nominate them, and trailers cannot contain
-/// them.
+/// Headers that control message parsing and routing. Listing them in `Connection` does not remove them, and trailers
+/// cannot contain them.
 pub(super) const FRAMING: [&str; 3] = ["host", "content-length", "transfer-encoding"];
 
 /// Rewrites a client's request head into an HTTP/1.1 head for the upstream.
@@ -211,7 +212,7 @@ fn can_keep_request_headers(
     hop: &ClientHop<'_>,
     kind: RequestKind,
 ) -> bool {
-    // Without a `Connection` header, there are no nominated headers to check.
+    // Without a `Connection` header, only the standard hop-by-hop headers can need removing, and `flags` covers those.
     let mut needs_rewrite = HOP_BY_HOP_FLAGS.union(HeaderFlags::VIA).union(HeaderFlags::FORWARDING);
     if kind == RequestKind::Protected {
         needs_rewrite = needs_rewrite.union(HeaderFlags::EXPECT_OR_TRAILER);
@@ -362,8 +363,8 @@ pub(super) fn join_values(
     header_value(lines.join(separator.as_bytes()))
 }
 
-/// Converts `bytes` to a header value. The authority is the only input not already validated, so it is reported as the
-/// cause of an error.
+/// Converts `bytes` to a header value. Any failure is reported as an invalid authority, because all other inputs have
+/// already been validated.
 pub(super) fn header_value(bytes: Vec<u8>) -> Result<HeaderValue, RewriteError> {
     HeaderValue::from_maybe_shared(bytes::Bytes::from(bytes)).map_err(|_invalid| RewriteError::InvalidAuthority)
 }

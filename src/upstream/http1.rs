@@ -40,10 +40,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait after a response for the connection to become ready for another request.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long an upload may stall after an early response before the connection is closed.
+/// If the upstream responds before reading the whole request body, the upload continues. The connection is closed once
+/// no data has been written for this long.
 const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often to check the progress of an upload after an early response.
+/// How often to check the progress of a request body that is still being sent after the upstream has responded.
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An open HTTP/1.1 connection and the task that drives it.
@@ -65,7 +66,7 @@ pub(super) struct Http1Connection {
 enum AfterResponse {
     /// Return it to the pool.
     Reuse,
-    /// The upstream responded early. Send the rest of the request body, then close.
+    /// The upstream responded before the whole request body was sent. Send the rest, then close.
     FinishUpload,
     Close,
 }
@@ -182,9 +183,9 @@ impl Http1Checkout {
         let is_error = head.status.is_client_error() || head.status.is_server_error();
         connection.after_response = match (is_persistent(&head, flags), connection.tracker.is_sent()) {
             (true, true) if !connection_auth => AfterResponse::Reuse,
-            // An upstream may respond first and read the body afterwards. A protected request will be replayed as
-            // successful, so its buffered body must still be delivered. A body streamed from the client ends with the
-            // response.
+            // An upstream may respond first and read the body afterwards. For a protected request, this successful
+            // response will be replayed to retries, so the rest of the body must still be delivered. For other
+            // requests, the upload stops when the response ends.
             (true, false) if connection.tracker.has_permit() && !is_error => AfterResponse::FinishUpload,
             _any => AfterResponse::Close,
         };
@@ -334,9 +335,9 @@ impl Http1Connection {
         }
     }
 
-    /// Sends the rest of a request after an early response, for as long as the upstream keeps reading. Drops
-    /// `upload_token` once everything is written. The connection is never reused, because the upstream may leave part
-    /// of the body unread.
+    /// Sends the rest of a request body after the upstream has already responded, for as long as the upstream keeps
+    /// reading. Drops `upload_token` once everything is written. The connection is never reused, because the upstream
+    /// may leave part of the body unread.
     async fn finish_upload(self, upload_token: TaskTrackerToken, lingering: TaskTracker) {
         let (responded_at, progress) = (tokio::time::Instant::now(), WriteProgress::new(&self.tracker));
         let (mut upload_token, mut linger_token) = (Some(upload_token), None);

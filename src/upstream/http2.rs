@@ -35,7 +35,8 @@ const MAX_STREAMS: usize = 100;
 /// Flow-control window of one stream, in bytes.
 const STREAM_WINDOW: u32 = 128 * 1024;
 
-/// Larger than all stream windows together, so that a slow reader cannot block other streams.
+/// Flow-control window of a connection, in bytes. It exceeds the sum of all stream windows, so that a slow reader
+/// cannot block other streams.
 const CONNECTION_WINDOW: u32 = STREAM_WINDOW * 101;
 
 /// Maximum size of a response head. Generous, because exceeding it loses the response to a request that has already
@@ -62,7 +63,8 @@ pub(super) struct Http2Connection {
     /// When the connection was opened and when it last received data.
     read_times: Arc<AtomicInstant>,
     active_streams: AtomicUsize,
-    /// The limit from the server preface. If the upstream lowers it later, it refuses the excess streams.
+    /// The concurrent stream limit, from the upstream's first SETTINGS frame. If the upstream lowers it later, it
+    /// refuses the excess streams.
     max_streams: usize,
     /// `http` or `https`
     scheme: &'static str,
@@ -109,8 +111,8 @@ impl Http2Pool {
         stream
     }
 
-    /// Adds a new connection and reserves its first stream. The existing connections were unsuitable, so those without
-    /// active streams are closed.
+    /// Adds a new connection and reserves its first stream. Also closes all idle connections, because a new one is
+    /// opened only when none of them could be used.
     pub(super) fn put(&self, connection: Http2Connection) -> Http2Stream {
         connection.active_streams.store(1, Relaxed);
         let connection = Arc::new(connection);
@@ -226,7 +228,7 @@ impl Http2Stream {
 }
 
 /// Returns whether the upstream guarantees that it did not process the stream (RFC 9113 §8.7): it sent
-/// `REFUSED_STREAM`, or a `GOAWAY` with a lower last stream ID.
+/// `REFUSED_STREAM`, or a `GOAWAY` whose last stream ID is lower than this stream's ID.
 ///
 /// `h2` reports a `GOAWAY` error only to streams above that ID. Other streams fail with the connection's error.
 fn is_refused(error: &hyper::Error) -> bool {

@@ -1,7 +1,8 @@
 //! A bounded pool of idle HTTP/1.1 connections.
 //!
-//! The most recently used connection is reused first. Among very recent ones, the current worker thread's own are
-//! preferred, to avoid waking another thread for each read and write. A background task closes expired connections.
+//! The most recently used connection is reused first. As an exception, a worker thread prefers a connection that it
+//! drives itself if that connection has only just become idle. This avoids waking another thread for each read and
+//! write. A background task closes expired connections.
 
 use std::{
     collections::VecDeque,
@@ -24,8 +25,8 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// When the pool is full, adding a connection evicts the one idle the longest.
 pub(super) const MAX_IDLE_CONNECTIONS: usize = 256;
 
-/// How long a worker prefers its own idle connection over a more recent one. The upstream is more likely to be closing
-/// an older connection, and the resulting unknown outcome costs more than waking another thread.
+/// A worker thread prefers its own connection only if it has been idle for at most this long. The window is short
+/// because the upstream may close an older connection just as a request is sent, leaving the outcome unknown.
 const WORKER_AFFINITY_WINDOW: Duration = Duration::from_millis(100);
 
 /// Idle connections, oldest first.
@@ -34,9 +35,10 @@ pub(super) struct Pool {
     idle: Mutex<VecDeque<IdleConnection>>,
     /// Only modified while `idle` is locked.
     sweeper_running: AtomicBool,
-    /// Request bodies still being sent after an early response.
+    /// Request bodies still being sent after the upstream has already responded.
     pub(super) pending_uploads: TaskTracker,
-    /// Connections left open after such an upload, because the upstream may still be processing it.
+    /// Connections whose request body was finished after the response. They stay open because the upstream may still be
+    /// processing the body.
     pub(super) lingering: TaskTracker,
 }
 

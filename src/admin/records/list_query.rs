@@ -19,7 +19,7 @@ pub(super) struct ListQuery {
     pub(super) limit: usize,
 }
 
-/// Filters on the effective state: a claim with an expired lease counts as unknown.
+/// The values of the `state` parameter. A claimed record whose lease has expired matches `Unknown`, not `Claimed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StateFilter {
     Claimed,

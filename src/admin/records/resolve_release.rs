@@ -24,7 +24,8 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Retries of a swap stop after four times this value, which is within the admin connection timeout.
+/// Limits the retries of a store write. They stop after four times this duration, before the admin connection times
+/// out.
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_REASON_CHARS: usize = 500;
 
@@ -167,8 +168,8 @@ pub(super) async fn handle(
     AdminResponse::problem(StatusCode::CONFLICT, &detail)
 }
 
-/// Applies `write` with retries. A live claim is released in two steps, first marked unknown and then deleted, so that
-/// an outcome stored in between is preserved.
+/// Applies `write` with retries. Releasing the record of a running request takes two writes: the record is marked
+/// unknown, then deleted only if it is still unknown. A response stored in between is therefore preserved.
 async fn apply_write(
     store: &dyn Store,
     record_id: &RecordId,
@@ -292,7 +293,8 @@ pub(super) fn parse_release(body: &[u8]) -> Result<ChangeRequest, String> {
     Ok(ChangeRequest { action: OperatorAction::Release { force: force.unwrap_or(false) }, reason })
 }
 
-/// Ignores `Content-Type`. Checking it would only guard against cross-site requests, which lack the token anyway.
+/// Parses `body` as a JSON object, regardless of `Content-Type`. Checking that header would only block cross-site
+/// requests, which already fail because they lack the admin token.
 fn parse_json_object<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, String> {
     // serde would also accept an array and map its elements to the fields by position.
     if !body.trim_ascii_start().starts_with(b"{") {

@@ -45,8 +45,8 @@ pub(super) fn unreadable(id: &RecordId, error: DecodeError) -> Value {
     })
 }
 
-/// Returns the members shared by the list and detail views. The `*_at` timestamps are approximate: they combine the age
-/// reported by the store with this instance's wall clock.
+/// Returns the JSON members shared by the list and detail views. The `*_at` timestamps are approximate: they combine
+/// the age reported by the store with this instance's wall clock.
 fn summary_members(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> Map<String, Value> {
     let effective_state = summary.effective_state();
     let changed = before(now, summary.idle);

@@ -24,7 +24,7 @@ pub(super) enum ParseError {
     Method(String),
     #[error("invalid target `{0}`: expected a URL or a path such as /payments?x=1")]
     Target(String),
-    // Report only the position, because the header may contain a credential.
+    // Identify the header by its position among the arguments, because its text may contain a credential.
     #[error("header {0} is not of the form 'Name: value'")]
     Header(usize),
     #[error("cannot read the body: {0}")]

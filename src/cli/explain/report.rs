@@ -184,7 +184,8 @@ fn encryption_key_note(index: usize, key_count: usize) -> String {
     if key_count > 1 { format!(" (with entry {} of store.encryption_key)", index + 1) } else { String::new() }
 }
 
-/// Explains a rejection. Those that depend on runtime state cannot occur here and fall back to their label.
+/// Explains a rejection. Rejections that need a running proxy or a store never occur in `explain`, so only their label
+/// is returned.
 fn rejection_reason(rejection: &Rejection) -> String {
     match rejection {
         Rejection::KeyMissing => "the route has key.required = true, but the request has no key".to_owned(),
@@ -197,13 +198,13 @@ fn rejection_reason(rejection: &Rejection) -> String {
             KeyError::Pattern => "the key does not match key.pattern".to_owned(),
         },
         Rejection::CallerUnknown => {
-            "no scope source identifies the caller; check the scope and anonymous settings".to_owned()
+            "the request has no credential listed in `scope`; add one with -H or --client-cert".to_owned()
         }
         Rejection::RequestInvalid(invalid) => match invalid {
             InvalidRequest::HopByHopAbuse => {
                 "the Connection header lists a header that must reach the upstream".to_owned()
             }
-            InvalidRequest::DuplicateCredential => "a scope source appears more than once".to_owned(),
+            InvalidRequest::DuplicateCredential => "a credential listed in `scope` appears more than once".to_owned(),
             InvalidRequest::MethodOverride => {
                 "a method-override header selects a method that requires a key".to_owned()
             }
@@ -212,10 +213,12 @@ fn rejection_reason(rejection: &Rejection) -> String {
             InvalidRequest::Http(message) => (*message).to_owned(),
         },
         Rejection::CallerUnverified(reason) => match reason {
-            TokenRejection::Missing => "the scope requires a Bearer token, but the request has none".to_owned(),
+            TokenRejection::Missing => {
+                "the route's `scope` requires a Bearer token, but the request has none".to_owned()
+            }
             TokenRejection::Invalid(reason) => format!("the token is invalid: {reason}"),
             TokenRejection::MissingClaim => {
-                "the token's scope claim is missing or is not a string or integer".to_owned()
+                "the JWT claim that identifies the caller is missing, or is not a string or integer".to_owned()
             }
         },
         Rejection::IdentityUnavailable => "cannot load the JWT signing keys".to_owned(),
@@ -244,8 +247,8 @@ fn bypass_reason(reason: BypassReason, policy: &Policy) -> String {
     }
 }
 
-/// Returns the request's credentials and a note on whether its JWT was verified (empty if the scope uses none). A JWKS
-/// URL is never fetched, so in that case the token is only decoded.
+/// Returns the request's credentials and a note on whether its JWT was verified. The note is empty if `scope` requires
+/// no JWT. If `jwt.jwks` is a URL, the signing keys are not fetched and the token is only decoded.
 fn authenticate(
     settings: &Settings,
     policy: &Policy,
@@ -277,7 +280,7 @@ fn authenticate(
     Ok((VerifiedIdentity { token: Some(claims.map_err(rejected)?), certificate }, token_note))
 }
 
-/// Describes which scope sources identify the caller, without revealing their values.
+/// Describes which of the credentials listed in `scope` identify the caller, without revealing their values.
 fn describe_caller(
     rules: &ScopeRules,
     caller: &Caller,
@@ -287,7 +290,7 @@ fn describe_caller(
     if rules.sources.is_empty() {
         return "all requests count as one caller (scope = [])".to_owned();
     }
-    // A source is present if it can identify a caller on its own.
+    // To find the credentials that the request contains, try to identify the caller with each one alone.
     let present: Vec<String> = rules
         .sources
         .iter()

@@ -13,8 +13,8 @@ const PAGE_SIZE: usize = 500;
 
 /// List records
 ///
-/// Records are listed in no particular order. A claim whose lease has expired, for example after a crash, is listed as
-/// unknown.
+/// Records are listed in no particular order. An in-progress (claimed) record whose lease has expired, for example
+/// after a crash, is listed as unknown.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]

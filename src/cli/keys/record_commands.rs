@@ -39,7 +39,8 @@ impl Show {
 ///
 /// First check in your API whether the operation ran, because oncegate cannot verify it. With --executed, retries
 /// receive the response you supply, or 409 answer-not-kept if you supply none. With --not-executed, the next retry is
-/// forwarded to the API. If a late upstream response contradicts your decision, oncegate logs the conflict.
+/// forwarded to the API. If the API's response to the original request arrives later and contradicts your decision,
+/// oncegate logs the conflict.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("outcome").required(true))]
 pub(super) struct Resolve {

@@ -32,7 +32,7 @@ pub(super) struct RecordSelector {
     #[arg(long, value_name = "HEADER", requires = "key")]
     caller: Vec<String>,
 
-    /// Client certificate (PEM) for the client-cert scope. It is not verified
+    /// Client certificate (PEM) that identifies the caller if `scope` lists client-cert. It is not verified
     #[arg(long, value_name = "FILE", requires = "key")]
     client_cert: Option<PathBuf>,
 
@@ -59,8 +59,8 @@ impl RecordSelector {
             return Err(usage_error("--key needs the configuration to compute the record ID: pass --config FILE"));
         };
         let record_ids = self.candidate_ids(settings)?;
-        // Each encryption key gives a different ID, so try them all. If none exists, use the first to get the usual
-        // 404.
+        // Each encryption key gives a different ID, so try them all. If no record exists, continue with the first ID so
+        // that the admin API returns its usual 404.
         let mut existing = None;
         for record_id in &record_ids {
             if client.record_exists(*record_id)? {
@@ -69,7 +69,8 @@ impl RecordSelector {
             }
         }
         if existing.is_none() {
-            // A configuration mismatch also yields "not found", which could lead the operator to repeat a payment.
+            // If this configuration differs from the running instance's, the computed ID is wrong. Print a note, so
+            // that the operator does not take "not found" as proof that the request never ran.
             output::print_stderr(&format!(
                 "note: no record found with this configuration (namespace `{}`, {}). Check that the running instance \
                  uses the same configuration and environment variables.\n",
@@ -95,7 +96,7 @@ impl RecordSelector {
                 let value = HeaderValue::from_str(value.trim_matches([' ', '\t'])).ok()?;
                 Some((name.parse::<HeaderName>().ok()?, value))
             });
-            // Report only the position, because the header contains a credential.
+            // Identify the header by its position among the arguments, because its text contains a credential.
             let invalid = || usage_error(&format!("--caller number {} is not of the form 'Name: value'", index + 1));
             let (name, value) = parsed.ok_or_else(invalid)?;
             headers.append(name, value);
@@ -142,12 +143,16 @@ fn ids_for_route(
             let sources: Vec<String> = policy.scope.sources.iter().map(ToString::to_string).collect();
             let more_flags =
                 if policy.scope.sources.contains(&ScopeSource::ClientCert) { " and --client-cert" } else { "" };
-            Err(format!("cannot identify the caller from --caller{more_flags}: the scope is {}", sources.join(", ")))
+            Err(format!(
+                "cannot identify the caller without the client's credential; pass it with \
+                 --caller 'NAME: VALUE'{more_flags} (`scope` lists {})",
+                sources.join(", ")
+            ))
         }
         Err(CallerError::Unverified) => {
-            Err("--caller must include a token ('Authorization: Bearer …') with the claim used in the scope".to_owned())
+            Err("--caller must include a Bearer token with the JWT claim that identifies the caller".to_owned())
         }
-        Err(CallerError::DuplicateCredential) => Err("--caller contains the same scope source twice".to_owned()),
+        Err(CallerError::DuplicateCredential) => Err("--caller contains the same credential twice".to_owned()),
     }
 }
 

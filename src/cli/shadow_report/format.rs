@@ -80,8 +80,8 @@ fn reason_hint(reason: &str) -> &'static str {
     match reason {
         "key-reused" => " (same key, different request)",
         "key-missing" => " (key.required)",
-        "caller-unknown" => " (no scope source present)",
-        "caller-changed" => " (same subject, different credential)",
+        "caller-unknown" => " (none of the credentials listed in `scope`)",
+        "caller-changed" => " (key first used with a different JWT for the same subject)",
         "outcome-unknown" => " (the original may or may not have executed)",
         "request-too-large" => " (max_request_body)",
         _ => "",

@@ -70,7 +70,7 @@ pub(super) fn add(mut log: impl BufRead, report: &mut Report) -> io::Result<bool
             return Ok(has_oncegate_lines);
         }
         let Some(json) = line.iter().position(|&byte| byte == b'{').map(|start| &line[start..]) else { continue };
-        // After the first oncegate line, save time by parsing only lines that mention the shadow target.
+        // After the first oncegate line, save time by parsing only lines that contain shadow mode's log target.
         if (!has_oncegate_lines || contains_bytes(json, LOG_TARGET.as_bytes()))
             && let Ok(parsed) = serde_json::from_slice::<Line<'_>>(json)
         {

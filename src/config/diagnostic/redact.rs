@@ -8,12 +8,12 @@ use std::ops::Range;
 
 use crate::config::schema::closest_match;
 
-/// Names that mark a key as secret, also when misspelled or used as one word of a longer name.
+/// Configuration keys whose values are hidden. Misspellings and longer names such as `api_token` also match.
 const FUZZY_SECRET_NAMES: [&str; 6] = ["token", "password", "passphrase", "secret", "credential", "encryption_key"];
-/// Secret names that are too short for fuzzy matching.
+/// Further keys whose values are hidden. These names are too short to match misspellings reliably.
 const EXACT_SECRET_NAMES: [&str; 6] = ["pass", "passwd", "pwd", "auth", "pw", "apikey"];
 
-/// Keys that match a secret name but hold no secret.
+/// Keys whose values stay visible, although their names contain a word such as `auth`.
 const NON_SECRET_NAMES: [&str; 1] = ["client_auth"];
 
 /// Returns `text` with its secrets masked. Byte offsets and columns are preserved.
@@ -59,7 +59,7 @@ pub(super) fn redact(text: &str) -> String {
     text.char_indices().map(redact_char).collect()
 }
 
-/// Returns whether the last component of a dotted key resembles a secret name.
+/// Returns whether the last component of a dotted key suggests a secret, as in `admin.token`.
 pub(super) fn is_secret(key: &str) -> bool {
     let name = key.rsplit('.').next().unwrap_or(key).trim_matches([' ', '\t', '"', '\'']);
     let is_secret_word = |word: &str| {
@@ -125,7 +125,7 @@ fn name_before(line: &str, equals: usize) -> &str {
 enum ValueContext {
     /// A `key = value` line. Any text after the value is hidden too.
     WholeLine,
-    /// Possibly inside an inline table or array that continues after the value.
+    /// The value may be inside an inline table or array, so the entries after it stay visible.
     Nested,
     /// The value is the `admin` table, written inline.
     AdminTable,

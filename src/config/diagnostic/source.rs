@@ -8,7 +8,7 @@ use super::redact::redact;
 pub(in crate::config) struct Source {
     /// The file name shown in diagnostics.
     pub(in crate::config) name: String,
-    /// Has the same byte offsets as the original text.
+    /// The text with secrets masked. Its byte offsets are the same as in the original.
     redacted: String,
 }
 

@@ -27,9 +27,9 @@ table! {
 /// The value of the `outcome` key.
 #[derive(Clone, PartialEq)]
 pub(in crate::config) enum Outcome {
-    /// `outcome = "stripe"`
+    /// A named preset, such as `outcome = "stripe"`.
     Preset(Located<Preset>),
-    /// `outcome = { store = […], … }`
+    /// Explicit status lists, such as `outcome = { store = […], … }`.
     Lists(StatusLists),
 }
 
@@ -112,7 +112,7 @@ impl StatusLists {
             let (_, class, span) = entries.remove(last);
             let other = if class == conflict.first { conflict.second } else { conflict.first };
             let message = format!("{} is in both `{}` and `{}`", conflict.status, list_name(other), list_name(class));
-            // Lists in `[defaults]` are checked again for each route that inherits them.
+            // Report each conflict once, although lists in `[defaults]` are checked for every route that inherits them.
             if !reader.has_error_at(&span) {
                 let hint = "remove it from one list; routes also inherit the lists in `[defaults]`";
                 reader.error(span, message, Some(hint.to_owned()));

@@ -1,4 +1,4 @@
-//! Parsers for structured string values: addresses, URLs, paths, scope sources and names.
+//! Parsers for structured string values: addresses, URLs, paths, `scope` entries and names.
 
 use std::{net::IpAddr, path::PathBuf};
 
@@ -298,14 +298,14 @@ impl FromText for ScopeSource {
                     .hint(hint))
             }
             "jwt" if ["iss", "aud"].contains(&name) => {
-                let hint = "use a per-caller claim such as `jwt:sub`; the issuer is always part of the scope";
+                let hint = "use a per-caller claim such as `jwt:sub`; the issuer is always included automatically";
                 Err(ParseError::new(format!("`{name}` cannot identify a caller: it is the same for all callers"))
                     .hint(hint))
             }
             "jwt" => Ok(Self::Jwt(name.to_owned())),
             "client-cert" if text == kind => Ok(Self::ClientCert),
             "client-cert" => {
-                Err(ParseError::new(format!("`{text}` is not a valid scope source"))
+                Err(ParseError::new(format!("`{text}` is not a valid `scope` entry"))
                     .hint("did you mean `client-cert`?"))
             }
             _ => {
@@ -314,14 +314,14 @@ impl FromText for ScopeSource {
                 } else {
                     "use `header:NAME`, `cookie:NAME`, `jwt:CLAIM`, `client-cert` or `trusted-header:NAME`".to_owned()
                 };
-                Err(ParseError::new(format!("`{text}` is not a valid scope source")).hint(hint))
+                Err(ParseError::new(format!("`{text}` is not a valid `scope` entry")).hint(hint))
             }
         }
     }
 }
 
-/// Returns whether `name` has a standard purpose. Trusted headers are stripped from untrusted requests, which would
-/// break these headers.
+/// Returns whether `name` is a standard header that cannot be used in `trusted-header:NAME`. That setting strips the
+/// header from untrusted requests, which would break them.
 fn is_reserved_header(name: &HeaderName) -> bool {
     const RESERVED: [&str; 17] = [
         "authorization",

@@ -24,7 +24,7 @@ pub(in crate::config) fn check(rules: &Rules, document: &file::Document, reader:
     check_replay(rules, reader);
 }
 
-/// Returns the minimum lease for a given `store.timeout`.
+/// Returns the shortest `lease` that leaves time to renew it when each store command can take `timeout`.
 pub(crate) fn min_lease(timeout: Duration) -> Duration {
     timeout.saturating_mul(4)
 }
@@ -58,8 +58,8 @@ fn check_durations(rules: &Rules, document: &file::Document, reader: &mut Reader
     }
 }
 
-/// Checks that each scope source is usable. The idempotency key cannot also be a source, because it is not a secret and
-/// does not identify a caller.
+/// Checks that each credential listed in `scope` is usable. The idempotency key header cannot be listed, because it is
+/// not a secret and does not identify a caller.
 fn check_scope(rules: &Rules, document: &file::Document, reader: &mut Reader<'_>) {
     let header = &rules.key.header;
     let is_key = |source: &&Located<ScopeSource>| match &source.value {
@@ -99,8 +99,8 @@ fn check_scope(rules: &Rules, document: &file::Document, reader: &mut Reader<'_>
     }
     if let Some(source) = rules.scope.value.iter().find(is_key) {
         let span = later_span(source.span.as_ref(), header.span.as_ref());
-        let message = format!("`{}` cannot be both the key header and a `scope` source", header.value);
-        reader.error(span, message, Some("use a credential that identifies the caller as the scope source".to_owned()));
+        let message = format!("`{}` cannot be both the key header and an entry in `scope`", header.value);
+        reader.error(span, message, Some("in `scope`, list a credential that identifies the caller".to_owned()));
     }
     if matches!(header.value.as_str(), "authorization" | "cookie" | "set-cookie") {
         let message = format!("`{}` cannot be the key header", header.value);

@@ -60,7 +60,7 @@ fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, reader: &mut Re
     let span = rules.anonymous.span_if_overridden(&base.anonymous);
     if rules.scope.value.is_empty() && span.is_some() {
         let message = "`anonymous` has no effect with `scope = []`: all callers share one scope".to_owned();
-        warn(span, message, "remove `anonymous`, or add a source to `scope`");
+        warn(span, message, "remove `anonymous`, or add a credential to `scope`");
     }
     let post_method = rules.methods.value.iter().find(|method| method.value == Method::POST);
     let span = rules.unknown.span_if_overridden(&base.unknown).or_else(|| {
@@ -212,8 +212,8 @@ fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, reader: &mu
             reader.report(Severity::Warning, span(), message, Some(hint.to_owned()));
         }
         Location::Sentinel(_) | Location::Cluster(_) if settings.store.wait_replicas == 0 => {
-            let hint = "set `wait_replicas` to 1 or more so that replicas acknowledge each claim before the request is \
-                 executed";
+            let hint = "set `wait_replicas` to 1 or more so that replicas store each idempotency key before its \
+                 request is executed";
             let message = "a Redis failover can lose unreplicated records, and their retries would execute again";
             reader.report(Severity::Warning, span(), message, Some(hint.to_owned()));
         }
@@ -288,7 +288,8 @@ fn check_path_syntax(file: &ConfigFile, reader: &mut Reader<'_>) {
 
 fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, reader: &mut Reader<'_>) {
     for unreachable in settings.routes.unreachable() {
-        // Indexes agree because `settings` exists only if every route in the file is valid.
+        // A route has the same index in `file` and `settings`, because `settings` is built only if no route was
+        // skipped.
         let Some(route) = file.routes.get(unreachable.route) else { continue };
         let span = route.selector.path.get().and_then(|path| path.span.clone());
         let names = unreachable.hidden_by.iter().filter_map(|&index| settings.routes.routes.get(index));
@@ -302,8 +303,8 @@ fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, reader: &mut
     }
 }
 
-/// Adds one note per file if a scope uses the `Authorization` header. This is not a warning, because that default suits
-/// most APIs.
+/// If any `scope` lists the `Authorization` header, adds a note that a refreshed token counts as a new caller. It is
+/// not a warning, because this is the default and suits most APIs.
 fn note_opaque_credentials(file: &ConfigFile, settings: &Settings, reader: &mut Reader<'_>) {
     let routes = settings.routes.routes.iter().chain([&settings.routes.defaults]);
     let is_authorization =

@@ -21,7 +21,7 @@ use crate::{
 /// The component name of the schema shared by the added error responses.
 const SCHEMA_NAME: &str = "IdempotencyProblem";
 
-/// The result of [`augment`].
+/// An OpenAPI document updated by [`augment`], with a summary of the changes.
 #[derive(Clone, Debug)]
 pub struct Augmented {
     /// The complete updated document.
@@ -83,7 +83,8 @@ fn augment_once(config: ApiConfig<'_>, text: &str, servers: &[Server]) -> Result
         }
         route_by_operation.insert(operation.id, name);
         let Some(route) = route else { continue };
-        // Add the more deeply nested entries first, because both insertions may have the same offset.
+        // Add the responses before the parameter. If both are inserted at the same offset, the responses must come
+        // first to stay inside the `responses` map.
         let added_responses = add_responses(&mut edits, &document, &operation, route)?;
         let added_parameter = add_parameter(&mut edits, &document, &operation, route, &mut notes)?;
         needs_schema |= added_responses;
@@ -99,7 +100,8 @@ fn augment_once(config: ApiConfig<'_>, text: &str, servers: &[Server]) -> Result
     Ok(Augmented { text, operations: route_by_operation.len(), protected, changed: changed.len(), notes })
 }
 
-/// Returns the first route that protects the operation on any of its servers. Adds a note if the servers disagree.
+/// Returns the first route that protects the operation on any of its servers. Adds a note if the route differs between
+/// servers.
 fn find_protected_route<'s>(
     config: ApiConfig<'s>,
     operation: &OperationNode<'_>,

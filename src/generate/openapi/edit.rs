@@ -47,7 +47,7 @@ impl<'t, 'a> Edits<'t, 'a> {
         &mut self,
         id: NodeId,
         after: Option<usize>,
-        insert_entries: &[(String, Value)],
+        entries: &[(String, Value)],
     ) -> Result<(), Diagnostic> {
         let tree = self.tree;
         let id = self.ensure_unshared(id)?;
@@ -64,7 +64,7 @@ impl<'t, 'a> Edits<'t, 'a> {
                     Some(indent) => render::pretty(value, indent, &self.layout),
                     None => render::inline(value, self.layout.minified),
                 };
-                insert_entries.iter().map(|(key, entry_value)| render::entry(key, &value(entry_value), colon)).collect()
+                entries.iter().map(|(key, entry_value)| render::entry(key, &value(entry_value), colon)).collect()
             };
             let first = existing.first().map(|&(key, _)| key);
             let insertion = self.flow_insertion(node, first, last, &render_items);
@@ -76,14 +76,14 @@ impl<'t, 'a> Edits<'t, 'a> {
         };
         let Some(&(key, value)) = neighbour else { return Ok(()) };
         let column = self.column(first)?;
-        let text = render::block_entries(insert_entries, &" ".repeat(column), &self.layout);
+        let text = render::block_entries(entries, &" ".repeat(column), &self.layout);
         let end = self.block_end(value).max(self.block_end(key));
         self.insert_lines_after(end, &text);
         Ok(())
     }
 
     /// Appends `item` to the list `id`.
-    pub(super) fn append_item(&mut self, id: NodeId, append_item: &Value) -> Result<(), Diagnostic> {
+    pub(super) fn append_item(&mut self, id: NodeId, item: &Value) -> Result<(), Diagnostic> {
         let tree = self.tree;
         let id = self.ensure_unshared(id)?;
         let node = tree.node(id);
@@ -92,8 +92,8 @@ impl<'t, 'a> Edits<'t, 'a> {
         };
         if node.flow {
             let render_items = |expanded: Option<&str>| match expanded {
-                Some(indent) => vec![render::pretty(append_item, indent, &self.layout)],
-                None => vec![render::inline(append_item, self.layout.minified)],
+                Some(indent) => vec![render::pretty(item, indent, &self.layout)],
+                None => vec![render::inline(item, self.layout.minified)],
             };
             let insertion = self.flow_insertion(node, items.first().copied(), items.last().copied(), &render_items);
             self.insertions.push(insertion);
@@ -109,7 +109,7 @@ impl<'t, 'a> Edits<'t, 'a> {
         else {
             return Err(tree.diagnostic(first, "cannot add to a list with this formatting", REFORMAT_HINT));
         };
-        let text = render::block_item(append_item, indent, &self.layout);
+        let text = render::block_item(item, indent, &self.layout);
         self.insert_lines_after(self.block_end(last), &text);
         Ok(())
     }
@@ -186,8 +186,8 @@ impl<'t, 'a> Edits<'t, 'a> {
         header.split_whitespace().next_back().is_some_and(|word| word.starts_with(['|', '>']) && word.contains('+'))
     }
 
-    /// Returns the offset and text for an insertion into a bracketed collection. The text is multi-line if the
-    /// collection is.
+    /// Returns the offset and text for an insertion into a bracketed collection. The inserted text spans several lines
+    /// if the collection already does.
     fn flow_insertion(
         &self,
         node: &Node,

@@ -61,7 +61,7 @@ impl Builder<'_> {
             Event::Scalar(value, style, anchor, _) => {
                 let plain = style == ScalarStyle::Plain;
                 let kind = NodeKind::Scalar(value.into_owned());
-                // Give an omitted value an empty span.
+                // Give an omitted value, as in `key:`, an empty span.
                 let finish =
                     if plain && self.text[begin..finish.max(begin)].trim().is_empty() { begin } else { finish };
                 self.add_leaf(kind, begin..finish.max(begin), anchor);
@@ -84,23 +84,19 @@ impl Builder<'_> {
         self.attach(id);
     }
 
-    fn open_collection(&mut self, kind: NodeKind, open_collection: usize, style: StructureStyle, anchor: usize) {
+    fn open_collection(&mut self, kind: NodeKind, start_offset: usize, style: StructureStyle, anchor: usize) {
         let flow = style == StructureStyle::Flow;
-        let id = self.add(Node {
-            kind,
-            span: open_collection..open_collection,
-            flow,
-            anchor: (anchor != 0).then_some(anchor),
-        });
+        let id =
+            self.add(Node { kind, span: start_offset..start_offset, flow, anchor: (anchor != 0).then_some(anchor) });
         self.open.push((id, Vec::new()));
     }
 
-    fn close_collection(&mut self, close_collection: usize) {
+    fn close_collection(&mut self, end_offset: usize) {
         let Some((id, children)) = self.open.pop() else { return };
         let last = children.last().map(|last| self.nodes[last.0].span.end);
         let node = &mut self.nodes[id.0];
         // The parser reports the end of a block at the next token, so use the end of the last child instead.
-        node.span.end = if node.flow { close_collection } else { last.unwrap_or(node.span.start) };
+        node.span.end = if node.flow { end_offset } else { last.unwrap_or(node.span.start) };
         match &mut node.kind {
             NodeKind::List(items) => *items = children,
             NodeKind::Map(entries) => {

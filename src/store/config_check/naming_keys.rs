@@ -10,7 +10,7 @@ use std::sync::{
 
 use crate::idempotency::{Keyring, NamingKey};
 
-/// The naming keys and the index of the active one.
+/// The keys that can derive record IDs, and the index of the active one.
 #[derive(Debug)]
 pub struct NamingKeys {
     keys: Vec<NamingKey>,

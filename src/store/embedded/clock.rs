@@ -1,8 +1,8 @@
 //! The embedded store's monotonic clock, measured from the Unix epoch.
 //!
 //! A forward jump of the wall clock would expire leases and records early. The wall clock is therefore used only on the
-//! first start after a reboot. From then on, time advances with the boot clock, which includes suspension, even across
-//! process restarts.
+//! first start after a reboot. From then on, time advances with the boot clock, which includes system sleep, even
+//! across process restarts.
 
 use std::{
     sync::LazyLock,
@@ -19,7 +19,7 @@ pub(super) struct StartupTime {
     pub(super) boot_id: Option<u64>,
 }
 
-/// A store time and the boot clock reading at the same moment.
+/// Simultaneous readings of the store's clock and the time since boot, saved so that a restart can resume the clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClockSample {
     pub(super) boot_id: u64,

@@ -13,7 +13,7 @@ use std::{
 use redb::StorageBackend;
 
 use super::{
-    disk::Disk,
+    fail_stop_backend::FailStopBackend,
     journal::{Batch, Checkpoint, Journal},
     merger::{MergeRequest, MergeResult},
     overlay::{Overlay, Rows},
@@ -33,10 +33,10 @@ pub(super) struct Committer<B> {
     pub(super) overlay: Overlay,
     journal: Journal<B>,
     /// The database backend, shared with the merger.
-    disk: Disk<B>,
+    disk: FailStopBackend<B>,
     merge_requests: Sender<MergeRequest>,
     merge_results: Receiver<MergeResult>,
-    /// One checkpoint for each pending segment in the overlay.
+    /// For each entry of `overlay.pending`, the journal position at which its rows end.
     checkpoints: VecDeque<Checkpoint>,
     is_merging: bool,
     /// Journal position of the first row in `overlay.recent`.
@@ -48,7 +48,7 @@ pub(super) struct Committer<B> {
 impl<B: StorageBackend> Committer<B> {
     pub(super) fn new(
         journal: Journal<B>,
-        disk: Disk<B>,
+        disk: FailStopBackend<B>,
         initial: MergeResult,
         (merge_requests, merge_results): (Sender<MergeRequest>, Receiver<MergeResult>),
     ) -> Self {
@@ -194,7 +194,8 @@ impl<B: StorageBackend> Committer<B> {
         self.database_bytes = merged.used;
         if merged.is_merge {
             self.is_merging = false;
-            // Direct writes happen only when this queue is empty, so they never pop an unmerged segment.
+            // A batch that bypassed the journal has no entry here. The queue is empty in that case, so nothing is
+            // popped.
             self.overlay.pending.pop_front();
             let checkpoint = self.checkpoints.pop_front().unwrap_or_else(|| self.journal.checkpoint());
             self.journal.release(checkpoint);

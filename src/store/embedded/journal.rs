@@ -15,7 +15,7 @@ use bytes::Bytes;
 use redb::StorageBackend;
 use sha2::{Digest, Sha256};
 
-use super::{disk::FailureLatch, row::nanos, tables::AccessError};
+use super::{fail_stop_backend::FailureLatch, row::nanos, tables::AccessError};
 use crate::{
     failpoint::{self, Point},
     idempotency::{RecordId, StoreTime},
@@ -40,8 +40,8 @@ const GROWTH_STEP: u64 = 128 << 10;
 pub(super) struct Checkpoint {
     pub(super) id: u128,
     pub(super) capacity: u64,
-    /// Position of the last merged batch. That batch is retained to distinguish a fully merged journal from a copy made
-    /// at another time.
+    /// Position of the last merged batch. Recovery uses that batch to verify that the journal and the database are not
+    /// from different backups.
     pub(super) last: u64,
     pub(super) from: u64,
 }
@@ -187,8 +187,8 @@ impl<B: StorageBackend> Journal<B> {
         if journal.end == checkpoint.from && journal.batch_at(checkpoint.last)?.is_none() {
             return Err(JournalError::Mismatch);
         }
-        // Only the last batch can be torn, because each is synced before the next. A valid batch after the gap means
-        // corruption.
+        // Only the last batch can be partly written, because each is synced before the next. A valid batch after an
+        // invalid one therefore means corruption.
         let later_pages = (journal.end + PAGE..checkpoint.last + checkpoint.capacity).step_by(PAGE as usize);
         for position in later_pages {
             if journal.batch_at(position)?.is_some() {
@@ -196,7 +196,8 @@ impl<B: StorageBackend> Journal<B> {
             }
         }
         if let Some(batch) = newest {
-            // The next checkpoint refers to this batch, and the previous process may have died before syncing it.
+            // Write and sync the last batch again: the previous process may have died before syncing it, and the next
+            // checkpoint depends on it.
             journal.write(journal.last, &batch)?;
         }
         Ok((journal, latest))
@@ -312,7 +313,8 @@ impl<B: StorageBackend> Journal<B> {
     }
 }
 
-/// Returns whether `file` is a journal other than `previous_id` with data after its initial batch.
+/// Returns whether `file` holds changes for another database: its ID is not `previous_id`, and it has more than the
+/// initial empty batch.
 fn has_unmerged_batches(file: &impl StorageBackend, previous_id: Option<u128>) -> std::io::Result<bool> {
     let (mut found, mut second) = ([0; FILE_HEADER_LEN], [0; BATCH_HEADER_LEN]);
     if file.len()? < 2 * PAGE + BATCH_HEADER_LEN as u64 {

@@ -15,7 +15,7 @@ use redb::Database;
 
 use super::{
     clock::Clock,
-    disk::FailureLatch,
+    fail_stop_backend::FailureLatch,
     journal::Checkpoint,
     overlay::Rows,
     tables::{AccessError, Snapshot, Tables},
@@ -34,9 +34,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Changes to write in one transaction.
 pub(super) struct MergeRequest {
     pub(super) rows: Arc<Rows>,
-    /// The new configuration digest, if it changed.
+    /// The new hash of the settings that affect record IDs, if it changed.
     pub(super) stored_config: Option<StoredConfig>,
-    /// The checkpoint after this merge, or `None` on a clean close.
+    /// Where journal replay must start after this merge, or `None` on a clean close.
     pub(super) checkpoint: Option<Checkpoint>,
 }
 

@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use super::{
     EmbeddedStore, MAX_BLOCKING_READS, QUEUE_CAPACITY,
     clock::{Clock, StartupTime},
-    disk::{Disk, FailureLatch},
+    fail_stop_backend::{FailStopBackend, FailureLatch},
     files::{Files, journal_path_for},
     journal::Journal,
     merger::{MergeResult, Merger},
@@ -111,7 +111,7 @@ fn journal_capacity(disk_size: Option<u64>) -> u64 {
 pub(super) struct RecoveredStore<B> {
     pub(super) merger: Merger,
     /// The database backend, shared with the merger.
-    pub(super) disk: Disk<B>,
+    pub(super) disk: FailStopBackend<B>,
     pub(super) journal: Journal<B>,
     /// The state of the database after recovery.
     pub(super) initial: MergeResult,
@@ -135,7 +135,7 @@ impl<E: Into<redb::Error>> From<E> for StartError {
     }
 }
 
-/// Opens the database, then replays the journal and recovers claims in one transaction.
+/// Opens the database, then replays the journal and marks unfinished claims as unknown in one transaction.
 ///
 /// `journal` opens the journal file, and its argument is whether the file must exist. `capacity` is the size of a new
 /// journal in bytes.
@@ -147,21 +147,21 @@ pub(super) fn start<B: StorageBackend>(
     capacity: u64,
 ) -> Result<RecoveredStore<B>, StartError> {
     let failure = FailureLatch::default();
-    let disk = Disk::new(backend, failure.clone());
+    let disk = FailStopBackend::new(backend, failure.clone());
     // redb can panic on corrupt page contents.
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let database = open_database(disk.clone())?;
         recover(database, journal, now, &failure, capacity)
     }));
-    let (merger, journal, initial) =
-        opened.unwrap_or_else(|_| Err(StartError::Failed("the file is corrupt".into())))?;
+    let (merger, journal, initial) = opened
+        .unwrap_or_else(|_| Err(StartError::Failed("the file is corrupt; restore the store from a backup".into())))?;
     if let Some(reason) = failure.reason() {
         return Err(StartError::Failed(reason.to_owned().into()));
     }
     Ok(RecoveredStore { merger, disk, journal, initial, encoder, space: SpaceUsage::new(u64::MAX, 0), files: None })
 }
 
-fn open_database<B: StorageBackend>(disk: Disk<B>) -> Result<Database, StartError> {
+fn open_database<B: StorageBackend>(disk: FailStopBackend<B>) -> Result<Database, StartError> {
     let mut builder = Builder::new();
     builder.set_cache_size(CACHE_BYTES);
     builder.set_repair_callback(|_| tracing::info!("repairing the store after an unclean shutdown"));
@@ -236,7 +236,8 @@ fn recover<B: StorageBackend>(
     Ok((merger, journal, MergeResult { snapshot, used, is_merge: true }))
 }
 
-/// Returns how long a claim may wait for merges, leaving time to reject it before the caller's `timeout`.
+/// Returns how long a claim may wait for journal space. It is below `timeout`, so that the caller gets a rejection
+/// instead of timing out.
 pub(super) fn max_claim_delay(timeout: Duration) -> Duration {
     timeout * 3 / 4
 }

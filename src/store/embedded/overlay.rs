@@ -58,7 +58,7 @@ impl Rows {
         self.size
     }
 
-    /// Returns enough row prefixes after `after` to fill a listing page.
+    /// Returns the first bytes of each row whose ID is greater than `after`, for at most one page plus one row.
     fn page(&self, after: Option<&RecordId>) -> Vec<(RecordId, Option<Bytes>)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let prefix = |row: &Bytes| Bytes::copy_from_slice(row.get(..PREFIX_LEN).unwrap_or(row));
@@ -110,7 +110,8 @@ impl DeferredListing {
             let (id, row) = row?;
             stored.push((id, Some(row)));
         }
-        // The page must end at the first point where a layer was truncated, or it would miss that layer's later rows.
+        // Each layer supplies a limited number of rows. End the page at the lowest ID where a layer reached its limit,
+        // because that layer's later rows were not fetched.
         let mut rows = BTreeMap::new();
         let mut end: Option<RecordId> = None;
         let layers = self.layers.into_iter().map(|layer| (layer, MAX_PAGE_SIZE));

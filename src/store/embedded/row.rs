@@ -27,7 +27,7 @@ pub(super) const PREFIX_LEN: usize = TIME_LEN + codec::SUMMARY_LEN;
 #[derive(Clone)]
 pub(super) enum Row {
     Full(Bytes),
-    /// The prefix and the location of the full row.
+    /// The first [`PREFIX_LEN`] bytes, and where to read the full row.
     Large(Bytes, RowLocation),
 }
 
@@ -84,7 +84,7 @@ pub(super) struct DeferredRead {
     pub(super) id: RecordId,
     pub(super) location: RowLocation,
     pub(super) encoder: RecordEncoder,
-    /// The time at which the writer evaluated the record.
+    /// When the writer thread found the row. The record's age and expiry are computed for this time.
     pub(super) now: StoreTime,
 }
 

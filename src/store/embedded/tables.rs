@@ -6,7 +6,7 @@
 //! "ends"     (expiry second, record ID), the index for sweeping
 //! "claimed"  record IDs of open claims, the index for crash recovery
 //! "meta"     format version, clock and bytes used
-//! "naming"   configuration digest and when it last changed
+//! "naming"   hash of the settings that affect record IDs, and when it last changed
 //! "journal"  the checkpoint from which to replay the journal
 //! ```
 
@@ -46,7 +46,8 @@ const JOURNAL: TableDefinition<'static, (), (u128, u64, u64, u64)> = TableDefini
 const FORMAT: u64 = 2;
 const LEGACY_FORMAT: u64 = 1;
 
-/// Marks a prefix whose full row is in [`LARGE_ROWS`]. This is the top bit of the timestamp, unused until 2262.
+/// Set on an entry that holds only the start of a row. The full row is in [`LARGE_ROWS`]. This is the top bit of the
+/// timestamp, unused until 2262.
 const LARGE_ROW_FLAG: u8 = 0x80;
 
 const RECOVERY_BATCH: usize = 1024;
@@ -134,13 +135,14 @@ impl Snapshot {
         }))
     }
 
-    /// Returns the stored configuration digest. A malformed digest becomes zeros, which no configuration matches.
+    /// Returns the stored hash of the settings that affect record IDs. A malformed hash becomes zeros, which no
+    /// configuration matches.
     pub(super) fn stored_config(&self) -> Result<Option<StoredConfig>, AccessError> {
         let Some(digest) = self.naming.get("digest")? else { return Ok(None) };
         let digest = NamingDigest(digest.value().try_into().unwrap_or_default());
-        let adopted =
+        let changed_at =
             self.naming.get("adopted")?.and_then(|bytes| Some(u64::from_be_bytes(bytes.value().try_into().ok()?)));
-        Ok(Some(StoredConfig { digest, changed_at: adopted.map(|nanos| StoreTime(Duration::from_nanos(nanos))) }))
+        Ok(Some(StoredConfig { digest, changed_at: changed_at.map(|nanos| StoreTime(Duration::from_nanos(nanos))) }))
     }
 
     pub(super) fn next_expiry(&self) -> Result<Option<StoreTime>, AccessError> {
@@ -202,7 +204,7 @@ impl<'t> Tables<'t> {
         }
     }
 
-    /// Returns the latest stored time.
+    /// Returns the store's clock as of the last commit.
     pub(super) fn clock(&self) -> Result<StoreTime, AccessError> {
         let nanos = self.meta.get("clock")?.map_or(0, |nanos| nanos.value());
         Ok(StoreTime(Duration::from_nanos(nanos)))

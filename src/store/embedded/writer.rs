@@ -19,7 +19,7 @@ use super::{
     Command, ConfigCheckRequest, Job, ReplySender, SwapRequest, WriterReply,
     clock::Clock,
     commit::Committer,
-    disk::FailureLatch,
+    fail_stop_backend::FailureLatch,
     files::Files,
     open::RecoveredStore,
     overlay::Rows,
@@ -73,7 +73,7 @@ pub(super) fn run<B: StorageBackend>(store: RecoveredStore<B>, jobs: &Receiver<J
 struct PendingCommit {
     rows: Rows,
     swaps: Vec<(ReplySender<WriterReply<SwapResult>>, WriterReply<SwapResult>)>,
-    /// The new configuration digest, if it changed.
+    /// The new hash of the settings that affect record IDs, if it changed.
     stored_config: Option<StoredConfig>,
     config_checks: Vec<(ReplySender<StoreStatus>, StoreStatus)>,
 }
@@ -131,8 +131,8 @@ impl<B: StorageBackend> Writer<B> {
         }
     }
 
-    /// Collects queued jobs without waiting for more. Once merging has caught up, alternates between new jobs and
-    /// delayed claims.
+    /// Collects queued jobs without waiting for more. If the journal has space again, also includes the claims that
+    /// were waiting for it, alternating them with new jobs.
     fn collect_batch(&mut self, first: Option<Job>, jobs: &Receiver<Job>) -> Vec<Job> {
         let is_behind = self.committer.is_behind();
         while is_behind
@@ -184,7 +184,8 @@ impl<B: StorageBackend> Writer<B> {
         });
     }
 
-    /// Replies to a read-only command, or stages its change in `pending`. Returns a claim that must be delayed.
+    /// Replies to a read-only command, or stages its change in `pending`. If the command is a claim that must wait for
+    /// journal space, returns it unprocessed.
     fn handle_command(
         &self,
         command: Command,

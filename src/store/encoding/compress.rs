@@ -25,7 +25,7 @@ pub(crate) fn may_compress(length: usize) -> bool {
     length >= codec::HEADER_LEN + MIN_LEN
 }
 
-/// Compresses the response that starts at `offset` in a version 1 record. Returns `None` if that is not worthwhile.
+/// Compresses the response that starts at `offset` in a plain encoded record. Returns `None` if that is not worthwhile.
 pub(crate) fn compress(plain: &[u8], offset: usize) -> Option<Vec<u8>> {
     let (head, response) = plain.split_at(offset);
     if !(MIN_LEN..=MAX_LEN).contains(&response.len()) {
@@ -52,7 +52,7 @@ pub(crate) fn decoded_len(record: &[u8]) -> usize {
     }
 }
 
-/// Converts a compressed record back to version 1, allocating at most its length plus [`MAX_LEN`].
+/// Converts a compressed record back to the plain encoding, allocating at most its length plus [`MAX_LEN`].
 ///
 /// # Errors
 /// Fails if `bytes` is not a valid compressed record for `id`. Never panics on malformed input.

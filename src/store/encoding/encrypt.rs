@@ -109,7 +109,7 @@ impl RecordEncoder {
         found.map(|(_, cipher)| cipher).ok_or(DecodeError::MissingKey(key_id))
     }
 
-    /// Converts an encrypted record back to version 1.
+    /// Converts an encrypted record back to the plain encoding.
     fn decrypt(&self, id: &RecordId, bytes: &Bytes) -> Result<Bytes, DecodeError> {
         let offset = codec::response_offset(id, bytes)?
             .ok_or(DecodeError::Corrupt("marked as encrypted but has no response"))?;

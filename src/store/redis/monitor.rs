@@ -3,12 +3,12 @@
 //! A lost record would let a retry execute again, so a detected loss starts a *quarantine* that suspends new claims.
 //! Each check covers a different failure:
 //!
-//! - **Flush or empty restart.** A metadata key holds the configuration digest and a random *epoch*, which changes
-//!   after every loss. Each claim reads this key in the same pipeline.
+//! - **Flush or empty restart.** A metadata key holds a hash of the record ID settings and a random *epoch*, which
+//!   changes after every loss. Each claim reads this key in the same pipeline.
 //! - **Rollback** to an old dump or a lagging replica. The epoch survives this, so each instance also writes a counter
 //!   on every poll. A new connection is polled before its first claim.
 //! - **Eviction and clock jumps**, detected through `INFO`.
-//! - **A cluster slot reassigned without its keys**, detected through slot markers.
+//! - **A cluster slot reassigned without its keys**, detected through a marker key stored in each slot.
 //!
 //! In a cluster, each primary is monitored and quarantined separately. A quarantined slot stays quarantined if it
 //! moves.
@@ -52,18 +52,18 @@ use crate::{
     },
 };
 
-/// The number of recent claims tracked for the check after a reconnect.
+/// How many recent claims are tracked. If the latest one's record is missing after a reconnect, Redis lost data.
 const MAX_RECENT_CLAIMS: usize = 64;
 const MAX_RECENT_CLUSTER_CLAIMS: usize = 512;
 const MAX_RECENT_TAKEOVERS: usize = 1024;
-/// Maximum polling rounds per check while bringing all cluster nodes up to date.
+/// How many times one configuration check may poll the cluster while propagating the configuration to all nodes.
 const MAX_POLL_PASSES: usize = 4;
 
 /// Tracks the state of each primary and decides whether it can accept claims.
 #[derive(Debug)]
 pub(super) struct LossMonitor {
     pub(super) namespace: String,
-    /// A random ID that names this instance's poll counter.
+    /// A random ID in the name of the Redis key that this instance increments to detect rollbacks.
     pub(super) instance_id: u64,
     pub(super) quarantine: Duration,
     pub(super) allow_eviction: bool,
@@ -95,14 +95,15 @@ impl LossMonitor {
         !self.single_primary
     }
 
-    /// Quarantines the node for a missing record, unless the loss is limited to the record's slot.
+    /// Suspends claims on the node that lost a record, unless only the record's cluster slot lost data.
     pub(super) async fn report_missing_record(&self, conns: &NodeConnections, redis_key: &str, topology: &Topology) {
         if !self.is_slot_lost(redis_key, topology).await {
             self.suspect_loss(conns, LossCause::RecordMissing);
         }
     }
 
-    /// Quarantines the node locally. The next poll reports the loss to other instances.
+    /// Suspends this instance's claims on the node after suspected data loss. The next poll reports the loss to other
+    /// instances.
     pub(super) fn suspect_loss(&self, conns: &NodeConnections, cause: LossCause) {
         self.state().node(self.node_key(conns)).suspect_loss(cause, self.quarantine);
     }
@@ -118,7 +119,8 @@ impl LossMonitor {
         state.recent_claims.push_back((*id, now.checked_add(retention / 2).unwrap_or(now)));
     }
 
-    /// Tracks a takeover. Releasing the record later requires a tombstone, or the former holder would report data loss.
+    /// Notes that this instance is replacing another request's claim. If it later deletes the record, it must write a
+    /// tombstone, or the former holder would report data loss.
     pub(super) fn track_takeover(&self, id: &RecordId) {
         let mut state = self.state();
         if state.takeovers.len() == MAX_RECENT_TAKEOVERS {
@@ -127,7 +129,7 @@ impl LossMonitor {
         state.takeovers.push_back(*id);
     }
 
-    /// Stops tracking a record and returns whether this instance had taken it over.
+    /// Stops tracking a record and returns whether this instance had replaced another request's claim on it.
     pub(super) fn track_release(&self, id: &RecordId) -> bool {
         let mut state = self.state();
         state.recent_claims.retain(|(claimed, _)| claimed != id);
@@ -185,7 +187,7 @@ impl LossMonitor {
         if state.mismatch {
             return Err(StoreError::Suspended(SuspendReason::ConfigMismatch));
         }
-        // Markers exist only in a cluster, and are unreliable if they can be evicted.
+        // A missing marker key shows that a cluster slot lost data, but only if Redis cannot evict keys.
         let marker =
             (!self.single_primary && !self.allow_eviction).then(|| SlotMarker::new(&self.namespace, slot(redis_key)));
         if marker.as_ref().is_some_and(|marker| state.slots.is_quarantined(marker.slot)) {
@@ -219,8 +221,8 @@ impl LossMonitor {
         redirected
     }
 
-    /// Returns the suspension reason for a claim that read unexpected metadata. A changed or missing epoch starts a
-    /// quarantine.
+    /// Returns the suspension reason for a claim that read unexpected metadata. If the metadata is missing or its epoch
+    /// (a random ID replaced after each data loss) changed, suspends claims on the node.
     pub(super) fn handle_changed_metadata(
         &self,
         conns: &NodeConnections,
@@ -258,7 +260,7 @@ impl LossMonitor {
         Ok(StoreStatus { config: config_match, grace_period, data_loss, low_capacity })
     }
 
-    /// Polls every cluster primary and checks the slot markers.
+    /// Polls every cluster primary and checks each slot for data loss.
     ///
     /// An unreachable primary normally blocks only its own slots. A configuration change waits for all primaries,
     /// because an old instance that can reach only the missing one would keep claiming there.
@@ -295,8 +297,8 @@ impl LossMonitor {
             let polls = join_all(polls).await;
             if !self.state().markers_initialized {
                 let has_metadata = self.state().nodes.iter().any(|node_state| !node_state.configs.is_empty());
-                // The cluster is new only if every node replied without metadata. Markers are created before metadata,
-                // so other instances never find a partial set.
+                // The cluster is new only if every node replied without metadata. The per-slot marker keys are created
+                // first, so that other instances do not mistake one that is not written yet for data loss.
                 let is_new = !has_metadata && all_slots_served && polls.iter().all(Result::is_ok);
                 if has_metadata || (is_new && self.create_markers(&nodes, topology).await.is_ok()) {
                     let mut state = self.state();
@@ -370,6 +372,6 @@ impl LossMonitor {
 pub(super) struct ExpectedMetadata {
     pub(super) names: Arc<KeyNames>,
     pub(super) metadata: Bytes,
-    /// The marker of the record's slot, in a cluster.
+    /// In a cluster, the keys that show whether the record's slot lost data.
     pub(super) marker: Option<SlotMarker>,
 }

@@ -44,7 +44,7 @@ use crate::{
 
 /// Delay before retrying a slot that is migrating or temporarily unserved.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Further redirects are delayed, since they indicate that the nodes' slot maps conflict.
+/// Redirects beyond this count are followed after a delay, since they indicate that the nodes' slot maps conflict.
 const MAX_IMMEDIATE_REDIRECTS: u32 = 4;
 
 /// A single primary (standalone or Sentinel) or a cluster.
@@ -54,7 +54,7 @@ pub(super) enum Topology {
     Cluster(Box<Cluster>),
 }
 
-/// Whether an operation must wait for a pending preflight recheck of its node.
+/// Whether an operation must wait while its node's role and permissions are being verified again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Preflight {
     /// For claims, which are safe only if the outcome can be written later.

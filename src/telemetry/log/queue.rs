@@ -16,7 +16,7 @@ const CAPACITY: usize = 8192;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Sends lines to the writer. Clones share it.
+/// A handle for sending lines to the writer thread. All clones use the same queue.
 #[derive(Clone)]
 pub(super) struct Queue {
     sender: SyncSender<Item>,

@@ -13,7 +13,7 @@ use prometheus_client::{
 pub struct Sample {
     /// The metric name, without `_total`. Samples with the same name must be adjacent.
     pub name: &'static str,
-    /// The help text. Only that of a metric's first sample is used.
+    /// The help text. If several samples have the same name, the first one's text is used.
     pub help: &'static str,
     /// Whether the metric is a counter rather than a gauge.
     pub is_counter: bool,

@@ -36,7 +36,7 @@ struct Inner {
     bounds: Bounds,
     /// One counter per bound, plus one for +Inf.
     buckets: Box<[AtomicU64]>,
-    /// In nanoseconds: enough for 584 years.
+    /// The sum of all observations in nanoseconds. It overflows after 584 years.
     sum: AtomicU64,
 }
 

@@ -1,7 +1,7 @@
 //! Enums that define the values of metric labels.
 //!
-//! Conversions from the core types use exhaustive matches, so a new rejection or unknown reason fails to compile until
-//! it has a label value.
+//! Conversions from the core types use exhaustive matches, so a new `Rejection` or `UnknownReason` variant fails to
+//! compile until it has a label value.
 
 use std::marker::PhantomData;
 
@@ -58,7 +58,7 @@ macro_rules! label_enum {
 label_enum! {
     /// How a request was handled (label `outcome`).
     Outcome {
-        /// Claimed and sent to the upstream, regardless of the result.
+        /// The request claimed its key and was sent to the upstream, regardless of the result.
         Executed = "executed",
         /// Served from the stored response.
         Replayed = "replayed",
@@ -72,7 +72,7 @@ label_enum! {
         UnknownBlocked = "unknown_blocked",
         /// The original request executed, but its response was not stored (409).
         NotStored = "not_stored",
-        /// The same subject presented a different credential (409).
+        /// The key was first used with a different JWT for the same subject (409).
         CallerChanged = "caller_changed",
         /// A required key is missing (400).
         KeyMissing = "key_missing",
@@ -82,7 +82,7 @@ label_enum! {
         Bypassed = "bypassed",
         /// A replay that `replay.authorize` did not allow.
         Denied = "denied",
-        /// Not protected by its route.
+        /// Forwarded without idempotency protection, for example because the request had no key.
         Passthrough = "passthrough",
         /// A concurrency, rate or memory limit was reached (503).
         RejectedOverload = "rejected_overload",
@@ -96,7 +96,8 @@ label_enum! {
         Unreachable = "unreachable",
         /// The instance is shutting down (503).
         Draining = "draining",
-        /// The client disconnected before the response. A protected execution that had started continues.
+        /// The client disconnected before the response. A protected request that was already sent upstream keeps
+        /// running.
         Abandoned = "abandoned",
     }
 }
@@ -250,7 +251,7 @@ label_enum! {
     StoreOp {
         /// Claims a key that has no record.
         Claim = "claim",
-        /// Claims a key whose outcome is unknown.
+        /// Claims a key whose previous request has an unknown outcome.
         Takeover = "takeover",
         /// Renews a lease.
         Renew = "renew",
@@ -264,7 +265,7 @@ label_enum! {
         Get = "get",
         /// Lists records.
         List = "list",
-        /// Compares this instance's configuration with the store's, once per second.
+        /// Checks, once per second, that the settings that affect record IDs match those recorded in the store.
         CheckConfig = "config_check",
         /// Checks the store's health.
         Ping = "ping",
@@ -280,9 +281,9 @@ label_enum! {
         Refused = "refused",
         /// The store has stopped accepting writes.
         Frozen = "frozen",
-        /// New claims are suspended.
+        /// The store is temporarily not accepting new idempotency keys.
         Suspended = "suspended",
-        /// Too many claims are queued.
+        /// Too many requests are already waiting to claim a key.
         Busy = "busy",
         /// No reply arrived, so a write may or may not have been applied.
         Indeterminate = "indeterminate",
@@ -294,7 +295,7 @@ label_enum! {
 }
 
 label_enum! {
-    /// The use of one of oncegate's own certificates (label `certificate`).
+    /// The purpose of a certificate that oncegate presents (label `certificate`).
     CertificateRole {
         /// The server certificate presented to clients.
         Listener = "server.tls",
@@ -316,7 +317,8 @@ label_enum! {
         Executions = "max_executions",
         /// `limits.new_keys_per_caller`
         NewKeys = "new_keys_per_caller",
-        /// The lease repeatedly became too old before the request could be sent. Not configurable.
+        /// On every attempt to claim the key, too much of the lease elapsed before the request could be sent. Not
+        /// configurable.
         StaleClaims = "stale_claims",
         /// `limits.waiters`, `limits.waiters_per_key`
         Waiters = "waiters",

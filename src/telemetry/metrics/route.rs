@@ -101,12 +101,13 @@ impl RouteMetrics {
         self.resolved.get(by).inc();
     }
 
-    /// Counts a lease that expired or was taken over during execution.
+    /// Counts a running request that lost its lease on a key, because the lease expired or a retry claimed the key.
     pub fn record_lease_lost(&self) {
         self.leases_lost.inc();
     }
 
-    /// Counts an outcome write that was rejected because the record had a different fencing token.
+    /// Counts an outcome that could not be stored because its request no longer owned the record (the fencing token had
+    /// changed).
     pub fn record_fence_rejection(&self) {
         self.fence_rejections.inc();
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
 use super::{
-    Families,
+    StoreFamilies,
     histogram::Histogram,
     label_values::{LabelValue, PerLabel, StoreErrorKind, StoreOp},
     route::labels,
@@ -20,7 +20,7 @@ pub struct StoreMetrics {
 }
 
 impl StoreMetrics {
-    pub(super) fn new(families: &Families, backend: &str) -> Self {
+    pub(super) fn new(families: &StoreFamilies, backend: &str) -> Self {
         Self {
             operations: PerLabel::new(|op: &StoreOp| {
                 families.operations.get_or_create_owned(&labels(&[("op", op.as_str()), ("backend", backend)]))
@@ -28,10 +28,10 @@ impl StoreMetrics {
             errors: PerLabel::new(|op: &StoreOp| {
                 PerLabel::new(|kind: &StoreErrorKind| {
                     let error_labels = labels(&[("op", op.as_str()), ("kind", kind.as_str()), ("backend", backend)]);
-                    families.store_errors.get_or_create_owned(&error_labels)
+                    families.errors.get_or_create_owned(&error_labels)
                 })
             }),
-            up: families.store_up.get_or_create_owned(&labels(&[("backend", backend)])),
+            up: families.up.get_or_create_owned(&labels(&[("backend", backend)])),
         }
     }
 

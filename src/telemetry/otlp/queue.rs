@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use super::{env_var, exporter::LastError};
+use super::{env_var, http_client::LastError};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BatchConfig {

@@ -149,7 +149,8 @@ impl SpanParent {
         UpstreamSpan(Some(Box::new(UpstreamSpanInner { span, continues_trace: inner.continues_trace })))
     }
 
-    /// Returns the context that later replays link to, or `None` if the span is not sampled.
+    /// Returns this request's trace context, so that the spans of later replays can link to it. Returns `None` if the
+    /// span is not sampled.
     #[must_use]
     pub fn link_context(&self) -> Option<TraceContext> {
         let inner = self.0.as_ref().filter(|inner| inner.span.is_sampled())?;

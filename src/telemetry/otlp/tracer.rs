@@ -21,7 +21,7 @@ use tokio::{
 
 use super::{
     RequestInfo, RequestSpan, Settings, endpoint_variable, env_var,
-    exporter::ExportClient,
+    http_client::ExportClient,
     is_disabled,
     queue::{self, BatchConfig, Counts, Flush},
 };
@@ -175,7 +175,8 @@ fn traces_url(base: &str) -> String {
     format!("{}/v1/traces", base.trim_end_matches('/'))
 }
 
-/// Builds the resource from the environment. The service name and version default to oncegate's own.
+/// Builds the OpenTelemetry resource (the attributes that describe this service) from the environment. The service name
+/// and version default to oncegate's own.
 fn resource() -> Resource {
     let detected = Resource::builder().build();
     let mut builder = Resource::builder();

@@ -27,7 +27,7 @@ pub struct ViaPseudonym {
 }
 
 impl ViaPseudonym {
-    /// Creates a pseudonym.
+    /// Precomputes the `Via` values that identify this proxy as `name`.
     ///
     /// # Errors
     /// Returns an error if `name` is not valid in a header value.
@@ -36,7 +36,7 @@ impl ViaPseudonym {
         Ok(Self { name: name.to_owned(), values: [line("1.0")?, line("1.1")?, line("2.0")?] })
     }
 
-    /// Returns the name.
+    /// Returns the proxy's name, without the HTTP version that precedes it in `Via`.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.name
@@ -57,7 +57,7 @@ impl ViaPseudonym {
 pub(super) enum HeaderEdit {
     Drop,
     Keep,
-    /// Replace them with one value.
+    /// Replace all of the header's values with this one.
     Set(HeaderValue),
 }
 

@@ -46,7 +46,8 @@ fn has_content_length(headers: &HeaderMap, length: u64) -> bool {
     is_canonical && line.to_str().is_ok_and(|text| text.parse() == Ok(length)) && lines.next().is_none()
 }
 
-/// Builds a new map because `HeaderMap::remove` changes the order of the remaining headers.
+/// Replaces `Content-Length` and `Transfer-Encoding` with `name: value`. Builds a new map because `HeaderMap::remove`
+/// changes the order of the remaining headers.
 fn replace_framing(received: &HeaderMap, name: &HeaderName, value: &HeaderValue) -> HeaderMap {
     let mut framed = HeaderMap::with_capacity(received.keys_len());
     for received_name in received.keys() {

@@ -65,7 +65,8 @@ impl WriteProgress {
         self.0.write_times.last()
     }
 
-    /// Returns `true` if no byte of a cancelled request was written or can still be written.
+    /// Returns `true` if a cancelled request is certain never to reach the upstream: the socket is closed and no byte
+    /// of the request was written.
     ///
     /// The request may still be queued for the connection task, so this waits briefly for the socket to close. Returns
     /// `false` if it stays open.
@@ -165,7 +166,7 @@ impl WriteTracker {
         *self.permit.lock().unwrap_or_else(PoisonError::into_inner) = Some(permit);
     }
 
-    /// Returns whether a permit is held, which means that the request is protected.
+    /// Returns whether the request holds an `upstream.max_connections` permit. Only protected requests do.
     pub(super) fn has_permit(&self) -> bool {
         self.permit.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
@@ -193,8 +194,8 @@ impl WriteTracker {
     /// Records the result of a write.
     ///
     /// If the peer closed the connection mid-request, reports success and discards the data, so that hyper still reads
-    /// any early response. Without one, the read fails promptly. If nothing was written there can be no response, so
-    /// the error is returned.
+    /// a response sent before the close. If there is no such response, the read fails promptly. If nothing was written
+    /// there can be no response, so the error is returned.
     fn record_write(&self, result: io::Result<usize>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match result {
             Ok(written) => {

@@ -20,7 +20,8 @@ const FRAME_HEADER_LEN: usize = 9;
 /// The SETTINGS frame type, which a server must send first (RFC 9113 §3.4).
 const SETTINGS: u8 = 4;
 
-/// The setting's identifier. Each setting is a 2-byte identifier and a 4-byte value (RFC 9113 §6.5.1).
+/// The identifier of `SETTINGS_MAX_CONCURRENT_STREAMS`. Each setting is a 2-byte identifier and a 4-byte value (RFC
+/// 9113 §6.5.1).
 const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 
 /// A socket whose reads are inspected before they reach hyper.

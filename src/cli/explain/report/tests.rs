@@ -98,8 +98,8 @@ fn rejections_and_bypasses_include_reason() {
             "POST",
             &[HOST, key],
             None,
-            "rejected: 400 caller-unknown (no scope source identifies the caller; check the scope and anonymous \
-             settings)",
+            "rejected: 400 caller-unknown (the request has no credential listed in `scope`; add one with -H or \
+             --client-cert)",
         ),
         (
             "POST",

@@ -26,11 +26,14 @@ const REJECTION_CODES: [(&str, &str); 21] = [
     ("READONLY", "this Redis is a replica: point store.url at the primary"),
     ("MASTERDOWN", "this Redis is a disconnected replica: point store.url at the primary"),
     ("LOADING", "Redis is still loading its data: wait for it to finish"),
-    ("NOREPLICAS", "fewer replicas are connected than min-replicas-to-write requires"),
+    ("NOREPLICAS", "fewer replicas are connected than min-replicas-to-write requires: restore the replicas"),
     ("BUSY", "a long-running script is blocking Redis: find the client that runs it"),
     ("NOAUTH", "Redis requires a password: add it to store.url (redis://:PASSWORD@host)"),
-    ("WRONGPASS", "Redis rejected the username or password in store.url"),
-    ("NOPERM", "the Redis user in store.url lacks a permission: the log lists the required ACL"),
+    (
+        "WRONGPASS",
+        "Redis rejected the username or password in store.url: correct them, and percent-encode `/`, `@` and `:`",
+    ),
+    ("NOPERM", "the Redis user in store.url lacks a permission: grant it with ACL SETUSER"),
     ("NOSCRIPT", "the Redis script cache was flushed twice in quick succession"),
     ("CLUSTERDOWN", "the Redis cluster is not currently serving this key"),
     ("MOVED", UNEXPECTED_CLUSTER_NODE),
@@ -38,7 +41,7 @@ const REJECTION_CODES: [(&str, &str); 21] = [
     ("TRYAGAIN", UNEXPECTED_CLUSTER_NODE),
     ("CROSSSLOT", "a command used keys in different slots; this is a bug in oncegate, please report it"),
     ("NOPROTO", "the server does not support the Redis 7 protocol"),
-    ("DENIED", "Redis is in protected mode: set a password or a bind address"),
+    ("DENIED", "Redis is in protected mode: set a Redis password, or set `protected-mode no`"),
     ("EXECABORT", "Redis aborted a transaction"),
     ("UNKILLABLE", "a long-running script is blocking Redis: find the client that runs it"),
     ("NOTBUSY", "Redis has no running script to stop"),
@@ -70,8 +73,8 @@ pub(crate) fn to_store_error(error: RedisError) -> StoreError {
     }
 }
 
-/// Adjusts an error for a record that is known to exist. "Not applied" errors become indeterminate, so that `store_down
-/// = "bypass"` cannot forward a known duplicate.
+/// Converts "not applied" errors to indeterminate ones when the record is known to exist. Otherwise a route with
+/// `store_down = "bypass"` would forward a known duplicate.
 pub(crate) fn for_existing_record(error: StoreError) -> StoreError {
     match error {
         error @ (StoreError::Corrupt(_)
@@ -93,7 +96,7 @@ pub(crate) fn rejection_message(error: &RedisError) -> Option<String> {
         "ERR" => REJECTION_PREFIXES.iter().find(|(prefix, _)| detail.starts_with(prefix))?.1,
         _ => REJECTION_CODES.iter().find(|(known, _)| *known == code)?.1,
     };
-    Some(format!("{code}: {remedy} ({detail})"))
+    Some(if detail.is_empty() { format!("{code}: {remedy}") } else { format!("{code}: {remedy} ({detail})") })
 }
 
 /// Returns the message for an operation that ran out of time while following redirects.

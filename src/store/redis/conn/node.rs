@@ -120,7 +120,7 @@ impl SharedConnection {
 }
 
 impl NodeConnections {
-    /// Opens all connections. The whole set must be discarded when any of the returned drivers exits.
+    /// Opens all connections. The whole set must be discarded when any of the returned I/O tasks exits.
     pub(crate) async fn connect(
         endpoint: &RedisEndpoint,
         options: &ConnectOptions,
@@ -139,7 +139,7 @@ impl NodeConnections {
         let mut per_worker = Vec::new();
         for opened in join_all(opening).await {
             per_worker.push(opened.map(|(shared, mut worker_drivers)| {
-                // Nest the worker's drivers, so that all connections close together.
+                // Tie the worker's I/O tasks to the node's, so that all connections close together.
                 drivers.spawn(async move { drop(worker_drivers.join_next().await) });
                 shared
             }));
@@ -196,7 +196,7 @@ impl NodeConnections {
         self.asking
     }
 
-    /// Returns a handle with a fresh redirect tracker.
+    /// Returns a handle for one operation, and a tracker that records the redirects it receives.
     pub(crate) fn for_operation(&self, asking: bool) -> (Self, RedirectTracker) {
         let redirects = RedirectTracker::default();
         (Self { connections: Arc::clone(&self.connections), asking, redirects: redirects.clone() }, redirects)
@@ -263,7 +263,8 @@ impl NodeConnections {
     }
 }
 
-/// Returns after several consecutive pings time out. A reply that is only read late by a busy thread still counts.
+/// Returns after several consecutive pings time out. A reply that arrived in time is not a timeout, even if a busy
+/// thread reads it late.
 async fn wait_until_unresponsive(mut connection: MultiplexedConnection, store_timeout: Duration) {
     let mut missed = 0;
     while missed < MAX_MISSED_HEARTBEATS {

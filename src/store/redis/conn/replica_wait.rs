@@ -1,8 +1,8 @@
 //! Waits for replicas to acknowledge writes (`store.wait_replicas`).
 //!
 //! `WAIT` covers only its own connection's writes and blocks that connection. A dedicated task therefore collects all
-//! waiting operations, writes a watermark key on its own connection, and waits for that write. Replication is ordered,
-//! so a replica with the watermark also has every earlier write.
+//! waiting operations, writes a dummy key (the *watermark*) on its own connection, and waits for that write.
+//! Replication is ordered, so a replica with the watermark also has every earlier write.
 //!
 //! An unchanged replication ID proves that the server was not demoted in between.
 
@@ -23,14 +23,14 @@ use crate::{
     store::redis::preflight::info_field,
 };
 
-/// Longer than any wait.
+/// The TTL of the dummy key written before each `WAIT`. Longer than any wait.
 const WATERMARK_TTL_MS: u64 = 60_000;
 /// How often to check whether missing replicas have returned.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// The number of candidate keys. A cluster node accepts only keys in its own slots.
+/// How many names to try for the dummy key, since a cluster node accepts only keys in its own slots.
 const WATERMARK_KEYS: u64 = 4096;
-/// Uses `allow-oom`, so that outcomes can still be confirmed when Redis is full.
+/// Writes the dummy key that `WAIT` tracks. `allow-oom` lets replication be confirmed even when Redis is full.
 const WATERMARK_SCRIPT: &str = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], '', 'PX', ARGV[1])";
 
 /// The result of waiting for replicas.
@@ -98,9 +98,9 @@ struct Waiter {
     required: u32,
     replication_id: String,
     store_timeout: Duration,
-    /// The suffix of the current watermark key.
+    /// The numeric suffix of the dummy key written before each `WAIT`.
     key_index: u64,
-    /// Whether this node is known to serve that key.
+    /// Whether the key selected by `key_index` is known to be in one of this node's slots.
     key_is_local: bool,
     last_error: Arc<Mutex<Option<String>>>,
     last_logged: Option<Instant>,
@@ -111,7 +111,7 @@ enum WaitError {
     Forbidden(String),
     /// The server's role or replication ID changed since connecting.
     RoleChanged,
-    /// The watermark key belongs to another cluster node.
+    /// The dummy key written before `WAIT` belongs to another cluster node.
     WrongNode,
     TimedOut,
 }
@@ -160,7 +160,7 @@ impl Waiter {
         }
     }
 
-    /// Writes a watermark and waits for it, trying other keys until one belongs to this node.
+    /// Writes a dummy key and waits for it to replicate. In a cluster, tries key names until one belongs to this node.
     async fn confirm(&mut self) -> Result<(), WaitError> {
         let deadline = Instant::now() + self.store_timeout * 2;
         loop {

@@ -54,15 +54,15 @@ pub(crate) struct SupervisedNode {
 #[derive(Clone, Debug)]
 enum ConnectionState {
     Up(Arc<NodeConnections>),
-    /// Redis rejected a command because of permissions or its role. Claims wait for a new preflight check, since their
-    /// outcomes might not be writable.
+    /// Redis rejected a command because of permissions or its role. Claims wait until both are verified again, because
+    /// a request could otherwise execute and then fail to store its response.
     Rechecking(Arc<NodeConnections>, Rejections),
     /// The first connection attempt after startup or a disconnect is in progress.
     Reconnecting,
     Down(NodeError),
 }
 
-/// The rejected commands that triggered a recheck.
+/// The rejected commands that triggered a new check of the node's role and permissions.
 #[derive(Clone, Debug)]
 struct Rejections {
     /// The first error message.
@@ -106,12 +106,12 @@ impl SupervisedNode {
         }
     }
 
-    /// Returns whether the node is connected with no recheck pending.
+    /// Returns whether the node is connected and its role and permissions are verified.
     pub(crate) fn is_up(&self) -> bool {
         self.try_get().is_some()
     }
 
-    /// Returns the connections if the node is connected with no recheck pending.
+    /// Returns the connections if the node is connected and its role and permissions are verified.
     pub(crate) fn try_get(&self) -> Option<Arc<NodeConnections>> {
         match &*self.state.borrow() {
             ConnectionState::Up(conns) => Some(Arc::clone(conns)),
@@ -129,7 +129,7 @@ impl SupervisedNode {
         }
     }
 
-    /// Like [`get`](Self::get), but also waits for a pending recheck.
+    /// Like [`get`](Self::get), but also waits for any pending check of the node's role and permissions.
     pub(crate) async fn get_verified(&self, deadline: Instant) -> Result<Arc<NodeConnections>, StoreError> {
         let is_ready =
             |state: &ConnectionState| !matches!(state, ConnectionState::Reconnecting | ConnectionState::Rechecking(..));
@@ -376,7 +376,7 @@ impl Supervisor {
         }
     }
 
-    /// Returns the state to `Up`, unless more rejections arrived during the check.
+    /// Sets the state back to `Up`, unless Redis rejected more commands during the preflight check.
     fn finish_recheck(&self, count: u64) {
         self.state.send_if_modified(|state| match state {
             ConnectionState::Rechecking(conns, rejections) if rejections.count == count => {

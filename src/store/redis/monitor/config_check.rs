@@ -1,4 +1,4 @@
-//! Combines the configuration digests of all cluster nodes into one result.
+//! Checks that all cluster nodes hold the same digest (hash) of the settings that affect record IDs.
 //!
 //! Each node stores a digest and a generation, which every accepted configuration change increments. The highest
 //! generation wins. Nodes with a lower one missed the change and are updated by the next poll.
@@ -9,11 +9,12 @@ use crate::idempotency::NamingDigest;
 /// The configuration found in one set of a node's metadata keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeConfig {
-    /// The index of the stored digest in this instance's list, or `None` if it is not listed.
+    /// The index of the node's settings hash among those that this instance accepts, or `None` if it is not one of
+    /// them.
     pub(crate) digest_index: Option<usize>,
     /// The number of configuration changes accepted so far.
     pub(crate) generation: u64,
-    /// Whether the latest change is still waiting to reach all nodes.
+    /// Whether the latest configuration change is still waiting to reach all nodes.
     pub(crate) change_pending: bool,
 }
 
@@ -28,7 +29,7 @@ impl NodeConfig {
         })
     }
 
-    /// Returns the digest index and generation, if this instance recognizes the digest.
+    /// Returns `(digest_index, generation)`, or `None` if the node's configuration does not match this instance's.
     pub(crate) fn active(&self) -> Option<(usize, u64)> {
         Some((self.digest_index?, self.generation))
     }
@@ -37,13 +38,13 @@ impl NodeConfig {
 /// The combined configuration state of the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterConfig {
-    /// The digest index and generation of the newest configuration that this instance recognizes.
+    /// `(digest_index, generation)` of the newest [`NodeConfig`] that matches this instance's settings.
     pub(crate) active: Option<(usize, u64)>,
-    /// Whether a node has a different digest that an older generation does not explain.
+    /// Whether a node has a conflicting configuration. A node that only missed the latest change does not count.
     pub(crate) mismatch: bool,
-    /// Whether some nodes have an older generation and need another poll to update them.
+    /// Whether some nodes missed a configuration change and need another poll to update them.
     pub(crate) has_outdated_nodes: bool,
-    /// Whether the latest change is still waiting to reach all nodes.
+    /// Whether the latest configuration change is still waiting to reach all nodes.
     pub(crate) change_pending: bool,
 }
 

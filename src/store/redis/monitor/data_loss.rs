@@ -5,7 +5,7 @@
 pub(crate) enum LossCause {
     /// The metadata key is missing.
     MetadataMissing,
-    /// The epoch changed, or another instance reported a loss.
+    /// The random ID that identifies the Redis dataset changed, or another instance reported a loss.
     #[default]
     EpochChanged,
     /// An acknowledged write is missing.
@@ -14,7 +14,7 @@ pub(crate) enum LossCause {
     Evicted,
     /// The Redis clock jumped forward, expiring records early.
     ClockJump,
-    /// A live claim or a previously read outcome is missing.
+    /// A record that this instance claimed or read disappeared before its expiry.
     RecordMissing,
 }
 

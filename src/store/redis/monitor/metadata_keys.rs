@@ -28,18 +28,19 @@ use crate::{
 static CHECK_METADATA: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("../ops/scripts/check_metadata.lua")));
 
-/// How long the poll counter is expected to exist. Shorter than its one-hour TTL.
+/// How long after its last write a missing counter key indicates a rollback. Shorter than the key's one-hour TTL.
 const COUNTER_VALIDITY: Duration = Duration::from_secs(3000);
 
-/// The Redis key names of one set. They share a hash tag and cannot collide with record keys.
+/// The names of one set of metadata keys. They share a hash tag and cannot collide with record keys.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyNames {
-    /// Holds the configuration digest and epoch. Read by every claim.
+    /// Holds the hash of the record ID settings, and a random ID (the epoch) replaced after each data loss. Read by
+    /// every claim.
     pub(crate) metadata: String,
     config_change: String,
     quarantine: String,
     counter: String,
-    /// Used only in a cluster.
+    /// Holds the number of configuration changes. Used only in a cluster.
     generation: Option<String>,
 }
 
@@ -51,7 +52,8 @@ pub(crate) struct MetadataKeys {
     pub(crate) names: Arc<KeyNames>,
     /// `None` until a poll has found the metadata.
     pub(crate) metadata: Option<Bytes>,
-    /// The last confirmed counter value and its confirmation time, measured since boot.
+    /// The last counter value that Redis acknowledged, and when (as time since boot). A lower value indicates a
+    /// rollback.
     confirmed_count: Option<(u64, Duration)>,
     next_count: u64,
     /// Whether the values were observed on the slot's previous node.
@@ -61,27 +63,27 @@ pub(crate) struct MetadataKeys {
 /// This instance's arguments to `check_metadata.lua`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CheckArgs {
-    /// The acceptable digests, with the preferred one first.
+    /// The hashes of the record ID settings that this instance accepts. The first is preferred.
     pub(crate) digests: Vec<NamingDigest>,
-    /// Whether to overwrite the stored digest with the preferred one.
+    /// Whether to overwrite the stored hash with the first of `digests`.
     pub(crate) accept_change: bool,
-    /// The latest configuration generation known to this instance.
+    /// The number of configuration changes known to this instance.
     pub(crate) generation: u64,
-    /// Whether the latest change has reached every node, so that its grace period can start.
+    /// Whether the latest configuration change has reached every node, which starts the countdown to resuming claims.
     pub(crate) complete_change: bool,
     /// A locally detected loss to report to other instances.
     pub(crate) suspected_loss: Option<LossCause>,
     /// Whether to create the metadata if it is missing.
     pub(crate) may_write: bool,
     pub(crate) quarantine: Duration,
-    /// Skips the counter check, because the counter could be evicted.
+    /// Disables rollback detection, because its counter key could be evicted.
     pub(crate) allow_eviction: bool,
 }
 
 /// The parsed reply of `check_metadata.lua`.
 #[derive(Debug)]
 pub(crate) struct CheckReply {
-    /// The stored digest, if it is one of [`CheckArgs::digests`].
+    /// The stored settings hash, if it is one of [`CheckArgs::digests`].
     pub(crate) digest: Option<NamingDigest>,
     pub(crate) metadata: Bytes,
     pub(crate) grace_period: Duration,
@@ -91,7 +93,7 @@ pub(crate) struct CheckReply {
     pub(crate) is_new: bool,
     /// The number of configuration changes accepted so far.
     pub(crate) generation: u64,
-    /// Whether the latest change is still waiting to reach all nodes.
+    /// Whether the latest configuration change is still waiting to reach all nodes.
     pub(crate) change_pending: bool,
     count: u64,
 }
@@ -110,8 +112,8 @@ impl MetadataKeys {
         Self { slot, names: Arc::new(names), metadata: None, confirmed_count: None, next_count: 0, moved: false }
     }
 
-    /// Marks the slot as moved to another node. Missing keys are then left to the slot marker check, but a counter
-    /// rollback is still detected.
+    /// Marks the slot as moved to another node. If these keys are missing there, that does not count as data loss on
+    /// the whole node; `slot_markers` handles it for the slot. A counter that went backwards still counts.
     pub(crate) fn into_moved(self) -> Self {
         Self { moved: true, ..self }
     }
@@ -171,7 +173,8 @@ impl MetadataKeys {
         Ok(CheckReply { count: self.next_count, ..parsed })
     }
 
-    /// Stores the observed values. `confirmed` is the time at which any required replicas had acknowledged the poll.
+    /// Stores the observed values. `confirmed` is when the required replicas acknowledged the poll, or `None` if they
+    /// did not.
     pub(crate) fn update(&mut self, reply: &CheckReply, confirmed: Option<Duration>) {
         self.metadata = Some(reply.metadata.clone()).filter(|metadata| !metadata.is_empty());
         self.moved = false;
@@ -205,7 +208,7 @@ impl CheckReply {
     }
 }
 
-/// Returns the epoch in a metadata value.
+/// Returns the epoch in a metadata value: the random ID that is replaced after each data loss.
 pub(crate) fn epoch_of(metadata: &[u8]) -> &[u8] {
     metadata.get(32..48).unwrap_or_default()
 }

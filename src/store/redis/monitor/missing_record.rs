@@ -1,6 +1,7 @@
 //! Determines whether a record that disappeared early was released or lost.
 //!
-//! A matching tombstone proves a release. Otherwise the node is quarantined, because more records may be missing.
+//! A deliberate release leaves a tombstone key. Without one, claims on the node are suspended, because more records may
+//! be missing.
 
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ impl RedisStore {
         let tombstone = tombstone::read(conns, &self.namespace, id).await?;
         guard.disarm();
         let released_after_takeover = matches!(seen.state, State::Unknown { .. }) && tombstone.is_from_takeover();
-        // A tombstone newer than the read explains the deletion, even if the record's token changed in between.
+        // Any release since the record was read explains its absence, even if it released a different claim.
         if released_after_takeover
             || tombstone.contains(seen.token)
             || tombstone.written_within(ago.saturating_add(CLOCK_TOLERANCE))
@@ -46,8 +47,8 @@ impl RedisStore {
     }
 }
 
-/// Reports data loss if the tombstone read fails or is cancelled. The next retry could not detect that the record ever
-/// existed.
+/// Reports data loss if the check for a deliberate release fails or is cancelled. Otherwise the client's next retry
+/// would find no record and execute again.
 struct SuspectLossOnDrop<'a>(Option<(&'a LossMonitor, &'a NodeConnections)>);
 
 impl SuspectLossOnDrop<'_> {

@@ -18,7 +18,7 @@ const MAX_CLOCK_JUMP: Duration = Duration::from_secs(60);
 /// Claims are suspended above this percentage of `maxmemory`, until usage falls to [`RESUME_PERCENT`].
 pub(crate) const SUSPEND_PERCENT: u64 = 85;
 const RESUME_PERCENT: u64 = 80;
-/// Longer than a quarantine, so that each quarantine is logged only once.
+/// Longer than the suspension that follows data loss, so that each loss is logged only once.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(90);
 
 /// The latest observations of one primary.
@@ -28,13 +28,13 @@ pub(crate) struct NodeState {
     pub(crate) endpoint: Option<RedisEndpoint>,
     /// Serializes polls of this node.
     pub(crate) poll_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Claims read the first set. Sets whose slots have migrated away come last.
+    /// The node's sets of metadata keys. Claims read the first set. Sets whose slots have migrated away come last.
     pub(crate) metadata_keys: Vec<MetadataKeys>,
-    /// The configuration found in each set by the last poll.
+    /// The configuration found in each set of metadata keys by the last poll.
     pub(crate) configs: Vec<NodeConfig>,
     /// Whether any poll has found metadata on this node.
     pub(crate) has_metadata: bool,
-    /// When a node-wide loss was detected, until its per-slot quarantine keys are written.
+    /// When data loss was detected on this cluster node. Cleared once it is recorded in each slot for other instances.
     pub(crate) unpublished_loss: Option<Instant>,
     pub(crate) last_polled: Option<Instant>,
     /// The ID of the last polled connection. A claim on any other connection triggers a poll first.
@@ -42,9 +42,10 @@ pub(crate) struct NodeState {
     /// A locally detected loss for the next poll to report.
     pub(crate) suspected_loss: Option<LossCause>,
     pub(crate) quarantined_until: Option<Instant>,
-    /// The cause of the latest quarantine.
+    /// The cause of the latest data loss.
     pub(crate) loss: LossCause,
-    /// End of a cluster node's grace period. For a single primary, `store::config_check` tracks this.
+    /// When claims may resume on a cluster node after a configuration change. For a single primary,
+    /// `store::config_check` tracks this.
     pub(crate) grace_until: Option<Instant>,
     pub(crate) full: bool,
     /// The Redis clock and the local clock at the last poll.
@@ -69,7 +70,7 @@ impl NodeState {
         is_in_future(self.quarantined_until)
     }
 
-    /// Starts a quarantine, unless no poll has found metadata on this node yet.
+    /// Suspends claims on this node for the `quarantine` duration, unless no poll has found metadata on this node yet.
     pub(crate) fn suspect_loss(&mut self, cause: LossCause, quarantine: Duration) {
         if self.has_metadata {
             self.suspected_loss = Some(cause);
@@ -104,7 +105,7 @@ impl NodeState {
             let before = self.evicted.replace((run_id.to_owned(), count));
             let grown =
                 before.map_or(count > 0, |(run_before, before)| count > if run_before == run_id { before } else { 0 });
-            // Evictions from before startup cause no quarantine, because `suspect_loss` ignores the first poll.
+            // Evictions from before startup do not suspend claims, because `suspect_loss` ignores the first poll.
             if grown && !allow_eviction {
                 loss = Some(LossCause::Evicted);
             }

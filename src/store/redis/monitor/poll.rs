@@ -1,4 +1,4 @@
-//! Polls one Redis node for its configuration digest, signs of data loss, and memory usage.
+//! Polls one Redis node for its stored configuration, signs of data loss, and memory usage.
 
 use std::{
     sync::Arc,
@@ -35,8 +35,8 @@ use crate::{
     },
 };
 
-/// How long to delay claims on an empty store that other instances may have used, since only they can detect that it
-/// lost data. They reconnect within two seconds and poll every second.
+/// How long to delay claims on an empty store, which may be new or may have lost its data. Only instances that used it
+/// earlier can detect a loss, and they need up to two seconds to reconnect and one more to poll.
 const EMPTY_STORE_GRACE: Duration = Duration::from_secs(4);
 /// A first contact later than this after startup suggests an outage, in which the store may have lost data.
 const LATE_CONNECT_THRESHOLD: Duration = Duration::from_secs(1);
@@ -93,21 +93,22 @@ impl LossMonitor {
             }
             (node_state.check_capacity(&info), !node_state.is_verified(conns.id()))
         };
-        // After a reconnect, verify the most recent claim. A rollback loses it first, even when it is too short to
-        // affect the poll counter.
+        // After a reconnect, verify the most recent claim. This detects a rollback that lost only writes made since the
+        // last poll.
         let last_claim_exists = reconnected && self.has_last_claim(conns, &mut connection, &keyspace, topology).await?;
         let (replies, reported_loss) =
             self.poll_metadata(conns, &mut connection, &redirects, topology, request).await?;
         let mut grace_period = replies.iter().map(|(_, reply)| reply.grace_period).max().unwrap_or_default();
         let is_new_store = replies.iter().all(|(_, reply)| reply.is_new);
         let may_have_peers = self.has_other_clients(conns, &info) || self.opened_at.elapsed() > LATE_CONNECT_THRESHOLD;
-        // In an existing cluster, a node without metadata is either new or its slot markers reveal the loss.
+        // An empty node in an existing cluster needs no delay, because the per-slot marker keys reveal any data loss.
         if is_new_store && may_have_peers && !last_claim_exists && (self.single_primary || self.state().is_new_cluster)
         {
             grace_period = grace_period.max(EMPTY_STORE_GRACE);
         }
-        // Rely on the counter only once it is replicated, because a failover may harmlessly roll back an unreplicated
-        // value. The wait is bounded, so that missing replicas do not fail the configuration check.
+        // Use this poll's counter value to detect rollbacks only once it is replicated, because a failover can lose an
+        // unreplicated value without losing any claims. The wait is bounded, so that missing replicas do not fail the
+        // configuration check.
         let replicated = conns.replica_error().is_none()
             && timeout_at(until, conns.wait_for_replicas()).await.is_ok_and(|confirmed| confirmed.is_ok());
         let confirmed = replicated.then(since_boot);
@@ -152,7 +153,7 @@ impl LossMonitor {
             state.mismatch = true;
         }
         let node_state = state.node(self.node_key(conns));
-        // Keep a suspicion raised during this poll, so that the next poll reports it.
+        // Clear the loss that this poll reported. A different one detected meanwhile is left for the next poll.
         if node_state.suspected_loss == reported_loss {
             node_state.suspected_loss = None;
         }
@@ -173,7 +174,7 @@ impl LossMonitor {
                 }
             }
         }
-        // Drop keys that were not polled, unless they hold earlier observations.
+        // Stop tracking metadata keys that were not polled, unless an earlier poll read a value from them.
         let polled_count = replies.len();
         let mut position = 0..;
         node_state.metadata_keys.retain(|metadata_keys| {
@@ -203,8 +204,8 @@ impl LossMonitor {
         PollResult { config_match, grace_period, data_loss, low_capacity, metadata_missing }
     }
 
-    /// Returns whether this instance's latest claim on the node still exists. Reports data loss if it is missing
-    /// without explanation.
+    /// Returns whether this instance's latest claim on the node still exists. Reports data loss if it is missing and
+    /// was not released.
     pub(crate) async fn has_last_claim(
         &self,
         conns: &NodeConnections,
@@ -247,8 +248,8 @@ impl LossMonitor {
     /// Runs the metadata script on up to two of the node's slots. Returns the replies and the suspected loss that was
     /// reported.
     ///
-    /// A slot that has moved is replaced by the next candidate. The second slot provides continuity in that case: its
-    /// unchanged metadata shows that nothing was lost.
+    /// A slot that has moved is replaced by the next candidate. Two slots are used so that, when one moves, the other's
+    /// unchanged metadata still shows that the node lost nothing.
     async fn poll_metadata(
         &self,
         conns: &NodeConnections,
@@ -260,13 +261,13 @@ impl LossMonitor {
         let endpoint = self.node_key(conns);
         let args = {
             let mut state = self.state();
-            // An instance with a mismatched configuration leaves lost metadata for the matching instances to recreate.
+            // If this instance's configuration is wrong, it must not recreate lost metadata with that configuration.
             let (mismatch, cluster_config) = (state.mismatch, state.cluster_config);
             let markers_initialized = self.single_primary || state.markers_initialized;
             let node_state = state.node(endpoint);
             let defers_to_peers = mismatch && (node_state.is_quarantined() || !self.single_primary);
             let mut digests = request.digests.to_vec();
-            // Put the cluster's active digest first, so that all nodes get the same one.
+            // The script writes the first settings hash in the list, so put the one that the cluster uses first.
             if let Some((index, _)) =
                 cluster_config.active.filter(|(index, _)| !request.accept_change && *index < digests.len())
             {

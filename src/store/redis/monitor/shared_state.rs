@@ -25,7 +25,7 @@ const UNUSED_NODE_TTL: Duration = Duration::from_secs(3600);
 /// State shared between the polls and the claim path.
 #[derive(Debug, Default)]
 pub(crate) struct SharedState {
-    /// The digests used in the last poll. Empty before the first.
+    /// The hashes of the record ID settings that this instance accepts. Empty until the first poll.
     pub(crate) digests: Vec<NamingDigest>,
     /// Whether any node has a conflicting configuration.
     pub(crate) mismatch: bool,
@@ -34,13 +34,13 @@ pub(crate) struct SharedState {
     pub(crate) nodes: Vec<NodeState>,
     /// This instance's recent claims, oldest first, each with a time until which its record must exist.
     pub(crate) recent_claims: VecDeque<(RecordId, Instant)>,
-    /// Records that this instance recently took over.
+    /// Records in which this instance recently replaced an unknown outcome with a new claim.
     pub(crate) takeovers: VecDeque<RecordId>,
     pub(crate) slots: SlotStates,
-    /// Whether the slot markers have been created. Metadata is written only afterwards, so metadata on any node implies
-    /// this.
+    /// Whether the per-slot marker keys that detect data loss have been created. They are created before any metadata,
+    /// so finding metadata on a node also sets this.
     pub(crate) markers_initialized: bool,
-    /// Whether this instance initialized the cluster during the current check.
+    /// Whether this instance initialized the cluster during the current configuration check.
     pub(crate) is_new_cluster: bool,
     /// When a configuration change blocked by unreachable nodes was last logged.
     pub(crate) pending_change_logged: Option<Instant>,
@@ -108,7 +108,8 @@ impl SharedState {
         self.recent_claims.iter().rev().filter(move |(_, until)| now < *until).map(|(id, _)| *id)
     }
 
-    /// Quarantines `slots` and stops tracking their claims, so that the same loss is not reported again.
+    /// Suspends new claims in `slots` after data loss. Also stops tracking their earlier claims, so that the same loss
+    /// is not reported again.
     pub(crate) fn quarantine_slots(&mut self, slots: &[u16], until: Instant, namespace: &str) {
         self.slots.quarantine(slots, until);
         let slot_states = &self.slots;

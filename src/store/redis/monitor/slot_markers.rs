@@ -32,24 +32,24 @@ use crate::store::{
     },
 };
 
-/// Markers per pipeline, limited so that claims on the same connection are not delayed for long.
+/// Slots checked per pipeline, limited so that claims on the same connection are not delayed for long.
 const BATCH_SIZE: usize = 512;
 
-/// The names of a slot's marker key and quarantine key.
+/// The names of the two Redis keys that show whether a cluster slot lost data.
 #[derive(Clone, Debug)]
 pub(crate) struct SlotMarker {
     pub(crate) slot: u16,
     /// Exists as long as the slot keeps its data.
     pub(crate) key: String,
-    /// Exists while the slot is quarantined.
+    /// Exists while claims in the slot are suspended after data loss.
     pub(crate) quarantine_key: String,
 }
 
-/// This instance's verification and quarantine state for every slot.
+/// For each cluster slot, whether it has been checked for data loss and until when its claims are suspended.
 #[derive(Debug, Default)]
 pub(crate) struct SlotStates {
-    /// For each slot, one plus the ID of the connection on which its marker was last read, or 0. A restart or migration
-    /// changes the connection, which triggers a new check.
+    /// For each slot, the connection on which it was last checked for data loss, stored as ID + 1 (0 means never). A
+    /// restart or migration changes the connection, which triggers a new check.
     verified_on: Vec<u64>,
     quarantined_until: Vec<Option<Instant>>,
 }
@@ -86,7 +86,7 @@ impl SlotStates {
         }
     }
 
-    /// Returns the `slots` whose markers have not been read on this connection.
+    /// Returns the `slots` that have not been checked for data loss on this connection.
     pub(crate) fn unverified(&self, connection_id: u64, slots: &[u16]) -> Vec<u16> {
         slots
             .iter()
@@ -104,7 +104,7 @@ impl SlotStates {
         }
     }
 
-    /// Forces a new check of all markers verified on this connection.
+    /// Forces a new data loss check of all slots verified on this connection.
     pub(crate) fn invalidate(&mut self, connection_id: u64) {
         self.verified_on
             .iter_mut()
@@ -114,7 +114,8 @@ impl SlotStates {
 }
 
 impl LossMonitor {
-    /// Checks the marker and quarantine TTL read by a claim pipeline. Returns a reason if the claim must not be used.
+    /// Checks whether a new claim's slot lost data, using the `replies` for the two keys of `marker`. Returns a reason
+    /// if the claim must not be used.
     ///
     /// # Errors
     /// Returns `Indeterminate` if the keys cannot be read.
@@ -141,7 +142,7 @@ impl LossMonitor {
         if present {
             state.quarantine_slots(&[marker.slot], Instant::now() + remaining.min(self.quarantine), &self.namespace);
         } else {
-            // The next poll rechecks all of the node's markers and publishes the quarantine.
+            // The next poll rechecks all of the node's slots and reports the loss to other instances.
             state.slots.invalidate(conns.id());
         }
         drop(state);
@@ -182,7 +183,8 @@ impl LossMonitor {
         Ok((present, topology.run(&marker.quarantine_key, Preflight::NotRequired, deadline, get_ttl).await?))
     }
 
-    /// Creates the markers in a cluster that is used for the first time. Fails if any marker cannot be written.
+    /// Creates a marker key in every slot of a new cluster, so that a missing one later reveals data loss. Fails if any
+    /// marker cannot be written.
     pub(crate) async fn create_markers(&self, nodes: &[Node], topology: &Topology) -> Result<(), StoreError> {
         let deadline = tokio::time::Instant::now() + self.store_timeout * 4;
         let tasks = nodes.iter().map(|node| async {
@@ -229,7 +231,7 @@ impl LossMonitor {
         topology.run(&marker, Preflight::NotRequired, deadline, put).await.map(drop)
     }
 
-    /// Checks all unverified markers and quarantines the slots whose marker is missing.
+    /// Checks each unverified slot for data loss, and suspends claims in those whose marker key is missing.
     pub(crate) async fn check_markers(&self, topology: &Topology) {
         if !self.state().markers_initialized || self.allow_eviction {
             return;
@@ -329,8 +331,8 @@ async fn markers_present(
     present.collect()
 }
 
-/// Writes each slot's quarantine key and then recreates its marker. In this order, a concurrent claim always detects
-/// the loss.
+/// Suspends claims in `slots` for all instances. Each quarantine key is written before the missing marker key is
+/// recreated, so a concurrent claim always finds one sign of the loss.
 async fn publish_quarantine(
     connection: &mut RoutedConnection,
     monitor: &LossMonitor,

@@ -35,7 +35,7 @@ use crate::{
     },
 };
 
-/// With the maximum number of concurrent readers, one round of chunks takes 250 ms at 1 MB/s.
+/// Small enough that, on a 1 MB/s link, all concurrent readers receive a chunk within about 250 ms.
 const CHUNK_SIZE: usize = 64 << 10;
 /// How long a reader waits for a read permit.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -104,7 +104,7 @@ impl RedisStore {
     ///
     /// # Errors
     /// Returns `Suspended` if the record was lost, and otherwise `Corrupt`, `MemoryLimit` or `Indeterminate`. None of
-    /// them allows a bypass.
+    /// them lets `store_down = "bypass"` forward the request.
     pub(crate) async fn load_response(
         &self,
         id: &RecordId,

@@ -155,7 +155,7 @@ impl RedisStore {
         let is_complete = prefix.len() < MAX_INLINE_LEN;
         let (record, partial) = record::decode(conns, &self.encoder, id, prefix.into(), is_complete)?;
         match record.state {
-            // A completed record is final, so its age does not affect the decision.
+            // A completed record is final, so no second read is needed to get its age.
             State::Completed(_)
                 if partial.as_ref().is_none_or(|partial| partial.is_complete) || !write.needs_response(&record) =>
             {
@@ -167,8 +167,8 @@ impl RedisStore {
             State::Completed(_) | State::Claimed | State::Unknown { .. } => {}
         }
         let found = read().await?;
-        // If the record has disappeared, rule out normal expiry. Its TTL was never read, so estimate it from the
-        // claim's wall-clock timestamp.
+        // A record that disappeared between the two reads may have been lost, unless it was about to expire. Its TTL
+        // was never read, so estimate the expiry from the claim's wall-clock timestamp.
         if found.existing().is_none() && record.has_recorded_outcome() && is_far_from_expiry(&record) {
             self.check_missing_on_node(conns, id, &record, self.timeout).await?;
         }
@@ -227,7 +227,8 @@ impl RedisStore {
 /// One reply per command of the claim pipeline.
 type Replies = Vec<Result<Value, RedisError>>;
 
-/// Returns whether the claim succeeded with unchanged metadata and no slot marker to check. This is the common case.
+/// Returns whether the claim succeeded and the metadata is unchanged, which is the common case. Returns `false` if the
+/// claim's cluster slot still has to be checked for data loss.
 fn is_clean_claim(replies: &Replies, expected: Option<&ExpectedMetadata>) -> bool {
     match (replies.as_slice(), expected) {
         ([Ok(Value::Okay), _, Ok(Value::BulkString(found))], Some(expected)) => {

@@ -46,7 +46,7 @@ pub(crate) async fn page(
     let mut seen: BTreeSet<RecordId> = pending.iter().copied().collect();
     let mut ended = position == 0 && !pending.is_empty();
     for _ in 0..MAX_SCANS_PER_PAGE {
-        // Read in batches, because records that have disappeared leave space for more.
+        // Repeat until the page is full, because some scanned records may no longer exist.
         while !pending.is_empty() && records.len() < limit {
             let batch: Vec<RecordId> = pending.drain(..pending.len().min(limit - records.len())).collect();
             records.extend(read_summaries(conns, namespace, &batch).await?);

@@ -1,7 +1,7 @@
 //! Reads and swaps a single record through the Lua scripts.
 //!
-//! The scripts return only the first bytes of a large record, which is enough for most decisions. The `chunked_read`
-//! module fetches the rest when needed.
+//! The scripts return only the first bytes of a large record, which hold everything except the response. The
+//! `chunked_read` module fetches the rest when needed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -73,7 +73,7 @@ pub(crate) async fn swap(
         Expect::OutcomeUnknown(ref token) => ("d", token.0.as_slice(), Duration::ZERO),
         Expect::UnknownFor(ref token, age) => ("s", token.0.as_slice(), age),
         Expect::AnyState(ref token) => ("o", token.0.as_slice(), Duration::ZERO),
-        // Always refused here, because there are no bytes to compare. See `clear_unreadable`.
+        // The script refuses this, because it needs the value's bytes to compare. `clear_unreadable` sends them.
         Expect::Unreadable => ("u", [].as_slice(), Duration::ZERO),
     };
     let kind = match write {
@@ -174,8 +174,8 @@ pub(crate) fn decode_found(
     Ok(FoundRecord { stored: StoredRecord { record, idle }, partial })
 }
 
-/// Decodes a small record fully. For a truncated record, or one that is large once decompressed, omits the response and
-/// returns a [`PartialRecord`].
+/// Decodes a record. If only its first bytes were fetched, or it would be large once decompressed, the response is left
+/// out and the returned [`PartialRecord`] can be used to load it later.
 pub(crate) fn decode(
     conns: &NodeConnections,
     encoder: &RecordEncoder,

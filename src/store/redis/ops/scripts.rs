@@ -40,7 +40,7 @@ pub(crate) struct Script {
 pub(crate) enum EvalMode {
     /// `EVALSHA`, falling back to `EVAL` if the script is not cached.
     ByHash,
-    /// Always `EVAL`. Used to verify that permission.
+    /// Always `EVAL`. Used to verify that the Redis user may run `EVAL`.
     BySource,
 }
 
@@ -104,8 +104,8 @@ impl Script {
         mode: EvalMode,
         arguments: impl Fn(&mut Cmd) + Send + 'a,
     ) -> impl Future<Output = Result<ScriptReply, StoreError>> + Send + 'a {
-        let called = self.call(connection, mode, 1, arguments);
-        async { parse(called.await?) }
+        let reply = self.call(connection, mode, 1, arguments);
+        async { parse(reply.await?) }
     }
 
     /// Runs the script on `keys` and returns the unparsed reply.
@@ -130,19 +130,19 @@ impl Script {
         arguments: impl Fn(&mut Cmd) + Send + 'a,
     ) -> impl Future<Output = Result<Value, StoreError>> + Send + 'a {
         // Not an `async fn`, whose future would store the arguments twice.
-        let call = move |mut command: Cmd| {
+        let with_arguments = move |mut command: Cmd| {
             command.arg(keys);
             arguments(&mut command);
             command
         };
         async move {
             if mode == EvalMode::ByHash {
-                match call(self.by_hash()).query_async::<Value>(connection).await {
+                match with_arguments(self.by_hash()).query_async::<Value>(connection).await {
                     Err(error) if errors::is_unknown_script(&error) => {}
                     reply => return reply.map_err(to_store_error),
                 }
             }
-            call(self.by_source()).query_async::<Value>(connection).await.map_err(to_store_error)
+            with_arguments(self.by_source()).query_async::<Value>(connection).await.map_err(to_store_error)
         }
     }
 }

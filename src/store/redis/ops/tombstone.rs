@@ -25,7 +25,7 @@ use crate::{
 const TTL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of tokens in one tombstone.
 const MAX_TOKENS: usize = 16;
-/// A placeholder token that marks a release after a takeover.
+/// Stored instead of a claim token when an instance replaces another request's claim and then releases the key.
 const TAKEOVER_TOKEN: [u8; TOKEN_LEN] = [0; TOKEN_LEN];
 const TOKEN_LEN: usize = 16;
 
@@ -43,7 +43,7 @@ impl Tombstone {
         self.tokens.chunks(TOKEN_LEN).any(|entry| entry == token.0)
     }
 
-    /// Returns whether an instance took the record over and then released it.
+    /// Returns whether an instance replaced another request's claim and then released the key.
     pub(crate) fn is_from_takeover(&self) -> bool {
         self.tokens.chunks(TOKEN_LEN).any(|entry| entry == TAKEOVER_TOKEN)
     }
@@ -54,7 +54,8 @@ impl Tombstone {
     }
 }
 
-/// Records an upcoming deletion. `holder` is the claim that an operator is releasing, or `None` after a takeover.
+/// Marks a deletion as deliberate, so that it is not mistaken for data loss. `holder` is the claim that an operator is
+/// releasing, or `None` if the record is unreadable or this instance had replaced another request's claim.
 pub(crate) async fn add(conns: &NodeConnections, namespace: &str, id: &RecordId, holder: Option<ClaimToken>) {
     let token = holder.map_or(TAKEOVER_TOKEN, |token| token.0);
     let update = async {

@@ -123,7 +123,8 @@ pub(crate) fn primary_query(master: &str) -> Pipeline {
     query
 }
 
-/// Returns the primary with the highest epoch, or the most actionable error if no Sentinel reports one.
+/// Returns the most recently elected primary (highest `config-epoch`), or the most actionable error if no Sentinel
+/// reports one.
 pub(crate) fn select_primary(
     master: &str,
     replies: Vec<(RedisEndpoint, PeerReply)>,
@@ -163,7 +164,8 @@ pub(crate) fn select_primary(
     }
 }
 
-/// Returns the epoch and address in a reply, or `None` if the Sentinel does not monitor this primary.
+/// Returns the primary's `config-epoch` and address in a reply, or `None` if the Sentinel does not monitor this
+/// primary.
 fn parse_reply(reply: Vec<Result<Value, RedisError>>) -> Result<Option<(u64, RedisEndpoint)>, NodeError> {
     let unexpected_reply = || NodeError::Unusable("unexpected reply to SENTINEL command".to_owned());
     let mut reply = reply.into_iter();

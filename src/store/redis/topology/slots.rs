@@ -22,8 +22,8 @@ fn crc(text: &str) -> u16 {
 
 /// Returns a short, deterministic, alphanumeric hash tag that maps to `slot`. One exists for every slot.
 ///
-/// Two trailing bytes can produce any CRC, and running the CRC backwards yields them. A numeric prefix is incremented
-/// until both bytes are alphanumeric.
+/// The tag is a number followed by two bytes, which are computed by running the CRC backwards from `slot`. Successive
+/// numbers are tried until both bytes are alphanumeric.
 pub(crate) fn hash_tag_for(slot: u16) -> Option<String> {
     let sums = [0, 1, 2, 3].map(|quarter| {
         let sum = slot % SLOTS + quarter * SLOTS;

@@ -79,3 +79,9 @@ fn transient_errors_are_not_misconfiguration() {
         assert!(!is_misconfiguration(&error(line)), "{line}");
     }
 }
+
+#[test]
+fn missing_detail_is_omitted() {
+    let message = rejection_message(&(ErrorKind::AuthenticationFailed, "authentication failed").into()).unwrap();
+    assert!(message.starts_with("WRONGPASS: ") && !message.ends_with("()"), "{message}");
+}

@@ -1,11 +1,12 @@
 #!lua flags=allow-oom
--- Compares configuration digests (like StoredConfig::compare) and detects data loss.
+-- Compares digests (hashes) of the settings that affect record IDs, like StoredConfig::compare, and detects data loss.
 --
 -- The metadata value never expires. It holds the digest (32 bytes), the current epoch (16 bytes) and recent previous
--- epochs. Every loss starts a new epoch, so a caller's epoch that is not listed reveals an unreported loss.
+-- epochs. An epoch is a random ID that is replaced after each data loss. If the epoch that the caller last read is not
+-- listed, data was lost and no instance has reported it yet.
 --
--- In a cluster, a node with an older configuration generation takes the caller's digest. KEYS[2] then has no TTL until
--- a caller confirms that all nodes are updated (ARGV[11]), which starts the grace period.
+-- In a cluster, a node with a lower generation (count of configuration changes) takes the caller's digest. KEYS[2] then
+-- has no TTL until a caller confirms that all nodes are updated (ARGV[11]), which starts the grace period.
 --
 -- KEYS[1]     the metadata
 -- KEYS[2]     exists during the grace period after a configuration change
@@ -42,13 +43,14 @@ local function is_previous_epoch(epoch)
   return false
 end
 
--- Other instances detect the new epoch on their next claim.
+-- Replaces the dataset's random ID. Other instances read it on their next claim, and treat a change as data loss.
 local function start_epoch(previous)
   metadata = string.sub(metadata, 1, 32) .. ARGV[1] .. previous
   redis.call('SET', KEYS[1], metadata)
 end
 
--- A slot that moved here without its keys does not mean that this node lost data. The slot marker covers that case.
+-- A slot that moved here without its keys does not mean that this node lost data. slot_markers.rs detects the loss of
+-- that one slot.
 if ARGV[12] == '1' and (not metadata or string.sub(metadata, 33, 48) ~= known_epoch) then
   known_epoch, expected_count = '', ''
 end

@@ -52,7 +52,7 @@ end
 local pttl = redis.call('PTTL', key)
 if pttl == -2 then
   if expect == 'a' and write == 'h' then return apply('done') end
-  -- Do not recreate a claim that an operator released. A late completion is allowed, since it is the real outcome.
+  -- Do not recreate a claim that an operator released. Its response may still be stored, since it is the real outcome.
   if expect == 'h' and (write == 'r' or write == 'd') then
     local tombstone = redis.pcall('GET', ARGV[8])
     if type(tombstone) == 'string' and string.find(tombstone, token, 1, true) then return {'refused'} end

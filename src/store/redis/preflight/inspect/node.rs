@@ -323,7 +323,8 @@ impl NodeInspector<'_> {
         Finding::ok(check, message)
     }
 
-    /// Measures a write like a claim's, including any fsync and replica wait. Returns `None` if writing is forbidden.
+    /// Times `SET NX PX`, the command that claims a key, including any fsync and wait for replicas. Returns `None` if
+    /// writing is forbidden.
     async fn write_latency(&self, info: &str, connection: &mut MultiplexedConnection) -> Option<Finding> {
         let check = self.check_name("write latency");
         let required = self.requirements.wait_replicas;

@@ -20,7 +20,7 @@ use redb::{BackendError, StorageBackend};
 use crate::failpoint::{self, Point};
 
 /// A backend that stays readable after a write error. Clones share state.
-pub(super) struct Disk<B> {
+pub(super) struct FailStopBackend<B> {
     shared: Arc<Shared<B>>,
 }
 
@@ -36,11 +36,12 @@ struct Shared<B> {
 /// Bytes per incremental sync. Syncing several MiB of scattered pages at once would delay journal syncs on the same
 /// disk by 10 to 30 ms.
 const INCREMENTAL_SYNC_BYTES: u64 = 64 << 10;
-/// The minimum gap between incremental syncs is the last sync's duration divided by this, so slow disks sync less
-/// often. With a much longer gap, one slow sync would accumulate enough pages to make the next one slow too.
+/// After an incremental sync that took time `t`, the next waits at least `t / SYNC_GAP_DIVISOR`, so slow disks sync
+/// less often. A much longer wait would let enough pages accumulate to make the next sync slow too.
 const SYNC_GAP_DIVISOR: u32 = 16;
 
-/// The first fatal error of a store. Once it is set, neither file is written again. Clones share state.
+/// The first fatal error of a store. Once it is set, neither the database nor the journal is written again. Clones
+/// share state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FailureLatch(Arc<OnceLock<String>>);
 
@@ -60,7 +61,7 @@ impl FailureLatch {
 struct BufferedWrites {
     /// The length redb last set.
     len: Option<u64>,
-    /// The smallest length set. File contents beyond it stay truncated even if the length grows again.
+    /// The smallest length redb has set. File contents beyond it read as zeros, even if the length grows again.
     min_len: Option<u64>,
     /// Offsets and data, oldest first. Bounded by one transaction, because no new one starts after a failure.
     writes: Vec<(u64, Vec<u8>)>,
@@ -76,19 +77,19 @@ impl BufferedWrites {
     }
 }
 
-impl<B> Clone for Disk<B> {
+impl<B> Clone for FailStopBackend<B> {
     fn clone(&self) -> Self {
         Self { shared: Arc::clone(&self.shared) }
     }
 }
 
-impl<B> fmt::Debug for Disk<B> {
+impl<B> fmt::Debug for FailStopBackend<B> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Disk").field("failure", &self.shared.failure).finish_non_exhaustive()
+        f.debug_struct("FailStopBackend").field("failure", &self.shared.failure).finish_non_exhaustive()
     }
 }
 
-impl<B: StorageBackend> Disk<B> {
+impl<B: StorageBackend> FailStopBackend<B> {
     pub(super) fn new(file: B, failure: FailureLatch) -> Self {
         let (incremental_sync, unsynced_bytes) = (AtomicBool::new(false), AtomicU64::new(0));
         let (buffered, next_sync_at) = (Mutex::default(), Mutex::new(Instant::now()));
@@ -104,12 +105,12 @@ impl<B: StorageBackend> Disk<B> {
         self.shared.failure.reason()
     }
 
-    /// Applies `modify` to the file. Returns `None` if this or an earlier operation failed.
-    fn modify(&self, context: &str, modify: impl FnOnce(&B) -> io::Result<()>) -> Option<()> {
+    /// Applies `operation` to the file. Returns `None` if this or an earlier operation failed.
+    fn modify(&self, context: &str, operation: impl FnOnce(&B) -> io::Result<()>) -> Option<()> {
         if self.failure().is_some() {
             return None;
         }
-        match modify(&self.shared.file) {
+        match operation(&self.shared.file) {
             Ok(()) => Some(()),
             Err(error) => {
                 self.shared.failure.set(format!("{context}: {error}"));
@@ -123,7 +124,7 @@ impl<B: StorageBackend> Disk<B> {
     }
 }
 
-impl<B: StorageBackend> StorageBackend for Disk<B> {
+impl<B: StorageBackend> StorageBackend for FailStopBackend<B> {
     fn len(&self) -> io::Result<u64> {
         if self.failure().is_some()
             && let Some(len) = self.buffered().len
@@ -215,7 +216,7 @@ impl<B: StorageBackend> StorageBackend for Disk<B> {
     }
 }
 
-/// Retries a failed read, which is safe unlike retrying a write. redb treats any I/O error as fatal.
+/// Retries a failed read, because redb treats any I/O error as fatal. Unlike writes, reads are safe to retry.
 fn read_with_retry(mut read: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     for delay_ms in [1, 10, 100] {
         match read() {

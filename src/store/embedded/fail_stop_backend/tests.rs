@@ -69,7 +69,7 @@ proptest! {
     #[test]
     fn reads_match_writes_before_and_after_failure(steps in vec(any_step(), 1..40), remaining in 0u32..40) {
         let file = FailingFile { content: Mutex::new(vec![0; 100]), remaining: Mutex::new(remaining), sync_time: Duration::ZERO };
-        let disk = Disk::new(file, FailureLatch::default());
+        let disk = FailStopBackend::new(file, FailureLatch::default());
         let mut expected = vec![0u8; 100];
         let mut at_failure = None;
         for step in steps {
@@ -109,7 +109,7 @@ proptest! {
 /// Writes 1 MiB in pages and returns the number of syncs.
 fn count_syncs(incremental_sync: bool, sync_time: Duration) -> u32 {
     let file = FailingFile { content: Mutex::new(vec![0; 1 << 20]), remaining: Mutex::new(u32::MAX), sync_time };
-    let disk = Disk::new(file, FailureLatch::default());
+    let disk = FailStopBackend::new(file, FailureLatch::default());
     disk.set_incremental_sync(incremental_sync);
     for page in 0..256 {
         disk.write(page * 4096, &[1; 4096]).unwrap();
