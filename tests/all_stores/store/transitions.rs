@@ -10,6 +10,7 @@ store_tests! {
     takeover_waits_for_the_settle_delay,
     claim_on_absent_record_is_stored,
     second_claim_returns_the_existing_record,
+    claim_on_completed_record_returns_its_age,
     repeated_claim_returns_its_own_record,
     response_is_stored_exactly,
     repeated_completion_changes_nothing,
@@ -71,6 +72,15 @@ async fn second_claim_returns_the_existing_record(store: SharedStore) {
     expect_applied(swap(&store, &first, Expect::HeldBy(first.token), complete(&first, "paid")).await);
     let stored = expect_conflict(swap(&store, &second, Expect::Absent, second.acquire()).await).unwrap();
     assert_eq!(stored.record, first.record(State::Completed(stored_response("paid"))));
+}
+
+async fn claim_on_completed_record_returns_its_age(store: SharedStore) {
+    let (first, second) = (claim(1, 1), claim(1, 2));
+    insert_claim(&store, &first).await;
+    expect_applied(swap(&store, &first, Expect::HeldBy(first.token), complete(&first, "paid")).await);
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let stored = expect_conflict(swap(&store, &second, Expect::Absent, second.acquire()).await).unwrap();
+    assert!((Duration::from_millis(50)..Duration::from_secs(60)).contains(&stored.idle), "{:?}", stored.idle);
 }
 
 async fn repeated_claim_returns_its_own_record(store: SharedStore) {

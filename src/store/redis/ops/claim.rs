@@ -1,7 +1,7 @@
 //! Claims a new key in one round trip.
 //!
-//! The pipeline sends `SET NX PX`, reads the start of any existing record, and reads the metadata key. If the metadata
-//! shows data loss or a configuration change, the claim is released before it is used.
+//! The pipeline sends `SET NX PX`, reads the start and TTL of any existing record, and reads the metadata key. If the
+//! metadata shows data loss or a configuration change, the claim is released before it is used.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -46,13 +46,15 @@ impl RedisStore {
         let expected = self.monitor.admit_claim(conns, redis_key, &self.topology).await?;
         let replies = {
             let bytes = self.encoder.encode(id, record);
-            let mut commands = Pipeline::with_capacity(5);
+            let mut commands = Pipeline::with_capacity(6);
             // Preallocate each command's buffer.
             let mut set = Cmd::with_capacity(6, redis_key.len() + bytes.len() + 32);
             set.arg("SET").arg(redis_key).arg(&bytes).arg("NX").arg("PX").arg(codec::millis(record.retention));
             let mut get_prefix = Cmd::with_capacity(4, redis_key.len() + 16);
             get_prefix.arg("GETRANGE").arg(redis_key).arg(0).arg(MAX_INLINE_LEN - 1);
-            commands.add_command(set).add_command(get_prefix);
+            let mut get_ttl = Cmd::with_capacity(2, redis_key.len() + 4);
+            get_ttl.arg("PTTL").arg(redis_key);
+            commands.add_command(set).add_command(get_prefix).add_command(get_ttl);
             if let Some(expected) = &expected {
                 let mut get = Cmd::with_capacity(2, expected.names.metadata.len() + 8);
                 get.arg("GET").arg(&expected.names.metadata);
@@ -83,14 +85,16 @@ impl RedisStore {
         expected: Option<ExpectedMetadata>,
     ) -> Result<SwapOutcome, StoreError> {
         let mut replies = replies.into_iter();
-        let (set, existing, metadata) = (replies.next(), replies.next(), replies.next());
+        let (set, existing, ttl, metadata) = (replies.next(), replies.next(), replies.next(), replies.next());
         let unexpected_reply = || StoreError::Indeterminate("unexpected Redis reply to claim pipeline".into());
         let outcome = match set {
             Some(Ok(Value::Okay)) => SwapOutcome::Done,
             Some(Ok(Value::Nil)) => {
                 record_exists.store(true, Relaxed);
                 let outcome = match existing {
-                    Some(Ok(Value::BulkString(prefix))) => self.read_existing(conns, id, write, prefix).await?,
+                    Some(Ok(Value::BulkString(prefix))) => {
+                        self.read_existing(conns, id, write, prefix, parse_ttl(ttl)).await?
+                    }
                     Some(Err(error)) => return Err(to_store_error(error)),
                     Some(Ok(_)) | None => return Err(unexpected_reply()),
                 };
@@ -138,13 +142,17 @@ impl RedisStore {
         }
     }
 
-    /// Decodes the record that blocked a claim, reading it again if its age is needed.
+    /// Decodes the record that blocked a claim, given its prefix and TTL.
+    ///
+    /// The pipeline is not atomic, so `ttl` may belong to a later write. If the decision depends on the age, the record
+    /// is read again atomically.
     async fn read_existing(
         &self,
         conns: &NodeConnections,
         id: &RecordId,
         write: &Write,
         prefix: Vec<u8>,
+        ttl: Option<Duration>,
     ) -> Result<SwapOutcome, StoreError> {
         let read =
             || async { record::read(conns, &self.encoder, id, &self.redis_key(id)).await.map(SwapOutcome::Refused) };
@@ -155,20 +163,18 @@ impl RedisStore {
         let is_complete = prefix.len() < MAX_INLINE_LEN;
         let (record, partial) = record::decode(conns, &self.encoder, id, prefix.into(), is_complete)?;
         match record.state {
-            // A completed record is final, so no second read is needed to get its age.
+            // A completed record is final, so its age is only logged.
             State::Completed(_)
                 if partial.as_ref().is_none_or(|partial| partial.is_complete) || !write.needs_response(&record) =>
             {
-                return Ok(SwapOutcome::Refused(Some(FoundRecord {
-                    stored: StoredRecord { record, idle: Duration::ZERO },
-                    partial,
-                })));
+                let idle = ttl.map_or(Duration::ZERO, |ttl| record.retention.saturating_sub(ttl));
+                return Ok(SwapOutcome::Refused(Some(FoundRecord { stored: StoredRecord { record, idle }, partial })));
             }
             State::Completed(_) | State::Claimed | State::Unknown { .. } => {}
         }
         let found = read().await?;
-        // A record that disappeared between the two reads may have been lost, unless it was about to expire. Its TTL
-        // was never read, so estimate the expiry from the claim's wall-clock timestamp.
+        // If the record has disappeared, rule out normal expiry. `ttl` is not reliable, so estimate it from the
+        // claim's wall-clock timestamp.
         if found.existing().is_none() && record.has_recorded_outcome() && is_far_from_expiry(&record) {
             self.check_missing_on_node(conns, id, &record, self.timeout).await?;
         }
@@ -231,11 +237,17 @@ type Replies = Vec<Result<Value, RedisError>>;
 /// claim's cluster slot still has to be checked for data loss.
 fn is_clean_claim(replies: &Replies, expected: Option<&ExpectedMetadata>) -> bool {
     match (replies.as_slice(), expected) {
-        ([Ok(Value::Okay), _, Ok(Value::BulkString(found))], Some(expected)) => {
+        ([Ok(Value::Okay), _, _, Ok(Value::BulkString(found))], Some(expected)) => {
             expected.marker.is_none() && *found == expected.metadata
         }
         _any => false,
     }
+}
+
+/// Converts a `PTTL` reply. Returns `None` if the command failed, or the key is missing or has no TTL.
+fn parse_ttl(reply: Option<Result<Value, RedisError>>) -> Option<Duration> {
+    let Some(Ok(Value::Int(millis))) = reply else { return None };
+    u64::try_from(millis).ok().map(Duration::from_millis)
 }
 
 /// Returns whether more than a minute of retention remains, counted from the start of the claim.
