@@ -1,7 +1,7 @@
 //! The idempotency rules, as pure data types and functions.
 //!
 //! This module does no I/O and has no access to clocks or randomness. Callers pass in times and tokens, which lets the
-//! model checker run the same rules as the proxy. Start reading at [`record`], [`swap`] and [`decide`].
+//! model checker run the same rules as the proxy. Start reading at [`record`], [`swap`] and [`acquire`].
 //!
 //! # Terms
 //!
@@ -29,6 +29,8 @@
 //! A takeover requires `unknown = "retry"`, or a probe that reports "not executed" after the `probe.settle` period. A
 //! record in any state expires when its retention ends, by the store's clock.
 
+pub mod acquire;
+pub mod claim;
 pub mod codec;
 pub mod decide;
 mod digest;
@@ -53,35 +55,18 @@ pub mod swap;
 #[cfg(test)]
 pub(crate) mod samples;
 
-pub use decide::{Admission, BypassReason, Decision, Fallback, Outcome, Settlement, StoreFailure};
-pub use fingerprint::Fingerprint;
+pub use claim::{Claim, ClaimRequest, Settlement};
+pub use decide::{Admission, BypassReason, Decision, Fallback, Outcome, StoreFailure};
+pub use fingerprint::{Fingerprint, RequestHead};
 pub use hex::Hex;
-use http::{HeaderMap, Method};
 pub use key::IdempotencyKey;
 pub use keyring::{KeyId, Keyring, NamingKey, StoreKey};
 pub use naming::NamingDigest;
 pub use policy::Policy;
 pub use probe::ProbePlan;
-pub use record::{
-    CallerTag, Claim, ClaimRequest, ClaimToken, Record, RouteName, State, StoreTime, StoredRecord, UnknownReason,
-    WallMillis,
-};
+pub use record::{ClaimToken, Record, RouteName, State, StoreTime, StoredRecord, UnknownReason, WallMillis};
 pub use rejection::Rejection;
 pub use response::{HeaderList, NotStored, StoredBody, StoredResponse};
-pub use scope::{Caller, RecordId};
+pub use scope::{Caller, CallerTag, RecordId};
 pub use summary::{RecordSummary, StateKind};
 pub use swap::{Expect, RecordSlot, SwapResult, Write};
-
-/// A borrowed view of a request's method, target and headers.
-#[derive(Clone, Copy, Debug)]
-pub struct RequestHead<'a> {
-    /// The request method, as sent.
-    pub method: &'a Method,
-    /// The effective authority (RFC 9110 §7.1): from the absolute target, `:authority` or `Host`. Empty for
-    /// an HTTP/1.0 request without `Host`.
-    pub authority: &'a str,
-    /// Path and query, byte for byte as forwarded.
-    pub target: &'a str,
-    /// The request headers.
-    pub headers: &'a HeaderMap,
-}

@@ -32,9 +32,9 @@ use http::{HeaderName, HeaderValue, StatusCode};
 use super::{
     fingerprint::Fingerprint,
     keyring::KeyId,
-    record::{CallerTag, ClaimToken, Record, RouteName, State, UnknownReason, WallMillis},
+    record::{ClaimToken, Record, RouteName, State, UnknownReason, WallMillis},
     response::{HeaderList, NotStored, StoredBody, StoredResponse},
-    scope::RecordId,
+    scope::{CallerTag, RecordId},
     summary::{RecordSummary, StateKind},
 };
 

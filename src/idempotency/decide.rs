@@ -10,12 +10,14 @@ use std::time::Duration;
 use http::{HeaderMap, Method, StatusCode, header};
 
 use super::{
-    fingerprint::is_method_override,
+    claim::{Claim, Settlement},
+    fingerprint::{Fingerprint, is_method_override},
     key::IdempotencyKey,
     policy::{InFlight, Mode, OnStoreDown, OnUnknown, Policy, ScopeSource, StatusClass},
-    record::{Claim, ClaimToken, State, StoredRecord, UnknownReason, WallMillis},
+    record::{ClaimToken, State, StoredRecord, UnknownReason, WallMillis},
     rejection::{InvalidRequest, Overload, Rejection},
     response::{NotStored, StoredBody, StoredResponse},
+    scope::CallerTag,
     swap::Expect,
 };
 
@@ -170,21 +172,29 @@ pub enum Decision {
 }
 
 /// Decides the next step for a claim attempt that conflicted with `current`.
-///
-/// The credential is compared first, then the fingerprint. The record's state matters only if both match.
 #[must_use]
 pub fn arbitrate(policy: &Policy, claim: &Claim, current: Option<&StoredRecord>) -> Decision {
-    let Some(current) = current else {
-        return Decision::TryClaim(Expect::Absent);
-    };
-    let record = &current.record;
-    if record.token == claim.token {
-        return Decision::AlreadyClaimed;
+    match current {
+        None => Decision::TryClaim(Expect::Absent),
+        Some(current) if current.record.token == claim.token => Decision::AlreadyClaimed,
+        Some(current) => on_existing(policy, claim.caller, claim.fingerprint, current),
     }
-    if record.caller != claim.caller {
+}
+
+/// Decides the next step for a request that found another request's record.
+///
+/// The credential is compared first, then the fingerprint. The record's state matters only if both match.
+pub(super) fn on_existing(
+    policy: &Policy,
+    caller: CallerTag,
+    fingerprint: Fingerprint,
+    current: &StoredRecord,
+) -> Decision {
+    let record = &current.record;
+    if record.caller != caller {
         return Decision::Reject(Rejection::CallerChanged);
     }
-    if record.fingerprint != claim.fingerprint {
+    if record.fingerprint != fingerprint {
         return Decision::Reject(Rejection::KeyReused);
     }
     match &record.state {
@@ -254,22 +264,6 @@ pub enum Outcome {
     NotSent,
     /// No final response arrived, and the upstream may have executed the request.
     Lost(UnknownReason),
-}
-
-/// The change to make to the record when an execution ends.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Settlement {
-    /// The request was executed. Store this response.
-    Complete(StoredResponse),
-    /// The request was not executed. Release the claim.
-    Release,
-    /// The request may have been executed. Mark the outcome as unknown.
-    Unknown {
-        /// Why the outcome is unknown.
-        reason: UnknownReason,
-        /// The upstream's response, if any, stored for the operator to inspect.
-        response: Option<StoredResponse>,
-    },
 }
 
 /// Decides how to record the outcome of an execution.

@@ -15,11 +15,24 @@ use http::{HeaderMap, HeaderName, Method, header};
 
 use self::content_type::ContentType;
 use super::{
-    RequestHead,
     digest::Digest,
     header_value::trim_ows,
     policy::{BodyFormat, FingerprintRules},
 };
+
+/// A borrowed view of a request's method, target and headers.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestHead<'a> {
+    /// The request method, as sent.
+    pub method: &'a Method,
+    /// The effective authority (RFC 9110 §7.1): from the absolute target, `:authority` or `Host`. Empty for
+    /// an HTTP/1.0 request without `Host`.
+    pub authority: &'a str,
+    /// Path and query, byte for byte as forwarded.
+    pub target: &'a str,
+    /// The request headers.
+    pub headers: &'a HeaderMap,
+}
 
 /// A SHA-256 hash of the parts of a request that must be the same in every retry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]

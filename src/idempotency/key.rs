@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 use sfv::{BareItemFromInput, KeyRef, Parser, visitor::ParameterVisitor};
 
-use super::{header_value::trim_ows, policy::KeyRules};
+use super::header_value::trim_ows;
 
 /// A validated, unquoted idempotency key. Keys are treated as secrets, so `Debug` omits the value.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -83,6 +83,60 @@ impl IdempotencyKey {
 impl fmt::Debug for IdempotencyKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("IdempotencyKey(…)")
+    }
+}
+
+/// The location and format of the idempotency key.
+#[derive(Clone, Debug, PartialEq)]
+pub struct KeyRules {
+    /// The header that contains the key.
+    pub header: HeaderName,
+    /// Whether a request without a key is rejected.
+    pub required: bool,
+    /// The longest key, in bytes after unquoting.
+    pub max_length: usize,
+    /// An optional pattern that the whole key must match.
+    pub pattern: Option<KeyPattern>,
+}
+
+/// A regular expression that must match the whole key.
+#[derive(Clone, Debug)]
+pub struct KeyPattern {
+    source: String,
+    anchored: regex::Regex,
+}
+
+impl KeyPattern {
+    /// Compiles `source` (in `regex` crate syntax), anchored at both ends.
+    ///
+    /// # Errors
+    /// Fails if `source` is not a valid regular expression.
+    pub fn new(source: &str) -> Result<Self, regex::Error> {
+        // Validate the pattern alone first, because `a)(b` would be valid inside the anchoring group.
+        regex::Regex::new(source)?;
+        // In verbose mode (`(?x)`), a trailing `#` comment would include the closing parenthesis. Retry with a newline
+        // before it.
+        let anchored = regex::Regex::new(&format!(r"\A(?:{source})\z"))
+            .or_else(|_| regex::Regex::new(&format!("\\A(?:{source}\n)\\z")))?;
+        Ok(Self { source: source.to_owned(), anchored })
+    }
+
+    /// Returns whether the whole of `key` matches.
+    #[must_use]
+    pub fn matches(&self, key: &str) -> bool {
+        self.anchored.is_match(key)
+    }
+
+    /// Returns the pattern as configured.
+    #[must_use]
+    pub fn source(&self) -> &str {
+        &self.source
+    }
+}
+
+impl PartialEq for KeyPattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.source == other.source
     }
 }
 

@@ -10,8 +10,10 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
 use super::{
-    Fingerprint, Hex, RecordId,
-    record::{CallerTag, ClaimRequest},
+    claim::ClaimRequest,
+    fingerprint::Fingerprint,
+    hex::Hex,
+    scope::{CallerTag, RecordId},
 };
 
 /// A 32-byte random secret, used only to derive other keys. `Debug` shows only its ID.

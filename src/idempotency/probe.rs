@@ -6,7 +6,7 @@ use std::{fmt::Write as _, time::Duration};
 
 use http::StatusCode;
 
-use super::{key::IdempotencyKey, policy::StatusPattern};
+use super::{key::IdempotencyKey, status::StatusPattern};
 
 /// A route's `probe` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]

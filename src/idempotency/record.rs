@@ -1,4 +1,4 @@
-//! The idempotency record, its three states, and the claim that creates it.
+//! The idempotency record and its three states.
 //!
 //! See [`swap`](super::swap) for the allowed transitions and [`codec`](super::codec) for the storage format.
 
@@ -6,7 +6,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use http::StatusCode;
 
-use super::{decide::Settlement, fingerprint::Fingerprint, response::StoredResponse, scope::RecordId, swap::Write};
+use super::{fingerprint::Fingerprint, response::StoredResponse, scope::CallerTag};
 
 /// A time on the store's clock, from a store-specific epoch. Leases and retention expire by this clock only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -44,17 +44,6 @@ impl fmt::Debug for ClaimToken {
     }
 }
 
-/// A hash of the caller's full credentials. Two unverified JWTs for the same subject produce the same record ID but
-/// different tags.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct CallerTag(pub [u8; 32]);
-
-impl fmt::Debug for CallerTag {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CallerTag(…)")
-    }
-}
-
 /// The configured name of a route. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RouteName(pub Arc<str>);
@@ -77,7 +66,7 @@ impl fmt::Display for RouteName {
 }
 
 /// The stored state of one operation.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Record {
     /// The claim's token. It is retained in every state, so that the holder can still store a late outcome.
     pub token: ClaimToken,
@@ -98,7 +87,7 @@ pub struct Record {
 }
 
 /// The state of an operation.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum State {
     /// An instance is executing the request and renewing its lease.
     Claimed,
@@ -146,7 +135,7 @@ impl UnknownReason {
 }
 
 /// A record and the time since it was last written or renewed, by the store's clock.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StoredRecord {
     /// The record.
     pub record: Record,
@@ -197,112 +186,7 @@ impl Record {
         };
         self.is_outcome_unknown_after(idle).then(|| idle.saturating_sub(since))
     }
-}
 
-/// The data needed to claim a key for a request. Each claim attempt adds its own token to form a [`Claim`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClaimRequest {
-    /// See [`Claim::id`].
-    pub id: RecordId,
-    /// See [`Claim::fingerprint`].
-    pub fingerprint: Fingerprint,
-    /// See [`Claim::caller`].
-    pub caller: CallerTag,
-    /// See [`Claim::route`].
-    pub route: RouteName,
-    /// See [`Claim::started_at`].
-    pub started_at: WallMillis,
-    /// See [`Record::lease`].
-    pub lease: Duration,
-    /// See [`Record::retention`].
-    pub retention: Duration,
-}
-
-impl ClaimRequest {
-    /// Creates a claim attempt. `token` must never have been used before. See also [`Claim::previous`].
-    #[must_use]
-    pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
-        let Self { id, fingerprint, caller, ref route, started_at, lease, retention } = *self;
-        Claim { id, token, fingerprint, caller, route: route.clone(), started_at, lease, retention, previous }
-    }
-}
-
-/// One attempt to claim a key. It builds every write for that claim, from acquisition to the final outcome.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
-    /// The ID of the record to claim.
-    pub id: RecordId,
-    /// The fencing token of this attempt.
-    pub token: ClaimToken,
-    /// The fingerprint of the request.
-    pub fingerprint: Fingerprint,
-    /// The hash of the credentials that the request carried.
-    pub caller: CallerTag,
-    /// The route that the request matched.
-    pub route: RouteName,
-    /// When the request arrived.
-    pub started_at: WallMillis,
-    /// See [`Record::lease`].
-    pub lease: Duration,
-    /// See [`Record::retention`].
-    pub retention: Duration,
-    /// The record that this claim takes over, which is restored if the claim is released. `None` if there was no
-    /// record, or if the earlier request is known not to have executed.
-    pub previous: Option<Box<Record>>,
-}
-
-impl Claim {
-    /// Returns this claim's record in `state`.
-    #[must_use]
-    pub fn record(&self, state: State) -> Record {
-        Record {
-            token: self.token,
-            fingerprint: self.fingerprint,
-            caller: self.caller,
-            lease: self.lease,
-            retention: self.retention,
-            started_at: self.started_at,
-            route: self.route.clone(),
-            state,
-        }
-    }
-
-    /// Returns the write that acquires the claim.
-    #[must_use]
-    pub fn acquire(&self) -> Write {
-        Write::Claim(self.record(State::Claimed))
-    }
-
-    /// Returns the write that renews the lease.
-    #[must_use]
-    pub fn renew(&self) -> Write {
-        Write::Renew(self.record(State::Claimed))
-    }
-
-    /// Returns the write that applies `settlement`.
-    #[must_use]
-    pub fn settle(&self, settlement: Settlement) -> Write {
-        match settlement {
-            Settlement::Complete(response) => Write::Complete(self.record(State::Completed(response))),
-            Settlement::Release => self.release(),
-            Settlement::Unknown { reason, response } => {
-                Write::MarkUnknown(self.record(State::Unknown { reason, response }))
-            }
-        }
-    }
-
-    /// Returns the write that releases a claim whose request was not executed. After a takeover it restores the
-    /// previous record, whose outcome is still unknown.
-    #[must_use]
-    pub fn release(&self) -> Write {
-        match &self.previous {
-            None => Write::Delete,
-            Some(previous) => Write::Restore(previous.to_unknown()),
-        }
-    }
-}
-
-impl Record {
     /// Returns whether an outcome was stored, so that the record remains until it expires or an operator releases it.
     ///
     /// This is false for a claim, even after its lease expires: the holder may still find that the request was not
@@ -331,7 +215,7 @@ impl Record {
     }
 
     /// Returns a copy in which the `Claimed` state is replaced by `Unknown`.
-    fn to_unknown(&self) -> Self {
+    pub(super) fn to_unknown(&self) -> Self {
         match self.state {
             State::Claimed => self.with_lease_expired(),
             State::Completed(_) | State::Unknown { .. } => self.clone(),

@@ -84,7 +84,7 @@ pub enum InvalidRequest {
 }
 
 /// The limit that caused an `overloaded` rejection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Overload {
     /// `limits.body_memory`.
     BodyMemory,

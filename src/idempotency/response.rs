@@ -11,7 +11,7 @@ use super::policy::ReplayRules;
 pub type HeaderList = Vec<(HeaderName, HeaderValue)>;
 
 /// An upstream response as stored in a record.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub struct StoredResponse {
     /// The status, or `None` if an operator resolved the record without a response.
     pub status: Option<StatusCode>,
@@ -22,7 +22,7 @@ pub struct StoredResponse {
 }
 
 /// The body of a stored response.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub enum StoredBody {
     /// The complete body, as the upstream sent it.
     Full {

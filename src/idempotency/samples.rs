@@ -6,12 +6,13 @@ use http::{HeaderName, Method, StatusCode, header};
 
 use super::{
     Fingerprint,
+    claim::{Claim, ClaimRequest},
     policy::{
         Anonymous, BodyFormat, FingerprintRules, HeaderNameOrd, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown,
         Policy, ReplayRules, ScopeRules, ScopeSource, StatusClasses,
     },
-    record::{CallerTag, Claim, ClaimRequest, ClaimToken, Record, RouteName, State, WallMillis},
-    scope::RecordId,
+    record::{ClaimToken, Record, RouteName, State, WallMillis},
+    scope::{CallerTag, RecordId},
 };
 
 /// Returns a policy close to the configuration defaults.

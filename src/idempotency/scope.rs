@@ -23,7 +23,6 @@ use super::{
     hex::Hex,
     key::IdempotencyKey,
     policy::{Anonymous, ScopeRules, ScopeSource},
-    record::CallerTag,
 };
 
 /// The client that an idempotency key is scoped to.
@@ -193,6 +192,17 @@ pub fn credential_headers(rules: &ScopeRules, headers: &HeaderMap) -> HeaderMap 
         selected.append(header::COOKIE, value);
     }
     selected
+}
+
+/// A hash of the caller's full credentials. Two unverified JWTs for the same subject produce the same record ID but
+/// different tags.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct CallerTag(pub [u8; 32]);
+
+impl fmt::Debug for CallerTag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CallerTag(…)")
+    }
 }
 
 /// A hash that identifies a caller across keys, for per-caller limits.

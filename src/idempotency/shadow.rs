@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    RequestHead,
+    claim::ClaimRequest,
     decide::Decision,
     digest::Digest,
-    fingerprint::Fingerprint,
+    fingerprint::{Fingerprint, RequestHead},
     key::IdempotencyKey,
     policy::{BodyFormat, FingerprintRules, Policy},
-    record::{ClaimRequest, RouteName},
+    record::RouteName,
     rejection::Rejection,
     response::{NotStored, StoredBody, StoredResponse},
     scope::{Caller, RecordId},

@@ -5,8 +5,7 @@ use std::sync::Mutex as StdMutex;
 use super::*;
 use crate::{
     idempotency::{
-        CallerTag, Claim, Fingerprint, Record, RouteName, State, UnknownReason, WallMillis,
-        decide::{Settlement, StoreFailure},
+        CallerTag, Claim, Fingerprint, Record, RouteName, Settlement, State, StoreFailure, UnknownReason, WallMillis,
     },
     store::memory::MemoryStore,
 };

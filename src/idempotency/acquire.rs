@@ -1,0 +1,408 @@
+//! The state machine that takes a request from its key to an execution, a replay or a rejection.
+//!
+//! [`Acquire`] performs no I/O. Its driver performs each [`Step`] and reports the result as an [`Event`]. The proxy and
+//! the model checker are both drivers. A new key takes the steps `Claim`, `Execute`; a retry takes `Claim`, `Replay`.
+
+use std::time::Duration;
+
+use super::{
+    claim::{Claim, ClaimRequest},
+    decide::{self, Decision, Fallback, StoreFailure},
+    policy::Policy,
+    record::{Record, StoredRecord, WallMillis},
+    rejection::{Overload, Rejection},
+    response::StoredResponse,
+    swap::{Expect, SwapResult},
+};
+
+/// The first start, plus three restarts after a stale lease or a key rotation.
+const MAX_STARTS: u8 = 4;
+/// Bounds the loop if the store misbehaves. Normally each conflict requires a concurrent change to the record.
+const MAX_CONFLICTS: u8 = 32;
+/// Probes per request. The second is used if the record changed during the first.
+const MAX_PROBES: u8 = 2;
+/// How many times one request may make a local execution renew a claim that is missing from the store.
+const MAX_RENEWALS: u8 = 3;
+/// Allowed drift and rounding between the local and store clocks during a probe. It can hide a rewritten record only if
+/// `probe.settle` is equally short.
+const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
+
+/// An action for the driver. Any step that uses the store can also result in [`Event::StoreFailed`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Write a claim with a new token, and report [`Event::from_claim`].
+    Claim {
+        /// The precondition. Anything other than `Absent` is a takeover.
+        expect: Expect,
+        /// See [`Claim::previous`].
+        previous: Option<Box<Record>>,
+    },
+    /// Read the record without claiming it, and report `Found`.
+    Read,
+    /// Make this process's execution of the key renew its claim, which recreates the record. Report `Done`.
+    Renew,
+    /// Wait at most this long for the record to change. Report `Done`, or `WaitRefused`.
+    Wait(Duration),
+    /// Check that this record, read this long ago, was released and not lost. Report `Done` if so.
+    CheckMissing(Box<Record>, Duration),
+    /// Rewrite this expired claim as an unknown outcome. Report `Done` or `Conflict`.
+    MarkExpired(Box<Record>),
+    /// Probe the upstream and report `Probed`, or `Conflict` if another request's probe may have changed the record.
+    Probe,
+    /// Complete this record with a probe's response, if its outcome is still unknown. Report `Done` or `Conflict`.
+    Resolve(Box<Record>, StoredResponse),
+    /// Execute under the claim. If this process turns out to be executing the key already, release the claim and report
+    /// `Conflict` instead.
+    Execute,
+    /// Final: replay this response.
+    Replay(StoredResponse),
+    /// Final: release the claim, if there is one, and reject the request.
+    Reject(Rejection),
+    /// Final: forward the request unprotected (`store_down = "bypass"`).
+    Bypass,
+    /// The record ID comes from a previous encryption key and has no record. Call [`Acquire::start`] again.
+    Restart,
+}
+
+/// The result of a [`Step`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// The step succeeded.
+    Done,
+    /// The store returned the current record, or `None` if there is none.
+    Found(Option<Box<StoredRecord>>),
+    /// A concurrent change made the step obsolete.
+    Conflict,
+    /// The store operation failed.
+    StoreFailed(StoreFailure),
+    /// Too many requests are waiting already.
+    WaitRefused,
+    /// The probe finished.
+    Probed(ProbeOutcome),
+}
+
+impl Event {
+    /// Converts the store's reply to a claim. A conflict with the claim's own token is a success: an earlier copy of
+    /// the write was applied, and its reply was lost.
+    #[must_use]
+    pub fn from_claim(claim: &Claim, result: SwapResult) -> Self {
+        match result {
+            SwapResult::Applied | SwapResult::Recreated => Self::Done,
+            SwapResult::Conflict { current: Some(current) } if current.record.token == claim.token => Self::Done,
+            SwapResult::Conflict { current } => Self::Found(current.map(Box::new)),
+        }
+    }
+}
+
+/// The result of probing the upstream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProbeOutcome {
+    /// The operation was executed, and this response is to be replayed.
+    Executed(StoredResponse),
+    /// The operation has not been executed so far.
+    NotExecuted,
+    /// The probe failed, or its status is in neither configured list.
+    Inconclusive,
+    /// A limit prevented the probe from completing.
+    Overloaded(Overload),
+}
+
+/// The state of another execution of the same key in this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LocalExecution {
+    /// It holds the claim and is waiting for the upstream.
+    Executing,
+    /// It holds the claim and is writing its outcome.
+    Persisting,
+    /// It is still running, but its claim was replaced or deleted.
+    ClaimLost,
+}
+
+/// The inputs to a transition other than the event. The driver samples them for each call to [`Acquire::next`].
+#[derive(Clone, Copy, Debug)]
+pub struct Conditions<'a> {
+    /// The route's policy.
+    pub policy: &'a Policy,
+    /// The operation to claim.
+    pub request: &'a ClaimRequest,
+    /// Time since the previous call to `start` or `next`.
+    pub elapsed: Duration,
+    /// This process's other execution of the key, if any.
+    pub local: Option<LocalExecution>,
+    /// Whether the record ID comes from a previous encryption key. No record may be created under such an ID.
+    pub uses_previous_key: bool,
+    /// The limit that a new execution would exceed, if any.
+    pub exceeded_limit: Option<Overload>,
+}
+
+/// One request's progress towards a claim. The wait timeout and all retry limits span restarts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Acquire {
+    pending: Pending,
+    /// The unused part of `wait_timeout`.
+    wait_remaining: Duration,
+    /// Whether the last reply showed a record.
+    record_exists: bool,
+    /// A stored outcome that was read earlier, and the time since. If it disappears, the store may have lost data.
+    seen_outcome: Option<(Box<StoredRecord>, Duration)>,
+    starts: u8,
+    conflicts: u8,
+    probes: u8,
+    renewals: u8,
+}
+
+/// The step that the driver is performing, with the data needed to handle its result.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+enum Pending {
+    #[default]
+    Nothing,
+    Locate,
+    Claim,
+    Takeover,
+    Read(IfAbsent),
+    CheckMissing(IfAbsent),
+    Renew,
+    Wait {
+        started_at: WallMillis,
+    },
+    MarkExpired {
+        started_at: WallMillis,
+    },
+    Probe {
+        record: Box<Record>,
+        unknown_for: Option<Duration>,
+    },
+    Resolve,
+    Execute,
+}
+
+/// How to continue once the key is known to have no earlier record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum IfAbsent {
+    Execute,
+    InProgress,
+    Restart,
+    Overloaded(Overload),
+}
+
+impl Acquire {
+    /// Creates the state for one request and starts its wait timeout.
+    #[must_use]
+    pub fn new(policy: &Policy) -> Self {
+        Self { wait_remaining: policy.in_flight.wait_timeout(), ..Self::default() }
+    }
+
+    /// Starts, or restarts `elapsed` after the last transition. The driver then selects the record ID and reports
+    /// `Found`, with the record if it had to read one.
+    ///
+    /// # Errors
+    /// Fails if the request has restarted too often.
+    pub fn start(&mut self, elapsed: Duration) -> Result<(), Rejection> {
+        self.advance_time(elapsed);
+        if !try_increment(&mut self.starts, MAX_STARTS) {
+            return Err(Rejection::Overloaded(Overload::StaleClaims));
+        }
+        self.pending = Pending::Locate;
+        Ok(())
+    }
+
+    /// Returns the next step, given the result of the previous one.
+    pub fn next(&mut self, event: Event, now: &Conditions<'_>) -> Step {
+        self.advance_time(now.elapsed);
+        match (std::mem::take(&mut self.pending), event) {
+            (Pending::Locate, Event::Found(current)) => {
+                self.seen_outcome = None;
+                self.observe(current.as_deref(), now);
+                self.claim_or_read(now)
+            }
+
+            (Pending::Claim, Event::Done) => self.check_missing(IfAbsent::Execute, now),
+            (Pending::Takeover, Event::Done) => self.issue(Pending::Execute, Step::Execute),
+            (Pending::Claim | Pending::Takeover | Pending::Read(_), Event::Found(Some(current))) => {
+                self.on_record(*current, now)
+            }
+            (Pending::Claim | Pending::Takeover, Event::Found(None)) => {
+                self.observe(None, now);
+                self.retry(now)
+            }
+
+            (Pending::Read(IfAbsent::InProgress), Event::Found(None)) if self.renewals < MAX_RENEWALS => {
+                self.renewals += 1;
+                self.issue(Pending::Renew, Step::Renew)
+            }
+            (Pending::Read(then), Event::Found(None)) => self.check_missing(then, now),
+            (Pending::CheckMissing(then), Event::Done) => self.on_absent(then, now),
+
+            (Pending::Renew | Pending::Wait { .. }, Event::Done) => self.claim_or_read(now),
+            (Pending::Wait { started_at }, Event::WaitRefused) => Step::Reject(Rejection::InProgress { started_at }),
+
+            // The lease has expired, so the outcome is unknown whether or not the write succeeded.
+            (Pending::MarkExpired { started_at }, Event::Done | Event::StoreFailed(_)) => outcome_unknown(started_at),
+            (Pending::Probe { record, unknown_for }, Event::Probed(outcome)) => {
+                self.on_probe(outcome, record, unknown_for, now)
+            }
+            (Pending::Resolve, Event::Done)
+            | (
+                Pending::MarkExpired { .. } | Pending::Probe { .. } | Pending::Resolve | Pending::Execute,
+                Event::Conflict,
+            ) => self.retry(now),
+
+            // Only a request that was allowed to claim, and has seen no record for its key, may bypass the store.
+            (Pending::Locate | Pending::Claim, Event::StoreFailed(failure)) => {
+                on_store_failure(failure, !self.record_exists && self.seen_outcome.is_none(), now)
+            }
+            (Pending::Takeover | Pending::Read(_) | Pending::Resolve, Event::StoreFailed(failure)) => {
+                on_store_failure(failure, false, now)
+            }
+            // The data-loss check failed, or the event does not belong to the step. Never execute in either case.
+            (_, _) => Step::Reject(Rejection::StoreUnavailable),
+        }
+    }
+
+    /// Returns whether the request was rejected because its record changed during every attempt.
+    #[must_use]
+    pub fn is_exhausted(&self) -> bool {
+        self.conflicts >= MAX_CONFLICTS
+    }
+
+    /// Claims the key as new. A request that must not do so still reads the record, so that it can be replayed.
+    fn claim_or_read(&mut self, now: &Conditions<'_>) -> Step {
+        let if_absent = if matches!(now.local, Some(LocalExecution::Executing | LocalExecution::Persisting)) {
+            // Do not claim a key this process is executing, even if the store lost its record.
+            IfAbsent::InProgress
+        } else if now.uses_previous_key {
+            IfAbsent::Restart
+        } else if let Some(limit) = now.exceeded_limit {
+            IfAbsent::Overloaded(limit)
+        } else {
+            return self.issue(Pending::Claim, Step::Claim { expect: Expect::Absent, previous: None });
+        };
+        self.issue(Pending::Read(if_absent), Step::Read)
+    }
+
+    fn retry(&mut self, now: &Conditions<'_>) -> Step {
+        self.count_conflict().unwrap_or_else(|| self.claim_or_read(now))
+    }
+
+    fn take_over(&mut self, expect: Expect, previous: Option<Box<Record>>) -> Step {
+        self.count_conflict().unwrap_or_else(|| self.issue(Pending::Takeover, Step::Claim { expect, previous }))
+    }
+
+    /// Returns a rejection if this conflict is one too many.
+    fn count_conflict(&mut self) -> Option<Step> {
+        self.conflicts = self.conflicts.saturating_add(1);
+        self.is_exhausted().then_some(Step::Reject(Rejection::StoreUnavailable))
+    }
+
+    /// Handles a record that another request wrote.
+    fn on_record(&mut self, current: StoredRecord, now: &Conditions<'_>) -> Step {
+        let mut decision = decide::on_existing(now.policy, now.request.caller, now.request.fingerprint, &current);
+        if let Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) = now.local {
+            decision = decision.with_local_execution(now.policy, Some(&current), local == LocalExecution::Persisting);
+        }
+        // A replay is final, so skip copying its record.
+        if !matches!(decision, Decision::Replay(_)) {
+            self.observe(Some(&current), now);
+        }
+        let started_at = current.record.started_at;
+        match decision {
+            Decision::Replay(response) => Step::Replay(response),
+            Decision::Reject(rejection) => Step::Reject(rejection),
+            Decision::Wait if !self.wait_remaining.is_zero() => {
+                self.issue(Pending::Wait { started_at }, Step::Wait(self.wait_remaining))
+            }
+            Decision::Wait | Decision::AlreadyClaimed => Step::Reject(Rejection::InProgress { started_at }),
+            Decision::TryClaim(expect) => self.take_over(expect, Some(Box::new(current.record))),
+            Decision::MarkUnknown { .. } => {
+                self.issue(Pending::MarkExpired { started_at }, Step::MarkExpired(Box::new(current.record)))
+            }
+            Decision::Probe { unknown_for, .. } if try_increment(&mut self.probes, MAX_PROBES) => {
+                self.issue(Pending::Probe { record: Box::new(current.record), unknown_for }, Step::Probe)
+            }
+            Decision::Probe { .. } => outcome_unknown(started_at),
+        }
+    }
+
+    fn on_probe(
+        &mut self,
+        outcome: ProbeOutcome,
+        record: Box<Record>,
+        unknown_for: Option<Duration>,
+        now: &Conditions<'_>,
+    ) -> Step {
+        match (outcome, unknown_for) {
+            (ProbeOutcome::Executed(response), _) => self.issue(Pending::Resolve, Step::Resolve(record, response)),
+            // "Not executed" is final only after `probe.settle`, and if this process is not still sending the request.
+            (ProbeOutcome::NotExecuted, Some(unknown_for)) if now.local.is_none() => {
+                // Require the record to have aged during the probe. If the original execution has rewritten it since,
+                // it is too young and the takeover fails.
+                let min_age = unknown_for + now.elapsed.saturating_sub(CLOCK_TOLERANCE);
+                self.take_over(Expect::UnknownFor(record.token, min_age), None)
+            }
+            (ProbeOutcome::NotExecuted | ProbeOutcome::Inconclusive, _) => outcome_unknown(record.started_at),
+            (ProbeOutcome::Overloaded(limit), _) => Step::Reject(Rejection::Overloaded(limit)),
+        }
+    }
+
+    /// Handles an absent record. If this request saw an outcome that cannot have expired, data loss must be ruled out
+    /// first, because treating the key as new could execute the operation twice.
+    fn check_missing(&mut self, then: IfAbsent, now: &Conditions<'_>) -> Step {
+        match self.seen_outcome.take() {
+            Some((seen, age)) if !seen.may_have_expired(age) => {
+                self.issue(Pending::CheckMissing(then), Step::CheckMissing(Box::new(seen.record), age))
+            }
+            Some(_) | None => self.on_absent(then, now),
+        }
+    }
+
+    fn on_absent(&mut self, then: IfAbsent, now: &Conditions<'_>) -> Step {
+        match then {
+            IfAbsent::Execute => self.issue(Pending::Execute, Step::Execute),
+            IfAbsent::InProgress => Step::Reject(Rejection::InProgress { started_at: now.request.started_at }),
+            IfAbsent::Restart => Step::Restart,
+            IfAbsent::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
+        }
+    }
+
+    /// Saves the store's reply. An empty reply leaves `seen_outcome` in place for `check_missing`.
+    fn observe(&mut self, current: Option<&StoredRecord>, now: &Conditions<'_>) {
+        self.record_exists = current.is_some();
+        if let Some(current) = current {
+            self.seen_outcome = current.record.has_recorded_outcome().then(|| (Box::new(current.clone()), now.elapsed));
+        }
+    }
+
+    fn advance_time(&mut self, elapsed: Duration) {
+        self.wait_remaining = self.wait_remaining.saturating_sub(elapsed);
+        if let Some((_, age)) = &mut self.seen_outcome {
+            *age += elapsed;
+        }
+    }
+
+    fn issue(&mut self, pending: Pending, step: Step) -> Step {
+        self.pending = pending;
+        step
+    }
+}
+
+/// Increments `count` and returns `true`, unless it has reached `max`.
+fn try_increment(count: &mut u8, max: u8) -> bool {
+    let is_allowed = *count < max;
+    *count += u8::from(is_allowed);
+    is_allowed
+}
+
+fn outcome_unknown(started_at: WallMillis) -> Step {
+    Step::Reject(Rejection::OutcomeUnknown { since: Some(started_at) })
+}
+
+fn on_store_failure(failure: StoreFailure, may_bypass: bool, now: &Conditions<'_>) -> Step {
+    match decide::on_store_failure(now.policy, failure) {
+        Fallback::Bypass if may_bypass => Step::Bypass,
+        Fallback::Bypass => Step::Reject(Rejection::StoreUnavailable),
+        Fallback::Reject(rejection) => Step::Reject(rejection),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,130 @@
+//! A claim on an idempotency key, and the store writes that acquire, renew and end it.
+
+use std::time::Duration;
+
+use super::{
+    fingerprint::Fingerprint,
+    record::{ClaimToken, Record, RouteName, State, UnknownReason, WallMillis},
+    response::StoredResponse,
+    scope::{CallerTag, RecordId},
+    swap::Write,
+};
+
+/// The data needed to claim a key for a request. Each claim attempt adds its own token to form a [`Claim`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClaimRequest {
+    /// See [`Claim::id`].
+    pub id: RecordId,
+    /// See [`Claim::fingerprint`].
+    pub fingerprint: Fingerprint,
+    /// See [`Claim::caller`].
+    pub caller: CallerTag,
+    /// See [`Claim::route`].
+    pub route: RouteName,
+    /// See [`Claim::started_at`].
+    pub started_at: WallMillis,
+    /// See [`Record::lease`].
+    pub lease: Duration,
+    /// See [`Record::retention`].
+    pub retention: Duration,
+}
+
+impl ClaimRequest {
+    /// Creates a claim attempt. `token` must never have been used before. See also [`Claim::previous`].
+    #[must_use]
+    pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
+        let Self { id, fingerprint, caller, ref route, started_at, lease, retention } = *self;
+        Claim { id, token, fingerprint, caller, route: route.clone(), started_at, lease, retention, previous }
+    }
+}
+
+/// One attempt to claim a key. It builds every write for that claim, from acquisition to the final outcome.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// The ID of the record to claim.
+    pub id: RecordId,
+    /// The fencing token of this attempt.
+    pub token: ClaimToken,
+    /// The fingerprint of the request.
+    pub fingerprint: Fingerprint,
+    /// The hash of the credentials that the request carried.
+    pub caller: CallerTag,
+    /// The route that the request matched.
+    pub route: RouteName,
+    /// When the request arrived.
+    pub started_at: WallMillis,
+    /// See [`Record::lease`].
+    pub lease: Duration,
+    /// See [`Record::retention`].
+    pub retention: Duration,
+    /// The record that this claim takes over, which is restored if the claim is released. `None` if there was no
+    /// record, or if the earlier request is known not to have executed.
+    pub previous: Option<Box<Record>>,
+}
+
+impl Claim {
+    /// Returns this claim's record in `state`.
+    #[must_use]
+    pub fn record(&self, state: State) -> Record {
+        Record {
+            token: self.token,
+            fingerprint: self.fingerprint,
+            caller: self.caller,
+            lease: self.lease,
+            retention: self.retention,
+            started_at: self.started_at,
+            route: self.route.clone(),
+            state,
+        }
+    }
+
+    /// Returns the write that acquires the claim.
+    #[must_use]
+    pub fn acquire(&self) -> Write {
+        Write::Claim(self.record(State::Claimed))
+    }
+
+    /// Returns the write that renews the lease.
+    #[must_use]
+    pub fn renew(&self) -> Write {
+        Write::Renew(self.record(State::Claimed))
+    }
+
+    /// Returns the write that applies `settlement`.
+    #[must_use]
+    pub fn settle(&self, settlement: Settlement) -> Write {
+        match settlement {
+            Settlement::Complete(response) => Write::Complete(self.record(State::Completed(response))),
+            Settlement::Release => self.release(),
+            Settlement::Unknown { reason, response } => {
+                Write::MarkUnknown(self.record(State::Unknown { reason, response }))
+            }
+        }
+    }
+
+    /// Returns the write that releases a claim whose request was not executed. After a takeover it restores the
+    /// previous record, whose outcome is still unknown.
+    #[must_use]
+    pub fn release(&self) -> Write {
+        match &self.previous {
+            None => Write::Delete,
+            Some(previous) => Write::Restore(previous.to_unknown()),
+        }
+    }
+}
+
+/// The change to make to the record when an execution ends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Settlement {
+    /// The request was executed. Store this response.
+    Complete(StoredResponse),
+    /// The request was not executed. Release the claim.
+    Release,
+    /// The request may have been executed. Mark the outcome as unknown.
+    Unknown {
+        /// Why the outcome is unknown.
+        reason: UnknownReason,
+        /// The upstream's response, if any, stored for the operator to inspect.
+        response: Option<StoredResponse>,
+    },
+}
