@@ -1,323 +1,106 @@
-//! A step-by-step model of the proxy's request loop, built on the real decision functions.
-//!
-//! Every write is checked against the invariants when the store applies it.
+//! Drives the real `Acquire` state machine, and simulates the I/O that the proxy performs for each of its steps.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::StatusCode;
 use oncegate::idempotency::{
-    Claim, Decision, Expect, Outcome, Policy, Record, RecordSlot, Rejection, Settlement, State, StoreTime, StoredBody,
-    StoredRecord, StoredResponse, SwapResult, UnknownReason, Write, decide, policy::OnUnknown,
+    Claim, ClaimRequest, Expect, Outcome, Policy, ProbePlan, Rejection, Settlement, StoreFailure, StoredResponse,
+    SwapResult,
+    acquire::{self, Acquire, Conditions, LocalExecution, ProbeOutcome},
+    decide,
+    policy::OnUnknown,
 };
 
 use super::{
     Mutant, Protocol, RequestKind,
     state::{
-        Age, Command, Event, Invariant, LEASE, MAX_CLAIMS, ModelRecord, OVER_HALF_LEASE, Phase, Precondition,
-        RecordState, SETTLE, StoreOp, Token, UpstreamState, World,
+        Age, Command, EXPIRED, Event, Invariant, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, Phase, Precondition, SETTLE,
+        StoreOp, Token, UpstreamState, World,
     },
+    store::{response_for, response_token, seconds},
 };
 
-/// The store's clock. It is constant, because the model tracks ages instead of timestamps.
-const NOW: StoreTime = StoreTime(Duration::from_secs(1_000));
+const STORE_TIMEOUT: acquire::Event = acquire::Event::StoreFailed(StoreFailure::Indeterminate);
 
 impl Protocol {
-    // Conversion from model state to the real types
-
-    pub(super) fn claim(&self, token: Token) -> &Claim {
-        &self.claims[usize::from(token)]
+    pub(super) fn arrive(&self, world: &mut World, attempt: u8) {
+        *world.machine(attempt) = Acquire::new(&self.policy);
+        self.start(world, attempt);
     }
 
-    pub(super) fn kind(&self, token: Token) -> RequestKind {
-        self.clients[usize::from(token / MAX_CLAIMS)].kind
-    }
-
-    /// Returns the claim for `token`, including the record that it takes over.
-    fn claim_with_previous(&self, world: &World, token: Token) -> Claim {
-        let drops_previous = self.mutant == Some(Mutant::NoRestore);
-        let previous = world.previous[usize::from(token)].filter(|_| !drops_previous);
-        let previous = previous.map(|holder| Box::new(self.claim(holder).record(State::Claimed)));
-        Claim { previous, ..self.claim(token).clone() }
-    }
-
-    fn record_slot(&self, world: &World) -> RecordSlot {
-        world.record.map_or_else(RecordSlot::default, |stored| {
-            let state = match stored.state {
-                RecordState::Claimed => State::Claimed,
-                RecordState::Completed(response) => State::Completed(response_for(response)),
-                RecordState::Unknown => State::Unknown { reason: UnknownReason::ResponseLost, response: None },
-            };
-            let record = self.mutate_record(self.claim(stored.token).record(state));
-            RecordSlot::new(record, StoreTime(NOW.0 - Duration::from_secs(stored.idle.into())))
-        })
-    }
-
-    pub(super) fn current(&self, world: &World) -> Option<StoredRecord> {
-        self.record_slot(world).get(NOW)
-    }
-
-    fn mutate_record(&self, record: Record) -> Record {
-        match self.mutant {
-            Some(mutant) => mutant.mutate_record(record),
-            None => record,
+    fn start(&self, world: &mut World, attempt: u8) {
+        match world.machine(attempt).start(Duration::ZERO) {
+            Ok(()) => self.report(world, attempt, acquire::Event::Found(None)),
+            Err(_) => world.set_phase(attempt, Phase::Done),
         }
     }
 
-    // Store
-
-    /// Applies `command` to the record.
-    pub(super) fn deliver(&self, world: &mut World, command: Command) -> SwapResult {
-        let claim = &self.claim_with_previous(world, command.token);
-        let mine = Expect::HeldBy(claim.token);
-        let (expect, write) = match command.op {
-            StoreOp::Claim { expect: Precondition::Absent } => (Expect::Absent, claim.acquire()),
-            StoreOp::Claim { expect: Precondition::OutcomeUnknown(holder) } => {
-                (Expect::OutcomeUnknown(self.claim(holder).token), claim.acquire())
-            }
-            StoreOp::Claim { expect: Precondition::UnknownFor(holder, min_age) } => {
-                (Expect::UnknownFor(self.claim(holder).token, seconds(min_age)), claim.acquire())
-            }
-            StoreOp::Renew { .. } => (mine, claim.renew()),
-            StoreOp::Complete => (mine, claim.settle(Settlement::Complete(response_for(command.token)))),
-            StoreOp::MarkUnknown => {
-                (mine, claim.settle(Settlement::Unknown { reason: UnknownReason::ResponseLost, response: None }))
-            }
-            StoreOp::Release => (mine, claim.settle(Settlement::Release)),
-            StoreOp::MarkLeaseExpired { holder } => {
-                let expired = self.claim(holder).record(State::Claimed).with_lease_expired();
-                (Expect::OutcomeUnknown(expired.token), Write::MarkUnknown(expired))
-            }
-            StoreOp::Resolve { holder } => {
-                let unknown = self.claim(holder).record(State::Claimed);
-                (
-                    Expect::OutcomeUnknown(unknown.token),
-                    Write::Complete(unknown.resolved(claim.token, response_for(holder))),
-                )
-            }
-        };
-        let before = self.current(world);
-        let result = self.swap(world, expect, write);
-        self.record_event(world, command, before.as_ref(), &result);
-        self.check_invariants(world, expect, before.as_ref());
-        result
+    /// Reports the result of a step whose duration does not matter. Omitting it reduces the state space.
+    pub(super) fn report(&self, world: &mut World, attempt: u8, event: acquire::Event) {
+        self.report_after(world, attempt, event, Duration::ZERO);
     }
 
-    /// Deletes the record if it still has `token` and an unknown outcome.
-    pub(super) fn operator_releases(&self, world: &mut World, token: Token) {
-        let expect = Expect::OutcomeUnknown(self.claim(token).token);
-        let before = self.current(world);
-        if self.swap(world, expect, Write::Delete) == SwapResult::Applied {
-            world.event = Event::OperatorReleased;
-        }
-        self.check_invariants(world, expect, before.as_ref());
-    }
-
-    fn swap(&self, world: &mut World, expect: Expect, write: Write) -> SwapResult {
-        let mut slot = self.record_slot(world);
-        let write = match write {
-            Write::Claim(record) => Write::Claim(self.mutate_record(record)),
-            Write::Renew(record) => Write::Renew(self.mutate_record(record)),
-            write @ (Write::Complete(_) | Write::MarkUnknown(_) | Write::Delete | Write::Restore(_)) => write,
-        };
-        let result = match self.mutant {
-            Some(mutant) => mutant.swap(&mut slot, expect, &write, NOW),
-            None => slot.swap(expect, &write, NOW),
-        };
-        world.record = slot.entry().map(|(record, written_at)| ModelRecord {
-            token: record.token.0[0],
-            state: match &record.state {
-                State::Claimed => RecordState::Claimed,
-                State::Completed(response) => RecordState::Completed(response_token(response)),
-                State::Unknown { .. } => RecordState::Unknown,
-            },
-            idle: u8::try_from(NOW.since(written_at).as_secs()).expect("ages are small"),
-        });
-        result
-    }
-
-    /// Checks a write that has been applied to `world`. `before` is the record prior to the write.
-    fn check_invariants(&self, world: &mut World, expect: Expect, before: Option<&StoredRecord>) {
-        let after = self.current(world);
-        if let Some(StoredRecord { record: Record { state: State::Completed(response), .. }, .. }) = &after {
-            let response = response_token(response);
-            let executed = world.upstream_state(response).may_have_executed();
-            let first = *world.responses[usize::from(world.period)].get_or_insert(response);
-            if first != response || !executed {
-                world.event = Event::Violated(Invariant::OneResponse);
-            }
-        }
-        let Some(before) = before else { return };
-        let outcome_unknown = before.is_outcome_unknown();
-        let old_record = &before.record;
-        if after.as_ref().is_some_and(|after| after.record == *old_record) {
-            return;
-        }
-        let allowed = match expect {
-            Expect::Absent | Expect::Unreadable => false,
-            Expect::HeldBy(token) | Expect::AnyState(token) => token == old_record.token,
-            Expect::OutcomeUnknown(token) | Expect::UnknownFor(token, _) => {
-                token == old_record.token && outcome_unknown
-            }
-        };
-        if !allowed {
-            world.event = Event::Violated(Invariant::Fenced);
-        }
-        if matches!(old_record.state, State::Completed(_)) {
-            world.event = Event::Violated(Invariant::OneResponse);
-        }
-        match &after {
-            None if world.upstream_state(old_record.token.0[0]).may_have_executed() => {
-                world.event = Event::Violated(Invariant::ReleasedOnlyWhenUnsent)
-            }
-            None => {}
-            Some(after)
-                if matches!(expect, Expect::HeldBy(_))
-                    && after.is_outcome_unknown()
-                    && after.record.token != old_record.token
-                    && world.upstream_state(old_record.token.0[0]).may_have_executed() =>
-            {
-                world.event = Event::Violated(Invariant::ReleasedOnlyWhenUnsent);
-            }
-            Some(after) if outcome_unknown && !after.is_outcome_unknown() && after.record.token == old_record.token => {
-                match after.record.state {
-                    State::Claimed => world.event = Event::Violated(Invariant::NeverRevived),
-                    State::Completed(_) | State::Unknown { .. } => {}
-                }
-            }
-            Some(_) => {}
-        }
-    }
-
-    /// Records the events that `sometimes` properties check for.
-    fn record_event(&self, world: &mut World, command: Command, before: Option<&StoredRecord>, result: &SwapResult) {
-        let was_marked_unknown = before.is_some_and(|before| matches!(before.record.state, State::Unknown { .. }));
-        let was_outcome_unknown = before.is_some_and(StoredRecord::is_outcome_unknown);
-        let released = !command.awaited
-            && world.phase(command.token / MAX_CLAIMS) == Phase::Done
-            && !world.network.iter().any(|other| other.token == command.token && other.op == StoreOp::Release);
-        let applied = *result == SwapResult::Applied;
-        match command.op {
-            StoreOp::Claim { expect: Precondition::OutcomeUnknown(_) | Precondition::UnknownFor(..) } if applied => {
-                world.takeovers[usize::from(world.period)] += 1;
-                world.event = Event::TakenOver;
-            }
-            StoreOp::Claim { expect: Precondition::Absent } if applied && released => {
-                world.event = Event::ClaimAppliedAfterRelease
-            }
-            StoreOp::Complete if applied && was_marked_unknown => world.event = Event::LateResponseCompletesUnknown,
-            StoreOp::Complete if applied && was_outcome_unknown => {
-                world.event = Event::LateResponseCompletesExpiredClaim
-            }
-            StoreOp::Complete if matches!(result, SwapResult::Conflict { .. }) => {
-                world.event = Event::LateResponseFenced;
-            }
-            StoreOp::Release if applied && world.record.is_some() => world.event = Event::PreviousRestored,
-            StoreOp::Release if applied && !command.awaited => {
-                world.event = Event::ReleasedInBackground;
-            }
-            StoreOp::MarkLeaseExpired { .. } if applied => world.event = Event::LeaseMarkedExpired,
-            StoreOp::Resolve { .. } if applied => world.event = Event::ResolvedByProbe,
-            StoreOp::Renew { .. } | StoreOp::Complete | StoreOp::MarkUnknown if *result == SwapResult::Recreated => {
-                world.event = Event::Recreated;
-            }
-            StoreOp::Claim { .. }
-            | StoreOp::Renew { .. }
-            | StoreOp::Complete
-            | StoreOp::MarkUnknown
-            | StoreOp::Release
-            | StoreOp::MarkLeaseExpired { .. }
-            | StoreOp::Resolve { .. } => {}
-        }
-    }
-
-    // Proxy
-
-    /// Sends a claim with the attempt's next token.
-    pub(super) fn start_claim(world: &mut World, attempt: u8, expect: Precondition) {
-        let state = &mut world.attempts[usize::from(attempt)];
-        if state.phase != Phase::Idle {
-            state.claim_index += 1;
-        }
-        if state.claim_index == MAX_CLAIMS {
-            // The retry limit is reached, and the client gets a 503.
-            return world.set_phase(attempt, Phase::Done);
-        }
-        world.set_phase(attempt, Phase::Claiming { age: 0 });
+    /// Passes `event` to the attempt's state machine and begins the step that it returns.
+    pub(super) fn report_after(&self, world: &mut World, attempt: u8, event: acquire::Event, elapsed: Duration) {
         let token = world.token(attempt);
-        world.previous[usize::from(token)] = match expect {
-            Precondition::OutcomeUnknown(holder) => Some(holder),
-            // There is nothing to restore: no record existed, or its request is known not to have executed.
-            Precondition::Absent | Precondition::UnknownFor(..) => None,
+        let Claim { id, mut fingerprint, caller, route, started_at, lease, retention, .. } = self.claim(token).clone();
+        let mut holder = None;
+        if let acquire::Event::Found(Some(current)) = &event {
+            holder = Some(current.record.token.0[0]);
+            if self.mutant == Some(Mutant::NoFingerprint) {
+                fingerprint = current.record.fingerprint;
+            }
+        }
+        let conditions = Conditions {
+            policy: &self.policy,
+            request: &ClaimRequest { id, fingerprint, caller, route, started_at, lease, retention },
+            elapsed,
+            local: self.local_execution(world, attempt),
+            uses_previous_key: false,
+            exceeded_limit: None,
         };
-        world.send(Command { token, op: StoreOp::Claim { expect }, awaited: true });
-    }
-
-    /// Handles the store's reply to an awaited command.
-    pub(super) fn handle_reply(&self, world: &mut World, command: Command, result: SwapResult) {
-        let attempt = command.token / MAX_CLAIMS;
-        match (command.op, result) {
-            (StoreOp::Claim { .. }, SwapResult::Applied | SwapResult::Recreated) => {
-                if let Phase::Claiming { age } = world.phase(attempt) {
-                    world.set_phase(attempt, Phase::Claimed { age });
-                }
-            }
-            (StoreOp::Claim { .. }, SwapResult::Conflict { current }) => {
-                self.arbitrate(world, attempt, current.as_ref())
-            }
-            (StoreOp::MarkLeaseExpired { .. }, SwapResult::Conflict { current: None }) => {
-                self.handle_missing_record(world, attempt)
-            }
-            (StoreOp::MarkLeaseExpired { .. }, SwapResult::Conflict { current: Some(_) }) => {
-                Self::start_claim(world, attempt, Precondition::Absent)
-            }
-            // Claim again to read the stored response, which another request may have written first.
-            (StoreOp::Resolve { .. }, _) => Self::start_claim(world, attempt, Precondition::Absent),
-            (StoreOp::MarkLeaseExpired { .. }, SwapResult::Applied | SwapResult::Recreated)
-            | (StoreOp::Renew { .. } | StoreOp::Complete | StoreOp::MarkUnknown | StoreOp::Release, _) => {
-                world.set_phase(attempt, Phase::Done);
-            }
+        let step = world.machine(attempt).next(event, &conditions);
+        if let Some(holder) = holder {
+            self.check_mismatch(world, token, holder, &step);
         }
+        self.perform(world, attempt, step, holder);
     }
 
-    fn arbitrate(&self, world: &mut World, attempt: u8, current: Option<&StoredRecord>) {
+    /// Begins `step`. `holder` is the token of the record that the attempt has just read.
+    fn perform(&self, world: &mut World, attempt: u8, step: acquire::Step, holder: Option<Token>) {
         let token = world.token(attempt);
-        let Phase::Claiming { age } = world.phase(attempt) else { return };
-        if self.mutant == Some(Mutant::LoserRuns) {
-            return world.set_phase(attempt, Phase::Claimed { age });
-        }
-        let mut claim = self.claim(token).clone();
-        if let (Some(Mutant::NoFingerprint), Some(current)) = (self.mutant, current) {
-            claim.fingerprint = current.record.fingerprint;
-        }
-        let decision = decide::arbitrate(&self.policy, &claim, current);
-        self.check_mismatch(world, token, current, &decision);
-        match decision {
-            Decision::AlreadyClaimed => {
-                world.event = Event::ClaimRecovered;
+        match step {
+            acquire::Step::Claim { expect, previous } => {
+                Self::send_claim(world, attempt, to_precondition(expect), previous.map(|record| record.token.0[0]));
+            }
+            acquire::Step::Read => world.set_phase(attempt, Phase::Reading),
+            // The model's store loses no data, so there is no record to recreate and no loss to detect.
+            acquire::Step::Renew | acquire::Step::CheckMissing(..) => self.report(world, attempt, acquire::Event::Done),
+            acquire::Step::Wait(_) => world.set_phase(attempt, Phase::Waiting),
+            acquire::Step::MarkExpired(record) => {
+                world.set_phase(attempt, Phase::MarkingUnknown);
+                world.send(Command {
+                    token,
+                    op: StoreOp::MarkLeaseExpired { holder: record.token.0[0] },
+                    awaited: true,
+                });
+            }
+            acquire::Step::Probe => {
+                let holder = holder.expect("a probe follows a read");
+                world.set_phase(attempt, Phase::Probing { holder, age: 0 });
+            }
+            acquire::Step::Resolve(record, response) => {
+                let holder = record.token.0[0];
+                assert_eq!(response, response_for(holder), "the stored response must be the probe's");
+                world.set_phase(attempt, Phase::Resolving);
+                world.send(Command { token, op: StoreOp::Resolve { holder }, awaited: true });
+            }
+            acquire::Step::Execute => {
+                // If the state machine executes without having claimed, proceed so that the properties detect it.
+                let age = if let Phase::Claiming { age } = world.phase(attempt) { age } else { 0 };
                 world.set_phase(attempt, Phase::Claimed { age });
             }
-            Decision::TryClaim(Expect::Absent) => self.handle_missing_record(world, attempt),
-            Decision::TryClaim(
-                Expect::OutcomeUnknown(holder)
-                | Expect::UnknownFor(holder, _)
-                | Expect::HeldBy(holder)
-                | Expect::AnyState(holder),
-            ) => {
-                Self::start_claim(world, attempt, Precondition::OutcomeUnknown(holder.0[0]));
-            }
-            // The model has no unreadable records.
-            Decision::TryClaim(Expect::Unreadable) => world.event = Event::Violated(Invariant::Fenced),
-            Decision::Wait => world.set_phase(attempt, Phase::Waiting),
-            Decision::Probe { holder, unknown_for } => {
-                let unknown_for = unknown_for.map(|time| u8::try_from(time.as_secs()).expect("ages are small"));
-                world.set_phase(attempt, Phase::Probing { holder: holder.0[0], unknown_for, age: 0 });
-            }
-            Decision::MarkUnknown { holder } => {
-                world.set_phase(attempt, Phase::MarkingUnknown);
-                world.send(Command { token, op: StoreOp::MarkLeaseExpired { holder: holder.0[0] }, awaited: true });
-            }
-            Decision::Replay(response) => {
+            acquire::Step::Replay(response) => {
                 let response = response_token(&response);
                 let is_correct = world.responses[usize::from(world.period)] == Some(response)
                     && world.upstream_state(response).may_have_executed()
@@ -325,24 +108,70 @@ impl Protocol {
                 world.event = if is_correct { Event::Replayed } else { Event::Violated(Invariant::CorrectReplay) };
                 world.set_phase(attempt, Phase::Done);
             }
-            Decision::Reject(_) => world.set_phase(attempt, Phase::Done),
+            acquire::Step::Reject(_) => world.set_phase(attempt, Phase::Done),
+            acquire::Step::Bypass | acquire::Step::Restart => panic!("no modelled configuration allows {step:?}"),
         }
     }
 
-    /// The record disappeared between two store operations. The request must claim it again before executing.
-    fn handle_missing_record(&self, world: &mut World, attempt: u8) {
-        world.event = Event::RecordDisappeared;
-        if self.mutant == Some(Mutant::RunsUnclaimed) {
-            world.set_phase(attempt, Phase::Claimed { age: 0 });
-        } else {
-            Self::start_claim(world, attempt, Precondition::Absent);
+    /// Returns the state of another attempt that is executing on the same instance.
+    fn local_execution(&self, world: &World, attempt: u8) -> Option<LocalExecution> {
+        if !self.tracks_local_executions {
+            return None;
         }
+        let is_local = |other: &u8| *other != attempt && self.instance_of(*other) == self.instance_of(attempt);
+        self.attempts().filter(is_local).map(|other| world.phase(other)).find_map(|phase| {
+            if matches!(phase, Phase::Claimed { .. } | Phase::Executing { .. }) {
+                Some(LocalExecution::Executing)
+            } else {
+                (phase == Phase::Settling).then_some(LocalExecution::Persisting)
+            }
+        })
+    }
+
+    /// Sends a claim with the attempt's next token.
+    fn send_claim(world: &mut World, attempt: u8, expect: Precondition, previous: Option<Token>) {
+        let state = &mut world.attempts[usize::from(attempt)];
+        if state.phase != Phase::Idle {
+            state.claim_index += 1;
+        }
+        if state.claim_index == MAX_CLAIMS {
+            // The model's bound is lower than the state machine's own retry limit.
+            return world.set_phase(attempt, Phase::Done);
+        }
+        world.set_phase(attempt, Phase::Claiming { age: 0 });
+        let token = world.token(attempt);
+        world.previous[usize::from(token)] = previous;
+        world.send(Command { token, op: StoreOp::Claim { expect }, awaited: true });
+    }
+
+    /// Handles the store's reply to an awaited command.
+    pub(super) fn handle_reply(&self, world: &mut World, command: Command, result: SwapResult) {
+        let attempt = command.token / MAX_CLAIMS;
+        let is_conflict = matches!(result, SwapResult::Conflict { .. });
+        let is_missing = matches!(result, SwapResult::Conflict { current: None });
+        let event = match command.op {
+            StoreOp::Claim { .. } if self.mutant == Some(Mutant::LoserRuns) => acquire::Event::Done,
+            StoreOp::Claim { .. } => acquire::Event::from_claim(self.claim(command.token), result),
+            StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } if is_conflict => acquire::Event::Conflict,
+            StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } => acquire::Event::Done,
+            StoreOp::Renew { .. } | StoreOp::Complete | StoreOp::MarkUnknown | StoreOp::Release => {
+                return world.set_phase(attempt, Phase::Done);
+            }
+        };
+        if is_missing {
+            world.event = Event::RecordDisappeared;
+            if self.mutant == Some(Mutant::RunsUnclaimed) {
+                return world.set_phase(attempt, Phase::Claimed { age: 0 });
+            }
+        } else if is_conflict && event == acquire::Event::Done {
+            world.event = Event::ClaimRecovered;
+        }
+        self.report(world, attempt, event);
     }
 
     /// Checks that a different credential or request is rejected, whatever the record's state.
-    fn check_mismatch(&self, world: &mut World, token: Token, current: Option<&StoredRecord>, decision: &Decision) {
-        let Some(current) = current else { return };
-        let (owner, mine) = (self.kind(current.record.token.0[0]), self.kind(token));
+    fn check_mismatch(&self, world: &mut World, token: Token, holder: Token, step: &acquire::Step) {
+        let (owner, mine) = (self.kind(holder), self.kind(token));
         if owner == mine {
             return;
         }
@@ -352,11 +181,11 @@ impl Protocol {
             (Rejection::KeyReused, Event::MismatchRejected)
         };
         world.event =
-            if *decision == Decision::Reject(expected) { event } else { Event::Violated(Invariant::Mismatch) };
+            if *step == acquire::Step::Reject(expected) { event } else { Event::Violated(Invariant::Mismatch) };
     }
 
     /// Times out `command`, which remains in the network. Delivering it immediately afterwards models a lost reply.
-    pub(super) fn delay(world: &mut World, command: Command) {
+    pub(super) fn delay(&self, world: &mut World, command: Command) {
         world.take(command);
         world.send(Command { awaited: false, ..command });
         match command.op {
@@ -367,9 +196,9 @@ impl Protocol {
             }
             // Outcome writes are retried for as long as the process runs.
             StoreOp::Complete | StoreOp::MarkUnknown | StoreOp::Release => world.send(command),
-            // These writes are not needed for safety and are not retried. The client gets a 503.
+            // These writes are not needed for safety and are not retried.
             StoreOp::MarkLeaseExpired { .. } | StoreOp::Renew { .. } | StoreOp::Resolve { .. } => {
-                world.set_phase(command.token / MAX_CLAIMS, Phase::Done);
+                self.report(world, command.token / MAX_CLAIMS, STORE_TIMEOUT);
             }
         }
     }
@@ -382,10 +211,10 @@ impl Protocol {
         world.send(Command { token: world.token(attempt), op: StoreOp::Claim { expect }, awaited: true });
     }
 
-    /// Responds with 503 and releases the possibly written claim in the background.
-    pub(super) fn give_up(world: &mut World, attempt: u8) {
+    /// Stops resending a claim, and releases it in the background in case it was written.
+    pub(super) fn give_up(&self, world: &mut World, attempt: u8) {
         world.send(Command { token: world.token(attempt), op: StoreOp::Release, awaited: false });
-        world.set_phase(attempt, Phase::Done);
+        self.report(world, attempt, STORE_TIMEOUT);
     }
 
     /// The dispatch guard: a request may be sent only while at least half of its lease remains.
@@ -394,10 +223,10 @@ impl Protocol {
     }
 
     /// Releases a claim that failed the dispatch guard, and claims again with a new token.
-    pub(super) fn reclaim(world: &mut World, attempt: u8) {
+    pub(super) fn reclaim(&self, world: &mut World, attempt: u8) {
         world.event = Event::DispatchBlocked;
         world.send(Command { token: world.token(attempt), op: StoreOp::Release, awaited: false });
-        Self::start_claim(world, attempt, Precondition::Absent);
+        self.start(world, attempt);
     }
 
     pub(super) fn probe_executed(&self, world: &mut World, attempt: u8) {
@@ -405,24 +234,34 @@ impl Protocol {
         if let Some(period) = world.upstream_state(holder).period() {
             world.set_upstream_state(holder, UpstreamState::Executed { period });
         }
-        world.set_phase(attempt, Phase::Resolving);
-        world.send(Command { token: world.token(attempt), op: StoreOp::Resolve { holder }, awaited: true });
+        self.report(world, attempt, acquire::Event::Probed(ProbeOutcome::Executed(response_for(holder))));
     }
 
     /// Handles a "not executed" result. It is true now, but final only once the request is older than `SETTLE`.
     pub(super) fn probe_not_executed(&self, world: &mut World, attempt: u8) {
-        let Phase::Probing { holder, unknown_for, age } = world.phase(attempt) else { return };
+        let Phase::Probing { holder, age } = world.phase(attempt) else { return };
         match world.upstream_state(holder) {
             UpstreamState::Sent { age, .. } if age >= SETTLE => world.set_upstream_state(holder, UpstreamState::Unsent),
             UpstreamState::Unsent | UpstreamState::Sent { .. } | UpstreamState::Executed { .. } => {}
         }
-        match unknown_for {
-            Some(unknown_for) => Self::start_claim(world, attempt, Precondition::UnknownFor(holder, unknown_for + age)),
-            None if self.mutant == Some(Mutant::ProbeWithoutSettle) => {
-                Self::start_claim(world, attempt, Precondition::OutcomeUnknown(holder))
-            }
-            None => world.set_phase(attempt, Phase::Done),
+        self.report_after(world, attempt, acquire::Event::Probed(ProbeOutcome::NotExecuted), seconds(age));
+    }
+
+    pub(super) fn response_timeout(&self, world: &mut World, attempt: u8) {
+        world.budget.response_timeouts -= 1;
+        if self.mutant == Some(Mutant::ReleaseOnTimeout) {
+            world.send(Command { token: world.token(attempt), op: StoreOp::Release, awaited: true });
+            world.set_phase(attempt, Phase::Settling);
+        } else {
+            world.set_phase(attempt, Phase::Executing { timed_out: true });
         }
+    }
+
+    pub(super) fn send_request(&self, world: &mut World, attempt: u8) {
+        // Only probes depend on the request's age. Using a constant otherwise reduces the state space.
+        let age = if matches!(self.unknown, OnUnknown::Probe(_)) { 0 } else { EXPIRED };
+        world.set_upstream_state(world.token(attempt), UpstreamState::Sent { period: world.period, age });
+        world.set_phase(attempt, Phase::Executing { timed_out: false });
     }
 
     /// Sends the write that stores the outcome of an upstream call.
@@ -466,32 +305,25 @@ impl Protocol {
     }
 }
 
-fn seconds(age: Age) -> Duration {
-    Duration::from_secs(age.into())
-}
-
-/// Returns the upstream's response for `token`. The body identifies the token.
-fn response_for(token: Token) -> StoredResponse {
-    StoredResponse {
-        status: Some(StatusCode::CREATED),
-        headers: Vec::new(),
-        body: StoredBody::Full { bytes: Bytes::copy_from_slice(&[token]), trailers: Vec::new() },
-    }
-}
-
-/// The inverse of `response_for`.
-fn response_token(response: &StoredResponse) -> Token {
-    match &response.body {
-        StoredBody::Full { bytes, .. } => bytes[0],
-        body @ (StoredBody::NotStored(_) | StoredBody::NotLoaded) => {
-            panic!("the model stores only full responses, got {body:?}")
+fn to_precondition(expect: Expect) -> Precondition {
+    match expect {
+        Expect::Absent => Precondition::Absent,
+        Expect::OutcomeUnknown(holder) => Precondition::OutcomeUnknown(holder.0[0]),
+        Expect::UnknownFor(holder, min_age) => {
+            // Model ages are whole seconds, so rounding up does not change which records match.
+            let min_age = Age::try_from(min_age.as_millis().div_ceil(1000)).expect("ages are small");
+            Precondition::UnknownFor(holder.0[0], min_age)
         }
+        Expect::HeldBy(_) | Expect::AnyState(_) | Expect::Unreadable => panic!("a claim cannot expect {expect:?}"),
     }
 }
 
 pub(super) fn mutate_policy(policy: Policy, mutant: Option<Mutant>) -> Policy {
     match mutant {
         Some(Mutant::TakeoverOnHold) => Policy { unknown: OnUnknown::Retry, ..policy },
+        Some(Mutant::ProbeWithoutSettle) if let OnUnknown::Probe(plan) = &policy.unknown => {
+            Policy { unknown: OnUnknown::Probe(ProbePlan { settle: Duration::ZERO, ..plan.clone() }), ..policy }
+        }
         Some(_) | None => policy,
     }
 }

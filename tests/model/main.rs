@@ -1,9 +1,9 @@
 //! Exhaustive model check of the claim protocol, using stateright.
 //!
-//! The model has several proxy instances, several client attempts and one record. It runs the real `RecordSlot::swap`,
-//! `arbitrate`, `settle` and `Claim` writes through every interleaving of lost and delayed store commands, crashes,
-//! lease expiry, late and lost responses, timeouts, takeovers, operator actions and record expiry. Process pauses need
-//! no step of their own, because any step can be delayed.
+//! The model has several proxy instances, several client attempts and one record. It runs the real `Acquire` state
+//! machine, `RecordSlot::swap`, `settle` and `Claim` writes through every interleaving of lost and delayed store
+//! commands, crashes, lease expiry, late and lost responses, timeouts, takeovers, operator actions and record expiry.
+//! Process pauses need no step of their own, because any step can be delayed.
 //!
 //! It assumes that the store never loses an acknowledged write, and that the upstream executes each request it receives
 //! at most once.
@@ -15,6 +15,7 @@ mod mutants;
 mod properties;
 mod scenarios;
 mod state;
+mod store;
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
@@ -23,6 +24,7 @@ use oncegate::{
     config,
     idempotency::{
         CallerTag, Claim, ClaimToken, Fingerprint, Outcome, Policy, RecordId, RouteName, UnknownReason, WallMillis,
+        acquire::{self, Acquire, ProbeOutcome},
         policy::{InFlight, OnUnknown},
     },
 };
@@ -31,8 +33,8 @@ use stateright::{Model, Property};
 use self::{
     mutants::Mutant,
     state::{
-        Attempt, Budget, Command, EXPIRED, Event, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, Phase, Precondition, RETENTION,
-        SETTLE, StoreOp, Token, UpstreamState, World,
+        Attempt, Budget, Command, EXPIRED, Event, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, Phase, RETENTION, SETTLE,
+        StoreOp, Token, UpstreamState, World,
     },
 };
 
@@ -61,6 +63,9 @@ struct Protocol {
     clients: Vec<Client>,
     budget: Budget,
     mutant: Option<Mutant>,
+    /// Whether attempts on one instance see each other's executions, as in the proxy. Most scenarios disable this, so
+    /// that every attempt competes in the store.
+    tracks_local_executions: bool,
     /// Indexed by token.
     claims: Vec<Claim>,
     policy: Policy,
@@ -93,7 +98,15 @@ impl Protocol {
                 }
             })
             .collect();
-        Self { unknown, clients: clients.to_vec(), budget, mutant: None, claims, policy }
+        Self {
+            unknown,
+            clients: clients.to_vec(),
+            budget,
+            mutant: None,
+            tracks_local_executions: false,
+            claims,
+            policy,
+        }
     }
 
     fn mutated(self, mutant: Mutant) -> Self {
@@ -126,6 +139,7 @@ enum Step {
     Deliver(Command),
     /// A command times out. The store may still apply it later.
     Delay(Command),
+    Read(u8),
     ResendClaim(u8),
     GiveUp(u8),
     Send(u8),
@@ -164,7 +178,10 @@ impl Model for Protocol {
     fn init_states(&self) -> Vec<World> {
         vec![World {
             record: None,
-            attempts: vec![Attempt { claim_index: 0, phase: Phase::Idle }; self.clients.len()],
+            attempts: vec![
+                Attempt { claim_index: 0, phase: Phase::Idle, machine: Acquire::default() };
+                self.clients.len()
+            ],
             network: Vec::new(),
             previous: vec![None; self.claims.len()],
             upstream: vec![UpstreamState::Unsent; self.claims.len()],
@@ -188,7 +205,10 @@ impl Model for Protocol {
     fn next_state(&self, last: &World, step: Step) -> Option<World> {
         let mut world = World { event: Event::Nothing, ..last.clone() };
         match step {
-            Step::Arrive(attempt) => Self::start_claim(&mut world, attempt, Precondition::Absent),
+            Step::Arrive(attempt) => self.arrive(&mut world, attempt),
+            Step::Read(attempt) => {
+                self.report(&mut world, attempt, acquire::Event::Found(self.current(last).map(Box::new)))
+            }
             Step::Deliver(command) => {
                 world.take(command);
                 let result = self.deliver(&mut world, command);
@@ -200,17 +220,12 @@ impl Model for Protocol {
             }
             Step::Delay(command) => {
                 world.budget.store_faults -= 1;
-                Self::delay(&mut world, command);
+                self.delay(&mut world, command);
             }
             Step::ResendClaim(attempt) => self.resend_claim(&mut world, attempt),
-            Step::GiveUp(attempt) => Self::give_up(&mut world, attempt),
-            Step::Send(attempt) => {
-                // Only probes depend on the request's age. Using a constant otherwise reduces the state space.
-                let age = if matches!(self.unknown, OnUnknown::Probe(_)) { 0 } else { EXPIRED };
-                world.set_upstream_state(world.token(attempt), UpstreamState::Sent { period: world.period, age });
-                world.set_phase(attempt, Phase::Executing { timed_out: false });
-            }
-            Step::Reclaim(attempt) => Self::reclaim(&mut world, attempt),
+            Step::GiveUp(attempt) => self.give_up(&mut world, attempt),
+            Step::Send(attempt) => self.send_request(&mut world, attempt),
+            Step::Reclaim(attempt) => self.reclaim(&mut world, attempt),
             Step::Renew(attempt) => {
                 world.budget.renewals -= 1;
                 world.send(Command { token: world.token(attempt), op: StoreOp::Renew { age: 0 }, awaited: false });
@@ -237,23 +252,19 @@ impl Model for Protocol {
                     Self::response_outcome(last.token(attempt), StatusCode::TOO_MANY_REQUESTS),
                 );
             }
-            Step::ResponseTimeout(attempt) => {
-                world.budget.response_timeouts -= 1;
-                if self.mutant == Some(Mutant::ReleaseOnTimeout) {
-                    world.send(Command { token: world.token(attempt), op: StoreOp::Release, awaited: true });
-                    world.set_phase(attempt, Phase::Settling);
-                } else {
-                    world.set_phase(attempt, Phase::Executing { timed_out: true });
-                }
-            }
+            Step::ResponseTimeout(attempt) => self.response_timeout(&mut world, attempt),
             Step::Wake(attempt) => {
                 world.budget.wakes -= 1;
-                Self::start_claim(&mut world, attempt, Precondition::Absent);
+                self.report(&mut world, attempt, acquire::Event::Done);
             }
             Step::ProbeExecuted(attempt) => self.probe_executed(&mut world, attempt),
             Step::ProbeNotExecuted(attempt) => self.probe_not_executed(&mut world, attempt),
-            Step::ProbeFails(attempt) => world.set_phase(attempt, Phase::Done),
-            Step::WaitTimeout(attempt) => world.set_phase(attempt, Phase::Done),
+            Step::ProbeFails(attempt) => {
+                self.report(&mut world, attempt, acquire::Event::Probed(ProbeOutcome::Inconclusive))
+            }
+            Step::WaitTimeout(attempt) => {
+                self.report_after(&mut world, attempt, acquire::Event::Done, self.policy.in_flight.wait_timeout())
+            }
             Step::Crash(instance) => self.crash(&mut world, instance),
             Step::HalfLeaseElapses => {
                 world.budget.half_leases -= 1;
@@ -296,6 +307,7 @@ impl Protocol {
         match world.phase(attempt) {
             Phase::Idle if self.may_arrive(world, attempt) => steps.push(Step::Arrive(attempt)),
             Phase::ClaimTimedOut { .. } => steps.extend([Step::ResendClaim(attempt), Step::GiveUp(attempt)]),
+            Phase::Reading => steps.push(Step::Read(attempt)),
             Phase::Waiting => {
                 if world.budget.wakes > 0 {
                     steps.push(Step::Wake(attempt));

@@ -52,11 +52,12 @@ pub(super) fn for_protocol(protocol: &Protocol) -> Vec<Property<Protocol>> {
                 .all(|(period, takeovers)| world.executions(period) <= 1 + usize::from(takeovers))
         })),
     }
-    all.extend(reachable(protocol));
+    all.extend(reachable_with_faults(protocol));
+    all.extend(reachable_with_clients(protocol));
     all
 }
 
-fn reachable(protocol: &Protocol) -> Vec<Property<Protocol>> {
+fn reachable_with_faults(protocol: &Protocol) -> Vec<Property<Protocol>> {
     let budget = protocol.budget;
     let mut all = Vec::new();
     if budget.lease_expiries > 0 {
@@ -137,6 +138,11 @@ fn reachable(protocol: &Protocol) -> Vec<Property<Protocol>> {
             world.event == Event::OperatorReleased
         }));
     }
+    all
+}
+
+fn reachable_with_clients(protocol: &Protocol) -> Vec<Property<Protocol>> {
+    let mut all = Vec::new();
     if protocol.clients.iter().any(|client| client.kind == RequestKind::OtherRequest) {
         all.push(Property::sometimes("a different request is rejected", |_, world: &World| {
             world.event == Event::MismatchRejected
@@ -146,6 +152,12 @@ fn reachable(protocol: &Protocol) -> Vec<Property<Protocol>> {
         all.push(Property::sometimes("a different credential is rejected", |_, world: &World| {
             world.event == Event::OtherCredentialRejected
         }));
+    }
+    if protocol.tracks_local_executions {
+        all.push(Property::sometimes(
+            "a duplicate of a local execution reads instead of claiming",
+            |_, world: &World| world.attempts.iter().any(|attempt| attempt.phase == Phase::Reading),
+        ));
     }
     match protocol.policy.in_flight {
         InFlight::Reject => {}
@@ -172,6 +184,7 @@ fn no_deadlock(protocol: &Protocol, world: &World) -> bool {
             world.network.iter().any(|command| command.awaited && command.token == world.token(attempt))
         }
         Phase::ClaimTimedOut { .. }
+        | Phase::Reading
         | Phase::Probing { .. }
         | Phase::Claimed { .. }
         | Phase::Executing { .. }
@@ -180,6 +193,7 @@ fn no_deadlock(protocol: &Protocol, world: &World) -> bool {
             protocol.attempt_steps(world, attempt, &mut steps);
             steps.iter().any(|step| {
                 let progress = [
+                    Step::Read(attempt),
                     Step::GiveUp(attempt),
                     Step::Send(attempt),
                     Step::Reclaim(attempt),

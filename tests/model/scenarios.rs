@@ -160,6 +160,15 @@ fn waiting_duplicate_finishes() {
     assert_holds("retry: waiting", Protocol::new(OnUnknown::Retry, WAIT, &THREE, crash));
 }
 
+#[test]
+fn duplicates_of_local_execution() {
+    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
+    for (name, unknown) in [("hold", OnUnknown::Hold), ("retry", OnUnknown::Retry), ("probe", probe())] {
+        let protocol = Protocol { tracks_local_executions: true, ..Protocol::new(unknown, REJECT, &THREE, budget) };
+        assert_holds(&format!("{name}: local executions, lease expiry"), protocol);
+    }
+}
+
 // Mutants
 
 fn mutant_on(unknown: OnUnknown, clients: &[Client], budget: Budget, mutant: Mutant) -> Protocol {

@@ -3,6 +3,8 @@
 //! The types are minimal so that every reachable state can be explored. The driver converts them to the real types for
 //! each decision.
 
+use oncegate::idempotency::acquire::Acquire;
+
 /// A compact `ClaimToken`: `attempt * MAX_CLAIMS + claim_index`.
 pub(super) type Token = u8;
 
@@ -72,11 +74,12 @@ pub(super) enum RecordState {
 }
 
 /// One client request at one instance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Attempt {
     /// The number of tokens already used.
     pub(super) claim_index: u8,
     pub(super) phase: Phase,
+    pub(super) machine: Acquire,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -87,9 +90,10 @@ pub(super) enum Phase {
     Claiming { age: Age },
     /// The store did not reply to the claim in time.
     ClaimTimedOut { expect: Precondition, age: Age },
-    /// Waiting for a probe sent `age` ago. `unknown_for` is how long the outcome had been unknown by then, if at least
-    /// `SETTLE`.
-    Probing { holder: Token, unknown_for: Option<Age>, age: Age },
+    /// Reading the record without claiming it.
+    Reading,
+    /// Waiting for a probe sent `age` ago.
+    Probing { holder: Token, age: Age },
     /// Waiting for the store to save the probe's response.
     Resolving,
     /// Waiting for the store to mark an expired claim as unknown.
@@ -253,6 +257,7 @@ impl World {
                     *age = add_age(*age, time, EXPIRED);
                 }
                 Phase::Idle
+                | Phase::Reading
                 | Phase::MarkingUnknown
                 | Phase::Resolving
                 | Phase::Waiting
@@ -289,6 +294,14 @@ impl World {
         if phase == Phase::Done {
             self.attempts[usize::from(attempt)].claim_index = 0;
         }
+        // The state machine is not used again. Resetting it merges states that differ only in its history.
+        if matches!(phase, Phase::Executing { .. } | Phase::Done) {
+            *self.machine(attempt) = Acquire::default();
+        }
+    }
+
+    pub(super) fn machine(&mut self, attempt: u8) -> &mut Acquire {
+        &mut self.attempts[usize::from(attempt)].machine
     }
 
     pub(super) fn token(&self, attempt: u8) -> Token {

@@ -1,0 +1,254 @@
+//! The model's store. It applies commands with the real `RecordSlot::swap` and checks each against the invariants.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::StatusCode;
+use oncegate::idempotency::{
+    Claim, Expect, Record, RecordSlot, Settlement, State, StoreTime, StoredBody, StoredRecord, StoredResponse,
+    SwapResult, UnknownReason, Write,
+};
+
+use super::{
+    Mutant, Protocol, RequestKind,
+    state::{
+        Age, Command, Event, Invariant, MAX_CLAIMS, ModelRecord, Phase, Precondition, RecordState, StoreOp, Token,
+        World,
+    },
+};
+
+/// The store's clock. It is constant, because the model tracks ages instead of timestamps.
+const NOW: StoreTime = StoreTime(Duration::from_secs(1_000));
+
+impl Protocol {
+    // Conversion from model state to the real types
+
+    pub(super) fn claim(&self, token: Token) -> &Claim {
+        &self.claims[usize::from(token)]
+    }
+
+    pub(super) fn kind(&self, token: Token) -> RequestKind {
+        self.clients[usize::from(token / MAX_CLAIMS)].kind
+    }
+
+    /// Returns the claim for `token`, including the record that it takes over.
+    fn claim_with_previous(&self, world: &World, token: Token) -> Claim {
+        let drops_previous = self.mutant == Some(Mutant::NoRestore);
+        let previous = world.previous[usize::from(token)].filter(|_| !drops_previous);
+        let previous = previous.map(|holder| Box::new(self.claim(holder).record(State::Claimed)));
+        Claim { previous, ..self.claim(token).clone() }
+    }
+
+    fn record_slot(&self, world: &World) -> RecordSlot {
+        world.record.map_or_else(RecordSlot::default, |stored| {
+            let state = match stored.state {
+                RecordState::Claimed => State::Claimed,
+                RecordState::Completed(response) => State::Completed(response_for(response)),
+                RecordState::Unknown => State::Unknown { reason: UnknownReason::ResponseLost, response: None },
+            };
+            let record = self.mutate_record(self.claim(stored.token).record(state));
+            RecordSlot::new(record, StoreTime(NOW.0 - Duration::from_secs(stored.idle.into())))
+        })
+    }
+
+    pub(super) fn current(&self, world: &World) -> Option<StoredRecord> {
+        self.record_slot(world).get(NOW)
+    }
+
+    fn mutate_record(&self, record: Record) -> Record {
+        match self.mutant {
+            Some(mutant) => mutant.mutate_record(record),
+            None => record,
+        }
+    }
+
+    // Store
+
+    /// Applies `command` to the record.
+    pub(super) fn deliver(&self, world: &mut World, command: Command) -> SwapResult {
+        let claim = &self.claim_with_previous(world, command.token);
+        let mine = Expect::HeldBy(claim.token);
+        let (expect, write) = match command.op {
+            StoreOp::Claim { expect: Precondition::Absent } => (Expect::Absent, claim.acquire()),
+            StoreOp::Claim { expect: Precondition::OutcomeUnknown(holder) } => {
+                (Expect::OutcomeUnknown(self.claim(holder).token), claim.acquire())
+            }
+            StoreOp::Claim { expect: Precondition::UnknownFor(holder, min_age) } => {
+                (Expect::UnknownFor(self.claim(holder).token, seconds(min_age)), claim.acquire())
+            }
+            StoreOp::Renew { .. } => (mine, claim.renew()),
+            StoreOp::Complete => (mine, claim.settle(Settlement::Complete(response_for(command.token)))),
+            StoreOp::MarkUnknown => {
+                (mine, claim.settle(Settlement::Unknown { reason: UnknownReason::ResponseLost, response: None }))
+            }
+            StoreOp::Release => (mine, claim.settle(Settlement::Release)),
+            StoreOp::MarkLeaseExpired { holder } => {
+                let expired = self.claim(holder).record(State::Claimed).with_lease_expired();
+                (Expect::OutcomeUnknown(expired.token), Write::MarkUnknown(expired))
+            }
+            StoreOp::Resolve { holder } => {
+                let unknown = self.claim(holder).record(State::Claimed);
+                (
+                    Expect::OutcomeUnknown(unknown.token),
+                    Write::Complete(unknown.resolved(claim.token, response_for(holder))),
+                )
+            }
+        };
+        let before = self.current(world);
+        let result = self.swap(world, expect, write);
+        self.record_event(world, command, before.as_ref(), &result);
+        self.check_invariants(world, expect, before.as_ref());
+        result
+    }
+
+    /// Deletes the record if it still has `token` and an unknown outcome.
+    pub(super) fn operator_releases(&self, world: &mut World, token: Token) {
+        let expect = Expect::OutcomeUnknown(self.claim(token).token);
+        let before = self.current(world);
+        if self.swap(world, expect, Write::Delete) == SwapResult::Applied {
+            world.event = Event::OperatorReleased;
+        }
+        self.check_invariants(world, expect, before.as_ref());
+    }
+
+    fn swap(&self, world: &mut World, expect: Expect, write: Write) -> SwapResult {
+        let mut slot = self.record_slot(world);
+        let write = match write {
+            Write::Claim(record) => Write::Claim(self.mutate_record(record)),
+            Write::Renew(record) => Write::Renew(self.mutate_record(record)),
+            write @ (Write::Complete(_) | Write::MarkUnknown(_) | Write::Delete | Write::Restore(_)) => write,
+        };
+        let result = match self.mutant {
+            Some(mutant) => mutant.swap(&mut slot, expect, &write, NOW),
+            None => slot.swap(expect, &write, NOW),
+        };
+        world.record = slot.entry().map(|(record, written_at)| ModelRecord {
+            token: record.token.0[0],
+            state: match &record.state {
+                State::Claimed => RecordState::Claimed,
+                State::Completed(response) => RecordState::Completed(response_token(response)),
+                State::Unknown { .. } => RecordState::Unknown,
+            },
+            idle: u8::try_from(NOW.since(written_at).as_secs()).expect("ages are small"),
+        });
+        result
+    }
+
+    /// Checks a write that has been applied to `world`. `before` is the record prior to the write.
+    fn check_invariants(&self, world: &mut World, expect: Expect, before: Option<&StoredRecord>) {
+        let after = self.current(world);
+        if let Some(StoredRecord { record: Record { state: State::Completed(response), .. }, .. }) = &after {
+            let response = response_token(response);
+            let executed = world.upstream_state(response).may_have_executed();
+            let first = *world.responses[usize::from(world.period)].get_or_insert(response);
+            if first != response || !executed {
+                world.event = Event::Violated(Invariant::OneResponse);
+            }
+        }
+        let Some(before) = before else { return };
+        let outcome_unknown = before.is_outcome_unknown();
+        let old_record = &before.record;
+        if after.as_ref().is_some_and(|after| after.record == *old_record) {
+            return;
+        }
+        let allowed = match expect {
+            Expect::Absent | Expect::Unreadable => false,
+            Expect::HeldBy(token) | Expect::AnyState(token) => token == old_record.token,
+            Expect::OutcomeUnknown(token) | Expect::UnknownFor(token, _) => {
+                token == old_record.token && outcome_unknown
+            }
+        };
+        if !allowed {
+            world.event = Event::Violated(Invariant::Fenced);
+        }
+        if matches!(old_record.state, State::Completed(_)) {
+            world.event = Event::Violated(Invariant::OneResponse);
+        }
+        match &after {
+            None if world.upstream_state(old_record.token.0[0]).may_have_executed() => {
+                world.event = Event::Violated(Invariant::ReleasedOnlyWhenUnsent)
+            }
+            None => {}
+            Some(after)
+                if matches!(expect, Expect::HeldBy(_))
+                    && after.is_outcome_unknown()
+                    && after.record.token != old_record.token
+                    && world.upstream_state(old_record.token.0[0]).may_have_executed() =>
+            {
+                world.event = Event::Violated(Invariant::ReleasedOnlyWhenUnsent);
+            }
+            Some(after) if outcome_unknown && !after.is_outcome_unknown() && after.record.token == old_record.token => {
+                match after.record.state {
+                    State::Claimed => world.event = Event::Violated(Invariant::NeverRevived),
+                    State::Completed(_) | State::Unknown { .. } => {}
+                }
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Records the events that `sometimes` properties check for.
+    fn record_event(&self, world: &mut World, command: Command, before: Option<&StoredRecord>, result: &SwapResult) {
+        let was_marked_unknown = before.is_some_and(|before| matches!(before.record.state, State::Unknown { .. }));
+        let was_outcome_unknown = before.is_some_and(StoredRecord::is_outcome_unknown);
+        let released = !command.awaited
+            && world.phase(command.token / MAX_CLAIMS) == Phase::Done
+            && !world.network.iter().any(|other| other.token == command.token && other.op == StoreOp::Release);
+        let applied = *result == SwapResult::Applied;
+        match command.op {
+            StoreOp::Claim { expect: Precondition::OutcomeUnknown(_) | Precondition::UnknownFor(..) } if applied => {
+                world.takeovers[usize::from(world.period)] += 1;
+                world.event = Event::TakenOver;
+            }
+            StoreOp::Claim { expect: Precondition::Absent } if applied && released => {
+                world.event = Event::ClaimAppliedAfterRelease
+            }
+            StoreOp::Complete if applied && was_marked_unknown => world.event = Event::LateResponseCompletesUnknown,
+            StoreOp::Complete if applied && was_outcome_unknown => {
+                world.event = Event::LateResponseCompletesExpiredClaim
+            }
+            StoreOp::Complete if matches!(result, SwapResult::Conflict { .. }) => {
+                world.event = Event::LateResponseFenced;
+            }
+            StoreOp::Release if applied && world.record.is_some() => world.event = Event::PreviousRestored,
+            StoreOp::Release if applied && !command.awaited => {
+                world.event = Event::ReleasedInBackground;
+            }
+            StoreOp::MarkLeaseExpired { .. } if applied => world.event = Event::LeaseMarkedExpired,
+            StoreOp::Resolve { .. } if applied => world.event = Event::ResolvedByProbe,
+            StoreOp::Renew { .. } | StoreOp::Complete | StoreOp::MarkUnknown if *result == SwapResult::Recreated => {
+                world.event = Event::Recreated;
+            }
+            StoreOp::Claim { .. }
+            | StoreOp::Renew { .. }
+            | StoreOp::Complete
+            | StoreOp::MarkUnknown
+            | StoreOp::Release
+            | StoreOp::MarkLeaseExpired { .. }
+            | StoreOp::Resolve { .. } => {}
+        }
+    }
+}
+
+pub(super) fn seconds(age: Age) -> Duration {
+    Duration::from_secs(age.into())
+}
+
+/// Returns the upstream's response for `token`. The body identifies the token.
+pub(super) fn response_for(token: Token) -> StoredResponse {
+    StoredResponse {
+        status: Some(StatusCode::CREATED),
+        headers: Vec::new(),
+        body: StoredBody::Full { bytes: Bytes::copy_from_slice(&[token]), trailers: Vec::new() },
+    }
+}
+
+/// The inverse of `response_for`.
+pub(super) fn response_token(response: &StoredResponse) -> Token {
+    match &response.body {
+        StoredBody::Full { bytes, .. } => bytes[0],
+        body @ (StoredBody::NotStored(_) | StoredBody::NotLoaded) => {
+            panic!("the model stores only full responses, got {body:?}")
+        }
+    }
+}
