@@ -1,9 +1,9 @@
 //! Handles requests: validates them, applies idempotency, and calls the upstream.
 //!
 //! `service` validates and routes each request. Unprotected requests go to `passthrough`, or to `shadow` in shadow
-//! mode. A protected request, one with an idempotency key on an enforcing route, takes three steps:
+//! mode. A protected request, one with an idempotency key on an enforcing route, takes three steps in `protect`:
 //!
-//! 1. `protect` identifies the caller, buffers the body and computes the fingerprint.
+//! 1. `operation` identifies the caller, buffers the body and computes the fingerprint.
 //! 2. `acquire` claims the record, or finds that the request must be replayed or rejected.
 //! 3. `execute` calls the upstream and stores the outcome, in a task that the client cannot cancel.
 //!
@@ -38,11 +38,12 @@ mod error;
 mod execute;
 mod inflight;
 mod limits;
+mod operation;
 mod passthrough;
 mod probe;
+mod problem;
 mod protect;
-mod reject;
-mod replay_authorization;
+mod replay;
 pub(crate) mod response;
 pub(crate) mod service;
 mod shadow;

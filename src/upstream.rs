@@ -45,7 +45,7 @@ use self::{
     http1::Http1Checkout,
     http2::{Http2Connection, Http2Pool, Http2Stream},
 };
-use crate::{runtime::boxed::boxed, tls};
+use crate::tls;
 
 /// A type-erased error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -325,7 +325,7 @@ impl Upstream {
         }
         let deadline = tokio::time::Instant::from_std(started) + self.settings.connect_timeout;
         // Boxed to keep this future small: most requests reuse a connection.
-        let connecting = boxed(|| self.connect(purpose, started, max_idle, deadline));
+        let connecting = Box::pin(self.connect(purpose, started, max_idle, deadline));
         tokio::time::timeout_at(deadline, connecting).await.unwrap_or(Err(ConnectError::ConnectTimeout))
     }
 

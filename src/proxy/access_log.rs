@@ -10,7 +10,7 @@ use memchr::memmem;
 use tokio::time::Instant;
 
 use super::{
-    ConfigSnapshot, Proxy, body::BodyGuard, context::InboundHead, error::Problem, response::IdempotencyStatus,
+    ConfigSnapshot, Proxy, body::BodyGuard, context::InboundHead, problem::Problem, response::IdempotencyStatus,
 };
 use crate::{
     idempotency::RecordId,

@@ -45,6 +45,12 @@ pub(super) fn with_trailers(bytes: Bytes, trailers: &HeaderList) -> Body {
     StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync()
 }
 
+/// A client's request body. A truncated body must end with an error.
+pub(crate) trait Upload: http_body::Body<Data = Bytes, Error = BoxError> + Send + Unpin + 'static {
+    /// Returns whether the body has been read to its end.
+    fn is_fully_read(&self) -> bool;
+}
+
 /// A request body that reports an HTTP/2 stream reset as an error instead of a normal end.
 #[derive(Debug)]
 pub(crate) struct CheckedBody<B> {
@@ -60,9 +66,15 @@ impl<B> CheckedBody<B> {
     pub(crate) fn new(body: B, version: Version) -> Self {
         Self { body, h2: version == Version::HTTP_2, ended: false, final_chunk: None }
     }
+}
 
-    pub(crate) fn get_mut(&mut self) -> &mut B {
-        &mut self.body
+impl<B> Upload for CheckedBody<B>
+where
+    B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
+    B::Error: Into<BoxError>,
+{
+    fn is_fully_read(&self) -> bool {
+        self.ended
     }
 }
 

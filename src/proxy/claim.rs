@@ -1,20 +1,264 @@
-//! Creates claim tokens and releases claims that will not be used.
+//! [`ClaimGuard`], the owner of a claim from before it is written until its outcome is stored.
 //!
-//! A claim is the exclusive right to execute one operation. [`lease`] renews it during the upstream call, and
-//! [`persist`] handles outcome writes that fail or arrive late.
+//! A claim is the exclusive right to execute one operation. However its request ends, including by cancellation or
+//! panic, dropping the guard leaves the record in a safe state.
 
-pub(super) mod lease;
-pub(super) mod persist;
+mod lease;
+mod persist;
+mod release;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
-use super::Proxy;
+use self::{
+    lease::{Lease, Renewer},
+    release::release_in_background,
+};
+use super::{
+    Proxy,
+    body::Reservation,
+    context::RequestContext,
+    inflight::{ClaimKind, InFlightGuard},
+    limits::ExecutionPermit,
+    response::IdempotencyStatus,
+};
 use crate::{
-    idempotency::{Claim, ClaimToken, Expect, SwapResult, operator::Resolver},
-    runtime::shutdown::Phase,
-    store::StoreError,
+    idempotency::{
+        Claim, ClaimToken, Expect, Settlement, StoreFailure, SwapResult, UnknownReason, Write, acquire::Event,
+        operator::Resolver, rejection::Overload,
+    },
+    routes::Route,
+    runtime::boot_time::BootTime,
+    store::{
+        StoreError,
+        retry::{RetriedSwap, swap_with_retry},
+    },
+    telemetry::metrics::RouteMetrics,
     upstream::ViaPseudonym,
 };
+
+/// Owns a claim, its lease, its execution permit and its in-flight entry.
+///
+/// The normal sequence is [`write`](Self::write), [`register`](Self::register), [`dispatch`](Self::dispatch) and
+/// [`settle`](Self::settle). Dropping the guard before `dispatch` releases the claim, or restores the record that it
+/// took over. Dropping it between `dispatch` and the end of `settle` stores an unknown outcome.
+pub(super) struct ClaimGuard {
+    proxy: Arc<Proxy>,
+    route_metrics: Arc<RouteMetrics>,
+    store_timeout: Duration,
+    claim: Claim,
+    lease: Lease,
+    in_flight: Option<InFlightGuard>,
+    permit: Option<ExecutionPermit>,
+    /// Whether the claim is in the store, or a delayed write could still put it there.
+    needs_cleanup: bool,
+    /// Whether the request may have been executed. Atomic because renewals borrow the guard during the upstream call.
+    is_dispatched: AtomicBool,
+}
+
+impl ClaimGuard {
+    /// Creates the guard for a claim that has not been written yet.
+    pub(super) fn new(context: &RequestContext, route: &Route, claim: Claim) -> Self {
+        Self {
+            proxy: Arc::clone(&context.proxy),
+            route_metrics: Arc::clone(context.config.route_metrics(route)),
+            store_timeout: context.config.settings.store_timeout,
+            lease: Lease::new(claim.lease, BootTime::now()),
+            claim,
+            in_flight: None,
+            permit: None,
+            needs_cleanup: false,
+            is_dispatched: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn claim(&self) -> &Claim {
+        &self.claim
+    }
+
+    /// Writes the claim, resending the same token after transient errors. Returns [`Event::Done`] if it is now held.
+    pub(super) async fn write(&mut self, expect: Expect) -> Event {
+        // Set this first: if the request is cancelled during the swap, the claim may still be written.
+        self.needs_cleanup = true;
+        match self.swap(expect, &self.claim.acquire()).await {
+            Ok(RetriedSwap { swapped, delayed_write }) => {
+                let event = Event::from_claim(&self.claim, swapped);
+                // If the attempt lost but was sent more than once, a delayed copy could still succeed.
+                self.needs_cleanup = event == Event::Done || delayed_write;
+                if delayed_write {
+                    self.lease.set_delayed_write();
+                }
+                event
+            }
+            Err(error) => {
+                log_failed_claim(&self.claim, &error);
+                self.needs_cleanup = error.failure() == StoreFailure::Indeterminate;
+                Event::StoreFailed(error.failure())
+            }
+        }
+    }
+
+    /// Acquires a `max_executions` permit, unless the guard has one.
+    pub(super) fn ensure_permit(&mut self, route: &Route) -> Result<(), Overload> {
+        if self.permit.is_none() {
+            let permit = self.proxy.executions.try_acquire(&route.name, route.policy.max_executions);
+            self.permit = Some(permit.ok_or(Overload::Executions)?);
+        }
+        Ok(())
+    }
+
+    /// Takes the permit, for a response that continues to stream after the claim has ended.
+    pub(super) fn take_permit(&mut self) -> Option<ExecutionPermit> {
+        self.permit.take()
+    }
+
+    /// Adds the in-flight entry. Returns `false` if another execution in this process holds the key.
+    pub(super) fn register(&mut self, kind: ClaimKind) -> bool {
+        self.in_flight = self.proxy.in_flight.register(self.claim.id, kind);
+        self.in_flight.is_some()
+    }
+
+    /// Renews the lease until `work` completes.
+    pub(super) async fn renew_during<T>(&self, work: Pin<&mut impl Future<Output = T>>) -> T {
+        // An unregistered claim cannot be dispatched, so it needs no renewal.
+        let Some(in_flight) = &self.in_flight else { return work.await };
+        let Self { proxy, claim, lease, route_metrics, .. } = self;
+        Renewer { store: &*proxy.store, claim, lease, route_metrics, in_flight }.renew_during(work).await
+    }
+
+    /// Returns whether the request may be sent now, and if so, treats it as possibly executed from here on.
+    ///
+    /// Call this after connection checkout, just before each send. Checkout can be slow, and an expired claim may
+    /// have been taken over by another request.
+    #[must_use]
+    pub(super) fn dispatch(&self) -> bool {
+        let may_send = self.in_flight.is_some() && self.lease.is_fresh();
+        self.is_dispatched.fetch_or(may_send, Relaxed);
+        may_send
+    }
+
+    /// Releases a claim that was never dispatched. Unlike dropping the guard, this waits for the store, so that an
+    /// immediate retry finds the key free.
+    pub(super) async fn release(mut self: Box<Self>) {
+        let released = self.swap(Expect::HeldBy(self.claim.token), &self.claim.release()).await;
+        self.needs_cleanup = released.is_err() || self.lease.may_have_delayed_write();
+    }
+
+    /// Stores the outcome and returns the `Idempotency-Status` to report. A failed write is retried in the background,
+    /// where it continues to hold the response's memory `reservation`.
+    pub(super) async fn settle(
+        mut self: Box<Self>,
+        settlement: Settlement,
+        reservation: Option<Arc<Reservation>>,
+    ) -> IdempotencyStatus {
+        let (if_stored, otherwise) = match settlement {
+            Settlement::Complete(_) => (IdempotencyStatus::Executed, IdempotencyStatus::Unrecorded),
+            Settlement::Release => (IdempotencyStatus::Released, IdempotencyStatus::Unrecorded),
+            Settlement::Unknown { reason, .. } => {
+                self.route_metrics.record_unknown(reason);
+                (IdempotencyStatus::Unknown, IdempotencyStatus::Unknown)
+            }
+        };
+        if let Some(in_flight) = &self.in_flight {
+            in_flight.state().mark_persisting();
+        }
+        let write = self.claim.settle(settlement);
+        let result = self.swap(Expect::HeldBy(self.claim.token), &write).await;
+        self.needs_cleanup = false;
+        // Repeat a release if it failed, or if a delayed claim or renewal could undo it.
+        if write.is_release() && (result.is_err() || self.lease.may_have_delayed_write()) {
+            release_in_background(&self.proxy, self.claim.clone());
+        }
+        let is_stored = match result {
+            Ok(reply) => self.check_stored(&write, reply).await,
+            Err(error) => {
+                tracing::error!(
+                    record_id = %self.claim.id, route = %self.claim.route, %error,
+                    "failed to store the outcome; retrying in the background"
+                );
+                if !write.is_release() {
+                    self.persist_in_background(write, reservation);
+                }
+                false
+            }
+        };
+        if is_stored { if_stored } else { otherwise }
+    }
+
+    /// Returns whether the outcome `write` took effect, and reports a record that was missing or replaced.
+    async fn check_stored(&self, write: &Write, reply: RetriedSwap) -> bool {
+        match reply.swapped {
+            SwapResult::Applied => true,
+            SwapResult::Recreated => {
+                self.route_metrics.record_recreation();
+                persist::log_recreated(&self.claim);
+                true
+            }
+            SwapResult::Conflict { current } if write.is_already_released(current.as_ref()) => true,
+            SwapResult::Conflict { current } => {
+                self.route_metrics.record_fence_rejection();
+                persist::log_late_outcome(&self.claim, write, current.as_ref());
+                // If the write was retried, its first attempt may have released the key or stored an unknown outcome.
+                // Another request could then own the record without any data loss.
+                if let Some(current) = current.filter(|_| !reply.delayed_write || matches!(write, Write::Complete(_))) {
+                    let (store, confirmed_at) = (&*self.proxy.store, self.lease.confirmed_at());
+                    Box::pin(persist::check_for_data_loss(store, &self.claim, confirmed_at, &current.record)).await;
+                }
+                false
+            }
+        }
+    }
+
+    /// The background task takes the in-flight entry, so that duplicates cannot bypass an unavailable store meanwhile.
+    fn persist_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
+        let guards = (reservation, self.in_flight.take());
+        persist::retry_in_background(&self.proxy, self.claim.clone(), write, self.lease.confirmed_at(), guards);
+    }
+
+    async fn swap(&self, expect: Expect, write: &Write) -> Result<RetriedSwap, StoreError> {
+        swap_with_retry(&*self.proxy.store, &self.claim.id, expect, write, self.store_timeout).await
+    }
+}
+
+impl Drop for ClaimGuard {
+    fn drop(&mut self) {
+        if !self.needs_cleanup {
+            return;
+        }
+        if *self.is_dispatched.get_mut() {
+            let reason = UnknownReason::InternalError;
+            self.route_metrics.record_unknown(reason);
+            self.persist_in_background(self.claim.settle(Settlement::Unknown { reason, response: None }), None);
+        } else {
+            release_in_background(&self.proxy, self.claim.clone());
+        }
+    }
+}
+
+fn log_failed_claim(claim: &Claim, error: &StoreError) {
+    let record_id = &claim.id;
+    match error.failure() {
+        StoreFailure::Indeterminate => {
+            tracing::warn!(%record_id, %error, "store did not confirm a claim; releasing it in the background");
+        }
+        StoreFailure::Unreadable => {
+            tracing::warn!(%record_id, %error, "cannot claim the key because its existing record is unreadable");
+        }
+        StoreFailure::MemoryLimit => {
+            tracing::debug!(%record_id, "stored response exceeds available `limits.body_memory`");
+        }
+        // Debug level only: the store logs the cause once, instead of once per request.
+        StoreFailure::NotApplied | StoreFailure::ClaimsSuspended => {
+            tracing::debug!(%record_id, %error, "store did not accept a claim");
+        }
+    }
+}
 
 /// Returns a random claim token.
 ///
@@ -39,88 +283,4 @@ pub(super) fn random_pseudonym() -> ViaPseudonym {
     let [a, b, c, d, e, f, ..] = random_token().0;
     let name = format!("oncegate-{a:02x}{b:02x}{c:02x}{d:02x}{e:02x}{f:02x}");
     ViaPseudonym::new(&name).expect("ASCII letters, digits and dashes form a valid header value")
-}
-
-/// Releases a claim on drop, unless disarmed.
-///
-/// A request can be cancelled while a store call is pending, for example by an HTTP/2 stream reset. The claim may still
-/// be written, and would then block the key with no execution to finish it.
-pub(super) struct ClaimGuard<'a> {
-    proxy: &'a Arc<Proxy>,
-    claim: Option<&'a Claim>,
-}
-
-impl<'a> ClaimGuard<'a> {
-    pub(super) fn new(proxy: &'a Arc<Proxy>, claim: &'a Claim) -> Self {
-        Self { proxy, claim: Some(claim) }
-    }
-
-    /// Cancels the release. Call this once the claim is known not to exist, or the caller takes responsibility for it.
-    pub(super) fn disarm(mut self) {
-        self.claim = None;
-    }
-}
-
-impl Drop for ClaimGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(claim) = self.claim {
-            release_in_background(self.proxy, claim.clone());
-        }
-    }
-}
-
-/// Releases a claim in a background task, retrying until the store replies. The operation must not have executed under
-/// this claim. Releasing a takeover restores the record that it replaced.
-///
-/// Shutdown waits only for the first reply. A delayed claim write applied after that becomes an unknown outcome when
-/// its lease expires.
-pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
-    let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-    let release = PendingRelease { proxy: Arc::clone(proxy), claim };
-    let shutdown = proxy.shutdown.clone();
-    let tracker = proxy.outcome_tasks.clone();
-    runtime.spawn(tracker.track_future(async move {
-        tokio::select! {
-            () = release.retry_until_acknowledged() => {
-                tokio::spawn(async move { release.repeat_after_lease().await });
-            }
-            () = shutdown.reached(Phase::GraceExpired) => {}
-        }
-    }));
-}
-
-struct PendingRelease {
-    proxy: Arc<Proxy>,
-    claim: Claim,
-}
-
-impl PendingRelease {
-    async fn retry_until_acknowledged(&self) {
-        let mut delay = Duration::from_millis(50);
-        loop {
-            let store = &self.proxy.store;
-            match store.swap(&self.claim.id, Expect::HeldBy(self.claim.token), &self.claim.release()).await {
-                Ok(SwapResult::Applied | SwapResult::Recreated) => {
-                    tracing::info!(record_id = %self.claim.id, "released an unused claim");
-                    return;
-                }
-                // The claim was never written, is still in transit, or lost to another claim.
-                Ok(SwapResult::Conflict { .. }) => return,
-                // The store has stopped accepting writes. The claim becomes an unknown outcome when its lease expires.
-                Err(StoreError::Frozen(_)) => return,
-                Err(error) => {
-                    tracing::debug!(record_id = %self.claim.id, %error, "failed to release a claim; retrying")
-                }
-            }
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(Duration::from_secs(5));
-        }
-    }
-
-    /// Repeats the release after one lease period. The claim may have been sent several times, and a delayed copy could
-    /// recreate it after the first release.
-    async fn repeat_after_lease(self) {
-        tokio::time::sleep(self.claim.lease).await;
-        self.retry_until_acknowledged().await;
-    }
 }

@@ -1,6 +1,6 @@
-//! The proxy's view of a client: its address, its request body, and whether it is still connected.
+//! The proxy's view of a client: its address, its certificate, and whether it is still connected.
 //!
-//! `server` implements these traits, so request handling does not depend on sockets.
+//! `server` implements [`ClientConnection`], so request handling does not depend on sockets.
 
 use std::{
     net::IpAddr,
@@ -39,12 +39,6 @@ pub(crate) trait ClientConnection: Send + Sync {
         is_unrepeatable: bool,
         response_timeout: Duration,
     ) -> BoxFuture<'static, ()>;
-}
-
-/// A client's request body. A truncated body must end with an error.
-pub(crate) trait Upload: http_body::Body<Data = Bytes, Error = BoxError> + Send + Unpin + 'static {
-    /// Declares that the request handler reads this body itself, instead of passing it to an upstream connection.
-    fn read_on_connection_task(&mut self);
 }
 
 /// Detects a client disconnect while a response has no data to send. Without it, a quiet event stream would stay open

@@ -9,15 +9,15 @@ use std::{
     collections::{HashMap, hash_map::Entry},
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 
 use self::state::InFlightState;
-use crate::idempotency::RecordId;
+use crate::idempotency::{RecordId, acquire::LocalExecution};
 
 /// This process's running executions and waiting duplicates, by record ID.
 #[derive(Debug, Default)]
@@ -42,6 +42,7 @@ pub(super) struct Waiter<'a> {
     table: &'a InFlightTable,
     record_id: RecordId,
     finished: watch::Receiver<()>,
+    polls: u32,
 }
 
 /// Registers an execution in the [`InFlightTable`]. Dropping it removes the execution and wakes its waiters.
@@ -50,8 +51,6 @@ pub(super) struct InFlightGuard {
     table: Arc<InFlightTable>,
     record_id: RecordId,
     state: Arc<InFlightState>,
-    /// Whether [`Self::hand_over`] has transferred cleanup to another guard.
-    is_handed_over: AtomicBool,
 }
 
 impl InFlightGuard {
@@ -64,24 +63,6 @@ impl InFlightGuard {
     pub(super) fn mark_claim_lost(&self) {
         self.state.mark_claim_lost();
         self.table.update(self.record_id, RecordEntry::wake);
-    }
-
-    /// Transfers the registration to a new guard. A background outcome write holds that guard, so that duplicates
-    /// cannot bypass an unavailable store in the meantime.
-    pub(super) fn hand_over(&self) -> Self {
-        self.is_handed_over.store(true, Relaxed);
-        let (table, state) = (Arc::clone(&self.table), Arc::clone(&self.state));
-        Self { table, record_id: self.record_id, state, is_handed_over: AtomicBool::new(false) }
-    }
-
-    /// Removes the execution and wakes its waiters. Does nothing after [`Self::hand_over`].
-    pub(super) fn finish(&self) {
-        if !self.is_handed_over.load(Relaxed) && self.state.mark_finished() {
-            self.table.update(self.record_id, |entry| {
-                entry.executions.retain(|execution| !Arc::ptr_eq(execution, &self.state));
-                entry.wake();
-            });
-        }
     }
 }
 
@@ -113,7 +94,7 @@ impl InFlightTable {
         entry.waiting += 1;
         self.waiting.fetch_add(1, Relaxed);
         let finished = entry.finished.get_or_insert_with(|| watch::Sender::new(())).subscribe();
-        Some(Waiter { table: self, record_id, finished })
+        Some(Waiter { table: self, record_id, finished, polls: 0 })
     }
 
     /// Registers an execution. Returns `None` for a new claim if another local execution still holds one.
@@ -128,7 +109,7 @@ impl InFlightTable {
         }
         let state = Arc::new(InFlightState::new());
         executions.push(Arc::clone(&state));
-        Some(InFlightGuard { table: Arc::clone(self), record_id, state, is_handed_over: AtomicBool::new(false) })
+        Some(InFlightGuard { table: Arc::clone(self), record_id, state })
     }
 
     /// Returns the local execution that holds the claim, if any.
@@ -137,10 +118,15 @@ impl InFlightTable {
         records.get(record_id)?.executions.iter().find(|execution| execution.holds_claim()).cloned()
     }
 
-    /// Returns whether any local execution is running for the record, including one that has lost its claim.
-    pub(super) fn is_executing(&self, record_id: &RecordId) -> bool {
+    /// Returns the state of this process's execution for the record, preferring one that holds the claim.
+    pub(super) fn local_execution(&self, record_id: &RecordId) -> Option<LocalExecution> {
         let records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
-        records.get(record_id).is_some_and(|entry| !entry.executions.is_empty())
+        let executions = &records.get(record_id)?.executions;
+        match executions.iter().find(|execution| execution.holds_claim()) {
+            Some(holder) if holder.is_persisting() => Some(LocalExecution::Persisting),
+            Some(_) => Some(LocalExecution::Executing),
+            None => (!executions.is_empty()).then_some(LocalExecution::ClaimLost),
+        }
     }
 
     fn update(&self, record_id: RecordId, change: impl FnOnce(&mut RecordEntry)) {
@@ -171,20 +157,13 @@ impl RecordEntry {
 }
 
 impl Waiter<'_> {
-    /// Waits until a local execution finishes or the next store poll is due. The interval grows with `polls`, the
-    /// number of polls so far. Returns `false` if `deadline` has already passed.
-    pub(super) async fn changed(&mut self, deadline: Instant, polls: u32) -> bool {
-        if Instant::now() >= deadline {
-            return false;
-        }
-        let next_poll = if self.table.holder(&self.record_id).is_some() {
-            deadline
-        } else {
-            deadline.min(Instant::now() + Duration::from_millis(50 << polls.min(4)))
-        };
+    /// Waits up to `timeout` until a local execution finishes or the next store poll is due.
+    pub(super) async fn changed(&mut self, timeout: Duration) {
+        let poll_interval = Duration::from_millis(50 << self.polls.min(4));
+        self.polls += 1;
+        let timeout = if self.table.holder(&self.record_id).is_some() { timeout } else { timeout.min(poll_interval) };
         // The channel cannot close, because the table keeps the sender while this waiter exists.
-        let _ = tokio::time::timeout_at(next_poll, self.finished.changed()).await;
-        true
+        let _ = tokio::time::timeout(timeout, self.finished.changed()).await;
     }
 }
 
@@ -199,7 +178,11 @@ impl Drop for Waiter<'_> {
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.finish();
+        self.state.mark_finished();
+        self.table.update(self.record_id, |entry| {
+            entry.executions.retain(|execution| !Arc::ptr_eq(execution, &self.state));
+            entry.wake();
+        });
     }
 }
 

@@ -44,8 +44,11 @@ impl ExecutionLimiter {
 
     /// Returns whether `try_acquire` would currently fail.
     pub(super) fn is_full(&self, route: &RouteName, limit: usize) -> bool {
+        if limit == 0 {
+            return false;
+        }
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        limit > 0 && running.get(route).is_some_and(|count| *count >= limit)
+        running.get(route).is_some_and(|count| *count >= limit)
     }
 }
 
@@ -89,8 +92,11 @@ impl Bucket {
 impl NewKeyLimiter {
     /// Returns whether `caller` has a token available, without consuming it.
     pub(super) fn has_capacity(&self, caller: CallerId, limit: u32, now: Instant) -> bool {
+        if limit == 0 {
+            return true;
+        }
         let callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
-        limit == 0 || callers.get(&caller).is_none_or(|bucket| bucket.available(f64::from(limit), now) >= 1.0)
+        callers.get(&caller).is_none_or(|bucket| bucket.available(f64::from(limit), now) >= 1.0)
     }
 
     /// Consumes one token. Returns `false` if `caller` has none left.

@@ -26,13 +26,13 @@ use super::{
     body::{self, Body, BoxError},
     client::DisconnectWatch,
     context::RequestContext,
-    error::Problem,
     execute::upstream_call,
+    problem::Problem,
     validate::ProtocolError,
 };
 use crate::{
     idempotency::decide::connection_lists,
-    runtime::{atomic_instant::AtomicInstant, boxed::boxed, shutdown},
+    runtime::{atomic_instant::AtomicInstant, shutdown},
     telemetry::{
         metrics::{Outcome, UpstreamPhase},
         otlp::UpstreamSpan,
@@ -98,7 +98,7 @@ pub(super) async fn forward(
         }
     };
     access.outcome = Outcome::Passthrough;
-    let (mut response, forward_outcome) = boxed(|| call_upstream(context, head, body, false, access)).await;
+    let (mut response, forward_outcome) = Box::pin(call_upstream(context, head, body, false, access)).await;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
         && let Some(upgrade) = upgrade
     {
@@ -109,8 +109,6 @@ pub(super) async fn forward(
 
 /// Sends a request without a claim and streams the response. `is_bypass` marks a keyed request forwarded under
 /// `store_down = "bypass"`, which keeps waiting even if an HTTP/1 client disconnects.
-// Inlined so that `boxed` can construct the future in place.
-#[inline(always)]
 pub(super) fn call_upstream<'a>(
     context: &'a RequestContext,
     mut head: Parts,
@@ -218,7 +216,7 @@ async fn send_tracked(
         Err(error) => {
             // Drain the body so that the client connection stays usable, unless that would trigger `100 Continue`.
             if !body::expects_continue(request.headers()) {
-                boxed(|| body::drain(request.into_body())).await;
+                Box::pin(body::drain(request.into_body())).await;
             }
             return Err(ForwardError::connect_failed(error));
         }
@@ -245,7 +243,7 @@ async fn send_tracked(
     // If reconnecting fails, report the first attempt's state, since that attempt may have reached the upstream.
     let state = error.state;
     // Boxed to keep this rare path out of the request future.
-    boxed(|| async {
+    Box::pin(async {
         let connection = upstream
             .checkout(Freshness::New, purpose)
             .await

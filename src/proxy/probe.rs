@@ -16,16 +16,17 @@ use tokio::{sync::watch, time::timeout};
 
 use super::{
     body::{self, BoxError, Buffered},
-    claim,
     context::RequestContext,
+    operation::Operation,
     passthrough, response,
 };
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        ClaimToken, Decision, Expect, Fallback, IdempotencyKey, NotStored, ProbePlan, RecordId, Rejection, StoredBody,
-        StoredRecord, StoredResponse, SwapResult, Write, decide,
-        operator::Resolver,
+        IdempotencyKey, NotStored, ProbePlan, RecordId, StoredBody, StoredResponse,
+        acquire::{Event, ProbeOutcome},
+        decide,
+        policy::OnUnknown,
         probe::ProbeResult,
         rejection::Overload,
         response::{is_replayable, replayable_headers},
@@ -33,8 +34,6 @@ use crate::{
     },
     routes::Route,
     runtime::{boot_time::BootTime, shutdown::Phase},
-    store::retry::{RetriedSwap, swap_with_retry},
-    telemetry::metrics::ResolvedBy,
     upstream::{RequestBody, UpstreamBody, headers},
 };
 
@@ -86,106 +85,32 @@ impl Drop for ProbeGuard<'_> {
     }
 }
 
-/// The next step after a probe. Hold `guard` until that step has been applied to the store.
-pub(super) struct ProbeDecision<'a> {
-    pub(super) decision: Decision,
-    pub(super) guard: Option<ProbeGuard<'a>>,
+impl ProbeGuard<'_> {
+    /// Reports to the waiting requests that the outcome is still unknown, so that they do not probe again.
+    pub(super) fn finish_inconclusive(self) {
+        self.inconclusive.send_replace(true);
+    }
 }
 
-/// A record with an unknown outcome or an expired lease.
-pub(super) struct ProbeTarget<'a> {
-    pub(super) record_id: RecordId,
-    pub(super) current: &'a StoredRecord,
-    pub(super) token: ClaimToken,
-    /// See [`Decision::Probe`].
-    pub(super) unknown_for: Option<Duration>,
-    /// The times just before and after the record was read.
-    pub(super) read_started: BootTime,
-    pub(super) read_finished: BootTime,
-}
-
-/// Probes the upstream, or waits for another request's probe of the same record.
-pub(super) async fn resolve<'a>(
-    context: &'a RequestContext,
-    route: &Route,
-    plan: &ProbePlan,
-    key: &IdempotencyKey,
-    target: &ProbeTarget<'_>,
-) -> ProbeDecision<'a> {
-    let record = &target.current.record;
-    let unknown = || Decision::Reject(Rejection::OutcomeUnknown { since: Some(record.started_at) });
-    let guard = match context.proxy.probes.try_begin(target.record_id, target.read_started) {
-        Ok(guard) => guard,
-        Err(mut receiver) => {
-            // If the channel closes without `true`, the other probe may have changed the record, so read it again.
-            let inconclusive = receiver.wait_for(|inconclusive| *inconclusive).await.is_ok();
-            let decision = if inconclusive { unknown() } else { Decision::TryClaim(Expect::Absent) };
-            return ProbeDecision { decision, guard: None };
-        }
-    };
-    let decision = match (send_probe(context, route, plan, key, target.record_id).await, target.unknown_for) {
-        (ProbeOutcome::Executed(response), _) => store_response(context, route, target, response).await,
-        (ProbeOutcome::NotExecuted, Some(unknown_for)) => {
-            tracing::info!(
-                record_id = %target.record_id, route = %route.name,
-                "probe found that the operation was not executed; the retry will execute it"
-            );
-            // Require the record to have aged during the probe. If the original execution has rewritten it since, it is
-            // too young and the takeover fails.
-            let min_age = unknown_for + target.read_finished.elapsed().saturating_sub(CLOCK_TOLERANCE);
-            Decision::TryClaim(Expect::UnknownFor(target.token, min_age))
-        }
-        (ProbeOutcome::NotExecuted | ProbeOutcome::Inconclusive, _) => {
-            guard.inconclusive.send_replace(true);
-            unknown()
-        }
-        (ProbeOutcome::Overloaded(overload), _) => Decision::Reject(Rejection::Overloaded(overload)),
-    };
-    ProbeDecision { decision, guard: Some(guard) }
-}
-
-/// Allowed drift and rounding between the local and store clocks during a probe. It can hide a rewritten record only if
-/// `probe.settle` is equally short.
-const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
-
-/// Completes the record with the probe's response, provided that its outcome is still unknown.
-async fn store_response(
-    context: &RequestContext,
-    route: &Route,
-    target: &ProbeTarget<'_>,
-    response: StoredResponse,
-) -> Decision {
-    let store = &*context.proxy.store;
-    let token = claim::resolution_token(Resolver::Probe);
-    let write = Write::Complete(target.current.record.resolved(token, response));
-    let expect = Expect::OutcomeUnknown(target.token);
-    match swap_with_retry(store, &target.record_id, expect, &write, context.config.settings.store_timeout).await {
-        Ok(RetriedSwap { swapped: SwapResult::Applied | SwapResult::Recreated, .. }) => {
-            tracing::info!(
-                record_id = %target.record_id, route = %route.name,
-                "probe found that the operation was executed; stored the probe's response"
-            );
-            context.config.route_metrics(route).record_resolved(ResolvedBy::Probe);
-        }
-        // A concurrent write, such as a late response, changed the record first and takes precedence.
-        Ok(RetriedSwap { swapped: SwapResult::Conflict { .. }, .. }) => {}
-        Err(error) => {
-            tracing::warn!(record_id = %target.record_id, %error, "failed to store the probe's response");
-            return match decide::on_store_failure(&route.policy, error.failure()) {
-                Fallback::Reject(rejection) => Decision::Reject(rejection),
-                // The operation is known to have executed, so bypassing the store would run it twice.
-                Fallback::Bypass => Decision::Reject(Rejection::StoreUnavailable),
-            };
+/// Probes the upstream, or waits for another request's probe of the record, which was read at `read_started`.
+///
+/// Hold the returned guard until the store reflects the probe's result.
+pub(super) async fn probe<'a>(
+    operation: &Operation<'a>,
+    record_id: RecordId,
+    read_started: BootTime,
+) -> (Event, Option<ProbeGuard<'a>>) {
+    let Operation { context, route, key, .. } = *operation;
+    let inconclusive = Event::Probed(ProbeOutcome::Inconclusive);
+    let OnUnknown::Probe(plan) = &route.policy.unknown else { return (inconclusive, None) };
+    match context.proxy.probes.try_begin(record_id, read_started) {
+        Ok(guard) => (Event::Probed(send_probe(context, route, plan, key, record_id).await), Some(guard)),
+        Err(mut other) => {
+            // If the channel closes without `true`, the other probe may have changed the record.
+            let is_unchanged = other.wait_for(|inconclusive| *inconclusive).await.is_ok();
+            (if is_unchanged { inconclusive } else { Event::Conflict }, None)
         }
     }
-    Decision::TryClaim(Expect::Absent)
-}
-
-enum ProbeOutcome {
-    Executed(StoredResponse),
-    NotExecuted,
-    Inconclusive,
-    Overloaded(Overload),
 }
 
 /// Sends the probe and waits up to `response_timeout`. Logs the cause of a failure.

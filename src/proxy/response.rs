@@ -1,14 +1,9 @@
 //! Builds responses to protected requests: first responses, replays, and their `Idempotency-Status` header.
 
-pub(super) mod streaming;
-
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header, response};
 
-use super::{
-    access_log::AccessLog,
-    body::{self, Body},
-};
+use super::body::{self, Body};
 use crate::{
     idempotency::{
         HeaderList, StoredBody, StoredResponse,
@@ -16,12 +11,19 @@ use crate::{
         response as stored_response,
         response::{REPLAYED_HEADER, STATUS_HEADER, is_replayable},
     },
-    telemetry::trace_context::TraceContext,
+    telemetry::{metrics::Outcome, trace_context::TraceContext},
     upstream::headers::list_members,
 };
 
 const STATUS: HeaderName = HeaderName::from_static(STATUS_HEADER);
 const REPLAYED: HeaderName = HeaderName::from_static(REPLAYED_HEADER);
+
+/// A response, with the values to report for it in `Idempotency-Status` and in metrics.
+pub(super) struct Reply {
+    pub(super) response: Response<Body>,
+    pub(super) status: IdempotencyStatus,
+    pub(super) outcome: Outcome,
+}
 
 /// The value of the `Idempotency-Status` response header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,21 +92,9 @@ fn filter_headers(headers: &HeaderMap, keep: impl Fn(&HeaderName) -> bool) -> He
     filtered
 }
 
-/// Adds the idempotency headers to the response and records the status in the access log.
-pub(super) fn with_idempotency_status(
-    parts: &http::request::Parts,
-    access: &mut AccessLog,
-    mut response: Response<Body>,
-    status: IdempotencyStatus,
-) -> Response<Body> {
-    add_idempotency_headers(response.headers_mut(), status, parts.headers.contains_key(header::ORIGIN));
-    access.set_idempotency_status(status);
-    response
-}
-
 /// Adds `Idempotency-Status` and, for a replay, `Idempotent-Replayed`. If `cors` is set, exposes both to browser
 /// scripts.
-fn add_idempotency_headers(headers: &mut HeaderMap, idempotency_status: IdempotencyStatus, cors: bool) {
+pub(super) fn add_idempotency_headers(headers: &mut HeaderMap, idempotency_status: IdempotencyStatus, cors: bool) {
     headers.insert(STATUS, HeaderValue::from_static(idempotency_status.as_str()));
     if idempotency_status == IdempotencyStatus::Replayed {
         headers.insert(REPLAYED, HeaderValue::from_static("true"));

@@ -10,14 +10,14 @@ use http_body_util::BodyExt as _;
 use super::{
     ConfigSnapshot, Proxy,
     access_log::AccessLog,
-    body::{self, Body},
-    client::{ClientConnection, Upload},
+    body::{self, Body, Upload},
+    client::ClientConnection,
     context::{InboundHead, RequestContext, is_trusted},
-    error::Problem,
+    error::problem_reply,
     passthrough,
+    problem::Problem,
     protect::protect,
-    reject::{reject, respond_early},
-    response::{IdempotencyStatus, with_idempotency_status},
+    response::{IdempotencyStatus, Reply, add_idempotency_headers},
     shadow,
     validate::{self, ProtocolError},
 };
@@ -26,8 +26,8 @@ use crate::{
         Admission, Rejection, fingerprint::overriding_methods, rejection::InvalidRequest,
         scope::strip_untrusted_headers,
     },
-    runtime::{boxed::boxed, shutdown::Phase},
-    telemetry::{metrics::Outcome, timestamp},
+    runtime::shutdown::Phase,
+    telemetry::metrics::Outcome,
     upstream::HeaderFlags,
 };
 
@@ -72,28 +72,14 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
         Prepared::Valid(valid) => *valid,
         Prepared::Invalid(config, invalid) => {
             let (parts, mut upload, error) = *invalid;
-            let status = is_keyed(&config, &parts).then_some(IdempotencyStatus::NotExecuted);
-            return respond_early(
-                &config,
-                access,
-                &parts,
-                &mut upload,
-                Problem::protocol_error(error),
-                Outcome::Invalid,
-                status,
-            )
-            .await;
+            let problem = (Problem::protocol_error(error), Outcome::Invalid);
+            let reply = Box::pin(problem_reply(problem, &config, &parts, &mut upload, access)).await;
+            return finish(reply, is_keyed(&config, &parts), &parts, access);
         }
     };
     if context.inbound.validated.is_final_recipient {
-        access.outcome = Outcome::Passthrough;
-        let (parts, response) = (&context.inbound.parts, final_recipient_response());
-        let is_keyed = is_keyed(&context.config, parts);
-        return if is_keyed {
-            with_idempotency_status(parts, access, response, IdempotencyStatus::NotExecuted)
-        } else {
-            response
-        };
+        let parts = &context.inbound.parts;
+        return finish(final_recipient_reply(), is_keyed(&context.config, parts), parts, access);
     }
 
     let config = Arc::clone(&context.config);
@@ -101,31 +87,45 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     let (route, admission) = config.routes.admit(&parts.method, &validated.authority, parts.uri.path(), &parts.headers);
     let route = Arc::clone(route);
     access.set_route(&route, &config, &context.inbound);
-    let policy = &route.policy;
-    if matches!(admission, Admission::Protect(_) | Admission::Reject(_)) {
+    let mut has_status = matches!(admission, Admission::Protect(_) | Admission::Reject(_));
+    if has_status {
         access.start_span(&route, &config, parts, context.client.is_encrypted());
     }
-    match admission {
-        Admission::Reject(rejection) => reject(&context, &route, access, &mut upload, &rejection).await,
+    // The other paths are boxed to keep the passthrough future small.
+    let result = match admission {
+        Admission::Reject(rejection) => Err(rejection.into()),
         _ if overrides_to_required_route(&context) => {
-            let rejection = Rejection::RequestInvalid(InvalidRequest::MethodOverride);
-            reject(&context, &route, access, &mut upload, &rejection).await
+            has_status = true;
+            Err(Rejection::RequestInvalid(InvalidRequest::MethodOverride).into())
         }
-        Admission::Bypass(_) | Admission::Shadow(_) if context.proxy.shutdown.phase() >= Phase::Draining => {
-            let problem = Problem::rejection(&Rejection::Draining, policy, timestamp::now());
-            respond_early(&config, access, parts, &mut upload, problem, Outcome::Draining, None).await
+        _ if context.proxy.shutdown.phase() >= Phase::Draining => Err(Rejection::Draining.into()),
+        Admission::Protect(key) => Box::pin(protect(&context, &route, &key, &mut upload, access)).await,
+        Admission::Shadow(key) => {
+            return Box::pin(shadow::forward(&mut context, route, key, upload, upgrade, access)).await;
         }
         Admission::Bypass(reason) => {
             shadow::count_unkeyed(&context, &route, reason);
-            passthrough::forward(&mut context, upload.boxed_unsync(), upgrade, access).await.0
+            return passthrough::forward(&mut context, upload.boxed_unsync(), upgrade, access).await.0;
         }
-        Admission::Shadow(key) => boxed(|| shadow::forward(&mut context, route, key, upload, upgrade, access)).await,
-        Admission::Protect(_) if context.proxy.shutdown.phase() >= Phase::Draining => {
-            reject(&context, &route, access, &mut upload, &Rejection::Draining).await
+    };
+    let reply = match result {
+        Ok(reply) => reply,
+        Err(error) => {
+            Box::pin(problem_reply(error.report(&context, &route), &config, parts, &mut upload, access)).await
         }
-        // Boxed to keep the passthrough future small.
-        Admission::Protect(key) => boxed(|| protect(&context, &route, &key, &mut upload, access)).await,
+    };
+    finish(reply, has_status, parts, access)
+}
+
+/// Records the reply in the access log, and adds the idempotency headers if `has_status` is set.
+fn finish(reply: Reply, has_status: bool, parts: &Parts, access: &mut AccessLog) -> Response<Body> {
+    let Reply { mut response, status, outcome } = reply;
+    access.outcome = outcome;
+    if has_status {
+        add_idempotency_headers(response.headers_mut(), status, parts.headers.contains_key(header::ORIGIN));
+        access.set_idempotency_status(status);
     }
+    response
 }
 
 /// Returns whether the request would have been protected, for responses sent before routing. The head may be invalid,
@@ -138,10 +138,10 @@ fn is_keyed(config: &ConfigSnapshot, parts: &Parts) -> bool {
 }
 
 /// Returns the response to `OPTIONS` with `Max-Forwards: 0` (RFC 9110 §7.6.2).
-fn final_recipient_response() -> Response<Body> {
+fn final_recipient_reply() -> Reply {
     let mut response = Response::new(body::full(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
-    response
+    Reply { response, status: IdempotencyStatus::NotExecuted, outcome: Outcome::Passthrough }
 }
 
 /// Returns whether a method override header selects another route that requires a key, which would evade that

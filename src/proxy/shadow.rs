@@ -19,12 +19,11 @@ use tokio::sync::{Semaphore, oneshot};
 use super::{
     Proxy,
     access_log::AccessLog,
-    body::{Body, BoxError, MemoryBudget, Reservation},
+    body::{Body, BoxError, MemoryBudget, Reservation, Upload},
     claim,
-    client::Upload,
     context::{InboundHead, RequestContext},
+    operation::{authenticate, fingerprint},
     passthrough::{self, ForwardOutcome, Upgrade},
-    protect::{authenticate, fingerprint},
 };
 use crate::{
     idempotency::{

@@ -21,7 +21,11 @@ impl BootTime {
     }
 
     pub(crate) fn elapsed(self) -> Duration {
-        Self::now().0.saturating_sub(self.0)
+        Self::now().since(self)
+    }
+
+    pub(crate) fn since(self, earlier: Self) -> Duration {
+        self.0.saturating_sub(earlier.0)
     }
 
     pub(crate) fn as_millis(self) -> u64 {

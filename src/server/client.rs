@@ -20,7 +20,6 @@ use crate::{
     failpoint::{self, Point},
     idempotency::scope::CertificateName,
     proxy::client::ClientConnection,
-    runtime::boxed::boxed,
     tls::Identity,
 };
 
@@ -88,7 +87,7 @@ impl ClientConnection for Client {
     }
 
     fn disconnected(&self) -> BoxFuture<'_, ()> {
-        boxed(|| async move {
+        Box::pin(async move {
             loop {
                 match self.socket.peek_len(self.is_encrypted).await {
                     Ok(0) => return tokio::time::sleep(HALF_CLOSE_GRACE).await,
@@ -106,7 +105,7 @@ impl ClientConnection for Client {
         response_timeout: Duration,
     ) -> BoxFuture<'static, ()> {
         let grace = if is_unrepeatable { response_timeout } else { HALF_CLOSE_GRACE };
-        boxed(|| async move {
+        Box::pin(async move {
             loop {
                 match self.socket.peek_len(self.is_encrypted).await {
                     Ok(0) => return tokio::time::sleep(grace).await,

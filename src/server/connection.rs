@@ -20,10 +20,7 @@ use super::{
     timeouts::{self, Activity, StopReason, TimedConnection, TrackedIo},
     transport::Transport,
 };
-use crate::{
-    proxy::Settings,
-    runtime::{boxed::boxed, shutdown::Phase, wake_filter::WakeFilter},
-};
+use crate::{proxy::Settings, runtime::shutdown::Phase};
 
 type Io = TrackedIo<Transport>;
 
@@ -44,7 +41,7 @@ pub(super) async fn serve_http1(
 ) {
     let reason = loop {
         // Boxed so that parking frees this state. Buffers are three quarters of a connection's memory.
-        match boxed(|| serve_until_idle(server, settings, io, &client, &activity)).await {
+        match Box::pin(serve_until_idle(server, settings, io, &client, &activity)).await {
             Some(ServeResult::Parked(parked)) => io = parked,
             Some(ServeResult::Closed(reason)) => break reason,
             None => break StopReason::Idle,
@@ -77,7 +74,7 @@ pub(super) async fn serve_http1(
         {
             // Boxed to keep this rare path out of the connection future.
             let lingering =
-                boxed(|| lingering_close::close_with_shutdown(SocketIo(Arc::clone(&client.socket)), &server.drained));
+                Box::pin(lingering_close::close_with_shutdown(SocketIo(Arc::clone(&client.socket)), &server.drained));
             tokio::select! {
                 () = lingering => {}
                 () = server.proxy.shutdown.reached(Phase::GraceExpired) => {}
@@ -108,12 +105,8 @@ async fn serve_until_idle(
         .max_header_size(settings.max_header_bytes)
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
-    let mut timed = TimedConnection::new(
-        WakeFilter::new(connection),
-        Arc::clone(activity),
-        settings.header_timeout,
-        settings.idle_timeout,
-    );
+    let mut timed =
+        TimedConnection::new(connection, Arc::clone(activity), settings.header_timeout, settings.idle_timeout);
     let reason = tokio::select! {
         // Poll the connection first, so that it flushes before `is_blocked` is checked.
         biased;
@@ -124,7 +117,7 @@ async fn serve_until_idle(
             if !activity.is_blocked() {
                 return None;
             }
-            std::pin::Pin::new(timed.connection().get_mut().get_mut()).graceful_shutdown();
+            timed.connection().graceful_shutdown();
             (&mut timed).await
         }
     };
@@ -132,7 +125,7 @@ async fn serve_until_idle(
         return Some(ServeResult::Closed(reason));
     }
     // Returns `None` only after an upgrade, and upgraded connections are never parked.
-    let parts = timed.into_inner().into_inner().into_parts()?;
+    let parts = timed.into_inner().into_parts()?;
     let mut io = parts.io.into_inner();
     io.put_back(&parts.read_buf);
     Some(ServeResult::Parked(io))

@@ -19,7 +19,6 @@ use http::Version;
 use http_body::{Body, Frame, SizeHint};
 
 use super::timeouts::UploadGuard;
-use crate::runtime::wake_filter::{self, Reader};
 
 /// Reports whether a request body ended unambiguously. Holds `None` if the body is not chunked.
 #[derive(Clone, Debug)]
@@ -39,28 +38,16 @@ pub(super) struct KeepAliveBody<B> {
     keep_alive: KeepAliveCheck,
     has_trailers: bool,
     uploading: Option<UploadGuard>,
-    reader: Reader,
 }
 
 impl<B: Body> KeepAliveBody<B> {
     pub(super) fn new(body: B, version: Version, uploading: Option<UploadGuard>) -> Self {
         let is_chunked = version != Version::HTTP_2 && body.size_hint().exact().is_none();
-        Self {
-            body,
-            keep_alive: KeepAliveCheck(is_chunked.then(Arc::default)),
-            has_trailers: false,
-            uploading,
-            reader: Reader::OtherTask,
-        }
+        Self { body, keep_alive: KeepAliveCheck(is_chunked.then(Arc::default)), has_trailers: false, uploading }
     }
 
     pub(super) fn keep_alive(&self) -> KeepAliveCheck {
         self.keep_alive.clone()
-    }
-
-    /// Declares that the request handler reads this body itself, instead of passing it to an upstream connection.
-    pub(super) fn read_on_connection_task(&mut self) {
-        self.reader = Reader::ConnectionTask;
     }
 }
 
@@ -69,8 +56,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for KeepAliveBody<B> {
     type Error = B::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        let reader = self.reader;
-        let polled = ready!(wake_filter::poll_frame(Pin::new(&mut self.body), cx, reader));
+        let polled = ready!(Pin::new(&mut self.body).poll_frame(cx));
         match (&polled, &self.keep_alive.0) {
             (None, Some(safe)) => safe.store(!self.has_trailers, Relaxed),
             (Some(Ok(frame)), _) => self.has_trailers |= frame.is_trailers(),

@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     proxy::ListenAddress,
-    runtime::{boxed::boxed, shutdown::Phase, workers::Workers},
+    runtime::{shutdown::Phase, workers::Workers},
     tls::{self, server::Accepted},
     upstream::limit_unsent_bytes,
 };
@@ -210,7 +210,7 @@ async fn serve_connection(server: Arc<Server>, socket: Socket) {
     let activity = Activity::start();
     let timeout = settings.header_timeout.min(settings.idle_timeout);
     // Each stage is boxed separately, so that an idle connection holds only the memory of its current stage.
-    let negotiation = boxed(|| tokio::time::timeout(timeout, negotiate(settings.tls.as_ref(), socket, client)));
+    let negotiation = Box::pin(tokio::time::timeout(timeout, negotiate(settings.tls.as_ref(), socket, client)));
     let negotiated = tokio::select! {
         negotiated = negotiation => match negotiated {
             Ok(Some(negotiated)) => negotiated,
@@ -223,9 +223,9 @@ async fn serve_connection(server: Arc<Server>, socket: Socket) {
     let io = TrackedIo::new(sniffed, io, Arc::clone(&activity));
     if h2 {
         activity.set_h2();
-        boxed(|| connection::serve_http2(&server, settings, io, Arc::new(client), activity)).await;
+        Box::pin(connection::serve_http2(&server, settings, io, Arc::new(client), activity)).await;
     } else {
-        boxed(|| connection::serve_http1(&server, settings, io, Arc::new(client), activity)).await;
+        Box::pin(connection::serve_http1(&server, settings, io, Arc::new(client), activity)).await;
     }
 }
 

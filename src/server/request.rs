@@ -13,10 +13,9 @@ use crate::{
         Proxy,
         access_log::AccessLog,
         body::{Body, BodyGuard, CheckedBody, GuardedBody},
-        client::Upload,
         response, service,
     },
-    runtime::{boxed::boxed, shutdown::Phase},
+    runtime::shutdown::Phase,
 };
 
 /// Handles one request. Every error becomes a response. The future is boxed so that idle connections do not reserve
@@ -41,7 +40,7 @@ pub(super) fn handle(
     let keep_alive = body.keep_alive();
     let prepared = service::prepare(proxy, client, Request::from_parts(parts, CheckedBody::new(body, version)));
     // An async block, because an `async fn` would store its arguments twice.
-    boxed(|| async move {
+    Box::pin(async move {
         let mut response = service::respond(prepared, &mut guard.access).await;
         // HTTP/1.0 has no chunked coding, so a body of unknown length ends when the connection closes (RFC 9112 §9.3).
         let close_delimited = version == Version::HTTP_10
@@ -78,11 +77,5 @@ struct RequestGuard {
 impl BodyGuard for RequestGuard {
     fn on_data(&mut self, bytes: usize) {
         self.access.on_data(bytes);
-    }
-}
-
-impl Upload for CheckedBody<KeepAliveBody<Incoming>> {
-    fn read_on_connection_task(&mut self) {
-        self.get_mut().read_on_connection_task();
     }
 }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, Sleep};
 use super::timeouts::Activity;
 use crate::{
     proxy::body::{Body, BoxError},
-    runtime::{atomic_instant::AtomicInstant, boxed::boxed},
+    runtime::atomic_instant::AtomicInstant,
 };
 
 /// Bodies are split into chunks of one HTTP/2 frame, so that a slow reader still shows regular progress.
@@ -124,7 +124,7 @@ impl<F: Future<Output = ()>> Future for TimedStream<F> {
                 tracing::debug!("reset an HTTP/2 stream because the client stopped reading the response");
                 return Poll::Ready(());
             }
-            let timer = self.timer.get_or_insert_with(|| boxed(|| tokio::time::sleep_until(deadline)));
+            let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
             if timer.is_elapsed() {
                 timer.as_mut().reset(deadline);
             }

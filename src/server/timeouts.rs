@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, Sleep},
 };
 
-use crate::runtime::{atomic_instant::AtomicInstant, boxed::boxed};
+use crate::runtime::atomic_instant::AtomicInstant;
 
 /// A client that reads nothing for this multiple of `idle_timeout` is disconnected.
 const STALL_TIMEOUT_FACTOR: u32 = 4;
@@ -344,7 +344,7 @@ impl<C> TimedConnection<C> {
         header_timeout: Duration,
         idle_timeout: Duration,
     ) -> Self {
-        let timer = boxed(|| tokio::time::sleep(header_timeout.min(idle_timeout)));
+        let timer = Box::pin(tokio::time::sleep(header_timeout.min(idle_timeout)));
         Self { connection: Box::pin(connection), activity, timer, header_timeout, idle_timeout }
     }
 

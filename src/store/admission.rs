@@ -19,10 +19,7 @@ use std::{
 use tokio::{sync::Notify, task::AbortHandle, time::Instant};
 
 use super::{Cursor, Page, Store, StoreError, StoreFuture, StoreStatus, tombstones::Tombstones};
-use crate::{
-    idempotency::{ClaimToken, Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write},
-    runtime::boxed::boxed,
-};
+use crate::idempotency::{ClaimToken, Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write};
 
 /// Longer than the suspension that follows data loss, so that each loss is logged only once.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(90);
@@ -246,13 +243,13 @@ impl AdmissionStore {
         };
         // Rare paths are boxed to keep this future small, since every claim creates one.
         if let Some(reason) = self.admission.reason() {
-            return boxed(|| self.claim_while_suspended(id, expect, token, reason)).await;
+            return Box::pin(self.claim_while_suspended(id, expect, token, reason)).await;
         }
         let swapped = match self.inner.swap(id, expect, write).await {
             Ok(swapped) => swapped,
             Err(StoreError::Suspended(reason)) => {
                 self.propagate_suspension(reason);
-                return boxed(|| self.claim_while_suspended(id, expect, token, reason)).await;
+                return Box::pin(self.claim_while_suspended(id, expect, token, reason)).await;
             }
             Err(error) => return Err(error),
         };
@@ -268,7 +265,7 @@ impl AdmissionStore {
             Some(reason) if holds_claim && expect != Expect::Absent => {
                 Err(StoreError::Indeterminate(format!("claims were suspended during the takeover ({reason})").into()))
             }
-            Some(reason) if holds_claim => Err(boxed(|| self.release_unused_claim(id, token, reason)).await),
+            Some(reason) if holds_claim => Err(Box::pin(self.release_unused_claim(id, token, reason)).await),
             Some(reason) if !reason.allows_replay() => Err(StoreError::Suspended(reason)),
             Some(_) | None => Ok(swapped),
         }
@@ -346,9 +343,9 @@ impl AdmissionStore {
 impl Store for AdmissionStore {
     fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
         match write {
-            Write::Claim(_) => boxed(|| self.claim(id, expect, write)),
+            Write::Claim(_) => Box::pin(self.claim(id, expect, write)),
             Write::Renew(_) | Write::MarkUnknown(_) if self.tombstones.would_recreate(expect, write) => {
-                boxed(|| self.swap_if_present(id, expect, write))
+                Box::pin(self.swap_if_present(id, expect, write))
             }
             Write::Renew(_) | Write::Complete(_) | Write::MarkUnknown(_) | Write::Delete | Write::Restore(_) => {
                 self.tombstones.record_release(expect, write);
@@ -362,7 +359,7 @@ impl Store for AdmissionStore {
     }
 
     fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
-        boxed(|| async move {
+        Box::pin(async move {
             let result = self.inner.check_missing(id, seen, ago).await;
             if let Err(StoreError::Suspended(reason)) = result {
                 self.propagate_suspension(reason);
@@ -384,7 +381,7 @@ impl Store for AdmissionStore {
     }
 
     fn ping(&self) -> StoreFuture<'_, ()> {
-        boxed(|| async {
+        Box::pin(async {
             self.inner.ping().await?;
             self.admission.reason().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
         })

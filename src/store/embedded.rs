@@ -44,7 +44,7 @@ use super::{
 };
 use crate::{
     idempotency::{Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write},
-    runtime::{boxed::boxed, memory_budget::MemoryBudget},
+    runtime::memory_budget::MemoryBudget,
 };
 
 /// Maximum operations queued for the writer. Further callers wait for a permit until their timeout.
@@ -163,7 +163,7 @@ impl EmbeddedStore {
 
 impl Store for EmbeddedStore {
     fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
-        boxed(|| async move {
+        Box::pin(async move {
             let request = |reply_to| Box::new(SwapRequest { id: *id, expect, write: write.clone(), reply_to });
             let reply = self.submit(|reply_to| Command::Swap(request(reply_to))).await?;
             let swapped = match reply {
@@ -184,7 +184,7 @@ impl Store for EmbeddedStore {
     }
 
     fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
-        boxed(|| async move {
+        Box::pin(async move {
             let found = match self.submit(move |reply_to| Command::Read { id: *id, reply_to }).await? {
                 WriterReply::Ready(found) => found,
                 WriterReply::Deferred(deferred) => self.read_blocking(|| deferred.read()).await?,
@@ -195,7 +195,7 @@ impl Store for EmbeddedStore {
 
     /// Does nothing: this store loses no individual records, so a missing one was deleted or has expired.
     fn check_missing<'a>(&'a self, _id: &'a RecordId, _record: &'a Record, _elapsed: Duration) -> StoreFuture<'a, ()> {
-        boxed(|| async { Ok(()) })
+        Box::pin(async { Ok(()) })
     }
 
     fn is_sharded(&self) -> bool {
@@ -203,15 +203,13 @@ impl Store for EmbeddedStore {
     }
 
     fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
-        boxed(|| {
-            self.submit(move |reply_to| {
-                Command::CheckConfig(ConfigCheckRequest { digests: digests.to_vec(), accept_change, reply_to })
-            })
-        })
+        Box::pin(self.submit(move |reply_to| {
+            Command::CheckConfig(ConfigCheckRequest { digests: digests.to_vec(), accept_change, reply_to })
+        }))
     }
 
     fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
-        boxed(|| async move {
+        Box::pin(async move {
             let after = match from {
                 Cursor::Start => None,
                 Cursor::After(id) => Some(*id),
@@ -223,7 +221,7 @@ impl Store for EmbeddedStore {
     }
 
     fn ping(&self) -> StoreFuture<'_, ()> {
-        boxed(|| self.submit(|reply_to| Command::Ping { reply_to }))
+        Box::pin(self.submit(|reply_to| Command::Ping { reply_to }))
     }
 }
 

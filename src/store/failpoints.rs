@@ -8,7 +8,6 @@ use super::{Cursor, Page, Store, StoreError, StoreFuture, StoreStatus};
 use crate::{
     failpoint::{self, Defect, Operation, Point, Stage},
     idempotency::{Expect, NamingDigest, Record, RecordId, State, StoredRecord, SwapResult, UnknownReason, Write},
-    runtime::boxed::boxed,
 };
 
 /// How long the `ResponseBeforeRecord` defect delays storing a response. Long enough for the client to receive the
@@ -26,7 +25,7 @@ pub(super) fn wrap(store: Arc<dyn Store>) -> Arc<dyn Store> {
 
 impl Store for FailpointStore {
     fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
-        boxed(|| async move {
+        Box::pin(async move {
             let operation = operation(expect, write);
             failpoint::hit(Point::Store(operation, Stage::Before));
             let result = self.swap_with_defects(id, expect, write).await;

@@ -14,11 +14,8 @@ use super::{
     config_check::StoredConfig,
     listing::{Cursor, ListedRecord, MAX_PAGE_SIZE, Page},
 };
-use crate::{
-    idempotency::{
-        Expect, NamingDigest, Record, RecordId, RecordSlot, RecordSummary, StoreTime, StoredRecord, SwapResult, Write,
-    },
-    runtime::boxed::boxed,
+use crate::idempotency::{
+    Expect, NamingDigest, Record, RecordId, RecordSlot, RecordSummary, StoreTime, StoredRecord, SwapResult, Write,
 };
 
 /// Number of independently locked shards, to reduce contention.
@@ -157,14 +154,14 @@ fn expiry_of(slot: &RecordSlot) -> Option<StoreTime> {
 
 impl Store for MemoryStore {
     fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
-        boxed(|| async move {
+        Box::pin(async move {
             let (mut shard, now) = self.lock_shard(id);
             Ok(shard.swap(id, expect, write, now))
         })
     }
 
     fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
-        boxed(|| async move {
+        Box::pin(async move {
             let (shard, now) = self.lock_shard(id);
             Ok(shard.slots.get(id).and_then(|slot| slot.get(now)))
         })
@@ -172,7 +169,7 @@ impl Store for MemoryStore {
 
     /// Always succeeds: this store cannot lose individual records.
     fn check_missing<'a>(&'a self, _id: &'a RecordId, _seen: &'a Record, _ago: Duration) -> StoreFuture<'a, ()> {
-        boxed(|| async { Ok(()) })
+        Box::pin(async { Ok(()) })
     }
 
     fn is_sharded(&self) -> bool {
@@ -180,7 +177,7 @@ impl Store for MemoryStore {
     }
 
     fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
-        boxed(|| async move {
+        Box::pin(async move {
             let mut config = lock(&self.config);
             let (next, config_match, grace_period) =
                 StoredConfig::compare(*config, digests, accept_change, StoreTime(self.start.elapsed()));
@@ -190,7 +187,7 @@ impl Store for MemoryStore {
     }
 
     fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
-        boxed(|| async move {
+        Box::pin(async move {
             Ok(match from {
                 Cursor::Start => Some(self.page(None, limit)),
                 Cursor::After(id) => Some(self.page(Some(*id), limit)),
@@ -200,7 +197,7 @@ impl Store for MemoryStore {
     }
 
     fn ping(&self) -> StoreFuture<'_, ()> {
-        boxed(|| async { Ok(()) })
+        Box::pin(async { Ok(()) })
     }
 }
 

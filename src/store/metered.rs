@@ -11,7 +11,6 @@ use std::{
 use super::{Cursor, Location, Page, Store, StoreError, StoreFuture, StoreStatus};
 use crate::{
     idempotency::{Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write},
-    runtime::boxed::boxed,
     telemetry::metrics::{StoreErrorKind, StoreMetrics, StoreOp},
 };
 
@@ -55,15 +54,15 @@ impl MeteredStore {
 impl Store for MeteredStore {
     fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
         let op = operation(expect, write);
-        boxed(|| self.measure(op, self.inner.swap(id, expect, write)))
+        Box::pin(self.measure(op, self.inner.swap(id, expect, write)))
     }
 
     fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
-        boxed(|| self.measure(StoreOp::Get, self.inner.read(id)))
+        Box::pin(self.measure(StoreOp::Get, self.inner.read(id)))
     }
 
     fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
-        boxed(|| self.measure(StoreOp::Get, self.inner.check_missing(id, seen, ago)))
+        Box::pin(self.measure(StoreOp::Get, self.inner.check_missing(id, seen, ago)))
     }
 
     fn is_sharded(&self) -> bool {
@@ -71,7 +70,7 @@ impl Store for MeteredStore {
     }
 
     fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
-        boxed(|| async move {
+        Box::pin(async move {
             let status = self.measure(StoreOp::CheckConfig, self.inner.check_config(digests, accept_change)).await;
             self.series.set_up(status.is_ok());
             status
@@ -79,11 +78,11 @@ impl Store for MeteredStore {
     }
 
     fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
-        boxed(|| self.measure(StoreOp::List, self.inner.list(from, limit)))
+        Box::pin(self.measure(StoreOp::List, self.inner.list(from, limit)))
     }
 
     fn ping(&self) -> StoreFuture<'_, ()> {
-        boxed(|| self.measure(StoreOp::Ping, self.inner.ping()))
+        Box::pin(self.measure(StoreOp::Ping, self.inner.ping()))
     }
 }
 

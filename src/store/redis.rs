@@ -44,7 +44,7 @@ use crate::{
     idempotency::{
         ClaimToken, Expect, Hex, NamingDigest, Record, RecordId, State, StoredRecord, SwapResult, UnknownReason, Write,
     },
-    runtime::{boxed::boxed, memory_budget::MemoryBudget},
+    runtime::memory_budget::MemoryBudget,
 };
 
 /// A store backed by standalone Redis, Sentinel or Cluster.
@@ -119,13 +119,13 @@ impl RedisStore {
             (Expect::HeldBy(_), Write::Renew(_) | Write::Complete(_)) => {
                 ops::record::swap(conns, &self.encoder, id, redis_key, expect, write, EvalMode::ByHash).await?
             }
-            _rare => boxed(|| self.swap_slow_path(conns, (id, redis_key), expect, write, replica_error)).await?,
+            _rare => Box::pin(self.swap_slow_path(conns, (id, redis_key), expect, write, replica_error)).await?,
         };
         let outcome = match (&outcome, write) {
             (SwapOutcome::Done, _) | (SwapOutcome::Refused(_), Write::Claim(_)) if !conns.waits_for_replicas() => {
                 outcome
             }
-            _any => boxed(|| self.finish_swap(conns, (id, redis_key), expect, write, outcome)).await?,
+            _any => Box::pin(self.finish_swap(conns, (id, redis_key), expect, write, outcome)).await?,
         };
         if let (Expect::Absent, Write::Claim(record)) = (expect, write)
             && (matches!(outcome, SwapOutcome::Done) || is_held_by(&outcome, record.token))
@@ -259,9 +259,9 @@ fn redis_key_for(namespace: &str, id: &RecordId) -> String {
 impl Store for RedisStore {
     fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
         let preflight = if matches!(write, Write::Claim(_)) { Preflight::Required } else { Preflight::NotRequired };
-        boxed(|| async move {
+        Box::pin(async move {
             if expect == Expect::Unreadable {
-                return boxed(|| self.release_unreadable(id, write)).await;
+                return Box::pin(self.release_unreadable(id, write)).await;
             }
             let record_exists = &AtomicBool::new(false);
             let redis_key = &*self.redis_key(id);
@@ -274,7 +274,7 @@ impl Store for RedisStore {
                 SwapOutcome::Done => Ok(SwapResult::Applied),
                 SwapOutcome::Recreated => Ok(SwapResult::Recreated),
                 SwapOutcome::Refused(Some(found)) if write.needs_response(&found.stored.record) => {
-                    Ok(SwapResult::Conflict { current: boxed(|| self.load_response(id, found)).await? })
+                    Ok(SwapResult::Conflict { current: Box::pin(self.load_response(id, found)).await? })
                 }
                 SwapOutcome::Refused(found) => Ok(SwapResult::Conflict { current: found.map(|found| found.stored) }),
             }
@@ -282,17 +282,17 @@ impl Store for RedisStore {
     }
 
     fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
-        boxed(|| self.read_record(id))
+        Box::pin(self.read_record(id))
     }
 
     fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
         let operation =
             move |conns: NodeConnections| async move { self.check_missing_on_node(&conns, id, seen, ago).await };
-        boxed(|| async move { self.run_on_node(&self.redis_key(id), Preflight::NotRequired, operation).await })
+        Box::pin(async move { self.run_on_node(&self.redis_key(id), Preflight::NotRequired, operation).await })
     }
 
     fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
-        boxed(|| self.monitor.check_config(&self.topology, digests, accept_change))
+        Box::pin(self.monitor.check_config(&self.topology, digests, accept_change))
     }
 
     fn is_sharded(&self) -> bool {
@@ -303,10 +303,10 @@ impl Store for RedisStore {
         let (node, position, pending) = match from {
             Cursor::Start => (0, 0, Vec::new()),
             Cursor::Scan { node, position, pending } => (*node, *position, pending.clone()),
-            Cursor::After(_) => return boxed(|| async { Ok(None) }),
+            Cursor::After(_) => return Box::pin(async { Ok(None) }),
         };
         let deadline = Instant::now() + self.timeout;
-        boxed(|| async move {
+        Box::pin(async move {
             let Some((conns, is_last_node)) = self.topology.nth_primary(node, deadline).await? else { return Ok(None) };
             // Bypasses `Topology::run`, so that a missing `SCAN` permission does not hold up claims.
             let listed =
@@ -326,7 +326,7 @@ impl Store for RedisStore {
     }
 
     fn ping(&self) -> StoreFuture<'_, ()> {
-        boxed(|| async {
+        Box::pin(async {
             self.topology.ping(Instant::now() + self.timeout).await?;
             self.monitor.suspend_reason(&self.topology).map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
         })

@@ -5,10 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Store, StoreError};
-use crate::{
-    idempotency::{Expect, RecordId, SwapResult, Write},
-    runtime::boxed::boxed,
-};
+use crate::idempotency::{Expect, RecordId, SwapResult, Write};
 
 /// The retry deadline, as a multiple of `store.timeout`.
 const MAX_TIMEOUTS: u32 = 4;
@@ -65,6 +62,6 @@ pub async fn swap_with_retry(
             return Err(error);
         }
         // Avoid a busy loop when attempts fail immediately. Boxed because retries are rare.
-        boxed(|| tokio::time::sleep(Duration::from_millis(10))).await;
+        Box::pin(tokio::time::sleep(Duration::from_millis(10))).await;
     }
 }

@@ -17,7 +17,6 @@ use super::{
     http2::Http2Stream,
     pool::Pool,
 };
-use crate::runtime::wake_filter::{self, Reader};
 
 /// A request body that filters its trailers and reports its end to the connection's [`WriteTracker`].
 #[derive(Debug)]
@@ -178,7 +177,7 @@ impl Body for UpstreamBody {
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        match ready!(wake_filter::poll_frame(Pin::new(&mut self.inner), cx, Reader::OtherTask)) {
+        match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
             Some(Ok(frame)) => {
                 // The reader of a fixed-length body may not poll again after the last byte.
                 if self.inner.is_end_stream() {

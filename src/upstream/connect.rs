@@ -17,7 +17,7 @@ use super::{
     http1::{Http1Connection, tracked_io::WriteTracker},
     socket::{Socket, limit_unsent_bytes},
 };
-use crate::{runtime::wake_filter::WakeFilter, tls};
+use crate::tls;
 
 /// Maximum number of response headers. Higher than hyper's default of 100, because exceeding it loses the response to a
 /// request that has already executed.
@@ -76,7 +76,7 @@ pub(super) async fn handshake_http1(socket: Socket) -> Result<Http1Connection, C
         .await
         .map_err(ConnectError::Handshake)?;
     let task = tokio::spawn(async move {
-        if let Err(error) = WakeFilter::new(connection.with_upgrades()).await {
+        if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "upstream HTTP/1.1 connection failed");
         }
     });

@@ -32,7 +32,7 @@ use super::{
     headers::{self, NominatedHeaders, framing},
     pool::{IDLE_TIMEOUT, MAX_IDLE_CONNECTIONS, Pool},
 };
-use crate::runtime::{boxed::boxed, workers};
+use crate::runtime::workers;
 
 /// How long to wait for a failed connection's task to exit before aborting it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -132,7 +132,7 @@ impl Http1Checkout {
         };
         match sending.await {
             Ok(response) => self.handle_response(response, &request_info).await,
-            Err(error) => Err(boxed(|| self.handle_send_error(error)).await),
+            Err(error) => Err(Box::pin(self.handle_send_error(error)).await),
         }
     }
 
@@ -155,10 +155,8 @@ impl Http1Checkout {
         if self.connection.tracker.send_state() == SendState::NeverWritten {
             // The request has not been written yet, so this cannot be its response.
             drop(response);
-            return Err(boxed(|| {
-                self.close_with_error("the upstream responded before the request was sent".into(), Duration::ZERO)
-            })
-            .await);
+            let reason = "the upstream responded before the request was sent".into();
+            return Err(Box::pin(self.close_with_error(reason, Duration::ZERO)).await);
         }
         let (head, body) = response.into_parts();
         let flags = HeaderFlags::scan(&head.headers);

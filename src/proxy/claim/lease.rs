@@ -1,80 +1,87 @@
 //! Renews a claim's lease during the upstream call, and tracks when the store last confirmed it.
 
 use std::{
-    convert::Infallible,
-    future::poll_fn,
     pin::Pin,
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    task::Poll,
     time::Duration,
 };
 
 use super::persist;
 use crate::{
     idempotency::{Claim, Expect, SwapResult},
-    proxy::{acquire::HeldClaim, inflight::InFlightGuard},
-    runtime::{boot_time::BootTime, boxed::boxed},
+    proxy::inflight::InFlightGuard,
+    runtime::boot_time::BootTime,
     store::{Store, StoreError},
     telemetry::metrics::RouteMetrics,
 };
 
 /// The lease on one claim.
-pub(crate) struct Lease<'a> {
-    store: &'a dyn Store,
-    claim: &'a Claim,
-    route_metrics: &'a RouteMetrics,
-    in_flight: &'a InFlightGuard,
+pub(super) struct Lease {
+    duration: Duration,
     /// When the last acknowledged claim or renewal was sent, in milliseconds since boot. The lease cannot have started
     /// earlier.
     confirmed_at: AtomicU64,
-    /// Whether a write for this claim is pending or was never acknowledged, so that it could be applied later.
+    /// Whether a write for this claim was never acknowledged, so that it could be applied later.
     delayed_write: AtomicBool,
-    renewing: AtomicBool,
 }
 
-impl<'a> Lease<'a> {
-    pub(crate) fn new(store: &'a dyn Store, held: &'a HeldClaim, route_metrics: &'a RouteMetrics) -> Self {
-        Self {
-            store,
-            claim: &held.claim,
-            route_metrics,
-            in_flight: &held.in_flight,
-            confirmed_at: AtomicU64::new(held.sent_at.as_millis()),
-            delayed_write: AtomicBool::new(held.delayed_write),
-            renewing: AtomicBool::new(false),
-        }
+impl Lease {
+    /// Creates the lease for a claim that is sent to the store no earlier than `sent_at`.
+    pub(super) fn new(duration: Duration, sent_at: BootTime) -> Self {
+        Self { duration, confirmed_at: AtomicU64::new(sent_at.as_millis()), delayed_write: AtomicBool::new(false) }
     }
 
     /// Returns whether less than half the lease has passed since the last confirmation, so that sending the request is
     /// safe. This detects a process that was paused after claiming.
-    pub(crate) fn is_fresh(&self) -> bool {
-        self.confirmed_at().elapsed() < self.claim.lease / 2
+    pub(super) fn is_fresh(&self) -> bool {
+        self.confirmed_at().elapsed() < self.duration / 2
     }
 
     /// Returns when the last acknowledged claim or renewal was sent.
-    pub(crate) fn confirmed_at(&self) -> BootTime {
+    pub(super) fn confirmed_at(&self) -> BootTime {
         BootTime::from_millis(self.confirmed_at.load(Relaxed))
     }
 
     /// Returns whether an earlier write could recreate the claim after a release.
-    pub(crate) fn may_have_delayed_write(&self) -> bool {
+    pub(super) fn may_have_delayed_write(&self) -> bool {
         self.delayed_write.load(Relaxed)
     }
 
-    /// Renews three times per lease period, and whenever another request calls `renew_now`. Run this concurrently with
-    /// the upstream call.
-    pub(crate) async fn renew_forever(&self) -> Infallible {
+    pub(super) fn set_delayed_write(&self) {
+        self.delayed_write.store(true, Relaxed);
+    }
+}
+
+/// Renews one lease in the store.
+pub(super) struct Renewer<'a> {
+    pub(super) store: &'a dyn Store,
+    pub(super) claim: &'a Claim,
+    pub(super) lease: &'a Lease,
+    pub(super) route_metrics: &'a RouteMetrics,
+    pub(super) in_flight: &'a InFlightGuard,
+}
+
+impl Renewer<'_> {
+    /// Until `work` completes, renews three times per lease period, and whenever another request calls `renew_now`.
+    pub(super) async fn renew_during<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
         let interval = self.claim.lease / 3;
         let mut delay = interval;
         loop {
             tokio::select! {
+                output = &mut work => return output,
                 () = tokio::time::sleep(delay) => {}
                 () = self.in_flight.state().renewal_requested() => {}
             }
-            self.renewing.store(true, Relaxed);
             // Boxed because most calls finish before the first renewal.
-            let renewal = boxed(|| self.renew()).await;
-            self.renewing.store(false, Relaxed);
+            let mut pending = Box::pin(self.renew());
+            let renewal = tokio::select! {
+                renewal = &mut pending => renewal,
+                output = &mut work => {
+                    // Process the store's reply before the outcome is written. This takes at most one store timeout.
+                    pending.await;
+                    return output;
+                }
+            };
             delay = match renewal {
                 Renewal::Renewed => interval,
                 Renewal::Failed => (interval / 4).max(Duration::from_millis(50)),
@@ -84,35 +91,20 @@ impl<'a> Lease<'a> {
         }
     }
 
-    /// Polls `renewals` until any renewal in progress completes, which takes at most one store timeout. Its result must
-    /// be processed before the outcome is written.
-    pub(crate) async fn finish_pending_renewal(&self, mut renewals: Pin<&mut impl Future<Output = Infallible>>) {
-        poll_fn(|cx| {
-            if self.renewing.load(Relaxed)
-                && let Poll::Ready(never) = renewals.as_mut().poll(cx)
-            {
-                match never {}
-            }
-            if self.renewing.load(Relaxed) { Poll::Pending } else { Poll::Ready(()) }
-        })
-        .await;
-    }
-
     async fn renew(&self) -> Renewal {
         let sent_at = BootTime::now();
-        let before = self.delayed_write.swap(true, Relaxed);
         let renewed = self.store.swap(&self.claim.id, Expect::HeldBy(self.claim.token), &self.claim.renew()).await;
-        if !matches!(renewed, Err(StoreError::Indeterminate(_))) {
-            self.delayed_write.store(before, Relaxed);
+        if matches!(renewed, Err(StoreError::Indeterminate(_))) {
+            self.lease.set_delayed_write();
         }
         match renewed {
             Ok(SwapResult::Applied) => {
-                self.confirmed_at.store(sent_at.as_millis(), Relaxed);
+                self.lease.confirmed_at.store(sent_at.as_millis(), Relaxed);
                 self.in_flight.state().confirm_renewal();
                 Renewal::Renewed
             }
             Ok(SwapResult::Recreated) => {
-                self.confirmed_at.store(sent_at.as_millis(), Relaxed);
+                self.lease.confirmed_at.store(sent_at.as_millis(), Relaxed);
                 self.route_metrics.record_recreation();
                 tracing::error!(
                     record_id = %self.claim.id, route = %self.claim.route,
@@ -133,8 +125,13 @@ impl<'a> Lease<'a> {
                     Some(current) => {
                         self.in_flight.mark_claim_lost();
                         tracing::warn!(%record_id, %route, "claim was taken over or resolved during execution");
-                        persist::check_for_data_loss(self.store, self.claim, self.confirmed_at(), &current.record)
-                            .await;
+                        persist::check_for_data_loss(
+                            self.store,
+                            self.claim,
+                            self.lease.confirmed_at(),
+                            &current.record,
+                        )
+                        .await;
                     }
                     // The store declines to recreate a missing claim only if an operator released it.
                     None => {

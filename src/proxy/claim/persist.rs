@@ -16,18 +16,19 @@ use crate::{
 /// Retries an outcome write until the store replies or the shutdown grace period expires, then drops `guards`.
 ///
 /// If the store rejects the write, the lease is renewed instead so that retries still get `in-progress`. `confirmed_at`
-/// is when the last acknowledged claim or renewal was sent, if known.
-pub(crate) fn retry_in_background(
+/// is when the last acknowledged claim or renewal was sent.
+pub(super) fn retry_in_background(
     proxy: &Arc<Proxy>,
     claim: Claim,
     write: Write,
-    confirmed_at: Option<BootTime>,
+    confirmed_at: BootTime,
     guards: impl Send + 'static,
 ) {
+    let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
     let proxy = Arc::clone(proxy);
     let tracker = proxy.outcome_tasks.clone();
     let pending_gauge = proxy.metrics.track_pending_write();
-    tokio::spawn(tracker.track_future(async move {
+    runtime.spawn(tracker.track_future(async move {
         tokio::select! {
             () = retry_write(&*proxy.store, &claim, write, confirmed_at) => {}
             () = proxy.shutdown.reached(Phase::GraceExpired) => {
@@ -42,7 +43,7 @@ pub(crate) fn retry_in_background(
     }));
 }
 
-async fn retry_write(store: &dyn Store, claim: &Claim, write: Write, confirmed_at: Option<BootTime>) {
+async fn retry_write(store: &dyn Store, claim: &Claim, write: Write, confirmed_at: BootTime) {
     let holder = Expect::HeldBy(claim.token);
     // Retry several times per lease. Once it expires, other instances treat the outcome as unknown.
     let max_delay = (claim.lease / 3).min(Duration::from_secs(1));
@@ -64,7 +65,7 @@ async fn retry_write(store: &dyn Store, claim: &Claim, write: Write, confirmed_a
                 log_late_outcome(claim, &write, stored.as_ref());
                 // Check only completions. An earlier attempt may have stored an unknown outcome, which can legitimately
                 // be taken over.
-                if let (Write::Complete(_), Some(confirmed_at), Some(stored)) = (&write, confirmed_at, &stored) {
+                if let (Write::Complete(_), Some(stored)) = (&write, &stored) {
                     check_for_data_loss(store, claim, confirmed_at, &stored.record).await;
                 }
                 return;
@@ -92,7 +93,7 @@ async fn retry_write(store: &dyn Store, claim: &Claim, write: Write, confirmed_a
 ///
 /// If the lease cannot have expired and no operator removed the claim, only data loss explains the replacement. The
 /// store verifies this and suspends new claims if necessary.
-pub(crate) async fn check_for_data_loss(store: &dyn Store, claim: &Claim, confirmed_at: BootTime, current: &Record) {
+pub(super) async fn check_for_data_loss(store: &dyn Store, claim: &Claim, confirmed_at: BootTime, current: &Record) {
     // A record written by an operator or probe shows that the claim was ended deliberately.
     if confirmed_at.elapsed() >= claim.lease || current.token.resolver().is_some() {
         return;
@@ -107,7 +108,7 @@ pub(crate) async fn check_for_data_loss(store: &dyn Store, claim: &Claim, confir
 }
 
 /// Logs that an outcome write found no claim and recreated the record.
-pub(crate) fn log_recreated(claim: &Claim) {
+pub(super) fn log_recreated(claim: &Claim) {
     tracing::error!(
         record_id = %claim.id, route = %claim.route,
         "outcome write recreated a missing record: either the store lost data, possibly including other keys, or an \
@@ -116,7 +117,7 @@ pub(crate) fn log_recreated(claim: &Claim) {
 }
 
 /// Logs an outcome that was not stored because its claim was replaced. Conflicts go to the audit log.
-pub(crate) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&StoredRecord>) {
+pub(super) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&StoredRecord>) {
     let (record_id, route) = (&claim.id, &claim.route);
     let outcome = describe(written.record());
     let Some(current) = current.map(|stored| &stored.record) else {

@@ -14,14 +14,11 @@ use crate::{
     proxy::{
         ConfigSnapshot, Proxy,
         body::{self, Buffered, Reservation},
-        claim::lease::Lease,
+        claim::ClaimGuard,
         context::InboundHead,
         response,
     },
-    runtime::{
-        boxed::boxed,
-        shutdown::{Phase, Shutdown},
-    },
+    runtime::shutdown::{Phase, Shutdown},
     telemetry::{metrics, otlp::UpstreamSpan},
     upstream::{
         Connection, Freshness, Purpose, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit, headers,
@@ -116,7 +113,7 @@ impl NotSent {
 pub(crate) struct UpstreamCall<'a> {
     pub(crate) proxy: &'a Proxy,
     pub(crate) config: &'a Arc<ConfigSnapshot>,
-    pub(crate) lease: &'a Lease<'a>,
+    pub(crate) guard: &'a ClaimGuard,
     pub(crate) outgoing: BufferedRequest,
     pub(crate) max_response_body: u64,
     pub(crate) span: UpstreamSpan,
@@ -172,17 +169,15 @@ impl UpstreamCall<'_> {
                 return SendResult::NotSent(NotSent::Unreachable);
             }
         };
-        // Check the lease after checkout, immediately before sending. Checkout can be slow, and an expired claim may
-        // have been taken over by another request.
-        if !self.lease.is_fresh() {
-            return SendResult::NotSent(NotSent::StaleLease);
-        }
         // The biased `select!` above skips the shutdown check if a pooled connection was ready.
         if self.proxy.shutdown.phase() >= Phase::GraceExpired {
             return SendResult::NotSent(NotSent::Draining);
         }
         // Rebuilding should not fail, because the same head was built successfully before.
         let Some(request) = self.take_request() else { return SendResult::NotSent(NotSent::Unreachable) };
+        if !self.guard.dispatch() {
+            return SendResult::NotSent(NotSent::StaleLease);
+        }
         failpoint::hit(Point::Dispatch);
         match self.send_and_wait(connection, request, on_response_timeout).await {
             WaitResult::Response(Ok(response)) => SendResult::Response(response),
@@ -241,7 +236,7 @@ impl UpstreamCall<'_> {
         let WaitResult::Aborted(reason) = waited else { return waited };
         // Dropping the send future closes the connection. If no byte was written, the claim can still be released.
         match progress {
-            Some(progress) if boxed(|| progress.is_unwritten()).await => {
+            Some(progress) if Box::pin(progress.is_unwritten()).await => {
                 let is_shutdown = reason == UnknownReason::Shutdown;
                 WaitResult::Unwritten(if is_shutdown { NotSent::Draining } else { NotSent::Unreachable })
             }

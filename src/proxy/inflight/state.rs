@@ -78,11 +78,8 @@ impl InFlightState {
         self.advance_to(Stage::Persisting);
     }
 
-    /// Marks the execution as finished. Returns `false` if it already was.
-    pub(crate) fn mark_finished(&self) -> bool {
-        let mut before = Stage::Finished;
-        self.update(|progress| before = std::mem::replace(&mut progress.stage, Stage::Finished));
-        before != Stage::Finished
+    pub(crate) fn mark_finished(&self) {
+        self.update(|progress| progress.stage = Stage::Finished);
     }
 
     /// Changes the stage, unless the claim is already lost or the execution has finished.

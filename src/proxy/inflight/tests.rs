@@ -9,9 +9,7 @@ use super::*;
 const ID: RecordId = RecordId([1; 32]);
 const OTHER_ID: RecordId = RecordId([2; 32]);
 
-fn deadline() -> Instant {
-    Instant::now() + Duration::from_secs(5)
-}
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::test(start_paused = true)]
 async fn finish_before_wait_is_not_missed() {
@@ -20,7 +18,7 @@ async fn finish_before_wait_is_not_missed() {
     let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
     drop(execution);
     let before = Instant::now();
-    assert!(waiter.changed(deadline(), 0).await);
+    waiter.changed(TIMEOUT).await;
     assert_eq!(before.elapsed(), Duration::ZERO);
 }
 
@@ -30,9 +28,8 @@ async fn local_execution_is_not_polled() {
     let _execution = table.register(ID, ClaimKind::New);
     let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
     let before = Instant::now();
-    assert!(waiter.changed(deadline(), 0).await);
+    waiter.changed(TIMEOUT).await;
     assert_eq!(before.elapsed().as_secs(), 5, "the waiter must sleep until its deadline");
-    assert!(!waiter.changed(before, 0).await);
 }
 
 #[tokio::test(start_paused = true)]
@@ -42,20 +39,21 @@ async fn lost_claim_falls_back_to_polling() {
     execution.state().mark_claim_lost();
     let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
     let before = Instant::now();
-    assert!(waiter.changed(deadline(), 0).await);
+    waiter.changed(TIMEOUT).await;
     assert_eq!(before.elapsed().as_millis(), 50, "the waiter must poll, since another instance may hold the claim");
 }
 
 #[test]
-fn hand_over_transfers_registration() {
+fn local_execution_follows_guard() {
     let table = Arc::new(InFlightTable::default());
-    let execution = table.register(ID, ClaimKind::New).unwrap();
-    let successor = execution.hand_over();
-    execution.finish();
-    drop(execution);
-    assert!(table.holder(&ID).is_some());
-    drop(successor);
-    assert!(!table.is_executing(&ID));
+    let guard = table.register(ID, ClaimKind::New).unwrap();
+    assert_eq!(table.local_execution(&ID), Some(LocalExecution::Executing));
+    guard.state().mark_persisting();
+    assert_eq!(table.local_execution(&ID), Some(LocalExecution::Persisting));
+    guard.mark_claim_lost();
+    assert_eq!(table.local_execution(&ID), Some(LocalExecution::ClaimLost));
+    drop(guard);
+    assert_eq!(table.local_execution(&ID), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -63,9 +61,9 @@ async fn remote_execution_is_polled_with_backoff() {
     let table = Arc::new(InFlightTable::default());
     let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
     let mut intervals = Vec::new();
-    for round in 0..6 {
+    for _ in 0..6 {
         let before = Instant::now();
-        assert!(waiter.changed(deadline(), round).await);
+        waiter.changed(TIMEOUT).await;
         intervals.push(before.elapsed().as_millis());
     }
     assert_eq!(intervals, [50, 100, 200, 400, 800, 800]);

@@ -46,7 +46,6 @@ use super::{
 };
 use crate::{
     idempotency::{NamingDigest, RecordId},
-    runtime::boxed::boxed,
     store::{
         Location, RedisEndpoint, Settings, StoreError, StoreStatus, admission::SuspendReason, config_check::ConfigMatch,
     },
@@ -181,7 +180,7 @@ impl LossMonitor {
         };
         if let Some(digests) = &digests {
             let request = PollRequest { digests, accept_change: false, may_write: true, complete_change: false };
-            boxed(|| self.poll(conns, topology, &request)).await?;
+            Box::pin(self.poll(conns, topology, &request)).await?;
         }
         let mut state = self.state();
         if state.mismatch {

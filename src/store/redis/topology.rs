@@ -37,10 +37,7 @@ use super::{
     monitor::metadata_keys::Keyspace,
     preflight::Requirements,
 };
-use crate::{
-    runtime::boxed::boxed,
-    store::{Location, OpenError, RedisEndpoint, Settings, StoreError},
-};
+use crate::store::{Location, OpenError, RedisEndpoint, Settings, StoreError};
 
 /// Delay before retrying a slot that is migrating or temporarily unserved.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -150,7 +147,7 @@ impl Topology {
             let node = match self {
                 Self::Single(..) => None,
                 Self::Cluster(cluster) => {
-                    Some(boxed(|| resolve_node(cluster, redis_key, &destination, deadline)).await?)
+                    Some(Box::pin(resolve_node(cluster, redis_key, &destination, deadline)).await?)
                 }
             };
             let (supervised, endpoint) = match (&node, self) {
@@ -161,10 +158,10 @@ impl Topology {
             let conns = match (supervised.try_get(), preflight) {
                 (Some(conns), _) => conns,
                 (None, Preflight::Required) => {
-                    boxed(|| supervised.get_verified(deadline)).await.inspect_err(|_| self.refresh())?
+                    Box::pin(supervised.get_verified(deadline)).await.inspect_err(|_| self.refresh())?
                 }
                 (None, Preflight::NotRequired) => {
-                    boxed(|| supervised.get(deadline)).await.inspect_err(|_| self.refresh())?
+                    Box::pin(supervised.get(deadline)).await.inspect_err(|_| self.refresh())?
                 }
             };
             let (conns, redirects) = conns.for_operation(matches!(destination, Destination::Asking(_)));
@@ -187,7 +184,7 @@ impl Topology {
                 return Err(StoreError::Refused(errors::redirect_timeout_message(self.kind(), &redirect, &text)));
             }
             if !immediate {
-                boxed(|| sleep(RETRY_DELAY)).await;
+                Box::pin(sleep(RETRY_DELAY)).await;
             }
         }
     }

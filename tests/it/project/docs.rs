@@ -127,7 +127,7 @@ fn exit_code_table_matches_help() {
 
 #[test]
 fn problem_type_table_matches_source() {
-    let source = read_repo_file("src/proxy/error.rs");
+    let source = read_repo_file("src/proxy/problem.rs");
     // Each problem is constructed as `Self::new(status, "type", ...)`.
     let types = source.split("Self::new(").skip(1).filter_map(|arguments| {
         Some(arguments.split(',').nth(1)?.trim().strip_prefix('"')?.strip_suffix('"')?.to_owned())

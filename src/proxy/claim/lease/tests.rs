@@ -12,8 +12,8 @@ use crate::{
 
 const LEASE: Duration = Duration::from_secs(30);
 
-fn held_claim(sent_at: BootTime, delayed_write: bool) -> HeldClaim {
-    let claim = Claim {
+fn claim() -> Claim {
+    Claim {
         id: RecordId([1; 32]),
         token: ClaimToken([2; 16]),
         fingerprint: Fingerprint([3; 32]),
@@ -23,9 +23,7 @@ fn held_claim(sent_at: BootTime, delayed_write: bool) -> HeldClaim {
         lease: LEASE,
         retention: 100 * LEASE,
         previous: None,
-    };
-    let in_flight = Arc::new(InFlightTable::default()).register(claim.id, ClaimKind::New).unwrap();
-    HeldClaim { claim, sent_at, delayed_write, in_flight }
+    }
 }
 
 async fn memory_store() -> Arc<dyn Store> {
@@ -48,43 +46,35 @@ fn time_ago(ago: Duration) -> BootTime {
     BootTime::from_millis(BootTime::now().as_millis() - u64::try_from(ago.as_millis()).unwrap())
 }
 
-#[tokio::test]
-async fn lease_is_fresh_for_half_its_duration() {
+/// Stores [`claim`], then renews it with `token`.
+async fn renew(lease: &Lease, token: ClaimToken) -> Renewal {
     let store = memory_store().await;
-    let route_metrics = Metrics::new().no_route();
-    let fresh = held_claim(time_ago(LEASE / 2 - Duration::from_secs(1)), false);
-    assert!(Lease::new(&*store, &fresh, &route_metrics).is_fresh());
-    let stale = held_claim(time_ago(LEASE / 2), false);
-    assert!(!Lease::new(&*store, &stale, &route_metrics).is_fresh());
+    store.swap(&claim().id, Expect::Absent, &claim().acquire()).await.unwrap();
+    let claim = &Claim { token, ..claim() };
+    let in_flight = &Arc::new(InFlightTable::default()).register(claim.id, ClaimKind::New).unwrap();
+    Renewer { store: &*store, claim, lease, route_metrics: &Metrics::new().no_route(), in_flight }.renew().await
+}
+
+#[test]
+fn lease_is_fresh_for_half_its_duration() {
+    assert!(Lease::new(LEASE, time_ago(LEASE / 2 - Duration::from_secs(1))).is_fresh());
+    assert!(!Lease::new(LEASE, time_ago(LEASE / 2)).is_fresh());
 }
 
 #[tokio::test]
 async fn only_successful_renewal_refreshes_lease() {
-    let store = memory_store().await;
-    let route_metrics = Metrics::new().no_route();
-    let stale = held_claim(time_ago(LEASE), false);
-    store.swap(&stale.claim.id, Expect::Absent, &stale.claim.acquire()).await.unwrap();
-    let lease = Lease::new(&*store, &stale, &route_metrics);
-    assert!(matches!(lease.renew().await, Renewal::Renewed));
+    let lease = Lease::new(LEASE, time_ago(LEASE));
+    assert!(matches!(renew(&lease, ClaimToken([9; 16])).await, Renewal::Lost));
+    assert!(!lease.is_fresh());
+    assert!(matches!(renew(&lease, claim().token).await, Renewal::Renewed));
     assert!(lease.is_fresh());
-
-    let other = HeldClaim {
-        claim: Claim { token: ClaimToken([9; 16]), ..stale.claim.clone() },
-        ..held_claim(time_ago(LEASE), false)
-    };
-    let lost = Lease::new(&*store, &other, &route_metrics);
-    assert!(matches!(lost.renew().await, Renewal::Lost));
-    assert!(!lost.is_fresh());
 }
 
 #[tokio::test]
 async fn delayed_write_flag_survives_renewal() {
-    let store = memory_store().await;
-    let route_metrics = Metrics::new().no_route();
-    let held = held_claim(BootTime::now(), true);
-    store.swap(&held.claim.id, Expect::Absent, &held.claim.acquire()).await.unwrap();
-    let lease = Lease::new(&*store, &held, &route_metrics);
-    assert!(matches!(lease.renew().await, Renewal::Renewed));
+    let lease = Lease::new(LEASE, BootTime::now());
+    assert!(!lease.may_have_delayed_write());
+    lease.set_delayed_write();
+    assert!(matches!(renew(&lease, claim().token).await, Renewal::Renewed));
     assert!(lease.may_have_delayed_write());
-    assert!(!Lease::new(&*store, &held_claim(BootTime::now(), false), &route_metrics).may_have_delayed_write());
 }

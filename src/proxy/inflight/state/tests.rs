@@ -40,7 +40,7 @@ async fn renew_now_waits_while_persisting_but_not_after_claim_loss() {
     tokio::task::yield_now().await;
     assert!(!renewal.is_finished());
     let before = Instant::now();
-    assert!(persisting.mark_finished() && !persisting.mark_finished());
+    persisting.mark_finished();
     renewal.await.unwrap();
     let lost = InFlightState::new();
     lost.mark_claim_lost();

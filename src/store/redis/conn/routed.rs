@@ -11,7 +11,6 @@ use redis::{
 };
 
 use super::write_batching::WriteBatcher;
-use crate::runtime::boxed::boxed;
 
 /// A handle to a shared connection, used for one operation.
 #[derive(Clone)]
@@ -87,7 +86,7 @@ impl RoutedConnection {
 
 impl ConnectionLike for RoutedConnection {
     fn req_packed_command<'a>(&'a mut self, command: &'a Cmd) -> RedisFuture<'a, Value> {
-        boxed(|| async move {
+        Box::pin(async move {
             let _in_flight = self.batcher.enter();
             let value = if self.asking {
                 let mut pipeline = Pipeline::new();
@@ -108,7 +107,7 @@ impl ConnectionLike for RoutedConnection {
         offset: usize,
         count: usize,
     ) -> RedisFuture<'a, Vec<Value>> {
-        boxed(|| async move {
+        Box::pin(async move {
             let _in_flight = self.batcher.enter();
             let values = if self.asking {
                 let mut asking = Pipeline::new();

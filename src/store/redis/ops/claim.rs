@@ -16,7 +16,6 @@ use super::{
 };
 use crate::{
     idempotency::{Expect, Record, RecordId, State, StoredRecord, Write, codec},
-    runtime::boxed::boxed,
     store::{
         StoreError,
         admission::SuspendReason,
@@ -71,7 +70,7 @@ impl RedisStore {
         if is_clean_claim(&replies, expected.as_ref()) {
             return Ok(SwapOutcome::Done);
         }
-        boxed(|| self.interpret_claim_replies(conns, (id, write), record, record_exists, replies, expected)).await
+        Box::pin(self.interpret_claim_replies(conns, (id, write), record, record_exists, replies, expected)).await
     }
 
     /// Handles all replies that [`is_clean_claim`] does not accept.

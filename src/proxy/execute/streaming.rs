@@ -21,16 +21,20 @@ use crate::{
     proxy::{
         ConfigSnapshot, Proxy,
         body::{Body, BoxError},
-        execute::{Execution, RunningGuard},
+        execute::Execution,
+        limits::ExecutionPermit,
         response,
     },
-    runtime::{boxed::boxed, shutdown::Phase},
+    runtime::shutdown::Phase,
     telemetry::metrics,
     upstream::UpstreamBody,
 };
 
+/// Counts an execution towards `max_executions` and the running-executions gauge until dropped.
+pub(super) type RunningGuard = (Option<ExecutionPermit>, metrics::GaugeGuard);
+
 /// A response body that is forwarded as it arrives, and drained in the background if dropped early.
-pub(crate) struct StreamingBody {
+pub(super) struct StreamingBody {
     /// Bytes that were buffered before the response turned out to be too large.
     prefix: Bytes,
     /// `None` once the body has ended or failed.
@@ -49,25 +53,25 @@ pub(crate) struct StreamingBody {
 
 impl StreamingBody {
     /// Returns a body that yields `prefix` and then `rest`.
-    pub(crate) fn boxed(
+    pub(super) fn boxed(
         execution: &Execution,
         prefix: Bytes,
         rest: UpstreamBody,
         reason: NotStored,
-        running: Option<RunningGuard>,
+        running: RunningGuard,
     ) -> Body {
-        let Execution { proxy, config, held, .. } = execution;
+        let Execution { proxy, config, route, record_id, .. } = execution;
         let shutdown = proxy.shutdown.clone();
         let body = Self {
             prefix,
             rest: Some(rest),
             is_event_stream: reason == NotStored::Streamed,
-            running,
-            record_id: held.claim.id,
-            route: held.claim.route.clone(),
+            running: Some(running),
+            record_id: *record_id,
+            route: route.name.clone(),
             proxy: Arc::clone(proxy),
             config: Arc::clone(config),
-            grace_expired: boxed(|| async move { shutdown.reached(Phase::GraceExpired).await }),
+            grace_expired: Box::pin(async move { shutdown.reached(Phase::GraceExpired).await }),
         };
         body.boxed_unsync()
     }

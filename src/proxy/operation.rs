@@ -1,0 +1,83 @@
+//! Reads a protected request and identifies its operation: the caller, the record ID and the fingerprint.
+
+pub(super) mod authenticate;
+pub(super) mod fingerprint;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::Version;
+use tokio::time::Instant;
+
+use super::{
+    access_log::AccessLog,
+    body,
+    body::Upload,
+    context::{InboundHead, RequestContext},
+    response,
+};
+use crate::{
+    failpoint::{self, Defect},
+    idempotency::{Caller, ClaimRequest, IdempotencyKey, RecordId, Rejection, policy::ScopeRules, scope::CallerId},
+    routes::Route,
+    telemetry::timestamp,
+    upstream::HeaderFlags,
+};
+
+/// A protected request whose body has been read completely.
+pub(super) struct Operation<'a> {
+    pub(super) context: &'a RequestContext,
+    pub(super) route: &'a Arc<Route>,
+    pub(super) key: &'a IdempotencyKey,
+    pub(super) caller: CallerId,
+    /// The record ID and hashes, before any encryption key is applied to them.
+    pub(super) claim_request: ClaimRequest,
+    pub(super) body: Bytes,
+}
+
+impl<'a> Operation<'a> {
+    /// Identifies the caller, then buffers and fingerprints the body. Does not access the store.
+    pub(super) async fn read(
+        context: &'a RequestContext,
+        route: &'a Arc<Route>,
+        key: &'a IdempotencyKey,
+        upload: &mut impl Upload,
+        access: &mut AccessLog,
+    ) -> Result<Self, Rejection> {
+        let (policy, settings, proxy) = (&route.policy, &context.config.settings, &context.proxy);
+        let shared_scope = ScopeRules { sources: Vec::new(), anonymous: policy.scope.anonymous };
+        let scope = if failpoint::is_injected(Defect::CallerLeftOut) { &shared_scope } else { &policy.scope };
+        let credentials = authenticate::verify(context, policy).await?;
+        let caller = Caller::identify(scope, &context.inbound.parts.headers, &credentials)
+            .map_err(authenticate::to_rejection)?;
+        authenticate::warn_if_unverified_jwt(&caller);
+
+        let id = RecordId::derive(&settings.namespace, &caller, key);
+        let naming_key = proxy.naming_keys.keys().get(proxy.naming_keys.current());
+        access.record_id = Some(naming_key.map_or(id, |key| id.keyed(key)));
+
+        let started = Instant::now();
+        let body = body::buffer_request(upload, policy.max_request_body, settings.body_timeout, &proxy.memory).await;
+        access.timings.upload = started.elapsed();
+        let body = body?;
+
+        let claim_request = ClaimRequest {
+            id,
+            fingerprint: fingerprint::compute(context, route, &body).await,
+            caller: caller.tag(),
+            route: route.name.clone(),
+            started_at: timestamp::now(),
+            lease: policy.lease,
+            retention: policy.retention,
+        };
+        Ok(Self { context, route, key, caller: caller.id(), claim_request, body })
+    }
+
+    /// Returns whether the client accepts response trailers.
+    pub(super) fn wants_trailers(&self) -> bool {
+        let InboundHead { parts, validated, .. } = &*self.context.inbound;
+        parts.version > Version::HTTP_10
+            && validated.header_flags.has_any(HeaderFlags::HOP_BY_HOP)
+            && response::wants_trailers(&parts.headers)
+    }
+}
