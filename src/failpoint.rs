@@ -10,7 +10,7 @@
 /// A location where a crash or panic can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
-    /// After the lease check, before anything is written to the upstream.
+    /// After checking that the claim's lease is still valid, and before anything is written to the upstream.
     Dispatch,
     /// After the first request bytes are written to the upstream socket.
     Dispatched,
@@ -45,7 +45,7 @@ pub enum Point {
     Store(Operation, Stage),
 }
 
-/// A deliberate bug, used to verify that the crash tests detect violations of the guarantee.
+/// A deliberate bug, used to verify that the crash tests detect failures such as a duplicate execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Defect {
     /// A claim is deleted when its lease expires, as with a simple TTL lock.

@@ -1,7 +1,8 @@
 //! The idempotency rules, as pure data types and functions.
 //!
-//! This module does no I/O and has no access to clocks or randomness. Callers pass in times and tokens, which lets the
-//! model checker run the same rules as the proxy. Start reading at [`record`], [`swap`] and [`acquire`].
+//! This module does no I/O and has no access to clocks or randomness. Callers pass in the current time and random claim
+//! tokens, which lets the model checker run the same rules as the proxy. Start reading at [`record`], [`swap`] and
+//! [`acquire`].
 //!
 //! # Terms
 //!

@@ -15,7 +15,7 @@
 //!
 //! `docs/architecture.md` has the full module map, the request flow, the record state diagram and the invariants.
 
-// These three modules are pure: the lints forbid clocks, randomness and I/O in them.
+// `idempotency`, `generate` and `routes` are pure: the lints forbid clocks, randomness and I/O in them.
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod idempotency;
 

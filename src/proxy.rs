@@ -7,7 +7,7 @@
 //! 2. `acquire` claims the record, or finds that the request must be replayed or rejected.
 //! 3. `execute` calls the upstream and stores the outcome, in a task that the client cannot cancel.
 //!
-//! `response` and `error` build the response for the client.
+//! `replay`, `response`, `error` and `problem` build the response for the client.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -58,7 +58,8 @@ pub struct Settings {
     pub tls: Option<tls::server::Server>,
     /// Networks whose forwarding headers are trusted.
     pub trusted_proxies: Vec<ipnet::IpNet>,
-    /// All `trusted-header:NAME` scope sources. These headers are removed unless the peer is a trusted proxy.
+    /// Headers listed as `trusted-header:NAME` in any route's `scope`. They are removed unless the peer is a trusted
+    /// proxy.
     pub trusted_headers: Vec<http::HeaderName>,
     /// Headers that carry the key or identify the caller on any route. They are removed from request trailers.
     pub key_and_scope_headers: Arc<[http::HeaderName]>,
@@ -110,7 +111,7 @@ pub struct ConfigSnapshot {
     pub routes: RouteTable,
     /// The upstream client and its connection pool.
     pub upstream: Arc<Upstream>,
-    /// The JWT verifier, if any scope has a `jwt:` source.
+    /// The JWT verifier, if any route's `scope` has a `jwt:` entry.
     pub verifier: Option<Arc<Verifier>>,
     /// Creates OpenTelemetry spans.
     pub tracer: Tracer,

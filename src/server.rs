@@ -24,9 +24,10 @@ use crate::{
     telemetry::metrics::Sample,
 };
 
-/// Time allowed after the grace period for storing unknown outcomes. The process must exit within one second.
+/// Time allowed for storing unknown outcomes once the shutdown grace period has expired. It is short because the
+/// process must then exit within one second.
 const FINAL_WRITES_TIMEOUT: Duration = Duration::from_millis(300);
-/// Time allowed after that for sending the resulting error responses.
+/// Time allowed at the end of shutdown for sending error responses to the requests that were aborted.
 const FINAL_RESPONSES_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Serves a [`Proxy`] to clients and tracks their connections.

@@ -1,7 +1,8 @@
 //! The failpoint implementation, compiled only with the `failpoints` feature and in unit tests.
 //!
 //! `ONCEGATE_CRASH_AT` and `ONCEGATE_PANIC_AT` accept a point (`dispatched`), its nth occurrence (`dispatched:2`), or a
-//! sequence (`before-commit,journal-write:3`). A sequence must be reached in order and fires at its last step.
+//! sequence (`before-commit,journal-write:3`). With a sequence, the crash or panic happens at the last point, after the
+//! others have been reached in order.
 
 use std::{
     io::Write,
@@ -25,7 +26,7 @@ pub enum Operation {
     Release,
     /// Undoes a takeover by restoring the previous record.
     Restore,
-    /// Stores an unknown outcome on behalf of the claim's owner.
+    /// Stores an unknown outcome for the request that holds the claim.
     MarkUnknown,
     /// Rewrites another request's expired claim as an unknown outcome.
     MarkExpired,
@@ -99,7 +100,7 @@ struct Plan {
     defect: Option<Defect>,
 }
 
-/// A sequence of `(point, occurrences)` steps that fires once, at its last step.
+/// Determines when to crash or panic: after each `(point, count)` step, in order, has been hit `count` times.
 #[derive(Debug, Default)]
 struct Trigger {
     steps: Vec<(Point, usize)>,
@@ -200,7 +201,8 @@ impl Trigger {
         let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
         let (completed, hits) = &mut *progress;
         match self.steps.get(*completed) {
-            // Disarm a step inside a commit or merge when that commit or merge ends.
+            // If the commit or merge ends before the awaited write or sync, disable the trigger so that it cannot fire
+            // in a later one.
             Some((Point::JournalWrite | Point::JournalSync, _)) if point == Point::AfterCommit => {
                 *completed = self.steps.len();
                 false

@@ -1,4 +1,4 @@
-//! The state machine that takes a request from its key to an execution, a replay or a rejection.
+//! The state machine that decides whether a request with an idempotency key is executed, replayed or rejected.
 //!
 //! [`Acquire`] performs no I/O. Its driver performs each [`Step`] and reports the result as an [`Event`]. The proxy and
 //! the model checker are both drivers. A new key takes the steps `Claim`, `Execute`; a retry takes `Claim`, `Replay`.
@@ -15,35 +15,41 @@ use super::{
     swap::{Expect, SwapResult},
 };
 
-/// The first start, plus three restarts after a stale lease or a key rotation.
+/// How many times one request may call [`Acquire::start`]. A request starts over if too little of its lease is left to
+/// send it, or if the encryption key was rotated.
 const MAX_STARTS: u8 = 4;
-/// Bounds the loop if the store misbehaves. Normally each conflict requires a concurrent change to the record.
+/// The number of write conflicts after which a request is rejected. Prevents an endless loop if the store misbehaves.
 const MAX_CONFLICTS: u8 = 32;
-/// Probes per request. The second is used if the record changed during the first.
+/// How many times one request may query the upstream about an unknown outcome. A second query is needed if the record
+/// changed during the first.
 const MAX_PROBES: u8 = 2;
-/// How many times one request may make a local execution renew a claim that is missing from the store.
+/// How many times a duplicate request may use [`Step::Renew`] to recreate a claim that the store has lost.
 const MAX_RENEWALS: u8 = 3;
-/// Allowed drift and rounding between the local and store clocks during a probe. It can hide a rewritten record only if
-/// `probe.settle` is equally short.
+/// Allowed drift and rounding between the local and store clocks during a probe. As long as `probe.settle` is longer
+/// than this, a record that was rewritten during the probe is still detected.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
 
-/// An action for the driver. Any step that uses the store can also result in [`Event::StoreFailed`].
+/// An action that the caller of [`Acquire::next`] must perform. Any step that uses the store can also result in
+/// [`Event::StoreFailed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Write a claim with a new token, and report [`Event::from_claim`].
     Claim {
-        /// The precondition. Anything other than `Absent` is a takeover.
+        /// The write's precondition: `Absent` for a new key. Any other value replaces a record whose outcome is
+        /// unknown.
         expect: Expect,
         /// See [`Claim::previous`].
         previous: Option<Box<Record>>,
     },
     /// Read the record without claiming it, and report `Found`.
     Read,
-    /// Make this process's execution of the key renew its claim, which recreates the record. Report `Done`.
+    /// Another request in this process is executing this key, but its record is missing. Make that request renew its
+    /// claim, which recreates the record, and report `Done`.
     Renew,
     /// Wait at most this long for the record to change. Report `Done`, or `WaitRefused`.
     Wait(Duration),
-    /// Check that this record, read this long ago, was released and not lost. Report `Done` if so.
+    /// This record has disappeared. Report `Done` if it was deleted on purpose rather than lost by the store. The
+    /// duration is the time since the record was read.
     CheckMissing(Box<Record>, Duration),
     /// Rewrite this expired claim as an unknown outcome. Report `Done` or `Conflict`.
     MarkExpired(Box<Record>),
@@ -51,8 +57,8 @@ pub enum Step {
     Probe,
     /// Complete this record with a probe's response, if its outcome is still unknown. Report `Done` or `Conflict`.
     Resolve(Box<Record>, StoredResponse),
-    /// Execute under the claim. If this process turns out to be executing the key already, release the claim and report
-    /// `Conflict` instead.
+    /// The key is claimed, so send the request to the upstream. If this process turns out to be executing the key
+    /// already, release the claim and report `Conflict` instead.
     Execute,
     /// Final: replay this response.
     Replay(StoredResponse),
@@ -131,19 +137,20 @@ pub struct Conditions<'a> {
     pub local: Option<LocalExecution>,
     /// Whether the record ID comes from a previous encryption key. No record may be created under such an ID.
     pub uses_previous_key: bool,
-    /// The limit that a new execution would exceed, if any.
+    /// The resource limit that a new execution would exceed, if any.
     pub exceeded_limit: Option<Overload>,
 }
 
-/// One request's progress towards a claim. The wait timeout and all retry limits span restarts.
+/// The state of one request's attempts to claim its key. Restarting does not reset the wait timeout or retry counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Acquire {
     pending: Pending,
     /// The unused part of `wait_timeout`.
     wait_remaining: Duration,
-    /// Whether the last reply showed a record.
+    /// Whether the store's last reply contained a record.
     record_exists: bool,
-    /// A stored outcome that was read earlier, and the time since. If it disappears, the store may have lost data.
+    /// The completed or unknown record that this request read earlier, and the time since that read. If the record
+    /// disappears, the store may have lost data.
     seen_outcome: Option<(Box<StoredRecord>, Duration)>,
     starts: u8,
     conflicts: u8,
@@ -192,8 +199,8 @@ impl Acquire {
         Self { wait_remaining: policy.in_flight.wait_timeout(), ..Self::default() }
     }
 
-    /// Starts, or restarts `elapsed` after the last transition. The driver then selects the record ID and reports
-    /// `Found`, with the record if it had to read one.
+    /// Starts or restarts the state machine. `elapsed` is the time since the previous call to `start` or `next`. The
+    /// caller must then choose the record ID and report [`Event::Found`], including the record if it read one.
     ///
     /// # Errors
     /// Fails if the request has restarted too often.
@@ -265,7 +272,8 @@ impl Acquire {
         self.conflicts >= MAX_CONFLICTS
     }
 
-    /// Claims the key as new. A request that must not do so still reads the record, so that it can be replayed.
+    /// Claims the key if this request may create a record. Otherwise only reads the record, so that a stored response
+    /// can still be replayed.
     fn claim_or_read(&mut self, now: &Conditions<'_>) -> Step {
         let if_absent = if matches!(now.local, Some(LocalExecution::Executing | LocalExecution::Persisting)) {
             // Do not claim a key this process is executing, even if the store lost its record.
@@ -288,7 +296,7 @@ impl Acquire {
         self.count_conflict().unwrap_or_else(|| self.issue(Pending::Takeover, Step::Claim { expect, previous }))
     }
 
-    /// Returns a rejection if this conflict is one too many.
+    /// Counts a write conflict, and returns a rejection once `MAX_CONFLICTS` is reached.
     fn count_conflict(&mut self) -> Option<Step> {
         self.conflicts = self.conflicts.saturating_add(1);
         self.is_exhausted().then_some(Step::Reject(Rejection::StoreUnavailable))
@@ -300,7 +308,7 @@ impl Acquire {
         if let Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) = now.local {
             decision = decision.with_local_execution(now.policy, Some(&current), local == LocalExecution::Persisting);
         }
-        // A replay is final, so skip copying its record.
+        // No step follows a replay, so there is no need to save a copy of the record.
         if !matches!(decision, Decision::Replay(_)) {
             self.observe(Some(&current), now);
         }
@@ -334,8 +342,8 @@ impl Acquire {
             (ProbeOutcome::Executed(response), _) => self.issue(Pending::Resolve, Step::Resolve(record, response)),
             // "Not executed" is final only after `probe.settle`, and if this process is not still sending the request.
             (ProbeOutcome::NotExecuted, Some(unknown_for)) if now.local.is_none() => {
-                // Require the record to have aged during the probe. If the original execution has rewritten it since,
-                // it is too young and the takeover fails.
+                // Claim the key only if the record was not rewritten during the probe. A write resets the record's age,
+                // which would then be below `min_age`.
                 let min_age = unknown_for + now.elapsed.saturating_sub(CLOCK_TOLERANCE);
                 self.take_over(Expect::UnknownFor(record.token, min_age), None)
             }
@@ -344,8 +352,8 @@ impl Acquire {
         }
     }
 
-    /// Handles an absent record. If this request saw an outcome that cannot have expired, data loss must be ruled out
-    /// first, because treating the key as new could execute the operation twice.
+    /// Handles an absent record. If this request previously read a stored outcome that cannot have expired yet, data
+    /// loss must be ruled out first, because treating the key as new could execute the operation twice.
     fn check_missing(&mut self, then: IfAbsent, now: &Conditions<'_>) -> Step {
         match self.seen_outcome.take() {
             Some((seen, age)) if !seen.may_have_expired(age) => {
@@ -364,7 +372,8 @@ impl Acquire {
         }
     }
 
-    /// Saves the store's reply. An empty reply leaves `seen_outcome` in place for `check_missing`.
+    /// Saves the result of reading the record. If the record is gone, `seen_outcome` is preserved so that
+    /// `check_missing` can detect data loss.
     fn observe(&mut self, current: Option<&StoredRecord>, now: &Conditions<'_>) {
         self.record_exists = current.is_some();
         if let Some(current) = current {

@@ -57,8 +57,8 @@ pub struct Claim {
     pub lease: Duration,
     /// See [`Record::retention`].
     pub retention: Duration,
-    /// The record that this claim takes over, which is restored if the claim is released. `None` if there was no
-    /// record, or if the earlier request is known not to have executed.
+    /// The unknown-outcome record that this claim replaces. It is restored if the claim is released. `None` if there
+    /// was no record, or if the earlier request is known not to have executed.
     pub previous: Option<Box<Record>>,
 }
 
@@ -90,7 +90,7 @@ impl Claim {
         Write::Renew(self.record(State::Claimed))
     }
 
-    /// Returns the write that applies `settlement`.
+    /// Returns the write that ends the claim by storing the response, releasing the key or marking the outcome unknown.
     #[must_use]
     pub fn settle(&self, settlement: Settlement) -> Write {
         match settlement {
@@ -102,8 +102,8 @@ impl Claim {
         }
     }
 
-    /// Returns the write that releases a claim whose request was not executed. After a takeover it restores the
-    /// previous record, whose outcome is still unknown.
+    /// Returns the write that releases a claim whose request was not executed. If the claim replaced a record with an
+    /// unknown outcome, the write restores that record.
     #[must_use]
     pub fn release(&self) -> Write {
         match &self.previous {

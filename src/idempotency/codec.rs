@@ -166,8 +166,8 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
 /// Decodes a record of any version from a prefix of its bytes, leaving the response as [`StoredBody::NotLoaded`].
 ///
 /// # Errors
-/// Fails if the bytes before the response are invalid. Also fails if the record has no response, because such a record
-/// cannot be longer than `prefix`.
+/// Fails if the bytes before the response are invalid. Also fails if the record's state has no response: `prefix` must
+/// come from a longer value, and without a response the remaining bytes indicate corruption.
 pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
     let (metadata, mut reader) = decode_metadata(id, prefix)?;
     let not_loaded = || StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotLoaded };
@@ -206,15 +206,15 @@ pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, De
 }
 
 /// A prefix length that is sufficient for [`decode_summary`]. It covers the header, a route name (at most 100
-/// characters) and an unknown reason.
+/// characters) and an [`UnknownReason`].
 pub const SUMMARY_LEN: usize = 256;
 
 /// Decodes a summary from a whole record or its first [`SUMMARY_LEN`] bytes.
 ///
-/// `idle` receives the record's retention and returns the time since its last write.
+/// The `idle` callback receives the record's retention and returns the time since its last write.
 ///
 /// # Errors
-/// Fails if the metadata or the unknown reason is invalid. The response is not validated.
+/// Fails if the metadata or the [`UnknownReason`] is invalid. The response is not validated.
 pub fn decode_summary(
     id: &RecordId,
     bytes: &Bytes,

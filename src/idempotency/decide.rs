@@ -70,11 +70,12 @@ fn admit_enforcing(policy: &Policy, method: &Method, headers: &HeaderMap) -> Adm
     if is_preflight(method, headers) {
         return Admission::Bypass(BypassReason::Preflight);
     }
-    // Check this before reading `Content-Type`: no decision may depend on a header that the upstream will not receive.
+    // Headers listed in `Connection` are not forwarded. Check this first, so that the code below never relies on a
+    // header that the upstream will not receive.
     if connection_lists(headers, |name| is_essential_header(policy, name)) {
         return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse));
     }
-    // The upstream could use either value, so the meaning of the body is ambiguous.
+    // With two `Content-Type` headers the upstream could use either, so the meaning of the body is ambiguous.
     if headers.get_all(header::CONTENT_TYPE).iter().count() > 1
         && (policy.key.required || headers.contains_key(&policy.key.header))
     {
@@ -147,8 +148,8 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
 pub enum Decision {
     /// This request already holds the claim: an earlier write was applied, but the store's reply was lost.
     AlreadyClaimed,
-    /// Claim again with this precondition. The record is gone, or its outcome is unknown and the route allows a
-    /// takeover.
+    /// Claim again with this precondition. The record is gone, or its outcome is unknown and the route allows executing
+    /// the request again.
     TryClaim(Expect),
     /// Wait for the execution in progress (`in_flight = "wait"`).
     Wait,
@@ -156,7 +157,8 @@ pub enum Decision {
     Replay(StoredResponse),
     /// Reject the request.
     Reject(Rejection),
-    /// The lease expired and the route does not allow a takeover. Mark the record unknown, then reject the request.
+    /// The lease expired and the route does not allow executing again. Mark the record unknown, then reject the
+    /// request.
     MarkUnknown {
         /// The token of the expired claim.
         holder: ClaimToken,
@@ -227,11 +229,11 @@ fn on_in_flight(policy: &Policy, started_at: WallMillis) -> Decision {
 }
 
 impl Decision {
-    /// Adjusts the decision for a key that this instance is still executing, although its lease expired during a store
-    /// outage.
+    /// Adjusts how a duplicate is handled while this instance is still executing the original request, whose lease may
+    /// have expired during a store outage.
     ///
-    /// Such a claim is never taken over. If `outcome_known` is set, only the final write is pending, so the request is
-    /// treated as in progress rather than unknown.
+    /// The duplicate never replaces the original's claim. `outcome_known` means that the original only has to store its
+    /// result, in which case it is reported as in progress rather than unknown.
     #[must_use]
     pub fn with_local_execution(self, policy: &Policy, current: Option<&StoredRecord>, outcome_known: bool) -> Self {
         let is_in_progress = match &self {
@@ -298,8 +300,8 @@ pub fn streaming_reason(headers: &HeaderMap) -> Option<NotStored> {
 pub enum StoreFailure {
     /// No claim was created: the write was never sent, or the store rejected it.
     NotApplied,
-    /// No claim was created, and existing records may be missing. Bypassing the store could repeat an earlier
-    /// execution.
+    /// No claim was created, because the store is overloaded or may have lost records. Bypassing the store could repeat
+    /// an earlier execution.
     ClaimsSuspended,
     /// The claim may or may not have been written.
     Indeterminate,

@@ -86,7 +86,7 @@ impl Fingerprint {
 
 const DOMAIN: &str = "oncegate/fingerprint/v1";
 
-/// The hash domain for the rare request with a method override header spelled with underscores.
+/// Replaces `DOMAIN` as the hash prefix if the request has a method override header spelled with underscores.
 const DOMAIN_WITH_ALIASES: &str = "oncegate/fingerprint/v1/twins";
 
 impl fmt::Debug for Fingerprint {
@@ -203,7 +203,7 @@ fn hash_body(
     };
     if parsed.is_none() {
         digest.part(b"raw");
-        // The same bytes split into different parts under a different boundary, so include it if the body uses it.
+        // Hash the multipart boundary too if it occurs in the body, because it determines how the body is split.
         let boundary = content_type.boundary().filter(|boundary| multipart::contains_delimiter(body, boundary));
         digest.optional(boundary).hashed(body);
     }

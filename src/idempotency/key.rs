@@ -142,7 +142,7 @@ impl PartialEq for KeyPattern {
 
 /// Parses an unquoted key: visible ASCII except for the structured field delimiters.
 fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
-    // Check delimiters first, so that `a, b` is reported as a list and not for its space.
+    // Check delimiters first, so that `a, b` is reported as `Malformed` (a list) rather than `Charset` (a space).
     if value.iter().any(|byte| matches!(byte, b'"' | b',' | b';' | b'\\')) {
         return Err(KeyError::Malformed);
     }

@@ -1,8 +1,8 @@
 //! The secrets in `store.encryption_key`, and the keys derived from them.
 //!
 //! Each secret yields a public ID, an encryption key for responses (used by `store::encoding`) and a [`NamingKey`].
-//! Record IDs, fingerprints and caller tags are hashes of client data. Keying them prevents an attacker who can read
-//! the store from testing guesses of that data.
+//! Record IDs, fingerprints and caller tags are hashes of client data. Applying an HMAC to them prevents an attacker
+//! who can read the store from testing guesses of that data.
 
 use std::fmt;
 
@@ -27,7 +27,7 @@ impl StoreKey {
         Self(bytes)
     }
 
-    /// Returns the public ID that refers to this secret in records, the naming digest and logs.
+    /// Returns the public ID that refers to this secret in records, in logs and when instances compare their settings.
     #[must_use]
     pub fn id(&self) -> KeyId {
         let [a, b, c, d, e, f, g, h, ..] = mac(&self.0, "oncegate/key-id/v1", b"");
@@ -88,8 +88,7 @@ impl NamingKey {
         self.0.as_ref().map(|(id, _)| *id)
     }
 
-    /// Returns the HMAC of `hash`, or `hash` itself if there is no key. The hash covers all inputs, so the HMAC does
-    /// too.
+    /// Returns the HMAC of `hash`, or `hash` itself if there is no key.
     fn apply(&self, domain: &str, hash: [u8; 32]) -> [u8; 32] {
         self.0.as_ref().map_or(hash, |(_, key)| mac(key, domain, &hash))
     }
@@ -105,7 +104,7 @@ impl fmt::Debug for NamingKey {
 }
 
 impl RecordId {
-    /// Converts an unkeyed record ID to one keyed with `naming`.
+    /// Returns the HMAC of this record ID under `naming`, or the ID unchanged if `naming` has no key.
     #[must_use]
     pub fn keyed(self, naming: &NamingKey) -> Self {
         Self(naming.apply("oncegate/cell/keyed/v1", self.0))
@@ -113,7 +112,7 @@ impl RecordId {
 }
 
 impl Fingerprint {
-    /// Converts an unkeyed fingerprint to one keyed with `naming`.
+    /// Returns the HMAC of this fingerprint under `naming`, or the fingerprint unchanged if `naming` has no key.
     #[must_use]
     pub fn keyed(self, naming: &NamingKey) -> Self {
         Self(naming.apply("oncegate/fingerprint/keyed/v1", self.0))
@@ -121,7 +120,7 @@ impl Fingerprint {
 }
 
 impl CallerTag {
-    /// Converts an unkeyed caller tag to one keyed with `naming`.
+    /// Returns the HMAC of this credential hash under `naming`, or the hash unchanged if `naming` has no key.
     #[must_use]
     pub fn keyed(self, naming: &NamingKey) -> Self {
         Self(naming.apply("oncegate/credential/keyed/v1", self.0))
@@ -129,7 +128,7 @@ impl CallerTag {
 }
 
 impl ClaimRequest {
-    /// Applies `naming` to the record ID, fingerprint and caller tag, which must be unkeyed.
+    /// Replaces the record ID, fingerprint and credential hash with their HMACs under `naming`. Apply this only once.
     #[must_use]
     pub fn keyed(self, naming: &NamingKey) -> Self {
         Self {
@@ -141,11 +140,11 @@ impl ClaimRequest {
     }
 }
 
-/// The configured secrets, in order. The first encrypts and all decrypt. The store records which one keys its record
-/// IDs.
+/// The secrets in `store.encryption_key`, in order. The first encrypts new responses, and all are used for decryption.
+/// The store tracks which secret its record IDs are hashed with.
 ///
-/// An entry may be `None`, which accepts unencrypted records and unkeyed IDs. This allows encryption to be enabled or
-/// disabled on a store that is in use.
+/// An entry may be `None`, which accepts unencrypted records and record IDs hashed without a secret. This allows
+/// encryption to be enabled or disabled on a store that is in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyring(Vec<Option<StoreKey>>);
 
@@ -188,7 +187,7 @@ impl Keyring {
         self.0.contains(&None)
     }
 
-    /// Returns the naming key of each entry, with [`NamingKey::PLAIN`] for plaintext. Never empty.
+    /// Returns each entry's HMAC key for record IDs, with [`NamingKey::PLAIN`] for plaintext. Never empty.
     #[must_use]
     pub fn naming_keys(&self) -> Vec<NamingKey> {
         self.0.iter().map(|key| key.as_ref().map_or(NamingKey::PLAIN, StoreKey::naming_key)).collect()

@@ -1,8 +1,8 @@
-//! A digest of the settings that determine record IDs.
+//! A hash of the settings that determine record IDs.
 //!
 //! Instances that share a store must derive the same ID for the same request. Otherwise a retry that reaches another
-//! instance finds no record and executes again. `store::config_check` compares digests to detect this. Fingerprint
-//! settings are excluded, because a difference there causes a 422 and never a second execution.
+//! instance finds no record and executes again. `store::config_check` compares the instances' hashes to detect this.
+//! Fingerprint settings are excluded, because a difference there causes a 422 and never a second execution.
 
 use std::fmt;
 
@@ -16,7 +16,8 @@ use super::{
 const DOMAIN: &str = "oncegate/naming/v1";
 const ROUTE_DOMAIN: &str = "oncegate/naming-route/v1";
 
-/// A hash of every setting that affects record IDs.
+/// A hash of the settings that affect record IDs: the namespace, the ID of the secret that record IDs are hashed with,
+/// and the `scope` list and idempotency key header of the defaults and of each route that overrides them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct NamingDigest(pub [u8; 32]);
 
@@ -28,7 +29,7 @@ impl fmt::Debug for NamingDigest {
     }
 }
 
-/// The route settings that affect record IDs: the scope sources and the key header.
+/// The route settings that affect record IDs: the `scope` list and the name of the idempotency key header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct NamingRules<'a> {
     /// Sorted and deduplicated, so that the order in the configuration is irrelevant.
@@ -56,7 +57,7 @@ impl<'a> NamingRules<'a> {
     }
 }
 
-/// A route's input to the [`NamingDigest`]: the requests it matches and its policy.
+/// The parts of a route that are hashed into a [`NamingDigest`]: its host, path, methods, `scope` and key header.
 #[derive(Clone, Debug)]
 pub struct NamingRoute<'a> {
     /// The host pattern, or an empty string for any host.
@@ -65,7 +66,7 @@ pub struct NamingRoute<'a> {
     pub path: &'a str,
     /// Whether the path is matched case-insensitively.
     pub ignore_case: bool,
-    /// The policy, which supplies the methods, scope sources and key header.
+    /// The route's settings. Only the methods, the `scope` list and the key header's name are hashed.
     pub policy: &'a Policy,
 }
 
@@ -76,11 +77,12 @@ pub fn differs(one: &Policy, other: &Policy) -> bool {
 }
 
 impl NamingDigest {
-    /// Computes the digest of a configuration.
+    /// Hashes the settings that affect record IDs.
     ///
     /// `routes` holds the routes that derive IDs differently from `defaults`, and the routes that overlap with those.
-    /// Their order is ignored, except for `ties`: the `(earlier, later)` index pairs for which file order decides the
-    /// match. `key_id` identifies the key with which record IDs are hashed, if any.
+    /// Their order is ignored. `ties` lists the pairs of routes that match a request equally well, so that the earlier
+    /// one in the file wins, as `(earlier, later)` indices into `routes`. `key_id` identifies the secret with which
+    /// record IDs are hashed, if any.
     #[must_use]
     pub fn compute(
         namespace: &str,

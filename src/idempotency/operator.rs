@@ -1,4 +1,4 @@
-//! Rules for resolving and releasing records by hand, and for checking a late outcome against a resolution.
+//! Rules for resolving and releasing records by hand, and for requests that finish after their record was resolved.
 //!
 //! Only an unknown outcome can be resolved. Completed and unknown records can be released. Releasing a live claim or an
 //! unreadable record requires `force`.
@@ -59,8 +59,8 @@ pub enum ActionError {
 /// A forced release of a live claim takes two calls. The first marks the record unknown, which stops its holder from
 /// renewing it, and the second deletes it.
 ///
-/// `token` must be a fresh [`ClaimToken::for_resolver`]. It is stored in a resolved record, so that a late outcome from
-/// the original holder conflicts and can be compared with the resolution.
+/// `token` must be a fresh [`ClaimToken::for_resolver`]. It replaces the token of a resolved record. If the original
+/// request finishes later, its write therefore fails, and its result is compared with the operator's.
 ///
 /// # Errors
 /// Fails if the record's state does not allow the action.
@@ -105,14 +105,15 @@ pub fn decide(action: &OperatorAction, lookup: Lookup<'_>, token: ClaimToken) ->
     }
 }
 
-/// The significance of an outcome that arrives after its record was resolved or claimed by another request.
+/// How a request's result compares with its record, when the record was resolved or claimed again before the request
+/// finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LateOutcome {
     /// The outcome does not contradict the record.
     Consistent,
     /// The request was not executed, but the record was resolved as executed. Retries receive the wrong result.
     WronglyMarkedExecuted(Resolver),
-    /// The request was executed, but its response differs from the resolved response that retries receive.
+    /// The request was executed, but its response differs from the one that an operator or probe stored for replay.
     ResponseDiffers(Resolver),
     /// Another request claimed the key, and this one was or may have been executed too.
     MayHaveRunTwice,
@@ -126,7 +127,7 @@ pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
         (Write::Delete, Some(resolver)) => LateOutcome::WronglyMarkedExecuted(resolver),
         // This request was not executed, so it cannot duplicate a later claim's execution.
         (Write::Delete | Write::Restore(_) | Write::Claim(_) | Write::Renew(_), _) => LateOutcome::Consistent,
-        // An unknown outcome cannot contradict a resolution.
+        // This request has no definite result, so it cannot contradict the operator or probe.
         (Write::MarkUnknown(_), Some(_)) => LateOutcome::Consistent,
         (Write::MarkUnknown(record), None) if record.token == current.token => LateOutcome::Consistent,
         (Write::Complete(record), Some(resolver)) => match (&record.state, &current.state) {
@@ -141,7 +142,8 @@ pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
     }
 }
 
-/// Headers are ignored: an operator supplies at most one, and a probe's headers belong to a different resource.
+/// Compares two responses. Headers are ignored, because an operator supplies at most one, and a probe's headers belong
+/// to a different resource.
 fn same_status_and_body(actual: &StoredResponse, resolved: &StoredResponse) -> bool {
     let body = |response: &StoredResponse| match &response.body {
         StoredBody::Full { bytes, .. } => Some(bytes.clone()),
@@ -150,7 +152,7 @@ fn same_status_and_body(actual: &StoredResponse, resolved: &StoredResponse) -> b
     actual.status == resolved.status && body(actual) == body(resolved)
 }
 
-/// The source of a resolution for an unknown outcome.
+/// Whether an operator or a probe determined the result of a request whose outcome was unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Resolver {
     /// An operator, through the admin API.

@@ -84,21 +84,22 @@ impl Mode {
 /// How a route identifies callers. Each caller has a separate key space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScopeRules {
-    /// The sources of identity. All that are present are combined. If the list is empty, all requests share one scope.
+    /// The credentials listed in `scope`. Those present in a request together identify its caller. If the list is
+    /// empty, all requests count as one caller.
     pub sources: Vec<ScopeSource>,
-    /// How to handle a request that has none of the sources.
+    /// How to handle a request that has none of the credentials listed in `scope`.
     pub anonymous: Anonymous,
 }
 
 impl ScopeRules {
-    /// Returns whether the scope requires a verified JWT.
+    /// Returns whether `scope` has a `jwt:` entry, which requires a verified JWT.
     #[must_use]
     pub fn requires_jwt(&self) -> bool {
         self.sources.iter().any(|source| matches!(source, ScopeSource::Jwt(_)))
     }
 }
 
-/// A part of a request that identifies the caller.
+/// An entry of the `scope` setting: a part of a request that identifies the caller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ScopeSource {
     /// `header:NAME`: a credential in a request header.
@@ -142,7 +143,7 @@ impl ScopeSource {
         }
     }
 
-    /// Returns the header, cookie or claim name. Header names are lowercase.
+    /// Returns the header, cookie or JWT claim name. Header names are lowercase.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -165,7 +166,7 @@ impl fmt::Display for ScopeSource {
     }
 }
 
-/// How to handle a request that has none of the scope sources.
+/// How to handle a request that has none of the credentials listed in `scope`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Anonymous {
     /// Respond with 400 `caller-unknown`.
@@ -229,7 +230,7 @@ impl InFlight {
 pub enum OnUnknown {
     /// Respond with 409 `outcome-unknown`.
     Hold,
-    /// Take over the claim and execute again.
+    /// Claim the key again and send the retry to the upstream.
     Retry,
     /// Query the upstream for the outcome.
     Probe(ProbePlan),

@@ -8,7 +8,8 @@ use http::StatusCode;
 
 use super::{fingerprint::Fingerprint, response::StoredResponse, scope::CallerTag};
 
-/// A time on the store's clock, from a store-specific epoch. Leases and retention expire by this clock only.
+/// A time on the store's clock, measured from a store-specific starting point. Leases and retention expire by this
+/// clock only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct StoreTime(pub Duration);
 
@@ -68,15 +69,16 @@ impl fmt::Display for RouteName {
 /// The stored state of one operation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Record {
-    /// The claim's token. It is retained in every state, so that the holder can still store a late outcome.
+    /// The claim's token. It is retained in every state, so that the request that made the claim can still store a
+    /// response after its lease has expired.
     pub token: ClaimToken,
     /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
     /// The hash of the credentials that the request carried.
     pub caller: CallerTag,
-    /// How long the claim stays valid without renewal. Readers use this value, regardless of their own configuration.
+    /// How long the claim stays valid without renewal. Other instances use this value, not their own setting.
     pub lease: Duration,
-    /// How long the record is stored after its last write, also regardless of the reader's configuration.
+    /// How long the record is stored after its last write. Other instances use this value, not their own setting.
     pub retention: Duration,
     /// When the request arrived, by the claim holder's wall clock.
     pub started_at: WallMillis,
@@ -224,8 +226,8 @@ impl Record {
 
     /// Returns a copy completed with a `response` from an operator or probe.
     ///
-    /// `token` comes from [`ClaimToken::for_resolver`]. Changing the token makes a late outcome from the original
-    /// holder conflict, so that it can be compared with the resolution.
+    /// `token` comes from [`ClaimToken::for_resolver`]. If the original request finishes later, its write fails because
+    /// the token has changed, and its result is then compared with `response`.
     #[must_use]
     pub fn resolved(&self, token: ClaimToken, response: StoredResponse) -> Self {
         Self { token, state: State::Completed(response), ..self.clone() }

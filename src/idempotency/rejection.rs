@@ -13,7 +13,7 @@ pub enum Rejection {
     KeyMissing,
     /// The key header is present but invalid.
     KeyInvalid(KeyError),
-    /// No scope source is present, and the route does not allow this anonymous request.
+    /// The request has none of the credentials listed in `scope`, and the route does not accept it as anonymous.
     CallerUnknown,
     /// The route requires a verified JWT, and the request has no acceptable one.
     CallerUnverified(TokenRejection),
@@ -62,16 +62,17 @@ pub enum TokenRejection {
     Missing,
     /// Verification failed. The message never includes data from the token.
     Invalid(&'static str),
-    /// The token lacks a claim that the scope requires.
+    /// The JWT lacks a claim that is listed in `scope`.
     MissingClaim,
 }
 
 /// The way in which a request is malformed or ambiguous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InvalidRequest {
-    /// `Connection` lists the key header, a scope source, `Host`, a framing header or a fingerprinted header.
+    /// `Connection` lists the key header, a credential header from `scope`, `Host`, a framing header or a fingerprinted
+    /// header.
     HopByHopAbuse,
-    /// A scope source occurs twice.
+    /// A header or cookie listed in `scope` appears more than once.
     DuplicateCredential,
     /// A method override header selects a method for which a route requires a key.
     MethodOverride,
@@ -94,7 +95,7 @@ pub enum Overload {
     Executions,
     /// `limits.new_keys_per_caller`.
     NewKeys,
-    /// Repeated claim attempts each used up too much of their lease before the request could be sent.
+    /// The key was claimed several times, but each time too little of the lease was left to send the request.
     StaleClaims,
 }
 

@@ -33,8 +33,8 @@ pub enum StoredBody {
     },
     /// The body was not stored, so the response cannot be replayed.
     NotStored(NotStored),
-    /// The store has the response but did not load it, because the caller does not need it ([`Write::needs_response`]).
-    /// The status and headers are missing too. This variant is never written.
+    /// The store has the response but did not load it, because the conflicting write does not need it
+    /// ([`Write::needs_response`]). The status and headers are missing too. This variant is never written.
     ///
     /// [`Write::needs_response`]: super::Write::needs_response
     NotLoaded,
@@ -66,7 +66,8 @@ impl NotStored {
     }
 }
 
-/// Larger bodies fill most of their buffer, so copying them would save little memory.
+/// The largest body that `detach` copies. Larger bodies fill most of their read buffer, so copying them would save
+/// little memory.
 const MAX_DETACHED_BODY: usize = 64 << 10;
 
 impl StoredResponse {
@@ -146,8 +147,8 @@ pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
     rules.keep_headers.contains(name) || !is_per_response(name.as_str())
 }
 
-/// The name of the first stored header when the original request was traced. Its value is that request's `traceparent`,
-/// which replay spans link to.
+/// The header name under which a record stores the original request's `traceparent`, so that a replay's span can link
+/// to that trace. If present, it is the first stored header.
 ///
 /// It reuses a name that is never stored from the upstream and never replayed, so every version of oncegate omits it
 /// from replays.
@@ -164,7 +165,7 @@ pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
     headers.first().filter(|(name, _)| name == TRACE_LINK_HEADER).map(|(_, value)| value)
 }
 
-/// The response header that reports how a keyed request was handled.
+/// The response header that reports how a request with an idempotency key was handled.
 pub const STATUS_HEADER: &str = "idempotency-status";
 /// The response header that marks a replay.
 pub const REPLAYED_HEADER: &str = "idempotent-replayed";

@@ -1,8 +1,9 @@
 //! Identifies the caller of a request and derives the record ID.
 //!
 //! Keys are scoped to a caller, so that one client cannot receive another's stored response. The caller is a hash of
-//! every configured scope source that the request contains. Credentials are treated as secrets and compared without
-//! verification. JWTs and client certificates that were verified elsewhere are passed in as a [`VerifiedIdentity`].
+//! the request's credentials, as listed in the route's `scope` setting. Header and cookie values are treated as secrets
+//! and compared without verification. JWTs and client certificates that were verified elsewhere are passed in as a
+//! [`VerifiedIdentity`].
 
 mod jwt;
 mod trusted_header;
@@ -28,9 +29,11 @@ use super::{
 /// The client that an idempotency key is scoped to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// Determines the record ID. Covers the credentials, but only `iss` and `sub` of an unverified JWT.
+    /// The hash of the credentials that goes into the record ID. For an unverified JWT, only `iss` and `sub` are
+    /// hashed, so a refreshed token finds the same record.
     identity: Identity,
-    /// Must match for a replay. Covers the credentials, including the whole of an unverified JWT.
+    /// The hash of the full credentials, including the whole of an unverified JWT. A response is replayed only if this
+    /// equals the hash in its record.
     tag: CallerTag,
     by_unverified_jwt: bool,
 }
@@ -38,23 +41,23 @@ pub struct Caller {
 /// The reason a caller cannot be identified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallerError {
-    /// None of the scope sources is present.
+    /// The request has none of the credentials listed in `scope`.
     Unknown,
-    /// A scope source appears more than once.
+    /// A header or cookie listed in `scope` appears more than once.
     DuplicateCredential,
-    /// The scope has a `jwt:` source, but there is no verified token with that claim.
+    /// `scope` lists `jwt:CLAIM`, but the request has no verified JWT that contains that claim.
     Unverified,
 }
 
 impl Caller {
     /// Identifies the caller of a request.
     ///
-    /// The order of the sources and whitespace around values (RFC 9110 §5.5) are ignored. An empty value, or `Bearer`
-    /// or `Basic` without credentials, is treated as absent, but still counts when checking for duplicates. Multiple
-    /// `Cookie` headers form one list (RFC 9113 §8.2.3).
+    /// The order of the `scope` list and whitespace around values (RFC 9110 §5.5) are ignored. An empty value, or
+    /// `Bearer` or `Basic` without credentials, is treated as absent, but still counts when checking for duplicates.
+    /// Multiple `Cookie` headers form one list (RFC 9113 §8.2.3).
     ///
     /// # Errors
-    /// Fails if the required sources are missing, repeated or unverified.
+    /// Fails if the credentials listed in `scope` are missing, repeated or unverified.
     pub fn identify(rules: &ScopeRules, headers: &HeaderMap, verified: &VerifiedIdentity) -> Result<Self, CallerError> {
         if rules.sources.is_empty() {
             return Ok(Self::shared("everyone"));
@@ -70,7 +73,7 @@ impl Caller {
         }
         if present.is_empty() {
             return match rules.anonymous {
-                // An unrecognized cookie may be a session, and logged-in users must not share a scope.
+                // Any cookie could be a login session, and logged-in users must not be treated as one caller.
                 Anonymous::Share if !headers.contains_key(header::COOKIE) => Ok(Self::shared("anonymous")),
                 Anonymous::Share | Anonymous::Reject => Err(CallerError::Unknown),
             };
@@ -78,7 +81,8 @@ impl Caller {
         Ok(Self::from_credentials(&present))
     }
 
-    /// Returns a constant caller, for requests that share a scope.
+    /// Returns a caller derived from `name` instead of from credentials. All requests assigned to it share one set of
+    /// idempotency keys.
     fn shared(name: &str) -> Self {
         let digest = |domain| {
             let mut digest = Digest::new(domain);
@@ -111,7 +115,8 @@ impl Caller {
                     continue;
                 }
                 Credential::VerifiedClaim(issuer, claim) => {
-                    // Hash the claim rather than the token, so that a refresh does not change the caller.
+                    // Hash the JWT claim rather than the whole token, so that a token refresh does not change the
+                    // caller.
                     for digest in [&mut identity, &mut tag] {
                         digest.part(b"proved").part(issuer.as_bytes());
                         digest.part(claim.kind().as_bytes()).part(claim.text().as_bytes());
@@ -158,7 +163,7 @@ impl Caller {
     }
 }
 
-/// Returns the headers and cookies that are scope sources, for sending another request on the caller's behalf.
+/// Returns the headers and cookies listed in `scope`, for sending another request on the caller's behalf.
 #[must_use]
 pub fn credential_headers(rules: &ScopeRules, headers: &HeaderMap) -> HeaderMap {
     let mut selected = HeaderMap::new();
@@ -173,7 +178,7 @@ pub fn credential_headers(rules: &ScopeRules, headers: &HeaderMap) -> HeaderMap 
             // A client certificate belongs to the TLS connection and cannot be forwarded.
             ScopeSource::ClientCert => {}
             ScopeSource::Jwt(_) => {
-                // Use `insert`, because several `jwt:` sources share one token.
+                // Use `insert`, because `scope` may list several claims of the same JWT.
                 if let Some(value) = headers.get(header::AUTHORIZATION) {
                     selected.insert(header::AUTHORIZATION, value.clone());
                 }
@@ -215,7 +220,7 @@ impl fmt::Debug for CallerId {
     }
 }
 
-/// Hash domains. Changing them makes existing records unreachable or unusable.
+/// Prefixes that keep the three kinds of hash distinct. Changing them makes existing records unreachable or unusable.
 const IDENTITY_DOMAIN: &str = "oncegate/caller/v1";
 const CREDENTIAL_DOMAIN: &str = "oncegate/credential/v1";
 const RECORD_ID_DOMAIN: &str = "oncegate/cell/v1";
@@ -230,11 +235,11 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// The value of one scope source.
+/// The request's value for one entry of the `scope` setting.
 enum Credential<'a> {
     Raw(Cow<'a, [u8]>),
     Certificate(&'a CertificateName),
-    /// The token's issuer and the claim's value.
+    /// The JWT's issuer, and the value of the JWT claim listed in `scope`.
     VerifiedClaim(&'a str, &'a ClaimValue),
 }
 
@@ -276,8 +281,8 @@ fn is_authorization(source: &ScopeSource) -> bool {
     }
 }
 
-/// Detects a scheme without credentials, as sent by a client whose token is unset. Any other single word may be an API
-/// key.
+/// Detects `Bearer` or `Basic` with nothing after it, as sent by a client whose token is unset. Any other single word
+/// may be an API key.
 fn is_lone_scheme(value: &[u8]) -> bool {
     value.eq_ignore_ascii_case(b"bearer") || value.eq_ignore_ascii_case(b"basic")
 }
@@ -312,7 +317,8 @@ fn single_cookie<'a>(headers: &'a HeaderMap, name: &[u8]) -> Result<Option<&'a [
     Ok(found)
 }
 
-/// Joins all `Cookie` headers for the `header:Cookie` source, because HTTP/2 may split the header.
+/// Joins all `Cookie` headers into one value, because HTTP/2 clients may split them. Used when `scope` lists
+/// `header:Cookie`.
 fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
     let mut values = headers.get_all(header::COOKIE).iter().map(|line| trim_ows(line.as_bytes()));
     let first = values.next()?;

@@ -26,7 +26,7 @@ use super::{
 /// The decision that enforce mode would have made for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShadowDecision {
-    /// Execute the request, because its key is new, was released or may be taken over.
+    /// Execute the request, because its key is new or was released, or the route retries unknown outcomes.
     Execute,
     /// Replay the first response.
     Replay {
@@ -47,7 +47,7 @@ impl ShadowDecision {
         Some(match decision {
             Decision::AlreadyClaimed => Self::Execute,
             Decision::TryClaim(Expect::Absent) => return None,
-            // A takeover.
+            // The first outcome is unknown, and the route allows executing again.
             Decision::TryClaim(_) => Self::Execute,
             Decision::Wait | Decision::Reject(Rejection::InProgress { .. }) => Self::Block,
             Decision::Replay(stored) => Self::Replay { first_status: stored.status },
@@ -119,7 +119,8 @@ pub struct ShadowStats {
     pub without_key: u64,
     /// Requests that were skipped because the store was slow or unavailable, or too many were being observed.
     pub not_observed: u64,
-    /// Duplicates that reached the upstream, by first outcome and duplicate's status, such as `201 -> 201`.
+    /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome followed by the
+    /// duplicate's status, such as `201 -> 201`.
     pub duplicates: BTreeMap<String, u64>,
 }
 
@@ -153,7 +154,7 @@ impl ShadowStats {
         true
     }
 
-    /// Returns the number of requests for which a decision was recorded.
+    /// Returns the number of requests that were counted as executed, replayed, blocked or rejected.
     #[must_use]
     pub fn observed(&self) -> u64 {
         self.would_execute + self.would_replay + self.would_block + self.would_reject.values().sum::<u64>()

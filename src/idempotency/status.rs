@@ -27,7 +27,7 @@ const STATUS_COUNT: usize = (MAX_STATUS - MIN_STATUS + 1) as usize;
 pub struct StatusClasses {
     /// Indexed by `status - MIN_STATUS`.
     table: Box<[StatusClass; STATUS_COUNT]>,
-    /// Whether the default rule applies that a 503 with `Retry-After` releases the key.
+    /// Whether a 503 with `Retry-After` releases the key. True unless the route uses a preset or classifies 503 itself.
     default_503: bool,
 }
 

@@ -20,20 +20,21 @@ pub enum Expect {
     OutcomeUnknown(ClaimToken),
     /// Like `OutcomeUnknown`, and the outcome has been unknown for at least this long.
     ///
-    /// Used for a takeover after a probe reports "not executed". The minimum age excludes a record that was marked
-    /// unknown after the probe was sent.
+    /// Used to claim the key again after a probe reports "not executed". The minimum age excludes a record that was
+    /// marked unknown after the probe was sent.
     UnknownFor(ClaimToken, Duration),
     /// The record has this token, in any state including completed. Used only for an operator's release.
     AnyState(ClaimToken),
-    /// The stored bytes cannot be decoded, so there is no token. Used only for an operator's release. This can match in
-    /// a store, but never in a [`RecordSlot`].
+    /// The stored bytes cannot be decoded, so there is no token. Used only for an operator's release. It never matches
+    /// in a [`RecordSlot`], which holds only decoded records.
     Unreadable,
 }
 
 /// The change that a swap makes. Records are always written whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// Creates a claim. Valid with `Absent`, or with `OutcomeUnknown` or `UnknownFor` as a takeover.
+    /// Creates a claim. Valid with `Absent`, or with `OutcomeUnknown` or `UnknownFor` to replace a record whose outcome
+    /// is unknown.
     Claim(Record),
     /// Extends the lease. Valid with `HeldBy`, until the outcome becomes unknown.
     Renew(Record),
@@ -44,10 +45,10 @@ pub enum Write {
     MarkUnknown(Record),
     /// Deletes the record.
     ///
-    /// The claim holder uses `HeldBy` when the request was provably not executed, which never deletes a completed
-    /// record. An operator uses `OutcomeUnknown`, `AnyState` or `Unreadable`.
+    /// The claim holder uses `HeldBy` when the request was provably not executed. Such a write never deletes a
+    /// completed record. An operator uses `OutcomeUnknown`, `AnyState` or `Unreadable`.
     Delete,
-    /// Restores the record that a takeover replaced, when the takeover's request was provably not executed.
+    /// Puts back the unknown-outcome record that a retry's claim replaced, when the retry was provably not executed.
     ///
     /// Valid with `HeldBy`. Never overwrites a completed record and never creates a missing one.
     Restore(Record),
@@ -69,15 +70,16 @@ impl Write {
 
     /// Returns whether the writer needs the response in `current` if this write conflicts with that record.
     ///
-    /// A claim for the same request replays the response, and a late completion compares it with its own. Other writers
-    /// need only the metadata, so a store may omit the response ([`StoredBody::NotLoaded`]).
+    /// A retry needs the response to replay it. A request that finishes after another writer completed its record needs
+    /// it to compare the two responses. Other writers need only the metadata, so a store may omit the response
+    /// ([`StoredBody::NotLoaded`]).
     ///
     /// [`StoredBody::NotLoaded`]: super::StoredBody::NotLoaded
     #[must_use]
     pub fn needs_response(&self, current: &Record) -> bool {
         let is_completed = matches!(current.state, State::Completed(_));
         match self {
-            // An unknown record's response is needed too, because an aborted takeover must restore it.
+            // A claim that replaces an `Unknown` record also needs its response, in case it must restore that record.
             Self::Claim(claim) => {
                 matches!(current.state, State::Completed(_) | State::Unknown { response: Some(_), .. })
                     && claim.token != current.token
@@ -95,8 +97,8 @@ impl Write {
         matches!(self, Self::Delete | Self::Restore(_))
     }
 
-    /// Returns whether this is a release whose conflict with `current` shows that the claim is already gone: there is
-    /// no record, or the previous record is back.
+    /// Returns whether this `Delete` or `Restore` is no longer needed, because `current` shows that the record is gone
+    /// or already restored. Returns `false` for other writes.
     #[must_use]
     pub fn is_already_released(&self, current: Option<&StoredRecord>) -> bool {
         match (self, current) {
@@ -114,7 +116,7 @@ impl Write {
 )]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SwapResult {
-    /// The write was applied, or was a repeated completion that had been applied before.
+    /// The write was applied, or it repeats a `Complete` write that was applied earlier.
     Applied,
     /// A `HeldBy` write found no record, because the store lost or expired it. The record was written again.
     Recreated,

@@ -97,7 +97,7 @@ impl AccessLog {
         }
     }
 
-    /// Records the matched route, and the request and trace IDs, which are checked against that route's key header.
+    /// Records the matched route, the request ID and the trace ID. Omits an ID that would reveal the idempotency key.
     pub(super) fn set_route(
         &mut self,
         route: &Arc<Route>,

@@ -181,7 +181,8 @@ impl RecordIo<'_> {
         let Operation { context, route, .. } = *self.operation;
         let claim = self.located.request.to_claim(claim::random_token(), previous);
         let mut guard = Box::new(ClaimGuard::new(context, route, claim));
-        // Get the permit first: an aborted takeover resets the record's age.
+        // Get the `max_executions` permit before replacing an existing record. Undoing the replacement for lack of a
+        // permit would reset the record's age.
         if expect != Expect::Absent {
             guard.ensure_permit(route)?;
         }
@@ -302,8 +303,8 @@ impl RecordIo<'_> {
         }
     }
 
-    /// Returns the confirmed claim, ready to execute. Releases it instead if a limit is exceeded, or if this process is
-    /// already executing the key (`None`), which means that the store lost the record.
+    /// Returns the confirmed claim, ready to execute. If a limit is exceeded, releases the claim and fails. If this
+    /// process is already executing the key (the store lost its record), releases the claim and returns `None`.
     async fn admit(&mut self, is_key_counted: &mut bool) -> Result<Option<Box<ClaimGuard>>, Overload> {
         let Some((mut guard, expect)) = self.held.take() else { return Ok(None) };
         let registered = self.register(&mut guard, expect, is_key_counted);
@@ -314,7 +315,8 @@ impl RecordIo<'_> {
         registered.map(|_| None)
     }
 
-    /// Applies the limits again, because many claims can succeed concurrently, and adds the in-flight entry.
+    /// Adds the claim to the in-flight table. Checks the execution and new-key limits again first, because other
+    /// requests may have reached them while the claim was being written.
     fn register(&self, guard: &mut ClaimGuard, expect: Expect, is_key_counted: &mut bool) -> Result<bool, Overload> {
         let Operation { context: RequestContext { proxy, config, .. }, route, caller, .. } = *self.operation;
         guard.ensure_permit(route)?;

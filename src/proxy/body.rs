@@ -299,8 +299,8 @@ impl BodyGuard for Arc<Reservation> {}
 /// A body that owns a [`BodyGuard`].
 pub(crate) struct GuardedBody<G> {
     body: Body,
-    /// An error delayed by one poll so that hyper flushes earlier output. hyper aborts the connection on a body error,
-    /// and the client might otherwise not even receive the head.
+    /// An error delayed by one poll so that the output before it is flushed. hyper aborts the connection on a body
+    /// error, and the client might otherwise not even receive the head.
     deferred_error: Option<BoxError>,
     guard: G,
 }

@@ -89,7 +89,7 @@ impl ClaimGuard {
         match self.swap(expect, &self.claim.acquire()).await {
             Ok(RetriedSwap { swapped, delayed_write }) => {
                 let event = Event::from_claim(&self.claim, swapped);
-                // If the attempt lost but was sent more than once, a delayed copy could still succeed.
+                // Even after a conflict, a delayed copy of a resent write could still create the claim.
                 self.needs_cleanup = event == Event::Done || delayed_write;
                 if delayed_write {
                     self.lease.set_delayed_write();
@@ -132,7 +132,7 @@ impl ClaimGuard {
         Renewer { store: &*proxy.store, claim, lease, route_metrics, in_flight }.renew_during(work).await
     }
 
-    /// Returns whether the request may be sent now, and if so, treats it as possibly executed from here on.
+    /// Returns whether enough of the lease remains to send the request. If so, marks the request as possibly executed.
     ///
     /// Call this after connection checkout, just before each send. Checkout can be slow, and an expired claim may
     /// have been taken over by another request.
@@ -215,7 +215,8 @@ impl ClaimGuard {
         }
     }
 
-    /// The background task takes the in-flight entry, so that duplicates cannot bypass an unavailable store meanwhile.
+    /// Retries `write` in a background task. The key stays in the in-flight table until that task ends, so that
+    /// `store_down = "bypass"` does not forward a duplicate request.
     fn persist_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
         let guards = (reservation, self.in_flight.take());
         persist::retry_in_background(&self.proxy, self.claim.clone(), write, self.lease.confirmed_at(), guards);

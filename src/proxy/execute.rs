@@ -42,7 +42,8 @@ use crate::{
 pub(super) enum Executed {
     /// The upstream's response, whose body may still be streaming.
     Reply(Box<Reply>),
-    /// The lease was too old to send under. The claim was released and can be attempted again.
+    /// The request was not sent, because less than half of the claim's lease remained. The claim was released, and the
+    /// caller can claim the key again.
     StaleLease,
 }
 
@@ -126,7 +127,8 @@ impl Execution {
         }
     }
 
-    /// Returns the upstream's result and the time it took. After `response_timeout`, uses `sender` to reply early.
+    /// Returns the upstream's result and the time it took. If `response_timeout` passes first, sends the client a 504
+    /// through `sender` and keeps waiting.
     async fn call_upstream(
         &self,
         guard: &ClaimGuard,
@@ -199,8 +201,8 @@ impl Execution {
         }
     }
 
-    /// Converts the result for the client. Only a streaming response keeps `running`. Otherwise the permit is released
-    /// here, before the client can send its next request.
+    /// Builds the client's reply. The `max_executions` permit in `running` is released here, before the client can send
+    /// its next request. A streaming response instead holds the permit until its body ends.
     fn build_reply(
         &self,
         result: UpstreamResult,

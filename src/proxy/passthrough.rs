@@ -107,8 +107,8 @@ pub(super) async fn forward(
     (response, forward_outcome)
 }
 
-/// Sends a request without a claim and streams the response. `is_bypass` marks a keyed request forwarded under
-/// `store_down = "bypass"`, which keeps waiting even if an HTTP/1 client disconnects.
+/// Sends a request without a claim and streams the response. Set `is_bypass` for a request forwarded by
+/// `store_down = "bypass"`. Such a request is not cancelled when an HTTP/1 client disconnects.
 pub(super) fn call_upstream<'a>(
     context: &'a RequestContext,
     mut head: Parts,
@@ -421,7 +421,8 @@ impl http_body::Body for TrackedUpload {
     }
 }
 
-/// A streaming response body. If the client disconnects while it is pending, it fails, which closes both connections.
+/// A streaming response body that fails if the client disconnects between frames. The failure closes both the client
+/// and the upstream connection.
 struct PassthroughBody {
     body: UpstreamBody,
     /// `None` on HTTP/2, where a stream reset drops the body.

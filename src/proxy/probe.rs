@@ -1,8 +1,8 @@
 //! Resolves an unknown outcome by querying the upstream (`unknown = "probe"`).
 //!
 //! A probe is a GET request whose status shows whether the operation was executed. If it was, the probe's response is
-//! stored and replayed. If not, the retry takes over the record once `probe.settle` has passed. A probe holds no claim,
-//! so a crash during it leaves the record unchanged.
+//! stored and replayed. If not, the retry claims the key and is executed, provided that `probe.settle` has passed. A
+//! probe holds no claim, so a crash during it leaves the record unchanged.
 
 use std::{
     collections::HashMap,
@@ -60,8 +60,8 @@ pub(super) struct ProbeGuard<'a> {
 }
 
 impl ProbeTable {
-    /// Returns a guard, or a receiver for the result of another probe that is running or has finished since
-    /// `read_started`.
+    /// Reserves the right to probe the record. If another probe is running, or has finished since `read_started`,
+    /// returns a receiver for that probe's result instead.
     fn try_begin(&self, record_id: RecordId, read_started: BootTime) -> Result<ProbeGuard<'_>, watch::Receiver<bool>> {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(receiver) = entries.running.get(&record_id) {
@@ -92,7 +92,8 @@ impl ProbeGuard<'_> {
     }
 }
 
-/// Probes the upstream, or waits for another request's probe of the record, which was read at `read_started`.
+/// Probes the upstream, or waits for another request's probe of the same record. `read_started` is when this request
+/// began its latest read of the record.
 ///
 /// Hold the returned guard until the store reflects the probe's result.
 pub(super) async fn probe<'a>(
@@ -152,8 +153,8 @@ async fn send_probe(
     ProbeOutcome::Inconclusive
 }
 
-/// Builds `GET probe.path` for `key`. Copies only scope credentials, `Host` and forwarding headers from the client's
-/// request.
+/// Builds `GET probe.path` for `key`. Copies only the credentials listed in `scope`, `Host` and forwarding headers from
+/// the client's request.
 fn build_request(
     context: &RequestContext,
     route: &Route,

@@ -294,8 +294,8 @@ impl Problem {
         )
     }
 
-    /// Returns a 504 for a cancelled unprotected request. Only a client that merely half-closed its connection receives
-    /// it.
+    /// Returns a 504 for an unprotected request whose client appears to have disconnected. A client that closed only
+    /// its write side can still read this response.
     pub(super) fn client_disconnected() -> Self {
         Self {
             detail:

@@ -136,7 +136,8 @@ pub(super) fn buffered(
     assemble(parts.status, headers, bytes, trailers, wants_trailers)
 }
 
-/// Builds a replay. Returns `None` if the status or body was not stored, which `arbitrate` has already ruled out.
+/// Builds a replay. Returns `None` if the status or body was not stored, although such records are normally rejected
+/// before this point.
 pub(super) fn replay(stored: StoredResponse, rules: &ReplayRules, wants_trailers: bool) -> Option<Response<Body>> {
     let StoredBody::Full { bytes, trailers } = stored.body else { return None };
     let mut headers = HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS);

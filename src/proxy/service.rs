@@ -91,7 +91,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     if has_status {
         access.start_span(&route, &config, parts, context.client.is_encrypted());
     }
-    // The other paths are boxed to keep the passthrough future small.
+    // The protected and shadow futures are boxed, so that passthrough requests do not reserve memory for them.
     let result = match admission {
         Admission::Reject(rejection) => Err(rejection.into()),
         _ if overrides_to_required_route(&context) => {

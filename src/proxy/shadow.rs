@@ -46,8 +46,8 @@ const STORE_ATTEMPTS: u32 = 3;
 pub(super) struct ShadowState {
     report: Arc<ShadowRegistry>,
     permits: Arc<Semaphore>,
-    /// For fingerprint modes that need the whole body. It is separate from the main budget so that enforcing routes are
-    /// unaffected.
+    /// The memory budget for bodies that must be buffered to compute their fingerprint. It is separate from the main
+    /// budget so that enforcing routes are unaffected.
     memory: MemoryBudget,
 }
 
@@ -201,7 +201,7 @@ impl Observer {
         self.proxy.shadow.report.record_not_observed(&self.route.name, reason);
     }
 
-    /// Builds the shadow claim from the observed body and the current naming key.
+    /// Builds the shadow claim from the observed body and the current encryption key.
     fn build_claim(&self, claim_request: ClaimRequest, observed_body: ObservedBody) -> Result<Claim, NoClaim> {
         let rules = &self.route.policy.fingerprint;
         let head = fingerprint::request_head(&self.inbound);

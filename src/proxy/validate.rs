@@ -150,7 +150,7 @@ fn check_target(parts: &Parts) -> Result<(), ProtocolError> {
     let Some(target) = uri.path_and_query() else {
         return Err(ProtocolError::Invalid("the request target has no path"));
     };
-    // `http::Uri` gives an authority-form target the path "": only CONNECT may have one.
+    // Only CONNECT may use a `HOST:PORT` target (authority form), which `http::Uri` parses as an empty path.
     if uri.scheme().is_none() && uri.authority().is_some() && parts.version != Version::HTTP_2 {
         return Err(ProtocolError::Invalid("the request target has no path"));
     }

@@ -77,7 +77,8 @@ impl Reservation {
     /// is at most 64 KiB.
     ///
     /// The operation has already executed, so discarding a small response would leave retries with nothing to replay.
-    /// The connection limits bound the overshoot, and new request bodies are rejected while it lasts.
+    /// Usage can therefore exceed the budget, by an amount that the connection limits bound. New request bodies are
+    /// rejected until usage drops again.
     #[must_use]
     pub fn grow_for_response(&mut self, additional: usize, total_length: u64) -> bool {
         if self.grow(additional) {

@@ -9,11 +9,11 @@ use tokio::sync::watch;
 pub enum Phase {
     /// Shutdown has not started.
     Running,
-    /// Readiness fails, but requests are still served (`server.shutdown_delay`).
+    /// The readiness check fails, but requests are still served (`server.shutdown_delay`).
     NotReady,
     /// The listener is closed. Running requests finish and new ones get 503 (`server.shutdown_grace`).
     Draining,
-    /// The grace period has expired. Executions still awaiting a response are stored as unknown outcomes.
+    /// The grace period has expired. Requests still waiting for the upstream have their outcome recorded as unknown.
     GraceExpired,
 }
 

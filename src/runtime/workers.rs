@@ -77,12 +77,12 @@ impl Workers {
         Ok(Self { all, stop, threads: Mutex::new(threads) })
     }
 
-    /// Returns the worker runtimes, indexed by [`current_index`] − 1. Empty if only the main runtime is used.
+    /// Returns the workers' runtimes in order, starting with worker 1. Empty if only the main runtime is used.
     pub(crate) fn runtimes(&self) -> Arc<[Handle]> {
         self.all.iter().filter_map(|worker| worker.runtime.clone()).collect()
     }
 
-    /// Assigns a connection to the worker that has the fewest.
+    /// Assigns a connection to the worker that has the fewest open connections.
     pub(crate) fn assign(&self) -> Assignment {
         let least_loaded =
             self.all.iter().min_by_key(|worker| worker.connections.load(Relaxed)).unwrap_or(&self.all[0]);

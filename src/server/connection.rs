@@ -40,7 +40,8 @@ pub(super) async fn serve_http1(
     activity: Arc<Activity>,
 ) {
     let reason = loop {
-        // Boxed so that parking frees this state. Buffers are three quarters of a connection's memory.
+        // Boxed so that hyper's state is freed while the connection is idle. Buffers are three quarters of a
+        // connection's memory.
         match Box::pin(serve_until_idle(server, settings, io, &client, &activity)).await {
             Some(ServeResult::Parked(parked)) => io = parked,
             Some(ServeResult::Closed(reason)) => break reason,
@@ -60,8 +61,8 @@ pub(super) async fn serve_http1(
         }
     };
     if activity.is_close_delimited() {
-        // These are the only ways for a connection to end mid-response. Reset it, so that the truncated body does not
-        // appear complete.
+        // After an error or a blocked write, the response may be incomplete. Close with a TCP reset, so that the
+        // truncated body does not appear complete.
         if matches!(reason, StopReason::Closed { cleanly: false }) || activity.is_blocked() {
             return tracing::debug!("reset a client connection because its response was incomplete");
         }
@@ -84,7 +85,7 @@ pub(super) async fn serve_http1(
     }
 }
 
-/// Serves requests until the connection closes or can be parked. Returns `None` if shutdown closes it.
+/// Serves requests until the connection closes or becomes idle. Returns `None` if shutdown closes it.
 async fn serve_until_idle(
     server: &Server,
     settings: &Settings,
@@ -124,7 +125,7 @@ async fn serve_until_idle(
     if !matches!(reason, StopReason::Idle) {
         return Some(ServeResult::Closed(reason));
     }
-    // Returns `None` only after an upgrade, and upgraded connections are never parked.
+    // `into_parts` returns `None` only after an upgrade, and an upgraded connection is never reported as idle.
     let parts = timed.into_inner().into_parts()?;
     let mut io = parts.io.into_inner();
     io.put_back(&parts.read_buf);

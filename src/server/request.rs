@@ -46,8 +46,8 @@ pub(super) fn handle(
         let close_delimited = version == Version::HTTP_10
             && response.body().size_hint().exact().is_none()
             && !response.headers().contains_key(header::CONTENT_LENGTH);
-        // hyper closes the connection if the response precedes the end of the request body. Announce that, or the
-        // client could send another request and never learn its outcome.
+        // hyper closes the connection if the response precedes the end of the request body. Send `Connection: close`,
+        // so that the client does not send another request that would get no response.
         let must_close =
             (draining || !keep_alive.is_safe() || guard.active.is_uploading()) && version != Version::HTTP_2;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {

@@ -33,7 +33,7 @@ const CHUNK_BYTES: usize = 16 << 10;
 /// A final chunk larger than this has its last byte sent separately.
 ///
 /// hyper accepts a chunk as soon as part of it fits the window, and the stream task ends after the last chunk. Holding
-/// back one byte keeps the task, and so the timeout, alive until the rest fits. Small chunks nearly always fit.
+/// back one byte keeps the task and its stall timeout running until the rest fits. Small chunks nearly always fit.
 const MAX_UNSPLIT_BYTES: usize = 1 << 10;
 
 tokio::task_local! {

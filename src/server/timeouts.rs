@@ -152,7 +152,7 @@ impl Activity {
         self.active_requests.load(Relaxed) > 0 && !self.is_blocked()
     }
 
-    /// Returns when the connection can be parked, or `None` unless it is an idle HTTP/1.1 keep-alive connection.
+    /// Returns when to free the buffers of an idle HTTP/1.1 keep-alive connection, or `None` for any other connection.
     fn park_deadline(&self) -> Option<Instant> {
         let busy = self.active_requests.load(Relaxed) > 0
             || self.is_in_request()
@@ -163,7 +163,7 @@ impl Activity {
         is_idle.then(|| self.since.last() + PARK_AFTER)
     }
 
-    /// Waits until a parked connection times out.
+    /// Waits until an idle connection times out.
     pub(super) async fn timed_out(&self, header_timeout: Duration, idle_timeout: Duration) {
         match self.deadline(header_timeout, idle_timeout) {
             Some(deadline) => tokio::time::sleep_until(deadline).await,
@@ -328,7 +328,7 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for TrackedIo<I> {
     }
 }
 
-/// A future that drives a hyper connection until it closes, times out, or can be parked.
+/// A future that drives a hyper connection until it closes, times out, or is idle long enough to free its buffers.
 pub(super) struct TimedConnection<C> {
     connection: Pin<Box<C>>,
     activity: Arc<Activity>,
@@ -369,7 +369,7 @@ pub(super) enum StopReason {
         cleanly: bool,
     },
     TimedOut,
-    /// The connection is still open and can be parked.
+    /// The connection is still open, but has been idle long enough to free its buffers.
     Idle,
 }
 
@@ -383,7 +383,7 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
         // Check deadlines after the poll above, which updates `activity`. The timer is reset only when it fires or the
         // deadline moves earlier, so most requests never touch it.
         loop {
-            // No deadline applies while serving. Continue only to rearm a timer that has fired.
+            // No timeout applies while a request is being served, so return unless the timer fired and needs a reset.
             if self.activity.is_serving() {
                 ready!(self.timer.as_mut().poll(cx));
             }

@@ -237,7 +237,7 @@ fn connection_listing_essential_header_is_rejected() {
         (&[b"close"], false),
         (&[b"te, upgrade, keep-alive"], false),
         (&[b""], false),
-        // This route has no cookie scope source.
+        // This route's `scope` lists no cookie.
         (&[b"cookie"], false),
     ] {
         let mut all = headers(&[KEY]);
@@ -273,7 +273,7 @@ fn connection_listing_scope_source_is_rejected() {
             "{line}"
         );
     }
-    // `Authorization` is not a scope source on this route.
+    // `Authorization` is not listed in this route's `scope`.
     assert_eq!(admit(&policy, &Method::POST, &headers(&[("connection", b"authorization"), KEY])), protected(&policy));
 }
 

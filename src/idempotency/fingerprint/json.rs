@@ -28,17 +28,17 @@ pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     reader.rest.is_empty().then_some(reader.out)
 }
 
-/// The reference tokens of a JSON Pointer (RFC 6901).
+/// The `/`-separated segments of a JSON Pointer (RFC 6901).
 struct Pointer(Vec<Token>);
 
-/// A reference token. `index` is set if the name is also a valid array index.
+/// One segment of a JSON Pointer. `index` is set if the name is also a valid array index.
 struct Token {
     name: Vec<u8>,
     index: Option<usize>,
 }
 
 impl Pointer {
-    /// Parses a pointer such as `/a/0`, in which `1` escapes `/` and `0` escapes `~`.
+    /// Parses a pointer such as `/a/0`, in which `~1` stands for `/` and `~0` for `~`.
     fn parse(text: &str) -> Option<Self> {
         if text.is_empty() {
             return Some(Self(Vec::new()));

@@ -1,4 +1,4 @@
-//! Tests for scope source formatting.
+//! Tests for formatting the entries of the `scope` setting.
 
 use http::HeaderName;
 

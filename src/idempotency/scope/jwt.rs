@@ -1,7 +1,8 @@
 //! Extracts the issuer and subject from a JWT (RFC 7519 §7.2) without verifying it.
 //!
-//! This lets a retry with a refreshed token find its record instead of executing again. The claims never grant access:
-//! the record stores a hash of the whole token, and any other token for the same subject gets 409 `caller-changed`.
+//! This lets a retry with a refreshed token find its record instead of executing again. The unverified values never
+//! grant access: the record stores a hash of the whole token, and any other token for the same subject gets 409
+//! `caller-changed`.
 
 use std::fmt;
 
@@ -29,8 +30,8 @@ pub(super) struct UnverifiedJwt<'a> {
 pub(super) enum Issuer {
     /// A string. Empty if the claim is absent or `null`.
     Text(String),
-    /// Any other JSON value, serialized with sorted members. RFC 7519 §4.1.1 forbids this, but treating the token as
-    /// opaque would execute a retry again after each refresh.
+    /// Any other JSON value, serialized with sorted members. RFC 7519 §4.1.1 requires a string, but other values are
+    /// accepted so that a retry with a refreshed token still finds its record.
     Other(String),
 }
 
@@ -72,7 +73,8 @@ pub(super) fn bearer(authorization: &[u8]) -> Option<&[u8]> {
 #[derive(Deserialize)]
 struct AnyObject {}
 
-/// Absent claims are `null`. `Deserialize` is implemented by hand, because the derived one rejects repeated members.
+/// The JWT's `iss` and `sub` claims, each `null` if absent. `Deserialize` is implemented by hand, because the derived
+/// one rejects repeated members.
 struct Claims {
     iss: Value,
     sub: Value,

@@ -1,5 +1,5 @@
-//! Prevents clients from spoofing `trusted-header:NAME` scope sources, which only the peers in `server.trusted_proxies`
-//! may set.
+//! Prevents clients from spoofing a header that `scope` lists as `trusted-header:NAME`. Only the peers in
+//! `server.trusted_proxies` may set such a header.
 
 use http::{HeaderMap, HeaderName};
 

@@ -31,7 +31,7 @@ pub struct VerifiedToken {
     pub claims: Vec<(String, ClaimValue)>,
 }
 
-/// A claim value that can identify a caller. `7` and `"7"` are different callers.
+/// The value of a JWT claim that can identify a caller. `7` and `"7"` are different callers.
 #[derive(Clone, PartialEq, Eq)]
 pub enum ClaimValue {
     /// A non-empty string.
@@ -41,7 +41,7 @@ pub enum ClaimValue {
 }
 
 impl VerifiedToken {
-    /// Returns the claim `name`, if it is present and can identify a caller.
+    /// Returns the JWT claim `name`, if it is present and can identify a caller.
     #[must_use]
     pub fn claim(&self, name: &str) -> Option<&ClaimValue> {
         self.claims.iter().find(|(claim, _)| claim == name).map(|(_, value)| value)
@@ -49,7 +49,7 @@ impl VerifiedToken {
 }
 
 impl ClaimValue {
-    /// Returns the type tag. It is hashed into record IDs and must not change.
+    /// Returns a name for the value's type. It is hashed into record IDs and must not change.
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Self::Text(_) => "text",

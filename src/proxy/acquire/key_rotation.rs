@@ -10,7 +10,7 @@ use crate::{
     store::StoreError,
 };
 
-/// An operation whose record ID and hashes are derived from one naming key.
+/// An operation whose record ID and hashes are derived from one of the configured encryption keys.
 pub(super) struct LocatedRecord {
     pub(super) request: ClaimRequest,
     key_index: usize,
@@ -22,12 +22,12 @@ impl LocatedRecord {
         Self { request: key.map_or_else(|| unkeyed.clone(), |key| unkeyed.clone().keyed(key)), key_index }
     }
 
-    /// Returns whether the ID comes from a previous naming key. No new record may be created under such an ID.
+    /// Returns whether the ID comes from a previous encryption key. No new record may be created under such an ID.
     pub(super) fn uses_previous_key(&self, proxy: &Proxy) -> bool {
         self.key_index != proxy.naming_keys.current()
     }
 
-    /// Returns the event to start with if the record exists.
+    /// Reads the record. Returns the state machine's first event, or `None` if this ID has no record.
     async fn find(&self, proxy: &Proxy) -> Result<Option<Event>, StoreError> {
         match proxy.store.read(&self.request.id).await {
             Ok(stored) => Ok(stored.map(|stored| Event::Found(Some(Box::new(stored))))),
@@ -38,7 +38,7 @@ impl LocatedRecord {
     }
 }
 
-/// Selects the ID from a previous naming key if it has a record, and otherwise the ID from the current key.
+/// Selects the request's record ID. Uses the current encryption key, unless a record exists under a previous one.
 ///
 /// Also returns the state machine's first event. That is a failure if a previous ID cannot be read and no other ID has
 /// a record, since the operation may already have executed.

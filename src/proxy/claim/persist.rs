@@ -63,8 +63,8 @@ async fn retry_write(store: &dyn Store, claim: &Claim, write: Write, confirmed_a
             }
             Ok(SwapResult::Conflict { current: stored }) => {
                 log_late_outcome(claim, &write, stored.as_ref());
-                // Check only completions. An earlier attempt may have stored an unknown outcome, which can legitimately
-                // be taken over.
+                // Suspect data loss only when writing a completed response. When writing an unknown outcome, an earlier
+                // attempt may have succeeded, and another request is allowed to replace such a record.
                 if let (Write::Complete(_), Some(stored)) = (&write, &stored) {
                     check_for_data_loss(store, claim, confirmed_at, &stored.record).await;
                 }
@@ -116,20 +116,24 @@ pub(super) fn log_recreated(claim: &Claim) {
     );
 }
 
-/// Logs an outcome that was not stored because its claim was replaced. Conflicts go to the audit log.
+/// Logs an outcome that was not stored because its claim was replaced. Uses the audit log if the outcome contradicts
+/// the stored record, or if the operation may have run twice.
 pub(super) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&StoredRecord>) {
     let (record_id, route) = (&claim.id, &claim.route);
     let outcome = describe(written.record());
     let Some(current) = current.map(|stored| &stored.record) else {
         return tracing::info!(
             %record_id, %route, outcome,
-            "late outcome was not stored because the key was already released"
+            "request finished after its key was released; its outcome was not stored"
         );
     };
     let stored_outcome = describe(Some(current));
     match classify_late_outcome(written, current) {
         LateOutcome::Consistent => {
-            tracing::info!(%record_id, %route, outcome, stored_outcome, "late outcome matches the stored outcome");
+            tracing::info!(
+                %record_id, %route, outcome, stored_outcome,
+                "request finished after its claim was replaced; its outcome is consistent with the stored record"
+            );
         }
         LateOutcome::WronglyMarkedExecuted(resolver) => tracing::error!(
             target: AUDIT_TARGET, audit = true, %record_id, %route, outcome, stored_outcome,
@@ -144,7 +148,7 @@ pub(super) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&
         LateOutcome::MayHaveRunTwice => tracing::error!(
             target: AUDIT_TARGET, audit = true, %record_id, %route, outcome, stored_outcome,
             current_token = ?current.token,
-            "claim was taken over before its outcome was stored; the operation may have run twice"
+            "another request replaced this claim before its outcome was stored; the operation may have run twice"
         ),
     }
 }

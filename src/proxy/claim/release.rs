@@ -10,10 +10,10 @@ use crate::{
 };
 
 /// Releases a claim in a background task, retrying until the store replies. The operation must not have executed under
-/// this claim. Releasing a takeover restores the record that it replaced.
+/// this claim. If the claim replaced another record (`Claim::previous`), that record is restored.
 ///
-/// Shutdown waits only for the first reply. A delayed claim write applied after that becomes an unknown outcome when
-/// its lease expires.
+/// Shutdown waits only for the store's first reply. If a delayed write recreates the claim after the process exits, the
+/// claim becomes an unknown outcome when its lease expires.
 pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
     let release = PendingRelease { proxy: Arc::clone(proxy), claim };

@@ -117,7 +117,7 @@ pub(crate) struct UpstreamCall<'a> {
     pub(crate) outgoing: BufferedRequest,
     pub(crate) max_response_body: u64,
     pub(crate) span: UpstreamSpan,
-    /// `max_execution` after the first send attempt.
+    /// When to stop waiting for the upstream: the time of the first send attempt plus `max_execution`.
     pub(crate) execution_deadline: Option<Instant>,
 }
 

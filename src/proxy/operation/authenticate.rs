@@ -1,6 +1,6 @@
 //! Verifies the credentials that identify a request's caller.
 //!
-//! A Bearer token is verified if the route's scope has a `jwt:` source. A client certificate was already verified
+//! A Bearer token is verified if the route's `scope` has a `jwt:` entry. A client certificate was already verified
 //! during the TLS handshake.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -39,7 +39,7 @@ pub(crate) fn verify_with_cached_keys(
     Ok(VerifiedIdentity { token, certificate: context.client.certificate().cloned() })
 }
 
-/// Returns the verifier and the Bearer token, or `None` if the scope has no `jwt:` source.
+/// Returns the verifier and the Bearer token, or `None` if the route's `scope` has no `jwt:` entry.
 fn token_to_verify<'r>(
     context: &'r RequestContext,
     policy: &Policy,

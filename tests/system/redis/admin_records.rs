@@ -72,7 +72,7 @@ fn late_response_does_not_overwrite_a_resolution() {
     let payload = json!({ "executed": true, "reason": "it is in the ledger" });
     expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "completed");
     setup.resume().expect(201, "", "unrecorded");
-    setup.expect_logged("INFO", "matches the stored outcome");
+    setup.expect_logged("INFO", "consistent with the stored record");
     setup.other.send(&Req::pay("k1")).expect(409, "answer-not-kept", "executed");
     assert_eq!(setup.owner.log_count("run twice"), 0);
     assert_eq!(setup.upstream.executions("k1"), 1);
