@@ -154,14 +154,7 @@ impl Problem {
                 Self::new(StatusCode::BAD_REQUEST, "caller-unknown", "Caller unknown", caller_unknown_detail(policy))
             }
             Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason),
-            Rejection::IdentityUnavailable => Self::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "identity-unavailable",
-                "Identity unavailable",
-                "The Bearer token cannot be verified because the issuer's signing keys are unavailable. This request \
-                 was not executed; retry with the same idempotency key.",
-            )
-            .with_retry_after(1),
+            Rejection::IdentityUnavailable => Self::identity_unavailable(),
             Rejection::CallerChanged => Self::new(
                 StatusCode::CONFLICT,
                 "caller-changed",
@@ -221,28 +214,47 @@ impl Problem {
             )
             .idempotency_status(IdempotencyStatus::Executed)
             .with_member("original_status", original_status.map(|status| json!(status.as_u16()))),
-            Rejection::StoreUnavailable => Self::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "store-unavailable",
-                "Store unavailable",
-                "The idempotency store is unavailable. This request was not executed; retry with the same \
-                 idempotency key.",
-            )
-            .with_retry_after(1),
+            Rejection::StoreUnavailable => Self::store_unavailable(),
             Rejection::Overloaded(overload) => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, "overloaded", "Overloaded", overloaded_detail(*overload))
                     .with_retry_after(1)
             }
-            Rejection::Draining => Self {
-                close: true,
-                ..Self::new(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "draining",
-                    "Shutting down",
-                    "The proxy is shutting down. This request was not executed; retry with the same idempotency key.",
-                )
-                .with_retry_after(1)
-            },
+            Rejection::Draining => Self::draining(),
+        }
+    }
+
+    fn identity_unavailable() -> Self {
+        Self::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "identity-unavailable",
+            "Identity unavailable",
+            "The Bearer token cannot be verified because the issuer's signing keys are unavailable. This request \
+             was not executed; retry with the same idempotency key.",
+        )
+        .with_retry_after(1)
+    }
+
+    fn store_unavailable() -> Self {
+        Self::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "store-unavailable",
+            "Store unavailable",
+            "The idempotency store is unavailable. This request was not executed; retry with the same \
+             idempotency key.",
+        )
+        .with_retry_after(1)
+    }
+
+    fn draining() -> Self {
+        Self {
+            close: true,
+            ..Self::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "draining",
+                "Shutting down",
+                "The proxy is shutting down. This request was not executed; retry with the same idempotency key.",
+            )
+            .with_retry_after(1)
         }
     }
 
