@@ -304,10 +304,16 @@ impl Client {
     /// Returns whether the connection stays open and receives no data for `duration`.
     pub(crate) fn is_silent_for(&mut self, duration: Duration) -> bool {
         let deadline = Instant::now() + duration;
-        self.reader.socket().set_read_timeout(Some(duration));
-        let received_data = self.reader.fill();
+        let mut remaining = duration;
+        let mut is_silent = true;
+        // Socket timeouts are measured in kernel ticks and can expire slightly early.
+        while is_silent && !remaining.is_zero() {
+            self.reader.socket().set_read_timeout(Some(remaining));
+            is_silent = !self.reader.fill() && !self.reader.is_eof();
+            remaining = deadline.saturating_duration_since(Instant::now());
+        }
         self.reader.socket().set_read_timeout(Some(DEADLINE));
-        !received_data && !self.reader.is_eof() && Instant::now() >= deadline
+        is_silent
     }
 
     /// Sends another request on this connection and panics unless it gets a response.
