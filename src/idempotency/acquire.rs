@@ -77,6 +77,8 @@ pub enum Event {
     Done,
     /// The store returned the current record, or `None` if there is none.
     Found(Option<Box<StoredRecord>>),
+    /// The first event after a start, if the selected ID has a record that could not be loaded.
+    FoundUnreadable,
     /// A concurrent change made the step obsolete.
     Conflict,
     /// The store operation failed.
@@ -147,8 +149,8 @@ pub struct Acquire {
     pending: Pending,
     /// The unused part of `wait_timeout`.
     wait_remaining: Duration,
-    /// Whether the store's last reply contained a record.
-    record_exists: bool,
+    /// Whether this request has ever seen a record for its key. If so, it must not bypass the store.
+    has_seen_record: bool,
     /// The completed or unknown record that this request read earlier, and the time since that read. If the record
     /// disappears, the store may have lost data.
     seen_outcome: Option<(Box<StoredRecord>, Duration)>,
@@ -222,6 +224,11 @@ impl Acquire {
                 self.observe(current.as_deref(), now);
                 self.claim_or_read(now)
             }
+            (Pending::Locate, Event::FoundUnreadable) => {
+                self.seen_outcome = None;
+                self.has_seen_record = true;
+                self.claim_or_read(now)
+            }
 
             (Pending::Claim, Event::Done) => self.check_missing(IfAbsent::Execute, now),
             (Pending::Takeover, Event::Done) => self.issue(Pending::Execute, Step::Execute),
@@ -254,9 +261,10 @@ impl Acquire {
                 Event::Conflict,
             ) => self.retry(now),
 
-            // Only a request that was allowed to claim, and has seen no record for its key, may bypass the store.
+            // Bypass the store only for a key with no sign of an earlier attempt. Another request in this process may
+            // have started executing the key while this claim was pending.
             (Pending::Locate | Pending::Claim, Event::StoreFailed(failure)) => {
-                on_store_failure(failure, !self.record_exists && self.seen_outcome.is_none(), now)
+                on_store_failure(failure, !self.has_seen_record && now.local.is_none(), now)
             }
             (Pending::Takeover | Pending::Read(_) | Pending::Resolve, Event::StoreFailed(failure)) => {
                 on_store_failure(failure, false, now)
@@ -375,7 +383,7 @@ impl Acquire {
     /// Saves the result of reading the record. If the record is gone, `seen_outcome` is preserved so that
     /// `check_missing` can detect data loss.
     fn observe(&mut self, current: Option<&StoredRecord>, now: &Conditions<'_>) {
-        self.record_exists = current.is_some();
+        self.has_seen_record |= current.is_some();
         if let Some(current) = current {
             self.seen_outcome = current.record.has_recorded_outcome().then(|| (Box::new(current.clone()), now.elapsed));
         }

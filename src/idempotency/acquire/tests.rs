@@ -159,6 +159,30 @@ fn bypass_requires_unapplied_claim_and_no_known_record() {
 }
 
 #[test]
+fn key_that_started_executing_locally_is_not_bypassed() {
+    for local in [LocalExecution::Executing, LocalExecution::Persisting, LocalExecution::ClaimLost] {
+        assert_eq!(Request { local: Some(local), ..Request::claiming(OnUnknown::Hold) }.next(STORE_DOWN), UNAVAILABLE);
+    }
+}
+
+#[test]
+fn key_with_unreadable_record_is_not_bypassed() {
+    let mut request = Request::new(OnUnknown::Hold);
+    request.machine.start(Duration::ZERO).unwrap();
+    assert_eq!(request.next(Event::FoundUnreadable), CLAIM);
+    assert_eq!(request.next(STORE_DOWN), UNAVAILABLE);
+}
+
+#[test]
+fn key_seen_before_a_restart_is_not_bypassed() {
+    let mut request = Request::claiming(OnUnknown::Retry);
+    request.next(found(UNKNOWN, SECOND));
+    assert_eq!(request.next(Event::Done), Step::Execute);
+    assert_eq!(request.start(), CLAIM);
+    assert_eq!(request.next(STORE_DOWN), UNAVAILABLE);
+}
+
+#[test]
 fn disappeared_outcome_is_checked_before_executing() {
     let mut request = Request::claiming(OnUnknown::Retry);
     request.next(found(UNKNOWN, SECOND));

@@ -32,7 +32,7 @@ impl LocatedRecord {
         match proxy.store.read(&self.request.id).await {
             Ok(stored) => Ok(stored.map(|stored| Event::Found(Some(Box::new(stored))))),
             // An unreadable record still shows that this ID is in use. The next store operation reports the error.
-            Err(StoreError::Corrupt(_)) => Ok(Some(Event::Found(None))),
+            Err(StoreError::Corrupt(_)) => Ok(Some(Event::FoundUnreadable)),
             Err(error) => Err(error),
         }
     }
@@ -66,7 +66,7 @@ pub(super) async fn locate(proxy: &Proxy, unkeyed: &ClaimRequest) -> (LocatedRec
     // In a cluster the current ID may be on a reachable node. If it has a record, the failed read does not matter.
     let event = match located.find(proxy).await {
         Ok(Some(found)) => found,
-        Err(StoreError::MemoryLimit) => Event::Found(None),
+        Err(StoreError::MemoryLimit) => Event::FoundUnreadable,
         // This process is executing the key, so the request must not bypass the store.
         Ok(None) | Err(_) if (0..key_count).any(is_executing) => Event::StoreFailed(StoreFailure::Indeterminate),
         Ok(None) => Event::StoreFailed(failure),
