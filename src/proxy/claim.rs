@@ -146,6 +146,8 @@ impl ClaimGuard {
     /// Releases a claim that was never dispatched. Unlike dropping the guard, this waits for the store, so that an
     /// immediate retry finds the key free.
     pub(super) async fn release(mut self: Box<Self>) {
+        // Other requests may use the permit while this one waits for the store.
+        self.permit = None;
         let released = self.swap(Expect::HeldBy(self.claim.token), &self.claim.release()).await;
         self.needs_cleanup = released.is_err() || self.lease.may_have_delayed_write();
     }
