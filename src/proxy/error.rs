@@ -5,8 +5,7 @@ use http::{HeaderValue, StatusCode, Version, header, request::Parts};
 use super::{
     ConfigSnapshot,
     access_log::AccessLog,
-    body,
-    body::Upload,
+    body::{self, Upload},
     context::RequestContext,
     limits,
     problem::Problem,

@@ -11,8 +11,7 @@ use tokio::time::Instant;
 
 use super::{
     access_log::AccessLog,
-    body,
-    body::Upload,
+    body::{self, Upload},
     context::{InboundHead, RequestContext},
     response,
 };

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use super::{
     access_log::AccessLog,
     acquire::{Acquired, Acquirer},
-    body,
-    body::Upload,
+    body::{self, Upload},
     context::RequestContext,
     error::ProxyError,
     execute::{Executed, execute},

@@ -15,8 +15,8 @@ use super::{
     context::RequestContext,
     error::ProxyError,
     operation::Operation,
-    passthrough, response,
-    response::{IdempotencyStatus, Reply},
+    passthrough,
+    response::{self, IdempotencyStatus, Reply},
 };
 use crate::{
     idempotency::{Policy, Rejection, StoredResponse, policy::AuthorizeRequest, rejection::Overload, scope},
