@@ -8,6 +8,7 @@
 //!
 //! - A *record* tracks one operation. Its [`RecordId`] is a hash of the namespace, caller and idempotency key.
 //! - A *claim* is the exclusive right to execute the operation. A random fencing token identifies its holder.
+//! - To *release* a claim is to give it up, so that a retry can execute.
 //! - A *lease* is the time for which a claim stays valid without renewal.
 //! - An outcome is *unknown* if the record is marked `Unknown`, or is `Claimed` with an expired lease.
 //! - A *takeover* replaces a record whose outcome is unknown with a new claim.

@@ -104,37 +104,37 @@ impl fmt::Debug for NamingKey {
 }
 
 impl RecordId {
-    /// Returns the HMAC of this record ID under `naming`, or the ID unchanged if `naming` has no key.
+    /// Returns the HMAC of this record ID, or the ID unchanged if no encryption key is configured.
     #[must_use]
-    pub fn keyed(self, naming: &NamingKey) -> Self {
-        Self(naming.apply("oncegate/cell/keyed/v1", self.0))
+    pub fn keyed(self, hmac_key: &NamingKey) -> Self {
+        Self(hmac_key.apply("oncegate/cell/keyed/v1", self.0))
     }
 }
 
 impl Fingerprint {
-    /// Returns the HMAC of this fingerprint under `naming`, or the fingerprint unchanged if `naming` has no key.
+    /// Returns the HMAC of this fingerprint, or the fingerprint unchanged if no encryption key is configured.
     #[must_use]
-    pub fn keyed(self, naming: &NamingKey) -> Self {
-        Self(naming.apply("oncegate/fingerprint/keyed/v1", self.0))
+    pub fn keyed(self, hmac_key: &NamingKey) -> Self {
+        Self(hmac_key.apply("oncegate/fingerprint/keyed/v1", self.0))
     }
 }
 
 impl CallerTag {
-    /// Returns the HMAC of this credential hash under `naming`, or the hash unchanged if `naming` has no key.
+    /// Returns the HMAC of this credential hash, or the hash unchanged if no encryption key is configured.
     #[must_use]
-    pub fn keyed(self, naming: &NamingKey) -> Self {
-        Self(naming.apply("oncegate/credential/keyed/v1", self.0))
+    pub fn keyed(self, hmac_key: &NamingKey) -> Self {
+        Self(hmac_key.apply("oncegate/credential/keyed/v1", self.0))
     }
 }
 
 impl ClaimRequest {
-    /// Replaces the record ID, fingerprint and credential hash with their HMACs under `naming`. Apply this only once.
+    /// Replaces the record ID, fingerprint and credential hash with their HMACs. Apply this only once.
     #[must_use]
-    pub fn keyed(self, naming: &NamingKey) -> Self {
+    pub fn keyed(self, hmac_key: &NamingKey) -> Self {
         Self {
-            id: self.id.keyed(naming),
-            fingerprint: self.fingerprint.keyed(naming),
-            caller: self.caller.keyed(naming),
+            id: self.id.keyed(hmac_key),
+            fingerprint: self.fingerprint.keyed(hmac_key),
+            caller: self.caller.keyed(hmac_key),
             ..self
         }
     }

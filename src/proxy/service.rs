@@ -74,12 +74,12 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
             let (parts, mut upload, error) = *invalid;
             let problem = (Problem::protocol_error(error), Outcome::Invalid);
             let reply = Box::pin(problem_reply(problem, &config, &parts, &mut upload, access)).await;
-            return finish(reply, is_keyed(&config, &parts), &parts, access);
+            return finish(reply, idempotency_applies(&config, &parts), &parts, access);
         }
     };
     if context.inbound.validated.is_final_recipient {
         let parts = &context.inbound.parts;
-        return finish(final_recipient_reply(), is_keyed(&context.config, parts), parts, access);
+        return finish(final_recipient_reply(), idempotency_applies(&context.config, parts), parts, access);
     }
 
     let config = Arc::clone(&context.config);
@@ -128,9 +128,9 @@ fn finish(reply: Reply, has_status: bool, parts: &Parts, access: &mut AccessLog)
     response
 }
 
-/// Returns whether the request would have been protected, for responses sent before routing. The head may be invalid,
-/// so this is a best effort.
-fn is_keyed(config: &ConfigSnapshot, parts: &Parts) -> bool {
+/// Returns whether the idempotency rules would protect or reject this request. This is called before routing, so the
+/// request may be malformed and the result is only an estimate.
+fn idempotency_applies(config: &ConfigSnapshot, parts: &Parts) -> bool {
     let host_header = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let authority = parts.uri.authority().map(|authority| authority.as_str()).or(host_header).unwrap_or_default();
     let (_, admission) = config.routes.admit(&parts.method, authority, parts.uri.path(), &parts.headers);

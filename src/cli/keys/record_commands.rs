@@ -86,7 +86,9 @@ impl Resolve {
             let bytes = text_or_file(body);
             let bytes =
                 bytes.map_err(|error| CliError::new(Exit::Failed, &format!("cannot read the body: {error}")))?;
-            let text = String::from_utf8(bytes).map_err(|_| CliError::new(Exit::Usage, "the body is not UTF-8"))?;
+            let text = String::from_utf8(bytes).map_err(|_| {
+                CliError::new(Exit::Usage, "the response given with --body is not UTF-8; only text can be stored")
+            })?;
             payload.insert("body".to_owned(), json!(text));
         }
         if let Some(content_type) = &self.content_type {

@@ -51,7 +51,8 @@ fn format_host_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Parses `HOST:PORT`. An IPv6 host must be in brackets and is returned without them.
+/// Parses `HOST:PORT`, or `HOST` alone if there is a `default_port`. An IPv6 host must be in brackets and is returned
+/// without them.
 pub(in crate::config) fn parse_host_port(text: &str, default_port: Option<u16>) -> Result<(String, u16), ParseError> {
     let (host, port) = match text.strip_prefix('[').and_then(|text| text.split_once(']')) {
         Some((address, rest)) => {

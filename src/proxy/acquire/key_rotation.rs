@@ -67,7 +67,7 @@ pub(super) async fn locate(proxy: &Proxy, unkeyed: &ClaimRequest) -> (LocatedRec
     let event = match located.find(proxy).await {
         Ok(Some(found)) => found,
         Err(StoreError::MemoryLimit) => Event::FoundUnreadable,
-        // This process is executing the key, so the request must not bypass the store.
+        // This process is executing the same operation, so the request must not bypass the store.
         Ok(None) | Err(_) if (0..key_count).any(is_executing) => Event::StoreFailed(StoreFailure::Indeterminate),
         Ok(None) => Event::StoreFailed(failure),
         Err(error) => Event::StoreFailed(stricter(Some(failure), error.failure())),

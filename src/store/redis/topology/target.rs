@@ -22,7 +22,8 @@ impl Target {
         }
     }
 
-    /// Waits until the primary differs from `current`. Never completes for a fixed address.
+    /// Waits until the primary differs from `current`, and returns the reason to reconnect. Never completes for a fixed
+    /// address, or if `current` is `None`.
     pub(crate) async fn wait_for_change(&self, current: Option<&RedisEndpoint>) -> NodeError {
         match (self, current) {
             (Self::Sentinels(sentinels), Some(current)) => {

@@ -364,7 +364,12 @@ impl NodeInspector<'_> {
             }
         }
         if times.is_empty() {
-            return Some(Finding::problem(CheckStatus::Warning, check, "this node has no slot to write to", ""));
+            return Some(Finding::problem(
+                CheckStatus::Warning,
+                check,
+                "not measured: no test key maps to this cluster node",
+                "",
+            ));
         }
         let (message, max) = summarize(times);
         let mut message = format!("{message}, including any fsync required by appendfsync");
