@@ -174,8 +174,8 @@ impl Admin {
             ));
         };
         if !token.is_presented_in(headers) {
-            let detail = "The admin token is missing or incorrect. Send the value of `admin.token` as `Authorization: Bearer \
-                 TOKEN`.";
+            let detail = "The admin token is missing or incorrect. Send the value of `admin.token` as \
+                `Authorization: Bearer TOKEN`.";
             let problem = AdminResponse::problem(StatusCode::UNAUTHORIZED, detail);
             return Err(problem.with_header("WWW-Authenticate", "Bearer realm=\"oncegate\""));
         }

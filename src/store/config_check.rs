@@ -246,8 +246,8 @@ impl ConfigChecker {
 }
 
 /// The route settings that affect record IDs, as text for messages.
-pub const RECORD_ID_SETTINGS: &str = "`scope` or `key.header` in [defaults] or a route, or the requests matched by a route that overrides them (its \
-     `path`, `host`, `methods` or `ignore_case`, or an added or removed route)";
+pub const RECORD_ID_SETTINGS: &str = "`scope` or `key.header` in [defaults] or a route, or the requests matched by a \
+    route that overrides them (its `path`, `host`, `methods` or `ignore_case`, or an added or removed route)";
 
 fn mismatch_message() -> String {
     format!(

@@ -1,5 +1,5 @@
-//! Sends marker strings (canaries) in requests and responses, then searches for them in the store, the log and the admin
-//! API.
+//! Sends marker strings (canaries) in requests and responses, then searches for them in the store, the log and the
+//! admin API.
 
 use std::{fs, path::Path, process::Command};
 

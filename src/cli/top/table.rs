@@ -68,8 +68,8 @@ pub(super) fn render(address: &str, previous: Option<(&Scrape, Duration)>, curre
     let mut text = format!("oncegate at {address}, {period}; {prevented:.0} duplicates prevented so far\n\n");
     text += &align_columns(&rows);
     text += &format!("\nstore  {}\n", store_status(earlier, current));
-    text += "P50, P99: latency added by oncegate and its store\nUNKNOWN: this instance only; list all with oncegate keys \
-         list --state unknown\n";
+    text += "P50, P99: latency added by oncegate and its store\nUNKNOWN: this instance only; list all with oncegate \
+        keys list --state unknown\n";
     text
 }
 

@@ -41,8 +41,8 @@ const CACHE_BYTES: usize = 32 << 20;
 const DOWNTIME_WARNING: Duration = Duration::from_secs(12 * 3600);
 
 /// An unrecognized file is an error. Treating it as an empty store would lose every key.
-const NOT_A_STORE: &str = "the file is not a valid oncegate store; set store.url to another file, or delete it if its creation was \
-     interrupted";
+const NOT_A_STORE: &str = "the file is not a valid oncegate store; set store.url to another file, or delete it if \
+    its creation was interrupted";
 
 /// Opens or creates the store at `path`. Blocks on disk I/O and crash recovery.
 pub(in crate::store) fn open(
