@@ -43,7 +43,10 @@ async fn bind_error_includes_config_key_and_hint() {
         let failure = App::start(settings).await.expect_err("the address is taken").to_string();
         assert!(failure.starts_with(&format!("cannot listen on {address} ({key}): ")), "{failure}");
         assert!(
-            failure.contains(". Stop the process that is using this address, or choose another address"),
+            failure.ends_with(
+                ". Stop the process that is using this address, or choose another address in the configuration file \
+                 or with --listen or --admin"
+            ),
             "{failure}"
         );
     }
