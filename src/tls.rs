@@ -244,7 +244,7 @@ impl ResolvesClientCert for RecordingResolver {
 }
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 fn server_name(text: &str) -> Result<ServerName<'static>, InvalidDnsNameError> {

@@ -2,8 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use ring::{
+use aws_lc_rs::{
     hmac,
     rand::SystemRandom,
     signature::{
@@ -11,6 +10,7 @@ use ring::{
         RSA_PKCS1_SHA256, RSA_PSS_SHA256, RsaKeyPair,
     },
 };
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 
 /// The `iss` claim that test proxies accept.
@@ -45,7 +45,7 @@ impl Signer {
             if alg == "ES256" { &ECDSA_P256_SHA256_FIXED_SIGNING } else { &ECDSA_P384_SHA384_FIXED_SIGNING };
         let random = SystemRandom::new();
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
-        let pair = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref(), &random).unwrap();
+        let pair = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref()).unwrap();
         Self { kid: kid.to_owned(), alg, pair: SigningKey::Ecdsa(pair) }
     }
 
@@ -74,7 +74,7 @@ impl Signer {
                 json!({"kty": "OKP", "crv": "Ed25519", "x": encode(pair.public_key().as_ref())})
             }
             SigningKey::Rsa(pair) => {
-                let public: ring::rsa::PublicKeyComponents<Vec<u8>> = pair.public().into();
+                let public: aws_lc_rs::rsa::PublicKeyComponents<Vec<u8>> = pair.public_key().into();
                 json!({"kty": "RSA", "n": encode(&public.n), "e": encode(&public.e)})
             }
         };
@@ -108,8 +108,8 @@ impl Signer {
             SigningKey::Ecdsa(pair) => pair.sign(&random, bytes).unwrap().as_ref().to_vec(),
             SigningKey::Ed25519(pair) => pair.sign(bytes).as_ref().to_vec(),
             SigningKey::Rsa(pair) => {
-                let mut signature = vec![0; pair.public().modulus_len()];
-                let padding: &dyn ring::signature::RsaEncoding =
+                let mut signature = vec![0; pair.public_key().modulus_len()];
+                let padding: &dyn aws_lc_rs::signature::RsaEncoding =
                     if self.alg == "PS256" { &RSA_PSS_SHA256 } else { &RSA_PKCS1_SHA256 };
                 pair.sign(padding, &random, bytes, &mut signature).unwrap();
                 signature

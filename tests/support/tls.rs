@@ -89,7 +89,7 @@ impl TestCa {
 }
 
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 fn protocols(alpn: &[&str]) -> Vec<Vec<u8>> {

@@ -1,11 +1,11 @@
 //! Tests for token parsing, JWKS parsing and verification.
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use proptest::prelude::*;
-use ring::{
+use aws_lc_rs::{
     rand::SystemRandom,
     signature::{Ed25519KeyPair, KeyPair as _},
 };
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use proptest::prelude::*;
 use serde_json::json;
 
 use super::{ClaimRules, TokenError, unverified_claims, verify};
