@@ -17,25 +17,15 @@ FROM rust:1.95-bookworm AS build
 WORKDIR /build
 # Limits parallel compilation on a shared machine: --build-arg CARGO_BUILD_JOBS=1
 ARG CARGO_BUILD_JOBS
-
-# Build the dependencies against empty sources, so that this layer is cached until a manifest changes.
-COPY Cargo.toml Cargo.lock ./
-COPY benches/compare/tools/Cargo.toml benches/compare/tools/
-# Cargo requires a source file for every target in the manifests.
-RUN for file in src/lib.rs benches/compare/tools/src/lib.rs $(sed -n 's/^path = "\(.*\)"$/\1/p' Cargo.toml); do \
-        install -D -m 644 /dev/null "$file"; \
-    done \
-    && echo 'fn main() {}' > src/main.rs \
-    && cargo build --release --locked --features otlp \
-    && rm -r src
-
-COPY src src
-COPY docker/layout docker/layout
 # Reported in the oncegate_build_info metric: --build-arg ONCEGATE_COMMIT="$(git rev-parse HEAD)"
 ARG ONCEGATE_COMMIT=unknown
-# Cargo rebuilds only if the real sources are newer than the empty ones.
-RUN find src -name '*.rs' -exec touch {} + \
-    && cargo build --release --locked --features otlp \
+
+COPY Cargo.toml Cargo.lock ./
+# Not compiled, but Cargo loads every member of the workspace.
+COPY benches/compare/tools benches/compare/tools
+COPY src src
+COPY docker/layout docker/layout
+RUN cargo build --release --locked --features otlp \
     && docker/layout target/release/oncegate /out
 
 FROM ${PROGRAM} AS program

@@ -18,7 +18,7 @@ pub(crate) enum Comparison {
 const TOLERANCE_PERCENT: u64 = 10;
 
 const FILE_HEADER: &str = "\
-# User-space instructions per request (x86-64, Cargo profile `counted`). Valgrind does not emulate the SHA extensions,
+# User-space instructions per request (x86-64, Cargo profile `profiling`). Valgrind does not emulate the SHA extensions,
 # so hashing is overstated. benches/count fails if a count rises by more than 10%.
 # Update this file with `benches/count --write`, in a separate commit that explains the change.
 ";

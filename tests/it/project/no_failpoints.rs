@@ -67,7 +67,7 @@ fn release_builds_do_not_enable_failpoints() {
         }
     }
     assert!(builds >= 4, "found only {builds} build commands");
-    assert_eq!(read_repo_file("Dockerfile").matches("cargo build --release --locked --features otlp ").count(), 2);
+    assert_eq!(read_repo_file("Dockerfile").matches("cargo build --release --locked --features otlp ").count(), 1);
 }
 
 /// Returns whether a build command has no feature flag other than a single `--features otlp`.
