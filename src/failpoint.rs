@@ -5,7 +5,7 @@
 //!
 //! - `ONCEGATE_CRASH_AT`: the [`Point`] at which the process kills itself with SIGKILL.
 //! - `ONCEGATE_PANIC_AT`: the [`Point`] at which the current task panics.
-//! - `ONCEGATE_DEFECT`: the [`Defect`] to enable.
+//! - `ONCEGATE_DEFECT`: the deliberate bug that a wrapper around the store adds.
 
 /// A location where a crash or panic can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,33 +45,10 @@ pub enum Point {
     Store(Operation, Stage),
 }
 
-/// A deliberate bug, used to verify that the crash tests detect failures such as a duplicate execution.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Defect {
-    /// A claim is deleted when its lease expires, as with a simple TTL lock.
-    TtlIsLease,
-    /// A timed-out execution releases its key.
-    ReleaseOnTimeout,
-    /// An expired claim is taken over despite `unknown = "hold"`.
-    TakeoverOnHold,
-    /// A response is stored without checking the claim token.
-    UnfencedCompletion,
-    /// The response is sent to the client before it is stored.
-    ResponseBeforeRecord,
-    /// The caller is omitted from the record ID.
-    CallerLeftOut,
-    /// Every request gets the same fingerprint.
-    FingerprintSkipped,
-    /// A connection that closes without a response is treated as proof that nothing was sent.
-    EofIsNeverSent,
-    /// Redis `WAIT` is sent on a different connection than the write.
-    WaitOnForeignConnection,
-}
-
 #[cfg(any(test, feature = "failpoints"))]
 mod enabled;
 #[cfg(any(test, feature = "failpoints"))]
-pub use enabled::{Operation, Stage, VERSION, announce, defects, hit, is_injected, names};
+pub use enabled::{Defect, Operation, Stage, VERSION, announce, hit, is_injected, names};
 
 /// The version string printed by `--version`.
 #[cfg(not(any(test, feature = "failpoints")))]
@@ -86,11 +63,3 @@ pub fn announce() {}
 #[cfg(not(any(test, feature = "failpoints")))]
 #[inline]
 pub fn hit(_: Point) {}
-
-/// Returns `false`, because failpoints are disabled in this build.
-#[cfg(not(any(test, feature = "failpoints")))]
-#[inline]
-#[must_use]
-pub const fn is_injected(_: Defect) -> bool {
-    false
-}

@@ -9,7 +9,21 @@ use std::{
     sync::{LazyLock, Mutex, PoisonError},
 };
 
-use super::{Defect, Point};
+use super::Point;
+
+/// A deliberate bug in a wrapper around the store, used to verify that the soak checker detects its consequences.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Defect {
+    /// A claim is deleted when its lease expires, as with a simple TTL lock.
+    TtlIsLease,
+    /// A timed-out execution releases its key.
+    ReleaseOnTimeout,
+    /// A response is stored without checking the claim token.
+    UnfencedCompletion,
+    /// The response is sent to the client before it is stored.
+    ResponseBeforeRecord,
+}
 
 /// A kind of store write that can be interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,18 +92,6 @@ const OPERATIONS: [(&str, Operation); 9] = [
     ("resolution", Operation::Resolution),
 ];
 
-const DEFECTS: [(&str, Defect); 9] = [
-    ("ttl-is-lease", Defect::TtlIsLease),
-    ("release-on-timeout", Defect::ReleaseOnTimeout),
-    ("takeover-on-hold", Defect::TakeoverOnHold),
-    ("unfenced-completion", Defect::UnfencedCompletion),
-    ("response-before-record", Defect::ResponseBeforeRecord),
-    ("caller-left-out", Defect::CallerLeftOut),
-    ("fingerprint-skipped", Defect::FingerprintSkipped),
-    ("eof-is-never-sent", Defect::EofIsNeverSent),
-    ("wait-on-foreign-connection", Defect::WaitOnForeignConnection),
-];
-
 /// The failures requested through environment variables.
 static PLAN: LazyLock<Result<Plan, String>> = LazyLock::new(|| Plan::parse(|name| std::env::var(name).ok()));
 
@@ -155,11 +157,6 @@ pub fn names() -> impl Iterator<Item = String> {
     store.chain(POINTS.iter().map(|(_, point)| *point)).map(point_name)
 }
 
-/// Returns the names of all defects.
-pub fn defects() -> impl Iterator<Item = &'static str> {
-    DEFECTS.iter().map(|(name, _)| *name)
-}
-
 /// Writes directly to stderr, because queued log lines are lost when the process is killed.
 fn print_stderr(text: &str) {
     let _ = std::io::stderr().write_all(format!("failpoint: {text}\n").as_bytes());
@@ -168,10 +165,7 @@ fn print_stderr(text: &str) {
 impl Plan {
     fn parse(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
         let trigger = |name: &str| variable(name).map_or(Ok(Trigger::default()), |text| Trigger::parse(name, &text));
-        let defect = |text: String| match DEFECTS.iter().find(|(name, _)| *name == text) {
-            Some((_, defect)) => Ok(*defect),
-            None => Err(format!("ONCEGATE_DEFECT: unknown defect {text:?}")),
-        };
+        let defect = |text: String| text.parse().map_err(|_| format!("ONCEGATE_DEFECT: unknown defect {text:?}"));
         Ok(Self {
             crash: trigger("ONCEGATE_CRASH_AT")?,
             panic: trigger("ONCEGATE_PANIC_AT")?,
@@ -184,10 +178,10 @@ impl Trigger {
     fn parse(variable: &str, text: &str) -> Result<Self, String> {
         let step = |label: &str| {
             let (name, times) = label.split_once(':').unwrap_or((label, "1"));
-            let times = times.parse().ok().filter(|times| *times > 0);
-            match (parse_point(name), times) {
-                (Some(point), Some(times)) => Ok((point, times)),
-                (None, _) | (_, None) => Err(format!("{variable}: unknown failpoint {label:?}")),
+            let point = parse_point(name).ok_or_else(|| format!("{variable}: unknown failpoint {name:?}"))?;
+            match times.parse() {
+                Ok(times @ 1..) => Ok((point, times)),
+                Ok(_) | Err(_) => Err(format!("{variable}: the count in {label:?} must be a positive integer")),
             }
         };
         let steps = text.split(',').map(step).collect::<Result<_, _>>()?;

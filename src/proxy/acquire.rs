@@ -4,7 +4,7 @@
 
 mod key_rotation;
 
-use std::{borrow::Cow, time::Duration};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -19,12 +19,10 @@ use super::{
     probe::{self, ProbeGuard},
 };
 use crate::{
-    failpoint::{self, Defect},
     idempotency::{
-        Expect, Policy, Record, RecordId, Rejection, StoredResponse, SwapResult, UnknownReason, Write,
+        Expect, Record, RecordId, Rejection, StoredResponse, SwapResult, UnknownReason, Write,
         acquire::{Acquire, Conditions, Event, Step},
         operator::Resolver,
-        policy::OnUnknown,
         rejection::Overload,
     },
     runtime::boot_time::BootTime,
@@ -45,7 +43,6 @@ pub(super) enum Acquired {
 /// Drives the state machine for one request, including its restarts.
 pub(super) struct Acquirer<'a> {
     operation: &'a Operation<'a>,
-    policy: Cow<'a, Policy>,
     machine: Acquire,
     last_transition: BootTime,
     /// Whether the key was already counted towards `limits.new_keys_per_caller`.
@@ -54,14 +51,9 @@ pub(super) struct Acquirer<'a> {
 
 impl<'a> Acquirer<'a> {
     pub(super) fn new(operation: &'a Operation<'a>) -> Self {
-        let mut policy = Cow::Borrowed(&operation.route.policy);
-        if failpoint::is_injected(Defect::TakeoverOnHold) {
-            policy.to_mut().unknown = OnUnknown::Retry;
-        }
         Self {
             operation,
-            machine: Acquire::new(&policy),
-            policy,
+            machine: Acquire::new(&operation.route.policy),
             last_transition: BootTime::now(),
             is_key_counted: false,
         }
@@ -126,7 +118,7 @@ impl<'a> Acquirer<'a> {
         let proxy = &self.operation.context.proxy;
         let conditions = Conditions {
             elapsed: self.take_elapsed(),
-            policy: &self.policy,
+            policy: &self.operation.route.policy,
             request: &located.request,
             local: proxy.in_flight.local_execution(&located.request.id),
             uses_previous_key: located.uses_previous_key(proxy),

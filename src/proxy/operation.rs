@@ -16,8 +16,7 @@ use super::{
     response,
 };
 use crate::{
-    failpoint::{self, Defect},
-    idempotency::{Caller, ClaimRequest, IdempotencyKey, RecordId, Rejection, policy::ScopeRules, scope::CallerId},
+    idempotency::{Caller, ClaimRequest, IdempotencyKey, RecordId, Rejection, scope::CallerId},
     routes::Route,
     telemetry::timestamp,
     upstream::HeaderFlags,
@@ -44,10 +43,8 @@ impl<'a> Operation<'a> {
         access: &mut AccessLog,
     ) -> Result<Self, Rejection> {
         let (policy, settings, proxy) = (&route.policy, &context.config.settings, &context.proxy);
-        let shared_scope = ScopeRules { sources: Vec::new(), anonymous: policy.scope.anonymous };
-        let scope = if failpoint::is_injected(Defect::CallerLeftOut) { &shared_scope } else { &policy.scope };
         let credentials = authenticate::verify(context, policy).await?;
-        let caller = Caller::identify(scope, &context.inbound.parts.headers, &credentials)
+        let caller = Caller::identify(&policy.scope, &context.inbound.parts.headers, &credentials)
             .map_err(authenticate::to_rejection)?;
         authenticate::warn_if_unverified_jwt(&caller);
 

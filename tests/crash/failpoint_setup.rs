@@ -2,6 +2,7 @@
 //! every failpoint and defect is used by a test.
 
 use oncegate::failpoint;
+use strum::VariantNames;
 
 use crate::support::{
     proxy::{Proxy, run_cli},
@@ -21,15 +22,15 @@ fn failpoint_build_warns_in_version_and_log() {
 #[test]
 fn invalid_failpoint_is_rejected_at_startup() {
     let upstream = Upstream::payments();
-    for (variable, value) in [
-        ("ONCEGATE_CRASH_AT", "nowhere"),
-        ("ONCEGATE_CRASH_AT", "dispatched:0"),
-        ("ONCEGATE_PANIC_AT", "before-lunch"),
-        ("ONCEGATE_DEFECT", "no-such-defect"),
+    for (variable, value, message) in [
+        ("ONCEGATE_CRASH_AT", "nowhere", "unknown failpoint"),
+        ("ONCEGATE_CRASH_AT", "dispatched:0", "the count in \"dispatched:0\" must be a positive integer"),
+        ("ONCEGATE_PANIC_AT", "before-lunch", "unknown failpoint"),
+        ("ONCEGATE_DEFECT", "no-such-defect", "unknown defect"),
     ] {
         let (code, log) = Proxy::builder(&upstream).env(variable, value).start_expecting_exit();
         assert_eq!(code, 2, "{log}");
-        assert!(log.contains(&format!("failpoint: {variable}: unknown")), "{log}");
+        assert!(log.contains(&format!("failpoint: {variable}: {message}")), "{log}");
     }
 }
 
@@ -37,8 +38,8 @@ fn invalid_failpoint_is_rejected_at_startup() {
 fn every_defect_has_a_test() {
     let path = format!("{}/tests/crash/injected_defects.rs", env!("CARGO_MANIFEST_DIR"));
     let source = std::fs::read_to_string(path).unwrap();
-    for defect in failpoint::defects() {
-        assert!(source.contains(&format!("assert_detected(\"{defect}\"")), "{defect}");
+    for defect in failpoint::Defect::VARIANTS {
+        assert!(source.contains(&format!("Defect::Store(\"{defect}\"")), "{defect}");
     }
 }
 

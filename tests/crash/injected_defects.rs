@@ -1,13 +1,14 @@
 //! Verifies that the soak checker detects real bugs.
 //!
-//! Each test enables one deliberate defect in the proxy and runs a deterministic scenario that triggers it. The checker
+//! Each test injects one defect from outside the proxy and runs a deterministic scenario that triggers it. The checker
 //! must report exactly the expected violations with the defect, and none without it.
 //!
 //! Set `ONCEGATE_DEFECT_RUNS=20` to run each scenario 20 times.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
+    refusing_gateway,
     scenario::{Scenario, run_scenario},
     simulation::{
         Plan, Report,
@@ -20,11 +21,20 @@ use crate::{
 };
 
 const OPERATION: Operation = Operation { caller: 1, key: 7 };
+const IGNORE_BODY: &str = "fingerprint = { body = \"none\" }";
 
-/// The rules violated by a second execution: it is a duplicate, and it ignores the first execution's record.
-const EXECUTED_TWICE: [Rule; 2] = [Rule::DuplicateExecution, Rule::LostRecord];
+/// How a defect is injected.
+#[derive(Clone, Copy)]
+enum Defect {
+    /// A bug in the failpoint build's store wrapper, by its name in `ONCEGATE_DEFECT`.
+    Store(&'static str),
+    /// A line in `[defaults]` that gives up a guarantee which the checker still expects.
+    Setting(&'static str),
+    /// A function that sets up an incorrect relay between the proxy and its store or upstream.
+    Relay(fn(&mut Scenario<'_>)),
+}
 
-/// Returns a plan without random faults.
+/// Returns a plan without random faults, and with timeouts that leave room for a slow machine.
 fn plan(store: StoreKind, proxies: usize) -> Plan {
     let plan = match store {
         StoreKind::Redis => Plan::redis(),
@@ -32,7 +42,9 @@ fn plan(store: StoreKind, proxies: usize) -> Plan {
         StoreKind::Sentinel => Plan::sentinel(),
         StoreKind::Cluster => Plan::cluster(),
     };
-    Plan { proxies, workers: 2, ..plan.without_faults(BehaviorMix::healthy()) }
+    let plan = with_setting(plan, "upstream", "max_execution = \"60s\"");
+    let plan = with_setting(plan, "upstream", "response_timeout = \"30s\"");
+    Plan { proxies, workers: 2, lease: Duration::from_secs(6), ..plan.without_faults(BehaviorMix::healthy()) }
 }
 
 fn with_setting(mut plan: Plan, section: &str, line: &str) -> Plan {
@@ -40,20 +52,28 @@ fn with_setting(mut plan: Plan, section: &str, line: &str) -> Plan {
     plan
 }
 
-/// Asserts that `script` violates exactly `rules` with `defect` enabled, and no rule without it.
+/// Asserts that `script` violates exactly `rules` with `defect` injected, and no rule without it.
 #[track_caller]
-fn assert_detected(defect: &str, plan: &Plan, script: fn(&mut Scenario<'_>), rules: &[Rule]) {
+fn assert_detected(defect: Defect, plan: &Plan, script: fn(&mut Scenario<'_>), rules: &[Rule]) {
     let baseline = run_scenario(plan, script);
     assert!(baseline.violations.is_empty(), "without a defect: {}", describe_violations(&baseline));
     assert_eq!(baseline.unexpected_requests, Vec::<String>::new());
     let expected: BTreeSet<Rule> = rules.iter().copied().collect();
     let runs = std::env::var("ONCEGATE_DEFECT_RUNS").map_or(1, |runs| runs.parse().unwrap());
     for run in 0..runs {
-        let mut plan = plan.clone();
-        plan.env.push(("ONCEGATE_DEFECT".to_owned(), defect.to_owned()));
-        let report = run_scenario(&plan, script);
+        let report = match defect {
+            Defect::Store(name) => {
+                let env = vec![("ONCEGATE_DEFECT".to_owned(), name.to_owned())];
+                run_scenario(&Plan { env, ..plan.clone() }, script)
+            }
+            Defect::Setting(line) => run_scenario(&with_setting(plan.clone(), "defaults", line), script),
+            Defect::Relay(set_up) => run_scenario(plan, |scenario| {
+                set_up(scenario);
+                script(scenario);
+            }),
+        };
         let found: BTreeSet<Rule> = report.violations.iter().map(|violation| violation.rule).collect();
-        assert_eq!(found, expected, "{defect}, run {run}: {}", describe_violations(&report));
+        assert_eq!(found, expected, "run {run}: {}", describe_violations(&report));
     }
 }
 
@@ -68,12 +88,12 @@ fn describe_violations(report: &Report) -> String {
 /// Kills an instance after the upstream has executed its request, then retries on another instance until the lease
 /// expires.
 fn kill_owner_during_execution(scenario: &mut Scenario<'_>) {
-    scenario.set_upstream_behavior(Behavior::Hang);
+    let upstream_link = scenario.withhold_responses(0);
     let first = scenario.send(OPERATION, 0, 0);
     scenario.wait_upstream_requests(1);
     scenario.deployment.proxy(0).kill_9();
     scenario.finish(first);
-    scenario.restore_upstream();
+    upstream_link.restore();
     scenario.retry_while(OPERATION, 1, IdempotencyStatus::InProgress);
     scenario.deployment.restart(0);
 }
@@ -81,49 +101,53 @@ fn kill_owner_during_execution(scenario: &mut Scenario<'_>) {
 #[test]
 fn detects_record_expiring_with_its_lease() {
     let plan = plan(StoreKind::Redis, 2);
-    assert_detected("ttl-is-lease", &plan, kill_owner_during_execution, &EXECUTED_TWICE);
+    assert_detected(Defect::Store("ttl-is-lease"), &plan, kill_owner_during_execution, &[Rule::DuplicateExecution]);
 }
 
 #[test]
 fn detects_reexecution_after_lease_expiry() {
     let plan = plan(StoreKind::Redis, 2);
-    assert_detected("takeover-on-hold", &plan, kill_owner_during_execution, &EXECUTED_TWICE);
+    assert_detected(
+        Defect::Setting("unknown = \"retry\""),
+        &plan,
+        kill_owner_during_execution,
+        &[Rule::DuplicateExecution],
+    );
 }
 
 #[test]
 fn detects_release_after_timeout() {
     fn script(scenario: &mut Scenario<'_>) {
-        scenario.set_upstream_behavior(Behavior::Hang);
+        let upstream_link = scenario.withhold_responses(0);
         scenario.send_and_wait(OPERATION, 0, 0);
-        scenario.restore_upstream();
-        // Retry until `max_execution` has also elapsed.
+        scenario.wait_upstream_requests(1);
+        upstream_link.restore();
         scenario.retry_while(OPERATION, 0, IdempotencyStatus::InProgress);
     }
     for store in [StoreKind::Embedded, StoreKind::Redis] {
-        assert_detected("release-on-timeout", &plan(store, 1), script, &EXECUTED_TWICE);
+        // With equal timeouts, the first response is sent only after the execution has been aborted.
+        let plan = with_setting(plan(store, 1), "upstream", "max_execution = \"3s\"");
+        let plan = with_setting(plan, "upstream", "response_timeout = \"3s\"");
+        assert_detected(Defect::Store("release-on-timeout"), &plan, script, &[Rule::DuplicateExecution]);
     }
 }
 
 #[test]
 fn detects_completion_without_fencing() {
     fn script(scenario: &mut Scenario<'_>) {
-        // The delay leaves time to suspend the proxy before the response arrives.
-        scenario.set_upstream_behavior(Behavior::Late);
+        let upstream_link = scenario.withhold_responses(0);
         let first = scenario.send(OPERATION, 0, 0);
         scenario.wait_upstream_requests(1);
         scenario.deployment.proxy(0).sigstop();
-        scenario.restore_upstream();
         scenario.retry_while(OPERATION, 1, IdempotencyStatus::InProgress);
         scenario.deployment.proxy(0).sigcont();
+        upstream_link.restore();
         scenario.finish(first);
         scenario.send_and_wait(OPERATION, 0, 1);
     }
     let plan = with_setting(plan(StoreKind::Redis, 2), "defaults", "unknown = \"retry\"");
-    // The suspended instance must not time out when it resumes.
-    let plan = with_setting(plan, "upstream", "max_execution = \"60s\"");
-    let plan = with_setting(plan, "upstream", "response_timeout = \"30s\"");
     let plan = Plan { at_most_once: false, ..plan };
-    assert_detected("unfenced-completion", &plan, script, &[Rule::DifferentResponse]);
+    assert_detected(Defect::Store("unfenced-completion"), &plan, script, &[Rule::DifferentResponse]);
 }
 
 #[test]
@@ -135,7 +159,7 @@ fn detects_response_sent_before_it_is_stored() {
         scenario.retry_while(OPERATION, 0, IdempotencyStatus::InProgress);
     }
     for store in [StoreKind::Embedded, StoreKind::Redis] {
-        assert_detected("response-before-record", &plan(store, 1), script, &[Rule::LostRecord]);
+        assert_detected(Defect::Store("response-before-record"), &plan(store, 1), script, &[Rule::LostRecord]);
     }
 }
 
@@ -146,8 +170,8 @@ fn detects_record_id_that_omits_the_caller() {
         scenario.send_and_wait(Operation { caller: 2, ..OPERATION }, 0, 0);
     }
     // Request bodies contain the caller. Exclude them, or a fingerprint mismatch would hide the defect.
-    let plan = with_setting(plan(StoreKind::Embedded, 1), "defaults", "fingerprint = { body = \"none\" }");
-    assert_detected("caller-left-out", &plan, script, &[Rule::ForeignResponse]);
+    let plan = with_setting(plan(StoreKind::Embedded, 1), "defaults", IGNORE_BODY);
+    assert_detected(Defect::Setting("scope = []"), &plan, script, &[Rule::ForeignResponse]);
 }
 
 #[test]
@@ -158,11 +182,17 @@ fn detects_skipped_fingerprint_check() {
     }
     // The second request gets a replay instead of 422.
     let rules = [Rule::ForeignResponse, Rule::LostRecord];
-    assert_detected("fingerprint-skipped", &plan(StoreKind::Embedded, 1), script, &rules);
+    assert_detected(Defect::Setting(IGNORE_BODY), &plan(StoreKind::Embedded, 1), script, &rules);
 }
 
 #[test]
 fn detects_closed_connection_treated_as_not_sent() {
+    fn refuse_after_close(scenario: &mut Scenario<'_>) {
+        let (address, gateway) = refusing_gateway::start(scenario.upstream_address());
+        scenario.keep(gateway);
+        let url = format!("url = \"http://{address}\"");
+        scenario.reconfigure(0, |config| config.set("upstream", &url).set("upstream", "http = \"2\""));
+    }
     fn script(scenario: &mut Scenario<'_>) {
         let operation = scenario.find_operation(Behavior::Close, |reaction| reaction.executes);
         scenario.set_upstream_behavior(Behavior::Close);
@@ -171,12 +201,17 @@ fn detects_closed_connection_treated_as_not_sent() {
         scenario.send_and_wait(operation, 0, 0);
     }
     let rules = [Rule::DuplicateExecution, Rule::FalseNotExecuted, Rule::LostRecord];
-    assert_detected("eof-is-never-sent", &plan(StoreKind::Embedded, 1), script, &rules);
+    assert_detected(Defect::Relay(refuse_after_close), &plan(StoreKind::Embedded, 1), script, &rules);
 }
 
 /// Promotes a lagging replica. With a working `WAIT`, no request executes on a claim that the replica lacks.
 #[test]
 fn detects_wait_on_the_wrong_connection() {
+    /// On a connection that has written nothing, `WAIT` counts the replica at once. A script gives the same reply.
+    fn confirm_immediately(scenario: &mut Scenario<'_>) {
+        let script = b"*5\r\n$4\r\nEVAL\r\n$8\r\nreturn 1\r\n$1\r\n0\r\n";
+        scenario.deployment.network(0).rewrite_requests(b"*3\r\n$4\r\nWAIT\r\n", script);
+    }
     fn script(scenario: &mut Scenario<'_>) {
         let replication_link = FaultRelay::start(scenario.with_redis(RedisServer::address));
         let replica = replica_of(replication_link.address().port());
@@ -194,11 +229,11 @@ fn detects_wait_on_the_wrong_connection() {
         replication_link.cut();
         replica.command(&["REPLICAOF", "NO", "ONE"]);
         scenario.reconfigure(0, |config| config.store(&replica.url()));
-        scenario.extra_servers = vec![replica, chained_replica];
+        scenario.keep([replica, chained_replica]);
         scenario.send_and_wait(OPERATION, 0, 0);
     }
-    let rules = [Rule::DuplicateExecution, Rule::DifferentResponse];
-    assert_detected("wait-on-foreign-connection", &plan(StoreKind::Redis, 1), script, &rules);
+    let rules = [Rule::DuplicateExecution, Rule::DifferentResponse, Rule::LostRecord];
+    assert_detected(Defect::Relay(confirm_immediately), &plan(StoreKind::Redis, 1), script, &rules);
 }
 
 /// Returns whether the only replica of `primary` has acknowledged all writes.
@@ -209,7 +244,7 @@ fn is_caught_up(primary: &RedisServer) -> bool {
 }
 
 fn replica_of(port: u16) -> RedisServer {
-    let durable = ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0"];
+    let durable = ["--appendonly", "yes", "--appendfsync", "no", "--repl-diskless-sync-delay", "0"];
     let replication = ["--repl-ping-replica-period", "1", "--replicaof", "127.0.0.1", &port.to_string()];
     RedisServer::start_with(&[&durable[..], &replication[..]].concat())
 }

@@ -23,5 +23,6 @@ mod fixtures;
 mod injected_defects;
 mod kill;
 mod panic;
+mod refusing_gateway;
 mod scenario;
 mod torn_writes;

@@ -2,6 +2,9 @@
 //! soak checker.
 
 use std::{
+    any::Any,
+    net::SocketAddr,
+    rc::Rc,
     sync::atomic::AtomicU64,
     thread,
     time::{Duration, Instant},
@@ -18,7 +21,12 @@ use crate::{
         store_servers::StoreServers,
         upstream_behavior::{Behavior, BehaviorMix, Reaction},
     },
-    support::{http1::DEADLINE, proxy::ProxyBuilder, redis::RedisServer},
+    support::{
+        fault_relay::FaultRelay,
+        http1::{Address, DEADLINE},
+        proxy::ProxyBuilder,
+        redis::RedisServer,
+    },
 };
 
 pub(crate) struct Scenario<'a> {
@@ -26,11 +34,11 @@ pub(crate) struct Scenario<'a> {
     pub(crate) deployment: &'a Deployment,
     client: Worker<'a>,
     /// Servers started by the script that must keep running until the history has been checked.
-    pub(crate) extra_servers: Vec<RedisServer>,
+    extra_servers: Vec<Box<dyn Any>>,
 }
 
 /// Runs `script`, clears all faults, retries every key and checks the history.
-pub(crate) fn run_scenario(plan: &Plan, script: fn(&mut Scenario<'_>)) -> Report {
+pub(crate) fn run_scenario(plan: &Plan, script: impl FnOnce(&mut Scenario<'_>)) -> Report {
     let deployment = Deployment::start(plan);
     let ids = AtomicU64::new(0);
     let mut scenario = Scenario {
@@ -47,6 +55,24 @@ pub(crate) fn run_scenario(plan: &Plan, script: fn(&mut Scenario<'_>)) -> Report
 }
 
 impl Scenario<'_> {
+    /// Keeps `server` running until the history has been checked.
+    pub(crate) fn keep(&mut self, server: impl Any) {
+        self.extra_servers.push(Box::new(server));
+    }
+
+    pub(crate) fn upstream_address(&self) -> SocketAddr {
+        self.deployment.upstream.url().trim_start_matches("http://").parse().unwrap()
+    }
+
+    /// Restarts an instance with a relay that withholds the upstream's responses until [`FaultRelay::restore`].
+    pub(crate) fn withhold_responses(&mut self, proxy: usize) -> Rc<FaultRelay> {
+        let relay = Rc::new(FaultRelay::start(Address::Tcp(self.upstream_address())));
+        relay.stall_replies();
+        self.reconfigure(proxy, |config| config.set("upstream", &format!("url = \"http://{}\"", relay.address())));
+        self.keep(Rc::clone(&relay));
+        relay
+    }
+
     /// Makes the upstream apply `behavior` to all further requests.
     pub(crate) fn set_upstream_behavior(&self, behavior: Behavior) {
         self.deployment.upstream.set_behaviors(always(behavior));

@@ -27,6 +27,8 @@ struct State {
     /// When a request contains these bytes, it is delayed along with the rest of its connection. Applies once.
     hold_at: Option<Vec<u8>>,
     holding: bool,
+    /// A pattern in requests, and the bytes that the target receives instead.
+    rewrite: Option<(Vec<u8>, Vec<u8>)>,
     /// Incremented by `cut`. Connections from an earlier generation are closed.
     generation: usize,
     handles: Vec<Socket>,
@@ -98,6 +100,11 @@ impl FaultRelay {
         script_latch.expect("timed out waiting for a request matching the `hold_at` pattern");
     }
 
+    /// Replaces `pattern` in all further requests. A request must arrive in one read and contain it at most once.
+    pub(crate) fn rewrite_requests(&self, pattern: &[u8], replacement: &[u8]) {
+        self.shared.state.update(|state| state.rewrite = Some((pattern.to_vec(), replacement.to_vec())));
+    }
+
     /// Closes all connections and rejects new ones.
     pub(crate) fn cut(&self) {
         self.shared.state.update(|state| {
@@ -116,6 +123,7 @@ impl FaultRelay {
             state.stall_requests = false;
             state.stall_replies = false;
             state.lose_reply_to = None;
+            state.rewrite = None;
             state.hold_at = None;
             state.holding = false;
         });
@@ -196,7 +204,13 @@ fn relay_connection(shared: &Arc<Shared>, client: TcpStream, server: Socket) {
                 }
                 Some(true)
             });
-            if alive != Some(true) || to_server.write_all(&buffer[..n]).is_err() {
+            let mut request = buffer[..n].to_vec();
+            if let Some((pattern, replacement)) = &requests.state.lock().rewrite
+                && let Some(at) = find(&request, pattern)
+            {
+                request.splice(at..at + pattern.len(), replacement.iter().copied());
+            }
+            if alive != Some(true) || to_server.write_all(&request).is_err() {
                 break;
             }
         }

@@ -1,6 +1,6 @@
 //! Tests for failpoint name parsing and triggering.
 
-use super::{DEFECTS, Plan, Trigger, names, parse_point, point_name};
+use super::{Plan, Trigger, names, parse_point, point_name};
 use crate::failpoint::{Defect, Operation, Point, Stage};
 
 fn trigger(text: &str) -> Trigger {
@@ -59,5 +59,4 @@ fn invalid_names_are_rejected() {
     assert!(plan("ONCEGATE_CRASH_AT", "nowhere").is_err());
     assert!(plan("ONCEGATE_PANIC_AT", "nowhere").is_err());
     assert_eq!(plan("OTHER", "nowhere"), Ok(None));
-    assert!(DEFECTS.iter().all(|(name, defect)| plan("ONCEGATE_DEFECT", name) == Ok(Some(*defect))));
 }

@@ -9,7 +9,7 @@ use http::{Request, Response, request};
 use tokio::time::Instant;
 
 use crate::{
-    failpoint::{self, Defect, Point},
+    failpoint::{self, Point},
     idempotency::{HeaderList, NotStored, UnknownReason, decide},
     proxy::{
         ConfigSnapshot, Proxy,
@@ -188,7 +188,6 @@ impl UpstreamCall<'_> {
                     "upstream request failed without a response"
                 );
                 match error.state {
-                    SendState::ResponseLost if failpoint::is_injected(Defect::EofIsNeverSent) => SendResult::Retryable,
                     SendState::NeverWritten | SendState::Refused => SendResult::Retryable,
                     SendState::HeadIncomplete | SendState::ResponseLost => {
                         SendResult::Lost(UnknownReason::ResponseLost)

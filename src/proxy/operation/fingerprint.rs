@@ -9,7 +9,6 @@ use bytes::Bytes;
 use tokio::task::spawn_blocking;
 
 use crate::{
-    failpoint::{self, Defect},
     idempotency::{Fingerprint, RequestHead},
     proxy::context::{InboundHead, RequestContext},
     routes::Route,
@@ -20,9 +19,6 @@ const MAX_INLINE_BYTES: usize = 1 << 20;
 
 /// Returns the request's fingerprint under the route's rules.
 pub(crate) async fn compute(context: &RequestContext, route: &Arc<Route>, body: &Bytes) -> Fingerprint {
-    if failpoint::is_injected(Defect::FingerprintSkipped) {
-        return Fingerprint([0; 32]);
-    }
     if body.len() > MAX_INLINE_BYTES {
         let (inbound, route, body) = (Arc::clone(&context.inbound), Arc::clone(route), body.clone());
         let task =

@@ -18,10 +18,7 @@ use tokio::{
 };
 
 use super::{errors, supervisor::MAX_MISSED_HEARTBEATS};
-use crate::{
-    failpoint::{self, Defect},
-    store::redis::preflight::info_field,
-};
+use crate::store::redis::preflight::info_field;
 
 /// The TTL of the dummy key written before each `WAIT`. Longer than any wait.
 const WATERMARK_TTL_MS: u64 = 60_000;
@@ -178,10 +175,9 @@ impl Waiter {
         let unconfirmed = |text: String| Err(WaitError::Unconfirmed(text));
         // Cannot collide with a record key, whose suffix is hexadecimal.
         let redis_key = format!("{}:watermark:{}", self.namespace, self.key_index);
-        let writes_watermark = !failpoint::is_injected(Defect::WaitOnForeignConnection);
         let mut watermark = cmd("EVAL");
         watermark.arg(WATERMARK_SCRIPT).arg(1).arg(redis_key).arg(WATERMARK_TTL_MS);
-        if writes_watermark && !self.key_is_local {
+        if !self.key_is_local {
             // Test a new key on its own, to avoid a pointless `WAIT` if it is redirected.
             match timeout(self.store_timeout, self.connection.send_packed_command(&watermark)).await {
                 Ok(Ok(reply)) => drop(check_reply(reply)?),
@@ -191,9 +187,7 @@ impl Waiter {
             self.key_is_local = true;
         }
         let mut commands = Pipeline::new();
-        if writes_watermark {
-            commands.add_command(watermark);
-        }
+        commands.add_command(watermark);
         // A timeout of zero would wait forever.
         commands.cmd("WAIT").arg(self.required).arg(self.store_timeout.as_millis().max(1) as u64);
         commands.cmd("INFO").arg("replication");
@@ -204,8 +198,7 @@ impl Waiter {
             Err(_) => return Err(WaitError::TimedOut),
         };
         let mut replies = replies.into_iter().map(check_reply);
-        let written = if writes_watermark { replies.next() } else { Some(Ok(Value::Okay)) };
-        let (Some(written), Some(waited), Some(info)) = (written, replies.next(), replies.next()) else {
+        let (Some(written), Some(waited), Some(info)) = (replies.next(), replies.next(), replies.next()) else {
             return unconfirmed("unexpected Redis reply to WAIT pipeline".to_owned());
         };
         written?;
