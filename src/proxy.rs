@@ -14,6 +14,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use tokio_util::task::TaskTracker;
 
+pub use self::response::IdempotencyStatus;
 use crate::{
     jwt::Verifier,
     routes::{Route, RouteTable},

@@ -12,7 +12,6 @@ use sha2::Sha256;
 use super::{
     claim::ClaimRequest,
     fingerprint::Fingerprint,
-    hex::Hex,
     scope::{CallerTag, RecordId},
 };
 
@@ -64,7 +63,7 @@ impl KeyId {
 
 impl fmt::Display for KeyId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Hex(&self.0).fmt(f)
+        f.write_str(&hex::encode(self.0))
     }
 }
 

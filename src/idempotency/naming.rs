@@ -24,8 +24,7 @@ pub struct NamingDigest(pub [u8; 32]);
 impl fmt::Debug for NamingDigest {
     /// Shows the first four bytes, which is enough to distinguish configurations in a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [a, b, c, d, ..] = self.0;
-        write!(f, "naming:{a:02x}{b:02x}{c:02x}{d:02x}")
+        write!(f, "naming:{}", hex::encode(&self.0[..4]))
     }
 }
 

@@ -153,11 +153,13 @@ fn same_status_and_body(actual: &StoredResponse, resolved: &StoredResponse) -> b
 }
 
 /// Whether an operator or a probe determined the result of a request whose outcome was unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
 pub enum Resolver {
     /// An operator, through the admin API.
+    #[strum(serialize = "an operator")]
     Operator,
     /// A probe of the upstream.
+    #[strum(serialize = "a probe")]
     Probe,
 }
 
@@ -169,16 +171,6 @@ impl Resolver {
             Self::Operator => *b"oper",
             Self::Probe => *b"prob",
         }
-    }
-}
-
-impl std::fmt::Display for Resolver {
-    /// Includes the article, for use in log messages.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Operator => "an operator",
-            Self::Probe => "a probe",
-        })
     }
 }
 

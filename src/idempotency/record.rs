@@ -40,8 +40,7 @@ pub struct ClaimToken(pub [u8; 16]);
 impl fmt::Debug for ClaimToken {
     /// Shows the first four bytes, which is enough to distinguish claims in a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [a, b, c, d, ..] = self.0;
-        write!(f, "token:{a:02x}{b:02x}{c:02x}{d:02x}")
+        write!(f, "token:{}", hex::encode(&self.0[..4]))
     }
 }
 
@@ -105,7 +104,8 @@ pub enum State {
 }
 
 /// Why the outcome of an operation is unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum UnknownReason {
     /// The request was at least partly sent, and no complete response arrived.
     ResponseLost,
@@ -125,14 +125,7 @@ impl UnknownReason {
     /// Returns the name used in logs, metrics and the admin API.
     #[must_use]
     pub fn label(self) -> &'static str {
-        match self {
-            Self::ResponseLost => "response_lost",
-            Self::UpstreamTimeout => "upstream_timeout",
-            Self::UpstreamStatus(_) => "upstream_status",
-            Self::LeaseExpired => "lease_expired",
-            Self::Shutdown => "shutdown",
-            Self::InternalError => "internal_error",
-        }
+        self.into()
     }
 }
 

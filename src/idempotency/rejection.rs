@@ -7,7 +7,8 @@ use http::StatusCode;
 use super::{key::KeyError, record::WallMillis};
 
 /// The reason a request is neither forwarded nor replayed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Rejection {
     /// The route requires a key and there is none.
     KeyMissing,
@@ -16,6 +17,7 @@ pub enum Rejection {
     /// The request has none of the credentials listed in `scope`, and the route does not accept it as anonymous.
     CallerUnknown,
     /// The route requires a verified JWT, and the request has no acceptable one.
+    #[strum(serialize = "caller-unknown")]
     CallerUnverified(TokenRejection),
     /// The JWT verification keys are unavailable.
     IdentityUnavailable,
@@ -43,6 +45,7 @@ pub enum Rejection {
         since: Option<WallMillis>,
     },
     /// The first request was executed, but its response was not stored.
+    #[strum(serialize = "answer-not-kept")]
     ResponseNotStored {
         /// The status of the first response, if known.
         original_status: Option<StatusCode>,
@@ -103,23 +106,7 @@ impl Rejection {
     /// Returns the name used in logs and metrics, which matches the problem type sent to the client.
     #[must_use]
     pub fn label(&self) -> &'static str {
-        match self {
-            Self::KeyMissing => "key-missing",
-            Self::KeyInvalid(_) => "key-invalid",
-            Self::CallerUnknown | Self::CallerUnverified(_) => "caller-unknown",
-            Self::IdentityUnavailable => "identity-unavailable",
-            Self::CallerChanged => "caller-changed",
-            Self::RequestInvalid(_) => "request-invalid",
-            Self::RequestTimeout => "request-timeout",
-            Self::RequestTooLarge { .. } => "request-too-large",
-            Self::KeyReused => "key-reused",
-            Self::InProgress { .. } => "in-progress",
-            Self::OutcomeUnknown { .. } => "outcome-unknown",
-            Self::ResponseNotStored { .. } => "answer-not-kept",
-            Self::StoreUnavailable => "store-unavailable",
-            Self::Overloaded(_) => "overloaded",
-            Self::Draining => "draining",
-        }
+        self.into()
     }
 }
 

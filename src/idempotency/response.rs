@@ -41,7 +41,8 @@ pub enum StoredBody {
 }
 
 /// The reason a response body was not stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum NotStored {
     /// The body exceeded `max_response_body` or the available memory budget.
     TooLarge,
@@ -57,12 +58,7 @@ impl NotStored {
     /// Returns the name used in logs and metrics.
     #[must_use]
     pub fn label(self) -> &'static str {
-        match self {
-            Self::TooLarge => "too-large",
-            Self::Streamed => "streamed",
-            Self::Broken => "broken",
-            Self::Resolved => "resolved",
-        }
+        self.into()
     }
 }
 

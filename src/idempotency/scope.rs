@@ -11,6 +11,7 @@ mod verified;
 
 use std::{borrow::Cow, fmt, str::FromStr};
 
+use hex::FromHex;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use self::jwt::{Issuer, UnverifiedJwt};
@@ -21,7 +22,6 @@ pub use self::{
 use super::{
     digest::Digest,
     header_value::trim_ows,
-    hex::Hex,
     key::IdempotencyKey,
     policy::{Anonymous, ScopeRules, ScopeSource},
 };
@@ -342,7 +342,10 @@ impl RecordId {
 impl fmt::Display for RecordId {
     /// Writes 64 hexadecimal digits, as used by the admin API and the CLI.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Hex(&self.0).fmt(f)
+        // Every Redis operation formats an ID, so avoid the allocation in `hex::encode`.
+        let mut digits = [0; 64];
+        hex::encode_to_slice(self.0, &mut digits).map_err(|_| fmt::Error)?;
+        f.write_str(str::from_utf8(&digits).map_err(|_| fmt::Error)?)
     }
 }
 
@@ -356,28 +359,17 @@ impl FromStr for RecordId {
 
     /// Accepts only the output of `Display`, so that each ID has exactly one text form.
     fn from_str(text: &str) -> Result<Self, ParseRecordIdError> {
-        let digit = |byte: u8| match byte {
-            b'0'..=b'9' => Ok(byte - b'0'),
-            b'a'..=b'f' => Ok(byte - b'a' + 10),
-            _ => Err(ParseRecordIdError),
-        };
-        let mut bytes = [0; 32];
-        let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return Err(ParseRecordIdError) };
-        if pairs.len() != bytes.len() {
+        if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
             return Err(ParseRecordIdError);
         }
-        for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
-            *byte = digit(*high)? << 4 | digit(*low)?;
-        }
-        Ok(Self(bytes))
+        FromHex::from_hex(text).map(Self).map_err(|_| ParseRecordIdError)
     }
 }
 
 impl fmt::Debug for RecordId {
     /// Shows the first four bytes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [a, b, c, d, ..] = self.0;
-        write!(f, "record:{a:02x}{b:02x}{c:02x}{d:02x}")
+        write!(f, "record:{}", hex::encode(&self.0[..4]))
     }
 }
 

@@ -24,7 +24,8 @@ use super::{
 };
 
 /// The decision that enforce mode would have made for a request.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", prefix = "would_")]
 pub enum ShadowDecision {
     /// Execute the request, because its key is new or was released, or the route retries unknown outcomes.
     Execute,
@@ -63,12 +64,7 @@ impl ShadowDecision {
     /// Returns the name used in logs and metrics.
     #[must_use]
     pub fn label(&self) -> &'static str {
-        match self {
-            Self::Execute => "would_execute",
-            Self::Replay { .. } => "would_replay",
-            Self::Block => "would_block",
-            Self::Reject(_) => "would_reject",
-        }
+        self.into()
     }
 
     /// Returns the rejection label, or an empty string if the request would not have been rejected.

@@ -25,7 +25,8 @@ pub struct RecordSummary {
 }
 
 /// A [`State`] without its response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum StateKind {
     /// See [`State::Claimed`].
     Claimed,
@@ -39,11 +40,7 @@ impl StateKind {
     /// Returns the name used in logs, the admin API and the CLI.
     #[must_use]
     pub fn label(self) -> &'static str {
-        match self {
-            Self::Claimed => "claimed",
-            Self::Completed => "completed",
-            Self::Unknown(_) => "unknown",
-        }
+        self.into()
     }
 }
 

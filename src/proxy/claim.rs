@@ -277,13 +277,12 @@ pub(super) fn random_token() -> ClaimToken {
 
 /// Returns a random token that marks a record as resolved by `resolver`.
 pub(super) fn resolution_token(resolver: Resolver) -> ClaimToken {
-    let [a, b, c, d, e, f, g, h, i, j, k, l, ..] = random_token().0;
-    ClaimToken::for_resolver(resolver, [a, b, c, d, e, f, g, h, i, j, k, l])
+    let [_, _, _, _, random @ ..] = random_token().0;
+    ClaimToken::for_resolver(resolver, random)
 }
 
 /// Returns a random name for this process in the `Via` header (RFC 9110 §7.6.3).
 pub(super) fn random_pseudonym() -> ViaPseudonym {
-    let [a, b, c, d, e, f, ..] = random_token().0;
-    let name = format!("oncegate-{a:02x}{b:02x}{c:02x}{d:02x}{e:02x}{f:02x}");
+    let name = format!("oncegate-{}", hex::encode(&random_token().0[..6]));
     ViaPseudonym::new(&name).expect("ASCII letters, digits and dashes form a valid header value")
 }

@@ -26,8 +26,9 @@ pub(super) struct Reply {
 }
 
 /// The value of the `Idempotency-Status` response header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum IdempotencyStatus {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
+pub enum IdempotencyStatus {
     /// The operation was executed, by this request or an earlier one, and its outcome is stored.
     Executed,
     /// This is the stored response to an earlier request.
@@ -50,17 +51,7 @@ pub(super) enum IdempotencyStatus {
 
 impl IdempotencyStatus {
     pub(super) fn as_str(self) -> &'static str {
-        match self {
-            Self::Executed => "executed",
-            Self::Replayed => "replayed",
-            Self::InProgress => "in-progress",
-            Self::Mismatch => "mismatch",
-            Self::Unknown => "unknown",
-            Self::Unrecorded => "unrecorded",
-            Self::Unprotected => "unprotected",
-            Self::Released => "released",
-            Self::NotExecuted => "not-executed",
-        }
+        self.into()
     }
 }
 

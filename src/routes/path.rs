@@ -5,6 +5,8 @@
 
 use std::{borrow::Cow, fmt};
 
+use hex::FromHex;
+
 /// Returns the canonical form of `path`, without its query.
 ///
 /// This decodes unreserved characters and `%2F`, removes `;parameters`, merges slashes, resolves dot segments and
@@ -45,15 +47,7 @@ fn normalize_segments(decoded: &str) -> String {
             segment => segments.push(segment),
         }
     }
-    let mut canonical = String::with_capacity(decoded.len() + 1);
-    for segment in &segments {
-        canonical.push('/');
-        canonical.push_str(segment);
-    }
-    if canonical.is_empty() {
-        canonical.push('/');
-    }
-    canonical
+    format!("/{}", segments.join("/"))
 }
 
 /// Returns `true` if `path` is certainly canonical already, which saves most requests an allocation.
@@ -80,9 +74,8 @@ fn decode(path: &str, decode_slashes: bool) -> String {
             push_byte(&mut decoded, byte, byte.is_ascii());
             continue;
         }
-        match hex(bytes.get(at)).zip(hex(bytes.get(at + 1))) {
-            Some((high, low)) => {
-                let byte = high << 4 | low;
+        match hex_byte(&bytes[at..]) {
+            Some(byte) => {
                 push_byte(&mut decoded, byte, (decode_slashes && byte == b'/') || is_unreserved(byte));
                 at += 2;
             }
@@ -94,21 +87,17 @@ fn decode(path: &str, decode_slashes: bool) -> String {
 }
 
 fn push_byte(text: &mut String, byte: u8, plain: bool) {
-    const DIGITS: [char; 16] = ['0', '1', '2', '3', '4', '5', '6', '7', '8', '9', 'A', 'B', 'C', 'D', 'E', 'F'];
     if plain {
         text.push(char::from(byte));
     } else {
-        text.extend(['%', DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]);
+        text.push('%');
+        text.push_str(&hex::encode_upper([byte]));
     }
 }
 
-fn hex(digit: Option<&u8>) -> Option<u8> {
-    match digit? {
-        digit @ b'0'..=b'9' => Some(digit - b'0'),
-        digit @ b'a'..=b'f' => Some(digit - b'a' + 10),
-        digit @ b'A'..=b'F' => Some(digit - b'A' + 10),
-        _ => None,
-    }
+/// Decodes the two hexadecimal digits at the start of `text`.
+fn hex_byte(text: &[u8]) -> Option<u8> {
+    <[u8; 1]>::from_hex(text.get(..2)?).ok().map(|[byte]| byte)
 }
 
 fn is_unreserved(byte: u8) -> bool {
@@ -125,8 +114,7 @@ pub(super) fn fold_case(canonical: &str) -> String {
     let mut bytes = Vec::with_capacity(lower.len());
     let mut rest = lower.as_bytes();
     while let Some((&byte, after)) = rest.split_first() {
-        let escaped = hex(after.first()).zip(hex(after.get(1))).map(|(high, low)| high << 4 | low);
-        match escaped.filter(|escaped| byte == b'%' && !escaped.is_ascii()) {
+        match hex_byte(after).filter(|escaped| byte == b'%' && !escaped.is_ascii()) {
             Some(escaped) => {
                 bytes.push(escaped);
                 rest = &after[2..];

@@ -42,7 +42,7 @@ use super::{
 };
 use crate::{
     idempotency::{
-        ClaimToken, Expect, Hex, NamingDigest, Record, RecordId, State, StoredRecord, SwapResult, UnknownReason, Write,
+        ClaimToken, Expect, NamingDigest, Record, RecordId, State, StoredRecord, SwapResult, UnknownReason, Write,
     },
     runtime::memory_budget::MemoryBudget,
 };
@@ -248,12 +248,7 @@ fn is_forced_release(expect: Expect, record: &Record) -> bool {
 
 /// Returns the Redis key of a record.
 fn redis_key_for(namespace: &str, id: &RecordId) -> String {
-    let mut redis_key = String::with_capacity(namespace.len() + ":".len() + 2 * id.0.len());
-    redis_key.push_str(namespace);
-    redis_key.push(':');
-    // Writing to a `String` cannot fail.
-    let _ = Hex(&id.0).write_to(&mut redis_key);
-    redis_key
+    format!("{namespace}:{id}")
 }
 
 impl Store for RedisStore {

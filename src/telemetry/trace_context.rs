@@ -4,8 +4,6 @@ use std::fmt;
 
 use http::{HeaderMap, HeaderName};
 
-use crate::idempotency::Hex;
-
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// The contents of a `traceparent` header.
@@ -25,7 +23,7 @@ pub struct TraceId(pub [u8; 16]);
 
 impl fmt::Display for TraceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Hex(&self.0).fmt(f)
+        f.write_str(&hex::encode(self.0))
     }
 }
 

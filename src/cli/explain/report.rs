@@ -13,7 +13,7 @@ use crate::{
     },
     config::Settings,
     idempotency::{
-        Admission, BypassReason, Caller, Fingerprint, Hex, IdempotencyKey, Policy, RequestHead, RouteName, fingerprint,
+        Admission, BypassReason, Caller, Fingerprint, IdempotencyKey, Policy, RequestHead, RouteName, fingerprint,
         key::KeyError,
         policy::{Anonymous, BodyFormat, InFlight, OnStoreDown, OnUnknown, ScopeRules, ScopeSource, StatusPattern},
         rejection::{InvalidRequest, Rejection, TokenRejection},
@@ -150,7 +150,10 @@ impl Report {
         let keys = derive_id::naming_keys(settings);
         for (index, key) in keys.iter().enumerate() {
             let label = if index == 0 { "fingerprint" } else { "" };
-            self.line(label, format!("{}{}", Hex(&fingerprint.keyed(key).0), encryption_key_note(index, keys.len())));
+            self.line(
+                label,
+                format!("{}{}", hex::encode(fingerprint.keyed(key).0), encryption_key_note(index, keys.len())),
+            );
         }
         self.line("", format!("covers {}", fingerprint_inputs(policy, request)));
         for (index, record_id) in record_ids.iter().enumerate() {

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use hex::FromHex;
+
 /// A decoded form field.
 pub(super) struct Pair<'a> {
     pub(super) name: Cow<'a, [u8]>,
@@ -38,15 +40,11 @@ fn decode(text: &[u8]) -> Option<Cow<'_, [u8]>> {
     while let Some(&byte) = bytes.next() {
         decoded.push(match byte {
             b'+' => b' ',
-            b'%' => hex(*bytes.next()?)? << 4 | hex(*bytes.next()?)?,
+            b'%' => <[u8; 1]>::from_hex([*bytes.next()?, *bytes.next()?]).ok()?[0],
             byte => byte,
         });
     }
     Some(Cow::Owned(decoded))
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
 #[cfg(test)]

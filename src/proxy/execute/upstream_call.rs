@@ -68,7 +68,7 @@ pub(crate) enum UpstreamResult {
 impl UpstreamResult {
     pub(crate) fn record_on_span(&self, span: &mut UpstreamSpan) {
         match self {
-            Self::NotSent(reason) => span.end_with_error(reason.label()),
+            Self::NotSent(reason) => span.end_with_error(reason.into()),
             Self::Lost(reason) => span.end_with_error(reason.label()),
             Self::Complete { head, .. } | Self::Streaming { head, .. } => span.end_with_status(head.status),
             Self::Truncated { .. } => span.end_with_error("response_truncated"),
@@ -84,10 +84,12 @@ impl UpstreamResult {
     }
 }
 
-/// Why a request was not sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Why a request was not sent. The variant's name is the error type on the span.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum NotSent {
     /// Connecting failed, or the connection failed before the upstream accepted the request.
+    #[strum(serialize = "upstream_unreachable")]
     Unreachable,
     /// Timed out waiting for one of the `upstream.max_connections` slots.
     Overloaded,
@@ -95,18 +97,6 @@ pub(crate) enum NotSent {
     StaleLease,
     /// The shutdown grace period has expired.
     Draining,
-}
-
-impl NotSent {
-    /// Returns the error type recorded on the span.
-    fn label(self) -> &'static str {
-        match self {
-            Self::Unreachable => "upstream_unreachable",
-            Self::Overloaded => "overloaded",
-            Self::StaleLease => "stale_lease",
-            Self::Draining => "draining",
-        }
-    }
 }
 
 /// One upstream call made under a claim.

@@ -135,18 +135,15 @@ fn problem_type_table_matches_source() {
     assert_eq!(table_column(HTTP_REFERENCE, "Problem types", 1), types.collect());
 }
 
-/// Returns the strings in the `Variant => "label"` match arms of an enum's `impl` block.
-fn enum_labels(file: &str, name: &str) -> BTreeSet<String> {
-    let source = read_repo_file(file);
-    let block = source.split(&format!("impl {name} {{")).nth(1).unwrap().split("\n}\n").next().unwrap();
-    block.lines().filter_map(|line| line.split_once(" => \"")?.1.strip_suffix("\",")).map(str::to_owned).collect()
+fn enum_labels<T: strum::VariantNames>() -> BTreeSet<String> {
+    T::VARIANTS.iter().map(ToString::to_string).collect()
 }
 
 #[test]
 fn idempotency_status_table_matches_source() {
     assert_eq!(
         table_column(HTTP_REFERENCE, "Idempotency-Status values", 0),
-        enum_labels("src/proxy/response.rs", "IdempotencyStatus")
+        enum_labels::<oncegate::proxy::IdempotencyStatus>()
     );
 }
 
@@ -154,7 +151,7 @@ fn idempotency_status_table_matches_source() {
 fn unknown_reason_table_matches_source() {
     assert_eq!(
         table_column("docs/guides/unknown-outcomes.md", "Unknown reasons", 0),
-        enum_labels("src/idempotency/record.rs", "UnknownReason")
+        enum_labels::<oncegate::idempotency::UnknownReason>()
     );
 }
 
