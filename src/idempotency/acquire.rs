@@ -314,7 +314,7 @@ impl Acquire {
     fn on_record(&mut self, current: StoredRecord, now: &Conditions<'_>) -> Step {
         let mut decision = decide::on_existing(now.policy, now.request.caller, now.request.fingerprint, &current);
         if let Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) = now.local {
-            decision = decision.with_local_execution(now.policy, Some(&current), local == LocalExecution::Persisting);
+            decision = decision.with_local_execution(now.policy, &current, local == LocalExecution::Persisting);
         }
         // No step follows a replay, so there is no need to save a copy of the record.
         if !matches!(decision, Decision::Replay(_)) {
@@ -327,12 +327,12 @@ impl Acquire {
             Decision::Wait if !self.wait_remaining.is_zero() => {
                 self.issue(Pending::Wait { started_at }, Step::Wait(self.wait_remaining))
             }
-            Decision::Wait | Decision::AlreadyClaimed => Step::Reject(Rejection::InProgress { started_at }),
+            Decision::Wait => Step::Reject(Rejection::InProgress { started_at }),
             Decision::TryClaim(expect) => self.take_over(expect, Some(Box::new(current.record))),
-            Decision::MarkUnknown { .. } => {
+            Decision::MarkUnknown => {
                 self.issue(Pending::MarkExpired { started_at }, Step::MarkExpired(Box::new(current.record)))
             }
-            Decision::Probe { unknown_for, .. } if try_increment(&mut self.probes, MAX_PROBES) => {
+            Decision::Probe { unknown_for } if try_increment(&mut self.probes, MAX_PROBES) => {
                 self.issue(Pending::Probe { record: Box::new(current.record), unknown_for }, Step::Probe)
             }
             Decision::Probe { .. } => outcome_unknown(started_at),

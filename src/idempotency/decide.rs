@@ -1,7 +1,7 @@
 //! The idempotency rules, as pure functions whose results the proxy carries out.
 //!
 //! - [`admit`] decides whether a request is protected.
-//! - [`arbitrate`] handles a request whose key already has a record.
+//! - [`on_existing`] handles a request whose key already has a record.
 //! - [`settle`] maps the result of the upstream call to a change of the record.
 //! - [`on_store_failure`] handles a claim attempt that failed in the store.
 
@@ -10,11 +10,11 @@ use std::time::Duration;
 use http::{HeaderMap, Method, StatusCode, header};
 
 use super::{
-    claim::{Claim, Settlement},
+    claim::Settlement,
     fingerprint::{Fingerprint, is_method_override},
     key::IdempotencyKey,
     policy::{InFlight, Mode, OnStoreDown, OnUnknown, Policy, ScopeSource, StatusClass},
-    record::{ClaimToken, State, StoredRecord, UnknownReason, WallMillis},
+    record::{State, StoredRecord, UnknownReason, WallMillis},
     rejection::{InvalidRequest, Overload, Rejection},
     response::{NotStored, StoredBody, StoredResponse},
     scope::CallerTag,
@@ -146,10 +146,7 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
 /// The next step after a claim attempt conflicts with the current record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// This request already holds the claim: an earlier write was applied, but the store's reply was lost.
-    AlreadyClaimed,
-    /// Claim again with this precondition. The record is gone, or its outcome is unknown and the route allows executing
-    /// the request again.
+    /// Take over the record with this precondition. Its outcome is unknown, and the route allows executing again.
     TryClaim(Expect),
     /// Wait for the execution in progress (`in_flight = "wait"`).
     Wait,
@@ -159,39 +156,20 @@ pub enum Decision {
     Reject(Rejection),
     /// The lease expired and the route does not allow executing again. Mark the record unknown, then reject the
     /// request.
-    MarkUnknown {
-        /// The token of the expired claim.
-        holder: ClaimToken,
-    },
+    MarkUnknown,
     /// The outcome is unknown. Query the upstream with the route's probe.
     Probe {
-        /// The token of the record with the unknown outcome.
-        holder: ClaimToken,
         /// How long the outcome has been unknown, or `None` if less than `probe.settle`. Until then the upstream may
         /// still be processing the request, so a "not executed" result cannot be trusted.
         unknown_for: Option<Duration>,
     },
 }
 
-/// Decides the next step for a claim attempt that conflicted with `current`.
-#[must_use]
-pub fn arbitrate(policy: &Policy, claim: &Claim, current: Option<&StoredRecord>) -> Decision {
-    match current {
-        None => Decision::TryClaim(Expect::Absent),
-        Some(current) if current.record.token == claim.token => Decision::AlreadyClaimed,
-        Some(current) => on_existing(policy, claim.caller, claim.fingerprint, current),
-    }
-}
-
 /// Decides the next step for a request that found another request's record.
 ///
 /// The credential is compared first, then the fingerprint. The record's state matters only if both match.
-pub(super) fn on_existing(
-    policy: &Policy,
-    caller: CallerTag,
-    fingerprint: Fingerprint,
-    current: &StoredRecord,
-) -> Decision {
+#[must_use]
+pub fn on_existing(policy: &Policy, caller: CallerTag, fingerprint: Fingerprint, current: &StoredRecord) -> Decision {
     let record = &current.record;
     if record.caller != caller {
         return Decision::Reject(Rejection::CallerChanged);
@@ -208,14 +186,13 @@ pub(super) fn on_existing(
         },
         State::Claimed if !current.is_outcome_unknown() => on_in_flight(policy, record.started_at),
         State::Claimed | State::Unknown { .. } => match &policy.unknown {
-            OnUnknown::Hold if record.state == State::Claimed => Decision::MarkUnknown { holder: record.token },
+            OnUnknown::Hold if record.state == State::Claimed => Decision::MarkUnknown,
             OnUnknown::Hold => Decision::Reject(Rejection::OutcomeUnknown { since: Some(record.started_at) }),
             OnUnknown::Retry => Decision::TryClaim(Expect::OutcomeUnknown(record.token)),
             // Do not mark an expired lease as unknown here: that write would restart the `probe.settle` period.
-            OnUnknown::Probe(plan) => Decision::Probe {
-                holder: record.token,
-                unknown_for: current.unknown_for().filter(|time| *time >= plan.settle),
-            },
+            OnUnknown::Probe(plan) => {
+                Decision::Probe { unknown_for: current.unknown_for().filter(|time| *time >= plan.settle) }
+            }
         },
     }
 }
@@ -235,18 +212,13 @@ impl Decision {
     /// The duplicate never replaces the original's claim. `outcome_known` means that the original only has to store its
     /// result, in which case it is reported as in progress rather than unknown.
     #[must_use]
-    pub fn with_local_execution(self, policy: &Policy, current: Option<&StoredRecord>, outcome_known: bool) -> Self {
+    pub fn with_local_execution(self, policy: &Policy, current: &StoredRecord, outcome_known: bool) -> Self {
         let is_in_progress = match &self {
-            Self::TryClaim(Expect::OutcomeUnknown(_)) => true,
-            Self::MarkUnknown { .. } | Self::Probe { .. } | Self::Reject(Rejection::OutcomeUnknown { .. }) => {
-                outcome_known
-            }
-            Self::AlreadyClaimed | Self::TryClaim(_) | Self::Wait | Self::Replay(_) | Self::Reject(_) => false,
+            Self::TryClaim(_) => true,
+            Self::MarkUnknown | Self::Probe { .. } | Self::Reject(Rejection::OutcomeUnknown { .. }) => outcome_known,
+            Self::Wait | Self::Replay(_) | Self::Reject(_) => false,
         };
-        match current {
-            Some(current) if is_in_progress => on_in_flight(policy, current.record.started_at),
-            Some(_) | None => self,
-        }
+        if is_in_progress { on_in_flight(policy, current.record.started_at) } else { self }
     }
 }
 

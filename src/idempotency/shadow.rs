@@ -20,7 +20,6 @@ use super::{
     rejection::Rejection,
     response::{NotStored, StoredBody, StoredResponse},
     scope::{Caller, RecordId},
-    swap::Expect,
 };
 
 /// The decision that enforce mode would have made for a request.
@@ -41,13 +40,10 @@ pub enum ShadowDecision {
 }
 
 impl ShadowDecision {
-    /// Converts the result of [`arbitrate`](super::decide::arbitrate). Returns `None` if the record has disappeared and
-    /// the claim must be retried.
+    /// Converts the result of [`on_existing`](super::decide::on_existing).
     #[must_use]
-    pub fn from_decision(decision: &Decision) -> Option<Self> {
-        Some(match decision {
-            Decision::AlreadyClaimed => Self::Execute,
-            Decision::TryClaim(Expect::Absent) => return None,
+    pub fn from_decision(decision: &Decision) -> Self {
+        match decision {
             // The first outcome is unknown, and the route allows executing again.
             Decision::TryClaim(_) => Self::Execute,
             Decision::Wait | Decision::Reject(Rejection::InProgress { .. }) => Self::Block,
@@ -57,8 +53,8 @@ impl ShadowDecision {
                 Self::Replay { first_status: *original_status }
             }
             Decision::Reject(rejection) => Self::Reject(rejection.label()),
-            Decision::MarkUnknown { .. } | Decision::Probe { .. } => Self::Reject(OUTCOME_UNKNOWN),
-        })
+            Decision::MarkUnknown | Decision::Probe { .. } => Self::Reject(OUTCOME_UNKNOWN),
+        }
     }
 
     /// Returns the name used in logs and metrics.

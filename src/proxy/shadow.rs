@@ -27,7 +27,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        BypassReason, Caller, Claim, ClaimRequest, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection, SwapResult,
+        BypassReason, Caller, Claim, ClaimRequest, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection,
+        acquire::Event,
         decide,
         policy::Mode,
         record::UnknownReason,
@@ -227,15 +228,15 @@ impl Observer {
     /// failed.
     async fn attempt_claim(&self, claim: &Claim) -> Option<(ShadowDecision, bool)> {
         for _ in 0..STORE_ATTEMPTS {
-            match self.proxy.store.swap(&claim.id, Expect::Absent, &claim.acquire()).await {
-                Ok(SwapResult::Applied | SwapResult::Recreated) => return Some((ShadowDecision::Execute, true)),
-                Ok(SwapResult::Conflict { current }) => {
-                    let decision = decide::arbitrate(&self.route.policy, claim, current.as_ref());
-                    let is_ours = decision == decide::Decision::AlreadyClaimed;
-                    if let Some(prediction) = ShadowDecision::from_decision(&decision) {
-                        return Some((prediction, is_ours));
-                    }
+            let result = self.proxy.store.swap(&claim.id, Expect::Absent, &claim.acquire()).await;
+            match result.map(|swapped| Event::from_claim(claim, swapped)) {
+                Ok(Event::Done) => return Some((ShadowDecision::Execute, true)),
+                Ok(Event::Found(Some(current))) => {
+                    let decision = decide::on_existing(&self.route.policy, claim.caller, claim.fingerprint, &current);
+                    return Some((ShadowDecision::from_decision(&decision), false));
                 }
+                // The conflicting record has disappeared.
+                Ok(_) => {}
                 Err(error) => tracing::debug!(record_id = %claim.id, %error, "failed to claim a shadow record"),
             }
         }

@@ -7,7 +7,8 @@ use http::{HeaderName, HeaderValue};
 
 use super::*;
 use crate::idempotency::{
-    CallerTag, Fingerprint, ProbePlan, Record, WallMillis,
+    CallerTag, Claim, Fingerprint, ProbePlan, Record, SwapResult, WallMillis,
+    acquire::Event,
     key::KeyError,
     policy::{HeaderNameOrd, KeyRules, ScopeRules, StatusClasses, StatusPattern},
     probe::ProbePath,
@@ -292,7 +293,7 @@ fn connection_header_is_ignored_for_unlisted_method() {
     assert_eq!(admit(&key_required(), &Method::GET, &lines), Admission::Bypass(BypassReason::Method));
 }
 
-// arbitrate
+// on_existing
 
 const MINE: u8 = 1;
 const OTHER: u8 = 2;
@@ -373,14 +374,14 @@ fn expected(state: &str, policy: &str) -> Decision {
             Decision::Reject(Rejection::InProgress { started_at: STARTED_AT })
         }
         ("claimed" | "claimed, at end of lease", "wait, hold" | "wait, retry") => Decision::Wait,
-        ("lease expired", "reject, hold" | "wait, hold") => Decision::MarkUnknown { holder },
+        ("lease expired", "reject, hold" | "wait, hold") => Decision::MarkUnknown,
         ("unknown" | "unknown with response", "reject, hold" | "wait, hold") => unknown,
         ("lease expired" | "unknown" | "unknown with response", "reject, retry" | "wait, retry") => {
             Decision::TryClaim(Expect::OutcomeUnknown(holder))
         }
-        ("lease expired" | "unknown", "reject, probe") => Decision::Probe { holder, unknown_for: None },
+        ("lease expired" | "unknown", "reject, probe") => Decision::Probe { unknown_for: None },
         ("unknown with response", "reject, probe") => {
-            Decision::Probe { holder, unknown_for: Some(samples::policy().lease * 2) }
+            Decision::Probe { unknown_for: Some(samples::policy().lease * 2) }
         }
         ("completed", _) => Decision::Replay(response(Some(201), full_body(b"paid"))),
         ("completed, empty", _) => Decision::Replay(response(Some(204), full_body(b""))),
@@ -397,7 +398,7 @@ fn retry_decision_for_every_state_and_policy() {
         for (state_name, state, idle) in states(&policy) {
             let current = stored_record(OTHER, &policy, state, idle);
             assert_eq!(
-                arbitrate(&policy, &claim, Some(&current)),
+                on_existing(&policy, claim.caller, claim.fingerprint, &current),
                 expected(state_name, name),
                 "{state_name} under {name}"
             );
@@ -406,11 +407,9 @@ fn retry_decision_for_every_state_and_policy() {
 }
 
 #[test]
-fn missing_record_is_claimed_again() {
-    for (name, policy) in policies() {
-        let claim = samples::claim(MINE, &policy);
-        assert_eq!(arbitrate(&policy, &claim, None), Decision::TryClaim(Expect::Absent), "{name}");
-    }
+fn conflict_without_a_record_is_not_a_success() {
+    let claim = samples::claim(MINE, &samples::policy());
+    assert_eq!(Event::from_claim(&claim, SwapResult::Conflict { current: None }), Event::Found(None));
 }
 
 #[test]
@@ -420,8 +419,8 @@ fn own_token_is_recognized_in_every_state() {
         for (state_name, state, idle) in states(&policy) {
             let current = stored_record(MINE, &policy, state, idle);
             assert_eq!(
-                arbitrate(&policy, &claim, Some(&current)),
-                Decision::AlreadyClaimed,
+                Event::from_claim(&claim, SwapResult::Conflict { current: Some(current) }),
+                Event::Done,
                 "{state_name} under {name}"
             );
         }
@@ -436,7 +435,7 @@ fn changed_credential_is_rejected_before_other_checks() {
         for claim in [same, other_request] {
             for (state_name, state, idle) in states(&policy) {
                 assert_eq!(
-                    arbitrate(&policy, &claim, Some(&stored_record(OTHER, &policy, state, idle))),
+                    on_existing(&policy, claim.caller, claim.fingerprint, &stored_record(OTHER, &policy, state, idle)),
                     Decision::Reject(Rejection::CallerChanged),
                     "{state_name} under {name}"
                 );
@@ -451,7 +450,7 @@ fn different_request_is_rejected_in_every_state() {
         let claim = Claim { fingerprint: Fingerprint([0xEE; 32]), ..samples::claim(MINE, &policy) };
         for (state_name, state, idle) in states(&policy) {
             assert_eq!(
-                arbitrate(&policy, &claim, Some(&stored_record(OTHER, &policy, state, idle))),
+                on_existing(&policy, claim.caller, claim.fingerprint, &stored_record(OTHER, &policy, state, idle)),
                 Decision::Reject(Rejection::KeyReused),
                 "{state_name} under {name}"
             );
@@ -466,7 +465,7 @@ fn expiry_uses_lease_stored_in_record() {
     let claim = samples::claim(MINE, &reader);
     let live_claim = stored_record(OTHER, &writer, State::Claimed, writer.lease);
     assert_eq!(
-        arbitrate(&reader, &claim, Some(&live_claim)),
+        on_existing(&reader, claim.caller, claim.fingerprint, &live_claim),
         Decision::Reject(Rejection::InProgress { started_at: STARTED_AT })
     );
 }
@@ -484,9 +483,9 @@ fn probe_miss_is_trusted_only_after_settle_period() {
         (unknown(), settle, Some(settle)),
         (unknown(), settle * 2, Some(settle * 2)),
     ] {
-        let holder = samples::claim(OTHER, &policy).token;
-        let decision = arbitrate(&policy, &claim, Some(&stored_record(OTHER, &policy, state.clone(), idle)));
-        assert_eq!(decision, Decision::Probe { holder, unknown_for }, "{state:?}, {idle:?}");
+        let decision =
+            on_existing(&policy, claim.caller, claim.fingerprint, &stored_record(OTHER, &policy, state.clone(), idle));
+        assert_eq!(decision, Decision::Probe { unknown_for }, "{state:?}, {idle:?}");
     }
 }
 
@@ -497,7 +496,7 @@ fn takeover_requires_retry_policy() {
         for (state_name, state, idle) in states(&policy) {
             let current = stored_record(OTHER, &policy, state, idle);
             let executes =
-                matches!(arbitrate(&policy, &claim, Some(&current)), Decision::TryClaim(_) | Decision::AlreadyClaimed);
+                matches!(on_existing(&policy, claim.caller, claim.fingerprint, &current), Decision::TryClaim(_));
             let takeover_allowed = policy.unknown == OnUnknown::Retry && current.is_outcome_unknown();
             assert_eq!(executes, takeover_allowed, "{state_name} under {name}");
         }
@@ -697,19 +696,18 @@ fn local_execution_is_never_taken_over() {
     let policy = samples::policy();
     let current = StoredRecord { record: samples::record(State::Claimed), idle: Duration::from_secs(31) };
     let token = current.record.token;
-    let adjust =
-        |decision: Decision, outcome_known| decision.with_local_execution(&policy, Some(&current), outcome_known);
+    let adjust = |decision: Decision, outcome_known| decision.with_local_execution(&policy, &current, outcome_known);
     let in_progress = Decision::Reject(Rejection::InProgress { started_at: current.record.started_at });
     assert_eq!(adjust(Decision::TryClaim(Expect::OutcomeUnknown(token)), false), in_progress);
     for decision in [
         Decision::Reject(Rejection::OutcomeUnknown { since: None }),
-        Decision::MarkUnknown { holder: token },
-        Decision::Probe { holder: token, unknown_for: None },
+        Decision::MarkUnknown,
+        Decision::Probe { unknown_for: None },
     ] {
         assert_eq!(adjust(decision.clone(), false), decision);
         assert_eq!(adjust(decision, true), in_progress);
     }
-    for decision in [Decision::TryClaim(Expect::Absent), Decision::Reject(Rejection::KeyReused)] {
+    for decision in [Decision::Wait, Decision::Reject(Rejection::KeyReused)] {
         assert_eq!(adjust(decision.clone(), true), decision);
     }
 }

@@ -4,7 +4,7 @@ use http::{HeaderMap, Method, StatusCode};
 
 use super::*;
 use crate::idempotency::{
-    decide::arbitrate,
+    decide::on_existing,
     record::{State, StoredRecord, UnknownReason},
     samples,
     scope::VerifiedIdentity,
@@ -14,7 +14,7 @@ fn decision_for(state: State, idle_for: std::time::Duration) -> ShadowDecision {
     let (policy, first, second) =
         (samples::policy(), samples::claim(1, &samples::policy()), samples::claim(2, &samples::policy()));
     let current = StoredRecord { record: first.record(state), idle: idle_for };
-    ShadowDecision::from_decision(&arbitrate(&policy, &second, Some(&current))).unwrap()
+    ShadowDecision::from_decision(&on_existing(&policy, second.caller, second.fingerprint, &current))
 }
 
 #[test]
@@ -35,14 +35,6 @@ fn live_claim_would_block_and_unknown_would_reject() {
         let labels = (decision.label(), decision.reason(), decision.first_outcome());
         assert_eq!(labels, ("would_reject", "outcome-unknown", "unknown".to_owned()));
     }
-}
-
-#[test]
-fn missing_record_gives_no_decision() {
-    assert_eq!(
-        ShadowDecision::from_decision(&arbitrate(&samples::policy(), &samples::claim(1, &samples::policy()), None)),
-        None
-    );
 }
 
 #[test]

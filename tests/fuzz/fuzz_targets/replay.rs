@@ -12,7 +12,7 @@ use libfuzzer_sys::fuzz_target;
 use oncegate::{
     config,
     idempotency::{
-        Claim, ClaimToken, Decision, Policy, RecordId, StoredBody, StoredRecord, codec, decide,
+        Decision, Policy, RecordId, StoredBody, StoredRecord, codec, decide,
         response::{TRACE_LINK_HEADER, is_replayable},
     },
 };
@@ -31,19 +31,9 @@ fn policy() -> &'static Policy {
 
 fuzz_target!(|data: &[u8]| {
     let Ok(record) = codec::decode(&ID, &Bytes::copy_from_slice(data)) else { return };
-    let claim = Claim {
-        id: ID,
-        token: ClaimToken([0xEE; 16]),
-        fingerprint: record.fingerprint,
-        caller: record.caller,
-        route: record.route.clone(),
-        started_at: record.started_at,
-        lease: record.lease,
-        retention: record.retention,
-        previous: None,
-    };
+    let (caller, fingerprint) = (record.caller, record.fingerprint);
     let current = StoredRecord { record, idle: std::time::Duration::ZERO };
-    let Decision::Replay(stored) = decide::arbitrate(policy(), &claim, Some(&current)) else { return };
+    let Decision::Replay(stored) = decide::on_existing(policy(), caller, fingerprint, &current) else { return };
     let (Some(status), StoredBody::Full { bytes, .. }) = (stored.status, stored.body) else {
         panic!("replay without a stored status and body");
     };
