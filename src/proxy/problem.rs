@@ -3,6 +3,8 @@
 //! API clients read these texts. Each `detail` should state the cause, whether the request was executed, and whether to
 //! retry. It must never include stored data or another caller's data.
 
+mod detail;
+
 use std::borrow::Cow;
 
 use bytes::Bytes;
@@ -17,9 +19,7 @@ use super::{
 use crate::{
     idempotency::{
         Policy, Rejection, WallMillis,
-        key::KeyError,
-        policy::{Anonymous, OnUnknown},
-        rejection::{InvalidRequest, Overload, TokenRejection, retry_after},
+        rejection::{TokenRejection, retry_after},
     },
     telemetry::timestamp::rfc3339_seconds,
 };
@@ -148,10 +148,10 @@ impl Problem {
                 StatusCode::BAD_REQUEST,
                 "key-invalid",
                 "Idempotency key invalid",
-                format!("The {header} header is invalid: {}.", key_error_detail(*error)),
+                format!("The {header} header is invalid: {}.", detail::key_error(*error)),
             ),
             Rejection::CallerUnknown => {
-                Self::new(StatusCode::BAD_REQUEST, "caller-unknown", "Caller unknown", caller_unknown_detail(policy))
+                Self::new(StatusCode::BAD_REQUEST, "caller-unknown", "Caller unknown", detail::caller_unknown(policy))
             }
             Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason),
             Rejection::IdentityUnavailable => Self::identity_unavailable(),
@@ -163,7 +163,7 @@ impl Problem {
                  not executed; retry with the original token to get the result. To accept refreshed tokens, the API \
                  operator can set the scope to `jwt:sub`.",
             ),
-            Rejection::RequestInvalid(reason) => Self::request_invalid(invalid_request_detail(*reason)),
+            Rejection::RequestInvalid(reason) => Self::request_invalid(detail::invalid_request(*reason)),
             Rejection::RequestTimeout => Self::new(
                 StatusCode::REQUEST_TIMEOUT,
                 "request-timeout",
@@ -201,7 +201,7 @@ impl Problem {
                 StatusCode::CONFLICT,
                 "outcome-unknown",
                 "Outcome unknown",
-                outcome_unknown_detail(policy, *since),
+                detail::outcome_unknown(policy, *since),
             )
             .idempotency_status(IdempotencyStatus::Unknown)
             .with_member("since", since.map(|since| json!(rfc3339_seconds(since)))),
@@ -216,7 +216,7 @@ impl Problem {
             .with_member("original_status", original_status.map(|status| json!(status.as_u16()))),
             Rejection::StoreUnavailable => Self::store_unavailable(),
             Rejection::Overloaded(overload) => {
-                Self::new(StatusCode::SERVICE_UNAVAILABLE, "overloaded", "Overloaded", overloaded_detail(*overload))
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, "overloaded", "Overloaded", detail::overloaded(*overload))
                     .with_retry_after(1)
             }
             Rejection::Draining => Self::draining(),
@@ -341,7 +341,7 @@ impl Problem {
 
     /// Returns a 502 for a request that was sent but got no response.
     pub(super) fn response_lost(policy: &Policy) -> Self {
-        let on_retry = retry_behavior(policy);
+        let on_retry = detail::retry_behavior(policy);
         Self::new(
             StatusCode::BAD_GATEWAY,
             "outcome-unknown",
@@ -369,7 +369,7 @@ impl Problem {
 
     /// Returns a 504 for an execution ended by `max_execution` or shutdown.
     pub(super) fn execution_aborted(policy: &Policy) -> Self {
-        let on_retry = retry_behavior(policy);
+        let on_retry = detail::retry_behavior(policy);
         Self::new(
             StatusCode::GATEWAY_TIMEOUT,
             "outcome-unknown",
@@ -419,102 +419,6 @@ impl Problem {
             headers.insert(header::WWW_AUTHENTICATE, challenge);
         }
         response
-    }
-}
-
-fn key_error_detail(error: KeyError) -> Cow<'static, str> {
-    match error {
-        KeyError::DuplicateHeader => "it appears more than once".into(),
-        KeyError::Malformed => "it must be a single string, quoted or unquoted, without parameters".into(),
-        KeyError::Empty => "it is empty".into(),
-        KeyError::TooLong { limit } => format!("it is longer than {limit} bytes").into(),
-        KeyError::Charset => "it must contain only printable ASCII, and spaces only inside quotes".into(),
-        KeyError::Pattern => "it does not match the key format that this API requires".into(),
-    }
-}
-
-/// Describes how the route handles a retry after an unknown outcome.
-fn retry_behavior(policy: &Policy) -> &'static str {
-    match &policy.unknown {
-        OnUnknown::Hold => {
-            "A retry with the same idempotency key will not execute it again; check the result through the API \
-             before using a new key"
-        }
-        OnUnknown::Retry => "A retry with the same idempotency key will execute it again",
-        OnUnknown::Probe(_) => "A retry with the same idempotency key will first check whether it was executed",
-    }
-}
-
-fn outcome_unknown_detail(policy: &Policy, since: Option<WallMillis>) -> &'static str {
-    match (&policy.unknown, since) {
-        (OnUnknown::Probe(_), Some(_)) => {
-            "An earlier request with this idempotency key may or may not have been executed, and the upstream server \
-             could not confirm the result yet. It will be executed again only if the server confirms that it did not \
-             run. Retry later with the same key."
-        }
-        (OnUnknown::Hold | OnUnknown::Retry | OnUnknown::Probe(_), _) => {
-            "An earlier request with this idempotency key may or may not have been executed. It will not be executed \
-             again. Check the result through the API before using a new key."
-        }
-    }
-}
-
-fn caller_unknown_detail(policy: &Policy) -> String {
-    let sources: Vec<String> = policy.scope.sources.iter().map(ToString::to_string).collect();
-    let remedy = match policy.scope.anonymous {
-        Anonymous::Reject => {
-            "Send credentials with the request. If the API has no authentication, its operator can set `anonymous = \
-             \"share\"` or `scope = []`."
-        }
-        Anonymous::Share => {
-            "The request has a Cookie header and may belong to a logged-in user, so `anonymous = \"share\"` does not \
-             apply. The API operator must add the session cookie to `scope` as `cookie:NAME`."
-        }
-    };
-    format!(
-        "Idempotency keys are tracked per caller, but this request has none of the credentials configured in \
-         `scope`: {}. {remedy}",
-        sources.join(", ")
-    )
-}
-
-fn invalid_request_detail(reason: InvalidRequest) -> &'static str {
-    match reason {
-        InvalidRequest::HopByHopAbuse => {
-            "Connection must not list an end-to-end header such as Host, Content-Type, credentials or the key"
-        }
-        InvalidRequest::DuplicateCredential => "a header or cookie that identifies the caller appears more than once",
-        InvalidRequest::MethodOverride => {
-            "a method override cannot be used for an operation that requires an idempotency key"
-        }
-        InvalidRequest::Grpc => "this operation requires an idempotency key, which is not supported for gRPC",
-        InvalidRequest::BodyBroken => "the body is truncated or its framing is malformed",
-        InvalidRequest::Http(description) => description,
-    }
-}
-
-fn overloaded_detail(overload: Overload) -> &'static str {
-    match overload {
-        Overload::BodyMemory => {
-            "The proxy has reached its memory limit for request and response bodies. This request was not executed; \
-             retry with the same idempotency key."
-        }
-        Overload::UpstreamConnections => {
-            "All connections to the upstream server are in use. This request was not executed; retry with the same \
-             idempotency key."
-        }
-        Overload::Executions => {
-            "Too many requests to this endpoint are in progress. This request was not executed; retry with the same \
-             idempotency key."
-        }
-        Overload::NewKeys => {
-            "Too many new idempotency keys were sent in a short time. This request was not executed; retry with the \
-             same key."
-        }
-        Overload::StaleClaims => {
-            "The proxy is overloaded and could not forward the request in time. This request was not executed; retry \
-             with the same idempotency key."
-        }
     }
 }
 

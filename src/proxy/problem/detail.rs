@@ -1,0 +1,106 @@
+//! The parts of a problem's `detail` text that depend on the exact cause or on the route's settings.
+
+use std::borrow::Cow;
+
+use crate::idempotency::{
+    Policy, WallMillis,
+    key::KeyError,
+    policy::{Anonymous, OnUnknown},
+    rejection::{InvalidRequest, Overload},
+};
+
+pub(super) fn key_error(error: KeyError) -> Cow<'static, str> {
+    match error {
+        KeyError::DuplicateHeader => "it appears more than once".into(),
+        KeyError::Malformed => "it must be a single string, quoted or unquoted, without parameters".into(),
+        KeyError::Empty => "it is empty".into(),
+        KeyError::TooLong { limit } => format!("it is longer than {limit} bytes").into(),
+        KeyError::Charset => "it must contain only printable ASCII, and spaces only inside quotes".into(),
+        KeyError::Pattern => "it does not match the key format that this API requires".into(),
+    }
+}
+
+/// Describes how the route handles a retry after an unknown outcome.
+pub(super) fn retry_behavior(policy: &Policy) -> &'static str {
+    match &policy.unknown {
+        OnUnknown::Hold => {
+            "A retry with the same idempotency key will not execute it again; check the result through the API \
+             before using a new key"
+        }
+        OnUnknown::Retry => "A retry with the same idempotency key will execute it again",
+        OnUnknown::Probe(_) => "A retry with the same idempotency key will first check whether it was executed",
+    }
+}
+
+pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'static str {
+    match (&policy.unknown, since) {
+        (OnUnknown::Probe(_), Some(_)) => {
+            "An earlier request with this idempotency key may or may not have been executed, and the upstream server \
+             could not confirm the result yet. It will be executed again only if the server confirms that it did not \
+             run. Retry later with the same key."
+        }
+        (OnUnknown::Hold | OnUnknown::Retry | OnUnknown::Probe(_), _) => {
+            "An earlier request with this idempotency key may or may not have been executed. It will not be executed \
+             again. Check the result through the API before using a new key."
+        }
+    }
+}
+
+pub(super) fn caller_unknown(policy: &Policy) -> String {
+    let sources: Vec<String> = policy.scope.sources.iter().map(ToString::to_string).collect();
+    let remedy = match policy.scope.anonymous {
+        Anonymous::Reject => {
+            "Send credentials with the request. If the API has no authentication, its operator can set `anonymous = \
+             \"share\"` or `scope = []`."
+        }
+        Anonymous::Share => {
+            "The request has a Cookie header and may belong to a logged-in user, so `anonymous = \"share\"` does not \
+             apply. The API operator must add the session cookie to `scope` as `cookie:NAME`."
+        }
+    };
+    format!(
+        "Idempotency keys are tracked per caller, but this request has none of the credentials configured in \
+         `scope`: {}. {remedy}",
+        sources.join(", ")
+    )
+}
+
+pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
+    match reason {
+        InvalidRequest::HopByHopAbuse => {
+            "Connection must not list an end-to-end header such as Host, Content-Type, credentials or the key"
+        }
+        InvalidRequest::DuplicateCredential => "a header or cookie that identifies the caller appears more than once",
+        InvalidRequest::MethodOverride => {
+            "a method override cannot be used for an operation that requires an idempotency key"
+        }
+        InvalidRequest::Grpc => "this operation requires an idempotency key, which is not supported for gRPC",
+        InvalidRequest::BodyBroken => "the body is truncated or its framing is malformed",
+        InvalidRequest::Http(description) => description,
+    }
+}
+
+pub(super) fn overloaded(overload: Overload) -> &'static str {
+    match overload {
+        Overload::BodyMemory => {
+            "The proxy has reached its memory limit for request and response bodies. This request was not executed; \
+             retry with the same idempotency key."
+        }
+        Overload::UpstreamConnections => {
+            "All connections to the upstream server are in use. This request was not executed; retry with the same \
+             idempotency key."
+        }
+        Overload::Executions => {
+            "Too many requests to this endpoint are in progress. This request was not executed; retry with the same \
+             idempotency key."
+        }
+        Overload::NewKeys => {
+            "Too many new idempotency keys were sent in a short time. This request was not executed; retry with the \
+             same key."
+        }
+        Overload::StaleClaims => {
+            "The proxy is overloaded and could not forward the request in time. This request was not executed; retry \
+             with the same idempotency key."
+        }
+    }
+}
