@@ -37,7 +37,7 @@ pub mod codec;
 pub mod decide;
 mod digest;
 pub mod fingerprint;
-mod header_value;
+pub(crate) mod header_value;
 pub mod key;
 pub mod keyring;
 pub mod naming;

@@ -16,7 +16,7 @@ use http::{HeaderMap, HeaderName, Method, header};
 use self::content_type::ContentType;
 use super::{
     digest::Digest,
-    header_value::trim_ows,
+    header_value::{is_same_name, trim_ows},
     policy::{BodyFormat, FingerprintRules},
 };
 
@@ -102,16 +102,10 @@ static METHOD_OVERRIDES: [HeaderName; 3] = [
     HeaderName::from_static("x-method-override"),
 ];
 
-/// Returns whether the lowercase header `name` is a method override.
-///
-/// Underscores match hyphens, because CGI, WSGI, Rack and PHP do not distinguish them (RFC 3875 §4.1.18).
+/// Returns whether the lowercase header `name` is a method override, treating underscores as hyphens.
 #[must_use]
 pub fn is_method_override(name: &str) -> bool {
-    METHOD_OVERRIDES.iter().any(|canonical| {
-        let same = |(expected, actual): (u8, u8)| expected == actual || (expected == b'-' && actual == b'_');
-        let canonical = canonical.as_str();
-        canonical.len() == name.len() && canonical.bytes().zip(name.bytes()).all(same)
-    })
+    METHOD_OVERRIDES.iter().any(|canonical| is_same_name(canonical.as_str(), name))
 }
 
 /// Returns the valid methods in all method override headers, in uppercase.

@@ -1,7 +1,26 @@
-//! Parsing helpers for HTTP header values: whitespace, parameters and quoted strings (RFC 9110 §5.6).
+//! Helpers for HTTP headers: filtering, name aliases, whitespace, parameters and quoted strings (RFC 9110 §5.6).
 //!
 //! Values are handled as bytes. Converting them to text and skipping failures would let an attacker hide a header by
 //! adding a non-ASCII byte.
+
+use http::{HeaderMap, HeaderName};
+
+/// Returns the headers whose name satisfies `keep`, in their original order, which `HeaderMap::remove` would change.
+pub(crate) fn filter_headers(headers: &HeaderMap, keep: impl Fn(&HeaderName) -> bool) -> HeaderMap {
+    let mut filtered = HeaderMap::with_capacity(headers.keys_len());
+    for (name, value) in headers.iter().filter(|(name, _)| keep(name)) {
+        // Cannot fail, because the new map is no larger than the original.
+        let _ = filtered.try_append(name, value.clone());
+    }
+    filtered
+}
+
+/// Returns whether two lowercase header names are equal when `_` is treated as `-`. CGI, WSGI, Rack and PHP do not
+/// distinguish such names (RFC 3875 §4.1.18).
+pub(crate) fn is_same_name(one: &str, other: &str) -> bool {
+    let fold = |byte: u8| if byte == b'_' { b'-' } else { byte };
+    one.len() == other.len() && one.bytes().map(fold).eq(other.bytes().map(fold))
+}
 
 /// Trims optional whitespace (spaces and tabs). The HTTP/1.1 parser already does this, but the HTTP/2 parser does not.
 pub(crate) fn trim_ows(mut value: &[u8]) -> &[u8] {

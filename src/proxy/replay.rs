@@ -19,7 +19,10 @@ use super::{
     response::{self, IdempotencyStatus, Reply},
 };
 use crate::{
-    idempotency::{Policy, Rejection, StoredResponse, policy::AuthorizeRequest, rejection::Overload, scope},
+    idempotency::{
+        Policy, Rejection, StoredResponse, header_value::filter_headers, policy::AuthorizeRequest, rejection::Overload,
+        scope,
+    },
     runtime::shutdown::Phase,
     telemetry::metrics::Outcome,
     upstream::{RequestBody, UpstreamBody, headers},
@@ -106,10 +109,7 @@ fn build_request(
             || sources.contains_key(name)
             || headers::is_forwarding(name)
     };
-    head.headers = http::HeaderMap::new();
-    for (name, value) in context.inbound.parts.headers.iter().filter(|(name, _)| is_included(name)) {
-        head.headers.try_append(name.clone(), value.clone()).ok()?;
-    }
+    head.headers = filter_headers(&head.headers, is_included);
     let head = context.outbound_head_from(head, headers::RequestKind::Protected).ok()?;
     Some(Request::from_parts(head, body::full(Bytes::new())))
 }

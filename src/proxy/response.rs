@@ -7,6 +7,7 @@ use super::body::{self, Body};
 use crate::{
     idempotency::{
         HeaderList, StoredBody, StoredResponse,
+        header_value::filter_headers,
         policy::ReplayRules,
         response as stored_response,
         response::{REPLAYED_HEADER, STATUS_HEADER, is_replayable},
@@ -57,8 +58,6 @@ impl IdempotencyStatus {
 
 /// Removes `Idempotency-Status` and `Idempotent-Replayed` from upstream headers, since clients would attribute them to
 /// the proxy.
-///
-/// Rebuilds the map because `HeaderMap::remove` changes the order of the remaining headers.
 pub(super) fn strip_idempotency_headers(headers: HeaderMap) -> HeaderMap {
     if !headers.contains_key(&STATUS) && !headers.contains_key(&REPLAYED) {
         return headers;
@@ -72,16 +71,6 @@ pub(super) fn is_idempotency_header(name: &str) -> bool {
 
 /// Spare capacity for the headers that the proxy adds.
 const ADDED_HEADERS: usize = 4;
-
-fn filter_headers(headers: &HeaderMap, keep: impl Fn(&HeaderName) -> bool) -> HeaderMap {
-    let mut filtered = HeaderMap::with_capacity(headers.keys_len() + ADDED_HEADERS);
-    for (name, value) in headers {
-        if keep(name) {
-            let _ = filtered.try_append(name.clone(), value.clone());
-        }
-    }
-    filtered
-}
 
 /// Adds `Idempotency-Status` and, for a replay, `Idempotent-Replayed`. If `cors` is set, exposes both to browser
 /// scripts.

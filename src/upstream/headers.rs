@@ -18,8 +18,10 @@ use http::{
     request, response,
 };
 
+pub use self::forwarded::is_forwarding;
 use self::forwarded::{HeaderEdit, ViaPseudonym};
 use super::{HeaderFlags, HostPolicy, Settings, Target};
+use crate::idempotency::header_value::{is_same_name, trim_ows};
 
 /// How a request reached the proxy.
 #[derive(Clone, Copy, Debug)]
@@ -118,17 +120,14 @@ pub fn rewrite_request(
     settings: &Settings,
 ) -> Result<request::Parts, RewriteError> {
     if can_keep_request_headers(&parts, flags, hop, kind) {
-        if !has_expected_host(&parts.headers, hop, settings) {
-            parts.headers.try_insert(header::HOST, host_header(hop, settings)?)?;
-        }
+        parts.headers.try_insert(header::HOST, host_header(hop, settings)?)?;
         return finish_request(parts, flags, true, hop, settings);
     }
     let received = std::mem::take(&mut parts.headers);
     let nominated = nominated(&received);
-    let upgrade = upgrade_header(&received, hop, kind);
+    let mut upgrade = upgrade_header(&received, hop, kind);
     let trailers = accepts_trailers(&received);
     let mut connection = connection_header(trailers, upgrade.is_some());
-    let mut upgrade = upgrade;
     let mut host = Some(host_header(hop, settings)?);
     let mut needs_via = true;
 
@@ -138,39 +137,33 @@ pub fn rewrite_request(
     {
         rewritten.try_append(header::HOST, host)?;
     }
-    let mut previous_name = None;
-    let mut edit = HeaderEdit::Keep;
-    for (name, value) in &received {
-        // The iterator yields a header's values consecutively. Choose the edit once, at the first value.
-        if !previous_name.replace(name).is_some_and(|previous| std::ptr::eq(previous, name)) {
-            let values = || received.get_all(name);
-            edit = match *name {
-                header::HOST => host.take().into(),
-                header::CONNECTION => connection.take().into(),
-                header::TE => trailers.then(|| HeaderValue::from_static("trailers")).into(),
-                header::UPGRADE => upgrade.take().into(),
-                header::CONTENT_LENGTH | header::TRANSFER_ENCODING => HeaderEdit::Keep,
-                header::EXPECT | header::TRAILER if kind == RequestKind::Protected => HeaderEdit::Drop,
-                _ if is_hop_by_hop(name) || nominated.contains(name) => HeaderEdit::Drop,
-                header::VIA => {
-                    needs_via = false;
-                    HeaderEdit::Set(join_values(&values(), ", ", Some(hop.pseudonym.via(hop.version).as_bytes()))?)
-                }
-                header::COOKIE if hop.version == Version::HTTP_2 => {
-                    HeaderEdit::Set(join_values(&values(), "; ", None)?)
-                }
-                header::MAX_FORWARDS if parts.method == Method::OPTIONS => {
-                    HeaderEdit::Set(decrement_max_forwards(value))
-                }
-                _ if forwarded::is_forwarding(name) => forwarded::edit(name, &values(), hop, settings.forwarded)?,
-                _ => HeaderEdit::Keep,
-            };
-        }
-        match std::mem::replace(&mut edit, HeaderEdit::Drop) {
+    for name in received.keys() {
+        let values = received.get_all(name);
+        let edit = match *name {
+            header::HOST => host.take().into(),
+            header::CONNECTION => connection.take().into(),
+            header::TE => trailers.then(|| HeaderValue::from_static("trailers")).into(),
+            header::UPGRADE => upgrade.take().into(),
+            header::CONTENT_LENGTH | header::TRANSFER_ENCODING => HeaderEdit::Keep,
+            header::EXPECT | header::TRAILER if kind == RequestKind::Protected => HeaderEdit::Drop,
+            _ if is_hop_by_hop(name) || nominated.contains(name) => HeaderEdit::Drop,
+            header::VIA => {
+                needs_via = false;
+                HeaderEdit::Set(join_values(&values, ", ", Some(hop.pseudonym.via(hop.version).as_bytes()))?)
+            }
+            header::COOKIE if hop.version == Version::HTTP_2 => HeaderEdit::Set(join_values(&values, "; ", None)?),
+            header::MAX_FORWARDS if parts.method == Method::OPTIONS => {
+                HeaderEdit::Set(decrement_max_forwards(&received[name]))
+            }
+            _ if is_forwarding(name) => forwarded::edit(name, &values, hop, settings.forwarded)?,
+            _ => HeaderEdit::Keep,
+        };
+        match edit {
             HeaderEdit::Drop => {}
             HeaderEdit::Keep => {
-                edit = HeaderEdit::Keep;
-                rewritten.try_append(name, trim_http2_value(value, hop)?)?;
+                for value in values {
+                    rewritten.try_append(name, trim_http2_value(value, hop)?)?;
+                }
             }
             HeaderEdit::Set(value) => append_if_some(&mut rewritten, name, Some(value))?,
         }
@@ -194,8 +187,7 @@ fn finish_request(
     if needs_via {
         append_if_some(&mut parts.headers, &header::VIA, Some(hop.pseudonym.via(hop.version).clone()))?;
     }
-    let host = parts.headers.get(header::HOST).cloned();
-    forwarded::add_forwarding_headers(hop, settings.forwarded, host, |name, value| {
+    forwarded::add_forwarding_headers(hop, settings.forwarded, |name, value| {
         let is_present = flags.has_any(HeaderFlags::FORWARDING) && parts.headers.contains_key(name);
         if is_present { Ok(()) } else { append_if_some(&mut parts.headers, name, Some(value)) }
     })?;
@@ -221,15 +213,6 @@ fn can_keep_request_headers(
         needs_rewrite = needs_rewrite.union(HeaderFlags::MAX_FORWARDS);
     }
     hop.version != Version::HTTP_2 && flags.has_any(HeaderFlags::HOST) && !flags.has_any(needs_rewrite)
-}
-
-/// Returns whether the received `Host` can be forwarded unchanged.
-fn has_expected_host(headers: &HeaderMap, hop: &ClientHop<'_>, settings: &Settings) -> bool {
-    let mut lines = headers.get_all(header::HOST).iter();
-    settings.host == HostPolicy::Preserve
-        && !hop.authority.is_empty()
-        && lines.next().is_some_and(|line| line.as_bytes() == hop.authority.as_bytes())
-        && lines.next().is_none()
 }
 
 /// Rewrites an upstream response head for the client.
@@ -301,12 +284,6 @@ fn can_keep_response_headers(headers: &HeaderMap, flags: HeaderFlags, nominated:
     is_numeric && lengths.next().is_none()
 }
 
-/// Returns whether `name` is `Forwarded`, `X-Forwarded-*` or `X-Real-IP`.
-#[must_use]
-pub fn is_forwarding(name: &HeaderName) -> bool {
-    forwarded::is_forwarding(name)
-}
-
 /// Returns the names listed in `Connection`, other than `close` and the standard hop-by-hop and framing headers.
 #[must_use]
 pub fn nominated(headers: &HeaderMap) -> NominatedHeaders {
@@ -336,16 +313,13 @@ impl NominatedHeaders {
     }
 
     pub(super) fn is_excluded_trailer(&self, name: &HeaderName) -> bool {
-        let normalize = |byte: u8| if byte == b'_' { b'-' } else { byte };
-        let is_alias =
-            |excluded: &HeaderName| excluded.as_str().bytes().map(normalize).eq(name.as_str().bytes().map(normalize));
-        self.excluded_trailers.iter().any(is_alias)
+        self.excluded_trailers.iter().any(|excluded| is_same_name(excluded.as_str(), name.as_str()))
     }
 }
 
 /// Returns the trimmed, non-empty members of a comma-separated header value (RFC 9110 §5.6.1).
 pub fn list_members(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
-    value.as_bytes().split(|byte| *byte == b',').map(trim_whitespace).filter(|member| !member.is_empty())
+    value.as_bytes().split(|byte| *byte == b',').map(trim_ows).filter(|member| !member.is_empty())
 }
 
 /// Joins `values`, followed by `last`, into one header value.
@@ -354,12 +328,8 @@ pub(super) fn join_values(
     separator: &str,
     last: Option<&[u8]>,
 ) -> Result<HeaderValue, RewriteError> {
-    let lines: Vec<&[u8]> = values
-        .iter()
-        .map(|value| trim_whitespace(value.as_bytes()))
-        .chain(last)
-        .filter(|line| !line.is_empty())
-        .collect();
+    let lines: Vec<&[u8]> =
+        values.iter().map(|value| trim_ows(value.as_bytes())).chain(last).filter(|line| !line.is_empty()).collect();
     header_value(lines.join(separator.as_bytes()))
 }
 
@@ -367,13 +337,6 @@ pub(super) fn join_values(
 /// already been validated.
 pub(super) fn header_value(bytes: Vec<u8>) -> Result<HeaderValue, RewriteError> {
     HeaderValue::from_maybe_shared(bytes::Bytes::from(bytes)).map_err(|_invalid| RewriteError::InvalidAuthority)
-}
-
-fn trim_whitespace(mut value: &[u8]) -> &[u8] {
-    while let [b' ' | b'\t', rest @ ..] | [rest @ .., b' ' | b'\t'] = value {
-        value = rest;
-    }
-    value
 }
 
 pub(super) fn is_one_of(name: &HeaderName, names: &[&str]) -> bool {
@@ -393,8 +356,8 @@ fn append_if_some(headers: &mut HeaderMap, name: &HeaderName, value: Option<Head
 
 /// Trims surrounding whitespace, which can arrive over HTTP/2 but cannot be represented in HTTP/1.1.
 fn trim_http2_value(value: &HeaderValue, hop: &ClientHop<'_>) -> Result<HeaderValue, RewriteError> {
-    let padded = hop.version == Version::HTTP_2 && trim_whitespace(value.as_bytes()).len() != value.len();
-    if padded { header_value(trim_whitespace(value.as_bytes()).to_vec()) } else { Ok(value.clone()) }
+    let padded = hop.version == Version::HTTP_2 && trim_ows(value.as_bytes()).len() != value.len();
+    if padded { header_value(trim_ows(value.as_bytes()).to_vec()) } else { Ok(value.clone()) }
 }
 
 fn accepts_trailers(headers: &HeaderMap) -> bool {

@@ -23,7 +23,7 @@ use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
 };
-use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
+use tokio_util::task::{AbortOnDropHandle, TaskTracker, task_tracker::TaskTrackerToken};
 
 use self::tracked_io::{WriteProgress, WriteTracker};
 use super::{
@@ -50,9 +50,9 @@ const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An open HTTP/1.1 connection and the task that drives it.
 #[derive(Debug)]
 pub(super) struct Http1Connection {
-    sender: SendRequest<TrackedBody>,
     /// `None` once the connection has been upgraded or closed.
-    task: Option<JoinHandle<()>>,
+    task: Option<AbortOnDropHandle<()>>,
+    sender: SendRequest<TrackedBody>,
     tracker: Arc<WriteTracker>,
     /// Maximum idle time: the upstream's `Keep-Alive: timeout=` minus a safety margin.
     keep_alive: Duration,
@@ -281,7 +281,7 @@ impl Http1Connection {
     pub(super) fn new(sender: SendRequest<TrackedBody>, task: JoinHandle<()>, tracker: Arc<WriteTracker>) -> Self {
         Self {
             sender,
-            task: Some(task),
+            task: Some(AbortOnDropHandle::new(task)),
             tracker,
             keep_alive: IDLE_TIMEOUT,
             after_response: AfterResponse::Close,
@@ -367,36 +367,17 @@ impl Http1Connection {
 
     /// Detaches the connection task, so that dropping `self` does not close an upgraded connection.
     fn detach(&mut self) {
-        self.task = None;
+        drop(self.task.take().map(AbortOnDropHandle::detach));
     }
 
     /// Waits for the connection task to exit, aborting it after `grace_period`.
     async fn close(&mut self, grace_period: Duration) {
-        if let Some(mut task) = self.task.take() {
-            // The guard closes the connection if this future is cancelled.
-            let guard = AbortOnDrop(task.abort_handle());
-            if timeout(grace_period, &mut task).await.is_err() {
-                task.abort();
-                // Joining the aborted task guarantees that it has dropped the socket.
-                let _ = task.await;
-            }
-            drop(guard);
-        }
-    }
-}
-
-impl Drop for Http1Connection {
-    fn drop(&mut self) {
-        if let Some(task) = &self.task {
+        if let Some(mut task) = self.task.take()
+            && timeout(grace_period, &mut task).await.is_err()
+        {
             task.abort();
+            // Joining the aborted task guarantees that it has dropped the socket.
+            let _ = task.await;
         }
-    }
-}
-
-struct AbortOnDrop(tokio::task::AbortHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }

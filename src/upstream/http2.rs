@@ -17,7 +17,7 @@ use std::{
 use http::{Request, Response};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use self::tracked_io::TrackedIo;
 use super::{
@@ -68,7 +68,7 @@ pub(super) struct Http2Connection {
     max_streams: usize,
     /// `http` or `https`
     scheme: &'static str,
-    _task: AbortOnDrop,
+    _task: AbortOnDropHandle<()>,
 }
 
 /// A reservation for one stream on a connection, released on drop.
@@ -81,15 +81,6 @@ pub(super) struct Http2Stream {
 impl Drop for Http2Stream {
     fn drop(&mut self) {
         self.connection.active_streams.fetch_sub(1, Relaxed);
-    }
-}
-
-#[derive(Debug)]
-struct AbortOnDrop(JoinHandle<()>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }
 
@@ -148,7 +139,7 @@ impl Http2Connection {
             .handshake(TokioIo::new(tracked_io))
             .await
             .map_err(ConnectError::Handshake)?;
-        let task = AbortOnDrop(tokio::spawn(async move {
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "upstream HTTP/2 connection failed");
             }

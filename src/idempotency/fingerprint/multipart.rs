@@ -4,6 +4,8 @@
 //! Parsing is strict: delimiter lines must end in CRLF, and the delimiter must not appear anywhere else. A body that
 //! different parsers could split differently is compared raw, including its boundary.
 
+use memchr::memmem::find;
+
 pub(super) struct MultipartBody<'a> {
     /// The bytes before the first delimiter, or `None` if the body starts with the delimiter.
     pub(super) preamble: Option<&'a [u8]>,
@@ -55,10 +57,6 @@ pub(super) fn contains_delimiter(body: &[u8], boundary: &[u8]) -> bool {
 
 fn delimiter(boundary: &[u8]) -> Vec<u8> {
     [b"--", boundary].concat()
-}
-
-fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
-    haystack.windows(needle.len()).position(|window| window.first() == needle.first() && window == needle)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use http::{
 };
 
 use super::{ClientHop, RewriteError, header_value, join_values};
-use crate::upstream::ForwardedStyle;
+use crate::{idempotency::header_value::is_same_name, upstream::ForwardedStyle};
 
 const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -68,18 +68,13 @@ impl From<Option<HeaderValue>> for HeaderEdit {
 }
 
 /// Returns whether `name` is `Forwarded`, `X-Forwarded*` or `X-Real-IP`, treating underscores as hyphens.
-pub(super) fn is_forwarding(name: &HeaderName) -> bool {
-    let has_prefix = |prefix: &str| {
-        let name = name.as_str().as_bytes();
-        name.len() >= prefix.len()
-            && name
-                .iter()
-                .zip(prefix.as_bytes())
-                .all(|(byte, expected)| byte == expected || (*byte == b'_' && *expected == b'-'))
-    };
-    has_prefix("x-forwarded")
-        || (has_prefix("forwarded") && name.as_str().len() == "forwarded".len())
-        || (has_prefix("x-real-ip") && name.as_str().len() == "x-real-ip".len())
+#[must_use]
+pub fn is_forwarding(name: &HeaderName) -> bool {
+    const PREFIX: &str = "x-forwarded";
+    let name = name.as_str();
+    name == "forwarded"
+        || is_same_name(name, "x-real-ip")
+        || name.get(..PREFIX.len()).is_some_and(|start| is_same_name(start, PREFIX))
 }
 
 /// Returns the edit for a received forwarding header. A trusted peer's values are preserved, and this hop is appended
@@ -104,12 +99,10 @@ pub(super) fn edit(
     }
 }
 
-/// Calls `insert` with each forwarding header that `style` requires. `host` is the request's `Host` value, which is
-/// reused for `X-Forwarded-Host` when it matches, to save an allocation.
+/// Calls `insert` with each forwarding header that `style` requires.
 pub(super) fn add_forwarding_headers(
     hop: &ClientHop<'_>,
     style: ForwardedStyle,
-    host: Option<HeaderValue>,
     mut insert: impl FnMut(&HeaderName, HeaderValue) -> Result<(), RewriteError>,
 ) -> Result<(), RewriteError> {
     if matches!(style, ForwardedStyle::XForwarded | ForwardedStyle::Both) {
@@ -117,8 +110,7 @@ pub(super) fn add_forwarding_headers(
             insert(&FOR, header_value(format_ip(peer).into_bytes())?)?;
         }
         if !hop.authority.is_empty() {
-            let host = host.filter(|host| host.as_bytes() == hop.authority.as_bytes());
-            insert(&HOST, host.map_or_else(|| header_value(hop.authority.as_bytes().to_vec()), Ok)?)?;
+            insert(&HOST, header_value(hop.authority.into())?)?;
         }
         insert(&PROTO, HeaderValue::from_static(hop.scheme))?;
     }
@@ -141,26 +133,7 @@ fn forwarded_element(hop: &ClientHop<'_>) -> String {
 }
 
 fn format_ip(peer: IpAddr) -> String {
-    match peer.to_canonical() {
-        // Formatted by hand because this runs on every request and `Display` is ten times slower.
-        IpAddr::V4(address) => {
-            let digits = |octet: &u8| 1 + usize::from(*octet >= 10) + usize::from(*octet >= 100);
-            // With the exact capacity, the conversion to `Bytes` needs no further allocation.
-            let mut text = String::with_capacity(3 + address.octets().iter().map(digits).sum::<usize>());
-            for octet in address.octets() {
-                if !text.is_empty() {
-                    text.push('.');
-                }
-                for (minimum, divisor) in [(100, 100), (10, 10), (0, 1)] {
-                    if octet >= minimum {
-                        text.push(char::from(b'0' + octet / divisor % 10));
-                    }
-                }
-            }
-            text
-        }
-        IpAddr::V6(address) => address.to_string(),
-    }
+    peer.to_canonical().to_string()
 }
 
 /// Returns `value` unchanged if it is a token, and as a quoted string otherwise.

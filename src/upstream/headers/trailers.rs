@@ -3,6 +3,7 @@
 use http::{HeaderMap, HeaderName};
 
 use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of};
+use crate::idempotency::header_value::filter_headers;
 
 /// Some upstreams merge trailers into the headers. These names would then override headers that the proxy has checked.
 const FORBIDDEN_REQUEST_TRAILERS: [&str; 22] = [
@@ -32,7 +33,7 @@ const FORBIDDEN_REQUEST_TRAILERS: [&str; 22] = [
 
 /// Removes framing, credential, identity, forwarding and hop-by-hop names from request trailers.
 pub(crate) fn filter_request(trailers: HeaderMap, nominated: &NominatedHeaders) -> HeaderMap {
-    retain(trailers, |name| {
+    filter_headers(&trailers, |name| {
         !is_hop_by_hop(name)
             && !nominated.contains(name)
             && !nominated.is_excluded_trailer(name)
@@ -44,25 +45,12 @@ pub(crate) fn filter_request(trailers: HeaderMap, nominated: &NominatedHeaders) 
 
 /// Removes framing, content metadata and hop-by-hop names from response trailers.
 pub(crate) fn filter_response(trailers: HeaderMap, nominated: &NominatedHeaders) -> HeaderMap {
-    retain(trailers, |name| {
+    filter_headers(&trailers, |name| {
         !is_hop_by_hop(name)
             && !nominated.contains(name)
             && !is_one_of(name, &FRAMING)
             && !is_one_of(name, &["trailer", "content-encoding", "content-type", "content-range"])
     })
-}
-
-fn retain(trailers: HeaderMap, is_allowed: impl Fn(&HeaderName) -> bool) -> HeaderMap {
-    if trailers.keys().all(&is_allowed) {
-        return trailers;
-    }
-    let mut retained = HeaderMap::with_capacity(trailers.keys_len());
-    for name in trailers.keys().filter(|name| is_allowed(name)) {
-        for value in trailers.get_all(name) {
-            retained.append(name, value.clone());
-        }
-    }
-    retained
 }
 
 #[cfg(test)]

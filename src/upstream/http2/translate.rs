@@ -1,6 +1,6 @@
 //! Converts an HTTP/1.1 request head to HTTP/2 (RFC 9113 §8.3).
 
-use http::{HeaderMap, Uri, Version, header, request, uri::PathAndQuery};
+use http::{Uri, Version, header, request, uri::PathAndQuery};
 
 /// Headers that HTTP/2 replaces or forbids (RFC 9113 §8.2.2). `TE: trailers` is allowed. hyper sets `Content-Length`
 /// again from the body's size hint.
@@ -19,15 +19,11 @@ pub(super) fn request(mut head: request::Parts, scheme: &str) -> Result<request:
         .authority(authority.as_ref().map_or(&b""[..], |host| host.as_bytes()))
         .path_and_query(target)
         .build()?;
-    remove_http1_headers(&mut head.headers);
+    for name in HTTP1_HEADERS {
+        head.headers.remove(name);
+    }
     head.version = Version::HTTP_2;
     Ok(head)
-}
-
-fn remove_http1_headers(headers: &mut HeaderMap) {
-    for name in HTTP1_HEADERS {
-        headers.remove(name);
-    }
 }
 
 #[cfg(test)]
