@@ -1,6 +1,6 @@
 //! The TLS client, PEM parsing and handshake diagnostics. The listener side is in [`server`].
 //!
-//! All connections use rustls with the ring provider, and TLS 1.2 or 1.3. Early data (0-RTT) is disabled because it can
+//! All connections use rustls with aws-lc-rs, and TLS 1.2 or 1.3. Early data (0-RTT) is disabled because it can
 //! be replayed, which could execute a request twice.
 
 mod certificate;

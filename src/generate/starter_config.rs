@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fmt::Write};
 
-use super::openapi::{Diagnostic, Operation};
+use super::openapi::Operation;
 use crate::routes::PathTemplate;
 
 /// Returns a starter configuration whose example routes are commented out.
@@ -83,12 +83,6 @@ pub fn from_operations(operations: &[Operation], source: &str) -> (String, Vec<S
     }
     text.push_str(WEBHOOK_EXAMPLE);
     (text, skipped)
-}
-
-/// Formats a diagnostic as `line:column: message`.
-#[must_use]
-pub fn format_note(diagnostic: &Diagnostic) -> String {
-    format!("{}:{}: {}", diagnostic.line, diagnostic.column, diagnostic.message)
 }
 
 const PREAMBLE: &str = r##"#:schema ./oncegate.schema.json

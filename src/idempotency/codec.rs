@@ -145,22 +145,12 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
     if let Some(&version @ (VERSION_ENCRYPTED | VERSION_COMPRESSED)) = bytes.first() {
         return Err(DecodeError::Version(version));
     }
-    let (metadata, mut reader) = decode_metadata(id, bytes)?;
-    let state = match metadata.state {
-        STATE_CLAIMED => State::Claimed,
-        STATE_COMPLETED => State::Completed(reader.response()?),
-        STATE_UNKNOWN => {
-            let reason = reader.unknown_reason()?;
-            let response = if reader.response_flag()? { Some(reader.response()?) } else { None };
-            State::Unknown { reason, response }
-        }
-        _ => return Err(INVALID_STATE),
-    };
+    let (record, kind, mut reader) = decode_metadata(id, bytes)?;
+    let response = if reader.has_response(kind)? { Some(reader.response()?) } else { None };
     if reader.rest.has_remaining() {
         return Err(TRAILING_BYTES);
     }
-    let Metadata { state: _, token, fingerprint, caller, lease, retention, started_at, route } = metadata;
-    Ok(Record { token, fingerprint, caller, lease, retention, started_at, route, state })
+    Ok(Record { state: build_state(kind, response)?, ..record })
 }
 
 /// Decodes a record of any version from a prefix of its bytes, leaving the response as [`StoredBody::NotLoaded`].
@@ -169,22 +159,12 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
 /// Fails if the bytes before the response are invalid. Also fails if the record's state has no response: `prefix` must
 /// come from a longer value, and without a response the remaining bytes indicate corruption.
 pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
-    let (metadata, mut reader) = decode_metadata(id, prefix)?;
-    let not_loaded = || StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotLoaded };
-    let state = match metadata.state {
-        STATE_CLAIMED => return Err(TRAILING_BYTES),
-        STATE_COMPLETED => State::Completed(not_loaded()),
-        STATE_UNKNOWN => {
-            let reason = reader.unknown_reason()?;
-            if !reader.response_flag()? {
-                return Err(TRAILING_BYTES);
-            }
-            State::Unknown { reason, response: Some(not_loaded()) }
-        }
-        _ => return Err(INVALID_STATE),
-    };
-    let Metadata { state: _, token, fingerprint, caller, lease, retention, started_at, route } = metadata;
-    Ok(Record { token, fingerprint, caller, lease, retention, started_at, route, state })
+    let (record, kind, mut reader) = decode_metadata(id, prefix)?;
+    if !reader.has_response(kind)? {
+        return Err(TRAILING_BYTES);
+    }
+    let response = StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotLoaded };
+    Ok(Record { state: build_state(kind, Some(response))?, ..record })
 }
 
 /// Returns the offset of the response in a record of any version, or `None` if the record has no response.
@@ -192,17 +172,8 @@ pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, 
 /// # Errors
 /// Fails if the bytes before the response are invalid.
 pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
-    let (metadata, mut reader) = decode_metadata(id, bytes)?;
-    let has_response = match metadata.state {
-        STATE_CLAIMED => false,
-        STATE_COMPLETED => true,
-        STATE_UNKNOWN => {
-            reader.unknown_reason()?;
-            reader.response_flag()?
-        }
-        _ => return Err(INVALID_STATE),
-    };
-    Ok(has_response.then(|| bytes.len() - reader.rest.len()))
+    let (_, kind, mut reader) = decode_metadata(id, bytes)?;
+    Ok(reader.has_response(kind)?.then(|| bytes.len() - reader.rest.len()))
 }
 
 /// A prefix length that is sufficient for [`decode_summary`]. It covers the header, a route name (at most 100
@@ -220,31 +191,20 @@ pub fn decode_summary(
     bytes: &Bytes,
     idle: impl FnOnce(Duration) -> Duration,
 ) -> Result<RecordSummary, DecodeError> {
-    let (metadata, mut reader) = decode_metadata(id, bytes)?;
-    let state = match metadata.state {
-        STATE_CLAIMED => StateKind::Claimed,
-        STATE_COMPLETED => StateKind::Completed,
-        STATE_UNKNOWN => StateKind::Unknown(reader.unknown_reason()?),
-        _ => return Err(INVALID_STATE),
-    };
-    let Metadata { lease, retention, started_at, route, .. } = metadata;
+    let (Record { lease, retention, started_at, route, .. }, state, _) = decode_metadata(id, bytes)?;
     Ok(RecordSummary { state, lease, retention, started_at, route, idle: idle(retention) })
 }
 
-/// The fields that are present in every state.
-struct Metadata {
-    state: u8,
-    token: ClaimToken,
-    fingerprint: Fingerprint,
-    caller: CallerTag,
-    lease: Duration,
-    retention: Duration,
-    started_at: WallMillis,
-    route: RouteName,
+fn build_state(kind: StateKind, response: Option<StoredResponse>) -> Result<State, DecodeError> {
+    match kind {
+        StateKind::Claimed => Ok(State::Claimed),
+        StateKind::Completed => response.map(State::Completed).ok_or(TRUNCATED),
+        StateKind::Unknown(reason) => Ok(State::Unknown { reason, response }),
+    }
 }
 
-/// Returns the metadata and a reader for the remaining bytes.
-fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Metadata, Reader), DecodeError> {
+/// Returns the record as it was when claimed, the kind of its current state, and a reader for the remaining bytes.
+fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, Reader), DecodeError> {
     match bytes.first() {
         None => return Err(DecodeError::Corrupt("empty value")),
         Some(&(VERSION | VERSION_ENCRYPTED | VERSION_COMPRESSED)) => {}
@@ -264,11 +224,17 @@ fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Metadata, Reader), D
     let route = reader.bytes()?;
     let route = std::str::from_utf8(&route).map_err(|_| DecodeError::Corrupt("route name is not UTF-8"))?;
     let route = RouteName::from(route);
-    Ok((Metadata { state, token, fingerprint, caller, lease, retention, started_at, route }, reader))
+    let kind = match state {
+        STATE_CLAIMED => StateKind::Claimed,
+        STATE_COMPLETED => StateKind::Completed,
+        STATE_UNKNOWN => StateKind::Unknown(reader.unknown_reason()?),
+        _ => return Err(DecodeError::Corrupt("invalid state")),
+    };
+    let record = Record { token, fingerprint, caller, lease, retention, started_at, route, state: State::Claimed };
+    Ok((record, kind, reader))
 }
 
 const TRAILING_BYTES: DecodeError = DecodeError::Corrupt("trailing bytes");
-const INVALID_STATE: DecodeError = DecodeError::Corrupt("invalid state");
 
 const STATE_CLAIMED: u8 = b'I';
 const STATE_COMPLETED: u8 = b'C';
@@ -432,7 +398,9 @@ impl Reader {
         }
     }
 
-    fn response_flag(&mut self) -> Result<bool, DecodeError> {
+    /// Returns whether a response follows. Only an unknown outcome has a flag byte for this.
+    fn has_response(&mut self, kind: StateKind) -> Result<bool, DecodeError> {
+        let StateKind::Unknown(_) = kind else { return Ok(kind == StateKind::Completed) };
         match self.byte()? {
             0 => Ok(false),
             1 => Ok(true),

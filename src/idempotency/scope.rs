@@ -31,7 +31,7 @@ use super::{
 pub struct Caller {
     /// The hash of the credentials that goes into the record ID. For an unverified JWT, only `iss` and `sub` are
     /// hashed, so a refreshed token finds the same record.
-    identity: Identity,
+    identity: CallerId,
     /// The hash of the full credentials, including the whole of an unverified JWT. A response is replayed only if this
     /// equals the hash in its record.
     tag: CallerTag,
@@ -90,7 +90,7 @@ impl Caller {
             digest.finish()
         };
         Self {
-            identity: Identity(digest(IDENTITY_DOMAIN)),
+            identity: CallerId(digest(IDENTITY_DOMAIN)),
             tag: CallerTag(digest(CREDENTIAL_DOMAIN)),
             by_unverified_jwt: false,
         }
@@ -141,13 +141,13 @@ impl Caller {
                 }
             }
         }
-        Self { identity: Identity(identity.finish()), tag: CallerTag(tag.finish()), by_unverified_jwt }
+        Self { identity: CallerId(identity.finish()), tag: CallerTag(tag.finish()), by_unverified_jwt }
     }
 
     /// Returns the caller's ID, which is the same for all JWTs with the same issuer and subject.
     #[must_use]
     pub fn id(&self) -> CallerId {
-        CallerId(self.identity.0)
+        self.identity
     }
 
     /// Returns the hash of the caller's full credentials.
@@ -224,16 +224,6 @@ impl fmt::Debug for CallerId {
 const IDENTITY_DOMAIN: &str = "oncegate/caller/v1";
 const CREDENTIAL_DOMAIN: &str = "oncegate/credential/v1";
 const RECORD_ID_DOMAIN: &str = "oncegate/cell/v1";
-
-/// The hash of a caller's identity.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Identity([u8; 32]);
-
-impl fmt::Debug for Identity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Identity(…)")
-    }
-}
 
 /// The request's value for one entry of the `scope` setting.
 enum Credential<'a> {

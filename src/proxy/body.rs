@@ -126,7 +126,7 @@ where
 
     fn size_hint(&self) -> SizeHint {
         match &self.final_chunk {
-            Some(data) => SizeHint::with_exact(u64::try_from(data.len()).unwrap_or(u64::MAX)),
+            Some(data) => SizeHint::with_exact(data.len() as u64),
             None => self.body.size_hint(),
         }
     }
@@ -161,7 +161,7 @@ where
             Ok(Some(Ok(frame))) => frame,
         };
         let Ok(data) = frame.into_data() else { continue };
-        if buffer.length() + u64::try_from(data.len()).unwrap_or(u64::MAX) > limit {
+        if buffer.length() + data.len() as u64 > limit {
             return Err(Rejection::RequestTooLarge { limit });
         }
         if !reservation.grow(data.len()) {
@@ -181,7 +181,7 @@ struct ChunkBuffer {
 impl ChunkBuffer {
     fn length(&self) -> u64 {
         let length = self.single.as_ref().map_or(self.joined.len(), Bytes::len);
-        u64::try_from(length).unwrap_or(u64::MAX)
+        length as u64
     }
 
     fn push(&mut self, chunk: Bytes) {
@@ -240,7 +240,7 @@ where
         };
         match frame.into_data() {
             Ok(data) => {
-                let length = buffer.length() + u64::try_from(data.len()).unwrap_or(u64::MAX);
+                let length = buffer.length() + data.len() as u64;
                 let fits = length <= limit && reservation.grow_for_response(data.len(), length);
                 buffer.push(data);
                 if !fits {

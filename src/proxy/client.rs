@@ -41,44 +41,26 @@ pub(crate) trait ClientConnection: Send + Sync {
     ) -> BoxFuture<'static, ()>;
 }
 
-/// Detects a client disconnect while a response has no data to send. Without it, a quiet event stream would stay open
-/// until its next write.
-pub(super) struct DisconnectWatch {
+/// A streaming response body that fails if the client disconnects while there is no data to send. Without it, a quiet
+/// event stream would stay open until its next write.
+pub(super) struct AbortOnDisconnect {
+    body: Body,
     client: Arc<dyn ClientConnection>,
     is_unrepeatable: bool,
     response_timeout: Duration,
-    pending: Option<BoxFuture<'static, ()>>,
-}
-
-impl DisconnectWatch {
-    /// See [`ClientConnection::disconnected_during_response`] for the parameters.
-    pub(super) fn new(client: Arc<dyn ClientConnection>, is_unrepeatable: bool, response_timeout: Duration) -> Self {
-        Self { client, is_unrepeatable, response_timeout, pending: None }
-    }
-
-    /// Restarts the grace period. Call this whenever the response produces a frame.
-    pub(super) fn reset(&mut self) {
-        self.pending = None;
-    }
-
-    /// Returns an error once the client has disconnected. Call this while the response is pending.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<BoxError> {
-        let pending = self.pending.get_or_insert_with(|| {
-            Arc::clone(&self.client).disconnected_during_response(self.is_unrepeatable, self.response_timeout)
-        });
-        pending.as_mut().poll(cx).map(|()| "client disconnected".into())
-    }
-}
-
-/// A streaming response body that fails if the client disconnects while the body is pending.
-pub(super) struct AbortOnDisconnect {
-    body: Body,
-    disconnect: DisconnectWatch,
+    /// Dropped at each frame, which restarts the grace period.
+    disconnected: Option<BoxFuture<'static, ()>>,
 }
 
 impl AbortOnDisconnect {
-    pub(super) fn boxed(body: Body, disconnect: DisconnectWatch) -> Body {
-        Self { body, disconnect }.boxed_unsync()
+    /// See [`ClientConnection::disconnected_during_response`] for the parameters.
+    pub(super) fn boxed(
+        body: Body,
+        client: Arc<dyn ClientConnection>,
+        is_unrepeatable: bool,
+        response_timeout: Duration,
+    ) -> Body {
+        Self { body, client, is_unrepeatable, response_timeout, disconnected: None }.boxed_unsync()
     }
 }
 
@@ -87,13 +69,15 @@ impl http_body::Body for AbortOnDisconnect {
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        match Pin::new(&mut self.body).poll_frame(cx) {
-            Poll::Ready(frame) => {
-                self.disconnect.reset();
-                Poll::Ready(frame)
-            }
-            Poll::Pending => self.disconnect.poll(cx).map(|error| Some(Err(error))),
+        let this = &mut *self;
+        if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) {
+            this.disconnected = None;
+            return Poll::Ready(frame);
         }
+        let disconnected = this.disconnected.get_or_insert_with(|| {
+            Arc::clone(&this.client).disconnected_during_response(this.is_unrepeatable, this.response_timeout)
+        });
+        disconnected.as_mut().poll(cx).map(|()| Some(Err("client disconnected".into())))
     }
 
     fn is_end_stream(&self) -> bool {

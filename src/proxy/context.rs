@@ -6,7 +6,8 @@ use http::{Request, Version, request::Parts};
 
 use super::{
     ConfigSnapshot, Proxy,
-    client::{ClientConnection, DisconnectWatch},
+    body::Body,
+    client::{AbortOnDisconnect, ClientConnection},
     validate::{ProtocolError, ValidatedHead},
 };
 use crate::upstream::{
@@ -43,12 +44,15 @@ impl RequestContext {
         Self { proxy, config, client, inbound: Arc::new(InboundHead { parts, validated, peer, is_encrypted }) }
     }
 
-    /// Returns a disconnect watch for a streaming response, or `None` on HTTP/2, where a stream reset drops the body.
+    /// Makes a streaming response body fail when the client disconnects, which also drops the upstream's response.
     /// `is_unrepeatable` means that the response cannot be replayed.
-    pub(super) fn watch_disconnect(&self, is_unrepeatable: bool) -> Option<DisconnectWatch> {
+    pub(super) fn abort_on_disconnect(&self, body: Body, is_unrepeatable: bool) -> Body {
+        // On HTTP/2, a stream reset drops the body.
+        if self.inbound.parts.version == Version::HTTP_2 {
+            return body;
+        }
         let timeout = self.config.upstream.settings().response_timeout;
-        (self.inbound.parts.version != Version::HTTP_2)
-            .then(|| DisconnectWatch::new(Arc::clone(&self.client), is_unrepeatable, timeout))
+        AbortOnDisconnect::boxed(body, Arc::clone(&self.client), is_unrepeatable, timeout)
     }
 
     /// Returns a copy of the request head, rewritten for the upstream.

@@ -21,7 +21,6 @@ use super::{
     access_log::{AccessLog, Timings},
     body::GuardedBody,
     claim::ClaimGuard,
-    client::AbortOnDisconnect,
     error::ProxyError,
     operation::Operation,
     response::{self, IdempotencyStatus, Reply},
@@ -82,10 +81,9 @@ pub(super) async fn execute(
     access.timings.store += timings.store;
     if let Ok(Executed::Reply(reply)) = &mut result
         && reply.response.body().size_hint().exact().is_none()
-        && let Some(disconnect) = context.watch_disconnect(true)
     {
         let body = reply.response.body_mut();
-        *body = AbortOnDisconnect::boxed(std::mem::take(body), disconnect);
+        *body = context.abort_on_disconnect(std::mem::take(body), true);
     }
     result
 }

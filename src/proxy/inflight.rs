@@ -27,7 +27,7 @@ pub(super) struct InFlightTable {
     waiting: AtomicUsize,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct RecordEntry {
     /// Created when the first waiter is added.
     finished: Option<watch::Sender<()>>,
@@ -84,7 +84,7 @@ impl InFlightTable {
         if self.waiting.load(Relaxed) >= max_total {
             return None;
         }
-        let entry = records.entry(record_id).or_insert_with(RecordEntry::empty);
+        let entry = records.entry(record_id).or_default();
         if entry.waiting >= max_per_key {
             if entry.is_unused() {
                 records.remove(&record_id);
@@ -100,7 +100,7 @@ impl InFlightTable {
     /// Registers an execution. Returns `None` for a new claim if another local execution still holds one.
     pub(super) fn register(self: &Arc<Self>, record_id: RecordId, kind: ClaimKind) -> Option<InFlightGuard> {
         let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
-        let executions = &mut records.entry(record_id).or_insert_with(RecordEntry::empty).executions;
+        let executions = &mut records.entry(record_id).or_default().executions;
         if kind == ClaimKind::New && executions.iter().any(|execution| execution.holds_claim()) {
             return None;
         }
@@ -141,10 +141,6 @@ impl InFlightTable {
 }
 
 impl RecordEntry {
-    fn empty() -> Self {
-        Self { finished: None, executions: Vec::new(), waiting: 0 }
-    }
-
     fn wake(&mut self) {
         if let Some(finished) = &self.finished {
             finished.send_replace(());

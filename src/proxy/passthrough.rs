@@ -24,7 +24,6 @@ use super::{
     Proxy,
     access_log::AccessLog,
     body::{self, Body, BoxError},
-    client::DisconnectWatch,
     context::RequestContext,
     execute::upstream_call,
     problem::Problem,
@@ -161,9 +160,8 @@ async fn await_response(
             };
             let upload_failed = upload.failed.load(Relaxed);
             let forward_outcome = if upload_failed { ForwardOutcome::Lost } else { reason.forward_outcome() };
-            let mut problem = reason.into_problem(&context.proxy, upload_failed);
-            problem.close &= context.inbound.parts.version != Version::HTTP_2;
-            let close = problem.close;
+            let problem = reason.into_problem(&context.proxy, upload_failed);
+            let close = problem.close && context.inbound.parts.version != Version::HTTP_2;
             access.set_problem(&problem, outcome);
             let mut response = problem.into_response(&context.config.settings.problem_base);
             if close {
@@ -174,9 +172,16 @@ async fn await_response(
         Ok(response) => {
             let (head, body) = response.into_parts();
             let (status, retry_after) = (head.status, head.headers.contains_key(header::RETRY_AFTER));
-            let disconnect = context.watch_disconnect(false);
             let proxy = Arc::clone(&context.proxy);
-            let body = PassthroughBody { body, disconnect, proxy, upload }.boxed_unsync();
+            let body = body.map_err(move |error| {
+                // A failed upload also aborts the response, which is not an upstream error.
+                if !upload.failed.load(Relaxed) {
+                    proxy.metrics.record_upstream_failure(UpstreamPhase::Body);
+                    tracing::warn!(%error, "upstream response body was truncated on an unprotected request");
+                }
+                error
+            });
+            let body = context.abort_on_disconnect(body.boxed_unsync(), false);
             (Response::from_parts(head, body), ForwardOutcome::Responded { status, retry_after })
         }
     }
@@ -410,52 +415,6 @@ impl http_body::Body for TrackedUpload {
             self.upload.failed.store(true, Relaxed);
         }
         polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-/// A streaming response body that fails if the client disconnects between frames. The failure closes both the client
-/// and the upstream connection.
-struct PassthroughBody {
-    body: UpstreamBody,
-    /// `None` on HTTP/2, where a stream reset drops the body.
-    disconnect: Option<DisconnectWatch>,
-    proxy: Arc<Proxy>,
-    upload: Arc<UploadProgress>,
-}
-
-impl http_body::Body for PassthroughBody {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let this = &mut *self;
-        match Pin::new(&mut this.body).poll_frame(cx) {
-            Poll::Ready(frame) => {
-                if let Some(disconnect) = &mut this.disconnect {
-                    disconnect.reset();
-                }
-                // A failed upload also aborts the response, which is not an upstream error.
-                if let Some(Err(error)) = &frame
-                    && !this.upload.failed.load(Relaxed)
-                {
-                    this.proxy.metrics.record_upstream_failure(UpstreamPhase::Body);
-                    tracing::warn!(%error, "upstream response body was truncated on an unprotected request");
-                }
-                Poll::Ready(frame)
-            }
-            Poll::Pending => match &mut this.disconnect {
-                Some(disconnect) => disconnect.poll(cx).map(|error| Some(Err(error))),
-                None => Poll::Pending,
-            },
-        }
     }
 
     fn is_end_stream(&self) -> bool {

@@ -214,7 +214,7 @@ async fn interpret_response(
         Buffered::TooLarge { prefix, .. } => {
             // An empty prefix means that `Content-Length` exceeded the limit. Any other prefix within the limit means
             // that the memory budget ran out.
-            let length = u64::try_from(prefix.len()).unwrap_or(u64::MAX);
+            let length = prefix.len() as u64;
             let too_large = prefix.is_empty() || length > limit;
             Ok(if too_large {
                 ProbeOutcome::Executed(not_stored(NotStored::TooLarge))

@@ -104,12 +104,12 @@ fn start_observer(
         return upload.boxed_unsync();
     };
     let claim_request = key.and_then(|key| build_claim_request(context, &route, &key));
-    let (upload, observed_body) = match &claim_request {
-        Ok(_) => {
+    let (upload, request) = match claim_request {
+        Ok(claim_request) => {
             let (upload, observed_body) = ObservedUpload::new(upload, context, &route);
-            (upload.boxed_unsync(), Some(observed_body))
+            (upload.boxed_unsync(), Ok((claim_request, observed_body)))
         }
-        Err(_) => (upload.boxed_unsync(), None),
+        Err(rejection) => (upload.boxed_unsync(), Err(rejection)),
     };
     let observer = Observer {
         proxy: Arc::clone(proxy),
@@ -118,7 +118,7 @@ fn start_observer(
         route,
     };
     tokio::spawn(async move {
-        observer.run(claim_request, observed_body, forward_outcome).await;
+        observer.run(request, forward_outcome).await;
         drop(permit);
     });
     upload
@@ -157,18 +157,12 @@ struct Observer {
 impl Observer {
     async fn run(
         self,
-        claim_request: Result<ClaimRequest, Rejection>,
-        observed_body: Option<oneshot::Receiver<ObservedBody>>,
+        request: Result<(ClaimRequest, oneshot::Receiver<ObservedBody>), Rejection>,
         forward_outcome: oneshot::Receiver<ForwardOutcome>,
     ) {
-        let claim = match (claim_request, observed_body) {
-            (Ok(claim_request), Some(observed_body)) => match observed_body.await {
-                // The upload failed or the upstream stopped reading it, so there is no fingerprint.
-                Err(_) => return self.report_skipped("the request body was not read to its end"),
-                Ok(observed_body) => self.build_claim(claim_request, observed_body),
-            },
-            (Err(rejection), _) => Err(NoClaim::Rejected(rejection)),
-            (Ok(_), None) => return,
+        let claim = match request {
+            Ok((claim_request, observed_body)) => self.build_claim(claim_request, observed_body.await.ok()),
+            Err(rejection) => Err(NoClaim::Rejected(rejection)),
         };
         let claim = match claim {
             Ok(claim) => claim,
@@ -176,11 +170,7 @@ impl Observer {
                 let status = status_of(forward_outcome.await.ok());
                 return self.report_prediction(None, &ShadowDecision::Reject(rejection.label()), status);
             }
-            Err(NoClaim::MemoryLimit) => {
-                return self.report_skipped(
-                    "the request body exceeds the memory available to shadow mode (limits.body_memory)",
-                );
-            }
+            Err(NoClaim::Skipped(reason)) => return self.report_skipped(reason),
         };
         let Ok(Some((prediction, owns_claim))) = tokio::time::timeout(self.timeout, self.attempt_claim(&claim)).await
         else {
@@ -203,7 +193,9 @@ impl Observer {
     }
 
     /// Builds the shadow claim from the observed body and the current encryption key.
-    fn build_claim(&self, claim_request: ClaimRequest, observed_body: ObservedBody) -> Result<Claim, NoClaim> {
+    fn build_claim(&self, claim_request: ClaimRequest, observed_body: Option<ObservedBody>) -> Result<Claim, NoClaim> {
+        // If the upload failed or the upstream stopped reading it, there is no fingerprint.
+        let observed_body = observed_body.ok_or(NoClaim::Skipped("the request body was not read to its end"))?;
         let rules = &self.route.policy.fingerprint;
         let head = fingerprint::request_head(&self.inbound);
         let fingerprint = match observed_body {
@@ -213,7 +205,10 @@ impl Observer {
                 let limit = self.route.policy.max_request_body;
                 return Err(NoClaim::Rejected(Rejection::RequestTooLarge { limit }));
             }
-            ObservedBody::MemoryLimit => return Err(NoClaim::MemoryLimit),
+            ObservedBody::MemoryLimit => {
+                let reason = "the request body exceeds the memory available to shadow mode (limits.body_memory)";
+                return Err(NoClaim::Skipped(reason));
+            }
         };
         let unkeyed = ClaimRequest { fingerprint, ..claim_request };
         let naming_keys = &self.proxy.naming_keys;
@@ -254,7 +249,7 @@ impl Observer {
         };
         let write = claim.settle(decide::settle(&self.route.policy, outcome));
         for _ in 0..STORE_ATTEMPTS {
-            match self.proxy.store.swap(&claim.id, Expect::HeldBy(claim.token), &write.clone()).await {
+            match self.proxy.store.swap(&claim.id, Expect::HeldBy(claim.token), &write).await {
                 Ok(_) => return,
                 Err(error) => tracing::debug!(record_id = %claim.id, %error, "failed to store a shadow outcome"),
             }
@@ -265,7 +260,7 @@ impl Observer {
 /// Why no shadow claim is attempted.
 enum NoClaim {
     Rejected(Rejection),
-    MemoryLimit,
+    Skipped(&'static str),
 }
 
 fn status_of(forward_outcome: Option<ForwardOutcome>) -> Option<StatusCode> {
@@ -275,11 +270,11 @@ fn status_of(forward_outcome: Option<ForwardOutcome>) -> Option<StatusCode> {
     }
 }
 
-/// The result of observing a complete request body.
+/// What has been observed of a request body.
 enum ObservedBody {
     Hashed(BodyHasher),
     /// The whole body, for fingerprint modes that parse it.
-    Buffered(Bytes, Reservation),
+    Buffered(BytesMut, Reservation),
     /// The body exceeds `max_request_body`.
     TooLarge,
     /// The body had to be buffered but exceeded the shadow memory budget.
@@ -289,28 +284,22 @@ enum ObservedBody {
 /// A request body that is hashed or copied while it streams to the upstream.
 struct ObservedUpload<U> {
     body: U,
-    state: BodyState,
     length: u64,
     limit: u64,
-    sender: Option<oneshot::Sender<ObservedBody>>,
-}
-
-enum BodyState {
-    Hashing(BodyHasher),
-    Buffering(BytesMut, Reservation),
-    Discarded,
+    /// The body so far, and where to send it at the end. `None` once the body has ended or failed.
+    observed: Option<(ObservedBody, oneshot::Sender<ObservedBody>)>,
 }
 
 impl<U: Upload> ObservedUpload<U> {
     fn new(body: U, context: &RequestContext, route: &Route) -> (Self, oneshot::Receiver<ObservedBody>) {
         let (sender, observed_body) = oneshot::channel();
         let state = if shadow::needs_whole_body(&route.policy.fingerprint) {
-            BodyState::Buffering(BytesMut::new(), context.proxy.shadow.memory.reserve())
+            ObservedBody::Buffered(BytesMut::new(), context.proxy.shadow.memory.reserve())
         } else {
-            BodyState::Hashing(BodyHasher::default())
+            ObservedBody::Hashed(BodyHasher::default())
         };
         let limit = route.policy.max_request_body;
-        let mut upload = Self { body, state, length: 0, limit, sender: Some(sender) };
+        let mut upload = Self { body, length: 0, limit, observed: Some((state, sender)) };
         // hyper never polls an empty body.
         if upload.body.is_end_stream() {
             upload.finish();
@@ -319,31 +308,24 @@ impl<U: Upload> ObservedUpload<U> {
     }
 
     fn update(&mut self, data: &[u8]) {
-        self.length += u64::try_from(data.len()).unwrap_or(u64::MAX);
-        if self.length > self.limit {
-            self.state = BodyState::Discarded;
-        }
-        match &mut self.state {
-            BodyState::Hashing(hasher) => hasher.update(data),
-            BodyState::Buffering(bytes, reservation) => {
+        let Some((state, _)) = &mut self.observed else { return };
+        self.length += data.len() as u64;
+        match state {
+            _ if self.length > self.limit => *state = ObservedBody::TooLarge,
+            ObservedBody::Hashed(hasher) => hasher.update(data),
+            ObservedBody::Buffered(bytes, reservation) => {
                 if reservation.grow(data.len()) {
                     bytes.extend_from_slice(data);
                 } else {
-                    self.state = BodyState::Discarded;
+                    *state = ObservedBody::MemoryLimit;
                 }
             }
-            BodyState::Discarded => {}
+            ObservedBody::TooLarge | ObservedBody::MemoryLimit => {}
         }
     }
 
     fn finish(&mut self) {
-        let Some(sender) = self.sender.take() else { return };
-        let observed_body = match std::mem::replace(&mut self.state, BodyState::Discarded) {
-            BodyState::Hashing(hasher) => ObservedBody::Hashed(hasher),
-            BodyState::Buffering(bytes, reservation) => ObservedBody::Buffered(bytes.freeze(), reservation),
-            BodyState::Discarded if self.length > self.limit => ObservedBody::TooLarge,
-            BodyState::Discarded => ObservedBody::MemoryLimit,
-        };
+        let Some((observed_body, sender)) = self.observed.take() else { return };
         // The observer task may already have ended.
         let _ = sender.send(observed_body);
     }
@@ -366,7 +348,7 @@ impl<U: Upload> http_body::Body for ObservedUpload<U> {
                     this.finish();
                 }
             }
-            Some(Err(_)) => this.sender = None,
+            Some(Err(_)) => this.observed = None,
             None => this.finish(),
         }
         Poll::Ready(frame)

@@ -15,6 +15,12 @@ pub struct AtomicInstant {
     last: AtomicU64,
 }
 
+impl Default for AtomicInstant {
+    fn default() -> Self {
+        Self::now()
+    }
+}
+
 impl AtomicInstant {
     /// Creates a timestamp set to the current time.
     #[must_use]

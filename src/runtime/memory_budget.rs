@@ -61,7 +61,7 @@ impl Reservation {
     /// Reserves `additional` bytes. Returns `false` and reserves nothing if that would exceed the limit.
     #[must_use]
     pub fn grow(&mut self, additional: usize) -> bool {
-        let additional = u64::try_from(additional).unwrap_or(u64::MAX);
+        let additional = additional as u64;
         let limit = self.counters.limit.load(Relaxed);
         let reserved = self
             .counters
@@ -86,7 +86,7 @@ impl Reservation {
         }
         let is_small = total_length <= SMALL_RESPONSE_BYTES;
         if is_small {
-            let additional = u64::try_from(additional).unwrap_or(u64::MAX);
+            let additional = additional as u64;
             self.counters.used.fetch_add(additional, Relaxed);
             self.bytes += additional;
         }
@@ -97,7 +97,7 @@ impl Reservation {
     /// [`grow_for_response`](Self::grow_for_response).
     #[must_use]
     pub fn ensure_for_response(&mut self, length: usize) -> bool {
-        let total_length = u64::try_from(length).unwrap_or(u64::MAX);
+        let total_length = length as u64;
         let missing = length.saturating_sub(usize::try_from(self.bytes).unwrap_or(usize::MAX));
         missing == 0 || self.grow_for_response(missing, total_length)
     }

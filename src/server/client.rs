@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -28,6 +28,16 @@ use crate::{
 pub(super) enum Socket {
     Tcp(TcpStream),
     Unix(UnixStream),
+}
+
+/// Evaluates an expression on either kind of stream. The two types have the same methods but no common trait.
+macro_rules! with_stream {
+    ($socket:expr, |$stream:ident| $body:expr) => {
+        match $socket {
+            Socket::Tcp($stream) => $body,
+            Socket::Unix($stream) => $body,
+        }
+    };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,31 +151,27 @@ impl Socket {
         }
     }
 
+    /// Waits for input and copies it to `buffer` without consuming it.
+    async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        with_stream!(self, |stream| stream.async_io(Interest::READABLE, || peek(stream, buffer)).await)
+    }
+
     /// Waits for input and returns how many bytes were peeked, or 0 at the end of the stream. A TLS `close_notify`
     /// followed by a FIN also returns 0, because the alert stays unread while a request is being served.
     async fn peek_len(&self, encrypted: bool) -> io::Result<usize> {
         let mut buffer = [0_u8; MAX_CLOSE_NOTIFY_BYTES + 1];
-        let peeked = match self {
-            Self::Tcp(stream) => stream.async_io(Interest::READABLE, || peek(stream, &mut buffer)).await?,
-            Self::Unix(stream) => stream.async_io(Interest::READABLE, || peek(stream, &mut buffer)).await?,
-        };
+        let peeked = self.peek(&mut buffer).await?;
         if !encrypted || peeked > MAX_CLOSE_NOTIFY_BYTES {
             return Ok(peeked);
         }
-        let ready = match self {
-            Self::Tcp(stream) => stream.ready(Interest::READABLE).await?,
-            Self::Unix(stream) => stream.ready(Interest::READABLE).await?,
-        };
+        let ready = with_stream!(self, |stream| stream.ready(Interest::READABLE).await)?;
         Ok(if ready.is_read_closed() { 0 } else { peeked })
     }
 
     /// Returns whether the peer has closed the connection, regardless of unread input.
     async fn close_state(&self) -> io::Result<CloseState> {
         let both = Interest::READABLE | Interest::WRITABLE;
-        let ready = match self {
-            Self::Tcp(stream) => stream.ready(both).await?,
-            Self::Unix(stream) => stream.ready(both).await?,
-        };
+        let ready = with_stream!(self, |stream| stream.ready(both).await)?;
         Ok(match (ready.is_read_closed(), ready.is_write_closed()) {
             (_, true) => CloseState::Reset,
             (true, false) => CloseState::HalfClosed,
@@ -176,27 +182,18 @@ impl Socket {
     /// Returns whether data or an end-of-stream is waiting. Makes a system call only if the socket is marked readable.
     pub(super) fn has_unread_input(&self) -> bool {
         let mut buffer = [0_u8; 1];
-        match self {
-            Self::Tcp(stream) => stream.try_io(Interest::READABLE, || peek(stream, &mut buffer)).is_ok(),
-            Self::Unix(stream) => stream.try_io(Interest::READABLE, || peek(stream, &mut buffer)).is_ok(),
-        }
+        with_stream!(self, |stream| stream.try_io(Interest::READABLE, || peek(stream, &mut buffer)).is_ok())
     }
 
     /// Waits for data or the end of the stream.
     pub(super) async fn readable(&self) -> io::Result<()> {
-        match self {
-            Self::Tcp(stream) => stream.readable().await,
-            Self::Unix(stream) => stream.readable().await,
-        }
+        with_stream!(self, |stream| stream.readable().await)
     }
 
     /// Returns the first byte without consuming it, or `None` at the end of the stream.
     pub(super) async fn peek_first_byte(&self) -> io::Result<Option<u8>> {
         let mut buffer = [0_u8; 1];
-        let peeked = match self {
-            Self::Tcp(stream) => stream.async_io(Interest::READABLE, || peek(stream, &mut buffer)).await?,
-            Self::Unix(stream) => stream.async_io(Interest::READABLE, || peek(stream, &mut buffer)).await?,
-        };
+        let peeked = self.peek(&mut buffer).await?;
         Ok((peeked > 0).then_some(buffer[0]))
     }
 }
@@ -216,18 +213,11 @@ pub(super) struct SocketIo(pub(super) Arc<Socket>);
 impl AsyncRead for SocketIo {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
-            match &*self.0 {
-                Socket::Tcp(stream) => std::task::ready!(stream.poll_read_ready(cx))?,
-                Socket::Unix(stream) => std::task::ready!(stream.poll_read_ready(cx))?,
-            }
+            ready!(with_stream!(&*self.0, |stream| stream.poll_read_ready(cx)))?;
             let mut drained = false;
-            let read =
-                match &*self.0 {
-                    Socket::Tcp(stream) => stream
-                        .try_io(Interest::READABLE, || read_once(buf, &mut drained, |buf| stream.try_read_buf(buf))),
-                    Socket::Unix(stream) => stream
-                        .try_io(Interest::READABLE, || read_once(buf, &mut drained, |buf| stream.try_read_buf(buf))),
-                };
+            let read = with_stream!(&*self.0, |stream| {
+                stream.try_io(Interest::READABLE, || read_once(buf, &mut drained, |buf| stream.try_read_buf(buf)))
+            });
             match read {
                 Ok(()) => return Poll::Ready(Ok(())),
                 Err(_) if drained => return Poll::Ready(Ok(())),
@@ -258,10 +248,7 @@ impl SocketIo {
         mut attempt: impl FnMut(&Socket) -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
         loop {
-            match &*self.0 {
-                Socket::Tcp(stream) => std::task::ready!(stream.poll_write_ready(cx))?,
-                Socket::Unix(stream) => std::task::ready!(stream.poll_write_ready(cx))?,
-            }
+            ready!(with_stream!(&*self.0, |stream| stream.poll_write_ready(cx)))?;
             match attempt(&self.0) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 done => {
@@ -275,10 +262,7 @@ impl SocketIo {
 
 impl AsyncWrite for SocketIo {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_with(cx, |socket| match socket {
-            Socket::Tcp(stream) => stream.try_write(buf),
-            Socket::Unix(stream) => stream.try_write(buf),
-        })
+        self.poll_write_with(cx, |socket| with_stream!(socket, |stream| stream.try_write(buf)))
     }
 
     fn poll_write_vectored(
@@ -286,10 +270,7 @@ impl AsyncWrite for SocketIo {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_write_with(cx, |socket| match socket {
-            Socket::Tcp(stream) => stream.try_write_vectored(bufs),
-            Socket::Unix(stream) => stream.try_write_vectored(bufs),
-        })
+        self.poll_write_with(cx, |socket| with_stream!(socket, |stream| stream.try_write_vectored(bufs)))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -301,10 +282,7 @@ impl AsyncWrite for SocketIo {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let result = match &*self.0 {
-            Socket::Tcp(stream) => rustix::net::shutdown(stream, rustix::net::Shutdown::Write),
-            Socket::Unix(stream) => rustix::net::shutdown(stream, rustix::net::Shutdown::Write),
-        };
+        let result = with_stream!(&*self.0, |stream| rustix::net::shutdown(stream, rustix::net::Shutdown::Write));
         match result {
             // `NOTCONN` means that the peer closed the connection first.
             Ok(()) | Err(rustix::io::Errno::NOTCONN) => Poll::Ready(Ok(())),

@@ -35,7 +35,7 @@ pub(super) fn stall_timeout(idle_timeout: Duration) -> Duration {
 }
 
 /// The state of a connection. Updated by [`TrackedIo`] and by requests, and read by [`TimedConnection`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Activity {
     active_requests: AtomicUsize,
     /// Whether the connection has carried a request.
@@ -65,20 +65,7 @@ pub(super) struct Activity {
 
 impl Activity {
     pub(super) fn start() -> Arc<Self> {
-        Arc::new(Self {
-            active_requests: AtomicUsize::new(0),
-            used: AtomicBool::new(false),
-            in_head: AtomicBool::new(false),
-            since: AtomicInstant::now(),
-            h2: AtomicBool::new(false),
-            blocked: AtomicBool::new(false),
-            blocked_since: AtomicInstant::now(),
-            uploading: AtomicBool::new(false),
-            receiving: AtomicBool::new(false),
-            drained: AtomicBool::new(false),
-            http_ended: AtomicBool::new(false),
-            close_delimited: AtomicBool::new(false),
-        })
+        Arc::default()
     }
 
     pub(super) fn set_h2(&self) {

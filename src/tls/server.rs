@@ -147,12 +147,6 @@ impl Server {
         Ok(Self { settings: Arc::new(settings), validity, config: Arc::new(config) })
     }
 
-    /// Returns whether clients must present a certificate.
-    #[must_use]
-    pub fn client_auth(&self) -> ClientAuth {
-        self.settings.client_auth
-    }
-
     /// Returns the certificate's validity period, or `None` if it cannot be parsed.
     #[must_use]
     pub fn validity(&self) -> Option<Validity> {

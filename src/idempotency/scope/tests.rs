@@ -181,7 +181,7 @@ fn blank_credential_is_treated_as_absent() {
 #[test]
 fn debug_output_shows_no_digest() {
     let shown = format!("{:?}", caller(&default_rules(), &[("authorization", "a")]));
-    assert_eq!(shown, "Caller { identity: Identity(…), tag: CallerTag(…), by_unverified_jwt: false }");
+    assert_eq!(shown, "Caller { identity: CallerId(…), tag: CallerTag(…), by_unverified_jwt: false }");
 }
 
 // Cookies

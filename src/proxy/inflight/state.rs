@@ -4,12 +4,12 @@
 //! running execution: a duplicate can see that the key is in use and request an immediate renewal, which recreates the
 //! record.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
-use tokio::{sync::Notify, time::timeout};
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -32,31 +32,24 @@ struct Progress {
 /// The progress of one execution, and a signal to request an immediate lease renewal.
 #[derive(Debug)]
 pub(crate) struct InFlightState {
-    progress: Mutex<Progress>,
-    /// Notified whenever `progress` changes.
-    changed: Notify,
+    progress: watch::Sender<Progress>,
     renewal_requested: Notify,
 }
 
 impl InFlightState {
     pub(crate) fn new() -> Self {
-        let progress = Mutex::new(Progress { stage: Stage::Executing, renewals: 0 });
-        Self { progress, changed: Notify::new(), renewal_requested: Notify::new() }
-    }
-
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        // Poisoning is harmless: no update can leave the value inconsistent.
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        let progress = watch::Sender::new(Progress { stage: Stage::Executing, renewals: 0 });
+        Self { progress, renewal_requested: Notify::new() }
     }
 
     /// Returns whether the execution still holds its claim, based on the store's replies so far.
     pub(crate) fn holds_claim(&self) -> bool {
-        matches!(self.progress().stage, Stage::Executing | Stage::Persisting)
+        matches!(self.progress.borrow().stage, Stage::Executing | Stage::Persisting)
     }
 
     /// Returns whether the upstream call has ended and only the outcome write remains.
     pub(crate) fn is_persisting(&self) -> bool {
-        self.progress().stage == Stage::Persisting
+        self.progress.borrow().stage == Stage::Persisting
     }
 
     /// Waits for a call to [`Self::renew_now`].
@@ -66,7 +59,7 @@ impl InFlightState {
 
     /// Records that the store acknowledged a renewal.
     pub(crate) fn confirm_renewal(&self) {
-        self.update(|progress| progress.renewals += 1);
+        self.progress.send_modify(|progress| progress.renewals += 1);
     }
 
     pub(crate) fn mark_claim_lost(&self) {
@@ -79,43 +72,28 @@ impl InFlightState {
     }
 
     pub(crate) fn mark_finished(&self) {
-        self.update(|progress| progress.stage = Stage::Finished);
+        self.progress.send_modify(|progress| progress.stage = Stage::Finished);
     }
 
     /// Changes the stage, unless the claim is already lost or the execution has finished.
     fn advance_to(&self, stage: Stage) {
-        self.update(|progress| {
+        self.progress.send_modify(|progress| {
             if matches!(progress.stage, Stage::Executing | Stage::Persisting) {
                 progress.stage = stage;
             }
         });
     }
 
-    fn update(&self, update: impl FnOnce(&mut Progress)) {
-        update(&mut self.progress());
-        self.changed.notify_waiters();
-    }
-
     /// Requests a renewal and waits up to `max_wait` for the store's reply or the end of the execution.
     pub(crate) async fn renew_now(&self, max_wait: Duration) {
-        let before = self.progress().renewals;
+        let before = self.progress.borrow().renewals;
         self.renewal_requested.notify_one();
-        let acknowledged = async {
-            loop {
-                // Subscribe before reading the state, so that no change is missed in between.
-                let changed = self.changed.notified();
-                let current = *self.progress();
-                let is_acknowledged = match current.stage {
-                    Stage::Executing => current.renewals > before,
-                    Stage::Persisting => false,
-                    Stage::ClaimLost | Stage::Finished => true,
-                };
-                if is_acknowledged {
-                    return;
-                }
-                changed.await;
-            }
-        };
+        let mut progress = self.progress.subscribe();
+        let acknowledged = progress.wait_for(|current| match current.stage {
+            Stage::Executing => current.renewals > before,
+            Stage::Persisting => false,
+            Stage::ClaimLost | Stage::Finished => true,
+        });
         // A timeout needs no handling, because the caller reads the record again either way.
         drop(timeout(max_wait, acknowledged).await);
     }

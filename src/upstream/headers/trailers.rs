@@ -1,6 +1,6 @@
 //! Removes trailers that are unsafe to forward.
 
-use http::{HeaderMap, HeaderName};
+use http::HeaderMap;
 
 use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of};
 use crate::idempotency::header_value::filter_headers;

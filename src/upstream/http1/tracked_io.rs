@@ -31,7 +31,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 const HEAD_END: &[u8; 4] = b"\r\n\r\n";
 
 /// The socket and its write state, shared between the connection task and the sender of the request.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::upstream) struct WriteTracker {
     /// `None` once the connection task has closed the socket.
     socket: Mutex<Option<Socket>>,
@@ -116,16 +116,7 @@ pub(in crate::upstream) struct TrackedIo(Arc<WriteTracker>);
 
 impl WriteTracker {
     pub(in crate::upstream) fn new(socket: Socket) -> (Arc<Self>, TrackedIo) {
-        let tracker = Arc::new(Self {
-            socket: Mutex::new(Some(socket)),
-            written: AtomicU64::new(0),
-            matched: AtomicU8::new(0),
-            body_ended: AtomicBool::new(false),
-            flushed: AtomicBool::new(false),
-            write_failed: AtomicBool::new(false),
-            write_times: AtomicInstant::now(),
-            permit: Mutex::new(None),
-        });
+        let tracker = Arc::new(Self { socket: Mutex::new(Some(socket)), ..Self::default() });
         (Arc::clone(&tracker), TrackedIo(tracker))
     }
 

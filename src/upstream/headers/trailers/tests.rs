@@ -1,6 +1,6 @@
 //! Tests for trailer filtering.
 
-use http::HeaderValue;
+use http::{HeaderName, HeaderValue};
 
 use super::*;
 use crate::upstream::headers::nominated;
