@@ -28,18 +28,6 @@ pub enum Point {
     BeforeCommit,
     /// After the batch is durable, before it is acknowledged.
     AfterCommit,
-    /// Before the embedded store writes to its journal.
-    JournalWrite,
-    /// Before the embedded store syncs its journal.
-    JournalSync,
-    /// Before the embedded store merges its journal into the database.
-    BeforeMerge,
-    /// After the merge, before the merged journal entries are discarded.
-    AfterMerge,
-    /// Before the embedded store writes to its database.
-    DiskWrite,
-    /// Before the embedded store syncs its database.
-    DiskSync,
     /// A stage of a write to any store backend.
     #[cfg(any(test, feature = "failpoints"))]
     Store(Operation, Stage),

@@ -35,7 +35,7 @@ pub(crate) struct Measurements {
     /// Claim latency: p50, p99 and maximum.
     pub(crate) claim_us: [f64; 3],
     pub(crate) read_us: f64,
-    /// File length and allocated size. They differ because the file is sparse.
+    /// File length and allocated size.
     pub(crate) file_bytes: [u64; 2],
     pub(crate) rss_bytes: u64,
     pub(crate) fill_pairs_per_second: f64,
@@ -77,7 +77,7 @@ pub(crate) async fn grow(file: &Path, from: u64, size: u64) -> Result<Row> {
     let mut line = String::new();
     BufReader::new(child.0.stdout.take().ok_or("the child process has no stdout")?).read_line(&mut line)?;
     let measurements = serde_json::from_str(&line).map_err(|_| "the child process failed to fill the store")?;
-    // The child keeps writing, so it is killed with unmerged journal entries and open claims.
+    // The child keeps writing, so it is killed with a write-ahead log and open claims.
     sleep(LOAD_BEFORE_KILL).await;
     drop(child);
 
@@ -92,7 +92,7 @@ pub(crate) async fn grow(file: &Path, from: u64, size: u64) -> Result<Row> {
 pub(crate) async fn fill(file: &Path, from: u64, size: u64) -> Result<()> {
     let (store, _) = open(file).await?;
     let fill_stats = workload::fill(&store, from..size, from >= SORTED_FROM).await?;
-    // Wait for background merges to finish, so that they do not affect the measurement.
+    // Wait for the deletion of expired records to finish, so that it does not affect the measurement.
     let mut before = process_cpu_time();
     loop {
         sleep(Duration::from_secs(1)).await;

@@ -27,7 +27,7 @@ const MEASURE_CONCURRENCY: u64 = 32;
 /// High enough to fill the embedded store's commit batches.
 const FILL_CONCURRENCY: u64 = 1024;
 
-/// Pairs measured at each size. Enough to include several merges in the embedded store.
+/// Pairs measured at each size. Enough to include several checkpoints in the embedded store.
 const PAIRS: u64 = 50_000;
 const READS: u64 = 20_000;
 

@@ -83,10 +83,10 @@ async fn reload_keeps_pool_if_upstream_is_unchanged() {
 
 #[test]
 fn store_open_errors_map_to_app_errors() {
-    let file = std::path::PathBuf::from("oncegate.redb");
+    let file = std::path::PathBuf::from("oncegate.db");
     assert!(matches!(AppError::from(OpenError::Unusable("evicts".to_owned())), AppError::StoreUnusable(_)));
     assert!(matches!(AppError::from(OpenError::InUse(file.clone())), AppError::StoreFile(_)));
     let broken = OpenError::File { path: file, source: "broken".into() };
     let AppError::StoreFile(text) = AppError::from(broken) else { panic!("expected a store file error") };
-    assert_eq!(text, "the store oncegate.redb (store.url) cannot be opened: broken");
+    assert_eq!(text, "the store oncegate.db (store.url) cannot be opened: broken");
 }

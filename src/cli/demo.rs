@@ -86,7 +86,7 @@ async fn start_proxy(api: &PaymentApi, dir: &TempDir) -> Result<App, DemoError> 
         upstream: format!("http://{}", api.address()),
         listen: Some("127.0.0.1:0".to_owned()),
         admin: Some("off".to_owned()),
-        store: Some(format!("file:{}", dir.path().join("oncegate.redb").display())),
+        store: Some(format!("file:{}", dir.path().join("oncegate.db").display())),
         require: vec!["POST /payments".to_owned()],
     };
     let mut loaded = ConfigSource::Flags(flags).load().map_err(|diagnostics| config::render(&diagnostics.0, false))?;

@@ -41,7 +41,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "ADDR|off", requires = "upstream", conflicts_with = "config")]
     admin: Option<String>,
 
-    /// Record store: file:PATH, memory: or redis://HOST:PORT/DB (store.url) [default: file:oncegate.redb]
+    /// Record store: file:PATH, memory: or redis://HOST:PORT/DB (store.url) [default: file:oncegate.db]
     #[arg(long, value_name = "URL", requires = "upstream", conflicts_with = "config")]
     store: Option<String>,
 

@@ -127,7 +127,7 @@ table! {
         /// `redis://[USER:PASS@]HOST:PORT/DB`, `rediss://…` (TLS), `redis+unix:PATH`,
         /// `redis+sentinel://[USER:PASS@]HOST:PORT,…/NAME/DB` or `redis+cluster://[USER:PASS@]HOST:PORT,…`. Paths are
         /// relative to this file.
-        url: Located<Location> = "\"file:oncegate.redb\"";
+        url: Located<Location> = "\"file:oncegate.db\"";
         /// Separates deployments in one store. Instances with the same store and namespace share their records.
         namespace: Located<Namespace> = "\"oncegate\"";
         /// Timeout for one store command. Reserving an idempotency key may take up to four times as long.

@@ -100,7 +100,7 @@ fn minimal_config_has_documented_defaults() {
     assert_eq!(upstream.host, upstream::HostPolicy::Preserve);
     assert_eq!(upstream.forwarded, upstream::ForwardedStyle::XForwarded);
 
-    assert_eq!(settings.store.location, Location::File("/etc/oncegate/oncegate.redb".into()));
+    assert_eq!(settings.store.location, Location::File("/etc/oncegate/oncegate.db".into()));
     assert_eq!((settings.store.namespace.as_str(), settings.store.allow_eviction), ("oncegate", false));
     assert_eq!((settings.store.max_size, settings.store.quarantine), (8 << 30, Duration::from_secs(60)));
     assert_eq!(settings.store.timeout, Duration::from_millis(250));

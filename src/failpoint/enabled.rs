@@ -1,7 +1,7 @@
 //! The failpoint implementation, compiled only with the `failpoints` feature and in unit tests.
 //!
 //! `ONCEGATE_CRASH_AT` and `ONCEGATE_PANIC_AT` accept a point (`dispatched`), its nth occurrence (`dispatched:2`), or a
-//! sequence (`before-commit,journal-write:3`). With a sequence, the crash or panic happens at the last point, after the
+//! sequence (`dispatched,before-commit:3`). With a sequence, the crash or panic happens at the last point, after the
 //! others have been reached in order.
 
 use std::{
@@ -62,7 +62,7 @@ pub enum Stage {
 /// The version string printed by `--version`.
 pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " built with the `failpoints` feature: for tests only");
 
-const POINTS: [(&str, Point); 15] = [
+const POINTS: [(&str, Point); 9] = [
     ("dispatch", Point::Dispatch),
     ("dispatched", Point::Dispatched),
     ("response-head", Point::ResponseHead),
@@ -72,12 +72,6 @@ const POINTS: [(&str, Point); 15] = [
     ("probe-response", Point::ProbeResponse),
     ("before-commit", Point::BeforeCommit),
     ("after-commit", Point::AfterCommit),
-    ("journal-write", Point::JournalWrite),
-    ("journal-sync", Point::JournalSync),
-    ("before-merge", Point::BeforeMerge),
-    ("after-merge", Point::AfterMerge),
-    ("disk-write", Point::DiskWrite),
-    ("disk-sync", Point::DiskSync),
 ];
 
 const OPERATIONS: [(&str, Operation); 9] = [
@@ -195,16 +189,6 @@ impl Trigger {
         let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
         let (completed, hits) = &mut *progress;
         match self.steps.get(*completed) {
-            // If the commit or merge ends before the awaited write or sync, disable the trigger so that it cannot fire
-            // in a later one.
-            Some((Point::JournalWrite | Point::JournalSync, _)) if point == Point::AfterCommit => {
-                *completed = self.steps.len();
-                false
-            }
-            Some((Point::DiskWrite | Point::DiskSync, _)) if point == Point::AfterMerge => {
-                *completed = self.steps.len();
-                false
-            }
             Some((wanted, times)) if *wanted == point => {
                 *hits += 1;
                 if *hits == *times {

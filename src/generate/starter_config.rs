@@ -101,7 +101,7 @@ url = "http://127.0.0.1:9000"
 [store]
 # The embedded store keeps records in a local file and supports one instance. Several instances need Redis 7.0 or later
 # with `appendonly yes` and `maxmemory-policy noeviction`: "redis://HOST:6379/0".
-url = "file:oncegate.redb"
+url = "file:oncegate.db"
 
 # Rules for requests that match no route. Routes inherit them.
 [defaults]

@@ -253,9 +253,8 @@ const REASON_LEASE_EXPIRED: u8 = 4;
 const REASON_SHUTDOWN: u8 = 5;
 const REASON_INTERNAL_ERROR: u8 = 6;
 
-/// Estimates the encoded size of `state` in bytes, for preallocating buffers and accounting for writes.
-#[must_use]
-pub fn payload_size(state: &State) -> usize {
+/// Estimates the encoded size of `state` in bytes, for preallocating buffers.
+fn payload_size(state: &State) -> usize {
     let response = match state {
         State::Claimed => None,
         State::Completed(response) => Some(response),

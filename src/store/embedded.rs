@@ -1,45 +1,46 @@
-//! The embedded store (`file:PATH`): a redb database with a write-ahead journal, used by one process at a time.
+//! The embedded store (`file:PATH`): a SQLite database used by one process at a time.
 //!
-//! ```text
-//! request --> writer thread --> PATH.journal    one sync per batch, before the reply
-//!                  |
-//!                  +--> merger thread --> PATH  in the background
-//! ```
+//! Operations are queued for one writer thread, which owns the only connection. It commits concurrent changes in one
+//! transaction, and replies once the write-ahead log (`PATH-wal`) is synced.
 
 mod clock;
-mod commit;
-mod fail_stop_backend;
+mod database;
 mod files;
 mod inspect;
-mod journal;
-mod merger;
-mod open;
-mod overlay;
+mod integrity;
 mod row;
 mod space;
 mod tables;
 mod writer;
 
 use std::{
+    io,
+    path::Path,
     sync::{
-        Arc,
-        mpsc::{self, RecvTimeoutError, Sender},
+        Arc, Mutex, PoisonError,
+        mpsc::{self, RecvTimeoutError, SyncSender, TrySendError},
     },
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
-pub(super) use open::open;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+    sync::{Semaphore, oneshot},
     task::spawn_blocking,
-    time::{Instant, timeout, timeout_at},
+    time::timeout,
 };
 
 pub(super) use self::inspect::inspect;
-use self::{overlay::DeferredListing, row::DeferredRead, tables::AccessError};
+use self::{
+    clock::StartupTime,
+    database::Database,
+    files::FileError,
+    row::Load,
+    writer::{Command, RecordReply, ReplySender, SwapRequest, Writer},
+};
 use super::{
-    Store, StoreError, StoreFuture, StoreStatus,
-    listing::{Cursor, Page},
+    OpenError, RecordEncoder, Store, StoreError, StoreFuture, StoreStatus,
+    listing::{Cursor, MAX_PAGE_SIZE, Page},
     response_memory::charge_to_budget,
 };
 use crate::{
@@ -47,11 +48,14 @@ use crate::{
     runtime::memory_budget::MemoryBudget,
 };
 
-/// Maximum operations queued for the writer. Further callers wait for a permit until their timeout.
-const QUEUE_CAPACITY: usize = 4096;
+/// Maximum operations queued for the writer. Further ones fail with [`StoreError::Busy`].
+const QUEUE_CAPACITY: usize = 16_384;
 
 /// Limits the CPU used to read large responses, and the memory they hold before it is charged to the budget.
-const MAX_BLOCKING_READS: usize = 2;
+const MAX_LARGE_READS: usize = 2;
+
+/// A page is listed in steps of this many rows. Each row can cost a disk read, which delays other operations.
+const ROWS_PER_LIST_STEP: usize = 64;
 
 /// Bounds the wait on drop, so that a hung disk cannot prevent the process from exiting.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,102 +64,104 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct EmbeddedStore {
     /// `None` only during drop.
-    jobs: Option<Sender<Job>>,
-    queue_permits: Arc<Semaphore>,
-    read_permits: Arc<Semaphore>,
+    queue: Option<SyncSender<Command>>,
+    large_reads: Arc<Semaphore>,
+    encoder: RecordEncoder,
     timeout: Duration,
     memory: MemoryBudget,
     /// Disconnects once the writer has closed the files.
-    closed: std::sync::Mutex<mpsc::Receiver<()>>,
+    closed: Mutex<mpsc::Receiver<()>>,
 }
 
-/// An entry in the writer's queue.
-struct Job {
-    command: Command,
-    /// Held until the reply is sent, so the queue stays bounded even if callers time out. `None` for a claim that was
-    /// postponed because the journal was nearly full.
-    permit: Option<OwnedSemaphorePermit>,
-}
-
-type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
-
-/// An operation for the writer thread.
-enum Command {
-    Swap(Box<SwapRequest>),
-    Read { id: RecordId, reply_to: ReplySender<WriterReply<Option<StoredRecord>>> },
-    List { after: Option<RecordId>, limit: usize, reply_to: ReplySender<DeferredListing> },
-    CheckConfig(ConfigCheckRequest),
-    Ping { reply_to: ReplySender<()> },
-}
-
-struct SwapRequest {
-    id: RecordId,
-    expect: Expect,
-    write: Write,
-    reply_to: ReplySender<WriterReply<SwapResult>>,
-}
-
-/// The result of a read or swap.
-enum WriterReply<T> {
-    Ready(T),
-    /// The record is large. The caller must read it, so that the writer is not blocked.
-    Deferred(DeferredRead),
-}
-
-/// The arguments of [`Store::check_config`], and the channel for its result.
-struct ConfigCheckRequest {
-    digests: Vec<NamingDigest>,
-    accept_change: bool,
-    reply_to: ReplySender<StoreStatus>,
+/// Opens or creates the store at `path`. Blocks on disk I/O and crash recovery.
+pub(super) fn open(
+    path: &Path,
+    timeout: Duration,
+    max_size: u64,
+    encoder: RecordEncoder,
+) -> Result<EmbeddedStore, OpenError> {
+    Database::open(path, StartupTime::current())
+        .and_then(|database| Ok(EmbeddedStore::start(database, timeout, max_size, encoder)?))
+        .map_err(|error| {
+            if matches!(error, FileError::InUse) {
+                OpenError::InUse(path.to_owned())
+            } else {
+                OpenError::File { path: path.to_owned(), source: error.into() }
+            }
+        })
 }
 
 impl EmbeddedStore {
+    /// Starts the writer thread.
+    fn start(database: Database, timeout: Duration, max_size: u64, encoder: RecordEncoder) -> io::Result<Self> {
+        let writer = Writer::new(database, max_size, encoder.clone());
+        let (queue, commands) = mpsc::sync_channel(QUEUE_CAPACITY);
+        let (running, closed) = mpsc::channel();
+        thread::Builder::new().name("oncegate-store".to_owned()).spawn(move || {
+            writer.run(&commands);
+            drop(running);
+        })?;
+        Ok(Self {
+            queue: Some(queue),
+            large_reads: Arc::new(Semaphore::new(MAX_LARGE_READS)),
+            encoder,
+            timeout,
+            memory: MemoryBudget::new(u64::MAX),
+            closed: Mutex::new(closed),
+        })
+    }
+
     /// Charges the responses this store returns to `memory`.
     pub(super) fn with_memory_budget(mut self, memory: &MemoryBudget) -> Self {
         self.memory = memory.clone();
         self
     }
 
-    /// Queues a command and waits for the reply, within one `store.timeout` overall.
+    /// Queues a command and waits up to `store.timeout` for the reply.
     async fn submit<T>(&self, command: impl FnOnce(ReplySender<T>) -> Command) -> Result<T, StoreError> {
-        let deadline = Instant::now() + self.timeout;
-        let permit = match timeout_at(deadline, Arc::clone(&self.queue_permits).acquire_owned()).await {
-            Ok(Ok(permit)) => permit,
-            Ok(Err(closed)) => return Err(StoreError::NotSent(closed.into())),
-            Err(_) => return Err(StoreError::NotSent("the embedded store's queue is full".into())),
-        };
         let (reply_to, reply) = oneshot::channel();
-        let job = Job { command: command(reply_to), permit: Some(permit) };
-        match &self.jobs {
-            Some(jobs) if jobs.send(job).is_ok() => {}
-            Some(_) | None => return Err(StoreError::NotSent("the embedded store's writer thread has stopped".into())),
+        match self.queue.as_ref().map(|queue| queue.try_send(command(reply_to))) {
+            Some(Ok(())) => {}
+            Some(Err(TrySendError::Full(_))) => return Err(StoreError::Busy),
+            Some(Err(TrySendError::Disconnected(_))) | None => {
+                return Err(StoreError::NotSent("the embedded store's writer thread has stopped".into()));
+            }
         }
-        match timeout_at(deadline, reply).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(StoreError::Indeterminate("the embedded store failed during the operation".into())),
-            Err(_) => Err(StoreError::Indeterminate("the disk operation exceeded store.timeout".into())),
-        }
+        self.wait_for(reply).await?
     }
 
-    /// Runs `read` on a blocking thread. Failures are `Indeterminate` or `Corrupt`, so that a request whose record
-    /// exists is never forwarded under `store_down = "bypass"`.
-    async fn read_blocking<T: Send + 'static>(
+    /// Submits a read or swap.
+    ///
+    /// If its result includes a large response, the command changes nothing and is repeated once a permit is available.
+    /// The record is then decoded on a blocking thread, and `to_result` converts it to the command's result.
+    async fn submit_for_record<T>(
         &self,
-        read: impl FnOnce() -> Result<T, AccessError> + Send + 'static,
+        command: impl Fn(Load, ReplySender<RecordReply<T>>) -> Command,
+        to_result: impl FnOnce(Option<StoredRecord>) -> T,
     ) -> Result<T, StoreError> {
-        let task = async {
-            let permit = Arc::clone(&self.read_permits).acquire_owned().await;
-            let read = move || {
-                let _permit = permit;
-                read()
-            };
-            spawn_blocking(read).await
+        if let RecordReply::Ready(result) = self.submit(|reply_to| command(Load::Head, reply_to)).await? {
+            return Ok(result);
+        }
+        let permit = self.wait_for(Arc::clone(&self.large_reads).acquire_owned()).await?;
+        let (row, now) = match self.submit(|reply_to| command(Load::Full, reply_to)).await? {
+            RecordReply::Ready(result) => return Ok(result),
+            RecordReply::Large(row, now) => (row, now),
         };
-        match timeout(self.timeout, task).await {
-            Ok(Ok(Ok(found))) => Ok(found),
-            Ok(Ok(Err(AccessError::Unreadable(error)))) => Err(StoreError::Corrupt(error)),
-            Ok(Ok(Err(AccessError::Database(error)))) => Err(StoreError::Indeterminate(error)),
-            Ok(Err(join_error)) => Err(StoreError::Indeterminate(join_error.into())),
+        let encoder = self.encoder.clone();
+        let decoding = spawn_blocking(move || {
+            let _permit = permit;
+            row.decode(&encoder)
+        });
+        let slot = self.wait_for(decoding).await?.map_err(StoreError::Corrupt)?;
+        Ok(to_result(slot.get(now)))
+    }
+
+    /// Waits up to `store.timeout`. Failures are `Indeterminate` even for reads, so that a request whose record may
+    /// exist is never forwarded under `store_down = "bypass"`.
+    async fn wait_for<T, E>(&self, future: impl Future<Output = Result<T, E>>) -> Result<T, StoreError> {
+        match timeout(self.timeout, future).await {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(_)) => Err(StoreError::Indeterminate("the embedded store failed during the operation".into())),
             Err(_) => Err(StoreError::Indeterminate("the disk operation exceeded store.timeout".into())),
         }
     }
@@ -164,15 +170,13 @@ impl EmbeddedStore {
 impl Store for EmbeddedStore {
     fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
         Box::pin(async move {
-            let request = |reply_to| Box::new(SwapRequest { id: *id, expect, write: write.clone(), reply_to });
-            let reply = self.submit(|reply_to| Command::Swap(request(reply_to))).await?;
-            let swapped = match reply {
-                WriterReply::Ready(swapped) => swapped,
-                WriterReply::Deferred(deferred) => {
-                    SwapResult::Conflict { current: self.read_blocking(|| deferred.read()).await? }
-                }
+            let command = |load, reply_to| {
+                // Earlier than the timeout, so that a delayed claim gets a definite rejection.
+                let claim_deadline = Instant::now() + self.timeout * 3 / 4;
+                let request = SwapRequest { id: *id, expect, write: write.clone(), load, claim_deadline, reply_to };
+                Command::Swap(Box::new(request))
             };
-            match swapped {
+            match self.submit_for_record(command, |current| SwapResult::Conflict { current }).await? {
                 SwapResult::Conflict { current: Some(stored) }
                     if matches!(write, Write::Claim(_)) && write.needs_response(&stored.record) =>
                 {
@@ -185,10 +189,8 @@ impl Store for EmbeddedStore {
 
     fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
         Box::pin(async move {
-            let found = match self.submit(move |reply_to| Command::Read { id: *id, reply_to }).await? {
-                WriterReply::Ready(found) => found,
-                WriterReply::Deferred(deferred) => self.read_blocking(|| deferred.read()).await?,
-            };
+            let command = |load, reply_to| Command::Read { id: *id, load, reply_to };
+            let found = self.submit_for_record(command, |found| found).await?;
             found.map(|stored| charge_to_budget(&self.memory, stored)).transpose()
         })
     }
@@ -203,20 +205,28 @@ impl Store for EmbeddedStore {
     }
 
     fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
-        Box::pin(self.submit(move |reply_to| {
-            Command::CheckConfig(ConfigCheckRequest { digests: digests.to_vec(), accept_change, reply_to })
-        }))
+        let digests = digests.to_vec();
+        Box::pin(self.submit(move |reply_to| Command::CheckConfig { digests, accept_change, reply_to }))
     }
 
     fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
         Box::pin(async move {
-            let after = match from {
-                Cursor::Start => None,
-                Cursor::After(id) => Some(*id),
-                Cursor::Scan { .. } => return Ok(None),
-            };
-            let listing = self.submit(move |reply_to| Command::List { after, limit, reply_to }).await?;
-            self.read_blocking(|| listing.read()).await.map(Some)
+            let mut page = Page { records: Vec::new(), next: Some(from.clone()) };
+            let mut remaining = limit.clamp(1, MAX_PAGE_SIZE);
+            while remaining > 0 {
+                let after = match page.next {
+                    Some(Cursor::Start) => None,
+                    Some(Cursor::After(id)) => Some(id),
+                    Some(Cursor::Scan { .. }) => return Ok(None),
+                    None => break,
+                };
+                let limit = remaining.min(ROWS_PER_LIST_STEP);
+                let step = self.submit(|reply_to| Command::List { after, limit, reply_to }).await?;
+                page.records.extend(step.records);
+                page.next = step.next;
+                remaining -= limit;
+            }
+            Ok(Some(page))
         })
     }
 
@@ -229,8 +239,8 @@ impl Drop for EmbeddedStore {
     /// Waits for the writer to finish its queue and close the files, so that the next process can open them without
     /// recovery.
     fn drop(&mut self) {
-        self.jobs = None;
-        let closed = self.closed.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner);
+        self.queue = None;
+        let closed = self.closed.get_mut().unwrap_or_else(PoisonError::into_inner);
         if let Err(RecvTimeoutError::Timeout) = closed.recv_timeout(CLOSE_TIMEOUT) {
             tracing::error!("timed out closing the embedded store; it will be recovered at the next start");
         }

@@ -54,7 +54,7 @@ pub async fn inspect(settings: &Settings) -> Vec<Finding> {
             CheckStatus::Warning,
             "store",
             "in memory: records are lost when oncegate exits, and retries then execute again",
-            "set store.url = \"file:oncegate.redb\" for a durable store",
+            "set store.url = \"file:oncegate.db\" for a durable store",
         )],
         Location::File(path) => embedded::inspect(path, settings.max_size),
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => redis::inspect(settings).await,

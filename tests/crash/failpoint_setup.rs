@@ -45,7 +45,7 @@ fn every_defect_has_a_test() {
 
 #[test]
 fn every_failpoint_has_a_crash_test() {
-    let tests = ["kill.rs", "fixtures.rs", "torn_writes.rs"]
+    let tests = ["kill.rs", "fixtures.rs"]
         .map(|file| std::fs::read_to_string(format!("{}/tests/crash/{file}", env!("CARGO_MANIFEST_DIR"))).unwrap());
     for name in failpoint::names() {
         let is_tested =

@@ -277,7 +277,7 @@ fn retry_until_resolved(proxy: &Proxy, request: &Req) -> Response {
     response
 }
 
-/// Redis only. The embedded store marks all claims as unknown at startup, which `torn_writes` covers.
+/// Redis only. The embedded store marks all claims as unknown at startup.
 #[test]
 fn crash_while_recording_lease_expiry() {
     let backend = Backend::redis();

@@ -25,4 +25,3 @@ mod kill;
 mod panic;
 mod refusing_gateway;
 mod scenario;
-mod torn_writes;

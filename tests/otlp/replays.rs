@@ -46,7 +46,7 @@ fn replay_links(backend: &Backend) {
 fn encrypted_record_stores_its_trace_context() {
     let (collector, upstream) = (Collector::start(), Upstream::payments());
     let key = "encryption_key = \"c2VhbC1rZXktb2YtdGhlLWNhbmFyeS10ZXN0cy0hISE=\"";
-    let mut proxy = collector.proxy_for(&upstream).store("file:records.redb").set("store", key).start();
+    let mut proxy = collector.proxy_for(&upstream).store("file:records.db").set("store", key).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     let spans = collector.shut_down_and_collect(&mut proxy);
@@ -57,7 +57,7 @@ fn encrypted_record_stores_its_trace_context() {
 #[test]
 fn records_are_compatible_with_and_without_export() {
     let (collector, upstream) = (Collector::start(), Upstream::payments());
-    let tracing = collector.proxy_for(&upstream).store("file:records.redb");
+    let tracing = collector.proxy_for(&upstream).store("file:records.db");
     let untraced = tracing.clone().set("telemetry", "otlp_endpoint = \"\"");
     let run = |builder: &ProxyBuilder, action: &dyn Fn(&Proxy)| {
         let mut proxy = builder.start();

@@ -30,7 +30,7 @@ impl Backend {
     pub(crate) fn url(&self) -> String {
         match self {
             Self::Memory => "memory:".to_owned(),
-            Self::Embedded => "file:records.redb".to_owned(),
+            Self::Embedded => "file:records.db".to_owned(),
             Self::Redis(server) => server.url(),
         }
     }

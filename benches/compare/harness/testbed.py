@@ -205,7 +205,7 @@ class Testbed:
         url = {
             "memory": "memory:",
             "redis": f"redis://127.0.0.1:{self.redis_port}/0",
-            "embedded": f"file:{self.directory}/{port}.redb",
+            "embedded": f"file:{self.directory}/{port}.db",
         }[store]
         file = self.write(
             f"oncegate-{port}.toml",

@@ -12,7 +12,7 @@ fn load(upstream: &str, require: &[&str]) -> Result<LoadedConfig, Diagnostics> {
 fn upstream_flag_alone_protects_post_and_patch() {
     let LoadedConfig { settings, warnings } = load("http://127.0.0.1:9000", &[]).unwrap();
     assert_eq!(settings.upstream.target, Target::Tcp { host: "127.0.0.1".to_owned(), port: 9000 });
-    assert_eq!(settings.store.location, Location::File("oncegate.redb".into()));
+    assert_eq!(settings.store.location, Location::File("oncegate.db".into()));
     assert_eq!(settings.proxy.listen, ListenAddress::Tcp("127.0.0.1:8080".to_owned()));
     let policy = &settings.routes.defaults.policy;
     assert_eq!((policy.mode, policy.scope.anonymous), (Mode::Enforce, Anonymous::Share));

@@ -12,7 +12,7 @@ use crate::{
 };
 
 impl FromText for Location {
-    const EXPECTED: &'static str = "a URL like \"file:oncegate.redb\", \"memory:\" or \"redis://127.0.0.1:6379/0\"";
+    const EXPECTED: &'static str = "a URL like \"file:oncegate.db\", \"memory:\" or \"redis://127.0.0.1:6379/0\"";
     const ERRORS_OMIT_INPUT: bool = true;
 
     fn parse(text: &str) -> Result<Self, ParseError> {
@@ -28,9 +28,7 @@ impl FromText for Location {
             "file" => {
                 let path = rest.strip_prefix("//").filter(|path| path.starts_with('/')).unwrap_or(rest);
                 if path.is_empty() || path.ends_with('/') || path.contains('\0') {
-                    return Err(
-                        ParseError::new("`file:` requires a file path").hint("for example `file:oncegate.redb`")
-                    );
+                    return Err(ParseError::new("`file:` requires a file path").hint("for example `file:oncegate.db`"));
                 }
                 Ok(Self::File(path.into()))
             }

@@ -31,19 +31,11 @@ fn trigger_fires_once_on_nth_hit() {
 
 #[test]
 fn sequence_fires_at_last_step() {
-    let trigger = trigger("before-commit,journal-write:2");
-    assert!(!trigger.fires_at(Point::JournalWrite), "hits before the first step must not count");
+    let trigger = trigger("before-commit,dispatched:2");
+    assert!(!trigger.fires_at(Point::Dispatched), "hits before the first step must not count");
     assert!(!trigger.fires_at(Point::BeforeCommit));
-    assert!(!trigger.fires_at(Point::JournalWrite));
-    assert!(trigger.fires_at(Point::JournalWrite));
-}
-
-#[test]
-fn trigger_does_not_carry_over_to_next_commit() {
-    let trigger = trigger("before-commit,journal-write:2");
-    let points =
-        [Point::BeforeCommit, Point::JournalWrite, Point::AfterCommit, Point::BeforeCommit, Point::JournalWrite];
-    assert!(points.into_iter().all(|point| !trigger.fires_at(point)));
+    assert!(!trigger.fires_at(Point::Dispatched));
+    assert!(trigger.fires_at(Point::Dispatched));
 }
 
 #[test]

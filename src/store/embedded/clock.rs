@@ -11,6 +11,9 @@ use std::{
 
 use crate::{idempotency::StoreTime, runtime::boot_time::since_boot};
 
+/// A longer gap since the last write is logged, because it may indicate a wrong system clock.
+const DOWNTIME_WARNING: Duration = Duration::from_secs(12 * 3600);
+
 /// The clock readings taken when the store is opened.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StartupTime {
@@ -22,7 +25,7 @@ pub(super) struct StartupTime {
 /// Simultaneous readings of the store's clock and the time since boot, saved so that a restart can resume the clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClockSample {
-    pub(super) boot_id: u64,
+    pub(super) boot_id: Option<u64>,
     pub(super) since_boot: Duration,
     pub(super) time: StoreTime,
 }
@@ -38,12 +41,26 @@ pub(super) struct Clock {
 
 impl Clock {
     /// Continues from `previous` if it is from the same boot, and otherwise from the wall clock. Never starts before
-    /// `latest`, the latest time in the files.
-    pub(super) fn new(now: StartupTime, previous: Option<ClockSample>, latest: StoreTime) -> Self {
+    /// `previous`.
+    pub(super) fn new(now: StartupTime, previous: Option<ClockSample>) -> Self {
         let started = since_boot();
-        let same_boot = previous.filter(|sample| now.boot_id == Some(sample.boot_id) && sample.since_boot <= started);
-        let base = same_boot.map_or(now.wall, |sample| sample.time.0.saturating_add(started - sample.since_boot));
-        Self { base: base.max(latest.0), started }
+        let Some(previous) = previous else { return Self { base: now.wall, started } };
+        let downtime = match started.checked_sub(previous.since_boot) {
+            Some(elapsed) if now.boot_id.is_some() && now.boot_id == previous.boot_id => elapsed,
+            Some(_) | None => now.wall.saturating_sub(previous.time.0),
+        };
+        if downtime > DOWNTIME_WARNING {
+            tracing::warn!(
+                hours = downtime.as_secs() / 3600,
+                "the store has been unused for a long time according to the system clock; keys past their retention \
+                 have expired and will execute again if retried"
+            );
+        }
+        Self { base: previous.time.0.saturating_add(downtime), started }
+    }
+
+    pub(super) fn sample(&self) -> ClockSample {
+        ClockSample { boot_id: boot_id(), time: self.now(), since_boot: since_boot() }
     }
 
     pub(super) fn now(&self) -> StoreTime {
@@ -54,13 +71,6 @@ impl Clock {
 impl StartupTime {
     pub(super) fn current() -> Self {
         Self { wall: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(), boot_id: boot_id() }
-    }
-}
-
-impl ClockSample {
-    /// Pairs `time` with the current boot clock.
-    pub(super) fn now(time: StoreTime) -> Option<Self> {
-        Some(Self { boot_id: boot_id()?, since_boot: since_boot(), time })
     }
 }
 

@@ -1,113 +1,244 @@
-//! Opens the journal file and detects when either store file is removed or replaced.
+//! Locks the store's files, checks their location, and detects when one is removed or replaced.
 
 use std::{
-    ffi::OsString,
-    fs::{self, File, Metadata, OpenOptions},
+    fs::{self, File, Metadata, OpenOptions, TryLockError},
     io,
     os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
-use redb::backends::FileBackend;
+use rusqlite::ErrorCode;
 
-use super::open::{parent_directory, with_hint};
-use crate::store::BoxError;
+const DEFAULT_NAME: &str = "oncegate.db";
+const OLD_DEFAULT_NAME: &str = "oncegate.redb";
 
-/// The paths of the database and the journal, and their identities when opened.
-pub(super) struct Files {
-    database: (PathBuf, FileId),
-    journal: (PathBuf, FileId),
+/// Why a store cannot be opened. Starting with an empty store instead would execute retries again.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FileError {
+    #[error("the file is locked by another process")]
+    InUse,
+    #[error("{0}")]
+    Location(&'static str),
+    #[error(
+        "the file is not a valid oncegate store; set store.url to another file, or delete it if its creation was \
+         interrupted"
+    )]
+    NotAStore,
+    #[error(
+        "{0} is a store in the old redb format, which this version cannot read. Without its records, retries of \
+         earlier requests would execute again. Use the previous version until clients have stopped retrying them, \
+         then move that file away"
+    )]
+    OldFormat(String),
+    #[error("this version of oncegate does not support store format {0}; use the version that wrote it")]
+    UnknownFormat(u8),
+    #[error("the store is damaged ({0}); restore it from a backup, or move it away to discard all keys")]
+    Damaged(String),
+    #[error(
+        "the store file is missing or empty, but its write-ahead log {0} exists; restore the store file, or delete \
+         the log to discard all keys"
+    )]
+    MissingDatabase(PathBuf),
+    #[error(
+        "the store was not closed cleanly and its write-ahead log {0} is missing or empty, so recent claims would be \
+         lost; restore the log (always move or copy both files together), or delete the store to discard all keys"
+    )]
+    MissingWal(PathBuf),
+    #[error(
+        "the write-ahead log {0} belongs to another store or a different backup of this one; restore both files from \
+         the same backup, or move the log away if that backup has none"
+    )]
+    WrongWal(PathBuf),
+    #[error("{}", with_hint(.0))]
+    Io(io::Error),
+    #[error("{0}; check the disk, its free space, and that this user can write to the store's directory")]
+    Sqlite(rusqlite::Error),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FileId {
-    device: u64,
-    inode: u64,
-}
-
-impl FileId {
-    fn of(metadata: &Metadata) -> Self {
-        Self { device: metadata.dev(), inode: metadata.ino() }
+impl From<io::Error> for FileError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
     }
+}
 
-    /// Returns `false` if `path` is missing or is a different file.
-    fn is_at(&self, path: &Path) -> bool {
-        match fs::metadata(path) {
-            Ok(metadata) => Self::of(&metadata) == *self,
-            Err(error) => error.kind() != io::ErrorKind::NotFound,
+impl From<rusqlite::Error> for FileError {
+    fn from(error: rusqlite::Error) -> Self {
+        match error.sqlite_error_code() {
+            Some(ErrorCode::DatabaseBusy) => Self::InUse,
+            // An unknown or absent code means that a table or value is not as the schema defines it.
+            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase | ErrorCode::Unknown) | None => {
+                Self::Damaged(error.to_string())
+            }
+            Some(_) => Self::Sqlite(error),
         }
     }
+}
+
+/// The locked database file and its write-ahead log (WAL).
+///
+/// The lock is an `flock`. SQLite's own POSIX lock keeps other SQLite programs out, but is released when this process
+/// closes any descriptor of the file. `database` must therefore stay open for as long as the connection.
+pub(super) struct Files {
+    pub(super) path: PathBuf,
+    pub(super) wal_path: PathBuf,
+    pub(super) database: File,
+    database_metadata: Metadata,
+    wal_metadata: Option<Metadata>,
 }
 
 impl Files {
-    /// Opens the journal for the database at `path`, creating it unless `must_exist` is set.
-    pub(super) fn open_journal(
-        path: &Path,
-        file: &Metadata,
-        must_exist: bool,
-    ) -> Result<(FileBackend, Self), BoxError> {
-        let journal_path = journal_path_for(path);
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(!must_exist).truncate(false).mode(0o600); // Holds responses.
-        let journal = match options.open(&journal_path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && must_exist => {
-                return Err(format!(
-                    "the store was not closed cleanly and its journal {} is missing, so recent claims would be lost; \
-                     restore the journal (always move or copy both files together), or delete the store to discard \
-                     all keys",
-                    journal_path.display()
-                )
-                .into());
-            }
-            opened => opened
-                .map_err(|error| format!("cannot open the journal {}: {}", journal_path.display(), with_hint(error)))?,
-        };
-        if !must_exist {
-            // Sync the directory so that the new file survives a power loss.
-            File::open(parent_directory(&journal_path)?)?.sync_all()?;
+    /// Opens and locks the database file, creating an empty one if there is no store at `path`.
+    pub(super) fn lock(path: &Path) -> Result<Self, FileError> {
+        check_neighbors(path)?;
+        // The file holds stored responses. SQLite gives the WAL the same mode.
+        let database = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
+        let database_metadata = database.metadata()?;
+        if !database_metadata.is_file() {
+            return Err(FileError::Location("the path is not a regular file"));
         }
-        let (journal_id, database) = (FileId::of(&journal.metadata()?), FileId::of(file));
-        if journal_id.device != database.device {
-            tracing::warn!(
-                journal = %journal_path.display(),
-                "the journal is on a different file system from the store and could be lost separately; mount the \
-                 store's directory instead of the single file"
-            );
-        }
-        let files = Self { database: (path.to_owned(), database), journal: (journal_path, journal_id) };
-        Ok((FileBackend::new(journal)?, files))
+        check_file_system(path, &database)?;
+        database.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => FileError::InUse,
+            TryLockError::Error(error) => error.into(),
+        })?;
+        // If `path` was a dangling symlink, the location of the WAL is known only now.
+        check_neighbors(path)?;
+        Ok(Self {
+            path: path.to_owned(),
+            wal_path: wal_path_for(path),
+            database,
+            database_metadata,
+            wal_metadata: None,
+        })
     }
 
-    /// Returns the database path.
-    pub(super) fn path(&self) -> &Path {
-        &self.database.0
+    /// Records the identity of the WAL, after SQLite has created it.
+    pub(super) fn track_wal(&mut self) -> io::Result<()> {
+        // New files must survive a power loss. SQLite syncs the directory too, but ignores errors.
+        File::open(parent_directory(&self.wal_path)?)?.sync_all()?;
+        let wal = self.wal_metadata.insert(fs::metadata(&self.wal_path)?);
+        if wal.dev() != self.database_metadata.dev() {
+            tracing::warn!(
+                file = %self.wal_path.display(),
+                "the write-ahead log is on a different file system from the store and could be lost separately; mount \
+                 the store's directory instead of the single file"
+            );
+        }
+        Ok(())
     }
 
     /// Returns whether the open database is still at its path.
     pub(super) fn has_database(&self) -> bool {
-        self.database.1.is_at(&self.database.0)
+        is_at(&self.database_metadata, &self.path)
     }
 
-    /// Returns whether the open journal is still at its path.
-    pub(super) fn has_journal(&self) -> bool {
-        self.journal.1.is_at(&self.journal.0)
-    }
-
-    /// Deletes the journal after a clean close. Failure is harmless, because the next start overwrites it.
-    pub(super) fn remove_journal(&self) {
-        // Do not delete a different file that has replaced the journal.
-        if !self.has_journal() {
-            return;
-        }
-        if let Err(error) = fs::remove_file(&self.journal.0) {
-            tracing::warn!(file = %self.journal.0.display(), "cannot delete the obsolete journal: {error}");
-        }
+    /// Returns whether the open WAL is still at its path.
+    pub(super) fn has_wal(&self) -> bool {
+        self.wal_metadata.as_ref().is_some_and(|wal| is_at(wal, &self.wal_path))
     }
 }
 
-/// Returns the database path with symlinks resolved and `.journal` appended.
-pub(super) fn journal_path_for(path: &Path) -> PathBuf {
-    let mut name = OsString::from(path.canonicalize().unwrap_or_else(|_| path.to_owned()));
-    name.push(".journal");
+impl Drop for Files {
+    /// Closing the file would not release the lock while a newly forked child process shares the descriptor.
+    fn drop(&mut self) {
+        let _ = self.database.unlock();
+    }
+}
+
+/// Returns `false` if `path` is missing or is a different file.
+fn is_at(file: &Metadata, path: &Path) -> bool {
+    match fs::metadata(path) {
+        Ok(found) => (found.dev(), found.ino()) == (file.dev(), file.ino()),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
+}
+
+/// Fails if a file next to `path` holds records that opening `path` would ignore or delete.
+pub(super) fn check_neighbors(path: &Path) -> Result<(), FileError> {
+    // Any directory counts: the default depends on the configuration file, the container image or the systemd unit.
+    let old_default = path.with_file_name(OLD_DEFAULT_NAME);
+    if path.ends_with(DEFAULT_NAME) && !is_missing_or_empty(&old_default)? {
+        return Err(FileError::OldFormat(old_default.display().to_string()));
+    }
+    let wal = wal_path_for(path);
+    if !is_missing_or_empty(&wal)? && is_missing_or_empty(path)? {
+        return Err(FileError::MissingDatabase(wal));
+    }
+    Ok(())
+}
+
+pub(super) fn is_missing_or_empty(path: &Path) -> io::Result<bool> {
+    match fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+        metadata => Ok(metadata?.len() == 0),
+    }
+}
+
+/// Returns the database path with symlinks resolved and `-wal` appended.
+pub(super) fn wal_path_for(path: &Path) -> PathBuf {
+    let mut name = path.canonicalize().unwrap_or_else(|_| path.to_owned()).into_os_string();
+    name.push("-wal");
     name.into()
+}
+
+/// Rejects file systems with unreliable locks or syncs, which would silently allow duplicate executions.
+fn check_file_system(path: &Path, file: &File) -> Result<(), FileError> {
+    let kind = rustix::fs::fstatfs(file).map_err(io::Error::from)?.f_type as u64 & 0xFFFF_FFFF;
+    if let Some(reason) = network_fs_error(kind) {
+        return Err(FileError::Location(reason));
+    }
+    if let Some(reason) = file_system_warning(kind) {
+        tracing::warn!(file = %path.display(), "{reason}");
+    }
+    Ok(())
+}
+
+/// Returns an error message if `kind` (a `statfs` type) is NFS or SMB.
+pub(super) fn network_fs_error(kind: u64) -> Option<&'static str> {
+    const NFS: u64 = 0x6969;
+    const SMB: [u64; 3] = [0x517B, 0xFF53_4D42, 0xFE53_4D42];
+    (kind == NFS || SMB.contains(&kind)).then_some(
+        "the store is on a network file system, where locks and syncs are unreliable; use a local disk or Redis \
+         (store.url = \"redis://…\")",
+    )
+}
+
+/// Returns a warning if `kind` is not persistent or may not enforce locks between machines.
+pub(super) fn file_system_warning(kind: u64) -> Option<&'static str> {
+    const TMPFS: [u64; 2] = [0x0102_1994, 0x8584_58F6];
+    const OVERLAYFS: u64 = 0x794C_7630;
+    // virtiofs reports itself as FUSE.
+    const FUSE_AND_9P: [u64; 2] = [0x6573_5546, 0x0102_1997];
+    if FUSE_AND_9P.contains(&kind) {
+        return Some(
+            "the store is on a shared file system that may not enforce locks between machines; make sure that no \
+             other instance uses this file",
+        );
+    }
+    if TMPFS.contains(&kind) {
+        return Some("the store is on an in-memory file system, so a reboot loses all keys");
+    }
+    (kind == OVERLAYFS).then_some("the store is inside the container and will be deleted with it; put it on a volume")
+}
+
+/// Adds a suggested fix to common I/O errors.
+pub(super) fn with_hint(error: &io::Error) -> String {
+    const HINTS: [(io::ErrorKind, &str); 4] = [
+        (io::ErrorKind::NotFound, "the directory does not exist; create it"),
+        (io::ErrorKind::PermissionDenied, "this user needs read and write access; change the owner of the directory"),
+        (io::ErrorKind::ReadOnlyFilesystem, "the file system is mounted read-only; put the store on a writable volume"),
+        (io::ErrorKind::IsADirectory, "the path is a directory; specify a file inside it"),
+    ];
+    match HINTS.iter().find(|(kind, _)| *kind == error.kind()) {
+        Some((_, hint)) => format!("{hint} ({error})"),
+        None => error.to_string(),
+    }
+}
+
+pub(super) fn parent_directory(path: &Path) -> io::Result<&Path> {
+    match path.parent() {
+        Some(parent) if parent.as_os_str().is_empty() => Ok(Path::new(".")),
+        Some(parent) => Ok(parent),
+        None => Err(io::ErrorKind::InvalidFilename.into()),
+    }
 }

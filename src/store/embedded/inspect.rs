@@ -1,6 +1,6 @@
-//! The `oncegate doctor` checks for the embedded store: permissions, file system, free space and sync latency.
+//! The `oncegate doctor` checks for the embedded store: format, permissions, file system, free space and sync latency.
 //!
-//! The database is never opened, because that would run recovery and lock out the proxy.
+//! Only the header of the database is read. Opening it with SQLite would lock out the proxy.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -11,9 +11,12 @@ use std::{
 };
 
 use super::{
-    files::journal_path_for,
-    open::{file_system_warning, network_fs_error, parent_directory, with_hint},
-    space::SpaceUsage,
+    files::{
+        FileError, check_neighbors, file_system_warning, is_missing_or_empty, network_fs_error, parent_directory,
+        wal_path_for, with_hint,
+    },
+    integrity::check_header,
+    space::SpaceLimits,
 };
 use crate::store::inspect::{CheckStatus, Finding};
 
@@ -36,11 +39,14 @@ pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
             )];
         }
     };
-    let mut findings = vec![check_file(path, max_size)];
+    let file = check_file(path, max_size).unwrap_or_else(|error| {
+        Finding::problem(CheckStatus::Error, "store file", format!("{location}: {error}"), "check store.url")
+    });
+    let mut findings = vec![file];
     match File::open(directory) {
         Ok(opened) => findings.push(check_file_system(&opened)),
         Err(error) => {
-            let message = format!("{}: {}", directory.display(), with_hint(error));
+            let message = format!("{}: {}", directory.display(), with_hint(&error));
             findings.push(Finding::problem(
                 CheckStatus::Error,
                 "store directory",
@@ -56,56 +62,40 @@ pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
         Err(error) => Finding::problem(
             CheckStatus::Error,
             "store sync",
-            format!("{}: {}", directory.display(), with_hint(error)),
+            format!("{}: {}", directory.display(), with_hint(&error)),
             "run this command as the user that runs oncegate, and give that user write access to the directory",
         ),
     });
     findings
 }
 
-fn check_file(path: &Path, max_size: u64) -> Finding {
+fn check_file(path: &Path, max_size: u64) -> Result<Finding, FileError> {
     let location = path.display();
-    match fs::metadata(path) {
-        Ok(metadata) if !metadata.is_file() => Finding::problem(
-            CheckStatus::Error,
-            "store file",
-            format!("{location} is not a regular file"),
-            "set store.url to a file path",
-        ),
-        Ok(metadata) => {
-            let size = format!("{:.1} MiB", metadata.len() as f64 / f64::from(1 << 20));
-            let mode = metadata.mode() & 0o077;
-            if mode != 0 {
-                let message = format!("{location}, {size}: contains stored responses and is accessible to other users");
-                return Finding::problem(CheckStatus::Warning, "store file", message, format!("chmod 600 {location}"));
-            }
-            let usage = match (is_locked(&metadata), journal_path_for(path)) {
-                (Some(true), _) => "in use by an instance".to_owned(),
-                (Some(false), journal_path) if journal_path.exists() => {
-                    format!("not in use; not closed cleanly, so keep it together with {}", journal_path.display())
-                }
-                (Some(false), _) => "not in use".to_owned(),
-                (None, _) => "cannot determine whether it is in use".to_owned(),
-            };
-            let max_mib = max_size / (1 << 20);
-            Finding::ok("store file", format!("{location}, {size} (store.max_size is {max_mib} MiB), {usage}"))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound && journal_path_for(path).exists() => Finding::problem(
-            CheckStatus::Error,
-            "store file",
-            format!("{location} is missing, but its journal {} exists", journal_path_for(path).display()),
-            "restore the store file, or delete the journal to discard all keys",
-        ),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Finding::ok("store file", format!("{location} does not exist yet; an empty store will be created"))
-        }
-        Err(error) => Finding::problem(
-            CheckStatus::Error,
-            "store file",
-            format!("{location}: {}", with_hint(error)),
-            "check store.url and the file's permissions",
-        ),
+    check_neighbors(path)?;
+    if !path.try_exists()? {
+        return Ok(Finding::ok("store file", format!("{location} does not exist yet; an empty store will be created")));
     }
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_file() {
+        return Err(FileError::Location("the path is not a regular file"));
+    }
+    let wal = wal_path_for(path);
+    if metadata.len() > 0 {
+        check_header(&File::open(path)?, &wal)?;
+    }
+    let size = format!("{:.1} MiB", metadata.len() as f64 / f64::from(1 << 20));
+    if metadata.mode() & 0o077 != 0 {
+        let message = format!("{location}, {size}: contains stored responses and is accessible to other users");
+        return Ok(Finding::problem(CheckStatus::Warning, "store file", message, format!("chmod 600 {location}*")));
+    }
+    let usage = match is_locked(&metadata) {
+        Some(true) => "in use by an instance".to_owned(),
+        Some(false) if is_missing_or_empty(&wal)? => "not in use".to_owned(),
+        Some(false) => format!("not in use; not closed cleanly, so keep it together with {}", wal.display()),
+        None => "cannot determine whether it is in use".to_owned(),
+    };
+    let max_mib = max_size / (1 << 20);
+    Ok(Finding::ok("store file", format!("{location}, {size} (store.max_size is {max_mib} MiB), {usage}")))
 }
 
 /// Returns whether `/proc/locks` lists a lock on the file, or `None` if that list is unavailable.
@@ -138,9 +128,9 @@ fn check_file_system(directory: &File) -> Finding {
 }
 
 fn check_free_space(directory: &Path) -> Finding {
-    let mut space = SpaceUsage::new(u64::MAX, 0);
+    let mut space = SpaceLimits::new(u64::MAX);
     space.refresh(directory);
-    match (space.low_capacity(), space.disk_free()) {
+    match (space.low_capacity(0), space.disk_free()) {
         (Some(low_capacity), _) => Finding::problem(
             CheckStatus::Error,
             "store disk",

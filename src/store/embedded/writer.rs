@@ -1,411 +1,311 @@
-//! The writer thread, which evaluates operations and commits their changes in batches.
+//! The writer thread, which evaluates operations and commits their changes in batches (group commit).
 //!
-//! Queued operations are concurrent, so they may take effect in any order. Those that change nothing return immediately
-//! from durable state, so a replay does not wait for its batch to sync. When merging falls behind, only new claims are
-//! delayed.
+//! Changes are staged in memory until the commit, so every operation is evaluated against durable state. Those that
+//! change nothing return immediately, and a replay does not wait for its batch to sync.
 
 use std::{
-    collections::VecDeque,
-    mem,
+    collections::{BTreeMap, VecDeque},
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::mpsc::{self, Receiver, RecvTimeoutError},
-    thread,
+    sync::mpsc::{Receiver, RecvTimeoutError},
     time::{Duration, Instant},
 };
 
-use redb::StorageBackend;
+use tokio::sync::oneshot;
 
 use super::{
-    Command, ConfigCheckRequest, Job, ReplySender, SwapRequest, WriterReply,
-    clock::Clock,
-    commit::Committer,
-    fail_stop_backend::FailureLatch,
-    files::Files,
-    open::RecoveredStore,
-    overlay::Rows,
-    row::{self, DeferredRead, Row, RowLocation},
-    space::SpaceUsage,
-    tables::AccessError,
+    database::Database,
+    row::{Load, NewRow, Row},
+    space::SpaceLimits,
+    tables,
 };
 use crate::{
-    idempotency::{
-        Expect, RecordId, RecordSlot, StoreTime, StoredRecord, SwapResult, Write,
-        codec::{self, DecodeError},
-    },
-    store::{
-        RecordEncoder, StoreError, StoreStatus,
-        admission::SuspendReason,
-        config_check::{ConfigMatch, StoredConfig},
-    },
+    failpoint::{self, Point},
+    idempotency::{Expect, NamingDigest, RecordId, RecordSlot, StoreTime, StoredRecord, SwapResult, Write},
+    store::{Cursor, ListedRecord, Page, RecordEncoder, StoreError, StoreStatus, config_check::StoredConfig},
 };
 
-const MAX_BATCH_JOBS: usize = 256;
+const MAX_BATCH_COMMANDS: usize = 256;
 /// Bounds the response data that one batch holds in memory.
 const MAX_BATCH_BYTES: usize = 8 << 20;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// A batch deletes up to this many expired records plus one per change, so that deletion keeps up under load.
+const SWEPT_PER_BATCH: usize = 64;
 
-/// Processes jobs until the store handle is dropped, then closes the store. `max_claim_delay` must be below
-/// `store.timeout`, so that a delayed claim gets a definite rejection.
-pub(super) fn run<B: StorageBackend>(store: RecoveredStore<B>, jobs: &Receiver<Job>, max_claim_delay: Duration) {
-    let RecoveredStore { merger, disk, journal, initial, encoder, space, files } = store;
-    let (clock, failure) = (merger.clock.clone(), merger.failure.clone());
-    let (request_sender, request_receiver) = mpsc::channel();
-    // Bounded, because each queued snapshot prevents redb from reusing pages.
-    let (result_sender, result_receiver) = mpsc::sync_channel(1);
-    thread::scope(|scope| {
-        let merger = &merger;
-        let merging = move || merger.run(&request_receiver, &result_sender);
-        if let Err(error) = thread::Builder::new().name("oncegate-merge".to_owned()).spawn_scoped(scope, merging) {
-            failure.set(format!("cannot start the merger thread: {error}"));
-        }
-        let committer = Committer::new(journal, disk, initial, (request_sender, result_receiver));
-        let (failure_logged, delayed) = (false, VecDeque::new());
-        let mut writer =
-            Writer { committer, encoder, clock, failure, space, files, failure_logged, delayed, max_claim_delay };
-        writer.run_loop(jobs);
-        writer.close();
-    });
+pub(super) type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
+
+/// An operation for the writer thread.
+pub(super) enum Command {
+    Swap(Box<SwapRequest>),
+    Read { id: RecordId, load: Load, reply_to: ReplySender<RecordReply<Option<StoredRecord>>> },
+    List { after: Option<RecordId>, limit: usize, reply_to: ReplySender<Page> },
+    CheckConfig { digests: Vec<NamingDigest>, accept_change: bool, reply_to: ReplySender<StoreStatus> },
+    Ping { reply_to: ReplySender<()> },
 }
 
-/// Staged changes and the replies to send once they are durable.
+pub(super) struct SwapRequest {
+    pub(super) id: RecordId,
+    pub(super) expect: Expect,
+    pub(super) write: Write,
+    pub(super) load: Load,
+    /// A new claim that is still queued at this time is rejected, which leaves the disk to the requests in flight.
+    pub(super) claim_deadline: Instant,
+    pub(super) reply_to: ReplySender<RecordReply<SwapResult>>,
+}
+
+/// The result of a read or swap.
+pub(super) enum RecordReply<T> {
+    Ready(T),
+    /// Nothing changed, and the result is this large record as of this time. The caller decodes it, so that the writer
+    /// is not blocked.
+    Large(Row, StoreTime),
+}
+
+/// Staged changes, and the replies to send once they are durable.
 #[derive(Default)]
-struct PendingCommit {
-    rows: Rows,
-    swaps: Vec<(ReplySender<WriterReply<SwapResult>>, WriterReply<SwapResult>)>,
-    /// The new hash of the settings that affect record IDs, if it changed.
-    stored_config: Option<StoredConfig>,
-    config_checks: Vec<(ReplySender<StoreStatus>, StoreStatus)>,
+struct Batch {
+    /// `None` deletes the row.
+    rows: BTreeMap<RecordId, Option<NewRow>>,
+    bytes: usize,
+    replies: Vec<(ReplySender<RecordReply<SwapResult>>, RecordReply<SwapResult>)>,
+    /// Swaps on records in `rows`. They are evaluated first in the next batch.
+    postponed: Vec<Command>,
 }
 
-impl PendingCommit {
-    fn is_empty(&self) -> bool {
-        self.swaps.is_empty() && self.config_checks.is_empty()
-    }
-
-    fn fail(self, error: impl Fn() -> StoreError) {
-        self.swaps.into_iter().for_each(|(reply_to, _)| drop(reply_to.send(Err(error()))));
-        self.config_checks.into_iter().for_each(|(reply_to, _)| drop(reply_to.send(Err(error()))));
-    }
-
-    fn acknowledge(self) {
-        self.swaps.into_iter().for_each(|(reply_to, reply)| drop(reply_to.send(Ok(reply))));
-        self.config_checks.into_iter().for_each(|(reply_to, status)| drop(reply_to.send(Ok(status))));
-    }
-}
-
-struct Writer<B> {
-    committer: Committer<B>,
+pub(super) struct Writer {
+    database: Database,
     encoder: RecordEncoder,
-    clock: Clock,
-    failure: FailureLatch,
-    space: SpaceUsage,
-    /// `None` for in-memory test backends.
-    files: Option<Files>,
-    failure_logged: bool,
-    /// Claims waiting for merges to catch up, with their start times. They hold no queue permit, so that other
-    /// operations can proceed. The number of waiting clients bounds the length.
-    delayed: VecDeque<(Instant, Box<SwapRequest>)>,
-    max_claim_delay: Duration,
+    space: SpaceLimits,
+    /// Whether there may be expired records to delete.
+    is_sweeping: bool,
+    /// The first I/O error. Nothing is written after it: the file's contents are unknown, and a repeated sync may
+    /// falsely succeed because the kernel has dropped the dirty pages.
+    failure: Option<String>,
 }
 
-impl<B: StorageBackend> Writer<B> {
-    fn run_loop(&mut self, jobs: &Receiver<Job>) {
+impl Writer {
+    pub(super) fn new(database: Database, max_size: u64, encoder: RecordEncoder) -> Self {
+        let mut space = SpaceLimits::new(max_size);
+        space.refresh(&database.files.path);
+        Self { database, encoder, space, is_sweeping: true, failure: None }
+    }
+
+    /// Processes commands until the store handle is dropped, then closes the database.
+    pub(super) fn run(mut self, queue: &Receiver<Command>) {
+        let mut next = VecDeque::new();
         let mut last_maintenance = Instant::now();
         loop {
-            let interval = if self.delayed.is_empty() { MAINTENANCE_INTERVAL } else { BACKLOG_POLL_INTERVAL };
-            let first = match jobs.recv_timeout(interval) {
-                Ok(job) => Some(job),
-                Err(RecvTimeoutError::Timeout) => None,
-                Err(RecvTimeoutError::Disconnected) => return,
-            };
-            self.committer.poll_merges();
-            let batch = self.collect_batch(first, jobs);
-            if !batch.is_empty() {
-                self.process_batch(batch);
+            if next.is_empty() {
+                match queue.recv_timeout(if self.is_sweeping { Duration::ZERO } else { MAINTENANCE_INTERVAL }) {
+                    Ok(command) => next.push_back(command),
+                    Err(RecvTimeoutError::Timeout) => {}
+                    Err(RecvTimeoutError::Disconnected) => break,
+                }
             }
             if last_maintenance.elapsed() >= MAINTENANCE_INTERVAL {
-                self.run_maintenance();
+                self.space.refresh(&self.database.files.path);
+                self.check_files();
+                self.is_sweeping = self.failure.is_none();
                 last_maintenance = Instant::now();
             }
+            // Callers whose reply channels are dropped by a failure get an indeterminate result.
+            match catch_unwind(AssertUnwindSafe(|| self.run_batch(&mut next, queue))) {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => self.freeze(&error.to_string()),
+                Err(_) => self.freeze("the writer thread panicked"),
+            }
         }
-    }
-
-    /// Collects queued jobs without waiting for more. If the journal has space again, also includes the claims that
-    /// were waiting for it, alternating them with new jobs.
-    fn collect_batch(&mut self, first: Option<Job>, jobs: &Receiver<Job>) -> Vec<Job> {
-        let is_behind = self.committer.is_behind();
-        while is_behind
-            && let Some((_, request)) = self.delayed.pop_front_if(|(since, _)| since.elapsed() >= self.max_claim_delay)
+        self.check_files();
+        if self.failure.is_none()
+            && let Err(error) = self.database.close()
         {
-            let _ = request.reply_to.send(Err(StoreError::Busy));
-        }
-        let mut batch = Vec::from_iter(first);
-        let (mut bytes, mut counted) = (0, 0);
-        loop {
-            bytes += batch[counted..].iter().map(job_bytes).sum::<usize>();
-            counted = batch.len();
-            if counted >= MAX_BATCH_JOBS || bytes >= MAX_BATCH_BYTES {
-                return batch;
-            }
-            batch.extend(jobs.try_recv());
-            let delayed = if is_behind { None } else { self.delayed.pop_front() };
-            batch.extend(delayed.map(|(_, request)| Job { command: Command::Swap(request), permit: None }));
-            if batch.len() == counted {
-                return batch;
-            }
+            tracing::error!("cannot close the embedded store: {error}; it will be recovered at the next start");
         }
     }
 
-    fn process_batch(&mut self, batch: Vec<Job>) {
-        self.space.set_used(self.committer.used());
-        let mut pending = PendingCommit::default();
-        // Held until the whole batch is done.
-        let mut permits = Vec::with_capacity(batch.len());
-        self.run_guarded(|writer| {
-            for Job { command, permit } in batch {
-                match writer.handle_command(command, &mut pending)? {
-                    Some(claim) => writer.delayed.push_back((Instant::now(), Box::new(claim))),
-                    None => permits.push(permit),
+    /// Evaluates the commands in `next` and `queue` without waiting for more, then commits their changes.
+    fn run_batch(&mut self, next: &mut VecDeque<Command>, queue: &Receiver<Command>) -> rusqlite::Result<()> {
+        let mut batch = Batch::default();
+        for _ in 0..MAX_BATCH_COMMANDS {
+            let Some(command) = next.pop_front().or_else(|| queue.try_recv().ok()) else { break };
+            match command {
+                Command::Swap(ref request) if batch.rows.contains_key(&request.id) => batch.postponed.push(command),
+                Command::Swap(request) => self.stage_swap(*request, &mut batch),
+                Command::Read { id, load, reply_to } => drop(reply_to.send(self.read(&id, load))),
+                Command::List { after, limit, reply_to } => drop(reply_to.send(self.list(after, limit))),
+                Command::CheckConfig { digests, accept_change, reply_to } => {
+                    drop(reply_to.send(self.check_config(&digests, accept_change)));
                 }
+                Command::Ping { reply_to } => drop(reply_to.send(self.check_writable())),
             }
-            Ok(())
-        });
-        if pending.is_empty() {
-            return;
+            if batch.bytes >= MAX_BATCH_BYTES {
+                break;
+            }
         }
-        if let Some(reason) = self.failure.reason() {
-            pending.fail(|| read_only_error(reason));
-            return;
-        }
-        self.run_guarded(|writer| {
-            writer.commit(pending);
-            Ok(())
-        });
+        batch.postponed.drain(..).rev().for_each(|command| next.push_front(command));
+        self.commit(batch)
     }
 
-    /// Replies to a read-only command, or stages its change in `pending`. If the command is a claim that must wait for
-    /// journal space, returns it unprocessed.
-    fn handle_command(
-        &self,
-        command: Command,
-        pending: &mut PendingCommit,
-    ) -> Result<Option<SwapRequest>, AccessError> {
-        match command {
-            Command::Ping { reply_to } => {
-                let _ = reply_to.send(self.failure.reason().map_or(Ok(()), |reason| Err(read_only_error(reason))));
-            }
-            Command::CheckConfig(ConfigCheckRequest { digests, accept_change, reply_to }) => {
-                let stored_config = match pending.stored_config {
-                    None => self.committer.overlay.snapshot.stored_config()?,
-                    next @ Some(_) => next,
-                };
-                let (next, config, grace_period) =
-                    StoredConfig::compare(stored_config, &digests, accept_change, self.clock.now());
-                let status = self.status(config, grace_period);
-                if next.is_none() && pending.stored_config.is_none() {
-                    let _ = reply_to.send(Ok(status));
-                } else {
-                    pending.stored_config = next.or(pending.stored_config);
-                    pending.config_checks.push((reply_to, status));
-                }
-            }
-            Command::Read { id, reply_to } => {
-                let _ = reply_to.send(self.read(&id).map_err(read_error));
-            }
-            Command::List { after, limit, reply_to } => {
-                let _ = reply_to.send(Ok(self.committer.overlay.listing(after, limit, self.clock.now())));
-            }
-            Command::Swap(request) => return Ok(self.stage_swap(*request, pending)),
+    /// Commits the batch along with some deletions of expired records, then sends its replies.
+    fn commit(&mut self, Batch { mut rows, replies, .. }: Batch) -> rusqlite::Result<()> {
+        if let Some(failure) = &self.failure {
+            replies.into_iter().for_each(|(reply_to, _)| drop(reply_to.send(Err(frozen(failure)))));
+            return Ok(());
         }
-        Ok(None)
+        if self.is_sweeping {
+            let limit = SWEPT_PER_BATCH + rows.len();
+            let expired = tables::expired(&self.database.connection, self.database.clock.now(), limit)?;
+            self.is_sweeping = !expired.is_empty();
+            for id in expired {
+                // The batch may already contain a new record with this ID.
+                rows.entry(id).or_insert(None);
+            }
+        }
+        if rows.is_empty() {
+            return Ok(());
+        }
+        failpoint::hit(Point::BeforeCommit);
+        self.database
+            .commit(|transaction| rows.iter().try_for_each(|(id, row)| tables::put(transaction, id, row.as_ref())))?;
+        failpoint::hit(Point::AfterCommit);
+        replies.into_iter().for_each(|(reply_to, reply)| drop(reply_to.send(Ok(reply))));
+        self.database.checkpoint_if_due()
     }
 
-    fn read(&self, id: &RecordId) -> Result<WriterReply<Option<StoredRecord>>, AccessError> {
-        let now = self.clock.now();
-        let Some(row) = self.committer.overlay.row(id)? else { return Ok(WriterReply::Ready(None)) };
-        match row {
-            Row::Large(_, location) => Ok(WriterReply::Deferred(self.deferred_read(*id, location, now))),
-            Row::Full(_) => Ok(WriterReply::Ready(row.to_slot(id, &self.encoder)?.get(now))),
-        }
-    }
-
-    fn stage_swap(
-        &self,
-        SwapRequest { id, expect, write, reply_to }: SwapRequest,
-        pending: &mut PendingCommit,
-    ) -> Option<SwapRequest> {
+    /// Adds the swap's change to `batch`, or replies at once if there is none.
+    fn stage_swap(&mut self, request: SwapRequest, batch: &mut Batch) {
         // Skip a claim whose caller has gone, because it would only expire into an unknown outcome. Other writes are
         // still useful.
-        if reply_to.is_closed() && matches!(write, Write::Claim(_)) {
-            return None;
-        }
-        let now = self.clock.now();
-        let is_claim = matches!(write, Write::Claim(_));
-        // An earlier change in this batch is not durable yet, so any reply that depends on it must wait for the commit.
-        let earlier = pending.rows.get(&id).map(|row| row.as_ref().map(Row::from_bytes));
-        let durable = self.committer.overlay.row(&id).map_err(read_error);
-        let durable = match durable {
-            // Checking whether a row is unreadable requires all of it.
-            Ok(Some(row)) if expect == Expect::Unreadable => row.load_full(&id).map(Some).map_err(read_error),
-            durable => durable,
-        };
-        let evaluated =
-            durable.and_then(|row| self.evaluate_swap(&id, row, expect, &write, now).map_err(StoreError::Corrupt));
-        let evaluated = match evaluated {
-            Ok((reply, None)) => {
-                let _ = reply_to.send(Ok(reply));
-                return None;
-            }
-            Ok(_) if is_claim && let Some(low_capacity) = self.space.low_capacity() => {
-                Err(StoreError::Suspended(low_capacity.reason))
-            }
-            // Reserve the remaining journal space for completing requests in flight.
-            Ok(_) if is_claim && self.committer.is_behind() => {
-                return Some(SwapRequest { id, expect, write, reply_to });
-            }
-            Ok(evaluated) => match earlier {
-                Some(row) => self.evaluate_swap(&id, row, expect, &write, now).map_err(StoreError::Corrupt),
-                None => Ok(evaluated),
-            },
-            Err(error) => Err(error),
-        };
-        match evaluated {
-            Ok((reply, after)) => {
-                if let Some(slot) = after {
-                    pending.rows.put(id, row::encode(&id, &slot, &self.encoder));
-                }
-                pending.swaps.push((reply_to, reply));
-            }
-            Err(error) => drop(reply_to.send(Err(error))),
-        }
-        None
-    }
-
-    /// Returns the result of a swap on `row`, and the new contents if they change.
-    fn evaluate_swap(
-        &self,
-        id: &RecordId,
-        row: Option<Row>,
-        expect: Expect,
-        write: &Write,
-        now: StoreTime,
-    ) -> Result<(WriterReply<SwapResult>, Option<RecordSlot>), DecodeError> {
-        let before = row.as_ref().map_or_else(|| Ok(RecordSlot::default()), |row| row.to_slot(id, &self.encoder));
-        let before = match before {
-            Err(_) if expect == Expect::Unreadable && matches!(write, Write::Delete) => {
-                return Ok((WriterReply::Ready(SwapResult::Applied), Some(RecordSlot::default())));
-            }
-            before => before?,
-        };
-        let needs_response = before.entry().is_some_and(|(found, _)| write.needs_response(found));
-        let (swapped, after) = before.plan_swap(expect, write, now);
-        let reply = match (&swapped, row) {
-            (SwapResult::Conflict { current: Some(_) }, Some(Row::Large(_, location))) if needs_response => {
-                WriterReply::Deferred(self.deferred_read(*id, location, now))
-            }
-            _ => WriterReply::Ready(swapped),
-        };
-        Ok((reply, after))
-    }
-
-    fn deferred_read(&self, id: RecordId, location: RowLocation, now: StoreTime) -> DeferredRead {
-        DeferredRead { id, location, encoder: self.encoder.clone(), now }
-    }
-
-    fn status(&self, config: ConfigMatch, grace_period: Duration) -> StoreStatus {
-        StoreStatus { config, grace_period, data_loss: None, low_capacity: self.space.low_capacity() }
-    }
-
-    /// Commits the staged changes, then sends the replies.
-    fn commit(&mut self, mut pending: PendingCommit) {
-        let rows = mem::take(&mut pending.rows);
-        if !self.committer.write(rows, pending.stored_config, self.clock.now()) {
-            let reason = self.failure.reason().unwrap_or("the merger thread has stopped");
-            pending.fail(|| StoreError::Indeterminate(reason.to_owned().into()));
+        if request.reply_to.is_closed() && matches!(request.write, Write::Claim(_)) {
             return;
         }
-        pending.acknowledge();
+        match self.evaluate_swap(&request) {
+            Ok((reply, Some(slot))) => {
+                let encode = |(record, now)| NewRow::new(record, self.encoder.encode(&request.id, record), now);
+                let row = slot.entry().map(encode);
+                batch.bytes += row.as_ref().map_or(0, |row| row.bytes.len());
+                batch.rows.insert(request.id, row);
+                batch.replies.push((request.reply_to, reply));
+            }
+            unchanged => drop(request.reply_to.send(unchanged.map(|(reply, _)| reply))),
+        }
     }
 
-    /// Refreshes the free space, checks that the files still exist and polls the merger.
-    fn run_maintenance(&mut self) {
-        if self.failure.reason().is_none()
-            && let Some(files) = &self.files
-        {
-            self.space.refresh(files.path());
-            // Another process could open a replacement file without these claims, so stop writing.
-            let (database, journal) = (files.has_database(), files.has_journal());
-            if !database {
-                self.failure.set("the file was removed or replaced while it was open".to_owned());
-            } else if !journal {
-                // The journaled rows are still in memory, so merge them before stopping.
-                self.run_guarded(|writer| {
-                    writer.committer.close();
-                    writer.failure.set("the journal was removed or replaced while it was open".to_owned());
-                    Ok(())
-                });
+    /// Returns the result of a swap, and the new contents if they change.
+    fn evaluate_swap(
+        &mut self,
+        request: &SwapRequest,
+    ) -> Result<(RecordReply<SwapResult>, Option<RecordSlot>), StoreError> {
+        let SwapRequest { id, expect, write, .. } = request;
+        let is_claim = matches!(write, Write::Claim(_));
+        // Checking whether a record is unreadable requires all of it.
+        let deletes_unreadable = matches!((expect, write), (Expect::Unreadable, Write::Delete));
+        let load = if deletes_unreadable { Load::Full } else { request.load };
+        let row = tables::get(&self.database.connection, id, load).map_err(|error| {
+            let indeterminate = self.fail("read", &error);
+            // Only a claim can lead to a bypass. `Frozen` tells other callers not to retry.
+            if is_claim { indeterminate } else { frozen(&error.to_string()) }
+        })?;
+        let before = match &row {
+            Some(row) if deletes_unreadable && row.decode(&self.encoder).is_err() => {
+                return Ok((RecordReply::Ready(SwapResult::Applied), Some(RecordSlot::default())));
+            }
+            Some(row) => row.decode_head(&self.encoder).map_err(StoreError::Corrupt)?,
+            None => RecordSlot::default(),
+        };
+        let now = self.database.clock.now();
+        let (swapped, after) = before.plan_swap(*expect, write, now);
+        if is_claim && after.is_some() {
+            if let Some(low_capacity) = self.space.low_capacity(self.database.used_bytes) {
+                return Err(StoreError::Suspended(low_capacity.reason));
+            }
+            if Instant::now() >= request.claim_deadline {
+                return Err(StoreError::Busy);
             }
         }
-        self.run_guarded(|writer| {
-            writer.committer.poll_merges();
-            Ok(())
-        });
-    }
-
-    /// Merges all rows and deletes the journal, unless the store has failed.
-    fn close(&mut self) {
-        let mut is_complete = false;
-        self.run_guarded(|writer| {
-            is_complete = writer.failure.reason().is_none() && writer.committer.close();
-            Ok(())
-        });
-        if is_complete && let Some(files) = &self.files {
-            files.remove_journal();
+        let needs_response =
+            matches!(&swapped, SwapResult::Conflict { current: Some(stored) } if write.needs_response(&stored.record));
+        match row {
+            Some(row) if row.is_large && needs_response => Ok((RecordReply::Large(row, now), None)),
+            Some(_) | None => Ok((RecordReply::Ready(swapped), after)),
         }
     }
 
-    /// Runs `step`. An error or panic stops all writes, because memory and disk may now differ. Callers whose reply
-    /// channels are dropped get an indeterminate result.
-    fn run_guarded(&mut self, step: impl FnOnce(&mut Self) -> Result<(), AccessError>) {
-        match catch_unwind(AssertUnwindSafe(|| step(self))) {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => self.failure.set(error.to_string()),
-            Err(_) => self.failure.set("the writer thread panicked; the store files may be corrupt".to_owned()),
+    fn read(&mut self, id: &RecordId, load: Load) -> Result<RecordReply<Option<StoredRecord>>, StoreError> {
+        let now = self.database.clock.now();
+        Ok(match tables::get(&self.database.connection, id, load).map_err(|error| self.fail("read", &error))? {
+            Some(row) if row.is_large => RecordReply::Large(row, now),
+            Some(row) => RecordReply::Ready(row.decode(&self.encoder).map_err(StoreError::Corrupt)?.get(now)),
+            None => RecordReply::Ready(None),
+        })
+    }
+
+    /// Expired records count towards `limit`, which bounds the work.
+    fn list(&mut self, after: Option<RecordId>, limit: usize) -> Result<Page, StoreError> {
+        let now = self.database.clock.now();
+        let mut rows =
+            tables::list(&self.database.connection, after, limit + 1).map_err(|error| self.fail("read", &error))?;
+        let has_more = rows.len() > limit;
+        rows.truncate(limit);
+        let records = rows
+            .iter()
+            .map(|row| ListedRecord { id: row.id, summary: row.summary(now) })
+            .filter(|listed| !listed.summary.as_ref().is_ok_and(|summary| summary.idle >= summary.retention))
+            .collect();
+        Ok(Page { records, next: rows.last().filter(|_| has_more).map(|row| Cursor::After(row.id)) })
+    }
+
+    fn check_config(&mut self, digests: &[NamingDigest], accept_change: bool) -> Result<StoreStatus, StoreError> {
+        let (changed, config, grace_period) =
+            StoredConfig::compare(self.database.config, digests, accept_change, self.database.clock.now());
+        if let Some(changed) = changed {
+            self.check_writable()?;
+            let committed = self.database.commit(|transaction| tables::set_config(transaction, changed));
+            committed.map_err(|error| self.fail("update", &error))?;
+            self.database.config = Some(changed);
         }
-        if let Some(failure) = self.failure.reason()
-            && !self.failure_logged
-        {
-            self.failure_logged = true;
-            let file = self.files.as_ref().map(|files| files.path().display().to_string()).unwrap_or_default();
+        let low_capacity = self.space.low_capacity(self.database.used_bytes);
+        Ok(StoreStatus { config, grace_period, data_loss: None, low_capacity })
+    }
+
+    /// Stops writing if a file was removed or replaced, because the next process would not see further claims.
+    fn check_files(&mut self) {
+        if !self.database.files.has_database() {
+            self.freeze("the file was removed or replaced while it was open");
+        } else if self.failure.is_none() && !self.database.files.has_wal() {
+            // The open descriptor still works, so the log's contents can be saved.
+            if let Err(error) = self.database.detach_wal() {
+                tracing::error!("cannot copy the write-ahead log into the store file: {error}");
+            }
+            self.freeze("the write-ahead log was removed or replaced while it was open");
+        }
+    }
+
+    fn check_writable(&self) -> Result<(), StoreError> {
+        self.failure.as_deref().map_or(Ok(()), |failure| Err(frozen(failure)))
+    }
+
+    /// Stops all writes and returns the error for the caller. It is `Indeterminate` even for a read: the record may
+    /// exist, so the request must not be forwarded under `store_down = "bypass"`.
+    fn fail(&mut self, action: &str, error: &rusqlite::Error) -> StoreError {
+        let message = format!("cannot {action} the store file: {error}");
+        self.freeze(&message);
+        StoreError::Indeterminate(message.into())
+    }
+
+    /// Stops all writes until the process restarts.
+    fn freeze(&mut self, failure: &str) {
+        if self.failure.is_none() {
             tracing::error!(
-                file,
+                file = %self.database.files.path.display(),
                 "the store cannot be written: {failure}. New keys are rejected, but stored responses are still \
                  replayed. Free disk space or replace the disk, then restart oncegate"
             );
+            self.failure = Some(failure.to_owned());
+            self.is_sweeping = false;
         }
     }
 }
 
-/// Estimates the bytes that a job adds to a batch.
-fn job_bytes(job: &Job) -> usize {
-    match &job.command {
-        Command::Swap(request) => request.write.record().map_or(0, |record| codec::payload_size(&record.state)),
-        Command::Read { .. } | Command::List { .. } | Command::CheckConfig(_) | Command::Ping { .. } => 0,
-    }
-}
-
-fn read_only_error(failure: &str) -> StoreError {
+fn frozen(failure: &str) -> StoreError {
     StoreError::Frozen(format!("the store file cannot be written: {failure}"))
-}
-
-/// Converts a failed lookup. The record may exist, so the error must not allow the key to be treated as new.
-fn read_error(error: AccessError) -> StoreError {
-    match error {
-        AccessError::Unreadable(error) => StoreError::Corrupt(error),
-        AccessError::Database(error) => {
-            tracing::debug!(%error, "cannot read the store file");
-            StoreError::Suspended(SuspendReason::ConfigStale)
-        }
-    }
 }

@@ -31,7 +31,7 @@ impl TestStore {
 
     pub(crate) async fn embedded() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let store = open(Location::File(dir.path().join("store.redb"))).await.unwrap();
+        let store = open(Location::File(dir.path().join("store.db"))).await.unwrap();
         Self { store, _resources: Box::new(dir) }
     }
 
@@ -43,7 +43,7 @@ impl TestStore {
 
     pub(crate) async fn embedded_encrypted() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let store = store::open(&encrypted_settings(Location::File(dir.path().join("store.redb")))).await.unwrap();
+        let store = store::open(&encrypted_settings(Location::File(dir.path().join("store.db")))).await.unwrap();
         Self { store, _resources: Box::new(dir) }
     }
 
@@ -171,5 +171,5 @@ pub(crate) async fn poll_until<T>(mut poll: impl AsyncFnMut() -> Option<T>) -> T
 }
 
 pub(crate) fn store_path(dir: &TempDir) -> PathBuf {
-    dir.path().join("store.redb")
+    dir.path().join("store.db")
 }

@@ -151,7 +151,7 @@ fn run_without_config_file_protects_keyed_requests() {
     proxy.send(&Req::post("/required")).expect(400, "key-missing", "not-executed");
     proxy.send(&Req::get("/required")).expect(201, "", "");
     // The default is the embedded store in the working directory.
-    assert!(config.dir().join("oncegate.redb").exists());
+    assert!(config.dir().join("oncegate.db").exists());
     proxy.kill_9();
     let proxy = Proxy::spawn_with(&config, &args);
     proxy.send(&request).expect(201, "", "replayed");
@@ -168,7 +168,7 @@ fn store_flag_overrides_the_default() {
         &["run", "--upstream", &url, "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--store", "memory:"],
     );
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    assert!(!config.dir().join("oncegate.redb").exists());
+    assert!(!config.dir().join("oncegate.db").exists());
 }
 
 #[test]

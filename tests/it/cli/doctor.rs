@@ -33,7 +33,7 @@ fn exits_69_if_unreachable_and_78_if_config_is_invalid() {
 #[test]
 fn embedded_store_is_checked_while_in_use() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).store("file:records.redb").start();
+    let proxy = Proxy::builder(&upstream).store("file:records.db").start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let (code, rows) = doctor(&proxy.config.file());
     assert_eq!(code, 0, "{rows:?}");
@@ -47,9 +47,31 @@ fn embedded_store_is_checked_while_in_use() {
     assert!(!names.iter().any(|name| name.to_string_lossy().contains("doctor")), "{names:?}");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
 
-    let config = Proxy::builder(&upstream).store("file:nowhere/records.redb");
+    let config = Proxy::builder(&upstream).store("file:nowhere/records.db");
     config.write();
     let (code, rows) = doctor(&config.file());
     assert_eq!(code, 1, "{rows:?}");
     assert!(row(&rows, "store directory").contains("create it"), "{rows:?}");
+}
+
+#[test]
+fn store_at_the_old_default_path_fails_doctor_and_startup() {
+    let upstream = Upstream::payments();
+    let config = Proxy::builder(&upstream).store("file:oncegate.db");
+    config.write();
+    let (old, new) = (config.dir().join("oncegate.redb"), config.dir().join("oncegate.db"));
+    std::fs::write(&old, "redb records").unwrap();
+    let message = "oncegate.redb is a store in the old redb format";
+
+    let (code, rows) = doctor(&config.file());
+    assert_eq!(code, 1, "{rows:?}");
+    assert!(row(&rows, "store file").contains(message), "{rows:?}");
+    let (code, log) = config.clone().start_expecting_exit();
+    assert_eq!(code, 73, "{log}");
+    assert!(log.contains(message), "{log}");
+    assert_eq!(std::fs::read(&old).unwrap(), b"redb records");
+    assert!(!new.exists());
+
+    std::fs::remove_file(old).unwrap();
+    config.start().send(&Req::pay("k1")).expect(201, "", "executed");
 }

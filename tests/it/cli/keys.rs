@@ -16,7 +16,7 @@ fn key_lookup_works_after_encryption_key_rotation() {
     const OLD: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
     const NEW: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
     let upstream = Upstream::start(execute_and_disconnect());
-    let builder = Proxy::builder(&upstream).store("file:records.redb");
+    let builder = Proxy::builder(&upstream).store("file:records.db");
     let with = |keys: &[&str]| builder.clone().set("store", &format!("encryption_key = {keys:?}"));
     drop(with(&[OLD]).start());
     // The new key encrypts, while record IDs are still derived from the old one.

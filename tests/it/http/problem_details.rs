@@ -111,7 +111,7 @@ fn keys_credentials_and_bodies_are_never_logged() {
             exchange.respond(201, &[("X-Secret", "canary-response-header")], b"canary-response-body");
         }
     }));
-    let proxy = Proxy::builder(&upstream).set("log", "level = \"trace\"").store("file:records.redb").start();
+    let proxy = Proxy::builder(&upstream).set("log", "level = \"trace\"").store("file:records.db").start();
     let request = |path: &str, key: &str| {
         Req::post(path)
             .auth("canary-credential")

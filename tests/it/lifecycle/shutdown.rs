@@ -18,7 +18,7 @@ use crate::{
 #[test]
 fn shutdown_waits_for_execution_after_client_disconnect() {
     let (upstream, latch) = blocking_upstream();
-    let mut proxy = Proxy::builder(&upstream).store("file:records.redb").start();
+    let mut proxy = Proxy::builder(&upstream).store("file:records.db").start();
     let client = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     client.reset();
@@ -35,7 +35,7 @@ fn shutdown_waits_for_execution_after_client_disconnect() {
 fn shutdown_waits_for_execution_after_504() {
     let (upstream, latch) = blocking_upstream();
     let mut proxy =
-        Proxy::builder(&upstream).store("file:records.redb").set("upstream", "response_timeout = \"100ms\"").start();
+        Proxy::builder(&upstream).store("file:records.db").set("upstream", "response_timeout = \"100ms\"").start();
     proxy.send(&Req::pay("k1")).expect(504, "outcome-unknown", "in-progress");
     proxy.sigterm();
     wait_listener_closed(&proxy);
@@ -66,7 +66,7 @@ fn idle_connections_do_not_delay_shutdown() {
 #[test]
 fn second_signal_skips_grace_period() {
     let (upstream, latch) = blocking_upstream();
-    let mut proxy = Proxy::builder(&upstream).store("file:records.redb").start();
+    let mut proxy = Proxy::builder(&upstream).store("file:records.db").start();
     let mut running = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     proxy.sigterm();

@@ -68,8 +68,9 @@ fn impurities(text: &str) -> BTreeSet<String> {
     let code = code(text);
     let paths = paths(&code);
     let words = WORDS.into_iter().filter(|word| has_word(&code, word)).map(str::to_owned);
-    let roots =
-        ["redis", "redb"].into_iter().filter(|root| paths.iter().any(|path| path.split("::").next() == Some(*root)));
+    let roots = ["redis", "rusqlite"]
+        .into_iter()
+        .filter(|root| paths.iter().any(|path| path.split("::").next() == Some(*root)));
     // IP address types perform no I/O.
     let is_data = |path: &str| ["std::net::IpAddr", "std::net::Ipv4Addr", "std::net::Ipv6Addr"].contains(&path);
     let modules = MODULES.into_iter().filter(|module| {

@@ -17,7 +17,7 @@ const VARIABLES: [&str; 3] = ["ONCEGATE_CRASH_AT", "ONCEGATE_PANIC_AT", "ONCEGAT
 fn default_binary_ignores_failpoint_variables() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)
-        .store("file:records.redb")
+        .store("file:records.db")
         .env("ONCEGATE_CRASH_AT", "dispatched")
         .env("ONCEGATE_PANIC_AT", "before-claim")
         .env("ONCEGATE_DEFECT", "caller-left-out")

@@ -141,15 +141,9 @@ fn dockerfile_copies_only_existing_files() {
     for needed in ["Cargo.toml", "Cargo.lock", "src", "LICENSE", "config/sidecar.toml", "docker/layout"] {
         assert!(copied.contains(&needed), "{needed} is not copied");
     }
-    for left_out in [
-        "target",
-        ".git",
-        "tests",
-        "src/routes/tests.rs",
-        "config/oncegate.toml",
-        "oncegate.redb",
-        "docker/compose.yaml",
-    ] {
+    for left_out in
+        ["target", ".git", "tests", "src/routes/tests.rs", "config/oncegate.toml", "oncegate.db", "docker/compose.yaml"]
+    {
         assert!(!in_context(left_out), "{left_out} is sent to the builder");
     }
 }

@@ -6,8 +6,8 @@ use oncegate::idempotency::State;
 
 use crate::all_stores::store::fixtures::*;
 
-fn journal_path(dir: &TempDir) -> PathBuf {
-    dir.path().join("store.redb.journal")
+fn wal_path(dir: &TempDir) -> PathBuf {
+    dir.path().join("store.db-wal")
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn copy_of_open_store_contains_all_acknowledged_writes() {
         }
         // Copying the open files simulates a killed process.
         fs::copy(store_path(&dir), store_path(&snapshot)).unwrap();
-        fs::copy(journal_path(&dir), journal_path(&snapshot)).unwrap();
+        fs::copy(wal_path(&dir), wal_path(&snapshot)).unwrap();
         let copy = open(Location::File(store_path(&snapshot))).await.unwrap();
         for number in 0..=number {
             let mine = claim(number, 1);
@@ -81,17 +81,18 @@ async fn both_files_are_required_unless_closed_cleanly() {
 
     fs::copy(store_path(&dir), store_path(&snapshot)).unwrap();
     let message = open_error().await;
-    assert!(message.contains("store.redb.journal is missing"), "{message}");
-    assert!(message.contains("restore the journal"), "{message}");
-    assert!(!journal_path(&snapshot).exists(), "an empty journal was created");
+    assert!(message.contains("store.db-wal is missing"), "{message}");
+    assert!(message.contains("restore the log"), "{message}");
+    assert!(!wal_path(&snapshot).exists(), "an empty WAL was created");
 
     fs::remove_file(store_path(&snapshot)).unwrap();
-    fs::copy(journal_path(&dir), journal_path(&snapshot)).unwrap();
+    fs::copy(wal_path(&dir), wal_path(&snapshot)).unwrap();
     let message = open_error().await;
     assert!(message.contains("restore the store file"), "{message}");
 
     drop(store);
-    assert!(!journal_path(&dir).exists(), "a journal is left behind");
+    assert!(!wal_path(&dir).exists(), "a WAL is left behind");
+    fs::remove_file(wal_path(&snapshot)).unwrap();
     fs::copy(store_path(&dir), store_path(&snapshot)).unwrap();
     let copy = open(Location::File(store_path(&snapshot))).await.unwrap();
     let stored = copy.read(&mine.id).await.unwrap().unwrap().record;
@@ -99,14 +100,14 @@ async fn both_files_are_required_unless_closed_cleanly() {
 }
 
 #[tokio::test]
-async fn journal_is_created_next_to_the_symlink_target() {
+async fn wal_is_created_next_to_the_symlink_target() {
     let dir = tempfile::tempdir().unwrap();
     let links = tempfile::tempdir().unwrap();
     drop(open(Location::File(store_path(&dir))).await.unwrap());
     std::os::unix::fs::symlink(store_path(&dir), store_path(&links)).unwrap();
     let _store = open(Location::File(store_path(&links))).await.unwrap();
-    assert!(journal_path(&dir).exists());
-    assert!(!journal_path(&links).exists());
+    assert!(wal_path(&dir).exists());
+    assert!(!wal_path(&links).exists());
 }
 
 #[tokio::test]
@@ -117,6 +118,8 @@ async fn second_open_is_rejected() {
     let message = error.to_string();
     assert!(message.contains(&*store_path(&dir).to_string_lossy()), "{message}");
     assert!(message.contains("stop the other process"), "{message}");
+    // The failed attempt closed a descriptor of the file, which must not release the lock.
+    assert!(matches!(fs::File::open(store_path(&dir)).unwrap().try_lock(), Err(fs::TryLockError::WouldBlock)));
     first.ping().await.unwrap();
     drop(first);
     open(Location::File(store_path(&dir))).await.unwrap().ping().await.unwrap();
@@ -131,7 +134,7 @@ async fn unrelated_file_is_rejected_and_not_modified() {
         let Err(error @ OpenError::File { .. }) = opened else {
             panic!("opened an unrelated file of {} bytes", content.len())
         };
-        assert!(error.to_string().contains("store.redb"), "{error}");
+        assert!(error.to_string().contains("store.db"), "{error}");
         assert!(fs::read(store_path(&dir)).unwrap() == content, "the file was modified");
     }
 }
@@ -171,7 +174,7 @@ async fn damaged_store_does_not_panic() {
 async fn unusable_path_is_rejected_with_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     for (path, reason) in [
-        (dir.path().join("missing/store.redb"), "the directory does not exist"),
+        (dir.path().join("missing/store.db"), "the directory does not exist"),
         (dir.path().to_owned(), "the path is a directory"),
         (PathBuf::from("/dev/null"), "the path is not a regular file"),
     ] {
@@ -186,7 +189,7 @@ async fn unusable_path_is_rejected_with_the_cause() {
 async fn files_are_readable_only_by_their_owner() {
     let dir = tempfile::tempdir().unwrap();
     let _store = open(Location::File(store_path(&dir))).await.unwrap();
-    for path in [store_path(&dir), journal_path(&dir)] {
+    for path in [store_path(&dir), wal_path(&dir)] {
         assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
     }
 }

@@ -41,7 +41,7 @@ impl StoreServers {
     /// Returns the value for `store.url`, pointing at the relay if there is one.
     pub(crate) fn url(&self, network: Option<&FaultRelay>) -> String {
         match (self, network) {
-            (Self::Embedded, _) => "file:records.redb".to_owned(),
+            (Self::Embedded, _) => "file:records.db".to_owned(),
             (Self::Redis(_), Some(network)) => format!("redis://{}/0", network.address()),
             (Self::Redis(server), None) => server.url(),
             (Self::Sentinels(sentinels), _) => sentinels.url(),

@@ -133,7 +133,7 @@ fn retry_policy_takes_over_exactly_once() {
 #[test]
 fn lease_is_renewed_during_execution() {
     let redis = RedisServer::start();
-    for url in ["memory:", "file:records.redb", &redis.url()] {
+    for url in ["memory:", "file:records.db", &redis.url()] {
         let latch = Latch::new();
         let held = latch.clone();
         let upstream = Upstream::start(Script::on_request(move |exchange| {

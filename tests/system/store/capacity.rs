@@ -165,7 +165,7 @@ fn deleted_store_file_stops_writes_without_delaying_shutdown() {
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
-    std::fs::remove_file(proxy.config.dir().join("records.redb")).unwrap();
+    std::fs::remove_file(proxy.config.dir().join("records.db")).unwrap();
     proxy.wait_log_text("removed or replaced");
     proxy.wait_not_ready();
     proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");

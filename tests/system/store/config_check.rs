@@ -233,7 +233,7 @@ fn reload_that_moves_requests_between_scopes_is_rejected() {
 fn mismatch_error_lists_all_relevant_settings() {
     let upstream = Upstream::payments();
     let partners = "name = \"partners\"\npath = \"/partners\"\nscope = [\"header:X-Partner\"]";
-    let builder = Proxy::builder(&upstream).store("file:names.redb");
+    let builder = Proxy::builder(&upstream).store("file:names.db");
     let mut proxy = builder.clone().route(partners).start();
     let moved = builder.route(&format!("{partners}\nmethods = [\"PATCH\"]")).skip_ready_wait();
     moved.write();

@@ -5,34 +5,23 @@ use super::*;
 const MIB: u64 = 1 << 20;
 
 #[test]
-fn stored_size_includes_overhead_and_page_rounding() {
-    assert_eq!(stored_size(None), 0);
-    assert_eq!(stored_size(Some(200)), 200 + RECORD_OVERHEAD);
-    assert_eq!(stored_size(Some(3000)), PAGE);
-    assert_eq!(stored_size(Some(4096)), 2 * PAGE);
-    assert_eq!(stored_size(Some(1 << 20)), 2 * MIB, "the next power of two");
-}
-
-#[test]
 fn claims_stop_at_max_size_and_resume_below_it() {
-    let mut space = SpaceUsage::new(10 * MIB, 0);
-    assert_eq!(space.low_capacity(), None);
-    space.set_used(10 * MIB);
-    let low_capacity = space.low_capacity().expect("the store should be full");
+    let space = SpaceLimits::new(10 * MIB);
+    assert_eq!(space.low_capacity(0), None);
+    let low_capacity = space.low_capacity(10 * MIB).expect("the store should be full");
     assert_eq!(low_capacity.reason, SuspendReason::Full);
     assert!(
         low_capacity.message.contains("store.max_size") && low_capacity.message.contains("10.0 MiB"),
         "{}",
         low_capacity.message
     );
-    space.set_used(10 * MIB - 1);
-    assert_eq!(space.low_capacity(), None);
+    assert_eq!(space.low_capacity(10 * MIB - 1), None);
 }
 
 #[test]
 fn disk_reserve_scales_with_disk_size() {
     let low_capacity_for =
-        |free, size| SpaceUsage { disk: Some(DiskStats { free, size }), ..SpaceUsage::new(MIB, 0) }.low_capacity();
+        |free, size| SpaceLimits { disk: Some(DiskStats { free, size }), ..SpaceLimits::new(MIB) }.low_capacity(0);
     for (size, reserve) in [(100 * MIB, 16 * MIB), (1000 * MIB, 50 * MIB), (1 << 40, 256 * MIB)] {
         assert_eq!(low_capacity_for(reserve, size), None, "{size}");
         assert_eq!(
@@ -45,7 +34,7 @@ fn disk_reserve_scales_with_disk_size() {
 
 #[test]
 fn refresh_reads_disk_stats_and_ignores_errors() {
-    let mut space = SpaceUsage::new(MIB, 0);
+    let mut space = SpaceLimits::new(MIB);
     space.refresh(Path::new("/"));
     let disk = space.disk.expect("statvfs should succeed on /");
     assert!(disk.free <= disk.size && disk.size > 0, "{disk:?}");

@@ -1,0 +1,154 @@
+//! Opens, recovers, checkpoints and closes the SQLite database.
+
+use std::{io, path::Path};
+
+use rusqlite::{Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE};
+
+use super::{
+    clock::{Clock, StartupTime},
+    files::{FileError, Files, is_missing_or_empty},
+    integrity::{self, APPLICATION_ID, Generation, PAGE_SIZE},
+    tables,
+};
+use crate::store::config_check::StoredConfig;
+
+/// About 8 MiB. A longer WAL needs fewer page writes per record, but operations wait for each checkpoint.
+const CHECKPOINT_FRAMES: u32 = 2000;
+
+const CONNECTION_SETTINGS: &str = "
+    PRAGMA busy_timeout = 0;
+    PRAGMA locking_mode = EXCLUSIVE;      -- no -shm file, and no lock calls per transaction
+    PRAGMA synchronous = FULL;
+    PRAGMA wal_autocheckpoint = 0;        -- automatic checkpoints ignore I/O errors
+    PRAGMA journal_size_limit = 33554432; -- shrinks the WAL to 32 MiB after a very large commit
+    PRAGMA cache_size = -32768;           -- 32 MiB, in addition to the operating system's cache
+    PRAGMA temp_store = MEMORY;           -- there may be no writable temporary directory
+";
+
+/// An open database. Dropping it without [`Self::close`] writes nothing, like a crash.
+pub(super) struct Database {
+    pub(super) connection: Connection,
+    /// Declared after the connection, so that the lock is released last.
+    pub(super) files: Files,
+    pub(super) clock: Clock,
+    /// A copy of the `config` table.
+    pub(super) config: Option<StoredConfig>,
+    /// The size of the pages in use, as of the last commit.
+    pub(super) used_bytes: u64,
+    generation: Generation,
+}
+
+impl Database {
+    /// Opens or creates the database, and changes the previous process's claims to unknown outcomes. An existing file
+    /// is not written until all checks have passed.
+    pub(super) fn open(path: &Path, now: StartupTime) -> Result<Self, FileError> {
+        let files = Files::lock(path)?;
+        if is_missing_or_empty(path)? {
+            tracing::info!(file = %path.display(), "creating a new, empty store");
+            create(&files)?;
+        }
+        let header = integrity::check_header(&files.database, &files.wal_path)?;
+        let connection = connect(&files)?;
+        let generation = header.check_contents(&connection, &files.wal_path)?;
+        let (last_commit, config, claims) = if connection.table_exists(None, "records")? {
+            (Some(tables::clock(&connection)?), tables::config(&connection)?, tables::open_claims(&connection)?)
+        } else {
+            (None, None, Vec::new())
+        };
+
+        connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+        connection.pragma_update(None, "journal_mode", "WAL")?;
+        let clock = Clock::new(now, last_commit);
+        let now = clock.now();
+        let mut database = Self { connection, files, clock, config, used_bytes: 0, generation };
+        // The database file must say that it needs the WAL before any record is written there.
+        database.restart_wal(generation.with_needs_wal(true))?;
+        database.checkpoint()?;
+        database.files.track_wal()?;
+
+        // An unreadable row stays and blocks its key until it expires.
+        let unknown: Vec<_> = claims.iter().filter_map(|row| Some((row.id, row.expire_claim(now)?))).collect();
+        database.commit(|transaction| {
+            if last_commit.is_none() {
+                transaction.execute_batch(tables::SCHEMA)?;
+            }
+            unknown.iter().try_for_each(|(id, row)| tables::put(transaction, id, Some(row)))
+        })?;
+        if !unknown.is_empty() {
+            tracing::warn!(
+                claims = unknown.len(),
+                "requests were in flight when the previous process stopped; their outcome is unknown, and they will \
+                 not execute again unless their route allows it"
+            );
+        }
+        Ok(database)
+    }
+
+    /// Runs `write` in a transaction that also saves the clock. On success the changes are durable.
+    pub(super) fn commit(&mut self, write: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+        let transaction = self.connection.transaction()?;
+        write(&transaction)?;
+        tables::set_clock(&transaction, self.clock.sample())?;
+        let count = |pragma| transaction.prepare_cached(pragma)?.query_row([], |row| row.get::<_, u32>(0));
+        let used_pages = count("PRAGMA page_count")?.saturating_sub(count("PRAGMA freelist_count")?);
+        transaction.commit()?;
+        self.used_bytes = u64::from(used_pages) * PAGE_SIZE;
+        Ok(())
+    }
+
+    pub(super) fn checkpoint_if_due(&mut self) -> rusqlite::Result<()> {
+        if integrity::wal_frames(&self.connection)? < CHECKPOINT_FRAMES { Ok(()) } else { self.checkpoint() }
+    }
+
+    fn checkpoint(&mut self) -> rusqlite::Result<()> {
+        self.restart_wal(self.generation.next())
+    }
+
+    /// Makes the database file complete without its WAL. Nothing may be committed afterwards.
+    pub(super) fn detach_wal(&mut self) -> rusqlite::Result<()> {
+        self.restart_wal(self.generation.with_needs_wal(false))?;
+        self.connection.execute_batch("PRAGMA wal_checkpoint")
+    }
+
+    /// Copies the WAL into the database file, then starts a new WAL with `generation`. The checkpoint is never partial,
+    /// because there is no other connection.
+    fn restart_wal(&mut self, generation: Generation) -> rusqlite::Result<()> {
+        self.connection.execute_batch("PRAGMA wal_checkpoint")?;
+        self.generation = generation;
+        self.connection.pragma_update(None, "user_version", generation.0)
+    }
+
+    /// Closes the database cleanly, which deletes the WAL.
+    pub(super) fn close(mut self) -> rusqlite::Result<()> {
+        // Saves the clock, so that idle time is not counted as downtime.
+        self.commit(|_| Ok(()))?;
+        self.detach_wal()?;
+        self.connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map(drop)
+    }
+}
+
+fn connect(files: &Files) -> Result<Connection, FileError> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    // SQLite gives some relative paths a special meaning, such as `:memory:`.
+    let connection = Connection::open_with_flags(files.path.canonicalize()?, flags)?;
+    // If the store is rejected, closing must not apply an existing WAL, but must delete an empty one that was created.
+    connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, !is_missing_or_empty(&files.wal_path)?)?;
+    connection.execute_batch(CONNECTION_SETTINGS)?;
+    Ok(connection)
+}
+
+/// Writes the header of a new database. It is one page, so a killed process leaves either an empty or a valid file.
+fn create(files: &Files) -> Result<(), FileError> {
+    let application_id = i32::from_be_bytes(APPLICATION_ID);
+    let random = getrandom::u32().map_err(io::Error::other)?;
+    let Generation(generation) = Generation(random.cast_signed()).with_needs_wal(false);
+    Ok(connect(files)?.execute_batch(&format!(
+        "PRAGMA page_size = {PAGE_SIZE};
+         PRAGMA journal_mode = MEMORY;
+         BEGIN;
+         PRAGMA application_id = {application_id};
+         PRAGMA user_version = {generation};
+         COMMIT;
+         PRAGMA journal_mode = WAL;"
+    ))?)
+}
