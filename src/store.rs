@@ -11,7 +11,7 @@ use self::encoding::encrypt::RecordEncoder;
 pub use self::listing::{Cursor, ListedRecord, Page};
 use crate::{
     idempotency::{
-        Expect, Keyring, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError,
+        Expect, Keyring, NamingDigest, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError,
         decide::StoreFailure,
     },
     runtime::memory_budget::MemoryBudget,
@@ -63,16 +63,6 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the record, if it exists and has not expired.
     fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>>;
 
-    /// Determines whether a record that disappeared before its expiry was deleted deliberately or lost.
-    ///
-    /// `seen` is the record as the caller last read it, and `ago` is an upper bound on the time since that read.
-    /// Succeeds if the record was released, either by an operator or by an instance that had claimed the key again.
-    ///
-    /// # Errors
-    /// Returns [`StoreError::Suspended`] if the record was lost, which suspends new claims for [`QUARANTINE`]. Any
-    /// other error means that the cause could not be determined.
-    fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()>;
-
     /// Checks that this instance derives record IDs the way the store expects, and reports data loss and low capacity.
     ///
     /// `digests` are hashes of the settings that affect record IDs, and the store's hash must be one of them. If the
@@ -116,6 +106,10 @@ pub enum StoreError {
     /// The record exists, but its response does not fit in the available `limits.body_memory`. Nothing was changed.
     #[error("stored response exceeds available `limits.body_memory`")]
     MemoryLimit,
+    /// A record with an outcome was deleted while it was being read. Nothing was changed. A claim must not be repeated,
+    /// because it would succeed and execute the operation again.
+    #[error("the record was deleted while it was being read")]
+    Disappeared,
     /// The stored value cannot be decoded.
     #[error("the record cannot be read: {0}")]
     Corrupt(#[source] DecodeError),
@@ -130,6 +124,7 @@ impl StoreError {
             Self::Suspended(reason) if reason.allows_bypass() => StoreFailure::NotApplied,
             // An overloaded store is not down, so it must not be bypassed.
             Self::Suspended(_) | Self::Busy => StoreFailure::ClaimsSuspended,
+            Self::Disappeared => StoreFailure::ClaimsSuspended,
             Self::Indeterminate(_) => StoreFailure::Indeterminate,
             Self::Corrupt(_) => StoreFailure::Unreadable,
             Self::MemoryLimit => StoreFailure::MemoryLimit,

@@ -125,6 +125,7 @@ fn not_ready_reason(error: &StoreError) -> &'static str {
         | StoreError::Frozen(_)
         | StoreError::Corrupt(_)
         | StoreError::MemoryLimit
+        | StoreError::Disappeared
         | StoreError::Busy => "store: refused",
         StoreError::Suspended(reason) => reason.description(),
         StoreError::Indeterminate(_) => STORE_NO_RESPONSE,

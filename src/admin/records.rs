@@ -168,6 +168,7 @@ fn store_error_response(error: &StoreError) -> AdminResponse {
         | StoreError::Suspended(_)
         | StoreError::Frozen(_)
         | StoreError::MemoryLimit
+        | StoreError::Disappeared
         | StoreError::Busy => String::new(),
     };
     AdminResponse::problem(StatusCode::SERVICE_UNAVAILABLE, &format!("{error}{cause}"))

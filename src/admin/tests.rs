@@ -13,7 +13,7 @@ use tokio::{
 
 use super::*;
 use crate::{
-    idempotency::{Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError},
+    idempotency::{Expect, NamingDigest, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError},
     store::{Cursor, Page, StoreError, StoreFuture, StoreStatus, admission::SuspendReason},
 };
 
@@ -31,10 +31,6 @@ impl Store for PingOnlyStore {
 
     fn read<'a>(&'a self, _: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
         unreachable!("unexpected read")
-    }
-
-    fn check_missing<'a>(&'a self, _: &'a RecordId, _: &'a Record, _: Duration) -> StoreFuture<'a, ()> {
-        unreachable!("unexpected missing-record report")
     }
 
     fn is_sharded(&self) -> bool {

@@ -48,9 +48,6 @@ pub enum Step {
     Renew,
     /// Wait at most this long for the record to change. Report `Done`, or `WaitRefused`.
     Wait(Duration),
-    /// This record has disappeared. Report `Done` if it was deleted on purpose rather than lost by the store. The
-    /// duration is the time since the record was read.
-    CheckMissing(Box<Record>, Duration),
     /// Rewrite this expired claim as an unknown outcome. Report `Done` or `Conflict`.
     MarkExpired(Box<Record>),
     /// Probe the upstream and report `Probed`, or `Conflict` if another request's probe may have changed the record.
@@ -151,9 +148,10 @@ pub struct Acquire {
     wait_remaining: Duration,
     /// Whether this request has ever seen a record for its key. If so, it must not bypass the store.
     has_seen_record: bool,
-    /// The completed or unknown record that this request read earlier, and the time since that read. If the record
-    /// disappears, the store may have lost data.
-    seen_outcome: Option<(Box<StoredRecord>, Duration)>,
+    /// How much longer the completed or unknown record that this request last read must exist, or zero.
+    outcome_ttl: Duration,
+    /// Whether a probe has confirmed that the operation was executed. If so, this request never executes it.
+    is_executed: bool,
     starts: u8,
     conflicts: u8,
     probes: u8,
@@ -169,7 +167,6 @@ enum Pending {
     Claim,
     Takeover,
     Read(IfAbsent),
-    CheckMissing(IfAbsent),
     Renew,
     Wait {
         started_at: WallMillis,
@@ -188,7 +185,7 @@ enum Pending {
 /// How to continue once the key is known to have no earlier record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum IfAbsent {
-    Execute,
+    Claim,
     InProgress,
     Restart,
     Overloaded(Overload),
@@ -211,6 +208,8 @@ impl Acquire {
         if !try_increment(&mut self.starts, MAX_STARTS) {
             return Err(Rejection::Overloaded(Overload::StaleClaims));
         }
+        // Before a restart, this request may itself have taken over the record and released it.
+        self.outcome_ttl = Duration::ZERO;
         self.pending = Pending::Locate;
         Ok(())
     }
@@ -220,32 +219,27 @@ impl Acquire {
         self.advance_time(now.elapsed);
         match (std::mem::take(&mut self.pending), event) {
             (Pending::Locate, Event::Found(current)) => {
-                self.seen_outcome = None;
-                self.observe(current.as_deref(), now);
+                if let Some(current) = current {
+                    self.observe(&current, now);
+                }
                 self.claim_or_read(now)
             }
             (Pending::Locate, Event::FoundUnreadable) => {
-                self.seen_outcome = None;
                 self.has_seen_record = true;
                 self.claim_or_read(now)
             }
 
-            (Pending::Claim, Event::Done) => self.check_missing(IfAbsent::Execute, now),
-            (Pending::Takeover, Event::Done) => self.issue(Pending::Execute, Step::Execute),
+            (Pending::Claim | Pending::Takeover, Event::Done) => self.issue(Pending::Execute, Step::Execute),
             (Pending::Claim | Pending::Takeover | Pending::Read(_), Event::Found(Some(current))) => {
                 self.on_record(*current, now)
             }
-            (Pending::Claim | Pending::Takeover, Event::Found(None)) => {
-                self.observe(None, now);
-                self.retry(now)
-            }
+            (Pending::Claim | Pending::Takeover, Event::Found(None)) => self.retry(now),
 
             (Pending::Read(IfAbsent::InProgress), Event::Found(None)) if self.renewals < MAX_RENEWALS => {
                 self.renewals += 1;
                 self.issue(Pending::Renew, Step::Renew)
             }
-            (Pending::Read(then), Event::Found(None)) => self.check_missing(then, now),
-            (Pending::CheckMissing(then), Event::Done) => self.on_absent(then, now),
+            (Pending::Read(then), Event::Found(None)) => self.on_absent(then, now),
 
             (Pending::Renew | Pending::Wait { .. }, Event::Done) => self.claim_or_read(now),
             (Pending::Wait { started_at }, Event::WaitRefused) => Step::Reject(Rejection::InProgress { started_at }),
@@ -269,7 +263,7 @@ impl Acquire {
             (Pending::Takeover | Pending::Read(_) | Pending::Resolve, Event::StoreFailed(failure)) => {
                 on_store_failure(failure, false, now)
             }
-            // The data-loss check failed, or the event does not belong to the step. Never execute in either case.
+            // The event does not belong to the step, so it is not safe to execute.
             (_, _) => Step::Reject(Rejection::StoreUnavailable),
         }
     }
@@ -290,6 +284,8 @@ impl Acquire {
             IfAbsent::Restart
         } else if let Some(limit) = now.exceeded_limit {
             IfAbsent::Overloaded(limit)
+        } else if self.has_seen_outcome() {
+            IfAbsent::Claim
         } else {
             return self.issue(Pending::Claim, Step::Claim { expect: Expect::Absent, previous: None });
         };
@@ -316,10 +312,7 @@ impl Acquire {
         if let Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) = now.local {
             decision = decision.with_local_execution(now.policy, &current, local == LocalExecution::Persisting);
         }
-        // No step follows a replay, so there is no need to save a copy of the record.
-        if !matches!(decision, Decision::Replay(_)) {
-            self.observe(Some(&current), now);
-        }
+        self.observe(&current, now);
         let started_at = current.record.started_at;
         match decision {
             Decision::Replay(response) => Step::Replay(response),
@@ -347,9 +340,12 @@ impl Acquire {
         now: &Conditions<'_>,
     ) -> Step {
         match (outcome, unknown_for) {
-            (ProbeOutcome::Executed(response), _) => self.issue(Pending::Resolve, Step::Resolve(record, response)),
+            (ProbeOutcome::Executed(response), _) => {
+                self.is_executed = true;
+                self.issue(Pending::Resolve, Step::Resolve(record, response))
+            }
             // "Not executed" is final only after `probe.settle`, and if this process is not still sending the request.
-            (ProbeOutcome::NotExecuted, Some(unknown_for)) if now.local.is_none() => {
+            (ProbeOutcome::NotExecuted, Some(unknown_for)) if now.local.is_none() && !self.is_executed => {
                 // Claim the key only if the record was not rewritten during the probe. A write resets the record's age,
                 // which would then be below `min_age`.
                 let min_age = unknown_for + now.elapsed.saturating_sub(CLOCK_TOLERANCE);
@@ -360,40 +356,32 @@ impl Acquire {
         }
     }
 
-    /// Handles an absent record. If this request previously read a stored outcome that cannot have expired yet, data
-    /// loss must be ruled out first, because treating the key as new could execute the operation twice.
-    fn check_missing(&mut self, then: IfAbsent, now: &Conditions<'_>) -> Step {
-        match self.seen_outcome.take() {
-            Some((seen, age)) if !seen.may_have_expired(age) => {
-                self.issue(Pending::CheckMissing(then), Step::CheckMissing(Box::new(seen.record), age))
-            }
-            Some(_) | None => self.on_absent(then, now),
-        }
-    }
-
     fn on_absent(&mut self, then: IfAbsent, now: &Conditions<'_>) -> Step {
         match then {
-            IfAbsent::Execute => self.issue(Pending::Execute, Step::Execute),
+            // The record was released or lost. Treating the key as new could execute the operation twice.
+            _ if self.has_seen_outcome() => Step::Reject(Rejection::StoreUnavailable),
+            IfAbsent::Claim => self.retry(now),
             IfAbsent::InProgress => Step::Reject(Rejection::InProgress { started_at: now.request.started_at }),
             IfAbsent::Restart => Step::Restart,
             IfAbsent::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
         }
     }
 
-    /// Saves the result of reading the record. If the record is gone, `seen_outcome` is preserved so that
-    /// `check_missing` can detect data loss.
-    fn observe(&mut self, current: Option<&StoredRecord>, now: &Conditions<'_>) {
-        self.has_seen_record |= current.is_some();
-        if let Some(current) = current {
-            self.seen_outcome = current.record.has_recorded_outcome().then(|| (Box::new(current.clone()), now.elapsed));
-        }
+    /// Returns whether this request knows of an earlier outcome whose record should still exist.
+    fn has_seen_outcome(&self) -> bool {
+        self.is_executed || !self.outcome_ttl.is_zero()
+    }
+
+    /// Notes that the key has a record. A claim need not keep existing, because its holder may release it.
+    fn observe(&mut self, current: &StoredRecord, now: &Conditions<'_>) {
+        self.has_seen_record = true;
+        let ttl = if current.record.has_recorded_outcome() { current.min_time_to_live() } else { Duration::ZERO };
+        self.outcome_ttl = ttl.saturating_sub(now.elapsed);
     }
 
     fn advance_time(&mut self, elapsed: Duration) {
         self.wait_remaining = self.wait_remaining.saturating_sub(elapsed);
-        if let Some((_, age)) = &mut self.seen_outcome {
-            *age += elapsed;
-        }
+        self.outcome_ttl = self.outcome_ttl.saturating_sub(elapsed);
     }
 
     fn issue(&mut self, pending: Pending, step: Step) -> Step {

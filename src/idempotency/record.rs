@@ -145,12 +145,12 @@ impl StoredRecord {
         self.record.is_outcome_unknown_after(self.idle)
     }
 
-    /// Returns whether the record's retention may have ended, given the time `elapsed` since it was read.
+    /// Returns how long after it was read the record is certain not to expire.
     #[must_use]
-    pub fn may_have_expired(&self, elapsed: Duration) -> bool {
+    pub fn min_time_to_live(&self) -> Duration {
         /// Allows for drift between the local clock and the store's clock.
         const TOLERANCE: Duration = Duration::from_secs(1);
-        self.idle.saturating_add(elapsed).saturating_add(TOLERANCE) >= self.record.retention
+        self.record.retention.saturating_sub(self.idle).saturating_sub(TOLERANCE)
     }
 
     /// Returns how long the outcome has been unknown. See [`Record::unknown_for`].

@@ -87,7 +87,6 @@ impl<'a> Acquirer<'a> {
                 Step::Read => io.read().await,
                 Step::Renew => Box::pin(io.renew_local_claim()).await,
                 Step::Wait(timeout) => Box::pin(io.wait(timeout, access)).await?,
-                Step::CheckMissing(record, age) => io.check_missing(&record, age).await,
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
                 Step::Probe => Box::pin(io.probe(access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
@@ -124,11 +123,17 @@ impl<'a> Acquirer<'a> {
             uses_previous_key: located.uses_previous_key(proxy),
             exceeded_limit: self.exceeded_limit(),
         };
+        let is_absent = event == Event::Found(None);
         let step = self.machine.next(event, &conditions);
         if self.machine.is_exhausted() {
             tracing::error!(
                 record_id = %located.request.id,
                 "record changed during every claim attempt; rejecting the request with 503"
+            );
+        } else if is_absent && step == Step::Reject(Rejection::StoreUnavailable) {
+            tracing::warn!(
+                record_id = %located.request.id,
+                "record disappeared while a retry was being handled; rejecting the retry with 503"
             );
         }
         step
@@ -234,16 +239,6 @@ impl RecordIo<'_> {
         }
         access.timings.waited += wait_started.elapsed();
         Ok(Event::Done)
-    }
-
-    async fn check_missing(&self, record: &Record, age: Duration) -> Event {
-        let store = &self.operation.context.proxy.store;
-        let Err(error) = store.check_missing(self.id(), record, age).await else { return Event::Done };
-        tracing::warn!(
-            record_id = %self.id(), %error,
-            "record disappeared while a retry was being handled; rejecting the retry with 503"
-        );
-        Event::StoreFailed(error.failure())
     }
 
     async fn mark_expired(&self, record: &Record) -> Event {

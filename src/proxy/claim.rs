@@ -178,7 +178,7 @@ impl ClaimGuard {
             release_in_background(&self.proxy, self.claim.clone());
         }
         let is_stored = match result {
-            Ok(reply) => self.check_stored(&write, reply).await,
+            Ok(reply) => self.check_stored(&write, reply),
             Err(error) => {
                 tracing::error!(
                     record_id = %self.claim.id, route = %self.claim.route, %error,
@@ -194,7 +194,7 @@ impl ClaimGuard {
     }
 
     /// Returns whether the outcome `write` took effect, and reports a record that was missing or replaced.
-    async fn check_stored(&self, write: &Write, reply: RetriedSwap) -> bool {
+    fn check_stored(&self, write: &Write, reply: RetriedSwap) -> bool {
         match reply.swapped {
             SwapResult::Applied => true,
             SwapResult::Recreated => {
@@ -206,12 +206,6 @@ impl ClaimGuard {
             SwapResult::Conflict { current } => {
                 self.route_metrics.record_fence_rejection();
                 persist::log_late_outcome(&self.claim, write, current.as_ref());
-                // If the write was retried, its first attempt may have released the key or stored an unknown outcome.
-                // Another request could then own the record without any data loss.
-                if let Some(current) = current.filter(|_| !reply.delayed_write || matches!(write, Write::Complete(_))) {
-                    let (store, confirmed_at) = (&*self.proxy.store, self.lease.confirmed_at());
-                    Box::pin(persist::check_for_data_loss(store, &self.claim, confirmed_at, &current.record)).await;
-                }
                 false
             }
         }
@@ -221,7 +215,7 @@ impl ClaimGuard {
     /// `store_down = "bypass"` does not forward a duplicate request.
     fn persist_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
         let guards = (reservation, self.in_flight.take());
-        persist::retry_in_background(&self.proxy, self.claim.clone(), write, self.lease.confirmed_at(), guards);
+        persist::retry_in_background(&self.proxy, self.claim.clone(), write, guards);
     }
 
     async fn swap(&self, expect: Expect, write: &Write) -> Result<RetriedSwap, StoreError> {

@@ -19,10 +19,10 @@ use std::{
 use tokio::{sync::Notify, task::AbortHandle, time::Instant};
 
 use super::{Cursor, Page, Store, StoreError, StoreFuture, StoreStatus, tombstones::Tombstones};
-use crate::idempotency::{ClaimToken, Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write};
+use crate::idempotency::{ClaimToken, Expect, NamingDigest, RecordId, StoredRecord, SwapResult, Write};
 
 /// Longer than the suspension that follows data loss, so that each loss is logged only once.
-const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(90);
+pub(super) const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(90);
 
 /// Why new claims are suspended, ordered from most to least restrictive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -307,7 +307,11 @@ impl AdmissionStore {
             Ok(Some(stored)) if stored.record.token == token => Err(self.release_unused_claim(id, token, reason).await),
             Ok(stored @ Some(_)) if reason.allows_replay() => Ok(SwapResult::Conflict { current: stored }),
             Ok(_) => Err(StoreError::Suspended(reason)),
-            Err(error @ (StoreError::Corrupt(_) | StoreError::MemoryLimit)) if reason.allows_replay() => Err(error),
+            Err(error @ (StoreError::Corrupt(_) | StoreError::MemoryLimit | StoreError::Disappeared))
+                if reason.allows_replay() =>
+            {
+                Err(error)
+            }
             // The configuration check is failing because the store is down. Report an outage, so that `store_down`
             // applies.
             Err(StoreError::NotSent(error) | StoreError::Indeterminate(error))
@@ -356,16 +360,6 @@ impl Store for AdmissionStore {
 
     fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
         self.inner.read(id)
-    }
-
-    fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
-        Box::pin(async move {
-            let result = self.inner.check_missing(id, seen, ago).await;
-            if let Err(StoreError::Suspended(reason)) = result {
-                self.propagate_suspension(reason);
-            }
-            result
-        })
     }
 
     fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {

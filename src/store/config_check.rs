@@ -83,7 +83,7 @@ pub(super) struct StoredConfig {
 
 impl StoredConfig {
     /// Compares the store's settings hash with `digests`, the hashes that this instance accepts. The Redis backend does
-    /// the same in `check_metadata.lua`.
+    /// the same in `check_config.lua`.
     ///
     /// Returns the value to store (if it changes), the comparison result, and how long claims must still wait after a
     /// configuration change.

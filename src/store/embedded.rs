@@ -44,7 +44,7 @@ use super::{
     response_memory::charge_to_budget,
 };
 use crate::{
-    idempotency::{Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write},
+    idempotency::{Expect, NamingDigest, RecordId, StoredRecord, SwapResult, Write},
     runtime::memory_budget::MemoryBudget,
 };
 
@@ -193,11 +193,6 @@ impl Store for EmbeddedStore {
             let found = self.submit_for_record(command, |found| found).await?;
             found.map(|stored| charge_to_budget(&self.memory, stored)).transpose()
         })
-    }
-
-    /// Does nothing: this store loses no individual records, so a missing one was deleted or has expired.
-    fn check_missing<'a>(&'a self, _id: &'a RecordId, _record: &'a Record, _elapsed: Duration) -> StoreFuture<'a, ()> {
-        Box::pin(async { Ok(()) })
     }
 
     fn is_sharded(&self) -> bool {

@@ -41,10 +41,6 @@ impl Store for FailpointStore {
         self.inner.read(id)
     }
 
-    fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
-        self.inner.check_missing(id, seen, ago)
-    }
-
     fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
         self.inner.check_config(digests, accept_change)
     }

@@ -6,7 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
     sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use super::{
@@ -15,7 +15,7 @@ use super::{
     listing::{Cursor, ListedRecord, MAX_PAGE_SIZE, Page},
 };
 use crate::idempotency::{
-    Expect, NamingDigest, Record, RecordId, RecordSlot, RecordSummary, StoreTime, StoredRecord, SwapResult, Write,
+    Expect, NamingDigest, RecordId, RecordSlot, RecordSummary, StoreTime, StoredRecord, SwapResult, Write,
 };
 
 /// Number of independently locked shards, to reduce contention.
@@ -165,11 +165,6 @@ impl Store for MemoryStore {
             let (shard, now) = self.lock_shard(id);
             Ok(shard.slots.get(id).and_then(|slot| slot.get(now)))
         })
-    }
-
-    /// Always succeeds: this store cannot lose individual records.
-    fn check_missing<'a>(&'a self, _id: &'a RecordId, _seen: &'a Record, _ago: Duration) -> StoreFuture<'a, ()> {
-        Box::pin(async { Ok(()) })
     }
 
     fn is_sharded(&self) -> bool {

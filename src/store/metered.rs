@@ -10,7 +10,7 @@ use std::{
 
 use super::{Cursor, Location, Page, Store, StoreError, StoreFuture, StoreStatus};
 use crate::{
-    idempotency::{Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write},
+    idempotency::{Expect, NamingDigest, RecordId, StoredRecord, SwapResult, Write},
     telemetry::metrics::{StoreErrorKind, StoreMetrics, StoreOp},
 };
 
@@ -61,10 +61,6 @@ impl Store for MeteredStore {
         Box::pin(self.measure(StoreOp::Get, self.inner.read(id)))
     }
 
-    fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
-        Box::pin(self.measure(StoreOp::Get, self.inner.check_missing(id, seen, ago)))
-    }
-
     fn is_sharded(&self) -> bool {
         self.inner.is_sharded()
     }
@@ -102,7 +98,7 @@ fn operation(expect: Expect, write: &Write) -> StoreOp {
 fn error_kind(error: &StoreError) -> StoreErrorKind {
     match error {
         StoreError::NotSent(_) => StoreErrorKind::NotSent,
-        StoreError::Refused(_) => StoreErrorKind::Refused,
+        StoreError::Refused(_) | StoreError::Disappeared => StoreErrorKind::Refused,
         StoreError::Frozen(_) => StoreErrorKind::Frozen,
         StoreError::Suspended(_) => StoreErrorKind::Suspended,
         StoreError::Busy => StoreErrorKind::Busy,

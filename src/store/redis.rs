@@ -8,7 +8,7 @@
 //! - `conn`: connections to one node, reconnection and replica acknowledgement.
 //! - `topology`: routing to the right node.
 //! - `preflight`: checks of server settings and permissions.
-//! - `monitor`: detection of data loss and configuration mismatches.
+//! - `monitor`: detection of data loss, configuration mismatches and low memory.
 
 mod conn;
 mod monitor;
@@ -32,7 +32,7 @@ use tokio::{
 pub(super) use self::preflight::inspect::inspect;
 use self::{
     conn::node::NodeConnections,
-    monitor::LossMonitor,
+    monitor::Monitor,
     ops::{chunked_read::SharedReads, record::SwapOutcome, scripts::EvalMode, tombstone},
     topology::{Preflight, Topology},
 };
@@ -50,9 +50,9 @@ use crate::{
 /// A store backed by standalone Redis, Sentinel or Cluster.
 #[derive(Debug)]
 pub struct RedisStore {
-    topology: Topology,
+    topology: Arc<Topology>,
     encoder: RecordEncoder,
-    monitor: LossMonitor,
+    monitor: Monitor,
     shared_reads: SharedReads,
     /// The memory budget for responses read from Redis.
     budget: MemoryBudget,
@@ -70,10 +70,12 @@ impl RedisStore {
         budget: &MemoryBudget,
         workers: &Arc<[Handle]>,
     ) -> Result<Self, OpenError> {
-        let monitor = LossMonitor::new(settings)
+        let opened_at = std::time::Instant::now();
+        let topology = Arc::new(Topology::open(settings, workers).await?);
+        let monitor = Monitor::new(Arc::clone(&topology), settings, opened_at)
             .map_err(|error| OpenError::Unusable(format!("the OS random number generator failed: {error}")))?;
         Ok(Self {
-            topology: Topology::open(settings, workers).await?,
+            topology,
             encoder: RecordEncoder::new(&settings.keys),
             monitor,
             shared_reads: SharedReads::default(),
@@ -130,7 +132,7 @@ impl RedisStore {
         if let (Expect::Absent, Write::Claim(record)) = (expect, write)
             && (matches!(outcome, SwapOutcome::Done) || is_held_by(&outcome, record.token))
         {
-            self.monitor.track_claim(id, record.retention);
+            self.monitor.recent_claims().add(id, conns.id(), record.retention);
         }
         Ok(outcome)
     }
@@ -151,15 +153,15 @@ impl RedisStore {
             }
             (Write::Claim(_), Some(text)) => return Err(StoreError::Refused(text)),
             (Write::Claim(_), None) => {
-                drop(self.monitor.admit_claim(conns, redis_key, &self.topology).await?);
+                drop(self.monitor.admit_claim(conns, redis_key).await?);
                 // This claim replaces an unknown outcome. Track it before sending, because it may be applied and later
                 // released even if the reply is lost.
-                self.monitor.track_takeover(id);
+                self.monitor.recent_claims().add_takeover(id);
             }
             // A tombstone marks the deletion as deliberate. Write it first, or the former claim holder could find the
             // record missing and report data loss.
             (Write::Delete, _) => {
-                let was_taken_over = self.monitor.track_release(id);
+                let was_taken_over = self.monitor.recent_claims().release(id);
                 // Only operators delete with these two preconditions.
                 if let Expect::OutcomeUnknown(token) | Expect::AnyState(token) = expect {
                     tombstone::add(conns, &self.namespace, id, Some(token)).await;
@@ -189,7 +191,7 @@ impl RedisStore {
     ) -> Result<SwapOutcome, StoreError> {
         match (&outcome, expect, write) {
             (SwapOutcome::Recreated, Expect::HeldBy(_), _) if !tombstone::exists(conns, &self.namespace, id).await => {
-                self.monitor.report_missing_record(conns, redis_key, &self.topology).await;
+                self.monitor.report_lost_claim(conns, redis_key).await;
             }
             // The release was refused, so undo its tombstone. Do so only if the holder is unchanged, because a
             // concurrent release may have succeeded.
@@ -207,15 +209,7 @@ impl RedisStore {
         }
         if needs_replication(write, &outcome) {
             // The write is on the primary but could be lost in a failover, so a refused wait is indeterminate.
-            conns.wait_for_replicas().await.map_err(|error| match error {
-                StoreError::Refused(text) | StoreError::Frozen(text) => StoreError::Indeterminate(text.into()),
-                error @ (StoreError::NotSent(_)
-                | StoreError::Suspended(_)
-                | StoreError::Indeterminate(_)
-                | StoreError::MemoryLimit
-                | StoreError::Busy
-                | StoreError::Corrupt(_)) => error,
-            })?;
+            conns.wait_for_replicas().await.map_err(conn::errors::for_existing_record)?;
         }
         Ok(outcome)
     }
@@ -280,18 +274,12 @@ impl Store for RedisStore {
         Box::pin(self.read_record(id))
     }
 
-    fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
-        let operation =
-            move |conns: NodeConnections| async move { self.check_missing_on_node(&conns, id, seen, ago).await };
-        Box::pin(async move { self.run_on_node(&self.redis_key(id), Preflight::NotRequired, operation).await })
-    }
-
     fn check_config<'a>(&'a self, digests: &'a [NamingDigest], accept_change: bool) -> StoreFuture<'a, StoreStatus> {
-        Box::pin(self.monitor.check_config(&self.topology, digests, accept_change))
+        Box::pin(self.monitor.check(digests, accept_change))
     }
 
     fn is_sharded(&self) -> bool {
-        self.monitor.is_sharded()
+        self.topology.is_cluster()
     }
 
     fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
@@ -323,7 +311,7 @@ impl Store for RedisStore {
     fn ping(&self) -> StoreFuture<'_, ()> {
         Box::pin(async {
             self.topology.ping(Instant::now() + self.timeout).await?;
-            self.monitor.suspend_reason(&self.topology).map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
+            self.monitor.shard_suspension().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
         })
     }
 }

@@ -37,8 +37,10 @@ pub async fn swap_with_retry(
         let error = match store.swap(id, expect, write).await {
             Ok(swapped) => return Ok(RetriedSwap { swapped, delayed_write: indeterminate.is_some() }),
             Err(error @ StoreError::Corrupt(_)) => return Err(error),
-            // A record exists, so stop. The caller releases any claim that an earlier attempt wrote.
-            Err(StoreError::MemoryLimit) => return Err(indeterminate.unwrap_or(StoreError::MemoryLimit)),
+            // A record was found, so stop. The caller releases any claim that an earlier attempt wrote.
+            Err(error @ (StoreError::MemoryLimit | StoreError::Disappeared)) => {
+                return Err(indeterminate.unwrap_or(error));
+            }
             Err(StoreError::Busy) if Instant::now() >= deadline => {
                 return Err(indeterminate.unwrap_or(StoreError::Busy));
             }

@@ -74,8 +74,8 @@ impl Protocol {
                 Self::send_claim(world, attempt, to_precondition(expect), previous.map(|record| record.token.0[0]));
             }
             acquire::Step::Read => world.set_phase(attempt, Phase::Reading),
-            // The model's store loses no data, so there is no record to recreate and no loss to detect.
-            acquire::Step::Renew | acquire::Step::CheckMissing(..) => self.report(world, attempt, acquire::Event::Done),
+            // The model's store loses no data, so there is no record to recreate.
+            acquire::Step::Renew => self.report(world, attempt, acquire::Event::Done),
             acquire::Step::Wait(_) => world.set_phase(attempt, Phase::Waiting),
             acquire::Step::MarkExpired(record) => {
                 world.set_phase(attempt, Phase::MarkingUnknown);

@@ -397,8 +397,12 @@ impl RedisCluster {
     /// Assigns `slots` to `to` on a single node, without migrating any keys.
     pub(crate) fn set_slots(&self, node: usize, slots: &[u16], to: usize) {
         let id = self.id(to);
-        for slot in slots {
-            self.nodes[node].try_command(&["CLUSTER", "SETSLOT", &slot.to_string(), "NODE", &id]);
+        // Pipelined, so that thousands of slots move well within one quarantine.
+        for slots in slots.chunks(256) {
+            let commands: String = slots.iter().map(|slot| format!("CLUSTER SETSLOT {slot} NODE {id}\r\n")).collect();
+            let mut stream = std::net::TcpStream::connect(("127.0.0.1", self.nodes[node].port())).unwrap();
+            stream.write_all((commands + "QUIT\r\n").as_bytes()).unwrap();
+            std::io::read_to_string(stream).unwrap();
         }
     }
 

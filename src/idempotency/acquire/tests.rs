@@ -183,15 +183,30 @@ fn key_seen_before_a_restart_is_not_bypassed() {
 }
 
 #[test]
-fn disappeared_outcome_is_checked_before_executing() {
+fn disappeared_outcome_is_rejected_unless_it_expired() {
     let mut request = Request::claiming(OnUnknown::Retry);
     request.next(found(UNKNOWN, SECOND));
-    assert_eq!(request.after(SECOND, ABSENT), CLAIM);
+    assert_eq!(request.after(SECOND, ABSENT), Step::Read);
     assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
-    assert_eq!(request.clone().after(request.policy.retention, Event::Done), Step::Execute, "the record has expired");
-    assert_eq!(request.after(SECOND, Event::Done), Step::CheckMissing(record(UNKNOWN), 2 * SECOND));
+    assert_eq!(request.clone().after(SECOND, ABSENT), UNAVAILABLE);
+    assert_eq!(request.after(request.policy.retention, ABSENT), CLAIM);
     assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
     assert_eq!(request.next(Event::Done), Step::Execute);
+}
+
+#[test]
+fn execution_confirmed_by_a_probe_is_never_repeated() {
+    for resolved in [Event::Done, Event::Conflict] {
+        // An expired claim is not a recorded outcome, so only the probe shows that the operation ran.
+        let mut request = Request::claiming(Request::probing(SETTLE).policy.unknown);
+        assert_eq!(request.next(expired_claim()), Step::Probe);
+        request.next(Event::Probed(ProbeOutcome::Executed(response())));
+        assert_eq!(request.next(resolved), Step::Read);
+        assert_eq!(request.clone().next(ABSENT), UNAVAILABLE);
+        assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
+        assert_eq!(request.next(found(UNKNOWN, SETTLE)), Step::Probe);
+        assert_eq!(request.next(Event::Probed(ProbeOutcome::NotExecuted)), still_unknown());
+    }
 }
 
 #[test]
@@ -228,7 +243,7 @@ fn probe_response_is_stored_before_replay() {
     let executed = Event::Probed(ProbeOutcome::Executed(response()));
     assert_eq!(request.next(executed), Step::Resolve(record(UNKNOWN), response()));
     assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
-    assert_eq!(request.next(Event::Done), CLAIM);
+    assert_eq!(request.next(Event::Done), Step::Read);
     assert_eq!(request.next(completed()), Step::Replay(response()));
 }
 
@@ -261,7 +276,7 @@ fn restarts_conflicts_and_probes_are_bounded() {
 
     let mut request = Request::probing(SETTLE);
     for expected in [Step::Probe, still_unknown()] {
-        assert_eq!(request.next(Event::Conflict), CLAIM);
+        assert_eq!(request.next(Event::Conflict), Step::Read);
         assert_eq!(request.next(found(UNKNOWN, SETTLE)), expected);
     }
 }

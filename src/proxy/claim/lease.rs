@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use super::persist;
 use crate::{
     idempotency::{Claim, Expect, SwapResult},
     proxy::inflight::InFlightGuard,
@@ -34,12 +33,7 @@ impl Lease {
     /// Returns whether less than half the lease has passed since the last confirmation, so that sending the request is
     /// safe. This detects a process that was paused after claiming.
     pub(super) fn is_fresh(&self) -> bool {
-        self.confirmed_at().elapsed() < self.duration / 2
-    }
-
-    /// Returns when the last acknowledged claim or renewal was sent.
-    pub(super) fn confirmed_at(&self) -> BootTime {
-        BootTime::from_millis(self.confirmed_at.load(Relaxed))
+        BootTime::from_millis(self.confirmed_at.load(Relaxed)).elapsed() < self.duration / 2
     }
 
     /// Returns whether an earlier write could recreate the claim after a release.
@@ -122,16 +116,9 @@ impl Renewer<'_> {
                         %record_id, %route,
                         "lease expired during execution; retries see an unknown outcome until the response arrives"
                     ),
-                    Some(current) => {
+                    Some(_) => {
                         self.in_flight.mark_claim_lost();
                         tracing::warn!(%record_id, %route, "claim was taken over or resolved during execution");
-                        persist::check_for_data_loss(
-                            self.store,
-                            self.claim,
-                            self.lease.confirmed_at(),
-                            &current.record,
-                        )
-                        .await;
                     }
                     // The store declines to recreate a missing claim only if an operator released it.
                     None => {

@@ -8,29 +8,22 @@ use crate::{
         operator::{LateOutcome, classify_late_outcome},
     },
     proxy::Proxy,
-    runtime::{boot_time::BootTime, shutdown::Phase},
+    runtime::shutdown::Phase,
     store::{Store, StoreError},
     telemetry::log::AUDIT_TARGET,
 };
 
 /// Retries an outcome write until the store replies or the shutdown grace period expires, then drops `guards`.
 ///
-/// If the store rejects the write, the lease is renewed instead so that retries still get `in-progress`. `confirmed_at`
-/// is when the last acknowledged claim or renewal was sent.
-pub(super) fn retry_in_background(
-    proxy: &Arc<Proxy>,
-    claim: Claim,
-    write: Write,
-    confirmed_at: BootTime,
-    guards: impl Send + 'static,
-) {
+/// If the store rejects the write, the lease is renewed instead so that retries still get `in-progress`.
+pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, write: Write, guards: impl Send + 'static) {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
     let proxy = Arc::clone(proxy);
     let tracker = proxy.outcome_tasks.clone();
     let pending_gauge = proxy.metrics.track_pending_write();
     runtime.spawn(tracker.track_future(async move {
         tokio::select! {
-            () = retry_write(&*proxy.store, &claim, write, confirmed_at) => {}
+            () = retry_write(&*proxy.store, &claim, write) => {}
             () = proxy.shutdown.reached(Phase::GraceExpired) => {
                 tracing::error!(
                     record_id = %claim.id, route = %claim.route,
@@ -43,7 +36,7 @@ pub(super) fn retry_in_background(
     }));
 }
 
-async fn retry_write(store: &dyn Store, claim: &Claim, write: Write, confirmed_at: BootTime) {
+async fn retry_write(store: &dyn Store, claim: &Claim, write: Write) {
     let holder = Expect::HeldBy(claim.token);
     // Retry several times per lease. Once it expires, other instances treat the outcome as unknown.
     let max_delay = (claim.lease / 3).min(Duration::from_secs(1));
@@ -61,15 +54,7 @@ async fn retry_write(store: &dyn Store, claim: &Claim, write: Write, confirmed_a
             {
                 return tracing::info!(record_id = %claim.id, "outcome was already stored");
             }
-            Ok(SwapResult::Conflict { current: stored }) => {
-                log_late_outcome(claim, &write, stored.as_ref());
-                // Suspect data loss only when writing a completed response. When writing an unknown outcome, an earlier
-                // attempt may have succeeded, and another request is allowed to replace such a record.
-                if let (Write::Complete(_), Some(stored)) = (&write, &stored) {
-                    check_for_data_loss(store, claim, confirmed_at, &stored.record).await;
-                }
-                return;
-            }
+            Ok(SwapResult::Conflict { current: stored }) => return log_late_outcome(claim, &write, stored.as_ref()),
             // A store that is too full for a response may still accept a renewal.
             Err(StoreError::Refused(_) | StoreError::Suspended(_)) => {
                 drop(store.swap(&claim.id, holder, &claim.renew()).await)
@@ -82,28 +67,10 @@ async fn retry_write(store: &dyn Store, claim: &Claim, write: Write, confirmed_a
                      expires"
                 );
             }
-            // The conflicting record does not currently fit in the memory budget.
-            Err(StoreError::MemoryLimit) => {}
+            // The conflicting record does not currently fit in the memory budget, or was just deleted.
+            Err(StoreError::MemoryLimit | StoreError::Disappeared) => {}
             Err(StoreError::NotSent(_) | StoreError::Busy | StoreError::Indeterminate(_) | StoreError::Corrupt(_)) => {}
         }
-    }
-}
-
-/// Checks whether the store lost `claim`, after `current` was found in its place.
-///
-/// If the lease cannot have expired and no operator removed the claim, only data loss explains the replacement. The
-/// store verifies this and suspends new claims if necessary.
-pub(super) async fn check_for_data_loss(store: &dyn Store, claim: &Claim, confirmed_at: BootTime, current: &Record) {
-    // A record written by an operator or probe shows that the claim was ended deliberately.
-    if confirmed_at.elapsed() >= claim.lease || current.token.resolver().is_some() {
-        return;
-    }
-    if let Err(error) = store.check_missing(&claim.id, &claim.record(State::Claimed), confirmed_at.elapsed()).await {
-        tracing::error!(
-            record_id = %claim.id, route = %claim.route, current_token = ?current.token, %error,
-            "an unexpired claim disappeared from the store and another request claimed the key; the operation may \
-             run twice"
-        );
     }
 }
 

@@ -57,10 +57,6 @@ impl Store for StubStore {
         })
     }
 
-    fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
-        self.inner.check_missing(id, seen, ago)
-    }
-
     fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
         if self.unreachable.load(Ordering::SeqCst) {
             return Box::pin(async { Err(StoreError::Indeterminate("unreachable".into())) });

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 
 use super::*;
 use crate::{
-    idempotency::{Expect, Keyring, Record, RecordId, StoredRecord, SwapResult, Write},
+    idempotency::{Expect, Keyring, RecordId, StoredRecord, SwapResult, Write},
     store::{Cursor, Page, StoreError, StoreFuture, memory::MemoryStore},
 };
 
@@ -68,10 +68,6 @@ struct StubStore {
 impl Store for StubStore {
     fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
         self.inner.swap(id, expect, write)
-    }
-
-    fn check_missing<'a>(&'a self, id: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
-        self.inner.check_missing(id, seen, ago)
     }
 
     fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {

@@ -1,166 +1,129 @@
-//! Detects Redis data loss and configuration mismatches.
+//! Decides whether each Redis primary can accept new claims.
+//!
+//! One `task` per primary runs three separate checks: data loss (`node_state`), configuration (`config_check`) and
+//! memory (`capacity`). Standalone Redis and Sentinel have one primary.
 //!
 //! A lost record would let a retry execute again, so a detected loss starts a *quarantine* that suspends new claims.
-//! Each check covers a different failure:
+//! Each detection covers a different failure:
 //!
-//! - **Flush or empty restart.** A metadata key holds a hash of the record ID settings and a random *epoch*, which
-//!   changes after every loss. Each claim reads this key in the same pipeline.
-//! - **Rollback** to an old dump or a lagging replica. The epoch survives this, so each instance also writes a counter
-//!   on every poll. A new connection is polled before its first claim.
+//! - **Flush or empty restart.** A metadata key holds a random *epoch*, which changes after every loss. Each claim
+//!   reads this key in the same pipeline.
+//! - **Rollback** to an old dump or a lagging replica. The epoch survives this, so each poll also writes a counter, and
+//!   checks the latest claim after a reconnect. A new connection is polled before its first claim.
 //! - **Eviction and clock jumps**, detected through `INFO`.
+//! - **A deleted claim**, detected when its holder recreates a record that has no tombstone.
 //! - **A cluster slot reassigned without its keys**, detected through a marker key stored in each slot.
 //!
-//! In a cluster, each primary is monitored and quarantined separately. A quarantined slot stays quarantined if it
-//! moves.
+//! In a cluster, each primary is quarantined separately. A quarantined slot stays quarantined if it moves.
 
-pub(super) mod config_check;
-pub(super) mod data_loss;
-pub(super) mod metadata_keys;
-pub(super) mod missing_record;
-pub(super) mod node_state;
-pub(super) mod poll;
-pub(super) mod shared_state;
-pub(super) mod slot_markers;
+pub(super) mod capacity;
+mod config_check;
+mod data_loss;
+mod epoch;
+mod metadata_keys;
+mod node_state;
+mod recent_claims;
+mod slot_markers;
+mod state;
+mod task;
 
 use std::{
+    pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use bytes::Bytes;
 use futures_util::future::join_all;
-use redis::RedisError;
-use tokio::time::timeout_at;
+use redis::{Pipeline, RedisError, Value};
+use tokio::runtime::Handle;
 
 use self::{
+    config_check::ConfigAction,
     data_loss::LossCause,
-    metadata_keys::{KeyNames, epoch_of},
-    node_state::NodeState,
-    poll::{PollRequest, PollResult},
-    shared_state::SharedState,
-    slot_markers::SlotMarker,
+    epoch::Epochs,
+    metadata_keys::split_metadata,
+    node_state::{Epoch, Observation, Status},
+    recent_claims::RecentClaims,
+    slot_markers::{SlotMarker, SlotStatus},
+    state::{Scan, Shared, should_log},
+    task::{NodeMonitor, Trigger},
 };
 use super::{
     conn::{errors, node::NodeConnections},
-    topology::{Preflight, Topology, slots::slot, target},
+    topology::{Primary, Topology, target::format_endpoint, with_deadline},
 };
 use crate::{
-    idempotency::{NamingDigest, RecordId},
-    store::{
-        Location, RedisEndpoint, Settings, StoreError, StoreStatus, admission::SuspendReason, config_check::ConfigMatch,
-    },
+    idempotency::NamingDigest,
+    store::{RedisEndpoint, Settings, StoreError, StoreStatus, admission::SuspendReason, config_check::DataLoss},
 };
 
-/// How many recent claims are tracked. If the latest one's record is missing after a reconnect, Redis lost data.
-const MAX_RECENT_CLAIMS: usize = 64;
-const MAX_RECENT_CLUSTER_CLAIMS: usize = 512;
-const MAX_RECENT_TAKEOVERS: usize = 1024;
-/// How many times one configuration check may poll the cluster while propagating the configuration to all nodes.
+/// How many times one store check may poll the primaries while propagating the configuration to all of them.
 const MAX_POLL_PASSES: usize = 4;
 
-/// Tracks the state of each primary and decides whether it can accept claims.
+/// Owns the task of each primary, and admits claims based on their results.
 #[derive(Debug)]
-pub(super) struct LossMonitor {
-    pub(super) namespace: String,
-    /// A random ID in the name of the Redis key that this instance increments to detect rollbacks.
-    pub(super) instance_id: u64,
-    pub(super) quarantine: Duration,
-    pub(super) allow_eviction: bool,
-    pub(super) store_timeout: Duration,
-    /// True for standalone Redis and Sentinel, false for a cluster.
-    pub(super) single_primary: bool,
-    pub(super) opened_at: Instant,
-    state: Mutex<SharedState>,
+pub(super) struct Monitor {
+    shared: Arc<Shared>,
+    nodes: Mutex<Vec<Arc<NodeMonitor>>>,
+    /// The runtime for the tasks, regardless of which worker first uses a node.
+    runtime: Handle,
+    /// When a configuration change blocked by unreachable nodes was last logged.
+    pending_change_logged: Mutex<Option<Instant>>,
 }
 
-impl LossMonitor {
-    /// Creates a monitor. Fails if the OS random number generator fails.
-    pub(super) fn new(settings: &Settings) -> Result<Self, getrandom::Error> {
-        let mut id = [0; 8];
-        getrandom::fill(&mut id)?;
+/// The values that a claim pipeline must read back for the claim to be valid.
+#[derive(Debug)]
+pub(super) struct ExpectedMetadata {
+    digest: NamingDigest,
+    epoch: Arc<Epoch>,
+    marker: Option<SlotMarker>,
+}
+
+impl ExpectedMetadata {
+    /// Appends the commands that read the values.
+    pub(super) fn add_reads(&self, commands: &mut Pipeline) {
+        commands.get(&self.epoch.key);
+        if let Some(marker) = &self.marker {
+            marker.add_reads(commands);
+        }
+    }
+
+    /// Returns whether `replies` show unchanged metadata and there is no slot to check, which is the common case.
+    /// Otherwise the claim needs [`Monitor::verify_claim`].
+    pub(super) fn is_unchanged(&self, replies: &[Result<Value, RedisError>]) -> bool {
+        let expected = (&self.digest.0[..], &self.epoch.id[..]);
+        matches!(replies, [Ok(Value::BulkString(found))] if split_metadata(found) == Some(expected))
+    }
+}
+
+impl Monitor {
+    /// Creates a monitor, which starts at the first [`check`](Self::check). Fails if the OS random number generator
+    /// fails.
+    pub(super) fn new(
+        topology: Arc<Topology>,
+        settings: &Settings,
+        opened_at: Instant,
+    ) -> Result<Self, getrandom::Error> {
+        let shared = Arc::new(Shared {
+            topology,
+            settings: settings.clone(),
+            opened_at,
+            config: Mutex::default(),
+            epochs: Epochs::new()?,
+            claims: Mutex::default(),
+            slots: Mutex::default(),
+        });
         Ok(Self {
-            namespace: settings.namespace.clone(),
-            instance_id: u64::from_be_bytes(id),
-            quarantine: settings.quarantine,
-            allow_eviction: settings.allow_eviction,
-            store_timeout: settings.timeout,
-            single_primary: !matches!(settings.location, Location::Cluster(_)),
-            opened_at: Instant::now(),
-            state: Mutex::default(),
+            shared,
+            nodes: Mutex::default(),
+            runtime: Handle::current(),
+            pending_change_logged: Mutex::default(),
         })
-    }
-
-    pub(super) fn is_sharded(&self) -> bool {
-        !self.single_primary
-    }
-
-    /// Suspends claims on the node that lost a record, unless only the record's cluster slot lost data.
-    pub(super) async fn report_missing_record(&self, conns: &NodeConnections, redis_key: &str, topology: &Topology) {
-        if !self.is_slot_lost(redis_key, topology).await {
-            self.suspect_loss(conns, LossCause::RecordMissing);
-        }
-    }
-
-    /// Suspends this instance's claims on the node after suspected data loss. The next poll reports the loss to other
-    /// instances.
-    pub(super) fn suspect_loss(&self, conns: &NodeConnections, cause: LossCause) {
-        self.state().node(self.node_key(conns)).suspect_loss(cause, self.quarantine);
-    }
-
-    /// Tracks a new claim, so that its record can be verified after a reconnect.
-    pub(super) fn track_claim(&self, id: &RecordId, retention: Duration) {
-        let mut state = self.state();
-        if state.recent_claims.len() == if self.single_primary { MAX_RECENT_CLAIMS } else { MAX_RECENT_CLUSTER_CLAIMS }
-        {
-            state.recent_claims.pop_front();
-        }
-        let now = Instant::now();
-        state.recent_claims.push_back((*id, now.checked_add(retention / 2).unwrap_or(now)));
-    }
-
-    /// Notes that this instance is replacing another request's claim. If it later deletes the record, it must write a
-    /// tombstone, or the former holder would report data loss.
-    pub(super) fn track_takeover(&self, id: &RecordId) {
-        let mut state = self.state();
-        if state.takeovers.len() == MAX_RECENT_TAKEOVERS {
-            state.takeovers.pop_front();
-        }
-        state.takeovers.push_back(*id);
-    }
-
-    /// Stops tracking a record and returns whether this instance had replaced another request's claim on it.
-    pub(super) fn track_release(&self, id: &RecordId) -> bool {
-        let mut state = self.state();
-        state.recent_claims.retain(|(claimed, _)| claimed != id);
-        let before = state.takeovers.len();
-        state.takeovers.retain(|taken| taken != id);
-        state.takeovers.len() < before
-    }
-
-    /// Suspends claims on a node that replied `OOM`, until a poll finds free memory.
-    pub(super) fn report_full(&self, conns: &NodeConnections) -> StoreError {
-        self.state().node(self.node_key(conns)).full = true;
-        StoreError::Suspended(SuspendReason::Full)
-    }
-
-    /// Returns the most restrictive suspension on any cluster node or slot. Always `None` outside a cluster.
-    pub(super) fn suspend_reason(&self, topology: &Topology) -> Option<SuspendReason> {
-        if self.single_primary {
-            return None;
-        }
-        let (nodes, _) = topology.primaries();
-        let state = self.state();
-        let serving = state
-            .nodes
-            .iter()
-            .filter(|node_state| nodes.iter().any(|node| node_state.endpoint.as_ref() == Some(&node.endpoint)));
-        let lost = state.slots.is_any_quarantined().then_some(SuspendReason::DataLoss);
-        serving.filter_map(NodeState::suspend_reason).chain(lost).min()
     }
 
     /// Checks that the node can accept a claim, polling it first if the connection is new.
     ///
-    /// Returns the metadata that the claim pipeline must find, or `None` if no configuration check has run.
+    /// Returns the metadata that the claim pipeline must find, or `None` if the monitor has not started.
     ///
     /// # Errors
     /// Fails if claims are suspended or the poll fails.
@@ -168,185 +131,215 @@ impl LossMonitor {
         &self,
         conns: &NodeConnections,
         redis_key: &str,
-        topology: &Topology,
     ) -> Result<Option<ExpectedMetadata>, StoreError> {
-        let endpoint = self.node_key(conns);
-        let digests = {
-            let mut state = self.state();
-            if state.digests.is_empty() {
-                return Ok(None);
+        if !self.is_started() {
+            return Ok(None);
+        }
+        let node = self.node_for(conns);
+        if node.health().loss.needs_poll(conns.id()) {
+            match Box::pin(node.poll(conns, Trigger::Claim)).await {
+                // The key may have a record, so this must not count as an outage that permits a bypass.
+                Err(StoreError::Refused(text)) if errors::is_cluster_down(&text) => {}
+                result => result?,
             }
-            (!state.node(endpoint).is_verified(conns.id())).then(|| state.digests.clone())
-        };
-        if let Some(digests) = &digests {
-            let request = PollRequest { digests, accept_change: false, may_write: true, complete_change: false };
-            Box::pin(self.poll(conns, topology, &request)).await?;
         }
-        let mut state = self.state();
-        if state.mismatch {
-            return Err(StoreError::Suspended(SuspendReason::ConfigMismatch));
-        }
-        // A missing marker key shows that a cluster slot lost data, but only if Redis cannot evict keys.
-        let marker =
-            (!self.single_primary && !self.allow_eviction).then(|| SlotMarker::new(&self.namespace, slot(redis_key)));
-        if marker.as_ref().is_some_and(|marker| state.slots.is_quarantined(marker.slot)) {
-            return Err(StoreError::Suspended(SuspendReason::DataLoss));
-        }
-        let active = state.cluster_config.active;
-        let node_state = state.node(endpoint);
-        if let Some(reason) = node_state.suspend_reason() {
-            return Err(StoreError::Suspended(reason));
-        }
-        let matches = self.single_primary
-            || (active.is_some() && node_state.configs.iter().all(|config| config.active() == active));
-        match node_state
-            .metadata_keys
-            .first()
-            .and_then(|metadata_keys| Some((&metadata_keys.names, metadata_keys.metadata.as_ref()?)))
-        {
-            Some((names, metadata)) if matches && node_state.is_verified(conns.id()) => {
-                Ok(Some(ExpectedMetadata { names: Arc::clone(names), metadata: metadata.clone(), marker }))
+        self.expected_metadata(&node, conns, redis_key).map(Some).map_err(StoreError::Suspended)
+    }
+
+    fn expected_metadata(
+        &self,
+        node: &NodeMonitor,
+        conns: &NodeConnections,
+        redis_key: &str,
+    ) -> Result<ExpectedMetadata, SuspendReason> {
+        let marker = self.shared.marker_for(redis_key);
+        let is_slot_lost = marker.as_ref().is_some_and(|marker| lock(&self.shared.slots).is_quarantined(marker.slot));
+        let (health, now) = (node.health(), Instant::now());
+        let digest = lock(&self.shared.config).digest_for(&health.configs);
+        match (digest, health.loss.status(now)) {
+            (Err(SuspendReason::ConfigMismatch), _) => Err(SuspendReason::ConfigMismatch),
+            (_, Status::Quarantined { .. }) => Err(SuspendReason::DataLoss),
+            _ if is_slot_lost => Err(SuspendReason::DataLoss),
+            (Ok(digest), Status::Open { epoch, connection }) if connection == conns.id() => {
+                health.suspend_reason(now).map_or(Ok(ExpectedMetadata { digest, epoch, marker }), Err)
             }
-            Some(_) | None => Err(StoreError::Suspended(SuspendReason::ConfigUnverified)),
+            _ => Err(SuspendReason::ConfigUnverified),
         }
     }
 
-    /// Returns whether `error` is a redirect for the metadata key. If so, forces a poll before the next claim.
-    pub(super) fn handle_metadata_redirect(&self, conns: &NodeConnections, error: &RedisError) -> bool {
-        let redirected = !self.single_primary && errors::is_redirect(error);
-        if redirected {
-            self.state().node(self.node_key(conns)).verified_connection = None;
-        }
-        redirected
-    }
-
-    /// Returns the suspension reason for a claim that read unexpected metadata. If the metadata is missing or its epoch
-    /// (a random ID replaced after each data loss) changed, suspends claims on the node.
-    pub(super) fn handle_changed_metadata(
+    /// Checks the `replies` to [`ExpectedMetadata::add_reads`] after a claim was written.
+    ///
+    /// # Errors
+    /// Returns `Suspended` if the claim must be released. Any other error means that it could not be verified.
+    pub(super) async fn verify_claim(
         &self,
         conns: &NodeConnections,
+        redis_key: &str,
         expected: &ExpectedMetadata,
-        found: Option<&[u8]>,
-    ) -> SuspendReason {
-        let mut state = self.state();
-        let node_state = state.node(self.node_key(conns));
-        // Force a poll before the next claim.
-        node_state.verified_connection = None;
-        match found {
-            Some(found) if epoch_of(found) == epoch_of(&expected.metadata) => SuspendReason::ConfigUnverified,
-            Some(_) | None => {
-                node_state.quarantined_until = Some(Instant::now() + self.quarantine);
-                SuspendReason::DataLoss
+        replies: &[Result<Value, RedisError>],
+    ) -> Result<(), StoreError> {
+        let node = self.node_for(conns);
+        if let Some(marker) = &expected.marker {
+            let status = match replies {
+                [_, Ok(Value::Int(marker_ms)), Ok(Value::Int(quarantine_ms))] if !conns.is_asking() => {
+                    SlotStatus::from_ttls(*marker_ms, *quarantine_ms)
+                }
+                // The slot is migrating. The claim stays in place during the read.
+                _ => self.read_slot(marker).await?,
+            };
+            if status != SlotStatus::Intact {
+                self.report_lost_slot(conns, marker.slot, status);
+                return Err(StoreError::Suspended(SuspendReason::DataLoss));
             }
         }
+        let found = match replies.first() {
+            Some(Ok(Value::BulkString(metadata))) => split_metadata(metadata),
+            Some(Ok(Value::Nil)) => None,
+            // The metadata key's slot moved. The claim is valid if a new poll of the node finds no data loss.
+            Some(Err(error)) if errors::is_redirect(error) => {
+                node.observe(Observation::MetadataChanged);
+                return self.admit_claim(conns, redis_key).await.map(drop);
+            }
+            Some(_) | None => {
+                return Err(StoreError::Indeterminate("failed to read the metadata key after the claim".into()));
+            }
+        };
+        let (observation, reason) = match found {
+            None => (Observation::WrongEpoch(LossCause::MetadataMissing), SuspendReason::DataLoss),
+            Some((_, epoch)) if epoch != expected.epoch.id => {
+                (Observation::WrongEpoch(LossCause::EpochChanged), SuspendReason::DataLoss)
+            }
+            Some((digest, _)) if digest != expected.digest.0 => {
+                (Observation::MetadataChanged, SuspendReason::ConfigUnverified)
+            }
+            Some(_) => return Ok(()),
+        };
+        node.observe(observation);
+        Err(StoreError::Suspended(reason))
     }
 
-    /// Polls all primaries for their configuration, data loss and capacity.
-    pub(super) async fn check_config(
-        &self,
-        topology: &Topology,
-        digests: &[NamingDigest],
-        accept_change: bool,
-    ) -> Result<StoreStatus, StoreError> {
-        if !self.single_primary {
-            return self.check_cluster(topology, digests, accept_change).await;
+    async fn read_slot(&self, marker: &SlotMarker) -> Result<SlotStatus, StoreError> {
+        marker.read(&self.shared.topology, self.shared.settings.timeout / 4).await
+    }
+
+    fn report_lost_slot(&self, conns: &NodeConnections, slot: u16, status: SlotStatus) {
+        let (node, mut length) = (self.node_for(conns), self.shared.settings.quarantine);
+        if let SlotStatus::Quarantined(left) = status {
+            length = length.min(left);
+        } else {
+            // The scan finds any other lost slots, and reports them all to other instances.
+            node.health().request_scan(Scan::AllSlots);
         }
-        let request = &PollRequest { digests, accept_change, may_write: true, complete_change: false };
-        let operation = |conns| async move { self.poll(&conns, topology, request).await };
-        let deadline = tokio::time::Instant::now() + self.store_timeout;
-        let result = topology.run("", Preflight::NotRequired, deadline, operation).await?;
-        let PollResult { config_match, grace_period, data_loss, low_capacity, .. } = result;
-        Ok(StoreStatus { config: config_match, grace_period, data_loss, low_capacity })
+        self.shared.quarantine_slots(&[slot], Instant::now() + length);
+        node.health().log_lost_slots(conns.endpoint(), 1);
     }
 
-    /// Polls every cluster primary and checks each slot for data loss.
+    /// Quarantines a node that lost a claim during its execution, unless only the claim's cluster slot lost data.
+    pub(super) async fn report_lost_claim(&self, conns: &NodeConnections, redis_key: &str) {
+        if let Some(marker) = self.shared.marker_for(redis_key) {
+            let is_quarantined = lock(&self.shared.slots).is_quarantined(marker.slot);
+            if is_quarantined || self.read_slot(&marker).await.is_ok_and(|status| status != SlotStatus::Intact) {
+                return;
+            }
+        }
+        self.node_for(conns).observe(Observation::Loss(LossCause::RecordMissing));
+    }
+
+    /// Suspends claims on a node that replied `OOM`, until a poll finds free memory.
+    pub(super) fn report_full(&self, conns: &NodeConnections) -> StoreError {
+        self.node_for(conns).health().low_capacity.get_or_insert_with(capacity::out_of_memory);
+        StoreError::Suspended(SuspendReason::Full)
+    }
+
+    pub(super) fn recent_claims(&self) -> MutexGuard<'_, RecentClaims> {
+        lock(&self.shared.claims)
+    }
+
+    /// Returns the most restrictive suspension on any cluster node or slot. A single primary's suspensions apply to the
+    /// whole store, so [`check`](Self::check) reports them instead.
+    pub(super) fn shard_suspension(&self) -> Option<SuspendReason> {
+        if !self.shared.topology.is_cluster() || !self.is_started() || lock(&self.shared.config).is_mismatch() {
+            return None;
+        }
+        let lost = lock(&self.shared.slots).is_any_quarantined().then_some(SuspendReason::DataLoss);
+        let ((primaries, _), now) = (self.shared.topology.primaries(), Instant::now());
+        let nodes = lock(&self.nodes);
+        let serving = nodes.iter().filter(|node| primaries.iter().any(|primary| primary.endpoint == node.endpoint));
+        serving.filter_map(|node| node.health().suspend_reason(now)).chain(lost).min()
+    }
+
+    /// Polls all primaries. See [`Store::check_config`](crate::store::Store::check_config).
     ///
     /// An unreachable primary normally blocks only its own slots. A configuration change waits for all primaries,
     /// because an old instance that can reach only the missing one would keep claiming there.
-    async fn check_cluster(
-        &self,
-        topology: &Topology,
-        digests: &[NamingDigest],
-        accept_change: bool,
-    ) -> Result<StoreStatus, StoreError> {
-        let status = self.poll_all(topology, digests, accept_change).await;
-        self.check_markers(topology).await;
-        status
-    }
-
-    async fn poll_all(
-        &self,
-        topology: &Topology,
-        digests: &[NamingDigest],
-        accept_change: bool,
-    ) -> Result<StoreStatus, StoreError> {
-        let deadline = tokio::time::Instant::now() + self.store_timeout;
-        // Do not create missing metadata until the other nodes' configuration is known.
-        let may_write = self.state().cluster_config.active.is_some();
-        let mut request = PollRequest { digests, accept_change, may_write, complete_change: false };
-        let mut pass = 0;
-        loop {
-            pass += 1;
-            let (nodes, all_slots_served) = topology.primaries();
-            let polls = nodes.iter().map(|node| async {
-                let conns = node.supervised.get(deadline).await?;
-                let timed_out = |_| StoreError::Indeterminate("no reply within store.timeout".into());
-                timeout_at(deadline, self.poll(&conns, topology, &request)).await.map_err(timed_out)?
-            });
-            let polls = join_all(polls).await;
-            if !self.state().markers_initialized {
-                let has_metadata = self.state().nodes.iter().any(|node_state| !node_state.configs.is_empty());
-                // The cluster is new only if every node replied without metadata. The per-slot marker keys are created
-                // first, so that other instances do not mistake one that is not written yet for data loss.
-                let is_new = !has_metadata && all_slots_served && polls.iter().all(Result::is_ok);
-                if has_metadata || (is_new && self.create_markers(&nodes, topology).await.is_ok()) {
-                    let mut state = self.state();
-                    (state.markers_initialized, state.is_new_cluster) = (true, is_new);
+    pub(super) async fn check(&self, digests: &[NamingDigest], accept_change: bool) -> Result<StoreStatus, StoreError> {
+        let Shared { topology, settings, config, .. } = &*self.shared;
+        let may_be_new =
+            !topology.is_cluster() || (!self.is_started() && slot_markers::initialize(topology, settings).await?);
+        lock(config).digests = digests.to_vec();
+        let mut action = if accept_change { ConfigAction::Accept } else { ConfigAction::Compare };
+        let mut polled = Vec::new();
+        for _ in 0..MAX_POLL_PASSES {
+            let (primaries, all_slots_served) = topology.primaries();
+            let nodes = self.update_nodes(&primaries);
+            polled = self.poll_all(&primaries, Trigger::Check { action, may_be_new }).await?;
+            let all_polled = all_slots_served && polled.len() == nodes.len();
+            let found: Vec<_> = nodes.iter().flat_map(|node| node.health().configs.clone()).collect();
+            let is_quarantined = nodes.iter().any(|node| node.health().loss.quarantine(Instant::now()).is_some());
+            let next = lock(config).update(&found, is_quarantined);
+            match next {
+                Some(ConfigAction::Complete) if !all_polled => {
+                    self.log_pending_change(&nodes, &polled);
+                    break;
                 }
+                Some(next) => action = next,
+                None => break,
             }
-            let unreachable =
-                || nodes.iter().zip(&polls).filter_map(|(node, result)| result.is_err().then_some(&node.endpoint));
-            let all_polled = all_slots_served && unreachable().next().is_none();
-            let cluster_config = self.state().update_cluster_config(nodes.iter().map(|node| &node.endpoint));
-            let missing = polls.iter().flatten().any(|result| result.metadata_missing);
-            if cluster_config.change_pending && !all_polled {
-                self.log_pending_change(unreachable());
-            }
-            let all_updated = !cluster_config.has_outdated_nodes && !missing;
-            let again = missing || cluster_config.has_outdated_nodes || (cluster_config.change_pending && all_polled);
-            if pass < MAX_POLL_PASSES && again && !cluster_config.mismatch {
-                request = PollRequest {
-                    digests,
-                    accept_change: false,
-                    may_write: true,
-                    complete_change: cluster_config.change_pending && all_polled && all_updated,
-                };
-                continue;
-            }
-            self.state().is_new_cluster = false;
-            let grace_period = polls.iter().flatten().map(|result| result.grace_period).min();
-            let Some(grace_period) = grace_period else {
-                let error = polls.into_iter().find_map(Result::err);
-                return Err(error.unwrap_or_else(|| StoreError::NotSent("no cluster node is known".into())));
-            };
-            let config_match = match cluster_config.active {
-                Some((index, _)) if !cluster_config.mismatch => ConfigMatch::Matches(index),
-                None if !cluster_config.mismatch => {
-                    return Err(StoreError::Indeterminate("no cluster node has oncegate metadata".into()));
-                }
-                Some(_) | None => ConfigMatch::Mismatch,
-            };
-            // `NodeState` enforces and logs suspensions that affect a single node.
-            return Ok(StoreStatus { config: config_match, grace_period, data_loss: None, low_capacity: None });
         }
+        self.status(&polled)
     }
 
-    fn log_pending_change<'a>(&self, unreachable: impl Iterator<Item = &'a RedisEndpoint>) {
-        let mut state = self.state();
+    /// Returns the nodes that replied within `store.timeout`, or an error if none did.
+    async fn poll_all(&self, primaries: &[Primary], trigger: Trigger) -> Result<Vec<Arc<NodeMonitor>>, StoreError> {
+        let deadline = tokio::time::Instant::now() + self.shared.settings.timeout;
+        let results = join_all(primaries.iter().map(|primary| async move {
+            let (conns, node) = (primary.supervised.get(deadline).await?, self.node(primary.endpoint.as_ref()));
+            let result = with_deadline(deadline, pin!(node.poll(&conns, trigger))).await;
+            if let Some(Err(StoreError::Refused(text))) = &result {
+                primary.supervised.report_rejection(text);
+            }
+            result.ok_or_else(|| StoreError::Indeterminate("no reply within store.timeout".into()))?.map(|()| node)
+        }))
+        .await;
+        if results.iter().any(Result::is_ok) {
+            return Ok(results.into_iter().flatten().collect());
+        }
+        let error = results.into_iter().find_map(Result::err);
+        Err(error.unwrap_or_else(|| StoreError::NotSent("no cluster node is known".into())))
+    }
+
+    /// Returns the conditions that apply to the whole store. Those of a cluster node affect only its own claims.
+    fn status(&self, polled: &[Arc<NodeMonitor>]) -> Result<StoreStatus, StoreError> {
+        let config = lock(&self.shared.config).result();
+        let config = config.ok_or_else(|| StoreError::Indeterminate("no primary has oncegate metadata".into()))?;
         let now = Instant::now();
-        if state.pending_change_logged.is_none_or(|logged_at| now - logged_at >= Duration::from_secs(60)) {
-            state.pending_change_logged = Some(now);
-            let unreachable: Vec<_> = unreachable.map(target::format_endpoint).collect();
+        let grace_period = polled.iter().map(|node| node.health().grace_left(now)).min().unwrap_or_default();
+        let mut status = StoreStatus { config, grace_period, data_loss: None, low_capacity: None };
+        if let Some(node) = polled.iter().find(|node| node.endpoint.is_none()) {
+            let health = node.health();
+            status.low_capacity.clone_from(&health.low_capacity);
+            if let Status::Quarantined { until, cause } = health.loss.status(now) {
+                status.data_loss = Some(DataLoss { message: cause.message().to_owned(), quarantine_left: until - now });
+            }
+        }
+        Ok(status)
+    }
+
+    fn log_pending_change(&self, nodes: &[Arc<NodeMonitor>], polled: &[Arc<NodeMonitor>]) {
+        if should_log(&mut lock(&self.pending_change_logged)) {
+            let unreachable = nodes.iter().filter(|node| polled.iter().all(|polled| polled.endpoint != node.endpoint));
+            let unreachable: Vec<_> =
+                unreachable.filter_map(|node| node.endpoint.as_ref()).map(format_endpoint).collect();
             tracing::error!(
                 unreachable_nodes = unreachable.join(", "),
                 "the configuration change has not reached every cluster node: new claims are suspended until all \
@@ -355,22 +348,37 @@ impl LossMonitor {
         }
     }
 
-    /// Returns the key of the node's state. It is `None` outside a cluster, so that the state survives a failover.
-    pub(super) fn node_key<'a>(&self, conns: &'a NodeConnections) -> Option<&'a RedisEndpoint> {
-        (!self.single_primary).then(|| conns.endpoint())
+    fn is_started(&self) -> bool {
+        !lock(&self.shared.config).digests.is_empty()
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, SharedState> {
-        // Poisoning is harmless: no critical section leaves the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the monitors of `primaries`, and stops those of other nodes once they are not quarantined.
+    fn update_nodes(&self, primaries: &[Primary]) -> Vec<Arc<NodeMonitor>> {
+        lock(&self.nodes).retain(|node| {
+            primaries.iter().any(|primary| primary.endpoint == node.endpoint)
+                || node.health().loss.quarantine(Instant::now()).is_some()
+        });
+        primaries.iter().map(|primary| self.node(primary.endpoint.as_ref())).collect()
+    }
+
+    fn node_for(&self, conns: &NodeConnections) -> Arc<NodeMonitor> {
+        self.node(self.shared.topology.is_cluster().then(|| conns.endpoint()))
+    }
+
+    /// Returns a primary's monitor, starting it if needed.
+    fn node(&self, endpoint: Option<&RedisEndpoint>) -> Arc<NodeMonitor> {
+        let mut nodes = lock(&self.nodes);
+        if let Some(node) = nodes.iter().find(|node| node.endpoint.as_ref() == endpoint) {
+            return Arc::clone(node);
+        }
+        let node = Arc::new(NodeMonitor::spawn(&self.runtime, &self.shared, endpoint.cloned()));
+        nodes.push(Arc::clone(&node));
+        node
     }
 }
 
-/// The metadata that a claim pipeline must read back for the claim to be valid.
-#[derive(Clone, Debug)]
-pub(super) struct ExpectedMetadata {
-    pub(super) names: Arc<KeyNames>,
-    pub(super) metadata: Bytes,
-    /// In a cluster, the keys that show whether the record's slot lost data.
-    pub(super) marker: Option<SlotMarker>,
+/// Locks monitor state. Nested locks are taken in this order: node list, node health, configuration, slots, claims.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Poisoning is harmless: no critical section leaves the state inconsistent.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

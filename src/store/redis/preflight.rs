@@ -210,6 +210,11 @@ pub(super) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
 }
 
+/// Returns the value of a numeric field in `INFO` output.
+pub(super) fn info_number(info: &str, name: &str) -> Option<u64> {
+    info_field(info, name)?.parse().ok()
+}
+
 /// Writes, reads and deletes a test record, to find missing permissions before a request needs them.
 ///
 /// Returns a message if Redis is temporarily rejecting writes. That is not an error, because replays still work.
@@ -294,7 +299,9 @@ fn first_error(error: RedisError) -> RedisError {
 /// Fails if a test command was forbidden or got no reply.
 fn check_result<T>(outcome: Result<T, StoreError>, requirements: &Requirements) -> Result<(), NodeError> {
     match outcome {
-        Ok(_) | Err(StoreError::Corrupt(_) | StoreError::MemoryLimit | StoreError::Busy) => Ok(()),
+        Ok(_) | Err(StoreError::Corrupt(_) | StoreError::MemoryLimit | StoreError::Disappeared | StoreError::Busy) => {
+            Ok(())
+        }
         Err(StoreError::Refused(text)) if errors::is_permission_error(&text) => {
             Err(NodeError::Unusable(format!("{text}. {}", setuser_hint(requirements))))
         }

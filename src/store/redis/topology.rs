@@ -23,7 +23,7 @@ use tokio::{
 use self::{
     cluster::{Cluster, Node},
     sentinel::Sentinels,
-    slots::{parse_redirect_address, slot},
+    slots::{Keyspace, parse_redirect_address, slot},
     target::Target,
 };
 use super::{
@@ -34,7 +34,6 @@ use super::{
         routed::Redirect,
         supervisor::SupervisedNode,
     },
-    monitor::metadata_keys::Keyspace,
     preflight::Requirements,
 };
 use crate::store::{Location, OpenError, RedisEndpoint, Settings, StoreError};
@@ -47,8 +46,15 @@ const MAX_IMMEDIATE_REDIRECTS: u32 = 4;
 /// A single primary (standalone or Sentinel) or a cluster.
 #[derive(Debug)]
 pub(super) enum Topology {
-    Single(TopologyKind, SupervisedNode),
+    Single(TopologyKind, Arc<SupervisedNode>),
     Cluster(Box<Cluster>),
+}
+
+/// A node that accepts writes.
+pub(super) struct Primary {
+    /// Identifies a cluster node. `None` outside a cluster, where a failover can change the address.
+    pub(super) endpoint: Option<RedisEndpoint>,
+    pub(super) supervised: Arc<SupervisedNode>,
 }
 
 /// Whether an operation must wait while its node's role and permissions are being verified again.
@@ -124,7 +130,7 @@ impl Topology {
         let (kind, description) = (options.kind, target.describe());
         let supervised = SupervisedNode::start(target, options, requirements, store_timeout);
         match supervised.wait_for_connect().await {
-            Ok(()) => Ok(Self::Single(kind, supervised)),
+            Ok(()) => Ok(Self::Single(kind, Arc::new(supervised))),
             Err(text) => Err(OpenError::Unusable(format!("{description} cannot be used: {text}"))),
         }
     }
@@ -151,7 +157,7 @@ impl Topology {
                 }
             };
             let (supervised, endpoint) = match (&node, self) {
-                (Some(node), _) => (&*node.supervised, Some(&node.endpoint)),
+                (Some(node), _) => (&node.supervised, Some(&node.endpoint)),
                 (None, Self::Single(_, supervised)) => (supervised, None),
                 (None, Self::Cluster(_)) => return Err(StoreError::NotSent("no cluster node is known".into())),
             };
@@ -215,27 +221,27 @@ impl Topology {
         }
     }
 
-    /// Returns the cluster's primaries and whether they cover all slots. The list is empty outside a cluster.
-    pub(super) fn primaries(&self) -> (Vec<Node>, bool) {
+    pub(super) fn is_cluster(&self) -> bool {
+        matches!(self, Self::Cluster(_))
+    }
+
+    /// Returns the known primaries and whether they cover all keys.
+    pub(super) fn primaries(&self) -> (Vec<Primary>, bool) {
         match self {
-            Self::Single(..) => (Vec::new(), true),
-            Self::Cluster(cluster) => cluster.serving(),
+            Self::Single(_, supervised) => (vec![Primary { endpoint: None, supervised: Arc::clone(supervised) }], true),
+            Self::Cluster(cluster) => {
+                let (nodes, all_slots_served) = cluster.serving();
+                let to_primary = |node: Node| Primary { endpoint: Some(node.endpoint), supervised: node.supervised };
+                (nodes.into_iter().map(to_primary).collect(), all_slots_served)
+            }
         }
     }
 
-    /// Returns the keys that the node serves.
-    pub(super) async fn keyspace(&self, conns: &NodeConnections) -> Keyspace {
-        match self {
-            Self::Single(..) => Keyspace::All,
-            Self::Cluster(_) => Keyspace::Slots(self.slots_of(conns).await),
-        }
-    }
-
-    /// Returns the sorted slots of a cluster node.
-    pub(super) async fn slots_of(&self, conns: &NodeConnections) -> Vec<u16> {
-        match self {
-            Self::Single(..) => Vec::new(),
-            Self::Cluster(cluster) => cluster.slots_of(conns.endpoint()).await,
+    /// Returns the keys served by the [`Primary`] with this `endpoint`.
+    pub(super) async fn keyspace(&self, endpoint: Option<&RedisEndpoint>) -> Keyspace {
+        match (self, endpoint) {
+            (Self::Cluster(cluster), Some(endpoint)) => Keyspace::Slots(cluster.slots_of(endpoint).await),
+            (Self::Single(..), _) | (_, None) => Keyspace::All,
         }
     }
 

@@ -10,7 +10,7 @@ use std::{
 use oncegate::{
     app::Workers,
     config,
-    idempotency::{ClaimToken, Expect, NamingDigest, Record, RecordId, StoredRecord, SwapResult, Write},
+    idempotency::{ClaimToken, Expect, NamingDigest, RecordId, StoredRecord, SwapResult, Write},
     proxy::{ConfigSnapshot, ListenAddress, Proxy},
     runtime::{
         memory_budget::MemoryBudget,
@@ -56,10 +56,6 @@ impl Store for DelayingStore {
             return Box::pin(async { Err(StoreError::Indeterminate("write delayed by the test".into())) });
         }
         self.inner.swap(key, expect, write)
-    }
-
-    fn check_missing<'a>(&'a self, key: &'a RecordId, seen: &'a Record, ago: Duration) -> StoreFuture<'a, ()> {
-        self.inner.check_missing(key, seen, ago)
     }
 
     fn read<'a>(&'a self, key: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {

@@ -20,9 +20,7 @@ fn expect_quarantined(proxy: &Proxy, upstream: &Upstream, key: &str) {
 
 fn expect_loss_reported(proxy: &Proxy, message: &str) {
     proxy.wait_log(message, |event| event["level"] == "ERROR" && event.to_string().contains(message));
-    proxy.wait_not_ready();
-    let ready = proxy.admin_get("/readyz");
-    assert!(ready.text().contains("data loss"), "{}", ready.text());
+    proxy.wait_until("/readyz reports data loss", || proxy.admin_get("/readyz").text().contains("data loss"));
 }
 
 #[test]
@@ -36,11 +34,14 @@ fn flush_is_detected_by_the_next_claim_on_every_instance() {
         redis.command(&[flush]);
         expect_quarantined(&one, &upstream, "k1");
         expect_quarantined(&two, &upstream, "k1");
-        expect_loss_reported(&one, "flushed");
+        expect_loss_reported(&one, "Redis lost");
         expect_loss_reported(&two, "Redis lost");
+        // Either instance may be the first to poll.
+        assert!((one.log_text() + &two.log_text()).contains("flushed"));
         // The quarantine also applies to an instance that starts later.
         let late = Proxy::builder(&upstream).store(&redis.url()).skip_ready_wait().start();
         expect_quarantined(&late, &upstream, "k1");
+        expect_loss_reported(&late, "flushed");
         assert_eq!(upstream.executions("k1"), 1);
     }
 }
@@ -86,7 +87,7 @@ fn request_in_flight_during_flush_completes_and_is_stored() {
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     redis.command(&["FLUSHALL"]);
-    proxy.wait_not_ready();
+    expect_loss_reported(&proxy, "flushed");
     latch.open();
     client.response().expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");

@@ -1,19 +1,16 @@
-//! A record disappears while a request is using it. Unless an operator released it or it expired, the proxy treats this
-//! as data loss: it does not execute the request again, and it starts a quarantine.
+//! A record disappears while a request is using it. Unless it expired, a request that has seen its outcome gets 503
+//! and is not executed. Other keys are unaffected.
 
 use std::{
     sync::{Arc, Mutex},
     thread,
 };
 
-use h2::Reason;
-
 use crate::{
     redis::mentions_data_loss,
     support::{
         client::{Req, Response},
         fault_relay::FaultRelay,
-        h2_client::H2Client,
         proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
         redis::RedisServer,
         sync::Latch,
@@ -25,7 +22,7 @@ const LARGE: usize = 300 << 10;
 
 fn proxy_via(upstream: &Upstream, relay: &FaultRelay) -> ProxyBuilder {
     let url = format!("redis://{}/0", relay.address());
-    Proxy::builder(upstream).store(&url).set("store", "timeout = \"5s\"").defaults("lease = \"30s\"")
+    Proxy::builder(upstream).store(&url).set("store", "timeout = \"7s\"").defaults("lease = \"30s\"")
 }
 
 fn release(proxy: &Proxy, redis_key: &str) {
@@ -34,14 +31,6 @@ fn release(proxy: &Proxy, redis_key: &str) {
         .header("Authorization", &format!("Bearer {ADMIN_TOKEN}"))
         .body("{\"reason\": \"a test\", \"force\": true}");
     assert_eq!(release.send(proxy.admin()).status, 200);
-}
-
-/// Asserts that new keys are rejected and that the data loss is reported.
-fn expect_quarantined(proxy: &Proxy, upstream: &Upstream) {
-    proxy.send(&Req::pay("another")).expect(503, "store-unavailable", "not-executed");
-    assert_eq!(upstream.executions("another"), 0);
-    proxy.wait_log("the loss", |event| event["level"] == "ERROR" && event.to_string().contains("deleted or evicted"));
-    proxy.wait_until("/readyz reports data loss", || proxy.admin_get("/readyz").text().contains("data loss"));
 }
 
 fn expect_no_quarantine(proxy: &Proxy) {
@@ -82,12 +71,12 @@ fn record_deleted_during_replay_is_not_reexecuted() {
         let retry = interrupt_replay(&proxy, &relay, || drop(redis.command(&["DEL", &redis_key])));
         retry.expect(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions("k1"), 1);
-        expect_quarantined(&proxy, &upstream);
+        expect_no_quarantine(&proxy);
     }
 }
 
 #[test]
-fn record_replaced_during_replay_is_data_loss() {
+fn record_replaced_during_replay_is_replayed_by_the_next_retry() {
     let redis = RedisServer::start();
     let relay = FaultRelay::start(redis.address());
     let upstream = large_response_upstream();
@@ -100,13 +89,14 @@ fn record_replaced_during_replay_is_data_loss() {
         // The other instance never read the record, so it cannot detect the loss.
         other.send(&Req::pay("k1")).expect(201, "", "executed");
     });
-    retry.expect(201, "", "replayed");
+    retry.expect(503, "store-unavailable", "not-executed");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 2);
-    expect_quarantined(&proxy, &upstream);
+    expect_no_quarantine(&proxy);
 }
 
 #[test]
-fn record_released_during_replay_is_reexecuted() {
+fn record_released_during_replay_is_executed_by_the_next_retry() {
     let redis = RedisServer::start();
     let relay = FaultRelay::start(redis.address());
     let upstream = large_response_upstream();
@@ -114,7 +104,9 @@ fn record_released_during_replay_is_reexecuted() {
     let other = Proxy::builder(&upstream).store(&redis.url()).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let redis_key = redis.record_keys().remove(0);
-    interrupt_replay(&proxy, &relay, || release(&other, &redis_key)).expect(201, "", "executed");
+    interrupt_replay(&proxy, &relay, || release(&other, &redis_key)).expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k1"), 1);
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 2);
     expect_no_quarantine(&proxy);
 }
@@ -129,7 +121,7 @@ fn record_expiring_during_replay_is_reexecuted() {
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let redis_key = redis.record_keys().remove(0);
     // Skip to the end of the retention period.
-    redis.command(&["PEXPIRE", &redis_key, "700"]);
+    redis.command(&["PEXPIRE", &redis_key, "3000"]);
     let retry = interrupt_replay(&proxy, &relay, || {
         proxy.wait_until("the record is gone", || redis.record_keys().is_empty());
     });
@@ -168,30 +160,8 @@ fn record_deleted_before_takeover_is_not_reexecuted() {
     retry.response().expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
     assert!(redis.record_keys().is_empty(), "nothing was claimed");
-    expect_quarantined(&proxy, &upstream);
-}
-
-#[test]
-fn claim_is_released_if_client_cancels_during_tombstone_check() {
-    let (redis, relay, upstream, proxy) = start_with_retry_policy();
-    let mut client = H2Client::connect(proxy.address());
-    assert_eq!(client.send(H2Client::pay("k1"), b"").problem_type(), "outcome-unknown");
-    let name = redis.record_keys().remove(0);
-    relay.hold_at(format!("\r\n{name}\r\n$1\r\nd\r\n").as_bytes());
-    let mut retry = client.start(H2Client::pay("k1"), true);
-    relay.wait_held();
-    redis.command(&["DEL", &name]);
-    // The takeover finds no record. The next claim succeeds, and the proxy then reads the tombstone to find out why the
-    // record is gone.
-    let tombstone = format!("oncegate:freed:{{{name}}}");
-    relay.hold_at(format!("\r\nGET\r\n${}\r\n{tombstone}\r\n", tombstone.len()).as_bytes());
-    relay.wait_held();
-    assert_eq!(redis.record_keys(), [name]);
-    H2Client::reset(&mut retry, Reason::CANCEL);
-    proxy.wait_log("the abandoned request", |event| event["message"] == "request" && event["outcome"] == "abandoned");
-    relay.restore();
-    proxy.wait_until("the claim is released", || redis.record_keys().is_empty());
-    assert_eq!(upstream.executions("k1"), 1);
+    upstream.set_script(Script::pay());
+    expect_no_quarantine(&proxy);
 }
 
 /// Stops the servers on drop. They are shared with an upstream script, which is never dropped.
@@ -213,7 +183,7 @@ fn interrupt_probe(
     let upstream = disconnecting_upstream();
     let proxy = Proxy::builder(&upstream)
         .store(&redis.url())
-        .set("store", "timeout = \"5s\"")
+        .set("store", "timeout = \"7s\"")
         .defaults("lease = \"30s\"")
         .defaults("unknown = \"probe\"")
         .defaults("probe = { path = \"/payments/{key}\", settle = \"0s\" }")
@@ -243,17 +213,61 @@ fn record_deleted_during_probe_is_not_reexecuted() {
             interrupt_probe(probe_status, |redis, _, redis_key| drop(redis.command(&["DEL", redis_key])));
         retry.expect(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions("k1"), 1, "{probe_status}");
-        expect_quarantined(&proxy, &upstream);
+        expect_no_quarantine(&proxy);
     }
 }
 
 #[test]
-fn record_released_during_probe_is_reexecuted() {
+fn record_released_during_probe_is_executed_by_the_next_retry() {
     let (proxy, upstream, retry, _servers) =
         interrupt_probe(404, |_, operator, redis_key| release(operator, redis_key));
-    retry.expect(201, "", "executed");
+    retry.expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k1"), 1);
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 2);
     expect_no_quarantine(&proxy);
+}
+
+#[test]
+fn expired_claim_lost_after_a_probe_confirmed_execution_is_not_reexecuted() {
+    let redis = RedisServer::start();
+    let (crashed, probing, deleted) = (Latch::new(), Latch::new(), Latch::new());
+    let upstream = Upstream::start(Script::on_request({
+        let (crashed, probing, deleted) = (crashed.clone(), probing.clone(), deleted.clone());
+        move |exchange| {
+            if exchange.request.method == "GET" {
+                probing.open();
+                deleted.wait();
+                return exchange.respond(200, &[], b"executed");
+            }
+            exchange.execute();
+            crashed.wait();
+            exchange.close();
+        }
+    }));
+    let start = || {
+        Proxy::builder(&upstream)
+            .store(&redis.url())
+            .set("store", "timeout = \"7s\"")
+            .defaults("lease = \"10m\"")
+            .defaults("unknown = \"probe\"")
+            .defaults("probe = { path = \"/payments/{key}\" }")
+            .start()
+    };
+    let (mut first, proxy) = (start(), start());
+    let _client = Req::pay("k1").begin(first.address());
+    upstream.wait_executions(1);
+    first.kill_9();
+    crashed.open();
+    // A record's age is derived from its TTL, so this ends the lease.
+    let redis_key = redis.record_keys().remove(0);
+    redis.command(&["EXPIRE", &redis_key, "3600"]);
+    let mut retry = Req::pay("k1").begin(proxy.address());
+    probing.wait();
+    redis.command(&["DEL", &redis_key]);
+    deleted.open();
+    retry.response().expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k1"), 1);
 }
 
 #[test]
@@ -321,27 +335,14 @@ fn with_replaced_claim(
 }
 
 #[test]
-fn replaced_claim_found_at_completion_is_data_loss() {
+fn replaced_claim_is_logged_as_a_possible_duplicate() {
     with_replaced_claim(
         "10m",
         |redis, _, redis_key| drop(redis.command(&["DEL", redis_key])),
         |one, upstream, finish| {
             finish().expect(201, "", "unrecorded");
-            one.wait_log_text("another request claimed the key");
-            expect_quarantined(one, upstream);
-        },
-    );
-}
-
-#[test]
-fn replaced_claim_found_at_renewal_is_data_loss() {
-    with_replaced_claim(
-        "6s",
-        |redis, _, redis_key| drop(redis.command(&["DEL", redis_key])),
-        |one, upstream, finish| {
-            one.wait_log_text("another request claimed the key");
-            expect_quarantined(one, upstream);
-            finish().expect(201, "", "unrecorded");
+            one.wait_log_text("the operation may have run twice");
+            assert_eq!(upstream.executions("k1"), 2);
         },
     );
 }

@@ -120,8 +120,7 @@ fn nearly_full_redis_rejects_new_keys_until_memory_is_freed() {
     let info = redis.command(&["INFO", "memory"]);
     let used: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().trim().parse().unwrap();
     redis.command(&["CONFIG", "SET", "maxmemory", &(used * 10 / 9).to_string()]);
-    proxy.wait_not_ready();
-    assert!(proxy.admin_get("/readyz").text().contains("store: full"));
+    proxy.wait_until("/readyz has the reason", || proxy.admin_get("/readyz").text().contains("store: full"));
     proxy.wait_log("an error that names the setting", |event| {
         event["level"] == "ERROR" && event.to_string().contains("maxmemory")
     });
@@ -170,7 +169,7 @@ fn deleted_store_file_stops_writes_without_delaying_shutdown() {
     proxy.wait_not_ready();
     proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-    assert!(proxy.admin_get("/readyz").text().contains("store: refused"));
+    proxy.wait_until("/readyz has the reason", || proxy.admin_get("/readyz").text().contains("store: refused"));
     let metrics = proxy.admin_get("/metrics").text();
     let is_counted = |line: &&str| {
         line.starts_with("oncegate_store_errors_total{")

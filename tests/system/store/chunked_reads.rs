@@ -1,10 +1,7 @@
 //! Large Redis records are read in chunks. A read returns a consistent record or fails, and is skipped when the
 //! response is not needed.
 
-use oncegate::{
-    idempotency::{State, codec},
-    store::admission::SuspendReason,
-};
+use oncegate::idempotency::{State, codec};
 
 use super::redis::{REQUIRED_ACL, open_redis, redis_key, set_user};
 use crate::{
@@ -152,14 +149,14 @@ async fn start_stalled_read(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn record_deleted_during_read_is_data_loss() {
+async fn record_deleted_during_read_is_an_error() {
     let server = RedisServer::start_with(&[]);
     let relay = FaultRelay::start(server.address());
     let mine = claim(1, 1);
     let reading = start_stalled_read(&server, &relay, &mine).await;
     assert_eq!(server.command(&["DEL", &redis_key(&mine)]), ":1\r\n");
     relay.restore();
-    assert!(matches!(reading.await.unwrap(), Err(StoreError::Suspended(SuspendReason::DataLoss))));
+    assert!(matches!(reading.await.unwrap(), Err(StoreError::Disappeared)));
     assert_eq!(server.command(&["EXISTS", &redis_key(&mine)]), ":0\r\n", "nothing was claimed");
 }
 
@@ -175,7 +172,7 @@ async fn record_replaced_during_read_is_not_mixed() {
     let next = Claim { token: token(2), ..mine.clone() };
     insert_completed(&direct, &next, incompressible_bytes(1 << 20, 2)).await;
     relay.restore();
-    assert_eq!(expect_conflict(reading.await.unwrap()), None, "the caller must retry the claim");
+    assert!(matches!(reading.await.unwrap(), Err(StoreError::Disappeared)));
     let stored = expect_conflict(direct.swap(&mine.id, Expect::Absent, &retry(&mine).acquire()).await).unwrap();
     assert_eq!(stored.record, next.record(State::Completed(stored_response(incompressible_bytes(1 << 20, 2)))));
 }

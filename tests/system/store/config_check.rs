@@ -138,7 +138,7 @@ fn two_instances_with_the_flag_do_not_alternate() {
     let one = proxy("scope = [\"header:Authorization\"]");
     one.wait_ready();
     let two = proxy(OTHER_SCOPE);
-    one.wait_not_ready();
+    one.wait_log_text("written with a different configuration");
     two.wait_ready();
     assert_eq!(one.admin_get("/readyz").status, 503);
     assert_eq!(two.log_count("now uses this configuration"), 1);
@@ -162,6 +162,22 @@ fn config_mismatch_is_not_bypassed() {
     redis.kill();
     second.send(&tenant_request("k1")).expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn mismatched_instance_does_not_take_over_a_flushed_store() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let first = Proxy::builder(&upstream).store(&redis.url()).start();
+    let second = Proxy::builder(&upstream).store(&redis.url()).defaults(OTHER_SCOPE).skip_ready_wait().start();
+    second.wait_log_text("written with a different configuration");
+    let digest = || redis.command(&["GETRANGE", "oncegate:{agreement}:record", "0", "31"]);
+    let original = digest();
+    first.sigstop();
+    redis.command(&["FLUSHALL"]);
+    second.wait_log_text("flushed");
+    first.sigcont();
+    first.wait_until("the configuration is restored", || digest() == original);
 }
 
 #[test]
@@ -195,10 +211,9 @@ fn config_is_checked_once_the_store_is_reachable() {
     let late = Proxy::builder(&upstream).store(&redis.url()).defaults(OTHER_SCOPE).skip_ready_wait().start();
     late.send(&tenant_request("k1")).expect(503, "store-unavailable", "not-executed");
     redis.restart();
-    first.wait_ready();
     late.wait_log("the config mismatch", |event| event["level"] == "ERROR" && event.to_string().contains(ACCEPT_FLAG));
     late.send(&tenant_request("k1")).expect(503, "store-unavailable", "not-executed");
-    first.send(&tenant_request("k1")).expect(201, "", "replayed");
+    first.send_until_settled(&tenant_request("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 

@@ -89,11 +89,11 @@ async fn claim_uses_one_set_and_no_script() {
 fn delayed_poll_does_not_decrease_the_rollback_counter() {
     let server = RedisServer::start_with(&[]);
     let poll = |count: &str| {
-        let (epoch, digest) = ("m".repeat(16), "d".repeat(32));
-        let script = include_str!("../../../src/store/redis/ops/scripts/check_metadata.lua");
-        let keys = ["record", "adopted", "loss", "counter"];
-        let args = [epoch.as_str(), "", "", count, "", "", "1", "1000", "1000", "0", "", "", &digest];
-        server.command(&[&["EVAL", script, "4"], keys.as_slice(), &args].concat());
+        let epoch = "m".repeat(16);
+        let script = include_str!("../../../src/store/redis/ops/scripts/check_epoch.lua");
+        let keys = ["record", "loss", "counter"];
+        let args = [epoch.as_str(), "", "0", "0", count, "", "1000"];
+        server.command(&[&["EVAL", script, "3"], keys.as_slice(), &args].concat());
         server.command(&["GET", "counter"])
     };
     assert_eq!([poll("7"), poll("6"), poll("8")], ["$1\r\n7\r\n", "$1\r\n7\r\n", "$1\r\n8\r\n"]);
@@ -130,7 +130,7 @@ async fn renewal_with_lost_reply_does_not_recreate_a_released_record() {
 }
 
 #[tokio::test]
-async fn repeated_operator_releases_are_not_data_loss() {
+async fn renewal_undoes_none_of_several_operator_releases() {
     let server = RedisServer::start_with(&[]);
     let (store, operator, another) = (open_redis(&server).await, open_redis(&server).await, open_redis(&server).await);
     let (first, second) = (claim(1, 1), claim(1, 2));
@@ -149,22 +149,7 @@ async fn repeated_operator_releases_are_not_data_loss() {
     for mine in [&first, &second] {
         let renewed = store.swap(&mine.id, expect(mine).0, &mine.renew()).await.unwrap();
         assert_eq!(renewed, SwapResult::Conflict { current: None });
-        store.check_missing(&mine.id, &mine.record(State::Claimed), Duration::ZERO).await.unwrap();
     }
-}
-
-#[tokio::test]
-async fn release_of_a_later_owners_record_is_not_data_loss() {
-    let server = RedisServer::start_with(&[]);
-    let (store, operator) = (open_redis(&server).await, open_redis(&server).await);
-    let (seen, current) = (claim(1, 1), claim(1, 2));
-    expect_applied(store.swap(&current.id, Expect::Absent, &current.acquire()).await);
-    expect_applied(operator.swap(&current.id, Expect::AnyState(current.token), &Write::Delete).await);
-    store.check_missing(&seen.id, &seen.record(State::Claimed), Duration::from_secs(1)).await.unwrap();
-    // A record that is missing without a release is data loss.
-    let lost = claim(2, 1);
-    let missed = store.check_missing(&lost.id, &lost.record(State::Claimed), Duration::from_secs(1)).await;
-    assert!(matches!(missed, Err(StoreError::Suspended(_))), "{missed:?}");
 }
 
 #[tokio::test]

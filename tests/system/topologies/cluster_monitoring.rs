@@ -14,6 +14,11 @@ use crate::{
 const OTHER_SCOPE: &str = "scope = [\"header:X-API-Key\"]";
 const ACCEPT_FLAG: &str = "--accept-config-change";
 
+/// These tests never wait for a lease to expire, so they can allow more time than the failover tests.
+pub(super) fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
+    Proxy::builder(upstream).store(url).set("store", "timeout = \"1s\"").defaults("lease = \"30s\"")
+}
+
 fn tenant_request(key: &str) -> Req {
     Req::pay(key).header("X-API-Key", "tenant")
 }
@@ -104,8 +109,7 @@ fn flush_quarantines_only_the_flushed_primary() {
                 assert_eq!(upstream.executions(key), 1, "{key}");
             }
             expect_suspended(&cluster, proxy, &upstream, &format!("new{flushed}-{}-", proxy.port()), &suspended);
-            proxy.wait_not_ready();
-            assert!(proxy.admin_get("/readyz").text().contains("data loss"));
+            proxy.wait_until("/readyz has the reason", || proxy.admin_get("/readyz").text().contains("data loss"));
             let port = cluster.nodes[flushed].port().to_string();
             proxy.wait_log("an error that names the node", |event| {
                 let text = event.to_string();
@@ -132,23 +136,49 @@ fn empty_restart_quarantines_only_that_primary() {
     expect_suspended(&cluster, &proxy, &upstream, "new", &[1]);
 }
 
-#[test]
-fn primary_that_lost_its_last_claim_is_quarantined() {
-    let mut cluster = RedisCluster::start(3, 0);
+/// Simulates a lagging replica of node 2: the metadata keys exist, but the last claim is missing. `reconnect` gets the
+/// claim's slot, and must make the proxy use a new connection for it.
+fn lose_last_claim(replicas: usize, reconnect: impl FnOnce(&mut RedisCluster, u16)) -> (RedisCluster, Proxy, Upstream) {
+    let mut cluster = RedisCluster::start(3, replicas);
     let upstream = Upstream::payments();
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 20);
-    // Simulate failover to a lagging replica: the metadata keys exist, but the last claim is missing.
     let (lost, _) = keys.iter().rfind(|(_, node)| *node == 2).unwrap();
     let ttl = |redis_key: &String| cluster.nodes[2].command(&["PEXPIRETIME", redis_key]);
     let redis_key = record_keys(&cluster.nodes[2]).into_iter().max_by_key(ttl).unwrap();
     cluster.nodes[2].command(&["DEL", &redis_key]);
-    cluster.nodes[2].restart();
+    let slot = cluster.slot(&redis_key);
+    reconnect(&mut cluster, slot);
     proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
+    proxy.wait_log_text("rolled back acknowledged writes");
     proxy.send(&tenant_request(lost)).expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions(lost), 1);
+    (cluster, proxy, upstream)
+}
+
+#[test]
+fn primary_that_lost_its_last_claim_is_quarantined() {
+    let (cluster, proxy, upstream) = lose_last_claim(0, |cluster, _| cluster.nodes[2].restart());
     expect_suspended(&cluster, &proxy, &upstream, "new", &[2]);
-    assert!(proxy.log_text().contains("rolled back acknowledged writes"));
+}
+
+#[test]
+fn promoted_replica_without_the_last_claim_is_quarantined() {
+    lose_last_claim(1, |cluster, _| cluster.failover(5));
+}
+
+#[test]
+fn last_claim_is_checked_again_after_clusterdown() {
+    // A restarted node replies CLUSTERDOWN at first, and may stop partway through a poll. Unassigning one slot has the
+    // same effect without depending on timing.
+    lose_last_claim(0, |cluster, slot| {
+        let (node, slot) = (&cluster.nodes[2], slot.to_string());
+        node.command(&["CONFIG", "RESETSTAT"]);
+        assert_eq!(node.command(&["CLUSTER", "DELSLOTS", &slot]), "+OK\r\n");
+        node.command(&["CLIENT", "KILL", "TYPE", "normal"]);
+        wait_for("a rejected read", || node.command(&["INFO", "errorstats"]).contains("CLUSTERDOWN").then_some(()));
+        assert_eq!(node.command(&["CLUSTER", "ADDSLOTS", &slot]), "+OK\r\n");
+    });
 }
 
 #[test]
@@ -164,8 +194,7 @@ fn nearly_full_node_suspends_only_its_own_keys() {
     let info = node.command(&["INFO", "memory"]);
     let used: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().trim().parse().unwrap();
     node.command(&["CONFIG", "SET", "maxmemory", &(used * 10 / 9).to_string()]);
-    proxy.wait_not_ready();
-    assert!(proxy.admin_get("/readyz").text().contains("store: full"));
+    proxy.wait_until("/readyz has the reason", || proxy.admin_get("/readyz").text().contains("store: full"));
     proxy.wait_log("an error that names the setting", |event| {
         event["level"] == "ERROR" && event.to_string().contains("maxmemory")
     });
@@ -292,7 +321,7 @@ fn new_node_is_monitored_once_it_has_slots() {
 fn operator_release_is_not_data_loss() {
     let cluster = RedisCluster::start(3, 0);
     let (upstream, latch) = Upstream::with_latch();
-    let proxy = proxy_on(&cluster.url(), &upstream).defaults("lease = \"30s\"").start();
+    let proxy = proxy_on(&cluster.url(), &upstream).start();
     let mut clients: Vec<_> =
         (0..6).map(|number| tenant_request(&format!("k{number}")).begin(proxy.address())).collect();
     upstream.wait_requests(6);
@@ -344,7 +373,8 @@ fn instance_with_mismatched_config_cannot_claim() {
         second.send(&tenant_request(key)).expect(503, "store-unavailable", "not-executed");
         first.send(&tenant_request(key)).expect(201, "", "replayed");
     }
-    assert!(second.admin_get("/readyz").text().contains("configuration mismatch"));
+    second
+        .wait_until("/readyz has the reason", || second.admin_get("/readyz").text().contains("configuration mismatch"));
     // This also holds on a node that has just lost its stored config digest.
     cluster.nodes[0].command(&["FLUSHALL"]);
     for (key, _) in &keys {
@@ -383,11 +413,11 @@ fn config_change_waits_for_every_node() {
         }
         thread::sleep(Duration::from_millis(100));
     }
+    let restarted = Instant::now();
     cluster.nodes[2].restart();
     cluster.wait_healthy();
-    let restarted = Instant::now();
     new.wait_ready();
-    assert!(restarted.elapsed() > Duration::from_secs(5), "{:?}", restarted.elapsed());
+    assert!(restarted.elapsed() > Duration::from_secs(9), "{:?}", restarted.elapsed());
     let keys = execute_keys(&cluster, &[&new], "new", 12);
     for (key, _) in &keys {
         old.send(&tenant_request(key)).expect(503, "store-unavailable", "not-executed");

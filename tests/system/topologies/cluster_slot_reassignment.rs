@@ -1,7 +1,7 @@
 //! Cluster slots that move without their keys count as data loss and are quarantined on their new node. Slots that move
 //! with their keys are unaffected.
 
-use super::*;
+use super::{cluster_monitoring::proxy_on, *};
 use crate::{
     redis::mentions_data_loss,
     support::redis_topology::{RedisCluster, wait_for},
@@ -58,7 +58,7 @@ fn expect_loss_reported(cluster: &RedisCluster, proxies: &[&Proxy], nodes: &[usi
         let events = proxy.log_lines();
         let events = events.iter().filter_map(|line| serde_json::from_str(line).ok()).filter(is_loss_event);
         assert_eq!(events.count(), 1, "{}", proxy.log_text());
-        assert!(proxy.admin_get("/readyz").text().contains("data loss"));
+        proxy.wait_until("/readyz has the reason", || proxy.admin_get("/readyz").text().contains("data loss"));
     }
 }
 

@@ -79,6 +79,7 @@ pub(crate) fn for_existing_record(error: StoreError) -> StoreError {
     match error {
         error @ (StoreError::Corrupt(_)
         | StoreError::MemoryLimit
+        | StoreError::Disappeared
         | StoreError::Indeterminate(_)
         | StoreError::Suspended(_)) => error,
         error @ (StoreError::NotSent(_) | StoreError::Refused(_) | StoreError::Frozen(_) | StoreError::Busy) => {
@@ -150,6 +151,23 @@ pub(crate) fn is_write_blocked(message: &str) -> bool {
 /// Returns whether the key's slot is on another node, migrating or unserved.
 pub(crate) fn is_redirect(error: &RedisError) -> bool {
     matches!(error.code(), Some("MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN"))
+}
+
+/// Converts the error for a slot that has moved or is migrating to `None`.
+///
+/// `CLUSTERDOWN` remains an error. A restarted node sends it for its own slots for about two seconds, so skipping such a
+/// key would skip a data loss check just when it is needed.
+pub(crate) fn unless_moved<T>(result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+    let is_moved = |message: &str| ["MOVED:", "ASK:", "TRYAGAIN:"].iter().any(|code| message.starts_with(code));
+    match result {
+        Err(StoreError::Refused(message)) if is_moved(&message) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Returns whether a [`rejection_message`] reports that the cluster is not serving the key.
+pub(crate) fn is_cluster_down(message: &str) -> bool {
+    message.starts_with("CLUSTERDOWN:")
 }
 
 /// Returns whether a [`rejection_message`] reports a lost permission or a demotion to replica. Both require a new

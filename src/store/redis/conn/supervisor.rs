@@ -351,6 +351,7 @@ impl Supervisor {
                         | StoreError::Indeterminate(_)
                         | StoreError::Corrupt(_)
                         | StoreError::MemoryLimit
+                        | StoreError::Disappeared
                         | StoreError::Busy,
                     ))
                     | Err(_) => {

@@ -1,12 +1,11 @@
 //! The detectable causes of Redis data loss and their log messages.
 
 /// How data loss was detected.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum LossCause {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LossCause {
     /// The metadata key is missing.
     MetadataMissing,
     /// The random ID that identifies the Redis dataset changed, or another instance reported a loss.
-    #[default]
     EpochChanged,
     /// An acknowledged write is missing.
     RolledBack,
@@ -14,22 +13,19 @@ pub(crate) enum LossCause {
     Evicted,
     /// The Redis clock jumped forward, expiring records early.
     ClockJump,
-    /// A record that this instance claimed or read disappeared before its expiry.
+    /// A claim disappeared while its request was executing.
     RecordMissing,
 }
 
 impl LossCause {
-    pub(crate) const ALL: [Self; 6] = [
-        Self::MetadataMissing,
-        Self::EpochChanged,
-        Self::RolledBack,
-        Self::Evicted,
-        Self::ClockJump,
-        Self::RecordMissing,
-    ];
+    /// Parses a [`script_code`](Self::script_code). An unknown code is still a loss reported by another instance.
+    pub(super) fn from_script_code(code: &str) -> Self {
+        let specific = [Self::MetadataMissing, Self::RolledBack, Self::Evicted, Self::ClockJump, Self::RecordMissing];
+        specific.into_iter().find(|cause| cause.script_code() == code).unwrap_or(Self::EpochChanged)
+    }
 
-    /// Returns the code used by `check_metadata.lua` and stored in Redis.
-    pub(crate) fn script_code(self) -> &'static str {
+    /// Returns the code used by `check_epoch.lua` and stored in Redis.
+    pub(super) fn script_code(self) -> &'static str {
         match self {
             Self::MetadataMissing => "gone",
             Self::EpochChanged => "replaced",
@@ -41,7 +37,7 @@ impl LossCause {
     }
 
     /// Returns the cause and remedy, for the log.
-    pub(crate) fn message(self) -> &'static str {
+    pub(super) fn message(self) -> &'static str {
         match self {
             Self::MetadataMissing => {
                 "Redis lost all data: it was flushed or restarted empty. Set appendonly yes, use a dedicated Redis, \

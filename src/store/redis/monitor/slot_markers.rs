@@ -7,55 +7,66 @@
 //! A missing marker is recreated together with an expiring quarantine key, which stops all instances from claiming in
 //! that slot.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
 
-use futures_util::future::join_all;
-use redis::{Pipeline, RedisError, Value, cmd, pipe};
-use tokio::time::{timeout, timeout_at};
+use futures_util::future::{join_all, try_join_all};
+use redis::{Cmd, FromRedisValue, Pipeline, RedisError, Value, cmd, pipe};
 
-use super::LossMonitor;
-use crate::store::{
-    RedisEndpoint, StoreError,
-    admission::SuspendReason,
-    redis::{
-        conn::{
-            errors::{self, to_store_error},
-            node::NodeConnections,
-            routed::RoutedConnection,
-        },
-        topology::{
-            Preflight, Topology,
-            cluster::Node,
-            slots::{SLOTS, hash_tag_for, slot},
-            target,
+use super::metadata_keys::{MetadataKeys, metadata_slots};
+use crate::{
+    idempotency::codec,
+    store::{
+        Settings, StoreError,
+        redis::{
+            conn::{
+                errors::{self, to_store_error},
+                node::NodeConnections,
+            },
+            topology::{Preflight, Topology, slots::hash_tag_for},
         },
     },
 };
 
-/// Slots checked per pipeline, limited so that claims on the same connection are not delayed for long.
-const BATCH_SIZE: usize = 512;
+/// Slots per pipeline, limited so that claims on the same connection are not delayed for long.
+pub(super) const BATCH_SIZE: usize = 512;
+/// The `PTTL` of a key that does not exist.
+pub(super) const MISSING: i64 = -2;
 
 /// The names of the two Redis keys that show whether a cluster slot lost data.
-#[derive(Clone, Debug)]
-pub(crate) struct SlotMarker {
-    pub(crate) slot: u16,
+#[derive(Debug)]
+pub(super) struct SlotMarker {
+    pub(super) slot: u16,
     /// Exists as long as the slot keeps its data.
-    pub(crate) key: String,
+    key: String,
     /// Exists while claims in the slot are suspended after data loss.
-    pub(crate) quarantine_key: String,
+    quarantine_key: String,
 }
 
-/// For each cluster slot, whether it has been checked for data loss and until when its claims are suspended.
-#[derive(Debug, Default)]
-pub(crate) struct SlotStates {
-    /// For each slot, the connection on which it was last checked for data loss, stored as ID + 1 (0 means never). A
-    /// restart or migration changes the connection, which triggers a new check.
-    verified_on: Vec<u64>,
-    quarantined_until: Vec<Option<Instant>>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SlotStatus {
+    Intact,
+    /// The slot lost its keys, and no instance has reported it yet.
+    Lost,
+    /// Claims in the slot are suspended for this much longer.
+    Quarantined(Duration),
+}
+
+impl SlotStatus {
+    /// Interprets the replies to [`SlotMarker::add_reads`].
+    pub(super) fn from_ttls(marker_ms: i64, quarantine_ms: i64) -> Self {
+        match (marker_ms, quarantine_ms) {
+            (MISSING, _) => Self::Lost,
+            (_, 1..) => Self::Quarantined(Duration::from_millis(quarantine_ms.unsigned_abs())),
+            _ => Self::Intact,
+        }
+    }
 }
 
 impl SlotMarker {
-    pub(crate) fn new(namespace: &str, slot: u16) -> Self {
+    pub(super) fn new(namespace: &str, slot: u16) -> Self {
         let tag = hash_tag_for(slot).unwrap_or_default();
         Self {
             slot,
@@ -63,294 +74,157 @@ impl SlotMarker {
             quarantine_key: format!("{namespace}:{{{tag}}}:loss-of-slot"),
         }
     }
+
+    /// Appends a `PTTL` for each key.
+    pub(super) fn add_reads(&self, commands: &mut Pipeline) {
+        commands.pttl(&self.key).pttl(&self.quarantine_key);
+    }
+
+    /// Reads the keys separately, because during a migration each can be on either node.
+    pub(super) async fn read(&self, topology: &Topology, timeout: Duration) -> Result<SlotStatus, StoreError> {
+        let Self { key, quarantine_key, .. } = self;
+        let marker_ms = query_routed(topology, key, Cmd::pttl(key), timeout).await?;
+        let quarantine_ms = query_routed(topology, quarantine_key, Cmd::pttl(quarantine_key), timeout).await?;
+        Ok(SlotStatus::from_ttls(marker_ms, quarantine_ms))
+    }
+
+    fn create(&self) -> Cmd {
+        cmd("SET").arg(&self.key).arg("").arg("NX").to_owned()
+    }
 }
 
-impl SlotStates {
-    pub(crate) fn is_quarantined(&self, slot: u16) -> bool {
-        self.quarantined_until
-            .get(usize::from(slot))
-            .is_some_and(|quarantined_until| quarantined_until.is_some_and(|until| Instant::now() < until))
+/// When claims may resume in each slot that lost data.
+#[derive(Debug, Default)]
+pub(super) struct SlotQuarantines(HashMap<u16, Instant>);
+
+impl SlotQuarantines {
+    pub(super) fn is_quarantined(&self, slot: u16) -> bool {
+        self.0.get(&slot).is_some_and(|until| Instant::now() < *until)
     }
 
-    pub(crate) fn is_any_quarantined(&self) -> bool {
-        let now = Instant::now();
-        self.quarantined_until.iter().flatten().any(|until| now < *until)
+    pub(super) fn is_any_quarantined(&self) -> bool {
+        self.0.values().max().is_some_and(|until| Instant::now() < *until)
     }
 
-    pub(crate) fn quarantine(&mut self, slots: &[u16], until: Instant) {
-        self.quarantined_until.resize(usize::from(SLOTS), None);
+    pub(super) fn quarantine(&mut self, slots: &[u16], until: Instant) {
         for slot in slots {
-            if let Some(quarantined_until) = self.quarantined_until.get_mut(usize::from(*slot)) {
-                *quarantined_until = (*quarantined_until).max(Some(until));
-            }
-        }
-    }
-
-    /// Returns the `slots` that have not been checked for data loss on this connection.
-    pub(crate) fn unverified(&self, connection_id: u64, slots: &[u16]) -> Vec<u16> {
-        slots
-            .iter()
-            .copied()
-            .filter(|slot| self.verified_on.get(usize::from(*slot)) != Some(&(connection_id + 1)))
-            .collect()
-    }
-
-    pub(crate) fn set_verified(&mut self, connection_id: u64, slots: &[u16]) {
-        self.verified_on.resize(usize::from(SLOTS), 0);
-        for slot in slots {
-            if let Some(verified_on) = self.verified_on.get_mut(usize::from(*slot)) {
-                *verified_on = connection_id + 1;
-            }
-        }
-    }
-
-    /// Forces a new data loss check of all slots verified on this connection.
-    pub(crate) fn invalidate(&mut self, connection_id: u64) {
-        self.verified_on
-            .iter_mut()
-            .filter(|verified_on| **verified_on == connection_id + 1)
-            .for_each(|verified_on| *verified_on = 0);
-    }
-}
-
-impl LossMonitor {
-    /// Checks whether a new claim's slot lost data, using the `replies` for the two keys of `marker`. Returns a reason
-    /// if the claim must not be used.
-    ///
-    /// # Errors
-    /// Returns `Indeterminate` if the keys cannot be read.
-    pub(crate) async fn check_claim_slot(
-        &self,
-        conns: &NodeConnections,
-        marker: &SlotMarker,
-        replies: [Option<Result<Value, RedisError>>; 2],
-        topology: &Topology,
-    ) -> Result<Option<SuspendReason>, StoreError> {
-        let (present, quarantine_ms) = match replies {
-            [Some(Ok(Value::BulkString(_))), Some(Ok(Value::Int(quarantine_ms)))] if !conns.is_asking() => {
-                (true, quarantine_ms)
-            }
-            // During a migration each key can be on either node, so read them with redirects. The claim stays in place
-            // meanwhile.
-            _ => self.read_marker(marker, topology).await.map_err(|error| StoreError::Indeterminate(error.into()))?,
-        };
-        let remaining = Duration::from_millis(u64::try_from(quarantine_ms).unwrap_or_default());
-        let mut state = self.state();
-        if present && remaining.is_zero() {
-            return Ok(None);
-        }
-        if present {
-            state.quarantine_slots(&[marker.slot], Instant::now() + remaining.min(self.quarantine), &self.namespace);
-        } else {
-            // The next poll rechecks all of the node's slots and reports the loss to other instances.
-            state.slots.invalidate(conns.id());
-        }
-        drop(state);
-        self.log_lost_slots(conns.endpoint(), 1);
-        Ok(Some(SuspendReason::DataLoss))
-    }
-
-    /// Returns whether the slot of a missing record lost its data, in which case the rest of the node may be intact.
-    /// Always `false` outside a cluster.
-    pub(crate) async fn is_slot_lost(&self, redis_key: &str, topology: &Topology) -> bool {
-        if self.single_primary {
-            return false;
-        }
-        let marker = SlotMarker::new(&self.namespace, slot(redis_key));
-        self.state().slots.is_quarantined(marker.slot)
-            || self
-                .read_marker(&marker, topology)
-                .await
-                .is_ok_and(|(present, quarantine_ms)| !present || quarantine_ms > 0)
-    }
-
-    /// Returns whether the marker exists and the quarantine key's `PTTL`. The reads are separate, so that each can
-    /// follow its own redirect.
-    async fn read_marker(&self, marker: &SlotMarker, topology: &Topology) -> Result<(bool, i64), StoreError> {
-        let deadline = tokio::time::Instant::now() + self.store_timeout / 2;
-        let get_marker = |conns: NodeConnections| async move {
-            let present = cmd("GET").arg(&marker.key).query_async::<Option<String>>(&mut conns.connection(false)).await;
-            present.map_err(to_store_error)
-        };
-        let get_ttl = |conns: NodeConnections| async move {
-            cmd("PTTL")
-                .arg(&marker.quarantine_key)
-                .query_async::<i64>(&mut conns.connection(false))
-                .await
-                .map_err(to_store_error)
-        };
-        let present = topology.run(&marker.key, Preflight::NotRequired, deadline, get_marker).await?.is_some();
-        Ok((present, topology.run(&marker.quarantine_key, Preflight::NotRequired, deadline, get_ttl).await?))
-    }
-
-    /// Creates a marker key in every slot of a new cluster, so that a missing one later reveals data loss. Fails if any
-    /// marker cannot be written.
-    pub(crate) async fn create_markers(&self, nodes: &[Node], topology: &Topology) -> Result<(), StoreError> {
-        let deadline = tokio::time::Instant::now() + self.store_timeout * 4;
-        let tasks = nodes.iter().map(|node| async {
-            let conns = node.supervised.get(deadline).await?;
-            let slots = topology.slots_of(&conns).await;
-            let mut connection = conns.connection(false);
-            for slots in slots.chunks(BATCH_SIZE) {
-                let mut commands = pipe();
-                for slot in slots {
-                    commands.cmd("SET").arg(SlotMarker::new(&self.namespace, *slot).key).arg("").arg("NX");
-                }
-                let result = timeout_at(deadline, run_pipeline(&mut connection, &mut commands)).await;
-                let result =
-                    result.map_err(|_| StoreError::Indeterminate("no reply within store.timeout".into()))??;
-                for (slot, result) in slots.iter().zip(result) {
-                    match result {
-                        Ok(_) => {}
-                        // The slot is migrating. Follow the redirect, because the migration may never finish.
-                        Err(error) if errors::is_redirect(&error) => {
-                            self.create_marker(*slot, topology, deadline).await?
-                        }
-                        Err(error) => return Err(to_store_error(error)),
-                    }
-                }
-            }
-            self.state().slots.set_verified(conns.id(), &slots);
-            Ok(())
-        });
-        join_all(tasks).await.into_iter().collect()
-    }
-
-    async fn create_marker(
-        &self,
-        slot: u16,
-        topology: &Topology,
-        deadline: tokio::time::Instant,
-    ) -> Result<(), StoreError> {
-        let marker = SlotMarker::new(&self.namespace, slot).key;
-        let put = |conns: NodeConnections| {
-            let mut command = cmd("SET");
-            command.arg(&marker).arg("").arg("NX");
-            async move { command.query_async::<Value>(&mut conns.connection(false)).await.map_err(to_store_error) }
-        };
-        topology.run(&marker, Preflight::NotRequired, deadline, put).await.map(drop)
-    }
-
-    /// Checks each unverified slot for data loss, and suspends claims in those whose marker key is missing.
-    pub(crate) async fn check_markers(&self, topology: &Topology) {
-        if !self.state().markers_initialized || self.allow_eviction {
-            return;
-        }
-        let (nodes, _) = topology.primaries();
-        join_all(nodes.iter().map(|node| async {
-            let checked = timeout(self.store_timeout * 4, self.check_node_markers(node, topology)).await;
-            let timed_out = |_| StoreError::Indeterminate("no reply within store.timeout".into());
-            if let Err(error) = checked.map_err(timed_out).flatten() {
-                tracing::debug!(redis = target::format_endpoint(&node.endpoint), %error, "failed to check slot markers");
-            }
-        }))
-        .await;
-    }
-
-    async fn check_node_markers(&self, node: &Node, topology: &Topology) -> Result<(), StoreError> {
-        let conns = node.supervised.get(tokio::time::Instant::now() + self.store_timeout).await?;
-        let slots = topology.slots_of(&conns).await;
-        let endpoint = Some(&node.endpoint);
-        let (unverified, unpublished_loss) = {
-            let mut state = self.state();
-            let unpublished_loss = state.node(endpoint).unpublished_loss;
-            (
-                if unpublished_loss.is_some() { slots } else { state.slots.unverified(conns.id(), &slots) },
-                unpublished_loss,
-            )
-        };
-        let node_lost_data = unpublished_loss.is_some();
-        let mut connection = conns.connection(false);
-        let mut lost = Vec::new();
-        for slots in unverified.chunks(BATCH_SIZE) {
-            let present = if node_lost_data {
-                vec![Some(false); slots.len()]
-            } else {
-                markers_present(&mut connection, self, slots).await?
-            };
-            let slots_where = |wanted: bool| {
-                let found = slots.iter().zip(&present).filter(move |(_, present)| **present == Some(wanted));
-                found.map(|(slot, _)| *slot).collect::<Vec<_>>()
-            };
-            let missing = slots_where(false);
-            if !missing.is_empty() {
-                self.state().quarantine_slots(&missing, Instant::now() + self.quarantine, &self.namespace);
-                publish_quarantine(&mut connection, self, &missing).await?;
-            }
-            self.state().slots.set_verified(conns.id(), &[slots_where(true), missing.clone()].concat());
-            lost.extend(missing);
-        }
-        // Keep the flag if another loss was detected in the meantime.
-        self.state().node(endpoint).unpublished_loss.take_if(|when| Some(*when) == unpublished_loss);
-        // `NodeState` logs a loss that affects the whole node.
-        if !lost.is_empty() && !node_lost_data {
-            self.log_lost_slots(&node.endpoint, lost.len());
-        }
-        Ok(())
-    }
-
-    fn log_lost_slots(&self, endpoint: &RedisEndpoint, slots: usize) {
-        let redis = target::format_endpoint(endpoint);
-        if self.state().node(Some(endpoint)).should_log_loss() {
-            tracing::error!(
-                redis,
-                slots,
-                "new claims suspended in cluster slots that lost data: the slots were assigned to this node without \
-                 their keys, or the node was emptied while oncegate was not running. Claims resume after the \
-                 quarantine. Use replicas for failover, set appendonly yes, and move slots with redis-cli --cluster \
-                 reshard"
-            );
-        } else {
-            tracing::debug!(redis, slots, "more cluster slots lost data");
+            self.0.entry(*slot).and_modify(|current| *current = until.max(*current)).or_insert(until);
         }
     }
 }
 
-async fn run_pipeline(
-    connection: &mut RoutedConnection,
-    commands: &mut Pipeline,
-) -> Result<Vec<Result<Value, RedisError>>, StoreError> {
-    commands.ignore_errors().query_async(connection).await.map_err(to_store_error)
+/// Creates the markers if no node has metadata, and returns whether it did. A new cluster needs all primaries to be up.
+///
+/// This must succeed before the first poll, which writes metadata. Otherwise another instance could mistake a marker
+/// that is not written yet for data loss.
+pub(super) async fn initialize(topology: &Topology, settings: &Settings) -> Result<bool, StoreError> {
+    let Settings { namespace, timeout, .. } = settings;
+    let (primaries, all_slots_served) = topology.primaries();
+    let keyspaces = join_all(primaries.iter().map(|primary| topology.keyspace(primary.endpoint.as_ref()))).await;
+    let slots: Vec<_> = keyspaces.iter().flat_map(|keyspace| metadata_slots(keyspace, &[])).collect();
+    let ttls = join_all(slots.into_iter().map(|slot| async move {
+        let key = MetadataKeys::new(namespace, slot).metadata();
+        query_routed::<i64>(topology, &key, Cmd::pttl(&key), *timeout).await
+    }))
+    .await;
+    if ttls.iter().flatten().any(|ttl| *ttl != MISSING) {
+        return Ok(false);
+    }
+    ttls.into_iter().try_for_each(|ttl| ttl.map(drop))?;
+    if !all_slots_served {
+        return Err(StoreError::NotSent("some cluster slots are not served by any known node".into()));
+    }
+    let mut creations = Vec::new();
+    for (primary, keyspace) in primaries.iter().zip(&keyspaces) {
+        let conns = primary.supervised.get(tokio::time::Instant::now() + *timeout).await?;
+        creations.push(async move { create_markers(&conns, keyspace.slots(), topology, settings).await });
+    }
+    try_join_all(creations).await.map(|_| true)
 }
 
-/// Returns whether each slot's marker exists, or `None` for a slot that has moved or is migrating.
-async fn markers_present(
-    connection: &mut RoutedConnection,
-    monitor: &LossMonitor,
+async fn create_markers(
+    conns: &NodeConnections,
     slots: &[u16],
-) -> Result<Vec<Option<bool>>, StoreError> {
+    topology: &Topology,
+    settings: &Settings,
+) -> Result<(), StoreError> {
+    for slots in slots.chunks(BATCH_SIZE) {
+        let markers: Vec<_> = slots.iter().map(|slot| SlotMarker::new(&settings.namespace, *slot)).collect();
+        let mut commands = pipe();
+        for marker in &markers {
+            commands.add_command(marker.create());
+        }
+        for (marker, reply) in markers.iter().zip(query_local::<Value>(conns, commands).await?) {
+            // The slot is migrating. Follow the redirect, because the migration may never finish.
+            if reply.is_none() {
+                query_routed::<()>(topology, &marker.key, marker.create(), settings.timeout).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the `slots` whose marker exists, and those whose marker is missing. A slot that has moved is in neither.
+pub(super) async fn partition(
+    conns: &NodeConnections,
+    namespace: &str,
+    slots: &[u16],
+) -> Result<(Vec<u16>, Vec<u16>), StoreError> {
     let mut commands = pipe();
     for slot in slots {
-        commands.cmd("GET").arg(SlotMarker::new(&monitor.namespace, *slot).key);
+        commands.pttl(SlotMarker::new(namespace, *slot).key);
     }
-    let present = run_pipeline(connection, &mut commands).await?.into_iter().map(|reply| match reply {
-        Ok(present) => Ok(Some(present != Value::Nil)),
-        Err(error) if errors::is_redirect(&error) => Ok(None),
-        Err(error) => Err(to_store_error(error)),
-    });
-    present.collect()
+    let (mut intact, mut lost) = (Vec::new(), Vec::new());
+    for (slot, ttl) in slots.iter().zip(query_local(conns, commands).await?) {
+        match ttl {
+            Some(MISSING) => lost.push(*slot),
+            Some(_) => intact.push(*slot),
+            None => {}
+        }
+    }
+    Ok((intact, lost))
 }
 
 /// Suspends claims in `slots` for all instances. Each quarantine key is written before the missing marker key is
 /// recreated, so a concurrent claim always finds one sign of the loss.
-async fn publish_quarantine(
-    connection: &mut RoutedConnection,
-    monitor: &LossMonitor,
+pub(super) async fn publish_quarantine(
+    conns: &NodeConnections,
+    settings: &Settings,
     slots: &[u16],
 ) -> Result<(), StoreError> {
-    let quarantine = u64::try_from(monitor.quarantine.as_millis()).unwrap_or(u64::MAX).max(1);
     let mut commands = pipe();
     for slot in slots {
-        let SlotMarker { key, quarantine_key, .. } = SlotMarker::new(&monitor.namespace, *slot);
-        commands.cmd("SET").arg(quarantine_key).arg("").arg("PX").arg(quarantine).cmd("SET").arg(key).arg("");
+        let marker = SlotMarker::new(&settings.namespace, *slot);
+        commands.cmd("SET").arg(&marker.quarantine_key).arg("").arg("PX").arg(codec::millis(settings.quarantine));
+        commands.add_command(marker.create());
     }
     // A slot that has just moved is checked on its new node.
-    let failures = run_pipeline(connection, &mut commands).await?.into_iter().filter_map(Result::err);
-    failures
-        .filter(|error| !errors::is_redirect(error))
-        .map(|error| Err(to_store_error(error)))
-        .next()
-        .unwrap_or(Ok(()))
+    query_local::<Value>(conns, commands).await.map(drop)
+}
+
+/// Runs `commands` on one node. A reply is `None` if the key's slot has moved or is migrating; any other error fails
+/// the call. There is no timeout, because the supervisor closes a connection that stops responding.
+pub(super) async fn query_local<T: FromRedisValue>(
+    conns: &NodeConnections,
+    mut commands: Pipeline,
+) -> Result<Vec<Option<T>>, StoreError> {
+    let replies: Vec<Result<T, RedisError>> =
+        commands.ignore_errors().query_async(&mut conns.ordered_connection()).await.map_err(to_store_error)?;
+    replies.into_iter().map(|reply| errors::unless_moved(reply.map_err(to_store_error))).collect()
+}
+
+/// Runs `command` on whichever node has `key`.
+async fn query_routed<T: FromRedisValue>(
+    topology: &Topology,
+    key: &str,
+    command: Cmd,
+    timeout: Duration,
+) -> Result<T, StoreError> {
+    let command = &command;
+    let query = |conns: NodeConnections| async move {
+        command.query_async(&mut conns.connection(false)).await.map_err(to_store_error)
+    };
+    topology.run(key, Preflight::NotRequired, tokio::time::Instant::now() + timeout, query).await
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use super::record::{self, FoundRecord, PartialRecord};
 use crate::{
     idempotency::{ClaimToken, Record, RecordId, State, StoredRecord, codec},
     store::{
-        Store, StoreError,
+        StoreError,
         redis::{
             RedisStore,
             conn::{
@@ -100,11 +100,11 @@ impl RedisStore {
         Err(StoreError::Indeterminate("the record kept changing while it was being read".into()))
     }
 
-    /// Loads the response of `found` if it was omitted. Returns `None` if the record changed or disappeared.
+    /// Loads the response of `found` if it was omitted. Returns `None` if the record changed or expired.
     ///
     /// # Errors
-    /// Returns `Suspended` if the record was lost, and otherwise `Corrupt`, `MemoryLimit` or `Indeterminate`. None of
-    /// them lets `store_down = "bypass"` forward the request.
+    /// Returns `Disappeared` if an outcome was deleted, and otherwise `Corrupt`, `MemoryLimit` or `Indeterminate`. None
+    /// of them lets `store_down = "bypass"` forward the request.
     pub(crate) async fn load_response(
         &self,
         id: &RecordId,
@@ -136,8 +136,8 @@ impl RedisStore {
                         stored.record.has_recorded_outcome() && matches!(error, ReadError::Gone)
                     }
                 };
-                if is_missing && !stored.may_have_expired(started.elapsed()) {
-                    self.check_missing(id, &stored.record, started.elapsed()).await.map_err(for_existing_record)?;
+                if is_missing && started.elapsed() < stored.min_time_to_live() {
+                    return Err(StoreError::Disappeared);
                 }
                 Ok(None)
             }

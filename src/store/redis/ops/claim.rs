@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use redis::{Cmd, Pipeline, RedisError, Value};
+use redis::{Pipeline, RedisError, Value};
 
 use super::{
     record::{self, FoundRecord, SwapOutcome},
@@ -42,38 +42,26 @@ impl RedisStore {
         record: &Record,
         record_exists: &AtomicBool,
     ) -> Result<SwapOutcome, StoreError> {
-        let expected = self.monitor.admit_claim(conns, redis_key, &self.topology).await?;
-        let replies = {
-            let bytes = self.encoder.encode(id, record);
-            let mut commands = Pipeline::with_capacity(6);
-            // Preallocate each command's buffer.
-            let mut set = Cmd::with_capacity(6, redis_key.len() + bytes.len() + 32);
-            set.arg("SET").arg(redis_key).arg(&bytes).arg("NX").arg("PX").arg(codec::millis(record.retention));
-            let mut get_prefix = Cmd::with_capacity(4, redis_key.len() + 16);
-            get_prefix.arg("GETRANGE").arg(redis_key).arg(0).arg(MAX_INLINE_LEN - 1);
-            let mut get_ttl = Cmd::with_capacity(2, redis_key.len() + 4);
-            get_ttl.arg("PTTL").arg(redis_key);
-            commands.add_command(set).add_command(get_prefix).add_command(get_ttl);
-            if let Some(expected) = &expected {
-                let mut get = Cmd::with_capacity(2, expected.names.metadata.len() + 8);
-                get.arg("GET").arg(&expected.names.metadata);
-                commands.add_command(get);
-                if let Some(marker) = &expected.marker {
-                    commands.cmd("GET").arg(&marker.key).cmd("PTTL").arg(&marker.quarantine_key);
-                }
-            }
-            commands.ignore_errors();
-            let mut connection = conns.connection(bytes.len() > MAX_INLINE_LEN).with_routed_commands(2);
-            async move { commands.query_async::<Replies>(&mut connection).await }
-        };
-        let replies = replies.await.map_err(to_store_error)?;
-        if is_clean_claim(&replies, expected.as_ref()) {
+        let expected = self.monitor.admit_claim(conns, redis_key).await?;
+        let bytes = self.encoder.encode(id, record);
+        let mut commands = Pipeline::with_capacity(6);
+        commands.cmd("SET").arg(redis_key).arg(&bytes).arg("NX").arg("PX").arg(codec::millis(record.retention));
+        commands.cmd("GETRANGE").arg(redis_key).arg(0).arg(MAX_INLINE_LEN - 1);
+        commands.cmd("PTTL").arg(redis_key);
+        if let Some(expected) = &expected {
+            expected.add_reads(&mut commands);
+        }
+        let mut connection = conns.connection(bytes.len() > MAX_INLINE_LEN).with_routed_commands(2);
+        let replies: Replies = commands.ignore_errors().query_async(&mut connection).await.map_err(to_store_error)?;
+        if let ([Ok(Value::Okay), _, _, metadata @ ..], Some(expected)) = (&replies[..], &expected)
+            && expected.is_unchanged(metadata)
+        {
             return Ok(SwapOutcome::Done);
         }
         Box::pin(self.interpret_claim_replies(conns, (id, write), record, record_exists, replies, expected)).await
     }
 
-    /// Handles all replies that [`is_clean_claim`] does not accept.
+    /// Handles a claim that found a record, was rejected, or needs further data loss checks.
     async fn interpret_claim_replies(
         &self,
         conns: &NodeConnections,
@@ -84,7 +72,7 @@ impl RedisStore {
         expected: Option<ExpectedMetadata>,
     ) -> Result<SwapOutcome, StoreError> {
         let mut replies = replies.into_iter();
-        let (set, existing, ttl, metadata) = (replies.next(), replies.next(), replies.next(), replies.next());
+        let (set, existing, ttl) = (replies.next(), replies.next(), replies.next());
         let unexpected_reply = || StoreError::Indeterminate("unexpected Redis reply to claim pipeline".into());
         let outcome = match set {
             Some(Ok(Value::Okay)) => SwapOutcome::Done,
@@ -108,36 +96,10 @@ impl RedisStore {
             Some(Ok(_)) | None => return Err(unexpected_reply()),
         };
         let Some(expected) = expected else { return Ok(outcome) };
-        if let Some(marker) = &expected.marker
-            && let Some(reason) =
-                self.monitor.check_claim_slot(conns, marker, [replies.next(), replies.next()], &self.topology).await?
-        {
-            return self.release_unused_claim(conns, id, write, reason).await;
-        }
-        match metadata {
-            Some(Ok(Value::BulkString(metadata))) if metadata == expected.metadata => Ok(outcome),
-            Some(Ok(metadata @ (Value::BulkString(_) | Value::Nil))) => {
-                let metadata =
-                    if let Value::BulkString(metadata) = &metadata { Some(metadata.as_slice()) } else { None };
-                self.release_unused_claim(
-                    conns,
-                    id,
-                    write,
-                    self.monitor.handle_changed_metadata(conns, &expected, metadata),
-                )
-                .await
-            }
-            // The metadata key's slot moved. The claim is valid if a new poll of the node finds no data loss.
-            Some(Err(error)) if self.monitor.handle_metadata_redirect(conns, &error) => {
-                match self.monitor.admit_claim(conns, &self.redis_key(id), &self.topology).await {
-                    Ok(_) => Ok(outcome),
-                    Err(StoreError::Suspended(reason)) => self.release_unused_claim(conns, id, write, reason).await,
-                    Err(error) => Err(StoreError::Indeterminate(error.into())),
-                }
-            }
-            Some(Ok(_) | Err(_)) | None => {
-                Err(StoreError::Indeterminate("failed to read the metadata key after the claim".into()))
-            }
+        match self.monitor.verify_claim(conns, &self.redis_key(id), &expected, replies.as_slice()).await {
+            Ok(()) => Ok(outcome),
+            Err(StoreError::Suspended(reason)) => self.release_unused_claim(conns, id, write, reason).await,
+            Err(error) => Err(errors::for_existing_record(error)),
         }
     }
 
@@ -175,7 +137,7 @@ impl RedisStore {
         // If the record has disappeared, rule out normal expiry. `ttl` is not reliable, so estimate it from the
         // claim's wall-clock timestamp.
         if found.existing().is_none() && record.has_recorded_outcome() && is_far_from_expiry(&record) {
-            self.check_missing_on_node(conns, id, &record, self.timeout).await?;
+            return Err(StoreError::Disappeared);
         }
         Ok(found)
     }
@@ -211,7 +173,9 @@ impl RedisStore {
                 Ok(found @ Some(_)) => return Ok(SwapOutcome::Refused(found)),
                 // There is no record, or Redis also rejects reads. Report the original error.
                 Ok(None) | Err(StoreError::Refused(_)) => {}
-                Err(read_error @ (StoreError::Corrupt(_) | StoreError::MemoryLimit)) => return Err(read_error),
+                Err(read_error @ (StoreError::Corrupt(_) | StoreError::MemoryLimit | StoreError::Disappeared)) => {
+                    return Err(read_error);
+                }
                 // A record may exist, so the request must not be forwarded under `store_down = "bypass"`.
                 Err(
                     read_error @ (StoreError::NotSent(_)
@@ -231,17 +195,6 @@ impl RedisStore {
 
 /// One reply per command of the claim pipeline.
 type Replies = Vec<Result<Value, RedisError>>;
-
-/// Returns whether the claim succeeded and the metadata is unchanged, which is the common case. Returns `false` if the
-/// claim's cluster slot still has to be checked for data loss.
-fn is_clean_claim(replies: &Replies, expected: Option<&ExpectedMetadata>) -> bool {
-    match (replies.as_slice(), expected) {
-        ([Ok(Value::Okay), _, _, Ok(Value::BulkString(found))], Some(expected)) => {
-            expected.marker.is_none() && *found == expected.metadata
-        }
-        _any => false,
-    }
-}
 
 /// Converts a `PTTL` reply. Returns `None` if the command failed, or the key is missing or has no TTL.
 fn parse_ttl(reply: Option<Result<Value, RedisError>>) -> Option<Duration> {

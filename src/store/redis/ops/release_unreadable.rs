@@ -47,7 +47,7 @@ impl RedisStore {
         }
         let seen = seen.as_ref();
         let clear = |conns| async move {
-            if self.monitor.track_release(id) {
+            if self.monitor.recent_claims().release(id) {
                 tombstone::add(&conns, &self.namespace, id, None).await;
             }
             let outcome = record::clear_unreadable(&conns, redis_key, seen).await?;

@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use redis::{Cmd, Value, cmd};
+use redis::{Cmd, FromRedisValue, ToRedisArgs, Value, cmd};
 
 use crate::store::{
     StoreError,
@@ -108,18 +108,18 @@ impl Script {
         async { parse(reply.await?) }
     }
 
-    /// Runs the script on `keys` and returns the unparsed reply.
-    pub(crate) async fn run_raw(
+    /// Runs the script on `keys` and converts the reply.
+    pub(crate) async fn query<T: FromRedisValue>(
         &self,
         connection: &mut RoutedConnection,
-        keys: &[&String],
-        arguments: impl Fn(&mut Cmd) + Send,
-    ) -> Result<Value, StoreError> {
+        keys: &[String],
+        arguments: impl ToRedisArgs + Send,
+    ) -> Result<T, StoreError> {
         let arguments = move |command: &mut Cmd| {
-            command.arg(keys);
-            arguments(command);
+            command.arg(keys).arg(&arguments);
         };
-        self.call(connection, EvalMode::ByHash, keys.len(), arguments).await
+        let reply = self.call(connection, EvalMode::ByHash, keys.len(), arguments).await?;
+        redis::from_redis_value(reply).map_err(|_| StoreError::Indeterminate("unexpected Redis reply to script".into()))
     }
 
     fn call<'a>(

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use redis::{cmd, pipe};
+use redis::cmd;
 
 use crate::{
     idempotency::{ClaimToken, RecordId, codec},
@@ -29,38 +29,13 @@ const MAX_TOKENS: usize = 16;
 const TAKEOVER_TOKEN: [u8; TOKEN_LEN] = [0; TOKEN_LEN];
 const TOKEN_LEN: usize = 16;
 
-/// The contents of a tombstone key.
-#[derive(Debug, Default)]
-pub(crate) struct Tombstone {
-    tokens: Vec<u8>,
-    /// Time since the last write, or `None` if there is no tombstone.
-    age: Option<Duration>,
-}
-
-impl Tombstone {
-    /// Returns whether the claim with this token was released.
-    pub(crate) fn contains(&self, token: ClaimToken) -> bool {
-        self.tokens.chunks(TOKEN_LEN).any(|entry| entry == token.0)
-    }
-
-    /// Returns whether an instance replaced another request's claim and then released the key.
-    pub(crate) fn is_from_takeover(&self) -> bool {
-        self.tokens.chunks(TOKEN_LEN).any(|entry| entry == TAKEOVER_TOKEN)
-    }
-
-    /// Returns whether the tombstone was written at most `ago` earlier.
-    pub(crate) fn written_within(&self, ago: Duration) -> bool {
-        self.age.is_some_and(|age| age <= ago)
-    }
-}
-
 /// Marks a deletion as deliberate, so that it is not mistaken for data loss. `holder` is the claim that an operator is
 /// releasing, or `None` if the record is unreadable or this instance had replaced another request's claim.
 pub(crate) async fn add(conns: &NodeConnections, namespace: &str, id: &RecordId, holder: Option<ClaimToken>) {
     let token = holder.map_or(TAKEOVER_TOKEN, |token| token.0);
     let update = async {
         // This update need not be atomic: concurrent releases add the same token.
-        let mut tokens = without(read(conns, namespace, id).await?.tokens, &token);
+        let mut tokens = without(read(conns, namespace, id).await?, &token);
         tokens.drain(..tokens.len().saturating_sub((MAX_TOKENS - 1) * TOKEN_LEN));
         tokens.extend(token);
         let mut command = cmd("SET");
@@ -75,7 +50,7 @@ pub(crate) async fn add(conns: &NodeConnections, namespace: &str, id: &RecordId,
 /// Removes `holder` from the tombstone after a refused release.
 pub(crate) async fn remove(conns: &NodeConnections, namespace: &str, id: &RecordId, holder: ClaimToken) {
     let update = async {
-        let tokens = without(read(conns, namespace, id).await?.tokens, &holder.0);
+        let tokens = without(read(conns, namespace, id).await?, &holder.0);
         let redis_key = key_for(&redis_key_for(namespace, id));
         let command = if tokens.is_empty() {
             cmd("DEL").arg(redis_key).to_owned()
@@ -91,18 +66,13 @@ pub(crate) async fn remove(conns: &NodeConnections, namespace: &str, id: &Record
 
 /// Returns whether the record has a tombstone. A failed read returns `false`.
 pub(crate) async fn exists(conns: &NodeConnections, namespace: &str, id: &RecordId) -> bool {
-    read(conns, namespace, id).await.is_ok_and(|tombstone| tombstone.age.is_some())
+    read(conns, namespace, id).await.is_ok_and(|tokens| !tokens.is_empty())
 }
 
-/// Reads the record's tombstone, which is empty if none exists.
-pub(crate) async fn read(conns: &NodeConnections, namespace: &str, id: &RecordId) -> Result<Tombstone, StoreError> {
+/// Returns the concatenated tokens in the record's tombstone, or nothing if it has none.
+async fn read(conns: &NodeConnections, namespace: &str, id: &RecordId) -> Result<Vec<u8>, StoreError> {
     let redis_key = key_for(&redis_key_for(namespace, id));
-    let mut commands = pipe();
-    commands.cmd("GET").arg(&redis_key).cmd("PTTL").arg(&redis_key);
-    let (tokens, ttl_ms): (Option<Vec<u8>>, i64) =
-        commands.query_async(&mut conns.connection(false).with_routed_commands(2)).await.map_err(to_store_error)?;
-    let age = u64::try_from(ttl_ms).ok().map(|ttl_ms| TTL.saturating_sub(Duration::from_millis(ttl_ms)));
-    Ok(tokens.map_or_else(Tombstone::default, |tokens| Tombstone { tokens, age }))
+    cmd("GET").arg(redis_key).query_async(&mut conns.connection(false)).await.map_err(to_store_error)
 }
 
 fn without(tokens: Vec<u8>, token: &[u8; TOKEN_LEN]) -> Vec<u8> {

@@ -37,6 +37,26 @@ pub(crate) fn hash_tag_for(slot: u16) -> Option<String> {
     })
 }
 
+/// The keys that one node serves.
+#[derive(Debug)]
+pub(crate) enum Keyspace {
+    /// Every key (standalone Redis or Sentinel).
+    All,
+    /// The sorted slots of a cluster node.
+    Slots(Vec<u16>),
+}
+
+impl Keyspace {
+    pub(crate) fn contains(&self, redis_key: &str) -> bool {
+        matches!(self, Self::All) || self.slots().binary_search(&slot(redis_key)).is_ok()
+    }
+
+    /// Returns the sorted slots. There are none outside a cluster.
+    pub(crate) fn slots(&self) -> &[u16] {
+        if let Self::Slots(slots) = self { slots } else { &[] }
+    }
+}
+
 /// The cluster topology as reported by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterView {

@@ -85,3 +85,14 @@ fn missing_detail_is_omitted() {
     let message = rejection_message(&(ErrorKind::AuthenticationFailed, "authentication failed").into()).unwrap();
     assert!(message.starts_with("WRONGPASS: ") && !message.ends_with("()"), "{message}");
 }
+
+#[test]
+fn cluster_down_is_not_a_moved_slot() {
+    let reply = |line| unless_moved::<()>(Err(to_store_error(error(line))));
+    for line in ["-MOVED 1 127.0.0.1:1", "-ASK 1 127.0.0.1:1", "-TRYAGAIN migrating"] {
+        assert!(matches!(reply(line), Ok(None)), "{line}");
+    }
+    for line in ["-CLUSTERDOWN The cluster is down", "-LOADING loading"] {
+        assert!(reply(line).is_err(), "{line}");
+    }
+}

@@ -1,7 +1,7 @@
 //! Tests for slot marker keys and slot state.
 
 use super::*;
-use crate::store::redis::topology::slots::slot;
+use crate::store::redis::topology::slots::{SLOTS, slot};
 
 #[test]
 fn marker_keys_hash_to_their_slot() {
@@ -13,21 +13,8 @@ fn marker_keys_hash_to_their_slot() {
 }
 
 #[test]
-fn verification_is_per_connection() {
-    let mut states = SlotStates::default();
-    assert_eq!(states.unverified(0, &[1, 2, 3]), [1, 2, 3]);
-    states.set_verified(0, &[1, 2]);
-    states.set_verified(7, &[3]);
-    assert_eq!(states.unverified(0, &[1, 2, 3]), [3]);
-    assert_eq!(states.unverified(7, &[1, 2, 3]), [1, 2]);
-    states.invalidate(0);
-    assert_eq!(states.unverified(0, &[1, 2]), [1, 2]);
-    assert!(states.unverified(7, &[3]).is_empty());
-}
-
-#[test]
 fn quarantine_is_never_shortened() {
-    let mut states = SlotStates::default();
+    let mut states = SlotQuarantines::default();
     let now = Instant::now();
     assert!(!states.is_quarantined(5) && !states.is_any_quarantined());
     states.quarantine(&[5, SLOTS - 1], now + Duration::from_secs(60));
@@ -38,7 +25,7 @@ fn quarantine_is_never_shortened() {
             && !states.is_quarantined(6)
             && states.is_any_quarantined()
     );
-    let mut expired = SlotStates::default();
+    let mut expired = SlotQuarantines::default();
     expired.quarantine(&[5], now);
     assert!(!expired.is_quarantined(5) && !expired.is_any_quarantined());
 }

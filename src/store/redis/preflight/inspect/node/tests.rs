@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::store::redis::monitor::node_state::NodeState;
+use crate::store::redis::monitor::capacity;
 
 #[test]
 fn doctor_and_monitor_use_same_memory_threshold() {
@@ -42,7 +42,7 @@ fn doctor_and_monitor_use_same_memory_threshold() {
         let info = format!("used_memory:{used}\r\nmem_not_counted_for_evict:{uncounted}\r\nmaxmemory:{max}\r\n");
         let finding = inspector.memory(&info);
         assert_eq!(finding.severity, severity, "{finding:?}");
-        let full = NodeState::default().check_capacity(&info).is_some();
+        let full = capacity::check(&info, false).is_some();
         assert_eq!(full, severity == CheckStatus::Error, "{info}");
     }
 }

@@ -1,0 +1,54 @@
+//! Decides from a primary's memory usage whether it has room for new claims.
+
+use crate::store::{admission::SuspendReason, config_check::LowCapacity, redis::preflight::info_number};
+
+/// Claims are suspended above this percentage of `maxmemory`, until usage falls to [`RESUME_PERCENT`].
+pub(crate) const SUSPEND_PERCENT: u64 = 85;
+const RESUME_PERCENT: u64 = 80;
+
+/// Returns a report if the `INFO` output shows too little free memory. `was_full` selects the lower threshold.
+pub(crate) fn check(info: &str, was_full: bool) -> Option<LowCapacity> {
+    let MemoryUsage { used, max } = memory_usage(info)?;
+    let limit = if was_full { RESUME_PERCENT } else { SUSPEND_PERCENT };
+    (max > 0 && used.saturating_mul(100) > max.saturating_mul(limit)).then(|| LowCapacity {
+        reason: SuspendReason::Full,
+        message: format!(
+            "Redis is using {} of {} (maxmemory), and the rest is reserved for running executions: raise maxmemory, \
+             shorten retention, or use a dedicated Redis",
+            format_mib(used),
+            format_mib(max)
+        ),
+    })
+}
+
+/// Returns the report for a node that replied `OOM`.
+pub(super) fn out_of_memory() -> LowCapacity {
+    let message = "Redis rejected a write because it is out of memory: raise maxmemory".to_owned();
+    LowCapacity { reason: SuspendReason::Full, message }
+}
+
+/// A node's memory usage and limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MemoryUsage {
+    /// Bytes that count towards `maxmemory`.
+    pub(crate) used: u64,
+    /// `maxmemory` in bytes, or 0 for no limit.
+    pub(crate) max: u64,
+}
+
+/// Parses the memory usage from `INFO` output.
+pub(crate) fn memory_usage(info: &str) -> Option<MemoryUsage> {
+    // Replication and AOF buffers do not count towards `maxmemory`.
+    let uncounted = info_number(info, "mem_not_counted_for_evict").unwrap_or_default();
+    Some(MemoryUsage {
+        used: info_number(info, "used_memory")?.saturating_sub(uncounted),
+        max: info_number(info, "maxmemory")?,
+    })
+}
+
+pub(crate) fn format_mib(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,79 @@
+//! Tracks this instance's recent claims. If the latest is missing after a reconnect or failover, Redis lost data.
+
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
+
+use crate::idempotency::RecordId;
+
+/// Enough to include a claim on every primary of a large cluster.
+const MAX_CLAIMS: usize = 512;
+const MAX_TAKEOVERS: usize = 1024;
+
+#[derive(Debug, Default)]
+pub(crate) struct RecentClaims {
+    /// Oldest first.
+    claims: VecDeque<RecentClaim>,
+    /// Records in which this instance replaced an unknown outcome with a new claim.
+    takeovers: VecDeque<RecordId>,
+}
+
+#[derive(Debug)]
+struct RecentClaim {
+    id: RecordId,
+    /// The connection on which the claim was written or last verified.
+    connection: u64,
+    /// The record cannot expire before this time.
+    exists_until: Instant,
+}
+
+impl RecentClaims {
+    /// Tracks a claim that was acknowledged on `connection`.
+    pub(crate) fn add(&mut self, id: &RecordId, connection: u64, retention: Duration) {
+        if self.claims.len() == MAX_CLAIMS {
+            self.claims.pop_front();
+        }
+        let now = Instant::now();
+        let exists_until = now.checked_add(retention / 2).unwrap_or(now);
+        self.claims.push_back(RecentClaim { id: *id, connection, exists_until });
+    }
+
+    /// Notes that this instance is replacing another request's claim. If it later deletes the record, it must write a
+    /// tombstone, or the former holder would report data loss.
+    pub(crate) fn add_takeover(&mut self, id: &RecordId) {
+        if self.takeovers.len() == MAX_TAKEOVERS {
+            self.takeovers.pop_front();
+        }
+        self.takeovers.push_back(*id);
+    }
+
+    /// Stops tracking a record and returns whether this instance had replaced another request's claim on it.
+    pub(crate) fn release(&mut self, id: &RecordId) -> bool {
+        self.remove(|claimed| claimed == id);
+        let before = self.takeovers.len();
+        self.takeovers.retain(|taken| taken != id);
+        self.takeovers.len() < before
+    }
+
+    pub(super) fn remove(&mut self, predicate: impl Fn(&RecordId) -> bool) {
+        self.claims.retain(|claim| !predicate(&claim.id));
+    }
+
+    /// Returns the claims whose records must exist but have not been verified on `connection`, newest first.
+    pub(super) fn unverified(&self, connection: u64) -> Vec<RecordId> {
+        let now = Instant::now();
+        let claims =
+            self.claims.iter().rev().filter(|claim| claim.connection != connection && now < claim.exists_until);
+        claims.map(|claim| claim.id).collect()
+    }
+
+    pub(super) fn set_verified(&mut self, ids: &[RecordId], connection: u64) {
+        for claim in self.claims.iter_mut().filter(|claim| ids.contains(&claim.id)) {
+            claim.connection = connection;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

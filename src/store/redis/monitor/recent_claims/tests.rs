@@ -1,0 +1,27 @@
+//! Tests for the selection of claims to verify.
+
+use super::*;
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const OLD: RecordId = RecordId([1; 32]);
+const NEW: RecordId = RecordId([2; 32]);
+
+#[test]
+fn skipped_claim_stays_unverified() {
+    let mut claims = RecentClaims::default();
+    claims.add(&OLD, 1, DAY);
+    claims.add(&NEW, 1, DAY);
+    assert_eq!((claims.unverified(1), claims.unverified(2)), (vec![], vec![NEW, OLD]));
+    claims.set_verified(&[OLD], 2);
+    assert_eq!((claims.unverified(2), claims.unverified(3)), (vec![NEW], vec![NEW, OLD]));
+}
+
+#[test]
+fn expired_and_released_claims_need_not_exist() {
+    let mut claims = RecentClaims::default();
+    claims.add(&OLD, 1, Duration::ZERO);
+    claims.add(&NEW, 1, DAY);
+    claims.add_takeover(&NEW);
+    assert_eq!([claims.release(&NEW), claims.release(&NEW)], [true, false]);
+    assert_eq!(claims.unverified(2), []);
+}

@@ -1,0 +1,170 @@
+//! The state that the monitor tasks share with each other and with the claim path.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use super::{
+    config_check::{NodeConfig, StoreConfig},
+    epoch::Epochs,
+    lock,
+    node_state::NodeState,
+    recent_claims::RecentClaims,
+    slot_markers::{SlotMarker, SlotQuarantines},
+};
+use crate::store::{
+    RedisEndpoint, Settings,
+    admission::{LOG_REPEAT_INTERVAL, SuspendReason},
+    config_check::LowCapacity,
+    redis::{
+        redis_key_for,
+        topology::{Topology, slots::slot, target::format_endpoint},
+    },
+};
+
+/// State that belongs to no single primary, because slots and their records move between nodes.
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) topology: Arc<Topology>,
+    pub(super) settings: Settings,
+    pub(super) opened_at: Instant,
+    pub(super) config: Mutex<StoreConfig>,
+    pub(super) epochs: Epochs,
+    pub(super) claims: Mutex<RecentClaims>,
+    pub(super) slots: Mutex<SlotQuarantines>,
+}
+
+impl Shared {
+    /// A missing marker key shows that a cluster slot lost data, but only if Redis cannot evict keys.
+    pub(super) fn uses_markers(&self) -> bool {
+        self.topology.is_cluster() && !self.settings.allow_eviction
+    }
+
+    pub(super) fn marker_for(&self, redis_key: &str) -> Option<SlotMarker> {
+        self.uses_markers().then(|| SlotMarker::new(&self.settings.namespace, slot(redis_key)))
+    }
+
+    /// Suspends new claims in `slots`, whichever node serves them. Also stops tracking their earlier claims, so that
+    /// the same loss is not reported again.
+    pub(super) fn quarantine_slots(&self, slots: &[u16], until: Instant) {
+        let mut quarantines = lock(&self.slots);
+        quarantines.quarantine(slots, until);
+        lock(&self.claims).remove(|id| quarantines.is_quarantined(slot(&redis_key_for(&self.settings.namespace, id))));
+    }
+}
+
+/// The work for the next scan of a cluster node's slot markers. A later variant supersedes an earlier one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Scan {
+    /// Check the slots that have not been checked on this connection.
+    #[default]
+    NewSlots,
+    /// A claim found a marker missing, so check them all.
+    AllSlots,
+    /// The whole node lost data. Store a quarantine in every slot, so that it follows a slot that moves.
+    QuarantineAll,
+}
+
+/// The latest results of the data loss, configuration and capacity checks on one primary.
+#[derive(Debug, Default)]
+pub(super) struct NodeHealth {
+    pub(super) loss: NodeState,
+    /// The configuration in each set of metadata keys, or `None` for a set that has none yet.
+    pub(super) configs: Vec<Option<NodeConfig>>,
+    pub(super) low_capacity: Option<LowCapacity>,
+    pub(super) next_scan: Scan,
+    /// When claims may resume after the configuration was set or changed.
+    grace_until: Option<Instant>,
+    suspension_logged: Option<(SuspendReason, Instant)>,
+    /// When data loss was last logged, for either the node or some of its slots.
+    loss_logged: Option<Instant>,
+}
+
+impl NodeHealth {
+    pub(super) fn new(settings: &Settings) -> Self {
+        Self { loss: NodeState::new(settings.quarantine, settings.allow_eviction), ..Self::default() }
+    }
+
+    pub(super) fn request_scan(&mut self, scan: Scan) {
+        self.next_scan = self.next_scan.max(scan);
+    }
+
+    pub(super) fn extend_grace(&mut self, period: Duration) {
+        if !period.is_zero() {
+            self.grace_until = self.grace_until.max(Some(Instant::now() + period));
+        }
+    }
+
+    pub(super) fn grace_left(&self, now: Instant) -> Duration {
+        self.grace_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
+    }
+
+    /// Returns the reason that claims are suspended on this node, if any.
+    pub(super) fn suspend_reason(&self, now: Instant) -> Option<SuspendReason> {
+        let reasons = [
+            (SuspendReason::DataLoss, self.loss.quarantine(now).is_some()),
+            (SuspendReason::ConfigUnverified, self.configs.iter().all(Option::is_none)),
+            (SuspendReason::ConfigChanging, !self.grace_left(now).is_zero()),
+            (SuspendReason::Full, self.low_capacity.is_some()),
+        ];
+        reasons.into_iter().find_map(|(reason, active)| active.then_some(reason))
+    }
+
+    /// Logs a cluster node's suspension when it starts, periodically while it lasts, and when it ends.
+    pub(super) fn log_suspension(&mut self, endpoint: &RedisEndpoint) {
+        let (redis, now) = (format_endpoint(endpoint), Instant::now());
+        // An unverified node is normal at startup, so it is not logged.
+        let Some(current) = self.suspend_reason(now).filter(|reason| *reason != SuspendReason::ConfigUnverified) else {
+            if let Some((cleared, _)) = self.suspension_logged.take() {
+                self.loss_logged.take_if(|_| cleared == SuspendReason::DataLoss);
+                tracing::info!(redis, reason = cleared.description(), "claim suspension cleared on a cluster node");
+            }
+            return;
+        };
+        if self.suspension_logged.is_some_and(|(logged, when)| logged == current && now - when < LOG_REPEAT_INTERVAL) {
+            return;
+        }
+        self.suspension_logged = Some((current, now));
+        let reason = current.description();
+        if let Some((_, cause)) = self.loss.quarantine(now) {
+            if should_log(&mut self.loss_logged) {
+                tracing::error!(redis, reason, "new claims suspended on a cluster node: {}", cause.message());
+            }
+        } else if let (SuspendReason::Full, Some(LowCapacity { message, .. })) = (current, &self.low_capacity) {
+            tracing::error!(redis, reason, "new claims suspended on a cluster node: {message}");
+        } else {
+            tracing::warn!(
+                redis,
+                reason,
+                "new claims suspended on a cluster node: waiting for other instances and nodes to detect its \
+                 configuration"
+            );
+        }
+    }
+
+    pub(super) fn log_lost_slots(&mut self, endpoint: &RedisEndpoint, slots: usize) {
+        let redis = format_endpoint(endpoint);
+        if should_log(&mut self.loss_logged) {
+            tracing::error!(
+                redis,
+                slots,
+                "new claims suspended in cluster slots that lost data: the slots were assigned to this node without \
+                 their keys, or the node was emptied while oncegate was not running. Claims resume after the \
+                 quarantine. Use replicas for failover, set appendonly yes, and move slots with redis-cli --cluster \
+                 reshard"
+            );
+        } else {
+            tracing::debug!(redis, slots, "more cluster slots lost data");
+        }
+    }
+}
+
+/// Rate-limits a message: returns `true` at most once per [`LOG_REPEAT_INTERVAL`].
+pub(super) fn should_log(last_logged: &mut Option<Instant>) -> bool {
+    let is_due = last_logged.is_none_or(|when| when.elapsed() >= LOG_REPEAT_INTERVAL);
+    if is_due {
+        *last_logged = Some(Instant::now());
+    }
+    is_due
+}
