@@ -15,7 +15,7 @@ use crate::Result;
 
 pub(crate) fn run(file: &Path) -> Result<()> {
     let loaded = ConfigSource::File(file.to_owned()).load().map_err(|diagnostics| format!("{diagnostics:?}"))?;
-    let log = log::install(loaded.settings.log)?;
+    let (_, _flush_guard) = log::install(loaded.settings.log)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let app = App::start(loaded.settings).await?;
@@ -33,6 +33,5 @@ pub(crate) fn run(file: &Path) -> Result<()> {
         Ok::<(), Box<dyn std::error::Error + Send + Sync>>(())
     })?;
     drop(runtime);
-    log.flush();
     Ok(())
 }

@@ -21,6 +21,7 @@ use crate::{
     jwt::Verifier,
     runtime::shutdown::{Phase, Shutdown},
     store::{Store, StoreError},
+    telemetry::log::with_sources,
 };
 
 /// How long a ping result is reused, so that frequent probes do not load the store.
@@ -99,7 +100,7 @@ impl ReadinessCheck {
             Ok(Err(error)) => {
                 let reason = not_ready_reason(&error);
                 if previous != Some(Err(reason)) {
-                    tracing::warn!(error = &error as &dyn std::error::Error, "not ready: store health check failed");
+                    tracing::warn!(error = with_sources(&error), "not ready: store health check failed");
                 }
                 Err(reason)
             }

@@ -22,6 +22,7 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 
 use super::{Admin, response::AdminResponse};
+use crate::telemetry::log::with_sources;
 
 const MAX_CONNECTIONS: usize = 64;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,7 +70,7 @@ async fn accept(admin: Arc<Admin>, listener: TcpListener, tracker: &TaskTracker)
             }
             Err(error) => {
                 // Usually the process is temporarily out of file descriptors. Back off to avoid a busy loop.
-                tracing::warn!(error = &error as &dyn std::error::Error, "failed to accept an admin connection");
+                tracing::warn!(error = with_sources(&error), "failed to accept an admin connection");
                 sleep(Duration::from_millis(100)).await;
             }
         }
@@ -175,6 +176,6 @@ async fn serve_connection(admin: Arc<Admin>, stream: TcpStream, peer: SocketAddr
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = result {
-        tracing::debug!(%peer, error = &error as &dyn std::error::Error, "admin connection failed");
+        tracing::debug!(%peer, error = with_sources(&error), "admin connection failed");
     }
 }

@@ -24,7 +24,7 @@ use crate::{
         self, Location, NamingKeys, OpenError, RedisEndpoint, Store,
         config_check::{self, LocalConfig},
     },
-    telemetry::{metrics::Metrics, otlp::Tracer, shadow_stats::ShadowRegistry},
+    telemetry::{log::with_sources, metrics::Metrics, otlp::Tracer, shadow_stats::ShadowRegistry},
     upstream::Upstream,
 };
 
@@ -87,7 +87,7 @@ pub(super) async fn start(settings: Settings, change: ConfigChange, workers: &Ar
     metrics.set_certificate_expiry(&certificate_reload::expiry_times(&settings));
     let memory = MemoryBudget::new(settings.proxy.body_memory);
     let store = store::open_with_budget(&settings.store, &memory, &workers.runtimes()).await?;
-    let store = store::metered(store, metrics.store(settings.store.location.kind()));
+    let store = store::metered(store, metrics.register_store(settings.store.location.kind()));
     let proxy_listener = Listener::bind(&settings.proxy.listen).await.map_err(|source| AppError::Bind {
         key: "server.listen",
         address: format_listen_address(&settings.proxy.listen),
@@ -223,7 +223,7 @@ fn log_when_ready(
                 }
                 Err(error) if !warned => {
                     warned = true;
-                    let error = &error as &dyn std::error::Error;
+                    let error = with_sources(&error);
                     tracing::warn!(error, "not ready: requests with a key get 503 until this store error is resolved");
                 }
                 Err(_) => {}

@@ -80,8 +80,9 @@ pub(super) fn execute(args: &Args) -> Exit {
             return Exit::Config;
         }
     };
-    let log = match log::install(loaded.settings.log) {
-        Ok(log) => log,
+    // The guard also flushes the log if this thread panics.
+    let (log, _flush_guard) = match log::install(loaded.settings.log) {
+        Ok(installed) => installed,
         Err(error) => return report_error(&format!("cannot set up logging: {error}")),
     };
     let (runtime, workers) =
@@ -90,17 +91,15 @@ pub(super) fn execute(args: &Args) -> Exit {
             Err(error) => return report_error(&format!("cannot start worker threads: {error}")),
         };
     let change = if args.accept_config_change { ConfigChange::Accepted } else { ConfigChange::Refused };
-    let result = runtime.block_on(app::run(source, loaded, change, &workers, log.clone()));
+    let result = runtime.block_on(app::run(source, loaded, change, &workers, log));
     close(runtime, workers);
-    let exit = match &result {
+    match &result {
         Ok(()) => Exit::Ok,
         Err(failure) => {
-            tracing::error!(error = failure as &dyn std::error::Error, "fatal error, exiting");
+            tracing::error!(error = log::with_sources(failure), "fatal error, exiting");
             Exit::from(failure)
         }
-    };
-    log.flush();
-    exit
+    }
 }
 
 /// Drops the runtimes, which drops the last store handle and closes the store file. Giving up after [`CLOSE_TIMEOUT`]

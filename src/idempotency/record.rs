@@ -104,8 +104,10 @@ pub enum State {
 }
 
 /// Why the outcome of an operation is unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::VariantNames)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::EnumDiscriminants)]
+#[strum_discriminants(name(UnknownReasonKind), doc = "An [`UnknownReason`] without its data.")]
+#[strum_discriminants(derive(strum::IntoStaticStr, strum::VariantArray, strum::VariantNames))]
+#[strum_discriminants(strum(serialize_all = "snake_case"))]
 pub enum UnknownReason {
     /// The request was at least partly sent, and no complete response arrived.
     ResponseLost,
@@ -125,7 +127,7 @@ impl UnknownReason {
     /// Returns the name used in logs, metrics and the admin API.
     #[must_use]
     pub fn label(self) -> &'static str {
-        self.into()
+        UnknownReasonKind::from(self).into()
     }
 }
 

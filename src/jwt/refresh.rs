@@ -24,6 +24,7 @@ use super::{
     JwksSource, fetch,
     key_set::{KeySet, KeySetError},
 };
+use crate::telemetry::log::with_sources;
 
 /// The readiness failure reported while no keys are available.
 pub const NO_KEYS: &str = "jwt: no signing keys available";
@@ -197,7 +198,7 @@ impl Shared {
                 if state.last_error_log.is_none_or(|last_error_log| last_error_log.elapsed() >= ERROR_LOG_INTERVAL) {
                     state.last_error_log = Some(Instant::now());
                     let has_cached_keys = self.cached.load().is_some();
-                    let error = &error as &dyn std::error::Error;
+                    let error = with_sources(&error);
                     let source = self.source.location();
                     tracing::error!(
                         source,

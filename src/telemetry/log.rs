@@ -5,11 +5,13 @@
 //!
 //! Third-party crates log only at `warn` and above, because their verbose logs can include credentials from headers.
 
-mod format;
-mod queue;
+mod sanitize;
+mod writer;
 
 use std::{
-    io::{IsTerminal, Write},
+    error::Error,
+    fmt,
+    io::IsTerminal,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,14 +21,20 @@ use std::{
 use tracing::{Event, Level, Subscriber, level_filters::LevelFilter};
 use tracing_subscriber::{
     Registry,
+    field::MakeExt,
     filter::Targets,
-    layer::{Context, Layer, SubscriberExt},
+    fmt::{
+        FmtContext, FormatEvent, FormatFields, MakeWriter,
+        format::{self, Writer},
+    },
+    layer::SubscriberExt,
+    registry::LookupSpan,
     reload,
-    util::SubscriberInitExt,
+    util::{SubscriberInitExt, TryInitError},
 };
 
-pub(crate) use self::format::with_sources;
-use self::{format::Style, queue::Queue};
+pub use self::writer::FlushGuard;
+use super::timestamp;
 
 /// The `[log]` section of the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,34 +56,37 @@ pub enum Format {
     Json,
 }
 
-/// A cloneable handle for reconfiguring and flushing the global logger.
+/// A handle for reconfiguring the global logger.
 #[derive(Clone, Debug)]
 pub struct Log {
     filter: reload::Handle<Targets, Registry>,
     json: Arc<AtomicBool>,
-    queue: Queue,
 }
-
-/// The error returned when a global logger is already installed.
-#[derive(Debug, thiserror::Error)]
-#[error("a global logger is already installed")]
-pub struct AlreadyInstalled;
 
 /// Installs the global logger and a panic hook that logs through it.
 ///
 /// # Errors
 /// Fails if a global logger is already installed.
-pub fn install(settings: Settings) -> Result<Log, AlreadyInstalled> {
-    let queue = Queue::start(|bytes| {
-        // Keep serving if stderr is broken. The error cannot be reported anywhere.
-        let _ = std::io::stderr().write_all(bytes);
-    });
-    let (filter, handle) = reload::Layer::new(targets(settings.level));
-    let json = Arc::new(AtomicBool::new(is_json(settings.format)));
-    let layer = LineLayer { json: Arc::clone(&json), color: use_color(), queue: queue.clone() };
-    tracing_subscriber::registry().with(filter).with(layer).try_init().map_err(|_| AlreadyInstalled)?;
+pub fn install(settings: Settings) -> Result<(Log, FlushGuard), TryInitError> {
+    let (queue, flush_guard) = writer::start(std::io::stderr());
+    let (subscriber, log) = subscriber(settings, use_color(), queue);
+    subscriber.try_init()?;
     log_panics();
-    Ok(Log { filter: handle, json, queue })
+    Ok((log, flush_guard))
+}
+
+fn subscriber<W>(settings: Settings, color: bool, writer: W) -> (impl Subscriber + Send + Sync, Log)
+where
+    W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
+{
+    let (filter_layer, filter) = reload::Layer::new(targets(settings.level));
+    let json = Arc::new(AtomicBool::new(is_json(settings.format)));
+    let format_layer = tracing_subscriber::fmt::layer()
+        .with_ansi(color)
+        .with_writer(writer)
+        .fmt_fields(format::debug_fn(sanitize::write_text_field).delimited(" "))
+        .event_format(TextOrJson { json: Arc::clone(&json) });
+    (tracing_subscriber::registry().with(filter_layer).with(format_layer), Log { filter, json })
 }
 
 impl Log {
@@ -85,11 +96,20 @@ impl Log {
         // Fails only if the subscriber has been dropped.
         let _ = self.filter.reload(targets(settings.level));
     }
+}
 
-    /// Blocks for up to 250 ms until queued lines are written. Call this before the process exits.
-    pub fn flush(&self) {
-        self.queue.flush();
+/// Formats an error with its source chain, skipping sources that the message already includes.
+///
+/// Log errors as `error = with_sources(&error)`. The formats omit the sources of a `&dyn Error` field.
+pub(crate) fn with_sources(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    for source in std::iter::successors(error.source(), |&error| error.source()) {
+        let message = source.to_string();
+        if !text.contains(&message) {
+            text = format!("{text}: {message}");
+        }
     }
+    text
 }
 
 fn targets(level: Level) -> Targets {
@@ -127,20 +147,26 @@ fn log_panics() {
     }));
 }
 
-/// A tracing layer that formats events and queues them for the writer thread.
-struct LineLayer {
+/// Selects tracing-subscriber's text or JSON format for each event.
+struct TextOrJson {
     json: Arc<AtomicBool>,
-    color: bool,
-    queue: Queue,
 }
 
-impl<S: Subscriber> Layer<S> for LineLayer {
-    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let style = match (self.json.load(Ordering::Relaxed), self.color) {
-            (true, _) => Style::Json,
-            (false, color) => Style::Text { color },
-        };
-        self.queue.write(format::render(event, style, super::timestamp::now()));
+impl<S, N> FormatEvent<S, N> for TextOrJson
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(&self, cx: &FmtContext<'_, S, N>, mut out: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+        let timer: fn(&mut Writer<'_>) -> fmt::Result = |out| out.write_str(&timestamp::rfc3339(timestamp::now()));
+        let format = format::format().with_timer(timer);
+        if !self.json.load(Ordering::Relaxed) {
+            return format.with_target(false).format_event(cx, out, event);
+        }
+        let format = format.json().flatten_event(true).with_current_span(false).with_span_list(false);
+        let mut line = String::with_capacity(512);
+        format.format_event(cx, Writer::new(&mut line), event)?;
+        sanitize::write_json_line(&mut out, line)
     }
 }
 

@@ -2,14 +2,98 @@
 
 use std::{sync::OnceLock, time::Duration};
 
-use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
+    registry::Registry,
+};
 
 use super::{
-    Families, Labels,
-    histogram::Histogram,
-    label_values::{CodeClass, LabelValue, Outcome, PerLabel, ResolvedBy, UnknownReasonLabel},
+    label_values::{CodeClass, Outcome, ResolvedBy},
+    series::{
+        GaugeGuard, Labels, PerLabel, labels, overhead_histogram, register, register_histogram, request_histogram,
+        series,
+    },
 };
-use crate::idempotency::UnknownReason;
+use crate::idempotency::{UnknownReason, record::UnknownReasonKind};
+
+/// The metric families that have a `route` label.
+#[derive(Debug)]
+pub(super) struct RouteFamilies {
+    requests: Family<Labels, Counter>,
+    prevented: Family<Labels, Counter>,
+    durations: Family<Labels, Histogram>,
+    overheads: Family<Labels, Histogram>,
+    upstream: Family<Labels, Histogram>,
+    executing: Family<Labels, Gauge>,
+    waiting: Family<Labels, Gauge>,
+    unknown: Family<Labels, Counter>,
+    resolved: Family<Labels, Counter>,
+    leases_lost: Family<Labels, Counter>,
+    fence_rejections: Family<Labels, Counter>,
+    recreated: Family<Labels, Counter>,
+}
+
+impl RouteFamilies {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        Self {
+            requests: register(registry, "oncegate_requests", "Requests, by route, mode and outcome"),
+            prevented: register(
+                registry,
+                "oncegate_duplicates_prevented",
+                "Duplicate requests that were replayed or blocked instead of forwarded",
+            ),
+            durations: register_histogram(
+                registry,
+                "oncegate_request_duration_seconds",
+                "Time from receiving the request headers to sending the last response byte",
+                request_histogram,
+            ),
+            overheads: register_histogram(
+                registry,
+                "oncegate_overhead_seconds",
+                "Latency added by oncegate and its store, excluding upload, upstream and duplicate wait time",
+                overhead_histogram,
+            ),
+            upstream: register_histogram(
+                registry,
+                "oncegate_upstream_duration_seconds",
+                "Upstream latency, to the end of a buffered response or the headers of a streamed one",
+                request_histogram,
+            ),
+            executing: register(registry, "oncegate_executions_in_flight", "Protected requests currently executing"),
+            waiting: register(
+                registry,
+                "oncegate_waiters",
+                "Duplicate requests currently waiting for the original to finish",
+            ),
+            unknown: register(
+                registry,
+                "oncegate_unknown_outcomes",
+                "Executions with an unknown outcome, as observed by this instance",
+            ),
+            resolved: register(
+                registry,
+                "oncegate_unknown_resolved",
+                "Unknown outcomes resolved on this instance by a probe, a retry or an operator",
+            ),
+            leases_lost: register(
+                registry,
+                "oncegate_leases_lost",
+                "Leases that expired or were taken over while the request was still executing",
+            ),
+            fence_rejections: register(
+                registry,
+                "oncegate_fence_rejections",
+                "Outcome writes rejected because the record had a different fencing token",
+            ),
+            recreated: register(
+                registry,
+                "oncegate_records_recreated",
+                "Records written again after the store lost them or an operator released them",
+            ),
+        }
+    }
+}
 
 /// The metrics of one route, preserved across configuration reloads.
 #[derive(Debug)]
@@ -21,7 +105,7 @@ pub struct RouteMetrics {
     upstream: PerLabel<CodeClass, LazyHistogram>,
     executing: Gauge,
     waiting: Gauge,
-    unknown: PerLabel<UnknownReasonLabel, Counter>,
+    unknown: PerLabel<UnknownReasonKind, Counter>,
     resolved: PerLabel<ResolvedBy, Counter>,
     leases_lost: Counter,
     fence_rejections: Counter,
@@ -30,33 +114,23 @@ pub struct RouteMetrics {
 
 impl RouteMetrics {
     /// Creates all counters and gauges at zero. Histograms are created on their first observation.
-    pub(super) fn new(families: &Families, route: &str, mode: &'static str) -> Self {
-        let route_labels = || labels(&[("route", route)]);
-        let with = |label: &'static str, value: &'static str| labels(&[("route", route), (label, value)]);
+    pub(super) fn new(families: &RouteFamilies, route: &str, mode: &str) -> Self {
+        let route = ("route", route);
         Self {
-            requests: PerLabel::new(|outcome: &Outcome| {
-                let request_labels = labels(&[("route", route), ("mode", mode), ("outcome", outcome.as_str())]);
-                families.requests.get_or_create_owned(&request_labels)
+            requests: PerLabel::new(|outcome| {
+                series(&families.requests, &[route, ("mode", mode), ("outcome", outcome)])
             }),
-            prevented: families.prevented.get_or_create_owned(&route_labels()),
-            durations: PerLabel::new(|outcome: &Outcome| {
-                LazyHistogram::new(&families.durations, with("outcome", outcome.as_str()))
-            }),
-            overheads: PerLabel::new(|outcome: &Outcome| {
-                LazyHistogram::new(&families.overheads, with("outcome", outcome.as_str()))
-            }),
-            upstream: PerLabel::new(|class: &CodeClass| {
-                LazyHistogram::new(&families.upstream, with("code_class", class.as_str()))
-            }),
-            executing: families.executing.get_or_create_owned(&route_labels()),
-            waiting: families.waiting.get_or_create_owned(&route_labels()),
-            unknown: PerLabel::new(|reason: &UnknownReasonLabel| {
-                families.unknown.get_or_create_owned(&with("reason", reason.as_str()))
-            }),
-            resolved: PerLabel::new(|by: &ResolvedBy| families.resolved.get_or_create_owned(&with("by", by.as_str()))),
-            leases_lost: families.leases_lost.get_or_create_owned(&route_labels()),
-            fence_rejections: families.fence_rejections.get_or_create_owned(&route_labels()),
-            recreated: families.recreated.get_or_create_owned(&route_labels()),
+            prevented: series(&families.prevented, &[route]),
+            durations: PerLabel::new(|outcome| LazyHistogram::new(&families.durations, &[route, ("outcome", outcome)])),
+            overheads: PerLabel::new(|outcome| LazyHistogram::new(&families.overheads, &[route, ("outcome", outcome)])),
+            upstream: PerLabel::new(|class| LazyHistogram::new(&families.upstream, &[route, ("code_class", class)])),
+            executing: series(&families.executing, &[route]),
+            waiting: series(&families.waiting, &[route]),
+            unknown: PerLabel::new(|reason| series(&families.unknown, &[route, ("reason", reason)])),
+            resolved: PerLabel::new(|by| series(&families.resolved, &[route, ("by", by)])),
+            leases_lost: series(&families.leases_lost, &[route]),
+            fence_rejections: series(&families.fence_rejections, &[route]),
+            recreated: series(&families.recreated, &[route]),
         }
     }
 
@@ -118,41 +192,20 @@ impl RouteMetrics {
     }
 }
 
-/// Increments a gauge on creation and decrements it on drop.
-#[derive(Debug)]
-pub struct GaugeGuard(Gauge);
-
-impl GaugeGuard {
-    pub(super) fn increment(gauge: &Gauge) -> Self {
-        gauge.inc();
-        Self(gauge.clone())
-    }
-}
-
-impl Drop for GaugeGuard {
-    fn drop(&mut self) {
-        self.0.dec();
-    }
-}
-
 /// A histogram that is registered on first use. Each route has dozens, and most stay empty.
 #[derive(Debug)]
 struct LazyHistogram {
-    family: super::HistogramFamily,
+    family: Family<Labels, Histogram>,
     labels: Labels,
     histogram: OnceLock<Histogram>,
 }
 
 impl LazyHistogram {
-    fn new(family: &super::HistogramFamily, labels: Labels) -> Self {
-        Self { family: family.clone(), labels, histogram: OnceLock::new() }
+    fn new(family: &Family<Labels, Histogram>, pairs: &[(&'static str, &str)]) -> Self {
+        Self { family: family.clone(), labels: labels(pairs), histogram: OnceLock::new() }
     }
 
     fn observe(&self, elapsed: Duration) {
-        self.histogram.get_or_init(|| self.family.get_or_create_owned(&self.labels)).observe(elapsed);
+        self.histogram.get_or_init(|| self.family.get_or_create_owned(&self.labels)).observe(elapsed.as_secs_f64());
     }
-}
-
-pub(super) fn labels(pairs: &[(&'static str, &str)]) -> Labels {
-    pairs.iter().map(|(name, value)| (*name, (*value).to_owned())).collect()
 }

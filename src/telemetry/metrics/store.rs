@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
+use prometheus_client::{
+    metrics::{counter::Counter, gauge::Gauge, histogram::Histogram},
+    registry::Registry,
+};
 
 use super::{
-    StoreFamilies,
-    histogram::Histogram,
-    label_values::{LabelValue, PerLabel, StoreErrorKind, StoreOp},
-    route::labels,
+    label_values::{StoreErrorKind, StoreOp},
+    series::{PerLabel, overhead_histogram, register, register_histogram, series},
 };
 
 /// The metrics of one store backend.
@@ -20,24 +21,32 @@ pub struct StoreMetrics {
 }
 
 impl StoreMetrics {
-    pub(super) fn new(families: &StoreFamilies, backend: &str) -> Self {
+    pub(super) fn register(registry: &mut Registry, backend: &str) -> Self {
+        let operations = register_histogram(
+            registry,
+            "oncegate_store_operation_seconds",
+            "Store operation latency",
+            overhead_histogram,
+        );
+        let errors =
+            register(registry, "oncegate_store_errors", "Failed store operations, by operation and error kind");
+        let up = register(
+            registry,
+            "oncegate_store_up",
+            "1 if the store responded to the latest once-per-second check, otherwise 0",
+        );
         Self {
-            operations: PerLabel::new(|op: &StoreOp| {
-                families.operations.get_or_create_owned(&labels(&[("op", op.as_str()), ("backend", backend)]))
+            operations: PerLabel::new(|op| series(&operations, &[("op", op), ("backend", backend)])),
+            errors: PerLabel::new(|op| {
+                PerLabel::new(|kind| series(&errors, &[("op", op), ("kind", kind), ("backend", backend)]))
             }),
-            errors: PerLabel::new(|op: &StoreOp| {
-                PerLabel::new(|kind: &StoreErrorKind| {
-                    let error_labels = labels(&[("op", op.as_str()), ("kind", kind.as_str()), ("backend", backend)]);
-                    families.errors.get_or_create_owned(&error_labels)
-                })
-            }),
-            up: families.up.get_or_create_owned(&labels(&[("backend", backend)])),
+            up: series(&up, &[("backend", backend)]),
         }
     }
 
     /// Records an operation's duration and its error, if any.
     pub fn record_operation(&self, op: StoreOp, elapsed: Duration, error: Option<StoreErrorKind>) {
-        self.operations.get(op).observe(elapsed);
+        self.operations.get(op).observe(elapsed.as_secs_f64());
         if let Some(kind) = error {
             self.errors.get(op).get(kind).inc();
         }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use strum::VariantArray;
+
 use super::*;
 
 fn scrape(metrics: &Metrics) -> String {
@@ -18,8 +20,8 @@ fn route_series_start_at_zero() {
     let metrics = Metrics::new();
     let _series = metrics.route(&"pay".into(), Mode::Enforce);
     let text = scrape(&metrics);
-    for outcome in Outcome::ALL {
-        let label = outcome.as_str();
+    for outcome in Outcome::VARIANTS {
+        let label: &str = outcome.into();
         assert_has(&text, &format!("oncegate_requests_total{{route=\"pay\",mode=\"enforce\",outcome=\"{label}\"}} 0"));
     }
     assert_has(&text, "oncegate_duplicates_prevented_total{route=\"pay\"} 0");

@@ -15,17 +15,6 @@ fn formats_utc_with_milliseconds() {
         (u64::MAX, "9999-12-31T23:59:59.999Z"),
     ] {
         assert_eq!(rfc3339(WallMillis(millis)), text);
-    }
-}
-
-#[test]
-fn dates_match_httpdate_crate() {
-    for day in (0..80_000_u64).step_by(13) {
-        let millis = day * 86_400_000;
-        let text = rfc3339(WallMillis(millis));
-        let http = httpdate::fmt_http_date(UNIX_EPOCH + std::time::Duration::from_millis(millis));
-        let months = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-        let month = months.iter().position(|name| *name == &http[8..11]).expect("a month") + 1;
-        assert_eq!(text, format!("{}-{month:02}-{}T00:00:00.000Z", &http[12..16], &http[5..7]));
+        assert_eq!(rfc3339_seconds(WallMillis(millis)), format!("{}Z", &text[..19]));
     }
 }

@@ -174,7 +174,7 @@ fn report_can_be_built_from_logs() {
 #[test]
 fn report_rejects_non_json_log() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), "2026-12-01T10:00:02.000Z INFO  shadow route=pay verdict=would_execute\n").unwrap();
+    std::fs::write(file.path(), "2026-12-01T10:00:02.000Z  INFO shadow route=pay verdict=\"would_execute\"\n").unwrap();
     let output = run_cli(&["report", "--log", file.path().to_str().unwrap()]);
     assert_eq!((output.code, output.stdout.as_str()), (1, ""), "{output:?}");
     assert!(output.stderr.contains("log.format = \"json\""), "{output:?}");

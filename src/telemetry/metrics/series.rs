@@ -1,0 +1,83 @@
+//! Helpers for registering metric families and holding their series.
+
+use std::marker::PhantomData;
+
+use prometheus_client::{
+    metrics::{family::Family, gauge::Gauge, histogram::Histogram},
+    registry::{Metric, Registry},
+};
+use strum::VariantArray;
+
+/// Label names and values.
+pub(super) type Labels = Vec<(&'static str, String)>;
+
+pub(super) fn labels(pairs: &[(&'static str, &str)]) -> Labels {
+    pairs.iter().map(|(name, value)| (*name, (*value).to_owned())).collect()
+}
+
+/// Returns the series of `family` that has the given labels, creating it at zero if necessary.
+pub(super) fn series<M: Clone>(family: &Family<Labels, M>, pairs: &[(&'static str, &str)]) -> M {
+    family.get_or_create_owned(&labels(pairs))
+}
+
+/// Registers a new counter, gauge or family of them, and returns a handle to it.
+pub(super) fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    let metric = M::default();
+    registry.register(name, help, metric.clone());
+    metric
+}
+
+/// Registers a new family of histograms, and returns a handle to it.
+pub(super) fn register_histogram(
+    registry: &mut Registry,
+    name: &str,
+    help: &str,
+    constructor: fn() -> Histogram,
+) -> Family<Labels, Histogram> {
+    let family = Family::new_with_constructor(constructor);
+    registry.register(name, help, family.clone());
+    family
+}
+
+/// Returns a histogram for total request or upstream latency, in seconds.
+pub(super) fn request_histogram() -> Histogram {
+    Histogram::new([0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0])
+}
+
+/// Returns a histogram for proxy overhead or store latency, in seconds.
+pub(super) fn overhead_histogram() -> Histogram {
+    Histogram::new([0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0])
+}
+
+/// One series `M` for each variant of the label enum `L`.
+#[derive(Debug)]
+pub(super) struct PerLabel<L, M>(Vec<M>, PhantomData<L>);
+
+impl<L: VariantArray + Copy + PartialEq + Into<&'static str>, M> PerLabel<L, M> {
+    /// Calls `make` with each label value.
+    pub(super) fn new(make: impl Fn(&'static str) -> M) -> Self {
+        Self(L::VARIANTS.iter().map(|&label| make(label.into())).collect(), PhantomData)
+    }
+
+    pub(super) fn get(&self, label: L) -> &M {
+        let index = L::VARIANTS.iter().take_while(|&&variant| variant != label).count();
+        &self.0[index]
+    }
+}
+
+/// Increments a gauge on creation and decrements it on drop.
+#[derive(Debug)]
+pub struct GaugeGuard(Gauge);
+
+impl GaugeGuard {
+    pub(super) fn increment(gauge: &Gauge) -> Self {
+        gauge.inc();
+        Self(gauge.clone())
+    }
+}
+
+impl Drop for GaugeGuard {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
