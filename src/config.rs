@@ -1,11 +1,12 @@
 //! Loads and validates the TOML configuration, producing [`Settings`].
 //!
-//! Loading has four steps:
+//! Loading has five steps:
 //!
 //! 1. Parse the TOML, recovering from syntax errors.
 //! 2. Expand `${…}` references (`interpolate`).
-//! 3. Deserialize the tree (`de`) into the tables declared in `file`.
-//! 4. Check constraints between keys and collect warnings (`validate`).
+//! 3. Check the tree for unknown keys and wrong types (`schema`).
+//! 4. Apply defaults and deserialize (`de`) into the structs declared in `file`.
+//! 5. Check constraints between keys and collect warnings (`validate`).
 //!
 //! Each step continues after an error, so one run reports many [`Diagnostic`]s, each with its line and column.
 
@@ -15,91 +16,30 @@ mod file;
 mod flags;
 mod interpolate;
 mod jwt_section;
+mod report;
+mod route_section;
 mod schema;
+mod settings;
+mod suggest;
 mod tls_section;
 mod types;
 mod validate;
+mod value;
 
 use std::{path::Path, sync::Arc};
 
 pub use diagnostic::{Diagnostic, Diagnostics, Severity, render, to_json};
 pub use flags::from_flags;
+pub use interpolate::Env;
 pub use schema::schema;
-use toml::de::DeTable;
+pub use settings::{LoadedConfig, Settings};
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue},
+};
 pub(crate) use validate::route_rules::min_lease;
 
-use self::{de::Reader, diagnostic::source::Source, file::ConfigFile, interpolate::Context};
-use crate::{
-    admin,
-    idempotency::{NamingDigest, NamingKey},
-    jwt, proxy,
-    routes::RouteTable,
-    store,
-    telemetry::{log, otlp},
-    upstream,
-};
-
-/// The validated settings of every component.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// The `[server]` and `[limits]` sections.
-    pub proxy: proxy::Settings,
-    /// The `[upstream]` section.
-    pub upstream: upstream::Settings,
-    /// The `[store]` section.
-    pub store: store::Settings,
-    /// The `[[route]]` and `[defaults]` sections.
-    pub routes: RouteTable,
-    /// The `[jwt]` section, or `None` if no `scope` setting lists `jwt:CLAIM`.
-    pub jwt: Option<jwt::Settings>,
-    /// The `[admin]` section.
-    pub admin: admin::Settings,
-    /// The `[log]` section.
-    pub log: log::Settings,
-    /// The `[telemetry]` section.
-    pub telemetry: otlp::Settings,
-}
-
-impl Settings {
-    /// Returns a hash of the settings that affect record IDs, one for each key that record IDs may be derived with.
-    /// Instances that share a store compare them to detect incompatible configurations.
-    #[must_use]
-    pub fn naming_digests(&self) -> Vec<NamingDigest> {
-        let digest = |key: NamingKey| {
-            let id = key.id();
-            self.routes.naming_digest(&self.store.namespace, id.as_ref().map(|id| id.0.as_slice()))
-        };
-        self.store.keys.naming_keys().into_iter().map(digest).collect()
-    }
-
-    /// Returns the configuration keys that differ in `new` and cannot be applied by a reload.
-    #[must_use]
-    pub fn needs_restart(&self, new: &Self) -> Vec<&'static str> {
-        let mut changed = Vec::new();
-        if self.proxy.listen != new.proxy.listen {
-            changed.push("server.listen");
-        }
-        if self.admin.listen != new.admin.listen {
-            changed.push("admin.listen");
-        }
-        if self.store != new.store {
-            changed.push("[store]");
-        }
-        changed
-    }
-}
-
-/// A valid configuration and its warnings.
-#[derive(Clone, Debug)]
-pub struct LoadedConfig {
-    /// The validated settings.
-    pub settings: Settings,
-    /// Warnings and notes, in file order.
-    pub warnings: Vec<Diagnostic>,
-}
-
-/// Looks up an environment variable for `${VAR}` expansion.
-pub type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
+use self::{diagnostic::source::Source, interpolate::Context, report::Report};
 
 /// Loads the configuration file at `path`. Relative paths are resolved against the file's directory.
 ///
@@ -140,51 +80,28 @@ pub fn load(path: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
 /// Returns all errors and warnings if the configuration is invalid.
 pub fn parse(text: &str, name: &str, base_dir: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
     let text = text.strip_prefix('\u{FEFF}').unwrap_or(text);
-    let source = Arc::new(Source::new(name, text));
-    let mut reader = Reader::new(&source);
-    let (mut tree, errors) = DeTable::parse_recoverable(text);
-    let invalid_lines: Vec<_> =
-        errors.iter().map(|error| error.span().map_or(0, |span| source.position(span.start).line)).collect();
-    for error in &errors {
+    let mut report = Report::new(name, text);
+    let (root, syntax_errors) = DeTable::parse_recoverable(text);
+    let mut root = Spanned::new(root.span(), DeValue::Table(root.into_inner()));
+    interpolate::interpolate(&mut root, &Context { env, base_dir }, &mut report);
+    schema::check_structure(&root, &schema::SCHEMA, "", &mut report);
+    // Skip validation after a syntax error, because it would report unparsed keys as missing.
+    if let Some(file) = de::deserialize_file(root.get_ref(), &mut report)
+        && syntax_errors.is_empty()
+    {
+        de::check_required(root.get_ref(), &mut report);
+        return validate::validate(&file, base_dir, env, report);
+    }
+    // Values recovered from a line with a syntax error are unreliable, so drop other diagnostics for those lines.
+    for span in syntax_errors.iter().filter_map(toml::de::Error::span) {
+        let line = report.source.position(span.start).line;
+        report.diagnostics.retain(|diagnostic| diagnostic.line != line);
+    }
+    for error in &syntax_errors {
         let (message, hint) = describe_syntax_error(error.message());
-        reader.error(error.span(), message, hint.map(str::to_owned));
+        report.error(error.span(), message).hint = hint.map(str::to_owned);
     }
-    interpolate::interpolate_table(tree.get_mut(), &Context { env, base_dir }, &mut reader);
-    let file = ConfigFile::read(tree.get_ref(), &mut reader);
-    if !errors.is_empty() {
-        // Values recovered from a line with a syntax error are unreliable. Drop other diagnostics for those lines, and
-        // skip validation, which would report unparsed keys as missing.
-        let syntax_error_count = errors.len();
-        let mut index = 0;
-        reader.diagnostics.retain(|diagnostic| {
-            index += 1;
-            index <= syntax_error_count || !invalid_lines.contains(&diagnostic.line)
-        });
-        return finish(None, reader);
-    }
-    file.check_required(&mut reader);
-    let settings = validate::build_settings(&file, base_dir, &mut reader);
-    if let Some(settings) = &settings {
-        validate::warnings::report_warnings(&file, settings, env, &mut reader);
-    }
-    finish(settings, reader)
-}
-
-/// Sorts and deduplicates the diagnostics, and returns the settings if there is no error.
-fn finish(settings: Option<Settings>, reader: Reader<'_>) -> Result<LoadedConfig, Diagnostics> {
-    let mut diagnostics = reader.diagnostics;
-    diagnostics.sort_by(|one, other| {
-        let key = |diagnostic: &Diagnostic| (diagnostic.span.as_ref().map(|span| span.start), diagnostic.severity);
-        key(one).cmp(&key(other)).then_with(|| one.message.cmp(&other.message))
-    });
-    diagnostics.dedup_by(|one, other| one.span == other.span && one.message == other.message);
-    let usable = diagnostics.iter().all(|diagnostic| diagnostic.severity != Severity::Error);
-    // Omit notes until the errors are fixed.
-    diagnostics.retain(|diagnostic| usable || diagnostic.severity != Severity::Note);
-    match settings.filter(|_| usable) {
-        Some(settings) => Ok(LoadedConfig { settings, warnings: diagnostics }),
-        None => Err(Diagnostics(diagnostics)),
-    }
+    Err(Diagnostics(report.finish()))
 }
 
 /// Converts a TOML parser message into a diagnostic message and an optional hint.

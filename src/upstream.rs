@@ -112,18 +112,22 @@ impl Target {
 }
 
 /// The HTTP version for upstream connections (`upstream.http`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub enum HttpVersion {
     /// Negotiate with ALPN over TLS. Use HTTP/1.1 without TLS.
     Auto,
     /// HTTP/1.1.
+    #[strum(serialize = "1.1")]
     Http1,
     /// HTTP/2, with prior knowledge if TLS is not used.
+    #[strum(serialize = "2")]
     Http2,
 }
 
 /// The `Host` header to send to the upstream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub enum HostPolicy {
     /// The value the client sent.
     Preserve,
@@ -132,7 +136,8 @@ pub enum HostPolicy {
 }
 
 /// The forwarding headers to add to upstream requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ForwardedStyle {
     /// `X-Forwarded-For`, `X-Forwarded-Host` and `X-Forwarded-Proto`.
     XForwarded,

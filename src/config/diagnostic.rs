@@ -76,6 +76,11 @@ impl Diagnostic {
         Self { file: source.name.clone(), line, column, severity, message: message.into(), hint, span, source }
     }
 
+    /// Sets the suggested fix.
+    pub(super) fn hint(&mut self, hint: impl Into<String>) {
+        self.hint = Some(hint.into());
+    }
+
     /// Renders the message, location, underlined source line and hint for a terminal, without a trailing newline.
     #[must_use]
     pub fn render(&self, color: bool) -> String {

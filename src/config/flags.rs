@@ -1,17 +1,19 @@
 //! Builds a configuration from the flags of `oncegate run --upstream URL`, without a file.
 
-use std::{path::Path, sync::Arc};
+use std::path::Path;
 
 use http::Method;
 
 use super::{
-    Diagnostics, Env, LoadedConfig,
-    de::{FromText, Interpolation, Located, ParseError, Reader, Required, Span, Table},
-    diagnostic::source::Source,
-    file::{ConfigFile, Document, Route, RouteSelector},
-    finish,
+    de::default_file,
+    diagnostic::Diagnostics,
+    interpolate::Env,
+    report::Report,
+    route_section::{Route, RouteSelector},
+    settings::LoadedConfig,
     types::strings::ValidRouteName,
-    validate::{self, warnings},
+    validate::validate,
+    value::{FromText, Located, NO_SPAN, ParseError, Span, parse_value},
 };
 use crate::{idempotency::policy::Anonymous, routes::PathTemplate};
 
@@ -40,42 +42,36 @@ pub fn from_flags(
     // Add the variable's name instead of its value, so that diagnostics cannot reveal the token.
     let token = flags.push("admin.token", "${ONCEGATE_ADMIN_TOKEN:-}");
 
-    let source = Arc::new(Source::new("command line", &flags.text));
-    let mut reader = Reader::new(&source);
-    let mut document = Document::initial();
-    document.upstream.url = match flags.parse(upstream, &mut reader) {
-        Some(url) => Required::Present(url),
-        None => Required::Invalid,
-    };
-    flags.parse_into(listen, &mut document.server.listen, &mut reader);
-    flags.parse_into(admin, &mut document.admin.listen, &mut reader);
-    flags.parse_into(store, &mut document.store.url, &mut reader);
-    reader.record_interpolation(token.start, Interpolation::Expanded("${ONCEGATE_ADMIN_TOKEN}".to_owned()));
-    if let Some(value) = reader.parse(&env("ONCEGATE_ADMIN_TOKEN").unwrap_or_default(), token.clone()) {
-        document.admin.token = Located::new(value, token);
+    let mut report = Report::new("command line", &flags.text);
+    let mut file = default_file();
+    file.upstream.url = flags.parse(upstream, &mut report);
+    flags.parse_into(listen, &mut file.server.listen, &mut report);
+    flags.parse_into(admin, &mut file.admin.listen, &mut report);
+    flags.parse_into(store, &mut file.store.url, &mut report);
+    report.expanded.insert(token.clone(), "${ONCEGATE_ADMIN_TOKEN}".to_owned());
+    match parse_value(&env("ONCEGATE_ADMIN_TOKEN").unwrap_or_default(), Some(token.clone())) {
+        Ok(value) => file.admin.token = Located::new(value, token),
+        Err(error) => report.value_error(error),
     }
-    document.defaults.anonymous.value = Anonymous::Share;
-    let mut routes = Vec::with_capacity(require.len());
+    file.defaults.anonymous.value = Anonymous::Share;
     for span in require {
-        if let Some(required) = flags.parse::<RequiredRoute>(span.clone(), &mut reader) {
+        if let Some(required) = flags.parse::<RequiredRoute>(span.clone(), &mut report) {
             let RequiredRoute { method, path } = required.value;
             let name = ValidRouteName(format!("{method} {path}"));
-            let mut selector = RouteSelector::initial();
-            selector.name = Required::Present(Located::new(name, span.clone()));
-            selector.path = Required::Present(Located::new(path, span.clone()));
-            let mut rules = document.defaults.clone();
+            let selector = RouteSelector {
+                name: Some(Located::new(name, span.clone())),
+                path: Some(Located::new(path, span.clone())),
+                host: Located::new(None, NO_SPAN),
+                ignore_case: Located::new(false, NO_SPAN),
+            };
+            let mut rules = file.defaults.clone();
             rules.methods = Located::new(vec![Located::new(method, span.clone())], span.clone());
-            rules.key.required = Located::new(true, span.clone());
-            routes.push(Route { selector, rules, span });
+            rules.key.required = Located::new(true, span);
+            file.routes.push(Route { selector, rules });
         }
     }
-    let file = ConfigFile { document, routes, upstream_span: None };
     // Resolve relative paths against the working directory.
-    let settings = validate::build_settings(&file, Path::new(""), &mut reader);
-    if let Some(settings) = &settings {
-        warnings::report_warnings(&file, settings, env, &mut reader);
-    }
-    finish(settings, reader)
+    validate(&file, Path::new(""), env, report)
 }
 
 /// The flags, one per line, as source text that diagnostics can quote.
@@ -97,19 +93,19 @@ impl FlagText {
         span
     }
 
-    fn parse<T: FromText>(&self, span: Span, reader: &mut Reader<'_>) -> Option<Located<T>> {
-        reader.parse(&self.text[span.clone()], span.clone()).map(|value| Located::new(value, span))
+    fn parse<T: FromText>(&self, span: Span, report: &mut Report) -> Option<Located<T>> {
+        let value = parse_value(&self.text[span.clone()], Some(span.clone()));
+        value.map(|value| Located::new(value, span)).map_err(|error| report.value_error(error)).ok()
     }
 
-    fn parse_into<T: FromText>(&self, span: Option<Span>, into: &mut Located<T>, reader: &mut Reader<'_>) {
-        if let Some(value) = span.and_then(|span| self.parse(span, reader)) {
+    fn parse_into<T: FromText>(&self, span: Option<Span>, into: &mut Located<T>, report: &mut Report) {
+        if let Some(value) = span.and_then(|span| self.parse(span, report)) {
             *into = value;
         }
     }
 }
 
 /// The value of a `--require` flag, such as `POST /path`.
-#[derive(Clone, PartialEq)]
 struct RequiredRoute {
     method: Method,
     path: PathTemplate,

@@ -8,49 +8,45 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use toml::de::{DeTable, DeValue};
+use toml::de::DeValue;
 
-use super::de::{Interpolation, ParseError, Reader};
+use super::{report::Report, value::ParseError};
 
 /// Size limit for `${file:PATH}`, which is intended for secrets.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
+/// Looks up an environment variable for `${VAR}` expansion.
+pub type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
+
 /// The environment and directory used to resolve `${…}` references.
 pub(super) struct Context<'a> {
-    pub(super) env: &'a dyn Fn(&str) -> Option<String>,
+    pub(super) env: Env<'a>,
     /// Base directory for relative `${file:PATH}` references.
     pub(super) base_dir: &'a Path,
 }
 
-/// Expands every string in `table`. A string that fails to expand is reported and marked, so that it causes no further
-/// errors.
-pub(super) fn interpolate_table(table: &mut DeTable<'_>, context: &Context<'_>, reader: &mut Reader<'_>) {
-    for (_, value) in table.iter_mut() {
-        interpolate_value(value, context, reader);
-    }
-}
-
-fn interpolate_value(value: &mut toml::Spanned<DeValue<'_>>, context: &Context<'_>, reader: &mut Reader<'_>) {
+/// Expands every string in `value`. A string that fails to expand is rejected, so that it causes no further errors.
+pub(super) fn interpolate(value: &mut toml::Spanned<DeValue<'_>>, context: &Context<'_>, report: &mut Report) {
     let span = value.span();
     match value.get_mut() {
         DeValue::String(text) if text.contains("${") => match expand(text, context) {
             Ok(Expanded { text: expanded, first_expression }) => {
                 *text = expanded.into();
                 if let Some(first_expression) = first_expression {
-                    reader.record_interpolation(span.start, Interpolation::Expanded(first_expression));
+                    report.expanded.insert(span, first_expression);
                 }
             }
             Err((expression, error)) => {
                 // Point at the expression if it appears verbatim in the source, otherwise at the whole value.
-                let offset = reader.source().slice(&span).find(&expression);
+                let offset = report.source.slice(&span).find(&expression);
                 let error_span =
                     offset.map_or(span.clone(), |offset| span.start + offset..span.start + offset + expression.len());
-                reader.error(error_span, error.message, error.hint);
-                reader.record_interpolation(span.start, Interpolation::Failed);
+                report.error(Some(error_span), error.message).hint = error.hint;
+                report.rejected.insert(span);
             }
         },
-        DeValue::Array(elements) => elements.iter_mut().for_each(|value| interpolate_value(value, context, reader)),
-        DeValue::Table(table) => interpolate_table(table, context, reader),
+        DeValue::Array(elements) => elements.iter_mut().for_each(|value| interpolate(value, context, report)),
+        DeValue::Table(table) => table.iter_mut().for_each(|(_, value)| interpolate(value, context, report)),
         DeValue::String(_) | DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => {}
     }
 }

@@ -5,11 +5,12 @@
 use std::path::{Path, PathBuf};
 
 use http::Uri;
+use schemars::JsonSchema;
+use serde::Deserialize;
 
 use super::{
-    de::{FromText, Located, ParseError, Reader, table},
-    file::{ConfigFile, List},
-    types::strings::AnyString,
+    report::Report,
+    value::{FromText, List, Located, ParseError},
 };
 use crate::{
     idempotency::policy::ScopeSource,
@@ -17,17 +18,19 @@ use crate::{
     tls,
 };
 
-table! {
-    /// The `[jwt]` section: verification of JWT Bearer tokens.
-    Jwt {
-        /// Location of the JSON Web Key Set: an `https://` URL, or `file:PATH` relative to this file. Required if a
-        /// scope uses `jwt:CLAIM`.
-        jwks: Located<JwksLocation> = "\"\"";
-        /// Required value of the `iss` claim. Empty accepts any issuer.
-        issuer: Located<AnyString> = "\"\"";
-        /// The `aud` claim must contain one of these values. Empty accepts any audience.
-        audience: List<AnyString> = "[]";
-    }
+/// The `[jwt]` section: verification of JWT Bearer tokens.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Jwt {
+    /// Location of the JSON Web Key Set: an `https://` URL, or `file:PATH`. Required if a scope uses `jwt:CLAIM`. A URL
+    /// is refreshed every 1 to 10 minutes, a file every 2 seconds.
+    #[schemars(extend("default" = ""))]
+    pub(super) jwks: Located<JwksLocation>,
+    /// Required value of the `iss` claim. Empty accepts any issuer.
+    #[schemars(extend("default" = ""))]
+    pub(super) issuer: Located<Option<String>>,
+    /// The `aud` claim must contain one of these values. Empty accepts any audience.
+    #[schemars(extend("default" = []))]
+    pub(super) audience: List<String>,
 }
 
 /// The parsed value of `jwt.jwks`.
@@ -70,26 +73,27 @@ impl FromText for JwksLocation {
     }
 }
 
-/// Builds the JWT settings. Returns `None` if no scope uses `jwt:CLAIM`, or after reporting an error.
-pub(super) fn resolve(file: &ConfigFile, base_dir: &Path, reader: &mut Reader<'_>) -> Option<jwt::Settings> {
-    let jwt = &file.document.jwt;
-    let scopes = [&file.document.defaults].into_iter().chain(file.routes.iter().map(|route| &route.rules));
-    let jwt_source =
-        scopes.flat_map(|rules| &rules.scope.value).find(|source| matches!(source.value, ScopeSource::Jwt(_)))?;
+/// Builds the JWT settings that the scope entry `jwt_source` needs. Returns `None` after reporting an error.
+pub(super) fn resolve(
+    jwt: &Jwt,
+    jwt_source: &Located<ScopeSource>,
+    base_dir: &Path,
+    report: &mut Report,
+) -> Option<jwt::Settings> {
     let span = jwt.jwks.span.clone();
     let jwks = match &jwt.jwks.value {
-        JwksLocation::None if reader.is_invalid(&jwt.jwks) => return None,
+        JwksLocation::None if report.is_invalid(&jwt.jwks) => return None,
         JwksLocation::None => {
             let message = format!("`{}` requires `jwt.jwks` to verify tokens", jwt_source.value);
             let hint = "set `jwks = \"https://idp.example/.well-known/jwks.json\"` in `[jwt]`";
-            reader.error(jwt_source.span.clone(), message, Some(hint.to_owned()));
+            report.error(jwt_source.span.clone(), message).hint(hint);
             return None;
         }
         JwksLocation::File(path) => {
             let path = base_dir.join(path);
             let keys = std::fs::read(&path).map_err(|error| format!("cannot read the file: {error}"));
             if let Err(reason) = keys.and_then(|text| KeySet::parse(&text).map_err(|error| error.to_string())) {
-                reader.error(span, format!("`jwt.jwks` ({}) cannot be used: {reason}", path.display()), None);
+                report.error(span, format!("`jwt.jwks` ({}) cannot be used: {reason}", path.display()));
                 return None;
             }
             jwt::JwksSource::File(path)
@@ -100,7 +104,7 @@ pub(super) fn resolve(file: &ConfigFile, base_dir: &Path, reader: &mut Reader<'_
                 Ok(tls) => tls,
                 Err(error) => {
                     let message = format!("cannot set up TLS for `jwt.jwks`: {}", error.reason);
-                    reader.error(span, message, None);
+                    report.error(span, message);
                     return None;
                 }
             };
@@ -116,8 +120,8 @@ pub(super) fn resolve(file: &ConfigFile, base_dir: &Path, reader: &mut Reader<'_
             }))
         }
     };
-    let issuer = Some(jwt.issuer.value.0.clone()).filter(|issuer| !issuer.is_empty());
-    let audience = jwt.audience.value.iter().map(|audience| audience.value.0.clone()).collect();
+    let issuer = jwt.issuer.value.clone();
+    let audience = jwt.audience.value.iter().map(|audience| audience.value.clone()).collect();
     Some(jwt::Settings { jwks, rules: jwt::ClaimRules { issuer, audience } })
 }
 

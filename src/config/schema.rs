@@ -1,44 +1,138 @@
-//! Describes the configuration keys as data, to generate the JSON Schema and suggestions for unknown keys.
+//! The JSON Schema of the configuration file, and the checks and defaults that are read from it.
 
-use serde_json::{Map, Value, json};
+use std::sync::LazyLock;
 
-use super::{de::Table, file};
+use schemars::{Schema, generate::SchemaSettings, json_schema, transform::transform_subschemas};
+use serde_json::{Value, json};
+use toml::{Spanned, de::DeValue};
 
-/// The declaration of one configuration key.
-#[derive(Clone, Debug)]
-pub(super) struct Field {
-    pub(super) name: &'static str,
-    /// The key's doc comment, joined into one line.
-    pub(super) doc: &'static str,
-    /// The default as TOML text. `None` for tables and required keys.
-    pub(super) default: Option<&'static str>,
-    pub(super) required: bool,
-    pub(super) shape: Shape,
+use super::{
+    file::ConfigFile,
+    report::Report,
+    suggest::{closest_match, quoted_list},
+};
+
+/// The schema as derived from [`ConfigFile`], without `$ref`. The `title` of a value completes "expected …".
+pub(super) static SCHEMA: LazyLock<Value> = LazyLock::new(|| derive_schema().to_value());
+
+fn derive_schema() -> Schema {
+    let settings = SchemaSettings::draft07().with(|settings| settings.inline_subschemas = true);
+    settings.into_generator().into_root_schema_for::<ConfigFile>()
 }
 
-/// The type of a configuration value.
-#[derive(Clone, Debug)]
-pub(super) enum Shape {
-    Boolean,
-    Integer {
-        min: u64,
-        max: u64,
-    },
-    /// One of the listed integers.
-    IntegerEnum(&'static [u64]),
-    Text {
-        expected: &'static str,
-        choices: &'static [&'static str],
-        pattern: &'static str,
-    },
-    List(Box<Shape>),
-    Either(Box<Shape>, Box<Shape>),
-    Table(Vec<Field>),
+/// Returns the JSON Schema (draft-07) of the configuration file, for editor completion and validation.
+#[must_use]
+pub fn schema() -> Value {
+    fn remove_defaults(schema: &mut Schema) {
+        schema.remove("default");
+        transform_subschemas(&mut remove_defaults, schema);
+    }
+    let mut schema = derive_schema();
+    adapt_for_editors(&mut schema);
+    // Routes inherit from `[defaults]`, so showing the built-in default would be misleading.
+    for (name, _) in keys(&SCHEMA["properties"]["defaults"]) {
+        let key = schema.pointer_mut(&format!("/properties/route/items/properties/{name}"));
+        if let Some(Ok(key)) = key.map(<&mut Schema>::try_from) {
+            remove_defaults(key);
+        }
+    }
+    schema.to_value()
 }
 
-/// Suggests a fix for the unknown key `name` in a table that declares `fields`.
-pub(super) fn unknown_key_hint(name: &str, fields: &[Field]) -> Option<String> {
-    if let Some(suggestion) = closest_match(name, fields.iter().map(|field| field.name)) {
+/// Makes `schema` describe the file as it is written, before references are expanded and defaults are applied.
+fn adapt_for_editors(schema: &mut Schema) {
+    transform_subschemas(&mut adapt_for_editors, schema);
+    if let Some(Value::String(description)) = schema.get_mut("description") {
+        *description = description.replace('\n', " ");
+    }
+    let value = schema.as_value();
+    if value["type"] == "object" {
+        let required: Value = keys(value).filter(|(_, key)| is_required(key)).map(|(name, _)| name).collect();
+        schema.insert("required".to_owned(), required);
+        schema.insert("additionalProperties".to_owned(), json!(false));
+    } else if is_integer_or_boolean(value) || value.get("enum").is_some() || value.get("pattern").is_some() {
+        let annotations = ["description", "default"].map(|name| Some((name.to_owned(), schema.remove(name)?)));
+        *schema = json_schema!({ "anyOf": [schema, { "type": "string", "pattern": r"\$\{.*\}" }] });
+        schema.ensure_object().extend(annotations.into_iter().flatten());
+    }
+}
+
+fn is_integer_or_boolean(schema: &Value) -> bool {
+    schema["type"] == "integer" || schema["type"] == "boolean"
+}
+
+/// Returns whether `schema` is a value without a default, or a table that contains one.
+fn is_required(schema: &Value) -> bool {
+    match with_type(schema, "object") {
+        Some(table) => keys(table).any(|(_, key)| is_required(key)),
+        None => schema.get("default").is_none(),
+    }
+}
+
+/// Returns `schema`, or the one of its alternatives, that has the given JSON type.
+fn with_type<'s>(schema: &'s Value, name: &str) -> Option<&'s Value> {
+    schema["anyOf"].as_array().into_iter().flatten().chain([schema]).find(|schema| schema["type"] == name)
+}
+
+/// Returns the name and schema of each key, or nothing if `schema` does not accept a table.
+fn keys(schema: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    let properties = with_type(schema, "object").and_then(|table| table["properties"].as_object());
+    properties.into_iter().flatten().map(|(name, key)| (name.as_str(), key))
+}
+
+/// Returns the dotted name and schema of each key in a table and its nested tables.
+fn nested_keys(schema: &Value) -> Vec<(String, &Value)> {
+    let mut all = Vec::new();
+    for (name, key) in keys(schema) {
+        all.push((name.to_owned(), key));
+        all.extend(nested_keys(key).into_iter().map(|(inner, key)| (format!("{name}.{inner}"), key)));
+    }
+    all
+}
+
+/// Returns the defaults of a table as a TOML document. JSON and TOML write scalars and lists in the same way.
+pub(super) fn defaults_toml(schema: &Value) -> String {
+    nested_keys(schema).iter().filter_map(|(name, key)| Some(format!("{name} = {}\n", key.get("default")?))).collect()
+}
+
+/// Rejects unknown keys and values of the wrong type. `path` is the dotted name of `value`, or empty for the root.
+///
+/// serde would detect both, but its messages can quote secrets and do not say where a misplaced key belongs.
+pub(super) fn check_structure(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, report: &mut Report) {
+    let (span, found) = (value.span(), value.get_ref().type_str());
+    // A reference has to be written as a string, even if it expands to an integer or boolean.
+    if is_integer_or_boolean(schema) && (report.expanded.contains_key(&span) || report.rejected.contains(&span)) {
+        return;
+    }
+    let Some(schema) = with_type(schema, if found == "table" { "object" } else { found }) else {
+        if found == "table" && schema["items"]["type"] == "object" {
+            let hint = format!("use double brackets: `[[{path}]]`");
+            report.reject(span, format!("`{path}` must be an array of tables")).hint(hint);
+        } else {
+            report.reject(span, format!("expected {}, found {found}", schema["title"].as_str().unwrap_or("a table")));
+        }
+        return;
+    };
+    for element in value.get_ref().as_array().into_iter().flatten() {
+        check_structure(element, &schema["items"], path, report);
+    }
+    for (key, value) in value.get_ref().as_table().into_iter().flatten() {
+        let name: &str = key.get_ref();
+        if let Some(schema) = schema["properties"].get(name) {
+            check_structure(value, schema, format!("{path}.{name}").trim_start_matches('.'), report);
+        } else {
+            let in_table = if path.is_empty() { String::new() } else { format!(" in `{path}`") };
+            report.error(Some(key.span()), format!("unknown key `{name}`{in_table}")).hint =
+                unknown_key_hint(name, schema);
+            report.rejected.insert(value.span());
+        }
+    }
+}
+
+/// Suggests a fix for the unknown key `name` in a table with the given schema.
+fn unknown_key_hint(name: &str, table: &Value) -> Option<String> {
+    let known: Vec<_> = keys(table).map(|(name, _)| name).collect();
+    if let Some(suggestion) = closest_match(name, known.iter().copied()) {
         return Some(format!("did you mean `{suggestion}`?"));
     }
     let declared_keys = all_keys();
@@ -52,128 +146,22 @@ pub(super) fn unknown_key_hint(name: &str, fields: &[Field]) -> Option<String> {
     if let Some(suggestion) = closest_match(name, declared_keys.iter().map(|(_, key)| *key)) {
         return Some(format!("did you mean `{suggestion}`? It belongs in {}", tables_with(suggestion)));
     }
-    let known: Vec<_> = fields.iter().map(|field| format!("`{}`", field.name)).collect();
     // A longer list would not be readable as a hint.
-    (known.len() <= 8).then(|| format!("valid keys are {}", known.join(", ")))
-}
-
-/// Returns the known name that `name` most likely misspells: one within a small edit distance, or a prefix of `name`.
-pub(super) fn closest_match<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
-    let normalized = name.to_ascii_lowercase().replace('-', "_");
-    // Edit distance takes quadratic time, so skip long input.
-    if name.len() > 64 {
-        return None;
-    }
-    let distance =
-        |known: &str| strsim::damerau_levenshtein(&normalized, &known.to_ascii_lowercase().replace('-', "_"));
-    let is_similar = |known: &str| {
-        let edits = distance(known);
-        let is_prefix = known.len() >= 4 && normalized.starts_with(known);
-        is_prefix || (edits <= known.chars().count().div_ceil(3).min(3) && edits < normalized.chars().count())
-    };
-    known.into_iter().filter(|known| is_similar(known)).min_by_key(|known| distance(known))
+    (known.len() <= 8).then(|| format!("valid keys are {}", quoted_list(&known)))
 }
 
 /// Returns `(table header, key)` for every key. Keys valid in both `[defaults]` and `[[route]]` appear once, under
 /// `[defaults]`.
 pub(super) fn all_keys() -> Vec<(String, &'static str)> {
-    fn collect(fields: &[Field], path: &str, keys: &mut Vec<(String, &'static str)>) {
-        for field in fields {
-            if !path.is_empty() {
-                keys.push((format!("[{path}]"), field.name));
-            }
-            if let Shape::Table(inner) = &field.shape {
-                let dot = if path.is_empty() { "" } else { "." };
-                collect(inner, &format!("{path}{dot}{}", field.name), keys);
-            }
-        }
+    let mut all = Vec::new();
+    for (path, table) in nested_keys(&SCHEMA) {
+        all.extend(keys(table).map(|(name, _)| (format!("[{path}]"), name)));
     }
-    let mut keys = Vec::new();
-    collect(&file::Document::fields(), "", &mut keys);
-    keys.extend(file::RouteSelector::fields().iter().map(|field| ("[[route]]".to_owned(), field.name)));
-    keys
-}
-
-/// Returns the JSON Schema (draft-07) of the configuration file, for editor completion and validation.
-#[must_use]
-pub fn schema() -> Value {
-    let mut properties = properties(&file::Document::fields());
-    let route: Vec<_> = file::RouteSelector::fields().into_iter().chain(file::Rules::fields()).collect();
-    let mut items = table_schema(&route);
-    // Routes inherit from `[defaults]`, so showing the built-in default would be misleading.
-    if let Some(Value::Object(keys)) = items.get_mut("properties") {
-        for field in file::Rules::fields() {
-            if let Some(Value::Object(key)) = keys.get_mut(field.name) {
-                key.remove("default");
-            }
-        }
-    }
-    properties.insert("route".to_owned(), json!({ "type": "array", "items": items, "description": file::ROUTE_DOC }));
-    json!({
-        "$schema": "http://json-schema.org/draft-07/schema#",
-        "title": "oncegate configuration",
-        "type": "object",
-        "properties": properties,
-        "required": ["upstream"],
-        "additionalProperties": false,
-    })
-}
-
-fn table_schema(fields: &[Field]) -> Value {
-    let required: Vec<_> = fields.iter().filter(|field| field.required).map(|field| field.name).collect();
-    let mut table = json!({ "type": "object", "properties": properties(fields), "additionalProperties": false });
-    if !required.is_empty() {
-        table["required"] = json!(required);
-    }
-    table
-}
-
-fn properties(fields: &[Field]) -> Map<String, Value> {
-    let property = |field: &Field| {
-        let mut property = value_schema(&field.shape);
-        property["description"] = json!(field.doc);
-        if let Some(default) = field.default.and_then(default_to_json) {
-            property["default"] = default;
-        }
-        (field.name.to_owned(), property)
-    };
-    fields.iter().map(property).collect()
-}
-
-fn value_schema(shape: &Shape) -> Value {
-    /// Also accepts a `${…}` string, which can expand to any value.
-    fn or_interpolated(value: Value) -> Value {
-        json!({ "anyOf": [value, { "type": "string", "pattern": r"\$\{.*\}" }] })
-    }
-    match shape {
-        Shape::Boolean => or_interpolated(json!({ "type": "boolean" })),
-        Shape::Integer { min, max } => or_interpolated(json!({ "type": "integer", "minimum": min, "maximum": max })),
-        Shape::IntegerEnum(numbers) => or_interpolated(json!({ "type": "integer", "enum": numbers })),
-        Shape::Text { expected, choices: [], pattern: "" } => json!({ "type": "string", "title": expected }),
-        Shape::Text { expected, choices: [], pattern } => {
-            or_interpolated(json!({ "type": "string", "title": expected, "pattern": pattern }))
-        }
-        Shape::Text { choices, .. } => or_interpolated(json!({ "type": "string", "enum": choices })),
-        Shape::List(element) => json!({ "type": "array", "items": value_schema(element) }),
-        Shape::Either(one, other) => json!({ "anyOf": [value_schema(one), value_schema(other)] }),
-        Shape::Table(fields) => table_schema(fields),
-    }
-}
-
-fn default_to_json(toml: &str) -> Option<Value> {
-    fn convert(value: &toml::de::DeValue<'_>) -> Option<Value> {
-        use toml::de::DeValue;
-        Some(match value {
-            DeValue::String(text) => json!(text),
-            DeValue::Integer(number) => json!(number.as_str().parse::<i64>().ok()?),
-            DeValue::Boolean(boolean) => json!(boolean),
-            DeValue::Array(elements) => {
-                Value::Array(elements.iter().map(|element| convert(element.get_ref())).collect::<Option<_>>()?)
-            }
-            DeValue::Float(_) | DeValue::Datetime(_) | DeValue::Table(_) => return None,
-        })
-    }
-    convert(toml::de::DeValue::parse(toml).ok()?.get_ref())
+    let sections = &SCHEMA["properties"];
+    let route =
+        keys(&sections["route"]["items"]).filter(|(name, _)| sections["defaults"]["properties"][name].is_null());
+    all.extend(route.map(|(name, _)| ("[[route]]".to_owned(), name)));
+    all
 }
 
 #[cfg(test)]

@@ -9,6 +9,8 @@ use crate::{
     idempotency::policy::{self, Anonymous, InFlight, StatusClass},
     proxy::ListenAddress,
     store::{Location, RedisEndpoint},
+    telemetry::log,
+    upstream,
 };
 
 fn no_env(_: &str) -> Option<String> {
@@ -265,8 +267,8 @@ url = "redis+unix:redis.sock"
     assert_eq!(settings.upstream.target, upstream::Target::Unix("/etc/oncegate/../app.sock".into()));
     let Location::Redis(address) = settings.store.location else { panic!("Redis") };
     assert_eq!(address.endpoint, RedisEndpoint::Unix("/etc/oncegate/redis.sock".into()));
-    let absolute = self::settings(&with_upstream("[store]\nurl = \"file:/var/lib/a.redb\""));
-    assert_eq!(absolute.store.location, Location::File("/var/lib/a.redb".into()));
+    let absolute = self::settings(&with_upstream("[store]\nurl = \"file:/var/lib/a.db\""));
+    assert_eq!(absolute.store.location, Location::File("/var/lib/a.db".into()));
 }
 
 #[test]
@@ -352,6 +354,35 @@ fn invalid_value_is_not_also_reported_missing() {
     for case in cases {
         let errors = messages(&with_upstream(case));
         assert_eq!(errors.len(), 1, "{case}: {errors:#?}");
+    }
+}
+
+#[test]
+fn every_invalid_list_element_is_reported() {
+    let route = "[[route]]\nname = \"a\"\npath = \"/a\"\nmethods = [1, \"post\", \"${UNSET}\", \"TRACE\"]";
+    let diagnostics = load_text(&with_upstream(route)).unwrap_err().0;
+    // There is no warning about an empty `methods` list.
+    let positions: Vec<_> = diagnostics.iter().map(|diagnostic| (diagnostic.line, diagnostic.column)).collect();
+    assert_eq!(positions, [(6, 12), (6, 15), (6, 24), (6, 35)]);
+}
+
+#[test]
+fn integer_overflow_does_not_hide_other_errors() {
+    let huge = "9".repeat(50);
+    let text = with_upstream(&format!("max_connections = {huge}\nzzz = {huge}\n[log]\nlevel = \"x\""));
+    let lines: Vec<_> = load_text(&text).unwrap_err().0.iter().map(|diagnostic| diagnostic.line).collect();
+    assert_eq!(lines, [3, 4, 6]);
+}
+
+#[test]
+fn expanded_value_of_wrong_type_is_not_quoted() {
+    for key in ["key", "methods", "outcome", "mode", "mismatch_status", "key.required", "zzz"] {
+        for value in ["\"${MANY}\"", "[\"${MANY}\"]", "{ store = [\"${MANY}\"] }"] {
+            let text = with_upstream(&format!("[defaults]\n{key} = {value}"));
+            let diagnostics = parse(&text, "a", Path::new(""), &env).unwrap_err();
+            assert_eq!(diagnostics.0.len(), 1, "{diagnostics}");
+            assert!(!diagnostics.render(false).to_lowercase().contains("top-secret"), "{diagnostics}");
+        }
     }
 }
 

@@ -5,57 +5,70 @@
 
 use std::path::{Path, PathBuf};
 
+use schemars::{JsonSchema, Schema, json_schema};
+use serde::Deserialize;
+
 use super::{
-    de::{FromText, Located, ParseError, Reader, Span, table},
-    types::strings::AnyString,
+    report::Report,
+    value::{FromText, Located, ParseError, Span},
 };
 use crate::tls::{
     Client, ClientSettings, Setting, SettingsError,
     server::{self, ClientAuth, Server, ServerSettings},
 };
 
-table! {
-    /// The `store.tls` table: TLS for connections to Redis.
-    ClientTls {
-        /// PEM file with the CAs that verify the server, relative to this file. Empty uses the system CAs.
-        ca: Located<PemSource> = "\"\"";
-        /// PEM file with the client certificate chain, for mutual TLS.
-        cert: Located<PemSource> = "\"\"";
-        /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
-        key: Located<PemSource> = "\"\"";
-        /// Name expected in the server's certificate. Empty uses the host being connected to.
-        server_name: Located<AnyString> = "\"\"";
-    }
+/// The `store.tls` table: TLS for connections to Redis.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct ClientTls {
+    /// PEM file with the CAs that verify the server. Empty uses the system CAs.
+    #[schemars(extend("default" = ""))]
+    pub(super) ca: Located<PemSource>,
+    /// PEM file with the client certificate chain, for mutual TLS.
+    #[schemars(extend("default" = ""))]
+    pub(super) cert: Located<PemSource>,
+    /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
+    #[schemars(extend("default" = ""))]
+    pub(super) key: Located<PemSource>,
+    /// Name expected in the server's certificate. Empty uses the host being connected to.
+    #[schemars(extend("default" = ""))]
+    pub(super) server_name: Located<Option<String>>,
 }
 
-table! {
-    /// The `upstream.tls` table: TLS for connections to the upstream.
-    UpstreamTls {
-        /// PEM file with the CAs that verify the upstream, relative to this file. Empty uses the system CAs.
-        ca: Located<PemSource> = "\"\"";
-        /// PEM file with the client certificate chain, for mutual TLS.
-        cert: Located<PemSource> = "\"\"";
-        /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
-        key: Located<PemSource> = "\"\"";
-        /// Name expected in the upstream's certificate. Empty uses the host in `url`.
-        server_name: Located<AnyString> = "\"\"";
-        /// Verify the upstream's certificate. Disabling this is insecure.
-        verify: Located<bool> = "true";
-    }
+/// The `upstream.tls` table: TLS for connections to the upstream.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct UpstreamTls {
+    /// PEM file with the CAs that verify the upstream. Empty uses the system CAs.
+    #[schemars(extend("default" = ""))]
+    pub(super) ca: Located<PemSource>,
+    /// PEM file with the client certificate chain, for mutual TLS.
+    #[schemars(extend("default" = ""))]
+    pub(super) cert: Located<PemSource>,
+    /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
+    #[schemars(extend("default" = ""))]
+    pub(super) key: Located<PemSource>,
+    /// Name expected in the upstream's certificate. Empty uses the host in `url`.
+    #[schemars(extend("default" = ""))]
+    pub(super) server_name: Located<Option<String>>,
+    /// Verify the upstream's certificate. Disabling this is insecure.
+    #[schemars(extend("default" = true))]
+    pub(super) verify: Located<bool>,
 }
 
-table! {
-    /// The `server.tls` table: TLS for connections from clients.
-    ServerTls {
-        /// PEM file with the server certificate chain, relative to this file. Empty disables TLS.
-        cert: Located<PemSource> = "\"\"";
-        /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
-        key: Located<PemSource> = "\"\"";
-        /// PEM file with the CAs that verify client certificates.
-        client_ca: Located<PemSource> = "\"\"";
-        /// Client certificate authentication: `none`, `optional` or `required`.
-        client_auth: Located<ClientAuth> = "\"none\"";
-    }
+/// The `server.tls` table: TLS for connections from clients.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct ServerTls {
+    /// PEM file with the server certificate chain. Empty disables TLS.
+    #[schemars(extend("default" = ""))]
+    pub(super) cert: Located<PemSource>,
+    /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
+    #[schemars(extend("default" = ""))]
+    pub(super) key: Located<PemSource>,
+    /// PEM file with the CAs that verify client certificates.
+    #[schemars(extend("default" = ""))]
+    pub(super) client_ca: Located<PemSource>,
+    /// Client certificate authentication: `none`, `optional` or `required`.
+    #[schemars(extend("default" = "none"))]
+    pub(super) client_auth: Located<ClientAuth>,
 }
 
 /// PEM data, configured as a file path or as text.
@@ -83,6 +96,10 @@ impl FromText for PemSource {
             Ok(Self::File(text.into()))
         }
     }
+
+    fn schema() -> Schema {
+        json_schema!({ "type": "string", "x-type": "PEM" })
+    }
 }
 
 /// The options common to `upstream.tls` and `store.tls`.
@@ -90,7 +107,7 @@ struct ClientOptions<'t> {
     ca: &'t Located<PemSource>,
     cert: &'t Located<PemSource>,
     key: &'t Located<PemSource>,
-    server_name: &'t Located<AnyString>,
+    server_name: &'t Located<Option<String>>,
     skip_verify: bool,
 }
 
@@ -106,8 +123,8 @@ impl ClientTls {
     }
 
     /// Builds the TLS client, or reports an error under the name `section` and returns `None`.
-    pub(super) fn build_client(&self, section: &str, base_dir: &Path, reader: &mut Reader<'_>) -> Option<Client> {
-        self.options().build_client(section, base_dir, reader)
+    pub(super) fn build_client(&self, section: &str, base_dir: &Path, report: &mut Report) -> Option<Client> {
+        self.options().build_client(section, base_dir, report)
     }
 }
 
@@ -123,29 +140,27 @@ impl UpstreamTls {
     }
 
     /// Builds the TLS client, or reports an error under the name `section` and returns `None`.
-    pub(super) fn build_client(&self, section: &str, base_dir: &Path, reader: &mut Reader<'_>) -> Option<Client> {
-        if let (false, Some(ca)) = (self.verify.value, self.options().ca.span.clone())
-            && self.ca.value != PemSource::None
-        {
+    pub(super) fn build_client(&self, section: &str, base_dir: &Path, report: &mut Report) -> Option<Client> {
+        if !self.verify.value && self.ca.value != PemSource::None {
             let message = format!("`{section}.ca` has no effect with `verify = false`");
-            reader.error(ca, message, Some("remove either `ca` or `verify = false`".to_owned()));
+            report.error(self.ca.span.clone(), message).hint("remove either `ca` or `verify = false`");
         }
-        self.options().build_client(section, base_dir, reader)
+        self.options().build_client(section, base_dir, report)
     }
 }
 
 impl ClientOptions<'_> {
     fn first_set_span(&self) -> Option<Option<Span>> {
         let pem = [self.ca, self.cert, self.key].into_iter().find(|pem| pem.value != PemSource::None);
-        let name = (!self.server_name.value.0.is_empty()).then(|| self.server_name.span.clone());
+        let name = self.server_name.value.is_some().then(|| self.server_name.span.clone());
         pem.map(|pem| pem.span.clone()).or(name)
     }
 
-    fn build_client(&self, section: &str, base_dir: &Path, reader: &mut Reader<'_>) -> Option<Client> {
-        let ca = load_pem(self.ca, section, "ca", base_dir, reader);
-        let cert = load_pem(self.cert, section, "cert", base_dir, reader);
-        let key = load_pem(self.key, section, "key", base_dir, reader);
-        let server_name = Some(self.server_name.value.0.clone()).filter(|name| !name.is_empty());
+    fn build_client(&self, section: &str, base_dir: &Path, report: &mut Report) -> Option<Client> {
+        let ca = load_pem(self.ca, section, "ca", base_dir, report);
+        let cert = load_pem(self.cert, section, "cert", base_dir, report);
+        let key = load_pem(self.key, section, "key", base_dir, report);
+        let server_name = self.server_name.value.clone();
         let settings = ClientSettings {
             ca: ca.ok()?,
             cert: cert.ok()?,
@@ -164,11 +179,11 @@ impl ClientOptions<'_> {
                     Setting::Key => ("key", self.key),
                     Setting::ServerName => {
                         let message = format!("`{section}.server_name` cannot be used: {reason}");
-                        reader.error(self.server_name.span.clone().or(fallback_span), message, None);
+                        report.error(self.server_name.span.clone().or(fallback_span), message);
                         return None;
                     }
                 };
-                report_unusable(section, name, pem, base_dir, &reason, fallback_span, reader);
+                report_unusable(section, name, pem, base_dir, &reason, fallback_span, report);
                 None
             }
         }
@@ -177,30 +192,30 @@ impl ClientOptions<'_> {
 
 impl ServerTls {
     /// Builds the TLS server. Returns `None` if TLS is not configured, or after reporting an error.
-    pub(super) fn build_server(&self, base_dir: &Path, reader: &mut Reader<'_>) -> Option<Server> {
-        let pem = |name: &str, pem: &Located<PemSource>, reader: &mut Reader<'_>| {
-            let bytes = load_pem(pem, "server.tls", name, base_dir, reader)?;
+    pub(super) fn build_server(&self, base_dir: &Path, report: &mut Report) -> Option<Server> {
+        let pem = |name: &str, pem: &Located<PemSource>, report: &mut Report| {
+            let bytes = load_pem(pem, "server.tls", name, base_dir, report)?;
             let file = if let PemSource::File(path) = &pem.value { Some(base_dir.join(path)) } else { None };
             Ok::<_, ()>(bytes.map(|bytes| server::Pem { bytes, file }))
         };
-        let cert = pem("cert", &self.cert, reader);
-        let key = pem("key", &self.key, reader);
-        let client_ca = pem("client_ca", &self.client_ca, reader);
+        let cert = pem("cert", &self.cert, report);
+        let key = pem("key", &self.key, report);
+        let client_ca = pem("client_ca", &self.client_ca, report);
         let (cert, key, client_ca) = (cert.ok()?, key.ok()?, client_ca.ok()?);
-        if reader.is_invalid(&self.client_auth) {
+        if report.is_invalid(&self.client_auth) {
             return None;
         }
         let requests_client_cert = self.client_auth.value != ClientAuth::None;
         if client_ca.is_some() && !requests_client_cert {
             let hint = "set `client_auth` to `\"required\"` or `\"optional\"`, or remove `client_ca`";
             let message = "`server.tls.client_ca` has no effect with `client_auth = \"none\"`";
-            reader.error(self.client_ca.span.clone(), message, Some(hint.to_owned()));
+            report.error(self.client_ca.span.clone(), message).hint(hint);
             return None;
         }
         if client_ca.is_none() && requests_client_cert {
             let hint = "set `client_ca = \"clients-ca.crt\"` to the CA that issues your client certificates";
             let message = "`server.tls.client_auth` requires `server.tls.client_ca`";
-            reader.error(self.client_auth.span.clone(), message, Some(hint.to_owned()));
+            report.error(self.client_auth.span.clone(), message).hint(hint);
             return None;
         }
         let (cert, key) = match (cert, key) {
@@ -208,13 +223,13 @@ impl ServerTls {
             (None, None) if !requests_client_cert => return None,
             (Some(_), None) => {
                 let message = "`server.tls.cert` requires `server.tls.key`";
-                reader.error(self.cert.span.clone(), message, None);
+                report.error(self.cert.span.clone(), message);
                 return None;
             }
             (None, _) => {
                 let span = self.key.span.clone().or_else(|| self.client_auth.span.clone());
                 let hint = "set the server's certificate and private key: `cert = \"tls.crt\"`, `key = \"tls.key\"`";
-                reader.error(span, "`server.tls` requires `server.tls.cert`", Some(hint.to_owned()));
+                report.error(span, "`server.tls` requires `server.tls.cert`").hint(hint);
                 return None;
             }
         };
@@ -226,7 +241,7 @@ impl ServerTls {
                     Setting::Key => ("key", &self.key),
                     Setting::Cert | Setting::ServerName => ("cert", &self.cert),
                 };
-                report_unusable("server.tls", name, pem, base_dir, &reason, None, reader);
+                report_unusable("server.tls", name, pem, base_dir, &reason, None, report);
                 None
             }
         }
@@ -241,14 +256,14 @@ fn report_unusable(
     base_dir: &Path,
     reason: &str,
     fallback_span: Option<Span>,
-    reader: &mut Reader<'_>,
+    report: &mut Report,
 ) {
     let file = match &pem.value {
         PemSource::File(path) => format!(" ({})", base_dir.join(path).display()),
         PemSource::Inline(_) | PemSource::None => String::new(),
     };
     let span = pem.span.clone().or(fallback_span);
-    reader.error(span, format!("`{section}.{name}`{file} cannot be used: {reason}"), None);
+    report.error(span, format!("`{section}.{name}`{file} cannot be used: {reason}"));
 }
 
 /// Returns the PEM bytes, or `None` if the setting is empty. `Err` means that an error has been reported.
@@ -257,29 +272,25 @@ fn load_pem(
     section: &str,
     name: &str,
     base_dir: &Path,
-    reader: &mut Reader<'_>,
+    report: &mut Report,
 ) -> Result<Option<Vec<u8>>, ()> {
     match &pem.value {
-        PemSource::None if reader.is_invalid(pem) => Err(()),
+        PemSource::None if report.is_invalid(pem) => Err(()),
         PemSource::None => Ok(None),
         PemSource::File(path) => {
             let path = base_dir.join(path);
             std::fs::read(&path).map(Some).map_err(|error| {
                 let message = format!("`{section}.{name}`: cannot read the file {}: {error}", path.display());
-                reader.error(pem.span.clone(), message, None);
+                report.error(pem.span.clone(), message);
             })
         }
         PemSource::Inline(text) => {
-            let is_literal = pem.span.as_ref().is_some_and(|span| reader.interpolation(span).is_none());
+            let is_literal = pem.span.as_ref().is_some_and(|span| !report.expanded.contains_key(span));
             if is_literal && name == "key" {
                 let hint = "use the path of the key file, or `${file:PATH}`";
                 // Diagnostics quote the source, so keep the key material out of the span.
                 let opening_quote = pem.span.as_ref().map(|span| span.start..span.start + 1);
-                reader.error(
-                    opening_quote,
-                    "a private key must not be written in the configuration file",
-                    Some(hint.to_owned()),
-                );
+                report.error(opening_quote, "a private key must not be written in the configuration file").hint(hint);
                 return Err(());
             }
             Ok(Some(text.clone().into_bytes()))

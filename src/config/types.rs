@@ -7,14 +7,15 @@ pub(super) mod store_url;
 pub(super) mod strings;
 pub(super) mod units;
 
-use std::{ops::RangeInclusive, time::Duration};
+use std::{ops::RangeInclusive, str::FromStr, time::Duration};
 
 use http::{HeaderName, Method};
-use toml::de::DeValue;
+use schemars::{Schema, json_schema};
+use strum::{EnumString, VariantNames};
 
 use super::{
-    de::{FromText, Interpolation, ParseError, Reader, TomlValue, Value},
-    schema::{Shape, closest_match},
+    suggest::{closest_match, quoted_list},
+    value::{FromText, ParseError},
 };
 use crate::{
     idempotency::policy::{Anonymous, BodyFormat, Mode, OnStoreDown, StatusPattern},
@@ -23,19 +24,23 @@ use crate::{
     upstream::{ForwardedStyle, HostPolicy, HttpVersion},
 };
 
-impl Value for bool {
-    fn shape() -> Shape {
-        Shape::Boolean
+impl FromText for String {
+    const EXPECTED: &'static str = "a string";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        Ok(text.to_owned())
+    }
+}
+
+impl FromText for bool {
+    const EXPECTED: &'static str = "true or false";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        text.parse().map_err(|_| ParseError::new("not a boolean"))
     }
 
-    fn read(found: &TomlValue<'_>, reader: &mut Reader<'_>) -> Option<Self> {
-        read_scalar(found, reader, "true or false", |value| match value {
-            DeValue::Boolean(value) => Some(Ok(*value)),
-            DeValue::String(text) => Some(text.parse().map_err(|_| ParseError::new("not a boolean"))),
-            DeValue::Integer(_) | DeValue::Float(_) | DeValue::Datetime(_) | DeValue::Array(_) | DeValue::Table(_) => {
-                None
-            }
-        })
+    fn schema() -> Schema {
+        json_schema!({ "type": "boolean" })
     }
 }
 
@@ -50,63 +55,23 @@ impl<const MIN: u64, const MAX: u64> BoundedInt<MIN, MAX> {
     }
 }
 
-impl<const MIN: u64, const MAX: u64> Value for BoundedInt<MIN, MAX> {
-    fn shape() -> Shape {
-        Shape::Integer { min: MIN, max: MAX }
+impl<const MIN: u64, const MAX: u64> FromText for BoundedInt<MIN, MAX> {
+    const EXPECTED: &'static str = "an integer";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        parse_integer(text, MIN..=MAX).map(Self)
     }
 
-    fn read(found: &TomlValue<'_>, reader: &mut Reader<'_>) -> Option<Self> {
-        read_scalar(found, reader, "an integer", |value| parse_integer(value, MIN..=MAX)).map(Self)
+    fn schema() -> Schema {
+        json_schema!({ "type": "integer", "minimum": MIN, "maximum": MAX })
     }
 }
 
-/// Deserializes a number or boolean. A string is accepted only if it was interpolated, because `${VAR}` has to be
-/// written as a string. `read` returns `None` for a type mismatch.
-fn read_scalar<T>(
-    found: &TomlValue<'_>,
-    reader: &mut Reader<'_>,
-    expected: &str,
-    read: impl Fn(&DeValue<'_>) -> Option<Result<T, ParseError>>,
-) -> Option<T> {
-    let (value, span) = (found.get_ref(), found.span());
-    let interpolation = reader.interpolation(&span).cloned();
-    let error = match (interpolation, value) {
-        (Some(Interpolation::Failed), _) => return None,
-        (Some(Interpolation::Expanded(expression)), _) => match read(value) {
-            Some(Ok(value)) => return Some(value),
-            Some(Err(_)) | None => ParseError::new(format!("invalid value from `{expression}`: expected {expected}")),
-        },
-        (None, DeValue::String(_)) => return reader.wrong_type(expected, value, span),
-        (None, _) => match read(value) {
-            Some(Ok(value)) => return Some(value),
-            Some(Err(error)) => error,
-            None => return reader.wrong_type(expected, value, span),
-        },
-    };
-    reader.error(span, error.message, error.hint);
-    None
-}
-
-/// Parses an integer or a string of digits and checks it against `range`.
-fn parse_integer(value: &DeValue<'_>, range: RangeInclusive<u64>) -> Option<Result<u64, ParseError>> {
-    let (parsed, literal) = match value {
-        DeValue::Integer(number) => (i128::from_str_radix(number.as_str(), number.radix()).ok(), number.to_string()),
-        DeValue::String(text) => (text.parse().ok(), String::new()),
-        DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) | DeValue::Array(_) | DeValue::Table(_) => {
-            return None;
-        }
-    };
-    let (min, max) = (range.start(), range.end());
-    let out_of_range = || {
-        let error = ParseError::new(format!("{literal} is out of range"));
-        Err(if *max == u64::MAX {
-            error.hint(format!("use at least {min}"))
-        } else {
-            error.hint(format!("use a value from {min} to {max}"))
-        })
-    };
-    let in_range = parsed.and_then(|number| u64::try_from(number).ok()).filter(|number| range.contains(number));
-    Some(in_range.map_or_else(out_of_range, Ok))
+fn parse_integer(text: &str, range: RangeInclusive<u64>) -> Result<u64, ParseError> {
+    text.parse().ok().filter(|number| range.contains(number)).ok_or_else(|| {
+        let hint = format!("use a value from {} to {}", range.start(), range.end());
+        ParseError::new(format!("{text} is out of range")).hint(hint)
+    })
 }
 
 /// A duration from `MIN` milliseconds to ten years.
@@ -125,7 +90,14 @@ impl<const MIN: u64> FromText for BoundedDuration<MIN> {
         }
         Ok(Self(duration))
     }
+
+    fn schema() -> Schema {
+        json_schema!({ "type": "string", "x-type": if MIN == 0 { "duration, may be 0" } else { "duration" } })
+    }
 }
+
+/// The `MAX` of a size that has no practical upper limit: 1 PiB.
+pub(super) const UNLIMITED_SIZE: u64 = 1 << 50;
 
 /// A size in `MIN..=MAX` bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -143,90 +115,86 @@ impl<const MIN: u64, const MAX: u64> FromText for BoundedSize<MIN, MAX> {
         let range = format!("use a size from {} to {}", units::format_size(MIN), units::format_size(MAX));
         Err(ParseError::new(format!("`{text}` is out of range")).hint(range))
     }
+
+    fn schema() -> Schema {
+        let (min, max) = (units::format_size(MIN), units::format_size(MAX));
+        let name = match (MIN, MAX) {
+            (_, UNLIMITED_SIZE) => format!("size, at least {min}"),
+            (0, _) => format!("size, up to {max}"),
+            _ => format!("size, {min} to {max}"),
+        };
+        json_schema!({ "type": "string", "x-type": name })
+    }
 }
 
-/// Implements [`FromText`] for an enum from `"string" => value` pairs.
-macro_rules! choice {
-    ($choice:ty { $first:literal => $first_value:expr, $( $text:literal => $value:expr, )* }) => {
-        impl FromText for $choice {
-            const EXPECTED: &'static str = concat!("one of `", $first, "`" $(, ", `", $text, "`")*);
-            const CHOICES: &'static [&'static str] = &[$first $(, $text)*];
+/// An enum that is configured by the name of a variant.
+pub(super) trait Choice: FromStr + VariantNames {}
 
-            fn parse(text: &str) -> Result<Self, ParseError> {
-                match text {
-                    $first => Ok($first_value),
-                    $( $text => Ok($value), )*
-                    _ => Err(unknown_choice(text, Self::CHOICES)),
-                }
-            }
-        }
-    };
+impl Choice for Anonymous {}
+impl Choice for BodyFormat {}
+impl Choice for ClientAuth {}
+impl Choice for Format {}
+impl Choice for ForwardedStyle {}
+impl Choice for HostPolicy {}
+impl Choice for HttpVersion {}
+impl Choice for Mode {}
+impl Choice for OnStoreDown {}
+impl Choice for Preset {}
+impl Choice for WhenInFlight {}
+impl Choice for WhenUnknown {}
+
+impl<T: Choice> FromText for T {
+    const EXPECTED: &'static str = "one of";
+    const CHOICES: &'static [&'static str] = T::VARIANTS;
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        text.parse().map_err(|_| unknown_choice(text, T::VARIANTS))
+    }
+}
+
+impl FromText for tracing::Level {
+    const EXPECTED: &'static str = "one of";
+    const CHOICES: &'static [&'static str] = &["error", "warn", "info", "debug", "trace"];
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        // `Level::from_str` also accepts numbers and uppercase names.
+        text.parse().ok().filter(|_| Self::CHOICES.contains(&text)).ok_or_else(|| unknown_choice(text, Self::CHOICES))
+    }
 }
 
 /// Returns an error that suggests the closest choice, or lists all choices.
-pub(super) fn unknown_choice(text: &str, choices: &[&str]) -> ParseError {
-    let listed = choices.iter().map(|choice| format!("`{choice}`")).collect::<Vec<_>>().join(", ");
+fn unknown_choice(text: &str, choices: &[&str]) -> ParseError {
     let hint = match closest_match(text, choices.iter().copied()) {
         Some(suggestion) => format!("did you mean `{suggestion}`?"),
-        None => format!("use one of {listed}"),
+        None => format!("use one of {}", quoted_list(choices)),
     };
     ParseError::new(format!("unknown value `{text}`")).hint(hint)
 }
 
-choice!(Mode { "enforce" => Self::Enforce, "shadow" => Self::Shadow, "off" => Self::Off, });
-choice!(Anonymous { "reject" => Self::Reject, "share" => Self::Share, });
-choice!(BodyFormat {
-    "raw" => Self::Raw,
-    "json" => Self::Json,
-    "form" => Self::Form,
-    "multipart" => Self::Multipart,
-    "none" => Self::None,
-});
 /// The value of the `unknown` key. It selects how a retry is handled when the original request's outcome is unknown.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, EnumString, VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub(super) enum WhenUnknown {
     Hold,
     Retry,
     Probe,
 }
 
-choice!(WhenUnknown { "hold" => Self::Hold, "retry" => Self::Retry, "probe" => Self::Probe, });
-choice!(OnStoreDown { "reject" => Self::Reject, "bypass" => Self::Bypass, });
-choice!(HostPolicy { "preserve" => Self::Preserve, "upstream" => Self::Upstream, });
-choice!(HttpVersion { "auto" => Self::Auto, "1.1" => Self::Http1, "2" => Self::Http2, });
-choice!(ForwardedStyle {
-    "x-forwarded" => Self::XForwarded,
-    "forwarded" => Self::Forwarded,
-    "both" => Self::Both,
-    "none" => Self::None,
-});
-choice!(ClientAuth { "none" => Self::None, "optional" => Self::Optional, "required" => Self::Required, });
-choice!(Format { "auto" => Self::Auto, "text" => Self::Text, "json" => Self::Json, });
-choice!(tracing::Level {
-    "error" => Self::ERROR,
-    "warn" => Self::WARN,
-    "info" => Self::INFO,
-    "debug" => Self::DEBUG,
-    "trace" => Self::TRACE,
-});
-
 /// The value of the `in_flight` key. It selects how a duplicate is handled while the original request is running.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, EnumString, VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub(super) enum WhenInFlight {
     Reject,
     Wait,
 }
 
-choice!(WhenInFlight { "reject" => Self::Reject, "wait" => Self::Wait, });
-
 /// A predefined status classification for the `outcome` key.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, EnumString, VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub(super) enum Preset {
     Stripe,
     SuccessOnly,
 }
-
-choice!(Preset { "stripe" => Self::Stripe, "success-only" => Self::SuccessOnly, });
 
 impl FromText for Method {
     const EXPECTED: &'static str = "a method like \"POST\"";
@@ -287,49 +255,35 @@ impl FromText for HeaderName {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct MismatchStatus(pub(super) http::StatusCode);
 
-impl Value for MismatchStatus {
-    fn shape() -> Shape {
-        Shape::IntegerEnum(&[422, 409])
-    }
-
-    fn read(found: &TomlValue<'_>, reader: &mut Reader<'_>) -> Option<Self> {
-        read_scalar(found, reader, "422 or 409", |value| {
-            let status = match parse_integer(value, 0..=u64::MAX)? {
-                Ok(422) => http::StatusCode::UNPROCESSABLE_ENTITY,
-                Ok(409) => http::StatusCode::CONFLICT,
-                Ok(_) | Err(_) => return Some(Err(ParseError::new("`mismatch_status` must be 422 or 409"))),
-            };
-            Some(Ok(Self(status)))
-        })
-    }
-}
-
-impl Value for StatusPattern {
-    fn shape() -> Shape {
-        let text =
-            Shape::Text { expected: EXPECTED_STATUS, choices: &[], pattern: "^([2-9]xx|[2-9][0-9]{2}-[2-9][0-9]{2})$" };
-        Shape::Either(Box::new(Shape::Integer { min: 200, max: 999 }), Box::new(text))
-    }
-
-    fn read(found: &TomlValue<'_>, reader: &mut Reader<'_>) -> Option<Self> {
-        if let Some(text) = found.get_ref().as_str() {
-            return reader.parse::<StatusText>(text, found.span()).map(|text| text.0);
-        }
-        let status = read_scalar(found, reader, EXPECTED_STATUS, |value| parse_integer(value, 200..=999))?;
-        u16::try_from(status).ok().map(Self::Exact)
-    }
-}
-
-const EXPECTED_STATUS: &str = "a status like 404, \"4xx\" or \"411-415\"";
-
-/// A status pattern in string form: `"404"`, `"4xx"` or `"411-415"`.
-#[derive(Clone, PartialEq)]
-struct StatusText(StatusPattern);
-
-impl FromText for StatusText {
-    const EXPECTED: &'static str = EXPECTED_STATUS;
+impl FromText for MismatchStatus {
+    const EXPECTED: &'static str = "422 or 409";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
+        match text {
+            "422" => Ok(Self(http::StatusCode::UNPROCESSABLE_ENTITY)),
+            "409" => Ok(Self(http::StatusCode::CONFLICT)),
+            _ => Err(ParseError::new("`mismatch_status` must be 422 or 409")),
+        }
+    }
+
+    fn schema() -> Schema {
+        json_schema!({ "type": "integer", "enum": [422, 409] })
+    }
+}
+
+impl FromText for StatusPattern {
+    const EXPECTED: &'static str = "a status like 404, \"4xx\" or \"411-415\"";
+
+    fn schema() -> Schema {
+        let text = json_schema!({ "type": "string", "pattern": "^([2-9]xx|[2-9][0-9]{2}-[2-9][0-9]{2})$" });
+        json_schema!({ "anyOf": [BoundedInt::<200, 999>::schema(), text], "x-type": "status" })
+    }
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        // For any number, the valid range is a better hint than the syntax.
+        if text.parse::<i128>().is_ok() {
+            parse_integer(text, 200..=999)?;
+        }
         let invalid =
             || ParseError::new(format!("`{text}` is not a status")).hint("for example 404, \"4xx\" or \"411-415\"");
         let status = |text: &str| {
@@ -346,12 +300,12 @@ impl FromText for StatusText {
                 let error = ParseError::new(format!("the range `{text}` is reversed"));
                 return Err(error.hint(format!("did you mean \"{last}-{first}\"?")));
             }
-            return Ok(Self(StatusPattern::Range(first, last)));
+            return Ok(Self::Range(first, last));
         }
         match text.as_bytes() {
-            [digit @ b'2'..=b'9', b'x' | b'X', b'x' | b'X'] => Ok(Self(StatusPattern::Class(digit - b'0'))),
+            [digit @ b'2'..=b'9', b'x' | b'X', b'x' | b'X'] => Ok(Self::Class(digit - b'0')),
             [b'1', b'x' | b'X', b'x' | b'X'] => Err(invalid().hint("use a status from 200 to 999")),
-            _ => status(text).map(|status| Self(StatusPattern::Exact(status))),
+            _ => status(text).map(Self::Exact),
         }
     }
 }

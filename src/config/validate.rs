@@ -1,18 +1,22 @@
 //! Checks constraints between configuration keys, resolves relative paths and builds [`Settings`].
 
 pub(super) mod route_rules;
-pub(super) mod warnings;
+mod warnings;
 
 use std::{collections::HashSet, path::Path, sync::Arc};
 
 use http::HeaderName;
 
 use super::{
-    Settings,
-    de::{Located, Reader, Span},
-    file::{self, ConfigFile, List, Rules},
+    diagnostic::Diagnostics,
+    file::{self, ConfigFile},
+    interpolate::Env,
     jwt_section,
+    report::Report,
+    route_section::{Probe, Rules},
+    settings::{LoadedConfig, Settings},
     types::{WhenInFlight, WhenUnknown, units::format_duration},
+    value::{List, Located, Span, later_span},
 };
 use crate::{
     admin,
@@ -30,26 +34,42 @@ use crate::{
     upstream::{self, Target},
 };
 
-/// Builds the settings and reports errors to `reader`. Returns `None` if a required value is missing or invalid. The
-/// caller must check `reader` for errors even if settings are returned.
-pub(super) fn build_settings(file: &ConfigFile, base_dir: &Path, reader: &mut Reader<'_>) -> Option<Settings> {
-    let file::Document { server, upstream, store, defaults, jwt: _, admin, limits, log, telemetry } = &file.document;
-    let upstream = resolve_upstream(upstream, base_dir, reader);
-    let defaults_policy = resolve_policy(defaults, &file.document, reader);
+/// Validates `file`. Fails if there is any error, including one that is already in `report`.
+pub(super) fn validate(
+    file: &ConfigFile,
+    base_dir: &Path,
+    env: Env<'_>,
+    mut report: Report,
+) -> Result<LoadedConfig, Diagnostics> {
+    if let Some(settings) = build_settings(file, base_dir, &mut report) {
+        warnings::report_warnings(file, &settings, env, &mut report);
+        if !report.has_errors() {
+            return Ok(LoadedConfig { settings, warnings: report.finish() });
+        }
+    }
+    Err(Diagnostics(report.finish()))
+}
+
+/// Builds the settings, even if there are errors. Returns `None` if a required value is missing or invalid.
+fn build_settings(file: &ConfigFile, base_dir: &Path, report: &mut Report) -> Option<Settings> {
+    let ConfigFile { server, upstream, store, defaults, jwt, admin, limits, log, telemetry, routes: _ } = file;
+    let upstream = resolve_upstream(upstream, base_dir, report);
+    let defaults_policy = resolve_policy(defaults, file, report);
     let defaults_route = Route {
         name: RouteName::from(RouteName::DEFAULTS),
         matcher: Matcher::any(),
         policy: defaults_policy,
         index: file.routes.len(),
     };
-    let routes = resolve_routes(file, reader);
+    let routes = resolve_routes(file, report);
     let authority = upstream.as_ref().map(|upstream| upstream.target.authority()).unwrap_or_default();
     let listen = resolve_listen(&server.listen.value, base_dir);
-    check_addresses(&listen, upstream.as_ref().map(|upstream| &upstream.target), file, reader);
-    let store_tls = resolve_store_tls(store, base_dir, reader);
-    let jwt = jwt_section::resolve(file, base_dir, reader);
-    let telemetry = resolve_telemetry(telemetry, reader);
-    let server_tls = server.tls.build_server(base_dir, reader);
+    check_addresses(&listen, upstream.as_ref().map(|upstream| &upstream.target), file, report);
+    let store_tls = resolve_store_tls(store, base_dir, report);
+    let jwt_source = file.scope_sources().find(|source| matches!(source.value, ScopeSource::Jwt(_)));
+    let jwt = jwt_source.and_then(|source| jwt_section::resolve(jwt, source, base_dir, report));
+    let telemetry = resolve_telemetry(telemetry, report);
+    let server_tls = server.tls.build_server(base_dir, report);
     let all_routes = || [&defaults_route].into_iter().chain(routes.iter().flatten());
     // Return early with `?` only after all sections are checked, so that a missing value does not hide other errors.
     Some(Settings {
@@ -80,12 +100,12 @@ pub(super) fn build_settings(file: &ConfigFile, base_dir: &Path, reader: &mut Re
             namespace: store.namespace.value.0.clone(),
             timeout: store.timeout.value.0,
             allow_eviction: store.allow_eviction.value,
-            keys: store.encryption_key.value.keyring(),
+            keys: store.encryption_key.keyring(),
             max_size: store.max_size.value.0,
             quarantine: store::QUARANTINE,
             tls: store_tls,
             wait_replicas: u32::try_from(store.wait_replicas.value.as_usize()).unwrap_or(u32::MAX),
-            sentinel_auth: store.sentinel_auth.value.0.clone(),
+            sentinel_auth: store.sentinel_auth.value.clone(),
         },
         routes: RouteTable {
             routes: routes?.into_iter().map(Arc::new).collect(),
@@ -119,13 +139,13 @@ fn key_and_scope_headers<'r>(routes: impl Iterator<Item = &'r Route>) -> Vec<Hea
 }
 
 /// Builds the trace export settings. Reports an error if `otlp_endpoint` is set in a build without OTLP support.
-fn resolve_telemetry(telemetry: &file::Telemetry, reader: &mut Reader<'_>) -> otlp::Settings {
+fn resolve_telemetry(telemetry: &file::Telemetry, report: &mut Report) -> otlp::Settings {
     let endpoint = telemetry.otlp_endpoint.value.0.clone();
     if endpoint.is_some() && !otlp::BUILT_IN {
         let message = "cannot export traces: this binary was built without the `otlp` feature";
         let hint =
             "use the container image, build with `cargo build --release --features otlp`, or remove `otlp_endpoint`";
-        reader.error(telemetry.otlp_endpoint.span.clone(), message, Some(hint.to_owned()));
+        report.error(telemetry.otlp_endpoint.span.clone(), message).hint(hint);
     }
     otlp::Settings { endpoint }
 }
@@ -153,8 +173,8 @@ fn resolve_location(location: &Location, base_dir: &Path) -> Location {
 }
 
 /// Returns the store's TLS client if it uses TLS, and reports settings that do not apply to the store type.
-fn resolve_store_tls(store: &file::Store, base_dir: &Path, reader: &mut Reader<'_>) -> Option<tls::Client> {
-    if reader.is_invalid(&store.url) {
+fn resolve_store_tls(store: &file::Store, base_dir: &Path, report: &mut Report) -> Option<tls::Client> {
+    if report.is_invalid(&store.url) {
         return None;
     }
     let tls_span = store.tls.first_set_span();
@@ -166,7 +186,7 @@ fn resolve_store_tls(store: &file::Store, base_dir: &Path, reader: &mut Reader<'
     };
     let mut report_unused = |span: Option<Span>, key: &str, hint: &str| {
         let message = format!("`store.{key}` does not apply to this store URL");
-        reader.error(span, message, Some(hint.to_owned()));
+        report.error(span, message).hint(hint);
     };
     if store.wait_replicas.value.as_usize() > 0 && !is_redis {
         report_unused(
@@ -175,11 +195,11 @@ fn resolve_store_tls(store: &file::Store, base_dir: &Path, reader: &mut Reader<'
             "remove it, or use Redis: `redis://HOST:PORT/DB`",
         );
     }
-    if store.sentinel_auth.value.0.is_some() && !is_sentinel {
+    if store.sentinel_auth.value.is_some() && !is_sentinel {
         report_unused(store.sentinel_auth.span.clone(), "sentinel_auth", "remove it, or use a `redis+sentinel://` URL");
     }
     if uses_tls {
-        return store.tls.build_client("store.tls", base_dir, reader);
+        return store.tls.build_client("store.tls", base_dir, report);
     }
     if let Some(span) = tls_span {
         report_unused(span, "tls", "remove it, or connect with TLS: `rediss://HOST:PORT/DB`");
@@ -187,7 +207,7 @@ fn resolve_store_tls(store: &file::Store, base_dir: &Path, reader: &mut Reader<'
     None
 }
 
-fn resolve_upstream(section: &file::Upstream, base_dir: &Path, reader: &mut Reader<'_>) -> Option<upstream::Settings> {
+fn resolve_upstream(section: &file::Upstream, base_dir: &Path, report: &mut Report) -> Option<upstream::Settings> {
     if section.response_timeout.value.0 > section.max_execution.value.0 {
         let message = format!(
             "`response_timeout` ({}) is longer than `max_execution` ({})",
@@ -195,22 +215,19 @@ fn resolve_upstream(section: &file::Upstream, base_dir: &Path, reader: &mut Read
             format_duration(section.max_execution.value.0)
         );
         let span = section.response_timeout.span.clone().or_else(|| section.max_execution.span.clone());
-        reader.error(
-            span,
-            message,
-            Some("`max_execution` limits the whole request; increase it or shorten `response_timeout`".to_owned()),
-        );
+        let hint = "`max_execution` limits the whole request; increase it or shorten `response_timeout`";
+        report.error(span, message).hint(hint);
     }
-    let target = match &section.url.get()?.value {
+    let target = match &section.url.as_ref()?.value {
         target @ (Target::Tcp { .. } | Target::Tls { .. }) => target.clone(),
         Target::Unix(path) => Target::Unix(base_dir.join(path)),
     };
     let tls = if matches!(target, Target::Tls { .. }) {
-        Some(section.tls.build_client("upstream.tls", base_dir, reader)?)
+        Some(section.tls.build_client("upstream.tls", base_dir, report)?)
     } else {
         if let Some(span) = section.tls.first_set_span() {
             let message = "`upstream.tls` requires an `https://` upstream";
-            reader.error(span, message, Some("remove it, or set `url = \"https://HOST:PORT\"`".to_owned()));
+            report.error(span, message).hint("remove it, or set `url = \"https://HOST:PORT\"`");
         }
         None
     };
@@ -229,47 +246,47 @@ fn resolve_upstream(section: &file::Upstream, base_dir: &Path, reader: &mut Read
 }
 
 /// Reports an admin or upstream address that equals `server.listen`.
-fn check_addresses(listen: &ListenAddress, target: Option<&Target>, file: &ConfigFile, reader: &mut Reader<'_>) {
-    let file::Document { server, upstream, admin, .. } = &file.document;
-    if reader.is_invalid(&server.listen) || reader.is_invalid(&admin.listen) {
+fn check_addresses(listen: &ListenAddress, target: Option<&Target>, file: &ConfigFile, report: &mut Report) {
+    let ConfigFile { server, upstream, admin, .. } = file;
+    if report.is_invalid(&server.listen) || report.is_invalid(&admin.listen) {
         return;
     }
     let ListenAddress::Tcp(listen_address) = listen else {
         if let (ListenAddress::Unix(listen_address), Some(Target::Unix(upstream_address))) = (listen, target)
             && listen_address == upstream_address
         {
-            report_loop(upstream, reader);
+            report_loop(upstream, report);
         }
         return;
     };
     if admin.listen.value.0.as_ref() == Some(listen_address) && !listen_address.ends_with(":0") {
         let span = admin.listen.span.clone().or_else(|| server.listen.span.clone());
-        reader.error(span, format!("`server.listen` and `admin.listen` are both {listen_address}"), None);
+        report.error(span, format!("`server.listen` and `admin.listen` are both {listen_address}"));
     }
     if let Some(Target::Tcp { host, port } | Target::Tls { host, port }) = target {
         let upstream_address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         if upstream_address.eq_ignore_ascii_case(listen_address) {
-            report_loop(upstream, reader);
+            report_loop(upstream, report);
         }
     }
 }
 
-fn report_loop(upstream: &file::Upstream, reader: &mut Reader<'_>) {
-    let span = upstream.url.get().and_then(|url| url.span.clone());
-    reader.error(span, "`upstream.url` equals `server.listen`: oncegate would forward requests to itself", None);
+fn report_loop(upstream: &file::Upstream, report: &mut Report) {
+    let span = upstream.url.as_ref().and_then(|url| url.span.clone());
+    report.error(span, "`upstream.url` equals `server.listen`: oncegate would forward requests to itself");
 }
 
-fn resolve_routes(file: &ConfigFile, reader: &mut Reader<'_>) -> Option<Vec<Route>> {
+fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> {
     let mut names: HashSet<&str> = HashSet::new();
     let mut routes = Vec::with_capacity(file.routes.len());
     let mut complete = true;
     for route in &file.routes {
-        let policy = resolve_policy(&route.rules, &file.document, reader);
-        let (name, path) = (route.selector.name.get(), route.selector.path.get());
+        let policy = resolve_policy(&route.rules, file, report);
+        let (name, path) = (route.selector.name.as_ref(), route.selector.path.as_ref());
         if let Some(Located { value, span }) = name
             && !names.insert(&value.0)
         {
-            reader.error(span.clone(), format!("duplicate route name `{}`", value.0), None);
+            report.error(span.clone(), format!("duplicate route name `{}`", value.0));
         }
         let (Some(name), Some(path)) = (name, path) else {
             complete = false;
@@ -277,7 +294,7 @@ fn resolve_routes(file: &ConfigFile, reader: &mut Reader<'_>) -> Option<Vec<Rout
         };
         let matcher = Matcher {
             path: path.value.clone(),
-            host: route.selector.host.value.0.clone(),
+            host: route.selector.host.value.clone(),
             ignore_case: route.selector.ignore_case.value,
         };
         routes.push(Route { name: RouteName::from(name.value.0.as_str()), matcher, policy, index: routes.len() });
@@ -287,8 +304,8 @@ fn resolve_routes(file: &ConfigFile, reader: &mut Reader<'_>) -> Option<Vec<Rout
 
 /// Validates `rules` and builds their policy. Inherited rules are checked once per route; duplicate diagnostics are
 /// removed later.
-fn resolve_policy(rules: &Rules, document: &file::Document, reader: &mut Reader<'_>) -> Policy {
-    route_rules::check(rules, document, reader);
+fn resolve_policy(rules: &Rules, file: &ConfigFile, report: &mut Report) -> Policy {
+    route_rules::check(rules, file, report);
     Policy {
         mode: rules.mode.value,
         methods: distinct_values(&rules.methods),
@@ -296,12 +313,12 @@ fn resolve_policy(rules: &Rules, document: &file::Document, reader: &mut Reader<
             header: rules.key.header.value.clone(),
             required: rules.key.required.value,
             max_length: rules.key.max_length.value.as_usize(),
-            pattern: rules.key.pattern.value.0.clone(),
+            pattern: rules.key.pattern.value.clone(),
         },
         scope: ScopeRules { sources: distinct_values(&rules.scope), anonymous: rules.anonymous.value },
         fingerprint: FingerprintRules {
             body: rules.fingerprint.body.value,
-            ignore: distinct_values(&rules.fingerprint.ignore).into_iter().map(|text| text.0).collect(),
+            ignore: distinct_values(&rules.fingerprint.ignore),
             headers: distinct_values(&rules.fingerprint.headers),
         },
         in_flight: match rules.in_flight.value {
@@ -310,23 +327,23 @@ fn resolve_policy(rules: &Rules, document: &file::Document, reader: &mut Reader<
         },
         lease: rules.lease.value.0,
         retention: rules.retention.value.0,
-        unknown: resolve_on_unknown(rules, reader),
-        outcome: rules.outcome.classes(reader),
+        unknown: resolve_on_unknown(rules, report),
+        outcome: rules.outcome.classes(report),
         mismatch_status: rules.mismatch_status.value.0,
         max_request_body: rules.max_request_body.value.0,
         max_response_body: rules.max_response_body.value.0,
         replay: ReplayRules {
             drop_headers: distinct_values(&rules.replay.drop_headers),
             keep_headers: distinct_values(&rules.replay.keep_headers),
-            authorize: rules.replay.authorize.value.0.clone(),
+            authorize: rules.replay.authorize.value.clone(),
         },
         max_executions: rules.max_executions.value.as_usize(),
         store_down: rules.store_down.value,
     }
 }
 
-fn resolve_on_unknown(rules: &Rules, reader: &mut Reader<'_>) -> OnUnknown {
-    let file::Probe { path, executed, not_executed, settle } = &rules.probe;
+fn resolve_on_unknown(rules: &Rules, report: &mut Report) -> OnUnknown {
+    let Probe { path, executed, not_executed, settle } = &rules.probe;
     let in_both_lists = |status: &u16| {
         let in_list = |list: &List<StatusPattern>| list.value.iter().any(|pattern| pattern.value.covers(*status));
         in_list(executed) && in_list(not_executed)
@@ -334,24 +351,24 @@ fn resolve_on_unknown(rules: &Rules, reader: &mut Reader<'_>) -> OnUnknown {
     if let Some(status) = (200..=999).find(in_both_lists) {
         let span = later_span(executed.span.as_ref(), not_executed.span.as_ref());
         let message = format!("{status} is in both `executed` and `not_executed`");
-        reader.error(span, message, Some("remove it from one list".to_owned()));
+        report.error(span, message).hint("remove it from one list");
     }
     match rules.unknown.value {
         WhenUnknown::Hold => OnUnknown::Hold,
         WhenUnknown::Retry => OnUnknown::Retry,
         WhenUnknown::Probe => {
-            let Some(path) = path.value.0.clone() else {
-                if !reader.is_invalid(path) {
+            let Some(path) = path.value.clone() else {
+                if !report.is_invalid(path) {
                     let span = later_span(rules.unknown.span.as_ref(), path.span.as_ref());
                     let hint = "set the lookup path, for example `probe = { path = \"/payments/{key}\" }`";
-                    reader.error(span, "`unknown = \"probe\"` requires `probe.path`", Some(hint.to_owned()));
+                    report.error(span, "`unknown = \"probe\"` requires `probe.path`").hint(hint);
                 }
                 return OnUnknown::Hold;
             };
             if executed.value.is_empty() && not_executed.value.is_empty() {
                 let span = later_span(executed.span.as_ref(), not_executed.span.as_ref());
                 let hint = "list at least one status, or use `unknown = \"hold\"`";
-                reader.error(span, "`executed` and `not_executed` are both empty", Some(hint.to_owned()));
+                report.error(span, "`executed` and `not_executed` are both empty").hint(hint);
             }
             OnUnknown::Probe(ProbePlan {
                 path,
@@ -376,9 +393,4 @@ fn distinct<'v, T: Clone + PartialEq + 'v>(all: impl Iterator<Item = &'v T>) -> 
         }
     }
     values
-}
-
-/// Returns the later span. A conflict between two keys is reported at the one written last.
-pub(super) fn later_span(one: Option<&Span>, other: Option<&Span>) -> Option<Span> {
-    one.into_iter().chain(other).max_by_key(|span| span.start).cloned()
 }

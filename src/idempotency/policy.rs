@@ -59,7 +59,8 @@ impl Policy {
 }
 
 /// Whether a route is protected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Mode {
     /// Deduplicate requests by key.
     Enforce,
@@ -167,7 +168,8 @@ impl fmt::Display for ScopeSource {
 }
 
 /// How to handle a request that has none of the credentials listed in `scope`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Anonymous {
     /// Respond with 400 `caller-unknown`.
     Reject,
@@ -188,7 +190,8 @@ pub struct FingerprintRules {
 }
 
 /// How a body is compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub enum BodyFormat {
     /// Byte for byte.
     Raw,
@@ -237,7 +240,8 @@ pub enum OnUnknown {
 }
 
 /// How to handle a request when the store is unavailable and no claim was written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub enum OnStoreDown {
     /// Respond with 503 `store-unavailable`.
     Reject,

@@ -46,7 +46,8 @@ pub struct Settings {
 }
 
 /// The format of log lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Format {
     /// Text on a terminal, JSON otherwise.
     Auto,

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use crate::config::schema::closest_match;
+use crate::config::suggest::closest_match;
 
 /// Configuration keys whose values are hidden. Misspellings and longer names such as `api_token` also match.
 const FUZZY_SECRET_NAMES: [&str; 6] = ["token", "password", "passphrase", "secret", "credential", "encryption_key"];

@@ -1,7 +1,6 @@
 //! Tests for parsing `jwt.jwks`.
 
 use super::*;
-use crate::config::de::ParseError;
 
 fn parse(text: &str) -> Result<JwksLocation, ParseError> {
     <JwksLocation as FromText>::parse(text)

@@ -3,34 +3,18 @@
 use toml::de::DeTable;
 
 use super::*;
-use crate::config::file::{Document, RouteSelector, Rules};
 
-/// Returns the dotted names of all keys, excluding those that routes inherit from `[defaults]`.
-fn keys() -> Vec<String> {
-    fn collect(fields: &[Field], path: &str, keys: &mut Vec<String>) {
-        for field in fields {
-            let path = format!("{path}{}", field.name);
-            match &field.shape {
-                Shape::Table(inner) => collect(inner, &format!("{path}."), keys),
-                Shape::Either(_, other) if matches!(**other, Shape::Table(_)) => {
-                    if let Shape::Table(inner) = &**other {
-                        collect(inner, &format!("{path}."), keys);
-                    }
-                }
-                Shape::Boolean
-                | Shape::Integer { .. }
-                | Shape::IntegerEnum(_)
-                | Shape::Text { .. }
-                | Shape::List(_)
-                | Shape::Either(..) => keys.push(path),
-            }
-        }
-    }
-    let mut keys = Vec::new();
-    collect(&Document::fields(), "", &mut keys);
-    collect(&RouteSelector::fields(), "route.", &mut keys);
-    keys.sort();
-    keys
+/// Returns the dotted name and schema of all keys, excluding those that routes inherit from `[defaults]`.
+fn declared_keys() -> Vec<(String, &'static Value)> {
+    let mut all = nested_keys(&SCHEMA);
+    let route = nested_keys(&SCHEMA["properties"]["route"]["items"]);
+    all.extend(route.into_iter().map(|(name, key)| (format!("route.{name}"), key)));
+    all.retain(|(name, _)| name != "route" && !is_inherited(name));
+    all
+}
+
+fn is_inherited(name: &str) -> bool {
+    keys(&SCHEMA["properties"]["defaults"]).any(|(rule, _)| name.split('.').take(2).eq(["route", rule]))
 }
 
 fn collect_written_keys(table: &DeTable<'_>, path: &str, keys: &mut Vec<String>) {
@@ -53,61 +37,32 @@ fn reference_config_lists_every_key() {
     let text = include_str!("../../../config/oncegate.toml");
     let mut found = Vec::new();
     collect_written_keys(DeTable::parse(text).unwrap().get_ref(), "", &mut found);
-    let rules: Vec<_> = Rules::fields().iter().map(|field| format!("route.{}", field.name)).collect();
-    found.retain(|key| !rules.iter().any(|rule| key == rule || key.starts_with(&format!("{rule}."))));
+    found.retain(|name| !is_inherited(name));
     found.sort();
-    assert_eq!(found, keys());
+    let values = declared_keys().into_iter().filter(|(_, key)| with_type(key, "object").is_none());
+    let mut declared: Vec<_> = values.map(|(name, _)| name).collect();
+    declared.sort();
+    assert_eq!(found, declared);
 }
 
 #[test]
 fn every_key_is_documented_and_defaulted_or_required() {
-    fn check(fields: &[Field], path: &str) {
-        for field in fields {
-            assert!(field.doc.len() > 10 && !field.doc.starts_with(' '), "{path}{}: {:?}", field.name, field.doc);
-            match &field.shape {
-                Shape::Table(inner) => check(inner, &format!("{path}{}.", field.name)),
-                Shape::Either(..) => assert!(!field.required),
-                Shape::Boolean
-                | Shape::Integer { .. }
-                | Shape::IntegerEnum(_)
-                | Shape::Text { .. }
-                | Shape::List(_) => {
-                    assert!(field.default.is_some() != field.required, "{path}{}", field.name);
-                }
-            }
-        }
-    }
-    check(&Document::fields(), "");
-    check(&RouteSelector::fields(), "route.");
-}
-
-#[test]
-fn suggests_closest_key_for_typo() {
-    let known = ["listen", "retention", "wait_timeout", "url", "x-forwarded"];
-    let suggest = |name: &str| closest_match(name, known);
-    assert_eq!(suggest("lisen"), Some("listen"));
-    assert_eq!(suggest("Listen"), Some("listen"));
-    assert_eq!(suggest("retension"), Some("retention"));
-    assert_eq!(suggest("wait-timeout"), Some("wait_timeout"));
-    assert_eq!(suggest("ulr"), Some("url"));
-    assert_eq!(suggest("xforwarded"), Some("x-forwarded"));
-    assert_eq!(suggest("retention_time"), Some("retention"));
-    for name in ["", "a", "zzz", "completely_different", &"l".repeat(1000)] {
-        assert_eq!(suggest(name), None, "{name}");
+    for (name, key) in declared_keys() {
+        assert!(key["description"].as_str().is_some_and(|text| text.len() > 10), "{name} needs a doc comment");
+        let required = ["upstream", "upstream.url", "route.name", "route.path"].contains(&name.as_str());
+        assert_eq!(is_required(key), required, "{name} needs either a default or a check in `de::check_required`");
     }
 }
 
 #[test]
 fn hint_names_table_of_misplaced_key() {
-    let server = Document::fields().remove(0);
-    let Shape::Table(fields) = server.shape else { panic!("expected a table") };
-    let hint = |name: &str| unknown_key_hint(name, &fields);
+    let hint = |name: &str| unknown_key_hint(name, &SCHEMA["properties"]["server"]);
     assert_eq!(hint("lisen").unwrap(), "did you mean `listen`?");
     assert_eq!(hint("url").unwrap(), "`url` belongs in `[upstream]` or `[store]`");
     assert_eq!(hint("retension").unwrap(), "did you mean `retention`? It belongs in `[defaults]`");
     assert_eq!(hint("zzzzzz"), None);
-    let rules = Rules::fields();
-    assert_eq!(unknown_key_hint("name", &rules).unwrap(), "`name` belongs in `[[route]]`");
+    let rules = &SCHEMA["properties"]["defaults"];
+    assert_eq!(unknown_key_hint("name", rules).unwrap(), "`name` belongs in `[[route]]`");
 }
 
 #[test]
@@ -131,5 +86,6 @@ fn json_schema_matches_declarations() {
     let route = &schema["properties"]["route"]["items"];
     assert_eq!(route["required"], json!(["name", "path"]));
     assert_eq!(route["properties"]["retention"]["default"], Value::Null);
+    assert_eq!(route["properties"]["key"]["properties"]["required"]["default"], Value::Null);
     assert_eq!(route["properties"]["ignore_case"]["default"], false);
 }

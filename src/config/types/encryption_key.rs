@@ -1,14 +1,16 @@
 //! Parses `store.encryption_key`: one base64-encoded 32-byte key, or a list of keys. Errors never include the value.
 
+use std::fmt;
+
 use base64::{Engine as _, engine::GeneralPurpose, prelude::BASE64_STANDARD_NO_PAD};
-use toml::de::DeValue;
+use schemars::JsonSchema;
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error, SeqAccess, Visitor, value::SeqAccessDeserializer},
+};
 
 use crate::{
-    config::{
-        de::{FromText, Located, ParseError, Reader, TomlValue, Value},
-        file::List,
-        schema::Shape,
-    },
+    config::value::{FromText, Located, ParseError, ValueError, parse_value},
     idempotency::{Keyring, StoreKey},
 };
 
@@ -43,32 +45,44 @@ impl FromText for EncryptionKey {
 }
 
 /// The keys in configured order. The first one encrypts new responses.
-#[derive(Clone, PartialEq)]
-pub(in crate::config) struct EncryptionKeys(Vec<Located<EncryptionKey>>);
+#[derive(JsonSchema)]
+#[schemars(untagged, title = "a base64-encoded 32-byte key, or a list of keys", extend("x-type" = "string or list"))]
+pub(in crate::config) enum EncryptionKeys {
+    One(#[schemars(with = "Located<EncryptionKey>")] EncryptionKey),
+    Many(Vec<Located<EncryptionKey>>),
+}
 
 impl EncryptionKeys {
     pub(in crate::config) fn keyring(&self) -> Keyring {
-        Keyring::new(self.0.iter().map(|secret| secret.value.0.clone()))
+        match self {
+            Self::One(key) => Keyring::new([key.0.clone()]),
+            Self::Many(keys) => Keyring::new(keys.iter().map(|key| key.value.0.clone())),
+        }
     }
 }
 
-impl Value for EncryptionKeys {
-    fn shape() -> Shape {
-        Shape::Either(
-            Box::new(<EncryptionKey as Value>::shape()),
-            Box::new(<List<EncryptionKey> as crate::config::de::Node>::shape()),
-        )
+// `#[serde(untagged)]` would lose spans and error messages.
+impl<'de> Deserialize<'de> for EncryptionKeys {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(EncryptionKeysVisitor)
+    }
+}
+
+struct EncryptionKeysVisitor;
+
+impl<'de> Visitor<'de> for EncryptionKeysVisitor {
+    type Value = EncryptionKeys;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a key or a list of keys")
     }
 
-    fn read(found: &TomlValue<'_>, reader: &mut Reader<'_>) -> Option<Self> {
-        if let DeValue::String(_) = found.get_ref() {
-            let secret = EncryptionKey::read(found, reader)?;
-            return Some(Self(vec![Located::new(secret, found.span())]));
-        }
-        if let DeValue::Array(_) = found.get_ref() {
-            return Vec::read(found, reader).map(Self);
-        }
-        reader.wrong_type("a base64-encoded 32-byte key, or a list of keys", found.get_ref(), found.span())
+    fn visit_str<E: Error>(self, text: &str) -> Result<EncryptionKeys, E> {
+        parse_value(text, None).map(EncryptionKeys::One).map_err(ValueError::into_serde)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<EncryptionKeys, A::Error> {
+        Vec::deserialize(SeqAccessDeserializer::new(list)).map(EncryptionKeys::Many)
     }
 }
 

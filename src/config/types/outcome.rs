@@ -1,87 +1,85 @@
 //! Parses the `outcome` key, which classifies upstream status codes using explicit lists or a preset.
 
-use toml::de::DeValue;
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error, MapAccess, Visitor, value::MapAccessDeserializer},
+};
 
 use super::Preset;
 use crate::{
     config::{
-        de::{Located, Node, Reader, Span, Table, TomlValue, Value, table},
-        file::List,
-        schema::Shape,
+        report::Report,
+        suggest::quoted_list,
+        value::{FromText, List, Located, Span, ValueError, parse_value},
     },
     idempotency::policy::{StatusClass, StatusClasses, StatusPattern},
 };
 
-table! {
-    /// The table form of `outcome`.
-    StatusLists {
-        /// Statuses that mean the request was executed. The response is stored and replayed.
-        store: List<StatusPattern> = "[]";
-        /// Statuses that mean the request was not executed. The response is forwarded and the key is released.
-        release: List<StatusPattern> = "[]";
-        /// Statuses that leave it unknown whether the request was executed.
-        unknown: List<StatusPattern> = "[]";
-    }
+/// The table form of `outcome`.
+#[derive(Clone, Deserialize, JsonSchema)]
+pub(in crate::config) struct StatusLists {
+    /// Statuses that mean the request was executed. The response is stored and replayed.
+    #[schemars(extend("default" = []))]
+    store: List<StatusPattern>,
+    /// Statuses that mean the request was not executed. The response is forwarded and the key is released.
+    #[schemars(extend("default" = []))]
+    release: List<StatusPattern>,
+    /// Statuses that leave it unknown whether the request was executed.
+    #[schemars(extend("default" = []))]
+    unknown: List<StatusPattern>,
 }
 
 /// The value of the `outcome` key.
-#[derive(Clone, PartialEq)]
+#[derive(Clone, JsonSchema)]
+#[schemars(untagged, title = format!("a table of statuses, or one of {}", quoted_list(Preset::CHOICES)))]
 pub(in crate::config) enum Outcome {
     /// A named preset, such as `outcome = "stripe"`.
-    Preset(Located<Preset>),
+    Preset(#[schemars(with = "Located<Preset>")] Preset),
     /// Explicit status lists, such as `outcome = { store = […], … }`.
     Lists(StatusLists),
 }
 
-impl Node for Outcome {
-    fn shape() -> Shape {
-        Shape::Either(Box::new(<Preset as Value>::shape()), Box::new(Shape::Table(StatusLists::fields())))
+// `#[serde(untagged)]` would lose spans and error messages.
+impl<'de> Deserialize<'de> for Outcome {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(OutcomeVisitor)
+    }
+}
+
+struct OutcomeVisitor;
+
+impl<'de> Visitor<'de> for OutcomeVisitor {
+    type Value = Outcome;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a preset or a table")
     }
 
-    fn builtin(_: Option<&str>) -> Self {
-        Self::Lists(<StatusLists as Table>::initial())
+    fn visit_str<E: Error>(self, text: &str) -> Result<Outcome, E> {
+        parse_value(text, None).map(Outcome::Preset).map_err(ValueError::into_serde)
     }
 
-    fn read(found: &TomlValue<'_>, base: &Self, reader: &mut Reader<'_>) -> Self {
-        match (found.get_ref(), base) {
-            (DeValue::String(_), _) => {
-                let preset = Preset::read(found, reader);
-                preset.map_or_else(|| base.clone(), |preset| Self::Preset(Located::new(preset, found.span())))
-            }
-            (DeValue::Table(_), Self::Preset(_)) => {
-                let hint = "move the preset from `[defaults]` to the routes that need it";
-                reader.error(
-                    found.span(),
-                    "status lists cannot extend an inherited `outcome` preset",
-                    Some(hint.to_owned()),
-                );
-                base.clone()
-            }
-            (DeValue::Table(_), Self::Lists(lists)) => Self::Lists(StatusLists::read(found, lists, reader)),
-            (other, _) => {
-                let expected = "a table of statuses, or one of `stripe`, `success-only`";
-                reader.wrong_type::<()>(expected, other, found.span());
-                base.clone()
-            }
-        }
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Outcome, A::Error> {
+        StatusLists::deserialize(MapAccessDeserializer::new(map)).map(Outcome::Lists)
     }
 }
 
 impl Outcome {
     /// Builds the status classification, reporting every status that appears in two lists.
-    pub(in crate::config) fn classes(&self, reader: &mut Reader<'_>) -> StatusClasses {
+    pub(in crate::config) fn classes(&self, report: &mut Report) -> StatusClasses {
         match self {
-            Self::Preset(preset) => match preset.value {
-                Preset::Stripe => StatusClasses::stripe(),
-                Preset::SuccessOnly => StatusClasses::success_only(),
-            },
-            Self::Lists(lists) => lists.classes(reader),
+            Self::Preset(Preset::Stripe) => StatusClasses::stripe(),
+            Self::Preset(Preset::SuccessOnly) => StatusClasses::success_only(),
+            Self::Lists(lists) => lists.classes(report),
         }
     }
 }
 
 impl StatusLists {
-    fn classes(&self, reader: &mut Reader<'_>) -> StatusClasses {
+    fn classes(&self, report: &mut Report) -> StatusClasses {
         let lists = [
             (&self.store, StatusClass::Store),
             (&self.release, StatusClass::Release),
@@ -113,9 +111,9 @@ impl StatusLists {
             let other = if class == conflict.first { conflict.second } else { conflict.first };
             let message = format!("{} is in both `{}` and `{}`", conflict.status, list_name(other), list_name(class));
             // Report each conflict once, although lists in `[defaults]` are checked for every route that inherits them.
-            if !reader.has_error_at(&span) {
+            if !report.has_error_at(&span) {
                 let hint = "remove it from one list; routes also inherit the lists in `[defaults]`";
-                reader.error(span, message, Some(hint.to_owned()));
+                report.error(span, message).hint(hint);
             }
         }
     }

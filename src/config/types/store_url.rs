@@ -5,8 +5,8 @@
 use super::strings::{parse_host_port, parse_socket_path};
 use crate::{
     config::{
-        de::{FromText, ParseError},
-        schema::closest_match,
+        suggest::closest_match,
+        value::{FromText, ParseError},
     },
     store::{ClusterAddress, Credentials, Location, RedisAddress, RedisEndpoint, SentinelAddress},
 };
@@ -152,18 +152,12 @@ fn parse_addresses(addresses: &str, default_port: u16, syntax: &str) -> Result<V
     if has_duplicate { Err(ParseError::new("the URL lists the same HOST:PORT twice").hint(syntax)) } else { Ok(all) }
 }
 
-/// Sentinel credentials (`USER:PASS` or `:PASS`), or `None` if empty.
-#[derive(Clone, PartialEq, Eq)]
-pub(in crate::config) struct SentinelAuth(pub(in crate::config) Option<Credentials>);
-
-impl FromText for SentinelAuth {
+/// Sentinel credentials: `USER:PASS` or `:PASS`.
+impl FromText for Credentials {
     const EXPECTED: &'static str = "user and password like \"user:password\"";
     const ERRORS_OMIT_INPUT: bool = true;
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if text.is_empty() {
-            return Ok(Self(None));
-        }
         let Some((user, password)) = text.split_once(':') else {
             return Err(ParseError::new("missing `:` before the password")
                 .hint("use `user:password`, or `:password` without a user"));
@@ -172,11 +166,10 @@ impl FromText for SentinelAuth {
             return Err(ParseError::new("missing password after `:`").hint("use `user:password` or `:password`"));
         }
         // This value is not a URL, so it is not percent-decoded.
-        let login = Credentials {
+        Ok(Self {
             username: Some(user.to_owned()).filter(|user| !user.is_empty()),
             password: Some(password.to_owned()),
-        };
-        Ok(Self(Some(login)))
+        })
     }
 }
 

@@ -7,7 +7,7 @@ use ipnet::{IpNet, Ipv4Net};
 
 use super::parse_header_name;
 use crate::{
-    config::de::{FromText, ParseError},
+    config::value::{FromText, ParseError},
     idempotency::{
         RouteName,
         policy::{AuthorizeRequest, HeaderNameOrd, KeyPattern, ScopeSource},
@@ -202,36 +202,22 @@ impl FromText for IpNet {
     }
 }
 
-/// A route's host pattern, or `None` to match any host.
-#[derive(Clone, PartialEq)]
-pub(in crate::config) struct RouteHost(pub(in crate::config) Option<HostPattern>);
-
-impl FromText for RouteHost {
+impl FromText for HostPattern {
     const EXPECTED: &'static str = "a host like \"api.example.com\" or \"*.example.com\"";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if text.is_empty() {
-            return Ok(Self(None));
-        }
-        HostPattern::parse(text).map(|pattern| Self(Some(pattern))).map_err(|error| ParseError::new(error.to_string()))
+        Self::parse(text).map_err(|error| ParseError::new(error.to_string()))
     }
 }
 
-/// The value of `probe.path`, or `None` if empty.
-#[derive(Clone, PartialEq)]
-pub(in crate::config) struct ProbeTarget(pub(in crate::config) Option<ProbePath>);
-
-impl FromText for ProbeTarget {
+impl FromText for ProbePath {
     const EXPECTED: &'static str = "a path like \"/payments/{key}\"";
     const PATTERN: &'static str = "^(/.*\\{key\\}.*)?$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if text.is_empty() {
-            return Ok(Self(None));
-        }
-        ProbePath::parse(text).map(|path| Self(Some(path))).map_err(|error| {
+        Self::parse(text).map_err(|error| {
             let hint = match error {
-                ProbePathError::Relative if ProbePath::parse(&format!("/{text}")).is_ok() => {
+                ProbePathError::Relative if Self::parse(&format!("/{text}")).is_ok() => {
                     format!("did you mean `/{text}`?")
                 }
                 ProbePathError::Character(_) => "percent-encode it".to_owned(),
@@ -346,18 +332,11 @@ fn is_reserved_header(name: &HeaderName) -> bool {
     RESERVED.contains(&name.as_str())
 }
 
-/// The value of `replay.authorize`, or `None` if empty.
-#[derive(Clone, PartialEq)]
-pub(in crate::config) struct AuthorizeSetting(pub(in crate::config) Option<AuthorizeRequest>);
-
-impl FromText for AuthorizeSetting {
+impl FromText for AuthorizeRequest {
     const EXPECTED: &'static str = "a request like \"GET /me\"";
     const PATTERN: &'static str = "^$|^(GET|HEAD) /";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if text.is_empty() {
-            return Ok(Self(None));
-        }
         let invalid = |message: &str| Err(ParseError::new(message).hint("for example `GET /me`"));
         let Some((method, target)) = text.split_once(' ') else { return invalid("expected a method and a path") };
         let method = match method {
@@ -366,26 +345,17 @@ impl FromText for AuthorizeSetting {
             _ => return invalid("the authorization request must use GET or HEAD"),
         };
         match target.parse::<PathAndQuery>() {
-            Ok(parsed) if target.starts_with('/') && parsed.as_str() == target => {
-                Ok(Self(Some(AuthorizeRequest { method, target: parsed })))
-            }
+            Ok(parsed) if target.starts_with('/') && parsed.as_str() == target => Ok(Self { method, target: parsed }),
             Ok(_) | Err(_) => invalid("the request target must be a percent-encoded path starting with `/`"),
         }
     }
 }
 
-/// The value of `key.pattern`, or `None` if empty.
-#[derive(Clone, PartialEq)]
-pub(in crate::config) struct KeyRegex(pub(in crate::config) Option<KeyPattern>);
-
-impl FromText for KeyRegex {
+impl FromText for KeyPattern {
     const EXPECTED: &'static str = "a regular expression";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if text.is_empty() {
-            return Ok(Self(None));
-        }
-        KeyPattern::new(text).map(|pattern| Self(Some(pattern))).map_err(|error| {
+        Self::new(text).map_err(|error| {
             // Only the last line of a regex error gives the cause. The earlier lines quote the pattern.
             let message = error.to_string();
             let reason = message.lines().next_back().unwrap_or_default();
@@ -473,18 +443,6 @@ impl FromText for ProblemBase {
             let error = ParseError::new("invalid URI prefix");
             return Err(error.hint("for example `urn:oncegate:problem:` or `https://api.example.com/problems/`"));
         }
-        Ok(Self(text.to_owned()))
-    }
-}
-
-/// A string that is not validated during deserialization.
-#[derive(Clone, PartialEq)]
-pub(in crate::config) struct AnyString(pub(in crate::config) String);
-
-impl FromText for AnyString {
-    const EXPECTED: &'static str = "a string";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
         Ok(Self(text.to_owned()))
     }
 }

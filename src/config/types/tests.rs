@@ -1,6 +1,7 @@
 //! Tests for the basic configuration value types.
 
 use super::*;
+use crate::config::value::parse_value;
 
 fn parse<T: FromText>(text: &str) -> Result<T, (String, Option<String>)> {
     <T as FromText>::parse(text).map_err(|error| (error.message, error.hint))
@@ -24,7 +25,7 @@ fn every_choice_parses() {
     fn all<T: FromText>() {
         for choice in T::CHOICES {
             assert!(<T as FromText>::parse(choice).is_ok(), "{choice}");
-            assert!(T::EXPECTED.contains(choice));
+            assert!(parse_value::<T>("?", None).err().unwrap().redacted.unwrap().contains(choice));
         }
     }
     all::<Mode>();
@@ -34,6 +35,8 @@ fn every_choice_parses() {
     all::<OnStoreDown>();
     all::<HostPolicy>();
     all::<ForwardedStyle>();
+    all::<HttpVersion>();
+    all::<ClientAuth>();
     all::<Format>();
     all::<tracing::Level>();
     all::<WhenInFlight>();
@@ -75,7 +78,7 @@ fn parses_status_codes_ranges_and_classes() {
         ("5XX", StatusPattern::Class(5)),
         ("9xx", StatusPattern::Class(9)),
     ] {
-        assert_eq!(parse::<StatusText>(text).unwrap().0, pattern, "{text}");
+        assert_eq!(parse::<StatusPattern>(text).unwrap(), pattern, "{text}");
     }
     for text in [
         "",
@@ -95,7 +98,7 @@ fn parses_status_codes_ranges_and_classes() {
         "4.4",
         "é",
     ] {
-        assert!(parse::<StatusText>(text).is_err(), "{text}");
+        assert!(parse::<StatusPattern>(text).is_err(), "{text}");
     }
 }
 

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use http::HeaderName;
+use http::{HeaderName, header::AUTHORIZATION};
 
-use super::later_span;
 use crate::{
     config::{
-        de::{Located, Reader},
-        file::{self, Rules},
+        file::ConfigFile,
+        report::Report,
+        route_section::{Fingerprint, Replay, Rules},
         types::units::format_duration,
+        value::{Located, later_span},
     },
     idempotency::policy::{BodyFormat, ScopeSource},
     proxy::ListenAddress,
@@ -17,11 +18,11 @@ use crate::{
 };
 
 /// Reports an error for each conflict in `rules`.
-pub(in crate::config) fn check(rules: &Rules, document: &file::Document, reader: &mut Reader<'_>) {
-    check_durations(rules, document, reader);
-    check_scope(rules, document, reader);
-    check_ignore(rules, reader);
-    check_replay(rules, reader);
+pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+    check_durations(rules, file, report);
+    check_scope(rules, file, report);
+    check_ignore(rules, report);
+    check_replay(rules, report);
 }
 
 /// Returns the shortest `lease` that leaves time to renew it when each store command can take `timeout`.
@@ -29,8 +30,8 @@ pub(crate) fn min_lease(timeout: Duration) -> Duration {
     timeout.saturating_mul(4)
 }
 
-fn check_durations(rules: &Rules, document: &file::Document, reader: &mut Reader<'_>) {
-    let (lease, timeout) = (&rules.lease, &document.store.timeout);
+fn check_durations(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+    let (lease, timeout) = (&rules.lease, &file.store.timeout);
     let minimum = min_lease(timeout.value.0);
     if lease.value.0 < minimum {
         let message = format!(
@@ -39,13 +40,10 @@ fn check_durations(rules: &Rules, document: &file::Document, reader: &mut Reader
             format_duration(timeout.value.0)
         );
         let span = lease.span.clone().or_else(|| timeout.span.clone());
-        reader.error(
-            span,
-            message,
-            Some(format!("set `lease` to at least {} so that it can be renewed in time", format_duration(minimum))),
-        );
+        let hint = format!("set `lease` to at least {} so that it can be renewed in time", format_duration(minimum));
+        report.error(span, message).hint(hint);
     }
-    let (retention, execution) = (&rules.retention, &document.upstream.max_execution);
+    let (retention, execution) = (&rules.retention, &file.upstream.max_execution);
     if retention.value.0 <= execution.value.0 {
         let message = format!(
             "`retention` ({}) must be longer than `upstream.max_execution` ({})",
@@ -54,83 +52,80 @@ fn check_durations(rules: &Rules, document: &file::Document, reader: &mut Reader
         );
         let hint = "if a record expires while its request is running, a retry executes again; increase `retention`";
         let span = retention.span.clone().or_else(|| execution.span.clone());
-        reader.error(span, message, Some(hint.to_owned()));
+        report.error(span, message).hint(hint);
     }
 }
 
 /// Checks that each credential listed in `scope` is usable. The idempotency key header cannot be listed, because it is
 /// not a secret and does not identify a caller.
-fn check_scope(rules: &Rules, document: &file::Document, reader: &mut Reader<'_>) {
+fn check_scope(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     let header = &rules.key.header;
     let is_key = |source: &&Located<ScopeSource>| match &source.value {
         ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => name.0 == header.value,
         ScopeSource::Cookie(_) | ScopeSource::Jwt(_) | ScopeSource::ClientCert => false,
     };
     let is_jwt = |source: &ScopeSource| matches!(source, ScopeSource::Jwt(_));
-    let is_authorization = |source: &&Located<ScopeSource>| matches!(&source.value, ScopeSource::Header(name) if name.0 == http::header::AUTHORIZATION);
+    let is_authorization =
+        |source: &ScopeSource| matches!(source, ScopeSource::Header(name) if name.0 == AUTHORIZATION);
     if rules.scope.value.iter().any(|source| is_jwt(&source.value))
-        && let Some(source) = rules.scope.value.iter().find(is_authorization)
+        && let Some(source) = rules.scope.value.iter().find(|source| is_authorization(&source.value))
     {
         let message = "`header:Authorization` cannot be combined with `jwt:CLAIM`: a refreshed token would count as a \
              different credential";
         let hint = "remove `header:Authorization`; `jwt:CLAIM` already verifies the token in that header";
-        reader.error(source.span.clone(), message, Some(hint.to_owned()));
+        report.error(source.span.clone(), message).hint(hint);
     }
     let is_trusted = |source: &&Located<ScopeSource>| matches!(source.value, ScopeSource::TrustedHeader(_));
     // Peers on a Unix socket are always trusted.
-    let (proxies, listen) = (&document.server.trusted_proxies, &document.server.listen);
+    let (proxies, listen) = (&file.server.trusted_proxies, &file.server.listen);
     let no_trusted_peers =
-        proxies.value.is_empty() && !reader.is_invalid(proxies) && matches!(listen.value, ListenAddress::Tcp(_));
+        proxies.value.is_empty() && !report.is_invalid(proxies) && matches!(listen.value, ListenAddress::Tcp(_));
     if no_trusted_peers && let Some(source) = rules.scope.value.iter().find(is_trusted) {
         let span = later_span(source.span.as_ref(), proxies.span.as_ref());
         let message = format!("`{}` requires `server.trusted_proxies`", source.value);
         let hint = "in `[server]`, list the proxies that set this header: `trusted_proxies = [\"10.0.0.7/32\"]`";
-        reader.error(span, message, Some(hint.to_owned()));
+        report.error(span, message).hint(hint);
     }
     let is_certificate = |source: &&Located<ScopeSource>| source.value == ScopeSource::ClientCert;
-    let client_auth = &document.server.tls.client_auth;
+    let client_auth = &file.server.tls.client_auth;
     if client_auth.value == ClientAuth::None
-        && !reader.is_invalid(client_auth)
+        && !report.is_invalid(client_auth)
         && let Some(source) = rules.scope.value.iter().find(is_certificate)
     {
         let hint = "set `client_ca = \"ca.crt\"` and `client_auth = \"required\"` in `[server.tls]`";
         let message = "`client-cert` requires `server.tls.client_auth`";
-        reader.error(source.span.clone(), message, Some(hint.to_owned()));
+        report.error(source.span.clone(), message).hint(hint);
     }
     if let Some(source) = rules.scope.value.iter().find(is_key) {
         let span = later_span(source.span.as_ref(), header.span.as_ref());
         let message = format!("`{}` cannot be both the key header and an entry in `scope`", header.value);
-        reader.error(span, message, Some("in `scope`, list a credential that identifies the caller".to_owned()));
+        report.error(span, message).hint("in `scope`, list a credential that identifies the caller");
     }
     if matches!(header.value.as_str(), "authorization" | "cookie" | "set-cookie") {
         let message = format!("`{}` cannot be the key header", header.value);
-        reader.error(header.span.clone(), message, Some("use a dedicated header such as `Idempotency-Key`".to_owned()));
+        report.error(header.span.clone(), message).hint("use a dedicated header such as `Idempotency-Key`");
     }
 }
 
-fn check_ignore(rules: &Rules, reader: &mut Reader<'_>) {
-    let file::Fingerprint { body, ignore, .. } = &rules.fingerprint;
+fn check_ignore(rules: &Rules, report: &mut Report) {
+    let Fingerprint { body, ignore, .. } = &rules.fingerprint;
     let Some(first) = ignore.value.first() else { return };
     match body.value {
         BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => {
             let span = later_span(ignore.span.as_ref(), body.span.as_ref()).or_else(|| first.span.clone());
             let hint = "change `body`, or set `ignore = []` to clear an inherited list";
-            reader.error(span, "`ignore` requires `body = \"json\"` or `body = \"form\"`", Some(hint.to_owned()));
+            report.error(span, "`ignore` requires `body = \"json\"` or `body = \"form\"`").hint(hint);
         }
         BodyFormat::Json => {
             for pointer in &ignore.value {
-                if let Err((message, hint)) = check_pointer(&pointer.value.0) {
-                    reader.error(pointer.span.clone(), message, Some(hint));
+                if let Err((message, hint)) = check_pointer(&pointer.value) {
+                    report.error(pointer.span.clone(), message).hint(hint);
                 }
             }
         }
         BodyFormat::Form => {
-            for name in ignore.value.iter().filter(|name| name.value.0.is_empty()) {
-                reader.error(
-                    name.span.clone(),
-                    "empty field name in `ignore`",
-                    Some("use the name of a form field".to_owned()),
-                );
+            for name in ignore.value.iter().filter(|name| name.value.is_empty()) {
+                report.error(name.span.clone(), "empty field name in `ignore`").hint("use the name of a form field");
             }
         }
     }
@@ -153,20 +148,17 @@ fn check_pointer(text: &str) -> Result<(), (&'static str, String)> {
     Ok(())
 }
 
-fn check_replay(rules: &Rules, reader: &mut Reader<'_>) {
-    let file::Replay { drop_headers, keep_headers, authorize: _ } = &rules.replay;
+fn check_replay(rules: &Rules, report: &mut Report) {
+    let Replay { drop_headers, keep_headers, authorize: _ } = &rules.replay;
     for keep in &keep_headers.value {
         let dropped = drop_headers.value.iter().find(|dropped| dropped.value == keep.value);
         if let Some(dropped) = dropped {
             let message = format!("`{}` is in both `drop_headers` and `keep_headers`", keep.value);
-            reader.error(later_span(keep.span.as_ref(), dropped.span.as_ref()), message, None);
+            report.error(later_span(keep.span.as_ref(), dropped.span.as_ref()), message);
         }
         if is_generated_header(&keep.value) {
-            reader.error(
-                keep.span.clone(),
-                format!("`{}` cannot be in `keep_headers`: oncegate sets it on every replay", keep.value),
-                None,
-            );
+            let message = format!("`{}` cannot be in `keep_headers`: oncegate sets it on every replay", keep.value);
+            report.error(keep.span.clone(), message);
         }
     }
 }

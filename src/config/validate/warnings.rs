@@ -4,11 +4,14 @@ use http::{Method, header};
 
 use crate::{
     config::{
-        Env, Settings,
-        de::{Reader, Span, Table},
+        de::default_file,
         diagnostic::Severity,
-        file::{ConfigFile, Rules},
+        file::ConfigFile,
+        interpolate::Env,
         jwt_section::JwksLocation,
+        report::Report,
+        route_section::Rules,
+        settings::Settings,
         types::{
             WhenUnknown,
             units::{format_duration, format_size},
@@ -25,42 +28,35 @@ use crate::{
 };
 
 /// Reports all warnings and notes for `file`, from which `settings` was built.
-pub(in crate::config) fn report_warnings(
-    file: &ConfigFile,
-    settings: &Settings,
-    env: Env<'_>,
-    reader: &mut Reader<'_>,
-) {
-    let builtin = Rules::initial();
-    check_rules(&file.document.defaults, &builtin, settings, reader);
+pub(super) fn report_warnings(file: &ConfigFile, settings: &Settings, env: Env<'_>, report: &mut Report) {
+    let builtin = default_file().defaults;
+    check_rules(&file.defaults, &builtin, settings, report);
     for route in &file.routes {
-        check_rules(&route.rules, &file.document.defaults, settings, reader);
+        check_rules(&route.rules, &file.defaults, settings, report);
     }
-    check_certificates(file, settings, reader);
-    check_upstream(file, reader);
-    check_store(file, settings, env, reader);
-    check_jwt(file, settings, reader);
-    check_path_syntax(file, reader);
-    check_unreachable_routes(file, settings, reader);
-    note_opaque_credentials(file, settings, reader);
+    check_certificates(file, settings, report);
+    check_upstream(file, report);
+    check_store(file, settings, env, report);
+    check_jwt(file, settings, report);
+    check_path_syntax(file, report);
+    check_unreachable_routes(file, settings, report);
+    note_opaque_credentials(file, settings, report);
 }
 
 /// Checks `[defaults]` or one route. Values inherited from `base` were already checked there.
-fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, reader: &mut Reader<'_>) {
-    let mut warn = |span: Option<Span>, message: String, hint: &str| {
-        reader.report(Severity::Warning, span, message, Some(hint.to_owned()));
-    };
+fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
     let span =
         rules.lease.span_if_overridden(&base.lease).or_else(|| rules.retention.span_if_overridden(&base.retention));
     if span.is_some() && rules.lease.value.0 > rules.retention.value.0 {
         let (lease, retention) = (format_duration(rules.lease.value.0), format_duration(rules.retention.value.0));
         let message = format!("`lease` ({lease}) is longer than `retention` ({retention})");
-        warn(span, message, "the record would expire before its lease; shorten `lease` or increase `retention`");
+        let hint = "the record would expire before its lease; shorten `lease` or increase `retention`";
+        report.warning(span, message).hint(hint);
     }
     let span = rules.anonymous.span_if_overridden(&base.anonymous);
     if rules.scope.value.is_empty() && span.is_some() {
-        let message = "`anonymous` has no effect with `scope = []`: all callers share one scope".to_owned();
-        warn(span, message, "remove `anonymous`, or add a credential to `scope`");
+        let message = "`anonymous` has no effect with `scope = []`: all callers share one scope";
+        report.warning(span, message).hint("remove `anonymous`, or add a credential to `scope`");
     }
     let post_method = rules.methods.value.iter().find(|method| method.value == Method::POST);
     let span = rules.unknown.span_if_overridden(&base.unknown).or_else(|| {
@@ -68,10 +64,10 @@ fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, reader: &mut Re
         post_method.and_then(|post| post.span.clone())
     });
     if rules.unknown.value == WhenUnknown::Retry && post_method.is_some() && span.is_some() {
-        let message = "`unknown = \"retry\"` can execute a POST twice when its outcome is unknown".to_owned();
-        warn(span, message, "use `hold` or `probe` unless the upstream tolerates duplicate requests");
+        let message = "`unknown = \"retry\"` can execute a POST twice when its outcome is unknown";
+        report.warning(span, message).hint("use `hold` or `probe` unless the upstream tolerates duplicate requests");
     }
-    check_probe(rules, base, settings, &mut warn);
+    check_probe(rules, base, settings, report);
     let largest = rules.max_request_body.value.0.max(rules.max_response_body.value.0);
     if largest > settings.proxy.body_memory {
         let size_span = if rules.max_request_body.value.0 == largest {
@@ -84,16 +80,13 @@ fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, reader: &mut Re
             format_size(largest),
             format_size(settings.proxy.body_memory)
         );
-        warn(
-            size_span,
-            message,
-            "a body of this size can never be buffered; raise `limits.body_memory` or lower the body limit",
-        );
+        let hint = "a body of this size can never be buffered; raise `limits.body_memory` or lower the body limit";
+        report.warning(size_span, message).hint(hint);
     }
 }
 
 /// Warns about probe settings that could misreport whether a request was executed.
-fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, warn: &mut impl FnMut(Option<Span>, String, &str)) {
+fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
     if rules.unknown.value != WhenUnknown::Probe {
         return;
     }
@@ -109,7 +102,7 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, warn: &mut impl
         );
         let hint = "a request that is still running could be executed again; set `settle` to at least the longest \
              request time";
-        warn(span, message, hint);
+        report.warning(span, message).hint(hint);
     }
     let span = settle
         .span_if_overridden(&base.probe.settle)
@@ -118,11 +111,9 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, warn: &mut impl
     if span.is_some() && settle.value.0 >= rules.retention.value.0 {
         let (settle, retention) = (format_duration(settle.value.0), format_duration(rules.retention.value.0));
         let message = format!("`settle` ({settle}) is not shorter than `retention` ({retention})");
-        warn(
-            span,
-            message,
-            "the record expires before a `not_executed` result can be used; shorten `settle` or increase `retention`",
-        );
+        let hint =
+            "the record expires before a `not_executed` result can be used; shorten `settle` or increase `retention`";
+        report.warning(span, message).hint(hint);
     }
     // These statuses come from authentication, rate limiting or a failure, not from a lookup of the operation.
     let is_inconclusive = |status: &u16| matches!(status, 401 | 403 | 407 | 408 | 425 | 429 | 500..);
@@ -134,25 +125,25 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, warn: &mut impl
             && let Some(status) = (200..=999).filter(is_inconclusive).find(is_listed)
         {
             let message = format!("`{name}` contains {status}, which does not show whether the operation was executed");
-            warn(span, message, "remove authentication, timeout, rate limit and server error statuses from the list");
+            let hint = "remove authentication, timeout, rate limit and server error statuses from the list";
+            report.warning(span, message).hint(hint);
         }
     }
 }
 
-fn check_upstream(file: &ConfigFile, reader: &mut Reader<'_>) {
-    let verify = &file.document.upstream.tls.verify;
+fn check_upstream(file: &ConfigFile, report: &mut Report) {
+    let verify = &file.upstream.tls.verify;
     if !verify.value {
         let message = "`upstream.tls.verify = false` lets an attacker on the network impersonate the upstream";
         let hint =
             "set `ca = \"ca.crt\"` to trust a private CA, and `server_name` if the certificate is for another name";
-        reader.report(Severity::Warning, verify.span.clone(), message, Some(hint.to_owned()));
+        report.warning(verify.span.clone(), message).hint(hint);
     }
 }
 
 /// Warns about certificates that are not yet valid, expire soon or have expired. Host names are not checked, because
 /// the names that peers expect are not known here.
-fn check_certificates(file: &ConfigFile, settings: &Settings, reader: &mut Reader<'_>) {
-    let document = &file.document;
+fn check_certificates(file: &ConfigFile, settings: &Settings, report: &mut Report) {
     let listener = settings.proxy.tls.as_ref().and_then(Server::validity);
     let upstream = settings.upstream.tls.as_ref().and_then(Client::validity);
     let store = settings.store.tls.as_ref().and_then(Client::validity);
@@ -160,19 +151,19 @@ fn check_certificates(file: &ConfigFile, settings: &Settings, reader: &mut Reade
         (
             "server.tls.cert",
             listener,
-            &document.server.tls.cert,
+            &file.server.tls.cert,
             "clients reject an invalid certificate; replace the file, which is reloaded automatically",
         ),
         (
             "upstream.tls.cert",
             upstream,
-            &document.upstream.tls.cert,
+            &file.upstream.tls.cert,
             "the upstream rejects an invalid certificate and clients get 502; replace the file and reload (SIGHUP)",
         ),
         (
             "store.tls.cert",
             store,
-            &document.store.tls.cert,
+            &file.store.tls.cert,
             "Redis rejects an invalid certificate and new keys get 503; replace the file and restart",
         ),
     ] {
@@ -190,32 +181,27 @@ fn check_certificates(file: &ConfigFile, settings: &Settings, reader: &mut Reade
             ExpiryStatus::Expired => format!("has expired (valid until {})", date(validity.not_after)),
         };
         let message = format!("the certificate in `{name}` {status}");
-        reader.report(Severity::Warning, cert.span.clone(), message, Some(hint.to_owned()));
+        report.warning(cert.span.clone(), message).hint(hint);
     }
 }
 
-fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, reader: &mut Reader<'_>) {
-    let span = || file.document.store.url.span.clone();
+fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, report: &mut Report) {
+    let span = || file.store.url.span.clone();
     match &settings.store.location {
         Location::Memory => {
             let hint = "records are lost on exit, so retries execute again; use `file:PATH` for a durable store";
-            reader.report(
-                Severity::Warning,
-                span(),
-                "the `memory:` store is for development and tests only",
-                Some(hint.to_owned()),
-            );
+            report.warning(span(), "the `memory:` store is for development and tests only").hint(hint);
         }
         Location::File(_) if env("KUBERNETES_SERVICE_HOST").is_some() => {
             let hint = "use a persistent volume with one replica and `strategy: Recreate`, or use Redis";
             let message = "the embedded store cannot be shared between Kubernetes pods";
-            reader.report(Severity::Warning, span(), message, Some(hint.to_owned()));
+            report.warning(span(), message).hint(hint);
         }
         Location::Sentinel(_) | Location::Cluster(_) if settings.store.wait_replicas == 0 => {
             let hint = "set `wait_replicas` to 1 or more so that replicas store each idempotency key before its \
                  request is executed";
             let message = "a Redis failover can lose unreplicated records, and their retries would execute again";
-            reader.report(Severity::Warning, span(), message, Some(hint.to_owned()));
+            report.warning(span(), message).hint(hint);
         }
         Location::File(_) | Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {}
     }
@@ -223,7 +209,7 @@ fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, reader: &mu
         let hint = "generate a key with `openssl rand -base64 32` and set `encryption_key = \
              \"${file:/run/secrets/oncegate.key}\"`";
         let message = "responses are stored unencrypted in a remote Redis";
-        reader.report(Severity::Warning, span(), message, Some(hint.to_owned()));
+        report.warning(span(), message).hint(hint);
     }
 }
 
@@ -246,10 +232,10 @@ fn is_loopback(host: &str) -> bool {
 }
 
 /// Warns about unused or insecure `[jwt]` settings.
-fn check_jwt(file: &ConfigFile, settings: &Settings, reader: &mut Reader<'_>) {
-    let jwt = &file.document.jwt;
+fn check_jwt(file: &ConfigFile, settings: &Settings, report: &mut Report) {
+    let jwt = &file.jwt;
     let mut warn = |message: &str, hint: &str| {
-        reader.report(Severity::Warning, jwt.jwks.span.clone(), message, Some(hint.to_owned()));
+        report.warning(jwt.jwks.span.clone(), message).hint(hint);
     };
     let Some(jwt_settings) = &settings.jwt else {
         if jwt.jwks.value != JwksLocation::None {
@@ -275,23 +261,23 @@ fn check_jwt(file: &ConfigFile, settings: &Settings, reader: &mut Reader<'_>) {
 
 /// Warns about wildcard syntax from other routers (`*`, `:id`). These segments match literally, so the intended
 /// requests would silently miss the route.
-fn check_path_syntax(file: &ConfigFile, reader: &mut Reader<'_>) {
-    for path in file.routes.iter().filter_map(|route| route.selector.path.get()) {
+fn check_path_syntax(file: &ConfigFile, report: &mut Report) {
+    for path in file.routes.iter().filter_map(|route| route.selector.path.as_ref()) {
         let is_unsupported_wildcard = |segment: &&str| matches!(*segment, "*" | "**") || segment.starts_with(':');
         if let Some(segment) = path.value.as_str().split('/').find(is_unsupported_wildcard) {
             let message = format!("`{segment}` is not a wildcard and only matches literally");
             let hint = "use `{id}` to match one segment, or a final `{*rest}` to match the rest of the path";
-            reader.report(Severity::Warning, path.span.clone(), message, Some(hint.to_owned()));
+            report.warning(path.span.clone(), message).hint(hint);
         }
     }
 }
 
-fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, reader: &mut Reader<'_>) {
+fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut Report) {
     for unreachable in settings.routes.unreachable() {
         // A route has the same index in `file` and `settings`, because `settings` is built only if no route was
         // skipped.
         let Some(route) = file.routes.get(unreachable.route) else { continue };
-        let span = route.selector.path.get().and_then(|path| path.span.clone());
+        let span = route.selector.path.as_ref().and_then(|path| path.span.clone());
         let names = unreachable.hidden_by.iter().filter_map(|&index| settings.routes.routes.get(index));
         let names: Vec<_> = names.map(|route| format!("`{}`", route.name)).collect();
         let hint = if names.is_empty() {
@@ -299,13 +285,13 @@ fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, reader: &mut
         } else {
             format!("all its requests are matched first by {}", names.join(" and "))
         };
-        reader.report(Severity::Warning, span, "this route can never match", Some(hint));
+        report.warning(span, "this route can never match").hint(hint);
     }
 }
 
 /// If any `scope` lists the `Authorization` header, adds a note that a refreshed token counts as a new caller. It is
 /// not a warning, because this is the default and suits most APIs.
-fn note_opaque_credentials(file: &ConfigFile, settings: &Settings, reader: &mut Reader<'_>) {
+fn note_opaque_credentials(file: &ConfigFile, settings: &Settings, report: &mut Report) {
     let routes = settings.routes.routes.iter().chain([&settings.routes.defaults]);
     let is_authorization =
         |source: &ScopeSource| matches!(source, ScopeSource::Header(name) if name.0 == header::AUTHORIZATION);
@@ -313,14 +299,13 @@ fn note_opaque_credentials(file: &ConfigFile, settings: &Settings, reader: &mut 
         .filter(|route| route.policy.mode != Mode::Off)
         .any(|route| route.policy.scope.sources.iter().any(is_authorization));
     if uses_authorization {
-        let scopes = [&file.document.defaults].into_iter().chain(file.routes.iter().map(|route| &route.rules));
-        let sources = scopes.flat_map(|rules| &rules.scope.value);
+        let sources = file.scope_sources();
         let span = sources.filter(|source| is_authorization(&source.value)).find_map(|source| source.span.clone());
         let hint = "if your tokens are JWTs, set `scope = [\"jwt:sub\"]` and configure `[jwt]`; otherwise use a stable \
              credential such as an API key, or have clients retry with the original token";
         let message = "callers are identified by the `Authorization` header: a retry with a refreshed opaque token \
              counts as a new caller and is executed again";
-        reader.report(Severity::Note, span, message, Some(hint.to_owned()));
+        report.add(Severity::Note, span, message).hint(hint);
     }
 }
 

@@ -18,9 +18,9 @@ fn redis(host: &str, port: u16, username: Option<&str>, password: Option<&str>, 
 fn parses_every_store_scheme() {
     for (text, location) in [
         ("memory:", Location::Memory),
-        ("file:oncegate.redb", Location::File("oncegate.redb".into())),
+        ("file:oncegate.db", Location::File("oncegate.db".into())),
         ("file:/var/lib/a b.redb", Location::File("/var/lib/a b.redb".into())),
-        ("file:///var/lib/a.redb", Location::File("/var/lib/a.redb".into())),
+        ("file:///var/lib/a.db", Location::File("/var/lib/a.db".into())),
         ("redis://redis", redis("redis", 6379, None, None, 0)),
         ("redis://redis:6380/3", redis("redis", 6380, None, None, 3)),
         ("redis://redis/", redis("redis", 6379, None, None, 0)),
@@ -65,7 +65,7 @@ fn parses_every_store_scheme() {
 fn invalid_url_errors_omit_password() {
     for (text, message) in [
         ("", "the URL has no scheme"),
-        ("oncegate.redb", "the URL has no scheme"),
+        ("oncegate.db", "the URL has no scheme"),
         ("memory:x", "`memory:` takes no path or options"),
         ("file:", "`file:` requires a file path"),
         ("file:dir/", "`file:` requires a file path"),
@@ -128,7 +128,7 @@ proptest! {
 
 #[test]
 fn parses_sentinel_credentials() {
-    let parse = |text: &str| SentinelAuth::parse(text).map(|auth| auth.0).map_err(|error| error.message);
+    let parse = |text: &str| Option::<Credentials>::parse(text).map_err(|error| error.message);
     let login = |username: Option<&str>, password: &str| {
         Ok(Some(Credentials { username: username.map(str::to_owned), password: Some(password.to_owned()) }))
     };

@@ -155,12 +155,13 @@ fn validates_route_names_namespaces_and_problem_bases() {
 
 #[test]
 fn parses_optional_host_pattern_and_token() {
-    assert!(parse::<RouteHost>("").is_ok_and(|host| host.0.is_none()));
-    assert!(parse::<RouteHost>("a.example").is_ok_and(|host| host.0.is_some()));
-    assert!(parse::<KeyRegex>("").is_ok_and(|pattern| pattern.0.is_none()));
-    assert!(parse::<KeyRegex>("[a-f0-9]{32}").is_ok_and(|pattern| pattern.0.is_some()));
+    assert!(parse::<Option<HostPattern>>("").is_ok_and(|host| host.is_none()));
+    assert!(parse::<Option<HostPattern>>("a.example").is_ok_and(|host| host.is_some()));
+    assert!(parse::<Option<KeyPattern>>("").is_ok_and(|pattern| pattern.is_none()));
+    assert!(parse::<Option<KeyPattern>>("[a-f0-9]{32}").is_ok_and(|pattern| pattern.is_some()));
     assert!(
-        parse::<KeyRegex>("(").is_err_and(|message| message == "the regular expression is not valid: unclosed group")
+        parse::<Option<KeyPattern>>("(")
+            .is_err_and(|message| message == "the regular expression is not valid: unclosed group")
     );
     assert!(parse::<AdminToken>("").is_ok_and(|token| token.0.is_none()));
     assert!(parse::<AdminToken>("a.b_~+/=!").is_ok_and(|token| token.0.as_deref() == Some("a.b_~+/=!")));
@@ -171,6 +172,6 @@ proptest! {
     #[test]
     fn parsers_never_panic(text in any::<String>()) {
         let _ = (parse::<ListenAddress>(&text), parse::<AdminListen>(&text), parse::<Target>(&text));
-        let _ = (parse::<IpNet>(&text), parse::<ScopeSource>(&text), parse::<KeyRegex>(&text).is_ok());
+        let _ = (parse::<IpNet>(&text), parse::<ScopeSource>(&text), parse::<Option<KeyPattern>>(&text).is_ok());
     }
 }

@@ -49,6 +49,8 @@ fn invalid_duration_has_message_and_hint() {
     ] {
         assert_eq!(message_and_hint(parse_duration(text)), (message.to_owned(), Some(hint.to_owned())), "{text}");
     }
+    // The sum overflows inside humantime, so the syntax check has to come first.
+    assert!(parse_duration("18446744073709551615s 1000ms").is_err());
     for text in ["3651d", "99999999999999999999s", "18446744073709551615d"] {
         assert_eq!(message_and_hint(parse_duration(text)).0, format!("`{text}` is too long: at most 3650d"));
     }
@@ -81,7 +83,7 @@ fn formats_with_largest_exact_unit() {
 
 proptest! {
     #[test]
-    fn format_and_parse_round_trip(millis in 0..=MAX_DURATION.as_millis() as u64, bytes: u64) {
+    fn format_and_parse_round_trip(millis in 0..=MAX_DURATION.as_millis() as u64, bytes in 0..u64::MAX) {
         let original = Duration::from_millis(millis);
         prop_assert_eq!(parse_duration(&format_duration(original)).unwrap(), original);
         prop_assert_eq!(parse_size(&format_size(bytes)).unwrap(), bytes);

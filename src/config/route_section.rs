@@ -1,0 +1,178 @@
+//! The keys of `[defaults]` and `[[route]]`, declared like those in `file`.
+
+use http::{HeaderName, Method};
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::{
+    types::{
+        BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, WhenInFlight, WhenUnknown, outcome::Outcome,
+        strings::ValidRouteName,
+    },
+    value::{List, Located},
+};
+use crate::{
+    idempotency::{
+        policy::{Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, Mode, OnStoreDown, ScopeSource, StatusPattern},
+        probe::ProbePath,
+    },
+    routes::{HostPattern, PathTemplate},
+};
+
+/// Upper bound for the body size limits. Bodies are buffered in memory, and a record must fit in every store.
+const MAX_BODY_BYTES: u64 = 256 << 20;
+
+/// One `[[route]]`.
+#[derive(JsonSchema)]
+pub(super) struct Route {
+    #[schemars(flatten)]
+    pub(super) selector: RouteSelector,
+    #[schemars(flatten)]
+    pub(super) rules: Rules,
+}
+
+/// The keys that name a `[[route]]` and select its requests.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct RouteSelector {
+    /// Unique route name, used in logs, metrics and records. Up to 100 printable ASCII characters.
+    #[schemars(required)]
+    pub(super) name: Option<Located<ValidRouteName>>,
+    /// Path template, such as `/payments`, `/accounts/{id}/transfers` or `/files/{*rest}`.
+    #[schemars(required)]
+    pub(super) path: Option<Located<PathTemplate>>,
+    /// Host to match, such as `api.example.com` or `*.example.com`. Empty matches any host.
+    #[schemars(extend("default" = ""))]
+    pub(super) host: Located<Option<HostPattern>>,
+    /// Match the path case-insensitively. Set this if the upstream does.
+    #[schemars(extend("default" = false))]
+    pub(super) ignore_case: Located<bool>,
+}
+
+/// The keys that are valid in both `[defaults]` and `[[route]]`.
+#[derive(Clone, Deserialize, JsonSchema)]
+pub(super) struct Rules {
+    /// `enforce` protects requests, `shadow` forwards them and counts what `enforce` would have done, and `off` only
+    /// forwards.
+    #[schemars(extend("default" = "enforce"))]
+    pub(super) mode: Located<Mode>,
+    /// Methods to protect. A route matches only these methods.
+    #[schemars(extend("default" = ["POST", "PATCH"]))]
+    pub(super) methods: List<Method>,
+    /// Header name and format of the idempotency key.
+    pub(super) key: Key,
+    /// Credentials that identify the caller: `header:NAME`, `cookie:NAME`, `jwt:CLAIM` (needs `[jwt]`), `client-cert`
+    /// (needs `server.tls`) or `trusted-header:NAME` (needs `server.trusted_proxies`). If a request has several of
+    /// them, they identify the caller together. With an empty list, all callers share their keys.
+    #[schemars(extend("default" = ["header:Authorization", "header:X-API-Key"]))]
+    pub(super) scope: List<ScopeSource>,
+    /// Handling of a request that has an idempotency key but none of the credentials listed in `scope`: `reject` (400)
+    /// or `share` (treat such requests as coming from one caller). Requests with cookies are never shared.
+    #[schemars(extend("default" = "reject"))]
+    pub(super) anonymous: Located<Anonymous>,
+    /// Parts of a retry that must match the original request.
+    pub(super) fingerprint: Fingerprint,
+    /// Handling of a duplicate while the original is running: `reject` (409) or `wait` for its response.
+    #[schemars(extend("default" = "reject"))]
+    pub(super) in_flight: Located<WhenInFlight>,
+    /// Maximum wait with `in_flight = "wait"`.
+    #[schemars(extend("default" = "10s"))]
+    pub(super) wait_timeout: Located<BoundedDuration<1>>,
+    /// Time a running request's idempotency key stays reserved unless its instance renews the reservation. A crashed
+    /// instance is detected after this time. At least 1s and four times `store.timeout`.
+    #[schemars(extend("default" = "30s"))]
+    pub(super) lease: Located<BoundedDuration<1000>>,
+    /// Time a record is retained. After that, the same key executes again. Make it longer than your clients keep
+    /// retrying.
+    #[schemars(extend("default" = "24h"))]
+    pub(super) retention: Located<BoundedDuration<1>>,
+    /// Handling of a retry when the outcome is unknown: `hold` (409), `retry` (execute again) or `probe` (query the
+    /// upstream).
+    #[schemars(extend("default" = "hold"))]
+    pub(super) unknown: Located<WhenUnknown>,
+    /// The upstream lookup used by `unknown = "probe"`.
+    pub(super) probe: Probe,
+    /// Which upstream statuses mean that the request was executed, was not executed, or has an unknown outcome: a table
+    /// of status lists, or the preset `stripe` or `success-only`.
+    pub(super) outcome: Outcome,
+    /// Status returned when a key is reused for a different request: 422 or 409.
+    #[schemars(extend("default" = 422))]
+    pub(super) mismatch_status: Located<MismatchStatus>,
+    /// Maximum body size of a protected request. Larger requests get 413.
+    #[schemars(extend("default" = "1MiB"))]
+    pub(super) max_request_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
+    /// Maximum response body size to store. A larger response is forwarded, and retries get 409.
+    #[schemars(extend("default" = "1MiB"))]
+    pub(super) max_response_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
+    /// Header filtering and authorization for replayed responses.
+    pub(super) replay: Replay,
+    /// Maximum concurrent executions per route, or `0` for no limit. Further requests get 503.
+    #[schemars(extend("default" = 0))]
+    pub(super) max_executions: Located<BoundedInt<0, 1_000_000>>,
+    /// Handling of requests while the store is unavailable: `reject` (503) or `bypass` (forward unprotected).
+    #[schemars(extend("default" = "reject"))]
+    pub(super) store_down: Located<OnStoreDown>,
+}
+
+/// A route's `key` table: the header name and format of the idempotency key.
+#[derive(Clone, Deserialize, JsonSchema)]
+pub(super) struct Key {
+    /// Name of the request header that carries the key.
+    #[schemars(extend("default" = "Idempotency-Key"))]
+    pub(super) header: Located<HeaderName>,
+    /// Reject requests without a key with 400.
+    #[schemars(extend("default" = false))]
+    pub(super) required: Located<bool>,
+    /// Maximum key length in bytes.
+    #[schemars(extend("default" = 255))]
+    pub(super) max_length: Located<BoundedInt<1, 4096>>,
+    /// Regular expression that the whole key must match. Empty disables the check.
+    #[schemars(extend("default" = ""))]
+    pub(super) pattern: Located<Option<KeyPattern>>,
+}
+
+/// A route's `fingerprint` table: the parts of a retry that must match the original request.
+#[derive(Clone, Deserialize, JsonSchema)]
+pub(super) struct Fingerprint {
+    /// Body comparison mode: `raw`, `json`, `form`, `multipart` or `none`.
+    #[schemars(extend("default" = "raw"))]
+    pub(super) body: Located<BodyFormat>,
+    /// Body parts to exclude from the comparison: JSON Pointers for `json`, field names for `form`.
+    #[schemars(extend("default" = []))]
+    pub(super) ignore: List<String>,
+    /// Headers to compare in addition to `Content-Type` and `Content-Encoding`.
+    #[schemars(extend("default" = []))]
+    pub(super) headers: List<HeaderName>,
+}
+
+/// A route's `probe` table: how to query the upstream when it is unknown whether a request was executed.
+#[derive(Clone, Deserialize, JsonSchema)]
+pub(super) struct Probe {
+    /// Path to `GET` with the caller's credentials, such as `/payments/{key}`. The key is percent-encoded, and may also
+    /// be in the query.
+    #[schemars(extend("default" = ""))]
+    pub(super) path: Located<Option<ProbePath>>,
+    /// Statuses that mean the operation was executed. The probe response is stored and replayed.
+    #[schemars(extend("default" = [200]))]
+    pub(super) executed: List<StatusPattern>,
+    /// Statuses that mean the operation was not executed. A retry executes it once `settle` has passed.
+    #[schemars(extend("default" = [404]))]
+    pub(super) not_executed: List<StatusPattern>,
+    /// Longest time the upstream may keep processing a request after its connection is lost.
+    #[schemars(extend("default" = "60s"))]
+    pub(super) settle: Located<BoundedDuration<0>>,
+}
+
+/// A route's `replay` table: header filtering and authorization for replayed responses.
+#[derive(Clone, Deserialize, JsonSchema)]
+pub(super) struct Replay {
+    /// Additional headers to omit from replays. Per-response headers such as `Set-Cookie` are omitted by default.
+    #[schemars(extend("default" = []))]
+    pub(super) drop_headers: List<HeaderName>,
+    /// Headers to replay even though they are omitted by default, such as `Set-Cookie`.
+    #[schemars(extend("default" = []))]
+    pub(super) keep_headers: List<HeaderName>,
+    /// Request sent upstream with the caller's credentials before each replay, such as `GET /me`. A non-2xx response is
+    /// returned instead of the replay. Empty disables the check.
+    #[schemars(extend("default" = ""))]
+    pub(super) authorize: Located<Option<AuthorizeRequest>>,
+}

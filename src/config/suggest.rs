@@ -1,0 +1,26 @@
+//! Suggestions for misspelled keys and values.
+
+/// Returns the known name that `name` most likely misspells: one within a small edit distance, or a prefix of `name`.
+pub(super) fn closest_match<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
+    let normalized = name.to_ascii_lowercase().replace('-', "_");
+    // Edit distance takes quadratic time, so skip long input.
+    if name.len() > 64 {
+        return None;
+    }
+    let distance =
+        |known: &str| strsim::damerau_levenshtein(&normalized, &known.to_ascii_lowercase().replace('-', "_"));
+    let is_similar = |known: &str| {
+        let edits = distance(known);
+        let is_prefix = known.len() >= 4 && normalized.starts_with(known);
+        is_prefix || (edits <= known.chars().count().div_ceil(3).min(3) && edits < normalized.chars().count())
+    };
+    known.into_iter().filter(|known| is_similar(known)).min_by_key(|known| distance(known))
+}
+
+/// Formats `names` in backticks, separated by commas.
+pub(super) fn quoted_list(names: &[&str]) -> String {
+    format!("`{}`", names.join("`, `"))
+}
+
+#[cfg(test)]
+mod tests;

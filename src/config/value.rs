@@ -1,0 +1,222 @@
+//! The field types of the configuration structs: [`Located`] for one value and [`List`] for several.
+//!
+//! Both implement `Deserialize` and `JsonSchema` for any [`FromText`] type, including types from other crates.
+
+use std::{borrow::Cow, fmt, ops::Range};
+
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::{
+    Deserialize, Deserializer, Serialize,
+    de::{Error, Visitor},
+};
+use toml::Spanned;
+
+use super::suggest::quoted_list;
+
+/// A byte range in the source text.
+pub(super) type Span = Range<usize>;
+
+/// The span of built-in defaults in a TOML tree, where every value needs one.
+pub(super) const NO_SPAN: Span = usize::MAX..usize::MAX;
+
+/// Returns the later span. A conflict between two keys is reported at the one written last.
+pub(super) fn later_span(one: Option<&Span>, other: Option<&Span>) -> Option<Span> {
+    one.into_iter().chain(other).max_by_key(|span| span.start).cloned()
+}
+
+/// An error from parsing one value. It has no location.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ParseError {
+    pub(super) message: String,
+    pub(super) hint: Option<String>,
+}
+
+impl ParseError {
+    pub(super) fn new(message: impl Into<String>) -> Self {
+        Self { message: message.into(), hint: None }
+    }
+
+    pub(super) fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = Some(hint.into());
+        self
+    }
+}
+
+/// A value with its source span. Built-in defaults have no span.
+#[derive(Clone)]
+pub(super) struct Located<T> {
+    pub(super) value: T,
+    pub(super) span: Option<Span>,
+}
+
+impl<T> Located<T> {
+    pub(super) fn new(value: T, span: Span) -> Self {
+        Self { value, span: (span != NO_SPAN).then_some(span) }
+    }
+
+    /// Returns the value's position in the file, or `None` if the value was inherited from `base`.
+    pub(super) fn span_if_overridden(&self, base: &Self) -> Option<Span> {
+        self.span.clone().filter(|_| self.span != base.span)
+    }
+}
+
+/// A list in which each element has its own span.
+pub(super) type List<T> = Located<Vec<Located<T>>>;
+
+/// A type that is parsed from a TOML string, integer or boolean. All three are passed as text, because any of them can
+/// come from `${VAR}`.
+pub(super) trait FromText: Sized {
+    /// Completes the message "expected …", as in `a duration like "250ms"`. Any `CHOICES` are appended.
+    const EXPECTED: &'static str;
+    /// The allowed strings, if the type is an enumeration.
+    const CHOICES: &'static [&'static str] = &[];
+    /// Whether errors from `parse` are guaranteed not to quote secret input.
+    const ERRORS_OMIT_INPUT: bool = false;
+    /// A regular expression for the JSON Schema, or empty for none.
+    const PATTERN: &'static str = "";
+
+    /// Parses `text`. Text from `${…}` may be secret, so its errors are replaced with a generic message unless
+    /// `ERRORS_OMIT_INPUT` is set.
+    fn parse(text: &str) -> Result<Self, ParseError>;
+
+    /// Returns the JSON Schema, without the keywords that come from the constants above. Its `type` determines which
+    /// TOML values are passed to `parse`. An optional `x-type` names the type in the configuration reference.
+    fn schema() -> Schema {
+        json_schema!({ "type": "string" })
+    }
+}
+
+/// The empty string is `None`. TOML has no null, and a route must be able to clear an inherited value.
+impl<T: FromText> FromText for Option<T> {
+    const EXPECTED: &'static str = T::EXPECTED;
+    const ERRORS_OMIT_INPUT: bool = T::ERRORS_OMIT_INPUT;
+    const PATTERN: &'static str = T::PATTERN;
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if text.is_empty() { Ok(None) } else { T::parse(text).map(Some) }
+    }
+}
+
+fn expected(description: &str, choices: &[&str]) -> String {
+    if choices.is_empty() { description.to_owned() } else { format!("{description} {}", quoted_list(choices)) }
+}
+
+/// A [`ParseError`] with the details needed to report it.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ValueError {
+    pub(super) span: Option<Span>,
+    pub(super) error: ParseError,
+    /// The message to show instead if the value may be secret, or `None` if `error` does not quote the value.
+    pub(super) redacted: Option<String>,
+}
+
+impl ValueError {
+    /// Converts to a serde error. That can hold only a message, so the fields are encoded as JSON.
+    pub(super) fn into_serde<E: Error>(self) -> E {
+        E::custom(serde_json::to_string(&self).unwrap_or_default())
+    }
+
+    /// Reverses [`Self::into_serde`]. Also accepts the errors of toml itself, such as an integer overflow.
+    pub(super) fn from_serde(error: &toml::de::Error) -> Self {
+        let decoded = serde_json::from_str(error.message()).unwrap_or_else(|_| Self {
+            span: None,
+            error: ParseError::new(error.message()),
+            redacted: Some("unexpected type".to_owned()),
+        });
+        Self { span: decoded.span.or(error.span()), ..decoded }
+    }
+}
+
+/// Parses the value at `span`. A serde visitor passes `None`, because toml adds the span to its errors.
+pub(super) fn parse_value<T: FromText>(text: &str, span: Option<Span>) -> Result<T, ValueError> {
+    T::parse(text).map_err(|error| {
+        let redacted =
+            if T::ERRORS_OMIT_INPUT { None } else { Some(format!("expected {}", expected(T::EXPECTED, T::CHOICES))) };
+        ValueError { span, error, redacted }
+    })
+}
+
+impl<'de, T: FromText> Deserialize<'de> for Located<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = Spanned::<Text>::deserialize(deserializer)?;
+        match parse_value(&text.get_ref().0, Some(text.span())) {
+            Ok(value) => Ok(Self::new(value, text.span())),
+            Err(error) => Err(error.into_serde()),
+        }
+    }
+}
+
+impl<'de, T: FromText> Deserialize<'de> for List<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let list = Spanned::deserialize(deserializer)?;
+        let span = list.span();
+        Ok(Self::new(list.into_inner(), span))
+    }
+}
+
+impl<T: FromText> JsonSchema for Located<T> {
+    fn schema_name() -> Cow<'static, str> {
+        std::any::type_name::<T>().into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        let mut schema = T::schema();
+        schema.insert("title".to_owned(), expected(T::EXPECTED, T::CHOICES).into());
+        if !T::CHOICES.is_empty() {
+            schema.insert("enum".to_owned(), T::CHOICES.into());
+        }
+        if !T::PATTERN.is_empty() {
+            schema.insert("pattern".to_owned(), T::PATTERN.into());
+        }
+        schema
+    }
+}
+
+impl<T: FromText> JsonSchema for List<T> {
+    fn schema_name() -> Cow<'static, str> {
+        std::any::type_name::<Self>().into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        json_schema!({ "type": "array", "title": "a list in brackets", "items": Located::<T>::json_schema(generator) })
+    }
+}
+
+/// The text of a string, integer or boolean.
+struct Text(String);
+
+impl<'de> Deserialize<'de> for Text {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(TextVisitor).map(Self)
+    }
+}
+
+struct TextVisitor;
+
+impl Visitor<'_> for TextVisitor {
+    type Value = String;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string, a 64-bit integer or a boolean")
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<String, E> {
+        Ok(value.to_owned())
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<String, E> {
+        Ok(value.to_string())
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<String, E> {
+        Ok(value.to_string())
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<String, E> {
+        Ok(value.to_string())
+    }
+
+    fn visit_i128<E>(self, value: i128) -> Result<String, E> {
+        Ok(value.to_string())
+    }
+}
