@@ -8,7 +8,7 @@ use crate::support::{
     backend::{Backend, each_durable_store, each_store},
     client::{Req, Response, parallel},
     http1::Address,
-    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, log_field, run_cli},
+    proxy::{ADMIN_TOKEN, Proxy, log_field, run_cli},
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -438,8 +438,7 @@ fn pages(backend: &Backend) {
 fn killed(backend: &Backend) {
     let latch = Latch::new();
     let upstream = Upstream::start(execute_and_wait(&latch, 201, "never delivered"));
-    let builder = |builder: ProxyBuilder| builder.defaults("lease = \"4s\"").set("store", "timeout = \"1s\"");
-    let mut proxy = builder(backend.proxy(&upstream)).start();
+    let mut proxy = backend.proxy_to_kill(&upstream).start();
     let _client = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     proxy.kill_9();

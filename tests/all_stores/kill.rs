@@ -3,7 +3,6 @@
 use crate::support::{
     backend::{Backend, each_durable_store},
     client::{Req, parallel},
-    proxy::ProxyBuilder,
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -14,10 +13,6 @@ each_durable_store! {
     repeated_kills_never_execute_twice => many_kills;
 }
 
-fn short_lease(builder: ProxyBuilder) -> ProxyBuilder {
-    builder.defaults("lease = \"4s\"").set("store", "timeout = \"1s\"")
-}
-
 fn during_execution(backend: &Backend) {
     let latch = Latch::new();
     let held = latch.clone();
@@ -26,7 +21,7 @@ fn during_execution(backend: &Backend) {
         held.wait();
         exchange.respond(201, &[], b"never delivered");
     }));
-    let mut proxy = short_lease(backend.proxy(&upstream)).start();
+    let mut proxy = backend.proxy_to_kill(&upstream).start();
     let request = Req::pay("k1");
     let mut client = request.begin(proxy.address());
     upstream.wait_executions(1);
@@ -53,7 +48,7 @@ fn during_execution(backend: &Backend) {
 
 fn during_upload(backend: &Backend) {
     let upstream = Upstream::payments();
-    let mut proxy = short_lease(backend.proxy(&upstream)).start();
+    let mut proxy = backend.proxy_to_kill(&upstream).start();
     let request = Req::pay("k1").body(vec![b'x'; 100_000]);
     let mut client = proxy.connect();
     client.send(&request.bytes()[..50_000]);
@@ -69,7 +64,7 @@ fn during_upload(backend: &Backend) {
 fn many_kills(backend: &Backend) {
     const KEYS: usize = 6;
     let upstream = Upstream::payments();
-    let mut proxy = short_lease(backend.proxy(&upstream)).start();
+    let mut proxy = backend.proxy_to_kill(&upstream).start();
     for round in 0..4 {
         let address = proxy.address().clone();
         let executed = upstream.executions_total();

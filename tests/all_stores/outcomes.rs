@@ -212,6 +212,7 @@ fn response_timeout(backend: &Backend) {
     let retry = proxy.send(&request);
     retry.expect(409, "in-progress", "in-progress");
     assert_retry_after(&retry);
+    upstream.wait_executions(1);
     assert!(!upstream.is_closed(0), "the upstream request should still be running");
     latch.open();
     let late = proxy.send_until_not(&request, "in-progress");
@@ -365,17 +366,12 @@ fn client_disconnected(backend: &Backend) {
     assert_eq!(upstream.requests().len(), 1);
 }
 
-/// Makes a crashed instance's claim expire quickly.
-pub(crate) fn short_lease(builder: ProxyBuilder) -> ProxyBuilder {
-    builder.defaults("lease = \"1s\"").set("store", "timeout = \"250ms\"")
-}
-
 fn proxy_killed(backend: &Backend) {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
         exchange.read_to_end();
     }));
-    let mut proxy = short_lease(backend.proxy(&upstream)).start();
+    let mut proxy = backend.proxy_to_kill(&upstream).start();
     let request = Req::pay("killed");
     let mut client = request.begin(proxy.address());
     upstream.wait_executions(1);

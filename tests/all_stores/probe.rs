@@ -34,7 +34,6 @@ pub(crate) fn with_probe(builder: ProxyBuilder, settle: &str) -> ProxyBuilder {
     builder
         .defaults("unknown = \"probe\"")
         .defaults(&format!("probe = {{ path = \"/payments/{{key}}\", settle = {settle:?} }}"))
-        .defaults("lease = \"1s\"")
 }
 
 /// Returns a script that handles probes with `get` and all other requests with `post`.
@@ -285,7 +284,7 @@ fn expired_claim(backend: &Backend) {
         },
         |exchange| exchange.respond(200, &[], b"found"),
     ));
-    let mut proxy = with_probe(backend.proxy(&upstream), "1h").start();
+    let mut proxy = with_probe(backend.proxy_to_kill(&upstream), "1h").start();
     let request = Req::pay("k1");
     let mut client = request.begin(proxy.address());
     upstream.wait_executions(1);

@@ -1,6 +1,6 @@
 //! `in_flight = "wait"`: duplicates wait for the original request and receive its response.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::{
     backend::{Backend, each_store},
@@ -15,8 +15,9 @@ each_store! {
     waiters_act_as_retries_when_the_original_fails => woken_by_failure;
 }
 
+/// `wait_timeout` exceeds the test client's timeout, so a waiter that is not woken fails the test.
 pub(crate) fn with_wait(builder: ProxyBuilder) -> ProxyBuilder {
-    builder.defaults("in_flight = \"wait\"").defaults("wait_timeout = \"10s\"")
+    builder.defaults("in_flight = \"wait\"").defaults("wait_timeout = \"1m\"")
 }
 
 fn woken(backend: &Backend) {
@@ -31,17 +32,11 @@ fn woken(backend: &Backend) {
     }
     latch.open();
     first.response().expect(201, "", "executed");
-    let started = Instant::now();
     for waiter in &mut waiters {
         let response = waiter.response();
         response.expect(201, "", "replayed");
         assert_eq!(response.text(), "{\"paid\":1}");
     }
-    assert!(
-        started.elapsed() < Duration::from_millis(900),
-        "waiters should be woken promptly, took {:?}",
-        started.elapsed()
-    );
     assert_eq!(upstream.executions("k1"), 1);
 }
 

@@ -38,7 +38,8 @@ enum Defect {
 fn plan(store: StoreKind, proxies: usize) -> Plan {
     let plan = match store {
         StoreKind::Redis => Plan::redis(),
-        StoreKind::Embedded => Plan::embedded(),
+        // A restart ends all leases on this store. A long lease allows a store timeout that outlasts a slow fsync.
+        StoreKind::Embedded => Plan { lease: std::time::Duration::from_secs(20), ..Plan::embedded() },
         StoreKind::Sentinel => Plan::sentinel(),
         StoreKind::Cluster => Plan::cluster(),
     };

@@ -126,6 +126,8 @@ fn check_retries(mut proxy: Proxy, other: Option<&Proxy>, upstream: &Upstream, r
         expect(&retry(&proxy, request), expected, &format!("restarted instance, after a crash at {point}"));
         expected = next_expected(expected);
     }
+    // The upstream may execute the request after the crash.
+    upstream.wait_executions(executions);
     assert_eq!(upstream.executions_total(), executions, "executions after a crash at {point}");
     let unrelated = proxy.send(&Req::pay(&format!("unrelated-{point}").replace(':', "-")));
     expect(&unrelated, EXECUTED, "another key");

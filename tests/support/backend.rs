@@ -39,6 +39,15 @@ impl Backend {
     pub(crate) fn proxy(&self, upstream: &Upstream) -> ProxyBuilder {
         Proxy::builder(upstream).store(&self.url())
     }
+
+    /// Like `proxy`, but the claims of a killed process end soon. Only Redis needs a short lease for that, and with it
+    /// a short store timeout. On the other stores, a restart ends all claims.
+    pub(crate) fn proxy_to_kill(&self, upstream: &Upstream) -> ProxyBuilder {
+        match self {
+            Self::Memory | Self::Embedded => self.proxy(upstream),
+            Self::Redis(_) => self.proxy(upstream).defaults("lease = \"3s\""),
+        }
+    }
 }
 
 /// Defines one test per store. `each_store!(name => function;)` expands to tests such as `name::memory`, each of which

@@ -135,16 +135,25 @@ impl ProxyBuilder {
         for route in &self.routes {
             toml += &format!("[[route]]\n{route}\n\n");
         }
-        // One fsync on a busy disk can exceed the default `store.timeout`. Tests that set a lease keep the default,
-        // because a lease must be at least four times the timeout.
-        let sets_timeout = self
-            .sections
-            .iter()
-            .any(|(name, lines)| name == "store" && lines.iter().any(|line| line.starts_with("timeout ")));
-        if toml.contains("url = \"file:") && !sets_timeout && !toml.contains("\nlease ") {
-            toml = toml.replace("[store]\n", "[store]\ntimeout = \"5s\"\n");
+        if let Some(timeout) = self.default_store_timeout(&toml) {
+            toml = toml.replace("[store]\n", &format!("[store]\ntimeout = \"{}ms\"\n", timeout.as_millis()));
         }
         toml
+    }
+
+    /// Returns the `store.timeout` for a test that sets none, because a busy machine can exceed oncegate's default.
+    fn default_store_timeout(&self, toml: &str) -> Option<Duration> {
+        let (_, store) = self.sections.iter().find(|(name, _)| name == "store")?;
+        let has = |prefix: &str| store.iter().any(|line| line.starts_with(prefix));
+        if has("timeout ") || has("url = \"memory:") {
+            return None;
+        }
+        // One fsync can take seconds. Redis gets less time, because some outage tests wait for four timeouts.
+        let preferred = Duration::from_secs(if has("url = \"file:") { 5 } else { 1 });
+        let leases = toml.lines().filter_map(|line| line.strip_prefix("lease = "));
+        let leases = leases.filter_map(|lease| humantime::parse_duration(lease.trim_matches('"')).ok());
+        // A lease must be at least four times the timeout.
+        leases.map(|lease| lease / 4).chain([preferred]).min()
     }
 
     pub(crate) fn write(&self) {

@@ -3,7 +3,7 @@
 
 use std::{
     io::{self, Read, Write},
-    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    net::{Ipv4Addr, SocketAddr, TcpStream},
     process::{Child, Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -52,7 +52,7 @@ impl RedisServer {
 
     fn start_as(role: Role, args: &[&str]) -> Self {
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-        let dir = tempfile::Builder::new().prefix("oncegate-redis-").tempdir().unwrap();
+        let dir = data_dir();
         let port = ReservedPort::new();
         if role == Role::Sentinel {
             let lines = format!("port {}\nbind 127.0.0.1\n{}\n", port.address.port(), args.join("\n"));
@@ -231,7 +231,13 @@ fn spawn(role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
         .unwrap_or_else(|error| panic!("cannot run redis-server: {error}; install it or use tests/run"))
 }
 
-/// Returns a currently unused port. The port is not reserved.
-pub(crate) fn free_port() -> u16 {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
+/// Creates a server's directory, in memory if there is space. Redis stops replying while it writes its append-only file
+/// or its Sentinel or cluster state, so a busy disk causes timeouts and unplanned failovers.
+fn data_dir() -> TempDir {
+    const PREFIX: &str = "oncegate-redis-";
+    let has_space = rustix::fs::statvfs("/dev/shm").is_ok_and(|stats| stats.f_bavail * stats.f_frsize >= 2 << 30);
+    if has_space && let Ok(dir) = TempDir::with_prefix_in(PREFIX, "/dev/shm") {
+        return dir;
+    }
+    TempDir::with_prefix(PREFIX).unwrap()
 }

@@ -344,6 +344,16 @@ impl RedisCluster {
         });
     }
 
+    /// Waits until any primary can fail over. `wait_healthy` is not enough after a failover, when the old primary may
+    /// not have become a replica yet. All nodes must be running.
+    pub(crate) fn wait_replicated(&self) {
+        let has_replica = |node: &RedisServer| replicas_in_sync(node).is_some_and(|count| count > 0);
+        wait_for("every primary to have a replica", || {
+            self.nodes.iter().filter(|node| is_primary(node)).all(has_replica).then_some(())
+        });
+        self.wait_healthy();
+    }
+
     /// Promotes `replica` with a manual failover and waits for it to complete.
     pub(crate) fn failover(&self, replica: usize) {
         wait_for("a replica to take over", || {

@@ -244,6 +244,8 @@ impl Upstream {
 
     /// Closes idle keep-alive connections and waits until the proxy has closed its side.
     pub(crate) fn close_idle(&self) {
+        // The client can receive a response before the script that sent it has returned.
+        self.wait("all scripts to return", |log| log.connections.iter().all(|c| c.idle || c.closed).then_some(()));
         let ended: Vec<usize> = {
             let log = self.shared.log.lock();
             let idle = log.connections.iter().enumerate().filter(|(_, c)| c.idle && !c.closed);

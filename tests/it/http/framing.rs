@@ -662,11 +662,7 @@ fn http_1_0_clients_are_protected_and_their_connection_closes() {
 #[test]
 fn proxy_survives_mutated_requests() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream)
-        .set("server", "header_timeout = \"200ms\"")
-        .set("server", "body_timeout = \"200ms\"")
-        .set("server", "idle_timeout = \"200ms\"")
-        .start();
+    let proxy = Proxy::builder(&upstream).start();
     let seeds = [
         Req::pay("k1").header("Connection", "keep-alive").bytes(),
         Req::pay("k2").chunked().bytes(),

@@ -195,7 +195,7 @@ fn forwarding_headers_from_untrusted_peer_are_replaced() {
     assert_eq!(received.headers("x-forwarded-host"), ["api.test"]);
     assert_eq!(received.headers("x-forwarded-proto"), ["http"]);
     let raw = String::from_utf8_lossy(&received.head.raw).into_owned();
-    assert!(!raw.contains("6.6.6.6") && !raw.contains("evil.test") && !raw.contains("443"), "{raw}");
+    assert!(!raw.contains("6.6.6.6") && !raw.contains("evil.test") && !raw.contains(": 443"), "{raw}");
 }
 
 #[test]
@@ -261,6 +261,7 @@ fn bad_upstream_framing_does_not_reach_the_client() {
     let mut client = proxy.connect();
     let response = client.expect_usable(&Req::get("/"));
     assert_eq!((response.text().as_str(), response.complete), ("0123456789", true));
+    upstream.wait_closed(0);
     upstream.set_script(raw(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"));
     assert_eq!(client.expect_usable(&Req::get("/")).text(), "ok");
     // Malformed responses become 502.

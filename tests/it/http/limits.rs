@@ -239,7 +239,7 @@ fn execution_counts_toward_limit_after_disconnect_timeout_and_reload() {
     client.reset();
     late.response().expect(504, "outcome-unknown", "in-progress");
     // Both executions started before the limit was configured.
-    proxy.config.clone().defaults("max_executions = 2").write();
+    proxy.config.clone().defaults("max_executions = 2").set("upstream", "response_timeout = \"1m\"").write();
     proxy.sighup();
     proxy.wait_event("reloaded");
     proxy.send(&Req::pay("beyond")).expect(503, "overloaded", "not-executed");

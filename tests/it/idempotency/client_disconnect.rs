@@ -12,6 +12,7 @@ use h2::Reason;
 use crate::support::{
     client::Req,
     h2_client::H2Client,
+    metrics::Scrape,
     proxy::Proxy,
     sync::Latch,
     upstream::{Script, Upstream},
@@ -185,6 +186,9 @@ fn number_of_abandoned_streams_is_bounded() {
             Req::post("/events").key(&format!("k{number}")).auth("alice").body("{}").begin(proxy.address());
         client.read_until(b"hello");
         client.reset();
+        // Different threads handle the resets, so their order is not otherwise fixed.
+        let in_flight = || Scrape::fetch(&proxy).get("oncegate_executions_in_flight{route=\"_defaults\"}");
+        proxy.wait_until("the disconnect is detected", || in_flight() == 0.0);
         if number >= 2 {
             // Only the first `max_connections` abandoned streams keep being drained.
             upstream.wait_closed(number);

@@ -25,6 +25,7 @@ use oncegate::{
 use crate::support::{
     client::Req,
     http1::{Address, DEADLINE},
+    sync::Latch,
     upstream::{Script, Upstream},
 };
 
@@ -33,6 +34,8 @@ struct DelayingStore {
     inner: Arc<dyn Store>,
     claims_to_delay: Mutex<usize>,
     delayed: Mutex<Vec<(RecordId, Expect, Write)>>,
+    /// Opens when the first release has been applied.
+    released: Latch,
 }
 
 impl DelayingStore {
@@ -55,7 +58,13 @@ impl Store for DelayingStore {
             self.delayed.lock().unwrap().push((*key, expect, write.clone()));
             return Box::pin(async { Err(StoreError::Indeterminate("write delayed by the test".into())) });
         }
-        self.inner.swap(key, expect, write)
+        Box::pin(async move {
+            let swapped = self.inner.swap(key, expect, write).await;
+            if write.is_release() {
+                self.released.open();
+            }
+            swapped
+        })
     }
 
     fn read<'a>(&'a self, key: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
@@ -96,8 +105,12 @@ impl InProcessProxy {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let shutdown = Shutdown::new();
         let inner = runtime.block_on(store::open(&settings.store)).unwrap();
-        let store =
-            Arc::new(DelayingStore { inner, claims_to_delay: Mutex::new(claims_to_delay), delayed: Mutex::default() });
+        let store = Arc::new(DelayingStore {
+            inner,
+            claims_to_delay: Mutex::new(claims_to_delay),
+            delayed: Mutex::default(),
+            released: Latch::new(),
+        });
         let bound = runtime.block_on(Listener::bind(&ListenAddress::Tcp("127.0.0.1:0".to_owned()))).unwrap();
         let address = Address::Tcp(bound.local_address().parse().unwrap());
         let _entered = runtime.enter();
@@ -171,6 +184,8 @@ fn abandoned_claim_is_released_even_if_applied_late() {
     request.send(&proxy.address).expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 0);
     *proxy.store.claims_to_delay.lock().unwrap() = 0;
+    // The release runs in the background, and must not fall between two of the delayed writes.
+    proxy.store.released.wait();
     // The writes share a token. The first one applies, and the others conflict with it.
     let results = proxy.deliver();
     assert_eq!(results[0], SwapResult::Applied);

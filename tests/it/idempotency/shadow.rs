@@ -6,6 +6,7 @@ use crate::{
     all_stores::shadow::{PAY, report, send_and_count, shadow_stats},
     support::{
         client::Req,
+        metrics::Scrape,
         proxy::{Proxy, ProxyBuilder, run_cli},
         upstream::{Script, Upstream, refused_port},
     },
@@ -60,6 +61,9 @@ fn concurrent_duplicate_counts_as_would_block() {
     let proxy = proxy_builder(&upstream).start();
     let first = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
+    // Shadow mode forwards a request without waiting for its claim.
+    let claims = "oncegate_store_operation_seconds_count{op=\"claim\",backend=\"memory\"}";
+    proxy.wait_until("the first request has claimed the key", || Scrape::fetch(&proxy).get(claims) == 1.0);
     let (status, stats) = send_and_count(&proxy, &Req::pay("k1"));
     assert_eq!((status, &stats["would_block"], &stats["duplicates"]["running -> 201"]), (201, &1.into(), &1.into()));
     drop(first);

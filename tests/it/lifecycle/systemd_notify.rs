@@ -30,7 +30,13 @@ impl NotifySocket {
 
     fn recv(&self) -> String {
         let mut buffer = [0; 4096];
-        let length = self.socket.recv(&mut buffer).expect("timed out waiting for a notification");
+        let length = loop {
+            match self.socket.recv(&mut buffer) {
+                // The exit of another test's child process can interrupt a call that has a timeout.
+                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                result => break result.expect("timed out waiting for a notification"),
+            }
+        };
         String::from_utf8(buffer[..length].to_vec()).unwrap()
     }
 

@@ -67,11 +67,7 @@ const CHUNKINGS: [&str; 12] = [
 #[test]
 fn ambiguous_framing_never_yields_a_second_request() {
     let upstream = Upstream::start(Script::on_request(|exchange| exchange.respond(200, &[], b"ok")));
-    let proxy = Proxy::builder(&upstream)
-        .set("server", "body_timeout = \"300ms\"")
-        .set("server", "header_timeout = \"300ms\"")
-        .set("server", "idle_timeout = \"300ms\"")
-        .start();
+    let proxy = Proxy::builder(&upstream).start();
     let mut corpus = Vec::new();
     for (index, coding) in CODINGS.iter().enumerate() {
         for length in LENGTHS {

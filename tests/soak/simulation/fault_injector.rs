@@ -222,7 +222,6 @@ pub(crate) fn run_schedule(plan: &Plan, deployment: &Deployment, pacer: &Pacer) 
             }
         });
     }
-    pacer.stop_faults();
     injected
 }
 

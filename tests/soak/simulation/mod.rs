@@ -18,7 +18,7 @@ pub(crate) mod store_servers;
 pub(crate) mod upstream;
 pub(crate) mod upstream_behavior;
 
-use std::{path::Path, thread};
+use std::{path::Path, thread, time::Duration};
 
 use self::{
     checker::{Expectations, check},
@@ -37,11 +37,31 @@ pub(crate) fn run(plan: &Plan) -> Report {
     let deployment = Deployment::start(plan);
     let pacer = Pacer::new(plan.operations, plan.fault_count);
     let (attempts, faults) = thread::scope(|scope| {
-        let injector = scope.spawn(|| fault_injector::run_schedule(plan, &deployment, &pacer));
-        let attempts = client::run_workload(plan, &deployment, &pacer);
-        (attempts, injector.join().unwrap())
+        let workload = scope.spawn(|| client::run_workload(plan, &deployment, &pacer));
+        let injector = scope.spawn(|| {
+            let faults = fault_injector::run_schedule(plan, &deployment, &pacer);
+            wait_for_behaviors(plan, &deployment);
+            faults
+        });
+        // End the workload even if the injector panicked.
+        let faults = injector.join();
+        pacer.stop_faults();
+        (workload.join().unwrap(), faults.unwrap())
     });
     recover_and_check(plan, &deployment, attempts, faults)
+}
+
+/// Waits until each planned upstream behaviour has occurred twice. Timing decides which operations reach the upstream
+/// during faults, so a short run may need extra operations.
+fn wait_for_behaviors(plan: &Plan, deployment: &Deployment) {
+    let deadline = deployment.now() + Duration::from_secs(180);
+    for (behavior, _) in &plan.behaviors.weights {
+        while deployment.upstream.behavior_counts().get(behavior).is_none_or(|&times| times < 2)
+            && deployment.now() < deadline
+        {
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
 }
 
 /// Restores normal operation, retries every key in `attempts` and checks the history.

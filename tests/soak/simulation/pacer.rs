@@ -15,7 +15,7 @@ pub(crate) enum Step {
     Operation(u64),
     /// Retry an earlier operation. Holds the number started so far.
     Retry(u64),
-    /// All operations have been started.
+    /// All operations have been started, and all faults are over.
     Done,
 }
 
@@ -48,7 +48,8 @@ impl Pacer {
         let wait = Duration::from_millis(20);
         let step = self.progress.wait_for(wait, |progress| {
             if progress.started >= self.operations {
-                return Some(Step::Done);
+                // The last fault also needs load, both while it lasts and to show the recovery.
+                return progress.injector_stopped.then_some(Step::Done);
             }
             let no_more_faults = progress.faults_done >= self.faults || progress.injector_stopped;
             let can_start = no_more_faults || progress.started < (progress.faults_done + 2) * self.stride();
@@ -79,7 +80,7 @@ impl Pacer {
         self.progress.update(|progress| progress.faults_done += 1);
     }
 
-    /// Lets the remaining operations run without waiting for faults.
+    /// Lets the workload finish without waiting for further faults.
     pub(crate) fn stop_faults(&self) {
         self.progress.update(|progress| progress.injector_stopped = true);
     }

@@ -113,6 +113,8 @@ impl Plan {
             store: StoreKind::Cluster,
             faults: Fault::FOR_CLUSTER.to_vec(),
             fault_count: 2 * Fault::FOR_CLUSTER.len(),
+            // Nine processes share the cores, so the store timeout must be longer. A node outage still outlasts this.
+            lease: Duration::from_secs(3),
             config: vec![("store".to_owned(), "wait_replicas = 1".to_owned())],
             ..Self::redis()
         }

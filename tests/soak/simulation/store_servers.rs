@@ -117,7 +117,7 @@ impl StoreServers {
                 let switched = now();
                 thread::sleep(duration);
                 resume(&mut cluster.nodes[lost]);
-                cluster.wait_healthy();
+                cluster.wait_replicated();
                 switched
             }
         }
@@ -138,7 +138,7 @@ impl StoreServers {
                 let replicas: Vec<usize> = (0..cluster.nodes.len()).filter(|node| !primaries.contains(node)).collect();
                 cluster.failover(replicas[choice % replicas.len()]);
                 let switched = now();
-                cluster.wait_healthy();
+                cluster.wait_replicated();
                 switched
             }
         }

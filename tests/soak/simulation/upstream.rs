@@ -7,7 +7,7 @@
 use std::{
     collections::HashMap,
     io::Write,
-    net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener},
+    net::{Shutdown, TcpListener},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -22,13 +22,15 @@ use super::{
 };
 use crate::support::{
     http1::{Address, Framing, Head, MessageReader, Socket},
+    port::ReservedPort,
     sync::Watched,
 };
 
 /// The upstream server. Dropping it closes the listener and all connections.
 pub(crate) struct RecordingUpstream {
     shared: Arc<Shared>,
-    address: SocketAddr,
+    /// Keeps the port available for `restart`.
+    port: ReservedPort,
     acceptor: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -54,8 +56,8 @@ struct RequestLog {
 
 impl RecordingUpstream {
     pub(crate) fn start(seed: u64, clock: Instant, behaviors: BehaviorMix, proxies: usize) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let address = listener.local_addr().unwrap();
+        let port = ReservedPort::new();
+        let listener = TcpListener::bind(port.address).unwrap();
         let shared = Arc::new(Shared {
             seed,
             clock,
@@ -66,14 +68,14 @@ impl RecordingUpstream {
             accepted: AtomicUsize::new(0),
             closing: AtomicBool::new(false),
         });
-        let upstream = Self { shared, address, acceptor: Mutex::default() };
+        let upstream = Self { shared, port, acceptor: Mutex::default() };
         upstream.accept(listener);
         upstream
     }
 
     /// Returns the value for `upstream.url`.
     pub(crate) fn url(&self) -> String {
-        format!("http://{}", self.address)
+        format!("http://{}", self.port.address)
     }
 
     pub(crate) fn set_behaviors(&self, set_behaviors: BehaviorMix) {
@@ -112,7 +114,7 @@ impl RecordingUpstream {
     pub(crate) fn stop(&self) {
         if let Some(acceptor) = self.acceptor.lock().unwrap().take() {
             self.shared.closing.store(true, Ordering::SeqCst);
-            let _ = Address::Tcp(self.address).connect();
+            let _ = Address::Tcp(self.port.address).connect();
             acceptor.join().unwrap();
         }
         self.close_connections();
@@ -121,7 +123,7 @@ impl RecordingUpstream {
     /// Listens on the same port again.
     pub(crate) fn restart(&self) {
         self.shared.closing.store(false, Ordering::SeqCst);
-        self.accept(TcpListener::bind(self.address).unwrap());
+        self.accept(TcpListener::bind(self.port.address).unwrap());
     }
 
     /// Closes all connections, including those with a response pending.

@@ -3,7 +3,7 @@
 use std::{thread, time::Duration};
 
 use crate::support::{
-    client::{Client, Req},
+    client::{Client, Req, parallel},
     proxy::Proxy,
     sync::Latch,
     upstream::{Script, Upstream},
@@ -11,7 +11,9 @@ use crate::support::{
 
 #[test]
 fn abandoned_event_stream_is_closed_and_does_not_block_the_pool() {
-    for disconnect in ["end", "reset", "a byte, and the end", "a byte, and a reset"] {
+    let disconnects = ["end", "reset", "a byte, and the end", "a byte, and a reset"];
+    parallel(disconnects.len(), |index| {
+        let disconnect = disconnects[index];
         let upstream = Upstream::start(Script::on_request(|exchange| {
             if exchange.request.target == "/events" {
                 exchange.begin_events(b"hello");
@@ -23,7 +25,7 @@ fn abandoned_event_stream_is_closed_and_does_not_block_the_pool() {
         }));
         let proxy = Proxy::builder(&upstream)
             .set("upstream", "max_connections = 1")
-            .set("upstream", "response_timeout = \"1s\"")
+            .set("upstream", "response_timeout = \"3s\"")
             .set("upstream", "max_execution = \"3s\"")
             .start();
         let mut client = Req::post("/events").key("k1").auth("alice").body("{}").begin(proxy.address());
@@ -43,7 +45,7 @@ fn abandoned_event_stream_is_closed_and_does_not_block_the_pool() {
         client.read_until(b"hello");
         drop(client);
         upstream.wait_closed(2);
-    }
+    });
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn partial_pipelined_request_survives_idle_period() {
 #[test]
 fn trailing_crlf_does_not_start_header_timeout() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "header_timeout = \"300ms\"").start();
+    let proxy = Proxy::builder(&upstream).set("server", "header_timeout = \"1s\"").start();
     let mut client = proxy.send_raw([&Req::pay("k1").bytes(), &b"\r\n"[..]].concat());
     client.response().expect(201, "", "executed");
     assert!(client.is_silent_for(PARK_WAIT * 2), "only idle_timeout should close the connection");

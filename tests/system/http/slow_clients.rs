@@ -67,9 +67,12 @@ fn shutdown_waits_for_slow_reader() {
 /// timeout.
 fn throttled_relay(proxy: &Proxy) -> Address {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, mut to_proxy) = (listener.local_addr().unwrap(), TcpStream::connect(proxy.address().tcp()).unwrap());
+    let (address, proxy_address) = (listener.local_addr().unwrap(), proxy.address().tcp());
     std::thread::spawn(move || {
         let mut to_client = listener.accept().unwrap().0;
+        // Connecting starts the proxy's short `idle_timeout`, so wait until the client has sent something.
+        to_client.peek(&mut [0]).unwrap();
+        let mut to_proxy = TcpStream::connect(proxy_address).unwrap();
         let (mut request_reader, mut request_writer) = (to_client.try_clone().unwrap(), to_proxy.try_clone().unwrap());
         std::thread::spawn(move || std::io::copy(&mut request_reader, &mut request_writer));
         let (started, mut chunk) = (Instant::now(), vec![0; 16 << 10]);
@@ -77,7 +80,7 @@ fn throttled_relay(proxy: &Proxy) -> Address {
             && to_client.write_all(&chunk[..length]).is_ok()
         {
             if started.elapsed() < Duration::from_secs(7) {
-                std::thread::sleep(Duration::from_millis(50));
+                std::thread::sleep(Duration::from_millis(50) * length as u32 / chunk.len() as u32);
             }
         }
     });
@@ -95,9 +98,15 @@ fn slow_but_steady_reader_is_not_disconnected() {
     let (plain, tls) = (start(Proxy::builder(&upstream)), start(tls_proxy(&ca, &upstream, "")));
     let large = format!("/{LARGE}");
     let is_complete = |response: &Response| response.complete && response.body.len() == LARGE;
+    // Wait for each request to arrive before adding load, which could delay it beyond `idle_timeout`.
+    let mut tls_reader = TlsClient::trusting(&ca).connect(&throttled_relay(&tls));
+    tls_reader.send(&Req::get(&large).bytes());
+    upstream.wait_requests(1);
+    let mut plain_reader = Req::get(&large).begin(&throttled_relay(&plain));
+    upstream.wait_requests(2);
     std::thread::scope(|scope| {
-        scope.spawn(|| assert!(is_complete(&Req::get(&large).send(&throttled_relay(&plain)))));
-        scope.spawn(|| assert!(is_complete(&TlsClient::trusting(&ca).send(&throttled_relay(&tls), &Req::get(&large)))));
+        scope.spawn(|| assert!(is_complete(&plain_reader.response())));
+        scope.spawn(|| assert!(is_complete(&tls_reader.response())));
         scope.spawn(|| {
             // With this many streams, an individual stream can go without data for longer than the stall timeout.
             let mut client = H2Client::connect_with_window(&throttled_relay(&plain), 1 << 20);

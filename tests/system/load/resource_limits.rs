@@ -40,7 +40,11 @@ fn replay_holds_body_memory_until_delivered() {
 #[test]
 fn accept_backs_off_and_recovers_when_out_of_descriptors() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "max_connections = 10000").start();
+    // Reuse the upstream connection, because descriptors can still be scarce when the next request is accepted.
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "max_connections = 10000")
+        .set("upstream", "idle_reuse = \"30s\"")
+        .start();
     proxy.limit_descriptors(64);
     proxy.send(&Req::pay("before")).expect(201, "", "executed");
     let connections: Vec<_> = (0..200).map(|_| proxy.connect()).collect();

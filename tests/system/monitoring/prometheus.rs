@@ -14,10 +14,9 @@ use crate::support::{
     client::{Req, in_background},
     http1::{Address, DEADLINE},
     proxy::Proxy,
-    redis::free_port,
     repo::{read_repo_file, repo_root},
     tls::TestCa,
-    upstream::{Script, Upstream},
+    upstream::{Script, Upstream, refused_port},
 };
 
 const DASHBOARD: &str = "docker/grafana-dashboard.json";
@@ -48,8 +47,8 @@ fn alerts() -> Vec<(String, String)> {
     all.map(|rule| (rule["alert"].as_str().unwrap().to_owned(), rule["expr"].as_str().unwrap().to_owned())).collect()
 }
 
-/// Returns the panel title and expression of each dashboard query, with Grafana variables substituted.
-fn queries() -> Vec<(String, String)> {
+/// Returns the expression of each dashboard query, with Grafana variables substituted.
+fn queries() -> Vec<String> {
     let dashboard: Value = serde_json::from_str(&read_repo_file(DASHBOARD)).unwrap();
     let mut found = Vec::new();
     for panel in dashboard["panels"].as_array().unwrap() {
@@ -61,7 +60,7 @@ fn queries() -> Vec<(String, String)> {
                 .replace("$instance", ".*")
                 .replace("$route", ".*");
             assert!(!query.contains('$'), "{query}");
-            found.push((panel["title"].as_str().unwrap().to_owned(), query));
+            found.push(query);
         }
     }
     assert!(found.len() > 20, "{}", found.len());
@@ -120,7 +119,7 @@ struct Prometheus {
 impl Prometheus {
     fn start(proxies: &[&Proxy]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let port = free_port();
+        let port = refused_port();
         let targets: Vec<_> = proxies.iter().map(|proxy| proxy.admin().tcp().to_string()).collect();
         let rules = repo_root().join(ALERTS);
         let config = format!(
@@ -209,7 +208,8 @@ fn dashboard_and_alert_queries_match_real_series() {
     let scraped: BTreeSet<&str> =
         text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split(['{', ' ']).next()).collect();
     let all = queries();
-    let named = all.iter().chain(&alerts()).flat_map(|(_, query)| metric_names(query)).collect::<BTreeSet<_>>();
+    let alert_queries = alerts().into_iter().map(|(_, query)| query);
+    let named: BTreeSet<_> = alert_queries.chain(all.clone()).flat_map(|query| metric_names(&query)).collect();
     let missing: Vec<_> = named.iter().filter(|name| !scraped.contains(name.as_str())).collect();
     assert!(missing.is_empty(), "not in a scrape: {missing:?}");
 
@@ -219,9 +219,9 @@ fn dashboard_and_alert_queries_match_real_series() {
     send_mixed_traffic(&proxy, &upstream, 1);
     prometheus.wait_for("oncegate_requests_total{route=\"pay\",outcome=\"unknown_blocked\"} >= 2");
     prometheus.wait_for("count_over_time(oncegate_build_info[1m]) >= 3");
-    for (title, query) in all {
-        let series = prometheus.query(&query).unwrap();
-        assert!(!series.is_empty(), "{title}: {query} returned no series");
+    // A scrape that times out hides its series until the next one.
+    for query in all {
+        prometheus.wait_for(&query);
     }
     for alert in ["OncegateOutcomeUnknown", "OncegateRetriesBlocked"] {
         prometheus.wait_for(&format!("ALERTS{{alertname=\"{alert}\",alertstate=\"firing\"}}"));

@@ -225,7 +225,9 @@ fn resolutions_and_late_responses_never_overwrite_each_other() {
         assert_eq!(upstream.executions(&format!("k{key}")), 1);
     }
     assert_eq!(resolved, unrecorded, "each accepted resolution must make the late response `unrecorded`");
-    assert_eq!(owner.log_count("an operator resolved this operation with a response that differs"), unrecorded);
+    let logged = || owner.log_count("an operator resolved this operation with a response that differs");
+    owner.wait_until("each differing response is logged", || logged() >= unrecorded);
+    assert_eq!(logged(), unrecorded);
 }
 
 #[test]

@@ -1,16 +1,14 @@
 //! Storing an outcome after Redis lost the record, became unreachable, or gave the claim to another instance.
 
-use crate::{
-    all_stores::outcomes::short_lease,
-    support::{
-        backend::Backend,
-        client::Req,
-        fault_relay::FaultRelay,
-        proxy::Proxy,
-        redis::RedisServer,
-        sync::Latch,
-        upstream::{Script, Upstream},
-    },
+use super::lease_expiry::short_lease;
+use crate::support::{
+    backend::Backend,
+    client::Req,
+    fault_relay::FaultRelay,
+    proxy::Proxy,
+    redis::RedisServer,
+    sync::Latch,
+    upstream::{Script, Upstream},
 };
 
 fn redis_of(backend: &Backend) -> &RedisServer {

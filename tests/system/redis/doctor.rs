@@ -53,6 +53,7 @@ fn healthy_redis_passes_and_is_not_modified() {
     assert!(row(&rows, "store persistence").contains("appendfsync always"));
     assert_eq!(redis.record_keys(), record_keys);
     // `doctor` opens one upstream connection and sends nothing.
+    upstream.wait_closed(connections);
     assert_eq!(upstream.connections(), connections + 1);
     assert_eq!(upstream.bytes().len(), bytes);
     let text = run_cli(&["doctor", "--config", proxy.config.file().to_str().unwrap()]);
@@ -264,7 +265,8 @@ fn checks_every_cluster_node() {
     assert_eq!(check_status(&rows, "store cluster"), "ok");
     assert!(row(&rows, "store cluster").contains("3 primaries serve 16384 of 16384 slots"), "{rows:?}");
     expect_nodes_checked(&rows, &cluster.nodes, |index| index < 3, true);
-    for node in &cluster.nodes {
+    // Replicas apply the deletion asynchronously, so check the primaries.
+    for node in &cluster.nodes[..3] {
         assert_eq!(node.command(&["DBSIZE"]), ":0\r\n", "doctor should remove its test key");
     }
     // A bad setting is reported only for the node that has it.

@@ -2,7 +2,7 @@
 //! response.
 
 use crate::support::{
-    client::{Client, Req},
+    client::{Client, Req, parallel},
     fault_relay::FaultRelay,
     proxy::{Proxy, ProxyBuilder},
     redis::RedisServer,
@@ -10,7 +10,7 @@ use crate::support::{
     upstream::{Script, Upstream},
 };
 
-fn short_lease(builder: ProxyBuilder) -> ProxyBuilder {
+pub(super) fn short_lease(builder: ProxyBuilder) -> ProxyBuilder {
     builder.defaults("lease = \"2s\"").set("store", "timeout = \"500ms\"")
 }
 
@@ -108,7 +108,7 @@ fn retry_policy_takes_over_exactly_once() {
     // One retry takes over. The others find its claim.
     let address = setup.other.address().clone();
     let racing = crate::support::client::in_background(move || {
-        crate::support::client::parallel(10, |_| {
+        parallel(10, |_| {
             loop {
                 let response = Req::pay("k1").send(&address);
                 if response.status != 409 {
@@ -133,7 +133,9 @@ fn retry_policy_takes_over_exactly_once() {
 #[test]
 fn lease_is_renewed_during_execution() {
     let redis = RedisServer::start();
-    for url in ["memory:", "file:records.db", &redis.url()] {
+    let urls = ["memory:", "file:records.db", &redis.url()];
+    parallel(urls.len(), |index| {
+        let url = urls[index];
         let latch = Latch::new();
         let held = latch.clone();
         let upstream = Upstream::start(Script::on_request(move |exchange| {
@@ -141,17 +143,17 @@ fn lease_is_renewed_during_execution() {
             held.wait();
             exchange.respond(201, &[], b"slow");
         }));
-        let proxy = short_lease(Proxy::builder(&upstream).store(url)).start();
+        let proxy = Proxy::builder(&upstream).store(url).defaults("lease = \"4s\"").start();
         let mut client = Req::pay("k1").begin(proxy.address());
         upstream.wait_executions(1);
         // Wait for two and a half leases. Renewals have no event to wait for.
-        assert!(client.is_silent_for(std::time::Duration::from_secs(5)));
+        assert!(client.is_silent_for(std::time::Duration::from_secs(10)));
         proxy.send(&Req::pay("k1")).expect(409, "in-progress", "in-progress");
         latch.open();
         client.response().expect(201, "", "executed");
         proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
         assert_eq!(upstream.executions("k1"), 1, "{url}");
-    }
+    });
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::support::{
-    client::Req,
+    client::{Req, parallel},
     fault_relay::FaultRelay,
     proxy::{Proxy, ProxyBuilder},
     redis::RedisServer,
@@ -47,7 +47,7 @@ fn outage_returns_503_without_executing() {
 #[test]
 fn revoked_permission_stops_executions_until_restored() {
     let redis = RedisServer::start();
-    let upstream = Upstream::payments();
+    let (upstream, latch) = Upstream::with_latch();
     let acl = |permissions: &str| {
         let args: Vec<&str> =
             "ACL SETUSER proxy on >secret ~oncegate:*".split(' ').chain(permissions.split(' ')).collect();
@@ -55,10 +55,14 @@ fn revoked_permission_stops_executions_until_restored() {
     };
     acl("resetchannels -@all +ping +info +select +get +getrange +strlen +set +del +pttl +eval +evalsha +scan");
     let proxy = Proxy::builder(&upstream).store(&redis.url().replace("://", "://proxy:secret@")).start();
+    latch.release_one();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    // This key is claimed before the revocation, but its outcome cannot be stored.
+    let mut running = Req::pay("k2").begin(proxy.address());
+    upstream.wait_requests(2);
     acl("-eval -evalsha");
-    // This claim succeeds before the revocation is detected, but its outcome cannot be stored.
-    proxy.send(&Req::pay("k2")).expect(201, "", "unrecorded");
+    latch.open();
+    running.response().expect(201, "", "unrecorded");
     for key in ["k3", "k4", "k5"] {
         proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions(key), 0);
@@ -233,7 +237,8 @@ fn completion_with_lost_reply_is_retried() {
     let proxy = proxy_via(&upstream, &relay).start();
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
-    relay.lose_reply_to(b"EVAL");
+    // Match the record, because the periodic checks also run scripts.
+    relay.lose_reply_to(only_record_key(&redis).as_bytes());
     latch.open();
     let first = client.response();
     assert_eq!(first.status, 201);
@@ -501,12 +506,14 @@ fn connects_over_unix_socket() {
 fn read_only_redis_is_unready_but_still_replays() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", "timeout = \"400ms\"").start();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
     proxy.wait_not_ready();
     proxy.wait_log("the rejected write", |event| event["level"] == "ERROR" && event.to_string().contains("NOREPLICAS"));
+    // A slow start also logs a recovery.
+    let recoveries = proxy.log_count("store is healthy again");
     // Continue for longer than a config check stays valid.
     for _ in 0..70 {
         proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
@@ -515,7 +522,7 @@ fn read_only_redis_is_unready_but_still_replays() {
         thread::sleep(Duration::from_millis(100));
     }
     assert_eq!(proxy.log_count("store did not confirm a claim"), 0);
-    assert_eq!(proxy.log_count("store is healthy again"), 0);
+    assert_eq!(proxy.log_count("store is healthy again"), recoveries);
     redis.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     proxy.wait_ready();
     proxy.send(&Req::pay("k2")).expect(201, "", "executed");
@@ -539,14 +546,16 @@ fn maxclients_error_is_logged() {
 
 #[test]
 fn pending_outcome_is_not_reported_unknown_after_an_outage() {
-    for (unknown, in_flight) in [("retry", "reject"), ("hold", "reject"), ("retry", "wait")] {
+    let policies = [("retry", "reject"), ("hold", "reject"), ("retry", "wait")];
+    parallel(policies.len(), |index| {
+        let (unknown, in_flight) = policies[index];
         let mut redis = RedisServer::start();
         let (upstream, latch) = Upstream::with_latch();
         let proxy = Proxy::builder(&upstream)
             .store(&redis.url())
             .defaults(&format!("unknown = {unknown:?}"))
             .defaults(&format!("in_flight = {in_flight:?}"))
-            .defaults("lease = \"1s\"")
+            .defaults("lease = \"3s\"")
             .start();
         let keys: Vec<_> = (0..10).map(|number| format!("k{number}")).collect();
         let mut clients: Vec<_> = keys.iter().map(|key| Req::pay(key).begin(proxy.address())).collect();
@@ -557,7 +566,7 @@ fn pending_outcome_is_not_reported_unknown_after_an_outage() {
             client.response().expect(201, "", "unrecorded");
         }
         // Let all leases expire.
-        thread::sleep(Duration::from_millis(1500));
+        thread::sleep(Duration::from_millis(3100));
         redis.restart();
         for key in &keys {
             proxy.wait_until("the response is replayed", || {
@@ -571,5 +580,5 @@ fn pending_outcome_is_not_reported_unknown_after_an_outage() {
             });
         }
         assert_eq!(upstream.executions_total(), 10, "{unknown}");
-    }
+    });
 }

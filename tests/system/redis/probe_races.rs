@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::lease_expiry::short_lease;
 use crate::{
     all_stores::probe::{by_method, lose_request, not_found, pay, probe_count, with_probe},
     support::{
@@ -60,7 +61,7 @@ fn late_response_during_probe(probe_status: u16) {
             exchange.respond(probe_status, &[], b"probe response");
         },
     ));
-    let start_proxy = || with_probe(Proxy::builder(&upstream).store(&redis.url()), "0s").start();
+    let start_proxy = || with_probe(short_lease(Proxy::builder(&upstream).store(&redis.url())), "0s").start();
     let (owner, other) = (start_proxy(), start_proxy());
     let request = Req::pay("k1");
     let mut first = request.begin(owner.address());
@@ -111,7 +112,7 @@ fn late_response_after_probe(status: u16, message: &str) {
         },
         |exchange| exchange.respond(200, &[], b"probe response"),
     ));
-    let start_proxy = || with_probe(Proxy::builder(&upstream).store(&redis.url()), "0s").start();
+    let start_proxy = || with_probe(short_lease(Proxy::builder(&upstream).store(&redis.url())), "0s").start();
     let (owner, other) = (start_proxy(), start_proxy());
     let request = Req::pay("k1");
     let mut first = request.begin(owner.address());
@@ -164,14 +165,14 @@ fn settle_time_restarts_if_record_changes_during_probe() {
             not_found(exchange);
         },
     ));
-    // Both the lease and `settle` are one second.
-    let start_proxy = || with_probe(Proxy::builder(&upstream).store(&redis.url()), "1s").start();
+    // Both the lease and `settle` are two seconds.
+    let start_proxy = || with_probe(short_lease(Proxy::builder(&upstream).store(&redis.url())), "2s").start();
     let (owner, other) = (start_proxy(), start_proxy());
     let mut first = Req::pay("k1").begin(owner.address());
     upstream.wait_executions(1);
     owner.sigstop();
     // Wait out the lease and `settle`, so that the paused owner appears to have crashed.
-    std::thread::sleep(Duration::from_millis(2500));
+    std::thread::sleep(Duration::from_millis(4100));
     let address = other.address().clone();
     let retries = in_background(move || Req::pay("k1").send(&address));
     get.wait_for_waiters(1);
@@ -196,12 +197,12 @@ fn probe_result_is_ignored_while_request_is_in_flight() {
         },
         not_found,
     ));
-    let proxy = with_probe(Proxy::builder(&upstream).store(&redis.url()), "0s").start();
+    let proxy = with_probe(short_lease(Proxy::builder(&upstream).store(&redis.url())), "0s").start();
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     redis.pause();
-    // Renewals are at least a third of a lease apart, so four failures span a full lease.
-    proxy.wait_until("the lease has expired", || proxy.log_count("failed to renew a lease") >= 4);
+    // The renewal interval and three store timeouts add up to more than the lease.
+    proxy.wait_until("the lease has expired", || proxy.log_count("failed to renew a lease") >= 3);
     redis.resume();
     proxy.wait_until("a probe is sent", || {
         proxy.send(&Req::pay("k1"));

@@ -39,8 +39,9 @@ fn requests_cannot_inject_redis_commands() {
         }
         commands.push(line.to_ascii_lowercase());
     }
-    // Exclude commands issued by Lua scripts.
-    let is_direct = |line: &&String| !line.contains("[0 lua]");
+    // Count only commands on records, excluding those issued by Lua scripts. The periodic checks use other keys.
+    let keys = redis.record_keys();
+    let is_direct = |line: &&String| !line.contains("[0 lua]") && keys.iter().any(|key| line.contains(key));
     let count = |command: &str| {
         commands.iter().filter(is_direct).filter(|line| line.contains(&format!("] \"{command}\" "))).count()
     };

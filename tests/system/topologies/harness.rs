@@ -85,7 +85,7 @@ fn a_cluster_moves_slots_and_replaces_a_dead_primary() {
     cluster.wait_healthy();
     cluster.failover(3);
     assert!(cluster.primaries().contains(&3));
-    cluster.wait_healthy();
+    cluster.wait_replicated();
     cluster.nodes[1].kill();
     cluster.wait_healthy();
     assert!(cluster.primaries().contains(&4), "{:?}", cluster.primaries());

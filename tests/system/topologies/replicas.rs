@@ -105,6 +105,9 @@ fn replay_and_bypass_work_during_long_replica_outage() {
     rejecting.send(&Req::pay("k1")).expect(201, "", "executed");
     redis.replicas[0].pause();
     rejecting.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    // A slow start also logs this message.
+    let unverified = || [&rejecting, &bypassing].map(|proxy| proxy.log_count("configuration not verified yet"));
+    let unverified_at_start = unverified();
     // Continue for longer than a config check stays valid.
     let deadline = Instant::now() + Duration::from_secs(7);
     for number in 0.. {
@@ -118,9 +121,7 @@ fn replay_and_bypass_work_during_long_replica_outage() {
         bypassing.send_until_settled(&Req::pay(&new)).expect(201, "", "unprotected");
         thread::sleep(Duration::from_millis(100));
     }
-    for proxy in [&rejecting, &bypassing] {
-        assert_eq!(proxy.log_count("configuration not verified yet"), 0, "{}", proxy.log_text());
-    }
+    assert_eq!(unverified(), unverified_at_start);
     // The outage is logged once, not for each request.
     assert_eq!(rejecting.log_count("store did not accept a claim"), 0);
     redis.replicas[0].resume();

@@ -1,13 +1,13 @@
 //! Tests `rediss://`: server verification, client certificates and the related error messages.
 
 use super::*;
-use crate::support::{redis::free_port, tls::TestCa};
+use crate::support::{tls::TestCa, upstream::refused_port};
 
 /// Starts Redis with a certificate for `name`. Returns the server and its TLS URL.
 fn start_tls_redis(authority: &TestCa, name: &str, auth_clients: &str) -> (RedisServer, String) {
     authority.issue("server", name);
     let path = |file: &str| authority.path(file).to_str().unwrap().to_owned();
-    let (port, cert, key, ca) = (free_port().to_string(), path("server.crt"), path("server.key"), path("ca.crt"));
+    let (port, cert, key, ca) = (refused_port().to_string(), path("server.crt"), path("server.key"), path("ca.crt"));
     let redis = RedisServer::start_with(&[
         "--tls-port",
         &port,
