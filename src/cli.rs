@@ -4,7 +4,6 @@
 //! configuration key.
 
 mod admin_client;
-mod admin_http;
 mod check;
 mod completions;
 mod config_lookup;

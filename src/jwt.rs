@@ -1,13 +1,11 @@
 //! Verifies JWT Bearer tokens for routes with `scope = ["jwt:CLAIM"]`.
 //!
-//! [`Verifier`] is the entry point. It checks the signature, issuer, audience and validity period. The `token`,
-//! `key_set` and `verify` modules do no I/O; `refresh` and `fetch` keep the issuer's keys up to date.
+//! [`Verifier`] is the entry point. It checks the signature, issuer, audience and validity period. `key_set` parses
+//! the issuer's keys, `refresh` keeps them up to date, and `verify` checks a token against them.
 //! [`crate::idempotency::scope`] derives the caller from the verified claims.
 
-mod fetch;
 mod key_set;
 mod refresh;
-mod token;
 mod verify;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
@@ -20,7 +18,6 @@ pub use self::{
 };
 use crate::{
     idempotency::scope::{CertificateName, VerifiedToken},
-    telemetry::timestamp,
     tls,
 };
 
@@ -54,7 +51,7 @@ pub enum JwksSource {
 /// A parsed JWKS URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwksUrl {
-    /// The full URL, for logging.
+    /// The full URL.
     pub text: String,
     /// The host name or IP address, without IPv6 brackets.
     pub host: String,
@@ -149,7 +146,7 @@ impl Verifier {
     }
 
     fn verify_with(&self, token: &[u8], cached: &CachedKeys) -> Result<VerifiedToken, TokenError> {
-        verify(token, &cached.keys, &self.settings.rules, timestamp::now().0 / 1000)
+        verify(token, &cached.keys, &self.settings.rules)
     }
 
     /// Checks that the issuer's signing keys are available, for the readiness endpoint.

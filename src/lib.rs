@@ -30,6 +30,7 @@ pub mod app;
 pub mod cli;
 pub mod config;
 pub mod failpoint;
+pub mod http_client;
 pub mod jwt;
 pub mod proxy;
 pub mod runtime;

@@ -1,7 +1,7 @@
 //! The TLS client, PEM parsing and handshake diagnostics. The listener side is in [`server`].
 //!
-//! All connections use rustls with aws-lc-rs, and TLS 1.2 or 1.3. Early data (0-RTT) is disabled because it can
-//! be replayed, which could execute a request twice.
+//! All connections use rustls with the aws-lc-rs provider, and TLS 1.2 or 1.3. Early data (0-RTT) is disabled because
+//! it can be replayed, which could execute a request twice.
 
 mod certificate;
 pub mod server;
@@ -155,6 +155,11 @@ impl Client {
     #[must_use]
     pub fn validity(&self) -> Option<Validity> {
         self.validity
+    }
+
+    /// Returns the rustls configuration, which does not include [`ClientSettings::server_name`].
+    pub(crate) fn config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.config)
     }
 
     /// Performs a TLS handshake with `host` over `stream`.
@@ -355,7 +360,7 @@ fn is_client_cert_alert(alert: AlertDescription) -> bool {
 }
 
 /// Finds a rustls error in the chain of error sources.
-fn find_tls_error<'e>(mut error: &'e (dyn std::error::Error + 'static)) -> Option<&'e Error> {
+pub(crate) fn find_tls_error<'e>(mut error: &'e (dyn std::error::Error + 'static)) -> Option<&'e Error> {
     loop {
         if let Some(found) = error.downcast_ref::<Error>() {
             return Some(found);

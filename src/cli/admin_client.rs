@@ -1,20 +1,23 @@
-//! The CLI's admin API client. Finds the address and token, and sends authenticated JSON requests.
+//! The CLI's admin API client. Finds the address and token, and sends requests.
 
-use std::path::{Path, PathBuf};
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, StatusCode, header};
-use http_body_util::Full;
+use http::{HeaderValue, Method, Request, StatusCode, header, uri::Authority};
 use serde_json::Value;
 
-use super::{
-    Exit,
-    admin_http::{self, Limits, RequestError},
-    config_lookup,
-    error::CliError,
-    output,
+use super::{Exit, config_lookup, error::CliError, output};
+use crate::{
+    config::Settings,
+    http_client::{HttpClient, Limits, RequestError},
+    idempotency::RecordId,
 };
-use crate::{config::Settings, idempotency::RecordId};
+
+/// The default value of `admin.listen`.
+const DEFAULT_ADDRESS: &str = "127.0.0.1:9180";
 
 /// A page of 500 records is about 200 KiB. The timeout allows for a slow store.
 const LIMITS: Limits = Limits { timeout: std::time::Duration::from_secs(10), max_body_bytes: 8 << 20 };
@@ -28,7 +31,7 @@ pub(super) struct AdminArgs {
     config: Option<PathBuf>,
 
     /// Admin API address as HOST:PORT [default: admin.listen, or 127.0.0.1:9180]
-    #[arg(long, value_name = "ADDR", value_parser = admin_http::parse_address)]
+    #[arg(long, value_name = "ADDR", value_parser = parse_address)]
     admin: Option<String>,
 
     /// Admin token. Prefer the environment variable, because other users can see command lines [default: admin.token]
@@ -55,12 +58,12 @@ impl AdminArgs {
         };
         let listen = settings.as_ref().map(|settings| settings.admin.listen.clone());
         let address = match (&self.admin, listen) {
-            (Some(address), _) => admin_http::connect_address(address),
-            (None, Some(Some(address))) => admin_http::connect_address(&address),
+            (Some(address), _) => connect_address(address),
+            (None, Some(Some(address))) => connect_address(&address),
             (None, Some(None)) => {
                 return Err(CliError::new(Exit::Unavailable, "the admin API is disabled (admin.listen is \"off\")"));
             }
-            (None, None) => admin_http::DEFAULT_ADDRESS.to_owned(),
+            (None, None) => DEFAULT_ADDRESS.to_owned(),
         };
         let configured = settings.as_ref().and_then(|settings| settings.admin.token.clone());
         let Some(token) = explicit_token.or(configured) else {
@@ -82,17 +85,38 @@ impl AdminArgs {
     }
 }
 
+/// Validates the `HOST:PORT` value of `--admin`.
+pub(super) fn parse_address(text: &str) -> Result<String, String> {
+    match text.parse::<Authority>() {
+        Ok(address) if !address.host().is_empty() && address.port().is_some() && !text.contains('@') => {
+            Ok(text.to_owned())
+        }
+        Ok(_) | Err(_) => Err("expected HOST:PORT, such as 127.0.0.1:9180".to_owned()),
+    }
+}
+
+/// Converts a listen address to one that a client can connect to, replacing a wildcard IP with loopback.
+pub(super) fn connect_address(address: &str) -> String {
+    let Some((host, port)) = address.rsplit_once(':') else { return address.to_owned() };
+    let bare = host.trim_start_matches('[').trim_end_matches(']');
+    match bare.parse::<IpAddr>() {
+        Ok(IpAddr::V4(ip)) if ip.is_unspecified() => format!("127.0.0.1:{port}"),
+        Ok(IpAddr::V6(ip)) if ip.is_unspecified() => format!("[::1]:{port}"),
+        Ok(_) | Err(_) => address.to_owned(),
+    }
+}
+
 /// Returns the admin address for commands that need no token: `admin`, else `admin.listen`, else the default.
 pub(super) fn resolve_address(config: Option<&Path>, admin: Option<&str>) -> Result<String, Exit> {
     if let Some(address) = admin {
-        return Ok(admin_http::connect_address(address));
+        return Ok(connect_address(address));
     }
     let Some(file) = config_lookup::locate(config) else {
-        return Ok(admin_http::DEFAULT_ADDRESS.to_owned());
+        return Ok(DEFAULT_ADDRESS.to_owned());
     };
     match config_lookup::read(&file) {
         Ok(loaded) => match loaded.settings.admin.listen {
-            Some(address) => Ok(admin_http::connect_address(&address)),
+            Some(address) => Ok(connect_address(&address)),
             None => {
                 output::print_stderr("error: the admin API is disabled (admin.listen is \"off\")\n");
                 Err(Exit::Unavailable)
@@ -107,9 +131,9 @@ pub(super) fn resolve_address(config: Option<&Path>, admin: Option<&str>) -> Res
             // would trigger a restart, which would then fail on the same file.
             output::print_stderr(&format!(
                 "warning: the configuration is not valid, trying the default address {}\n",
-                admin_http::DEFAULT_ADDRESS
+                DEFAULT_ADDRESS
             ));
-            Ok(admin_http::DEFAULT_ADDRESS.to_owned())
+            Ok(DEFAULT_ADDRESS.to_owned())
         }
     }
 }
@@ -142,35 +166,54 @@ impl AdminClient {
         path: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, Option<Value>), CliError> {
-        let mut request = Request::new(Full::new(body.map(|body| Bytes::from(body.to_string())).unwrap_or_default()));
-        *request.method_mut() = method;
-        *request.uri_mut() = path.parse().map_err(|_| CliError::new(Exit::Usage, "invalid admin API request path"))?;
         let Ok(bearer) = HeaderValue::try_from(format!("Bearer {}", self.token)) else {
             return Err(CliError::new(
                 Exit::Usage,
                 "the admin token contains characters that are not allowed in an HTTP header",
             ));
         };
-        request.headers_mut().insert(header::AUTHORIZATION, bearer);
-        request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime
-            .map_err(|error| CliError::new(Exit::Failed, &format!("cannot start the async runtime: {error}")))?;
-        let result = runtime.block_on(admin_http::send(&self.address, request, LIMITS));
-        // Do not wait for a pending DNS lookup.
-        runtime.shutdown_background();
-        let address = &self.address;
-        let (status, text) = result.map_err(|error| match error {
-            RequestError::Connect(reason) => {
-                CliError::new(Exit::Unavailable, &admin_http::connect_error(address, &reason))
-            }
-            RequestError::Response(reason) => {
-                CliError::new(Exit::Unavailable, &format!("no valid response from {address}: {reason}"))
-            }
-        })?;
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("http://{}{path}", self.address))
+            .header(header::AUTHORIZATION, bearer)
+            .header(header::CONTENT_TYPE, "application/json");
+        let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
+        let (status, text) = block_on(send(request, body, LIMITS))?
+            .map_err(|error| CliError::new(Exit::Unavailable, &describe_error(&self.address, &error)))?;
         Ok((status, serde_json::from_str(&text).ok()))
     }
+}
+
+/// Runs `future` on a new single-threaded runtime.
+pub(super) fn block_on<T>(future: impl Future<Output = T>) -> Result<T, CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime =
+        runtime.map_err(|error| CliError::new(Exit::Failed, &format!("cannot start the async runtime: {error}")))?;
+    let output = runtime.block_on(future);
+    // Do not wait for a pending DNS lookup.
+    runtime.shutdown_background();
+    Ok(output)
+}
+
+/// Sends a GET request without a token, and returns the status and body.
+pub(super) async fn get(address: &str, path: &str, limits: Limits) -> Result<(StatusCode, String), RequestError> {
+    send(Request::get(format!("http://{address}{path}")), Bytes::new(), limits).await
+}
+
+/// Sends a request on a new connection. Control characters are removed so that the response body is safe to print.
+async fn send(head: http::request::Builder, body: Bytes, limits: Limits) -> Result<(StatusCode, String), RequestError> {
+    let response = HttpClient::new(None, limits).send(head.body(body)?).await?;
+    let text = String::from_utf8_lossy(response.body()).chars().filter(|&c| c == '\n' || !c.is_control()).collect();
+    Ok((response.status(), text))
+}
+
+/// Returns the message for a failed request to the admin API at `address`.
+pub(super) fn describe_error(address: &str, error: &RequestError) -> String {
+    let RequestError::Connect(reason) = error else { return format!("no valid response from {address}: {error}") };
+    format!(
+        "cannot connect to the admin API at {address}: {reason}; check that oncegate is running, or pass --admin \
+         HOST:PORT"
+    )
 }
 
 fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> CliError {

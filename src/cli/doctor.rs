@@ -2,18 +2,14 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use http::{Request, StatusCode};
-use http_body_util::Full;
+use http::StatusCode;
 use serde_json::json;
 
-use super::{
-    Exit,
-    admin_http::{self, Limits, RequestError},
-    config_lookup, output,
-};
+use super::{Exit, admin_client, config_lookup, output};
 use crate::{
     app::doctor_checks::{CheckStatus, Finding, run_checks},
     config::{Diagnostic, Settings, Severity},
+    http_client::{Limits, RequestError},
 };
 
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(3), max_body_bytes: 64 * 1024 };
@@ -90,10 +86,8 @@ fn check_config(name: &str, warnings: &[Diagnostic]) -> Vec<Finding> {
 /// Queries `/readyz`. Returns `None` if the admin API is disabled.
 async fn check_running_instance(settings: &Settings) -> Option<Finding> {
     let check = "instance";
-    let address = admin_http::connect_address(settings.admin.listen.as_deref()?);
-    let mut request = Request::new(Full::default());
-    *request.uri_mut() = http::Uri::from_static("/readyz");
-    Some(match admin_http::send(&address, request, LIMITS).await {
+    let address = admin_client::connect_address(settings.admin.listen.as_deref()?);
+    Some(match admin_client::get(&address, "/readyz", LIMITS).await {
         Ok((StatusCode::OK, _)) => Finding::ok(check, format!("ready (admin API at {address})")),
         Ok((status, body)) => {
             let message = format!("not ready (admin API at {address}): {} {}", status.as_u16(), body.trim());
@@ -105,10 +99,10 @@ async fn check_running_instance(settings: &Settings) -> Option<Finding> {
             )
         }
         Err(RequestError::Connect(_)) => Finding::ok(check, format!("not running (cannot connect to {address})")),
-        Err(RequestError::Response(reason)) => Finding::problem(
+        Err(error) => Finding::problem(
             CheckStatus::Error,
             check,
-            format!("no valid response from {address}: {reason}"),
+            admin_client::describe_error(&address, &error),
             "check admin.listen",
         ),
     })

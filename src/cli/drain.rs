@@ -5,20 +5,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use http::{Method, Request};
-use http_body_util::Full;
+use http::Method;
 
 use super::{
     Exit,
-    admin_client::AdminArgs,
-    admin_http::{self, Limits, RequestError},
+    admin_client::{self, AdminArgs},
     error::CliError,
     output,
 };
-use crate::config;
+use crate::{
+    config,
+    http_client::{Limits, RequestError},
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const LIMITS: Limits = Limits { timeout: Duration::from_secs(1), max_body_bytes: 64 * 1024 };
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(2), max_body_bytes: 64 * 1024 };
 
 /// Gracefully shut down a running instance
 ///
@@ -57,14 +58,9 @@ fn drain(args: &Args) -> Result<String, CliError> {
     let address = client.address();
     let Some(timeout) = args.wait else { return Ok(format!("oncegate at {address} is draining\n")) };
     let started = Instant::now();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| CliError::new(Exit::Failed, &format!("cannot start the async runtime: {error}")))?;
     loop {
-        let mut request = Request::new(Full::default());
-        *request.uri_mut() = http::Uri::from_static("/livez");
         // Only a failed connection means that the instance has stopped. A broken response means it is still stopping.
-        if let Err(RequestError::Connect(_)) = runtime.block_on(admin_http::send(address, request, LIMITS)) {
+        if let Err(RequestError::Connect(_)) = admin_client::block_on(admin_client::get(address, "/livez", LIMITS))? {
             return Ok(format!("oncegate at {address} stopped after {:.1} s\n", started.elapsed().as_secs_f64()));
         }
         if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {

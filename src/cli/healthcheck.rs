@@ -2,17 +2,13 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use http::{Request, StatusCode};
-use http_body_util::Full;
+use http::StatusCode;
 
-use super::{
-    Exit, admin_client,
-    admin_http::{self, Limits, RequestError},
-    output,
-};
+use super::{Exit, admin_client, output};
+use crate::http_client::{Limits, RequestError};
 
 /// Short enough to report a failure before the container runtime's own probe timeout.
-const LIMITS: Limits = Limits { timeout: Duration::from_millis(1400), max_body_bytes: 64 * 1024 };
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(2), max_body_bytes: 64 * 1024 };
 
 /// Check whether a running instance is healthy
 ///
@@ -26,7 +22,7 @@ pub(super) struct Args {
     config: Option<PathBuf>,
 
     /// Admin API address as HOST:PORT
-    #[arg(long, value_name = "ADDR", value_parser = admin_http::parse_address)]
+    #[arg(long, value_name = "ADDR", value_parser = admin_client::parse_address)]
     admin: Option<String>,
 
     /// Check readiness (/readyz) instead of liveness (/livez)
@@ -40,16 +36,10 @@ pub(super) fn execute(args: &Args) -> Exit {
         Err(exit) => return exit,
     };
     let path = if args.ready { "/readyz" } else { "/livez" };
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            output::print_stderr(&format!("error: cannot start the async runtime: {error}\n"));
-            return Exit::Failed;
-        }
+    let health = match admin_client::block_on(probe(&address, path)) {
+        Ok(health) => health,
+        Err(failure) => return failure.report(),
     };
-    let health = runtime.block_on(probe(&address, path));
-    // Do not wait for a pending DNS lookup.
-    runtime.shutdown_background();
     match health {
         Health::Healthy(body) => {
             // Ignore write errors: a full disk behind stdout must not get a healthy instance restarted.
@@ -61,7 +51,7 @@ pub(super) fn execute(args: &Args) -> Exit {
             Exit::Failed
         }
         Health::Unreachable(reason) => {
-            output::print_stderr(&format!("{}\n", admin_http::connect_error(&address, &reason)));
+            output::print_stderr(&format!("{reason}\n"));
             Exit::Unavailable
         }
     }
@@ -75,16 +65,11 @@ enum Health {
 }
 
 async fn probe(address: &str, path: &str) -> Health {
-    let mut request = Request::new(Full::default());
-    match path.parse() {
-        Ok(target) => *request.uri_mut() = target,
-        Err(_) => return Health::Unhealthy("invalid admin API request path".to_owned()),
-    }
-    match admin_http::send(address, request, LIMITS).await {
+    match admin_client::get(address, path, LIMITS).await {
         Ok((StatusCode::OK, body)) => Health::Healthy(body),
         Ok((status, body)) => Health::Unhealthy(format!("{status} {}", body.trim_end())),
-        Err(RequestError::Connect(reason)) => Health::Unreachable(reason),
-        Err(RequestError::Response(reason)) => Health::Unhealthy(reason),
+        Err(error @ RequestError::Connect(_)) => Health::Unreachable(admin_client::describe_error(address, &error)),
+        Err(error) => Health::Unhealthy(error.to_string()),
     }
 }
 

@@ -9,16 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use http::{Request, StatusCode};
-use http_body_util::Full;
+use http::StatusCode;
 
 use self::scrape::Scrape;
-use super::{
-    Exit, admin_client,
-    admin_http::{self, Limits, RequestError},
-    output,
-};
-use crate::config;
+use super::{Exit, admin_client, error::CliError, output};
+use crate::{config, http_client::Limits};
 
 /// The body limit is large because the `/metrics` response grows with the number of routes.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(3), max_body_bytes: 16 << 20 };
@@ -36,7 +31,7 @@ pub(super) struct Args {
     config: Option<PathBuf>,
 
     /// Admin API address as HOST:PORT [default: admin.listen, or 127.0.0.1:9180]
-    #[arg(long, value_name = "ADDR", value_parser = admin_http::parse_address)]
+    #[arg(long, value_name = "ADDR", value_parser = admin_client::parse_address)]
     admin: Option<String>,
 
     /// Refresh interval, such as 1s or 500ms
@@ -58,14 +53,7 @@ pub(super) fn execute(args: &Args) -> Exit {
         Ok(address) => address,
         Err(exit) => return exit,
     };
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            output::print_stderr(&format!("error: cannot start the async runtime: {error}\n"));
-            return Exit::Failed;
-        }
-    };
-    let exit = runtime.block_on(async {
+    let exit = admin_client::block_on(async {
         if args.once || !io::stdout().is_terminal() {
             return print_once(&address).await;
         }
@@ -74,8 +62,7 @@ pub(super) fn execute(args: &Args) -> Exit {
             _ = tokio::signal::ctrl_c() => output::print("\n"),
         }
     });
-    runtime.shutdown_background();
-    exit
+    exit.unwrap_or_else(CliError::report)
 }
 
 async fn print_once(address: &str) -> Exit {
@@ -118,18 +105,13 @@ async fn refresh_loop(address: &str, interval: Duration) -> Exit {
 }
 
 async fn fetch_metrics(address: &str) -> Result<Scrape, (Exit, String)> {
-    let mut request = Request::new(Full::default());
-    *request.uri_mut() = http::Uri::from_static("/metrics");
-    match admin_http::send(address, request, LIMITS).await {
+    match admin_client::get(address, "/metrics", LIMITS).await {
         Ok((StatusCode::OK, text)) => Ok(Scrape::parse(&text)),
         Ok((status, _)) => {
             let reason =
                 format!("{address} returned {} for /metrics; is this the oncegate admin API?", status.as_u16());
             Err((Exit::Failed, reason))
         }
-        Err(RequestError::Connect(reason)) => Err((Exit::Unavailable, admin_http::connect_error(address, &reason))),
-        Err(RequestError::Response(reason)) => {
-            Err((Exit::Unavailable, format!("no valid response from {address}: {reason}")))
-        }
+        Err(error) => Err((Exit::Unavailable, admin_client::describe_error(address, &error))),
     }
 }

@@ -13,18 +13,23 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
+use bytes::Bytes;
+use http::{HeaderMap, Request, StatusCode, header};
 use tokio::{
     io::AsyncReadExt,
     sync::{Mutex, Notify, watch},
     task::{AbortHandle, JoinHandle},
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
 use super::{
-    JwksSource, fetch,
+    JwksSource, JwksUrl,
     key_set::{KeySet, KeySetError},
 };
-use crate::telemetry::log::with_sources;
+use crate::{
+    http_client::{HttpClient, Limits, RequestError},
+    telemetry::log::with_sources,
+};
 
 /// The readiness failure reported while no keys are available.
 pub const NO_KEYS: &str = "jwt: no signing keys available";
@@ -32,7 +37,14 @@ pub const NO_KEYS: &str = "jwt: no signing keys available";
 /// Timeout for one JWKS download.
 pub const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) const MAX_JWKS_BYTES: usize = 256 << 10;
+const MAX_JWKS_BYTES: usize = 256 << 10;
+
+/// Cache lifetime of a response without a usable `Cache-Control` header.
+const DEFAULT_TTL: Duration = Duration::from_secs(5 * 60);
+
+/// Bounds for the cache lifetime. The maximum limits how long a revoked key stays in use.
+const MIN_TTL_SECS: u64 = 60;
+const MAX_TTL_SECS: u64 = 10 * 60;
 
 /// How long cached keys stay in use without a successful refresh.
 const MAX_KEY_AGE: Duration = Duration::from_secs(24 * 3600);
@@ -97,9 +109,13 @@ enum LoadError {
     #[error("cannot read the file: {0}")]
     File(#[from] std::io::Error),
     #[error(transparent)]
-    Fetch(#[from] fetch::FetchError),
-    #[error("no complete response within {} s", FETCH_TIMEOUT.as_secs())]
-    Timeout,
+    Request(#[from] RequestError),
+    #[error("{0}; the server's certificate must be signed by a system CA or by a CA in SSL_CERT_FILE")]
+    Tls(RequestError),
+    #[error("the server returned {0} and redirects are not followed; set jwt.jwks to the final URL")]
+    Redirect(StatusCode),
+    #[error("the server returned {0}")]
+    Status(StatusCode),
     #[error("the file is larger than 256 KiB")]
     TooLarge,
     #[error(transparent)]
@@ -232,12 +248,39 @@ impl JwksSource {
             Self::File(path) => {
                 Ok(LoadedDocument { document: read_file(path).await?, refresh_after: FILE_POLL_INTERVAL })
             }
-            Self::Url(url) => {
-                let fetched = timeout(FETCH_TIMEOUT, fetch::get(url)).await.map_err(|_| LoadError::Timeout)??;
-                Ok(LoadedDocument { document: fetched.body, refresh_after: fetched.ttl })
-            }
+            Self::Url(url) => download(url).await,
         }
     }
+}
+
+async fn download(url: &JwksUrl) -> Result<LoadedDocument, LoadError> {
+    let client = HttpClient::new(url.tls.as_ref(), Limits { timeout: FETCH_TIMEOUT, max_body_bytes: MAX_JWKS_BYTES });
+    let request = Request::get(&url.text).header(header::ACCEPT, "application/jwk-set+json, application/json");
+    let (head, body) = match client.send(request.body(Bytes::new()).map_err(RequestError::from)?).await {
+        Err(error @ RequestError::Tls(_)) => return Err(LoadError::Tls(error)),
+        result => result?.into_parts(),
+    };
+    match head.status {
+        StatusCode::OK => Ok(LoadedDocument { document: body.into(), refresh_after: cache_ttl(&head.headers) }),
+        status if status.is_redirection() => Err(LoadError::Redirect(status)),
+        status => Err(LoadError::Status(status)),
+    }
+}
+
+/// Returns the response's `max-age` (RFC 9111 §5.2.2.1), clamped to the allowed range.
+fn cache_ttl(headers: &HeaderMap) -> Duration {
+    let lines = headers.get_all(header::CACHE_CONTROL).iter().filter_map(|line| line.to_str().ok());
+    let directives = lines.flat_map(|line| line.split(',')).map(|directive| directive.trim().to_ascii_lowercase());
+    let mut age = None;
+    for directive in directives {
+        let directive_age = match directive.split_once('=').unwrap_or((&directive, "")) {
+            ("no-store" | "no-cache", "") => Some(0),
+            ("max-age", seconds) => seconds.trim_matches('"').parse::<u64>().ok(),
+            _ => None,
+        };
+        age = [age, directive_age].into_iter().flatten().min();
+    }
+    age.map_or(DEFAULT_TTL, |seconds| Duration::from_secs(seconds.clamp(MIN_TTL_SECS, MAX_TTL_SECS)))
 }
 
 async fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {

@@ -1,15 +1,22 @@
-//! Checks a token's signature, validity period, issuer and audience. The caller supplies the keys and the time.
+//! Checks a token's signature, validity period, issuer and audience with the `jsonwebtoken` crate.
 
+use std::{collections::BTreeMap, fmt};
+
+use jsonwebtoken::{Algorithm, Header, Validation, errors::ErrorKind};
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error as _, MapAccess, Visitor},
+};
 use serde_json::Value;
 
-use super::{
-    key_set::{Candidates, KeySet},
-    token::{JsonObject, Token},
-};
+use super::key_set::{ALGORITHMS, KeySet};
 use crate::idempotency::scope::{ClaimValue, VerifiedToken};
 
 /// Allowed clock skew between the issuer and this instance.
-const LEEWAY_SECS: f64 = 30.0;
+const LEEWAY_SECS: u64 = 30;
+
+/// Bounds the parsing work that an unauthenticated client can cause.
+const MAX_TOKEN_BYTES: usize = 16 << 10;
 
 /// The issuer and audience that a token must have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,6 +25,30 @@ pub struct ClaimRules {
     pub issuer: Option<String>,
     /// `aud` must contain one of these values. An empty list accepts any audience.
     pub audience: Vec<String>,
+}
+
+impl ClaimRules {
+    /// Sets every check explicitly. By default, jsonwebtoken ignores `nbf` and accepts a missing `iss` or `aud`.
+    fn validation(&self, algorithm: Algorithm) -> Validation {
+        let mut validation = Validation::new(algorithm);
+        let mut required = vec!["exp"];
+        validation.validate_exp = true;
+        validation.validate_nbf = true;
+        validation.leeway = LEEWAY_SECS;
+        // A token is invalid at `exp`, not only after it (RFC 7519 §4.1.4).
+        validation.reject_tokens_expiring_in_less_than = 1;
+        if let Some(issuer) = &self.issuer {
+            validation.set_issuer(&[issuer]);
+            required.push("iss");
+        }
+        validation.validate_aud = !self.audience.is_empty();
+        if validation.validate_aud {
+            validation.set_audience(&self.audience);
+            required.push("aud");
+        }
+        validation.set_required_spec_claims(&required);
+        validation
+    }
 }
 
 /// The reason a token is invalid.
@@ -37,7 +68,7 @@ pub enum TokenError {
     InvalidSignature,
     /// The token has no `kid`, and its signature matches no key.
     NoMatchingKey,
-    /// `exp` is in the past or missing.
+    /// `exp` is in the past, missing or not a valid time.
     Expired,
     /// `nbf` is in the future.
     NotYetValid,
@@ -71,29 +102,46 @@ impl TokenError {
     }
 }
 
-/// Verifies `token` at time `now` (Unix seconds) and returns its claims.
+impl From<jsonwebtoken::errors::Error> for TokenError {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "all other errors concern the token's encoding")]
+    fn from(error: jsonwebtoken::errors::Error) -> Self {
+        match error.kind() {
+            ErrorKind::InvalidSignature => Self::InvalidSignature,
+            ErrorKind::ExpiredSignature => Self::Expired,
+            ErrorKind::ImmatureSignature => Self::NotYetValid,
+            ErrorKind::InvalidIssuer => Self::WrongIssuer,
+            ErrorKind::InvalidAudience => Self::WrongAudience,
+            ErrorKind::MissingRequiredClaim(name) if name == "exp" => Self::Expired,
+            ErrorKind::MissingRequiredClaim(name) if name == "iss" => Self::WrongIssuer,
+            ErrorKind::MissingRequiredClaim(name) if name == "aud" => Self::WrongAudience,
+            // An unknown `alg` is reported only as a failure to deserialize the header.
+            ErrorKind::Json(error) if error.to_string().starts_with("unknown variant") => Self::UnsupportedAlgorithm,
+            _ => Self::Malformed,
+        }
+    }
+}
+
+/// Verifies `token` at the current system time and returns its claims.
 ///
 /// # Errors
 /// Fails if the token is malformed, or its signature, validity period, issuer or audience is not accepted.
-pub fn verify(token: &[u8], keys: &KeySet, rules: &ClaimRules, now: u64) -> Result<VerifiedToken, TokenError> {
-    let token = Token::parse(token)?;
-    let candidates = match keys.candidates(token.kid.as_deref(), token.algorithm) {
-        Candidates::Some(candidates) => candidates,
-        Candidates::Unknown => return Err(TokenError::UnknownKey),
-        Candidates::AlgorithmMismatch => return Err(TokenError::AlgorithmMismatch),
-    };
-    if !candidates.iter().any(|key| key.verifies(token.signing_input, &token.signature)) {
-        return Err(if token.kid.is_some() { TokenError::InvalidSignature } else { TokenError::NoMatchingKey });
+pub fn verify(token: &[u8], keys: &KeySet, rules: &ClaimRules) -> Result<VerifiedToken, TokenError> {
+    // Keys supplied by the token itself (`jwk`, `jku`, `x5c`) are ignored.
+    let Header { alg, kid, .. } = parse_header(token)?;
+    let kid = kid.as_deref();
+    let candidates: Vec<_> = keys.matching(kid).filter(|key| key.algorithms.contains(&alg)).collect();
+    if candidates.is_empty() {
+        let is_known = kid.is_some() && keys.matching(kid).next().is_some();
+        return Err(if is_known { TokenError::AlgorithmMismatch } else { TokenError::UnknownKey });
     }
-    check_time(&token.claims, now)?;
-    let issuer = issuer(&token.claims)?;
-    if rules.issuer.as_ref().is_some_and(|expected| *expected != issuer) {
-        return Err(TokenError::WrongIssuer);
+    let validation = rules.validation(alg);
+    for key in candidates {
+        match jsonwebtoken::decode::<Claims>(token, &key.public_key, &validation).map_err(TokenError::from) {
+            Err(TokenError::InvalidSignature) => {}
+            result => return result?.claims.into_identity(),
+        }
     }
-    if !rules.audience.is_empty() && !has_audience(&token.claims, &rules.audience) {
-        return Err(TokenError::WrongAudience);
-    }
-    Ok(VerifiedToken { issuer, claims: identity_claims(&token.claims) })
+    Err(if kid.is_some() { TokenError::InvalidSignature } else { TokenError::NoMatchingKey })
 }
 
 /// Returns the claims of `token` without verifying it. Use them only to compute a record ID, never to grant access.
@@ -101,53 +149,71 @@ pub fn verify(token: &[u8], keys: &KeySet, rules: &ClaimRules, now: u64) -> Resu
 /// # Errors
 /// Fails if the token cannot be parsed.
 pub fn unverified_claims(token: &[u8]) -> Result<VerifiedToken, TokenError> {
-    let token = Token::parse(token)?;
-    Ok(VerifiedToken { issuer: issuer(&token.claims)?, claims: identity_claims(&token.claims) })
+    parse_header(token)?;
+    jsonwebtoken::dangerous::insecure_decode_claims::<Claims>(token)?.into_identity()
 }
 
-/// Checks `exp` and `nbf` (RFC 7519 §4.1.4, §4.1.5). Both may be fractional, and `exp` is required.
-fn check_time(claims: &JsonObject, now: u64) -> Result<(), TokenError> {
-    #[expect(clippy::cast_precision_loss, reason = "f64 represents Unix seconds exactly for millions of years")]
-    let now = now as f64;
-    let time = |name| claims.get(name).map(|time| time.as_f64().ok_or(TokenError::Malformed)).transpose();
-    if time("exp")?.is_none_or(|expires_at| now >= expires_at + LEEWAY_SECS) {
-        return Err(TokenError::Expired);
+fn parse_header(token: &[u8]) -> Result<Header, TokenError> {
+    if token.len() > MAX_TOKEN_BYTES {
+        return Err(TokenError::Malformed);
     }
-    if time("nbf")?.is_some_and(|not_before| now + LEEWAY_SECS < not_before) {
-        return Err(TokenError::NotYetValid);
+    let header = jsonwebtoken::decode_header(token)?;
+    if !ALGORITHMS.contains(&header.alg) {
+        return Err(TokenError::UnsupportedAlgorithm);
     }
-    Ok(())
+    // No extensions are supported, so any `crit` header must be rejected (RFC 7515 §4.1.11).
+    if header.crit.is_some() {
+        return Err(TokenError::UnsupportedExtension);
+    }
+    Ok(header)
 }
 
-/// Returns `iss`, or an empty string if it is absent.
-fn issuer(claims: &JsonObject) -> Result<String, TokenError> {
-    match claims.get("iss") {
-        None => Ok(String::new()),
-        Some(Value::String(issuer)) => Ok(issuer.clone()),
-        Some(_) => Err(TokenError::Malformed),
+/// A token's payload. Duplicate names are rejected, because oncegate and the upstream might pick different values.
+#[derive(Default)]
+struct Claims(BTreeMap<String, Value>);
+
+impl Claims {
+    /// Returns the issuer and the claims that can identify a caller: non-empty strings and integers. Other values have
+    /// no canonical form or are not unique to a caller.
+    fn into_identity(self) -> Result<VerifiedToken, TokenError> {
+        let issuer = match self.0.get("iss") {
+            None => String::new(),
+            Some(Value::String(issuer)) => issuer.clone(),
+            // jsonwebtoken also accepts an array of issuers.
+            Some(_) => return Err(TokenError::Malformed),
+        };
+        let claims = self.0.into_iter().filter_map(|(name, value)| match value {
+            Value::String(text) if !text.is_empty() => Some((name, ClaimValue::Text(text))),
+            Value::Number(number) if !number.is_f64() => Some((name, ClaimValue::Integer(number.to_string()))),
+            Value::String(_) | Value::Number(_) | Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => {
+                None
+            }
+        });
+        Ok(VerifiedToken { issuer, claims: claims.collect() })
     }
 }
 
-/// Returns whether `aud`, a string or an array of strings, contains an expected value.
-fn has_audience(claims: &JsonObject, expected: &[String]) -> bool {
-    let is_expected =
-        |value: &Value| value.as_str().is_some_and(|audience| expected.iter().any(|expected| expected == audience));
-    match claims.get("aud") {
-        Some(Value::Array(audiences)) => audiences.iter().any(is_expected),
-        Some(audience) => is_expected(audience),
-        None => false,
+impl<'de> Deserialize<'de> for Claims {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self::default())
     }
 }
 
-/// Returns the claims that can identify a caller: non-empty strings and integers. Other values have no canonical form
-/// or are not unique to a caller.
-fn identity_claims(claims: &JsonObject) -> Vec<(String, ClaimValue)> {
-    let value = |value: &Value| match value {
-        Value::String(text) if !text.is_empty() => Some(ClaimValue::Text(text.clone())),
-        Value::Number(number) if number.is_u64() || number.is_i64() => Some(ClaimValue::Integer(number.to_string())),
-        Value::String(_) | Value::Number(_) | Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => None,
-    };
-    claims.iter().filter_map(|(name, claim)| Some((name.clone(), value(claim)?))).collect()
+impl<'de> Visitor<'de> for Claims {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = map.next_entry()? {
+            if self.0.insert(name, value).is_some() {
+                return Err(A::Error::custom("duplicate claim"));
+            }
+        }
+        Ok(self)
+    }
 }
 
 #[cfg(test)]

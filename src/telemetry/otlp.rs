@@ -3,9 +3,7 @@
 //! Requires the `otlp` cargo feature. Without it, the same types exist as no-ops. Unprotected requests are not traced,
 //! and their `traceparent` is forwarded unchanged.
 //!
-//! The OpenTelemetry crates provide spans, sampling and encoding. The batch queue is custom because the SDK's queue
-//! blocks a thread and does not report how many spans it drops. The HTTP client is custom so that it uses oncegate's
-//! TLS stack.
+//! The OpenTelemetry crates provide spans, sampling, batching and encoding. [`crate::http_client`] sends the batches.
 
 use http::{Method, StatusCode, Version};
 use tokio::time::Instant;
@@ -14,11 +12,9 @@ use super::trace_context::TraceContext;
 use crate::idempotency::RecordId;
 
 #[cfg(feature = "otlp")]
-mod http_client;
+mod exporter;
 #[cfg(not(feature = "otlp"))]
 mod noop;
-#[cfg(feature = "otlp")]
-mod queue;
 #[cfg(feature = "otlp")]
 mod spans;
 #[cfg(feature = "otlp")]

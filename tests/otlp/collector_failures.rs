@@ -8,6 +8,7 @@ use crate::{
         client::{Req, parallel},
         http1::DEADLINE,
         proxy::Proxy,
+        sync::Latch,
         upstream::{BlackHole, Script, Upstream, refused_port},
     },
 };
@@ -21,14 +22,10 @@ fn metric(proxy: &Proxy, series: &str) -> u64 {
     line.unwrap_or_else(|| panic!("no {series} in {text}")).parse::<f64>().unwrap() as u64
 }
 
-/// Returns the numbers of spans exported, dropped from a full queue, and not delivered.
-fn counts(proxy: &Proxy) -> [u64; 3] {
-    [
-        "oncegate_spans_exported_total",
-        "oncegate_spans_dropped_total{reason=\"queue-full\"}",
-        "oncegate_spans_dropped_total{reason=\"not-delivered\"}",
-    ]
-    .map(|series| metric(proxy, series))
+/// Returns the numbers of spans exported and not delivered.
+fn counts(proxy: &Proxy) -> [u64; 2] {
+    ["oncegate_spans_exported_total", "oncegate_spans_dropped_total{reason=\"not-delivered\"}"]
+        .map(|series| metric(proxy, series))
 }
 
 /// Sends `REQUESTS` concurrent requests and asserts that exporting does not delay them.
@@ -45,9 +42,9 @@ fn unreachable_collector_drops_spans_and_logs_once() {
     let upstream = Upstream::payments();
     let mut proxy = proxy_exporting_to(&upstream, &format!("http://127.0.0.1:{}", refused_port())).start();
     send_requests(&proxy);
-    proxy.wait_until("all spans are dropped", || counts(&proxy) == [0, 0, TOTAL_SPANS]);
+    proxy.wait_until("all spans are dropped", || counts(&proxy) == [0, TOTAL_SPANS]);
     proxy.send(&Req::pay("again")).expect(201, "", "executed");
-    proxy.wait_until("the new spans are dropped", || counts(&proxy) == [0, 0, TOTAL_SPANS + SPANS_PER_REQUEST]);
+    proxy.wait_until("the new spans are dropped", || counts(&proxy) == [0, TOTAL_SPANS + SPANS_PER_REQUEST]);
     proxy.wait_log_text("spans were dropped");
     assert_eq!(proxy.log_count("spans were dropped"), 1, "{}", proxy.log_text());
     proxy.wait_log_text("cannot connect: Connection refused");
@@ -56,19 +53,14 @@ fn unreachable_collector_drops_spans_and_logs_once() {
 }
 
 #[test]
-fn unresponsive_collector_only_fills_the_queue() {
+fn unresponsive_collector_delays_neither_requests_nor_shutdown() {
     let (hole, upstream) = (BlackHole::open(), Upstream::payments());
     let proxy = proxy_exporting_to(&upstream, &hole.url())
         .env("OTEL_BSP_MAX_QUEUE_SIZE", "8")
         .env("OTEL_EXPORTER_OTLP_TIMEOUT", "300");
     let mut proxy = proxy.start();
     send_requests(&proxy);
-    proxy.wait_until("all spans are dropped", || {
-        let [exported, overflowed, undelivered] = counts(&proxy);
-        exported == 0 && overflowed + undelivered == TOTAL_SPANS
-    });
-    let [_, overflowed, undelivered] = counts(&proxy);
-    assert!(overflowed > 0 && undelivered > 0, "{overflowed} {undelivered}");
+    proxy.wait_until("an export times out", || matches!(counts(&proxy), [0, undelivered] if undelivered > 0));
     // Shutdown waits only for the final flush timeout.
     proxy.send(&Req::pay("last")).expect(201, "", "executed");
     let started = Instant::now();
@@ -78,16 +70,34 @@ fn unresponsive_collector_only_fills_the_queue() {
 }
 
 #[test]
+fn full_queue_drops_spans() {
+    let (collector, upstream, latch) = (Collector::start(), Upstream::payments(), Latch::new());
+    let script_latch = latch.clone();
+    collector.0.set_script(Script::on_request(move |exchange| {
+        script_latch.wait();
+        exchange.respond(200, &[], b"");
+    }));
+    let proxy = collector.proxy_for(&upstream).env("OTEL_BSP_MAX_QUEUE_SIZE", "8");
+    let mut proxy = proxy.env("OTEL_EXPORTER_OTLP_TIMEOUT", "600000").start();
+    send_requests(&proxy);
+    latch.open();
+    collector.wait_spans(8);
+    // One batch was in flight and one was queued. A request's own span may end after the client has the response.
+    assert!(collector.shut_down_and_collect(&mut proxy).len() <= 2 * 8 + REQUESTS);
+    assert_eq!(upstream.executions_total(), REQUESTS);
+}
+
+#[test]
 fn rejected_export_is_not_retried() {
     let (collector, upstream) = (Collector::with_status(400), Upstream::payments());
     let mut proxy = collector.proxy_for(&upstream).start();
     send_requests(&proxy);
-    proxy.wait_until("all spans are dropped", || counts(&proxy) == [0, 0, TOTAL_SPANS]);
+    proxy.wait_until("all spans are dropped", || counts(&proxy) == [0, TOTAL_SPANS]);
     assert_eq!(collector.spans().len() as u64, TOTAL_SPANS, "status 400 must not be retried");
     proxy.wait_log_text("status code: 400");
     collector.0.set_script(Script::on_request(|exchange| exchange.respond(200, &[], b"")));
     proxy.send(&Req::pay("taken")).expect(201, "", "executed");
-    proxy.wait_until("the new spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST, 0, TOTAL_SPANS]);
+    proxy.wait_until("the new spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST, TOTAL_SPANS]);
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
@@ -99,7 +109,7 @@ fn export_is_retried_after_503() {
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     collector.0.wait_requests(1);
     collector.0.set_script(Script::on_request(|exchange| exchange.respond(200, &[], b"")));
-    proxy.wait_until("all spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST, 0, 0]);
+    proxy.wait_until("all spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST, 0]);
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
@@ -110,12 +120,12 @@ fn collector_connection_is_reused_and_reopened() {
     let mut proxy = collector.proxy_for(&upstream).start();
     for number in 1..=3 {
         proxy.send(&Req::pay(&format!("k{number}"))).expect(201, "", "executed");
-        proxy.wait_until("all spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST * number, 0, 0]);
+        proxy.wait_until("all spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST * number, 0]);
     }
     assert_eq!(collector.0.connections(), 1);
     collector.0.close_idle();
     proxy.send(&Req::pay("k9")).expect(201, "", "executed");
-    proxy.wait_until("all spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST * 4, 0, 0]);
+    proxy.wait_until("all spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST * 4, 0]);
     assert_eq!(collector.0.connections(), 2);
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);

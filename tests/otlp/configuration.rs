@@ -148,6 +148,8 @@ fn invalid_variables_are_logged_and_not_fatal() {
         ("OTEL_EXPORTER_OTLP_CERTIFICATE", "/nonexistent/ca.crt", "cannot read /nonexistent/ca.crt"),
         ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc", "only http/protobuf is supported"),
         ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip", "compression is not supported"),
+        ("OTEL_BSP_MAX_QUEUE_SIZE", "99999999999999", "ignoring OTEL_BSP_MAX_QUEUE_SIZE"),
+        ("OTEL_BSP_SCHEDULE_DELAY", "0", "ignoring OTEL_BSP_SCHEDULE_DELAY"),
     ] {
         let collector = Collector::start();
         let mut proxy = collector.proxy_for(&upstream).env(name, value).start();
@@ -156,7 +158,7 @@ fn invalid_variables_are_logged_and_not_fatal() {
         assert_eq!(proxy.log_count("canary"), 0);
         proxy.sigterm();
         assert_eq!(proxy.wait_exit(DEADLINE), 0);
-        let still_exports = ["OTEL_EXPORTER_OTLP_PROTOCOL", "OTEL_EXPORTER_OTLP_COMPRESSION"].contains(&name);
+        let still_exports = !["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_CERTIFICATE"].contains(&name);
         assert_eq!(collector.spans().len(), if still_exports { 4 } else { 0 }, "{name}");
     }
 }

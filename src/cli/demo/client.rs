@@ -1,16 +1,14 @@
-//! The demo's HTTP client, which sends payment requests.
+//! The demo's payment requests and their responses.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, Request, StatusCode, header};
-use http_body_util::{BodyExt, Full};
-use hyper_util::rt::TokioIo;
-use tokio::{net::TcpStream, time::timeout};
+use http::{Request, Response, StatusCode, header};
 
 use super::DemoError;
+use crate::http_client::{HttpClient, Limits, RequestError};
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), max_body_bytes: 64 * 1024 };
 
 /// A `POST /payments` request that can be sent repeatedly.
 #[derive(Clone, Debug)]
@@ -40,7 +38,18 @@ pub(super) struct PaymentResponse {
 impl PaymentRequest {
     /// Sends the request on a new connection. Returns `None` on timeout or if the connection closes without a response.
     pub(super) async fn send(&self) -> Result<Option<PaymentResponse>, DemoError> {
-        timeout(RESPONSE_TIMEOUT, self.exchange()).await.unwrap_or(Ok(None))
+        let mut request = Request::post(format!("http://{}/payments", self.address))
+            .header(header::AUTHORIZATION, "Bearer the-shop")
+            .header(header::CONTENT_TYPE, "application/json");
+        if let Some(key) = self.key {
+            request = request.header("Idempotency-Key", key);
+        }
+        let request = request.body(Bytes::from(format!("{{\"amount\": {}}}", self.amount)))?;
+        match HttpClient::new(None, LIMITS).send(request).await {
+            Ok(response) => Ok(Some(PaymentResponse::new(&response))),
+            Err(RequestError::Timeout(_) | RequestError::Response(_)) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Sends the request. If `cancel` completes first, closes the connection and returns `None`.
@@ -49,47 +58,22 @@ impl PaymentRequest {
         cancel: impl Future<Output = ()>,
     ) -> Result<Option<PaymentResponse>, DemoError> {
         tokio::select! {
-            response = self.exchange() => response,
+            response = self.send() => response,
             () = cancel => Ok(None),
-        }
-    }
-
-    async fn exchange(&self) -> Result<Option<PaymentResponse>, DemoError> {
-        let stream = TcpStream::connect(&self.address).await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let mut request = Request::post("/payments")
-            .header(header::HOST, &self.address)
-            .header(header::AUTHORIZATION, "Bearer the-shop")
-            .header(header::CONTENT_TYPE, "application/json");
-        if let Some(key) = self.key {
-            request = request.header("Idempotency-Key", key);
-        }
-        let request = request.body(Full::new(Bytes::from(format!("{{\"amount\": {}}}", self.amount))))?;
-        let exchange = async {
-            let Ok(response) = sender.send_request(request).await else { return Ok(None) };
-            let (head, body) = response.into_parts();
-            let body = body.collect().await?.to_bytes();
-            Ok(Some(PaymentResponse::new(head.status, &head.headers, body)))
-        };
-        tokio::pin!(exchange, connection);
-        tokio::select! {
-            biased;
-            response = &mut exchange => response,
-            _ = &mut connection => exchange.await,
         }
     }
 }
 
 impl PaymentResponse {
-    fn new(status: StatusCode, headers: &HeaderMap, body: Bytes) -> Self {
-        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    fn new(response: &Response<Bytes>) -> Self {
+        let text = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         Self {
-            status,
+            status: response.status(),
             idempotency_status: text("idempotency-status").to_owned(),
-            problem_type: problem_type(&body),
+            problem_type: problem_type(response.body()),
             replayed: text("idempotent-replayed") == "true",
             retry_after: text("retry-after").parse().ok(),
-            body,
+            body: response.body().clone(),
         }
     }
 

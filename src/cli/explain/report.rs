@@ -1,9 +1,6 @@
 //! Builds the output of `oncegate explain` by applying the proxy's checks in the same order as the proxy.
 
-use std::{
-    fmt::Write,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::fmt::Write;
 
 use super::parse_request::ExplainRequest;
 use crate::{
@@ -270,8 +267,7 @@ fn authenticate(
         Some((JwksSource::File(path), rules)) => {
             let text = std::fs::read(path).map_err(|_| Rejection::IdentityUnavailable)?;
             let keys = KeySet::parse(&text).map_err(|_| Rejection::IdentityUnavailable)?;
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-            (jwt::verify(token, &keys, rules, now), "the token is verified")
+            (jwt::verify(token, &keys, rules), "the token is verified")
         }
         Some((JwksSource::Url(_), _)) => (
             jwt::unverified_claims(token),

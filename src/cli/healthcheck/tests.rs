@@ -6,7 +6,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::cli::admin_http::connect_address;
+use crate::cli::admin_client::{connect_address, parse_address};
 
 /// Starts a server that writes `bytes` to its first connection and closes it. Returns the address.
 async fn serve_once(bytes: &'static [u8]) -> String {
@@ -43,12 +43,27 @@ async fn invalid_response_is_unhealthy_and_closed_port_is_unreachable() {
     assert!(matches!(probe(&address, "/livez").await, Health::Unreachable(_)));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn response_timeout_is_unhealthy() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("an address").to_string();
-    assert_eq!(probe(&address, "/livez").await, Health::Unhealthy("response timed out".to_owned()));
-    drop(listener);
+    let (health, _stream) = tokio::join!(probe(&address, "/livez"), async {
+        let (mut stream, _) = listener.accept().await.expect("a connection");
+        stream.read_u8().await.expect("a request");
+        tokio::time::pause();
+        stream
+    });
+    assert_eq!(health, Health::Unhealthy("no complete response within 2 s".to_owned()));
+}
+
+#[test]
+fn address_must_be_a_host_and_port() {
+    for address in ["127.0.0.1:9180", "[::1]:9180", "admin.local:80"] {
+        assert_eq!(parse_address(address).as_deref(), Ok(address));
+    }
+    for address in ["admin", ":9180", "admin:65536", "http://admin:9180", "other/admin:9180", "user@admin:9180"] {
+        assert!(parse_address(address).is_err(), "{address}");
+    }
 }
 
 #[test]

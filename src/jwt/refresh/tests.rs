@@ -1,5 +1,6 @@
 //! Tests for JWKS caching and refresh, using files and paused time.
 
+use http::HeaderValue;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -92,4 +93,23 @@ async fn empty_jwks_clears_cache_but_malformed_jwks_does_not() {
     write(&dir, &json!({"keys": []}).to_string());
     refresh(&cache).await;
     assert!(cache.cached().is_none() && cache.is_failing());
+}
+
+fn ttl_seconds(lines: &[&'static str]) -> u64 {
+    let line = |value: &&'static str| (header::CACHE_CONTROL, HeaderValue::from_static(value));
+    cache_ttl(&lines.iter().map(line).collect()).as_secs()
+}
+
+#[test]
+fn ttl_follows_max_age_within_bounds() {
+    assert_eq!(ttl_seconds(&[]), 300);
+    assert_eq!(ttl_seconds(&["public, max-age=120, must-revalidate"]), 120);
+    assert_eq!(ttl_seconds(&["Max-Age=\"120\""]), 120);
+    assert_eq!(ttl_seconds(&["max-age=1"]), 60);
+    assert_eq!(ttl_seconds(&["max-age=86400"]), 600);
+    assert_eq!(ttl_seconds(&["max-age=86400", "no-cache"]), 60);
+    assert_eq!(ttl_seconds(&["no-store"]), 60);
+    assert_eq!(ttl_seconds(&["max-age=-1"]), 300);
+    assert_eq!(ttl_seconds(&["max-age=99999999999999999999"]), 300);
+    assert_eq!(ttl_seconds(&["s-maxage=70, max-age=500, max-age=90"]), 90);
 }

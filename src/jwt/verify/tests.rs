@@ -5,16 +5,18 @@ use aws_lc_rs::{
     signature::{Ed25519KeyPair, KeyPair as _},
 };
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use jsonwebtoken::get_current_timestamp;
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::{ClaimRules, TokenError, unverified_claims, verify};
-use crate::jwt::{
-    key_set::{KeySet, KeySetError},
-    token::Token,
+use crate::{
+    idempotency::scope::ClaimValue,
+    jwt::key_set::{KeySet, KeySetError},
 };
 
-const NOW: u64 = 1_800_000_000;
+/// An expiry time in the year 2286.
+const FUTURE: u64 = 10_000_000_000;
 
 fn encode(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
@@ -37,33 +39,118 @@ fn sign(pair: &Ed25519KeyPair, header: &str, claims: &str) -> String {
 
 const HEADER: &str = r#"{"alg":"EdDSA","kid":"k"}"#;
 
+/// Signs a token with a trusted key and verifies it.
+fn check_signed(header: &str, claims: &str, rules: &ClaimRules) -> Result<(), TokenError> {
+    let (pair, keys) = generate_keys();
+    verify(sign(&pair, header, claims).as_bytes(), &keys, rules).map(drop)
+}
+
 #[test]
 fn exp_and_nbf_allow_30_seconds_of_skew() {
+    // jsonwebtoken reads the system clock, so a result counts only if the second did not change during the check.
+    let check = |claims: fn(u64) -> serde_json::Value| loop {
+        let now = get_current_timestamp();
+        let result = check_signed(HEADER, &claims(now).to_string(), &ClaimRules::default());
+        if get_current_timestamp() == now {
+            return result;
+        }
+    };
+    assert_eq!(check(|now| json!({"exp": now - 29})), Ok(()));
+    assert_eq!(check(|now| json!({"exp": now - 30})), Err(TokenError::Expired));
+    assert_eq!(check(|now| json!({"exp": now as f64 - 29.5})), Ok(()));
+    assert_eq!(check(|_| json!({})), Err(TokenError::Expired));
+    assert_eq!(check(|now| json!({"exp": FUTURE, "nbf": now + 30})), Ok(()));
+    assert_eq!(check(|now| json!({"exp": FUTURE, "nbf": now + 31})), Err(TokenError::NotYetValid));
+}
+
+#[test]
+fn extreme_and_mistyped_times_do_not_overflow() {
+    let check = |claims: String| check_signed(HEADER, &claims, &ClaimRules::default());
+    let nested = format!("{}{}", "[".repeat(5000), "]".repeat(5000));
+    let invalid =
+        ["-1", "-1e300", "1e300", "1e999", "18446744073709551616", "null", "true", "[]", "[1]", "{}", &nested];
+    for exp in invalid.into_iter().chain(["0", "0.4", "1"]) {
+        assert!(check(format!(r#"{{"exp":{exp}}}"#)).is_err(), "{exp}");
+    }
+    for nbf in invalid.into_iter().chain(["18446744073709551615"]) {
+        assert!(check(format!(r#"{{"exp":{FUTURE},"nbf":{nbf}}}"#)).is_err(), "{nbf}");
+    }
+    assert_eq!(check(format!(r#"{{"exp":{},"nbf":0}}"#, u64::MAX)), Ok(()));
+}
+
+#[test]
+fn configured_issuer_and_audience_are_required() {
+    let rules = ClaimRules { issuer: Some("i".to_owned()), audience: vec!["a".to_owned()] };
+    for (members, expected) in [
+        (r#""iss":"i","aud":"a""#, Ok(())),
+        (r#""aud":"a""#, Err(TokenError::WrongIssuer)),
+        (r#""iss":null,"aud":"a""#, Err(TokenError::WrongIssuer)),
+        (r#""iss":"x","aud":"a""#, Err(TokenError::WrongIssuer)),
+        (r#""iss":["i"],"aud":"a""#, Err(TokenError::Malformed)),
+        (r#""iss":"i""#, Err(TokenError::WrongAudience)),
+        (r#""iss":"i","aud":[]"#, Err(TokenError::WrongAudience)),
+        (r#""iss":"i","aud":1"#, Err(TokenError::WrongAudience)),
+        (r#""iss":"i","aud":"a","tenant":"x","\u0074enant":"y""#, Err(TokenError::Malformed)),
+    ] {
+        assert_eq!(check_signed(HEADER, &format!(r#"{{"exp":{FUTURE},{members}}}"#), &rules), expected, "{members}");
+    }
+}
+
+#[test]
+fn unsupported_headers_are_rejected() {
+    let check = |header: &str| check_signed(header, &format!(r#"{{"exp":{FUTURE}}}"#), &ClaimRules::default());
+    for alg in ["none", "HS256", "RS512", "ES512", "Ed25519"] {
+        assert_eq!(check(&json!({"alg": alg}).to_string()), Err(TokenError::UnsupportedAlgorithm), "{alg}");
+    }
+    assert_eq!(check(r#"{"alg":"EdDSA","crit":["b64"],"b64":true}"#), Err(TokenError::UnsupportedExtension));
+    let nested = format!(r#"{{"alg":"EdDSA","jwk":{{"x":{}{}}}}}"#, "[".repeat(5000), "]".repeat(5000));
+    assert_eq!(check(&nested), Err(TokenError::Malformed));
+}
+
+/// Record IDs are derived from these values, so they must never change.
+#[test]
+fn identity_consists_of_strings_and_integers() {
     let (pair, keys) = generate_keys();
-    let check =
-        |claims: String| verify(sign(&pair, HEADER, &claims).as_bytes(), &keys, &ClaimRules::default(), NOW).map(drop);
-    assert_eq!(check(format!(r#"{{"exp":{}}}"#, NOW - 29)), Ok(()));
-    assert_eq!(check(format!(r#"{{"exp":{}}}"#, NOW - 30)), Err(TokenError::Expired));
-    assert_eq!(check(format!(r#"{{"exp":{}.5}}"#, NOW - 30)), Ok(()));
-    assert_eq!(check(r#"{"exp":1e300}"#.to_owned()), Ok(()));
-    assert_eq!(check(r#"{"exp":-1}"#.to_owned()), Err(TokenError::Expired));
-    assert_eq!(check("{}".to_owned()), Err(TokenError::Expired));
-    assert_eq!(check(r#"{"exp":null}"#.to_owned()), Err(TokenError::Malformed));
-    let end = NOW + 9;
-    assert_eq!(check(format!(r#"{{"exp":{end},"nbf":{}}}"#, NOW + 30)), Ok(()));
-    assert_eq!(check(format!(r#"{{"exp":{end},"nbf":{}}}"#, NOW + 31)), Err(TokenError::NotYetValid));
+    let claims = r#"{"sub":-7,"iss":"\u0069","exp":1e10,"id":18446744073709551615,"a":"","b":1.0,"c":["x"]}"#;
+    let token = sign(&pair, HEADER, claims);
+    let expected = [
+        ("id".to_owned(), ClaimValue::Integer("18446744073709551615".to_owned())),
+        ("iss".to_owned(), ClaimValue::Text("i".to_owned())),
+        ("sub".to_owned(), ClaimValue::Integer("-7".to_owned())),
+    ];
+    for identity in [verify(token.as_bytes(), &keys, &ClaimRules::default()), unverified_claims(token.as_bytes())] {
+        assert!(identity.is_ok_and(|identity| identity.issuer == "i" && identity.claims == expected));
+    }
+}
+
+#[test]
+fn degenerate_keys_and_signatures_do_not_panic() {
+    let rsa = |n: u8, e: &[u8]| json!({"kty": "RSA", "n": encode([n; 256]), "e": encode(e)});
+    let set = json!({"keys": [
+        rsa(255, &[]), rsa(255, &[0]), rsa(255, &[1]), rsa(255, &[255; 4096]), rsa(254, &[1, 0, 1]),
+        {"kty": "EC", "crv": "P-256", "x": encode([0; 32]), "y": encode([0; 32])},
+        {"kty": "EC", "crv": "P-384", "x": encode([255; 48]), "y": encode([255; 48])},
+        {"kty": "OKP", "crv": "Ed25519", "x": encode([255; 32])},
+    ]});
+    let keys = KeySet::parse(set.to_string().as_bytes()).unwrap();
+    for alg in ["RS256", "PS256", "ES256", "ES384", "EdDSA"] {
+        for length in [0, 1, 64, 96, 256] {
+            let parts = [json!({"alg": alg}).to_string(), json!({"exp": FUTURE}).to_string(), "\0".repeat(length)];
+            let result = verify(parts.map(encode).join(".").as_bytes(), &keys, &ClaimRules::default());
+            assert_eq!(result.map(drop), Err(TokenError::NoMatchingKey), "{alg} {length}");
+        }
+    }
 }
 
 #[test]
 fn kid_selects_key_and_unknown_key_needs_refresh() {
     let (pair, keys) = generate_keys();
-    let claims = format!(r#"{{"exp":{NOW}}}"#);
+    let claims = format!(r#"{{"exp":{FUTURE}}}"#);
     let check = |pair: &Ed25519KeyPair, header: &str| {
-        verify(sign(pair, header, &claims).as_bytes(), &keys, &ClaimRules::default(), NOW).map(drop)
+        verify(sign(pair, header, &claims).as_bytes(), &keys, &ClaimRules::default()).map(drop)
     };
     let (untrusted, _) = generate_keys();
     assert_eq!(check(&pair, HEADER), Ok(()));
-    assert_eq!(check(&pair, r#"{"alg":"Ed25519","kid":"k"}"#), Ok(()));
     assert_eq!(check(&pair, r#"{"alg":"EdDSA"}"#), Ok(()));
     for (rejection, needs_refresh, header) in [
         (TokenError::UnknownKey, true, r#"{"alg":"EdDSA","kid":"l"}"#),
@@ -117,10 +204,11 @@ fn key_set_skips_unusable_keys() {
         with("use", json!("sig")),
         with("key_ops", json!(["verify"])),
         with("alg", json!("EdDSA")),
+        with("alg", json!("Ed25519")),
     ]);
     all.push(json!({"kty": "RSA", "n": encode([&[0][..], &[255; 256]].concat()), "e": "AQAB"}));
     let keys = KeySet::parse(json!({"keys": all}).to_string().as_bytes()).unwrap();
-    assert_eq!((keys.count(), keys.skipped), (5, unusable.len()));
+    assert_eq!((keys.count(), keys.skipped), (6, unusable.len()));
     for document in ["", "[]", "{}", "{\"keys\":{}}", "null"] {
         assert_eq!(KeySet::parse(document.as_bytes()).map(drop), Err(KeySetError::Malformed), "{document}");
     }
@@ -142,7 +230,7 @@ proptest! {
     #[test]
     fn rejects_arbitrary_bytes(bytes: Vec<u8>) {
         let (_, keys) = generate_keys();
-        prop_assert!(verify(&bytes, &keys, &ClaimRules::default(), NOW).is_err());
+        prop_assert!(verify(&bytes, &keys, &ClaimRules::default()).is_err());
         let _ = unverified_claims(&bytes);
         let _ = KeySet::parse(&bytes);
     }
@@ -150,19 +238,19 @@ proptest! {
     #[test]
     fn rejects_token_like_strings(token in token_like()) {
         let (_, keys) = generate_keys();
-        prop_assert!(verify(token.as_bytes(), &keys, &ClaimRules::default(), NOW).is_err());
+        prop_assert!(verify(token.as_bytes(), &keys, &ClaimRules::default()).is_err());
         let _ = unverified_claims(token.as_bytes());
     }
 
     #[test]
     fn rejects_token_with_one_byte_changed(index in 0..200usize, replacement in any::<u8>()) {
         let (pair, keys) = generate_keys();
-        let claims = format!(r#"{{"exp":{NOW},"sub":"alice"}}"#);
+        let claims = format!(r#"{{"exp":{FUTURE},"sub":"alice"}}"#);
         let mut token = sign(&pair, HEADER, &claims).into_bytes();
         let index = index % token.len();
         prop_assume!(token[index] != replacement);
         token[index] = replacement;
-        prop_assert!(verify(&token, &keys, &ClaimRules::default(), NOW).is_err());
+        prop_assert!(verify(&token, &keys, &ClaimRules::default()).is_err());
     }
 
     #[test]
@@ -174,16 +262,15 @@ proptest! {
 #[test]
 fn rejects_non_canonical_encoding() {
     let (pair, keys) = generate_keys();
-    let good = sign(&pair, HEADER, &format!(r#"{{"exp":{NOW}}}"#));
-    assert!(verify(good.as_bytes(), &keys, &ClaimRules::default(), NOW).is_ok());
+    let good = sign(&pair, HEADER, &format!(r#"{{"exp":{FUTURE}}}"#));
+    assert!(verify(good.as_bytes(), &keys, &ClaimRules::default()).is_ok());
     for malformed in
         [format!("{good}="), format!(" {good}"), format!("{good}."), format!(".{good}"), format!("{good}\n")]
     {
         assert_eq!(
-            verify(malformed.as_bytes(), &keys, &ClaimRules::default(), NOW).map(drop),
+            verify(malformed.as_bytes(), &keys, &ClaimRules::default()).map(drop),
             Err(TokenError::Malformed),
             "{malformed:?}"
         );
     }
-    assert!(Token::parse(good.as_bytes()).is_ok());
 }

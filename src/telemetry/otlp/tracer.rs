@@ -8,24 +8,23 @@ use std::{
     time::Duration,
 };
 
-use opentelemetry::{InstrumentationScope, Key, KeyValue, trace::TracerProvider as _};
-use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig as _, WithHttpConfig as _};
+use opentelemetry::{Context, InstrumentationScope, Key, KeyValue, trace::TracerProvider as _};
 use opentelemetry_sdk::{
     Resource,
-    trace::{SdkTracer, SdkTracerProvider, SpanExporter as _},
+    error::OTelSdkResult,
+    trace::{
+        BatchConfig, BatchConfigBuilder, BatchSpanProcessor, SdkTracer, SdkTracerProvider, Span, SpanData,
+        SpanProcessor,
+    },
 };
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::timeout,
-};
+use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
     RequestInfo, RequestSpan, Settings, endpoint_variable, env_var,
-    http_client::ExportClient,
+    exporter::{Counts, Exporter},
     is_disabled,
-    queue::{self, BatchConfig, Counts, Flush},
 };
-use crate::telemetry::metrics::Sample;
+use crate::{telemetry::metrics::Sample, tls};
 
 /// Creates and exports spans. Cheap to clone. Dropping the last clone exports the remaining spans.
 #[derive(Clone, Default)]
@@ -33,7 +32,7 @@ pub struct Tracer(Option<Arc<Inner>>);
 
 struct Inner {
     tracer: SdkTracer,
-    flush: mpsc::Sender<Flush>,
+    provider: SdkTracerProvider,
     counts: Arc<Counts>,
 }
 
@@ -96,24 +95,14 @@ impl Tracer {
             Some(file) => Some(std::fs::read(&file).map_err(|error| format!("cannot read {file}: {error}"))?),
             None => None,
         };
-        let client = ExportClient::new(use_tls, ca, export_timeout)?;
-        let last_error = client.last_error();
-        let mut exporter = SpanExporter::builder()
-            .with_http()
-            .with_http_client(client)
-            .with_protocol(Protocol::HttpBinary)
-            .with_endpoint(endpoint)
-            .with_timeout(export_timeout)
-            .build()
-            .map_err(|error| error.to_string())?;
-        let resource = resource();
-        exporter.set_resource(&resource);
-        let (queue, flush) =
-            queue::start(BatchConfig::from_environment(), exporter, export_timeout, last_error, counts);
-        let provider = SdkTracerProvider::builder().with_resource(resource).with_span_processor(queue).build();
+        let tls = use_tls.then(|| tls::Client::new(tls::ClientSettings { ca, ..tls::ClientSettings::default() }));
+        let tls = tls.transpose().map_err(|error| error.reason)?;
+        let exporter = Exporter::new(endpoint, tls.as_ref(), export_timeout, &resource(), Arc::clone(counts))?;
+        let processor = NonBlockingShutdown(BatchSpanProcessor::new(exporter, batch_config()));
+        let provider = SdkTracerProvider::builder().with_span_processor(processor).build();
         let scope = InstrumentationScope::builder("oncegate").with_version(env!("CARGO_PKG_VERSION")).build();
         let tracer = provider.tracer_with_scope(scope);
-        Ok(Self(Some(Arc::new(Inner { tracer, flush, counts: Arc::clone(counts) }))))
+        Ok(Self(Some(Arc::new(Inner { tracer, provider, counts: Arc::clone(counts) }))))
     }
 
     /// Starts a request's span. `request_info` is called only if tracing is enabled.
@@ -127,36 +116,20 @@ impl Tracer {
     #[must_use]
     pub fn samples(&self) -> Vec<Sample> {
         let Some(inner) = &self.0 else { return Vec::new() };
-        let Counts { exported, queue_full, undelivered } = &*inner.counts;
-        let dropped = |reason, count: u64| {
-            Sample::counter(
-                "oncegate_spans_dropped",
-                "Trace spans dropped because the queue was full or the export failed",
-                count as f64,
-            )
-            .with_label("reason", reason)
-        };
+        let exported = inner.counts.exported.load(Relaxed) as f64;
+        let undelivered = inner.counts.undelivered.load(Relaxed) as f64;
         vec![
-            Sample::counter(
-                "oncegate_spans_exported",
-                "Trace spans accepted by the collector",
-                exported.load(Relaxed) as f64,
-            ),
-            dropped("queue-full", queue_full.load(Relaxed)),
-            dropped("not-delivered", undelivered.load(Relaxed)),
+            Sample::counter("oncegate_spans_exported", "Trace spans accepted by the collector", exported),
+            Sample::counter("oncegate_spans_dropped", "Trace spans dropped because the export failed", undelivered)
+                .with_label("reason", "not-delivered"),
         ]
     }
 
     /// Exports the queued spans, waiting no longer than `within`.
     pub async fn flush(&self, within: Duration) {
         let Some(inner) = &self.0 else { return };
-        let flushing = async {
-            let (done, flushed) = oneshot::channel();
-            if inner.flush.send(done).await.is_ok() {
-                let _ = flushed.await;
-            }
-        };
-        if timeout(within, flushing).await.is_err() {
+        let provider = inner.provider.clone();
+        if timeout(within, spawn_blocking(move || provider.force_flush())).await.is_err() {
             tracing::warn!("final trace export timed out; remaining spans were dropped");
         }
     }
@@ -166,6 +139,50 @@ impl fmt::Debug for Tracer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_some() { "Tracer(on)" } else { "Tracer(off)" })
     }
+}
+
+/// A batch processor that does not wait for its final export.
+///
+/// The SDK shuts a processor down on the thread that drops its last tracer or span. After a reload, that can be a
+/// thread that serves requests, which a slow collector would block for five seconds.
+#[derive(Debug)]
+struct NonBlockingShutdown(BatchSpanProcessor);
+
+impl SpanProcessor for NonBlockingShutdown {
+    fn on_start(&self, span: &mut Span, context: &Context) {
+        self.0.on_start(span, context);
+    }
+
+    fn on_end(&self, span: SpanData) {
+        self.0.on_end(span);
+    }
+
+    fn force_flush(&self) -> OTelSdkResult {
+        self.0.force_flush()
+    }
+
+    fn shutdown_with_timeout(&self, _: Duration) -> OTelSdkResult {
+        // The processor's thread still exports the queued spans before it exits.
+        self.0.shutdown_with_timeout(Duration::ZERO)
+    }
+}
+
+/// Reads the `OTEL_BSP_*` variables. The SDK accepts any number, but a delay of zero causes a busy loop, and the whole
+/// queue is allocated at startup.
+fn batch_config() -> BatchConfig {
+    const MAX: usize = 1 << 20;
+    let number = |name: &str, default: usize| {
+        let Some(value) = env_var(name) else { return default };
+        value.parse().ok().filter(|number| (1..=MAX).contains(number)).unwrap_or_else(|| {
+            tracing::warn!("ignoring {name}: expected a number from 1 to {MAX}");
+            default
+        })
+    };
+    BatchConfigBuilder::default()
+        .with_max_queue_size(number("OTEL_BSP_MAX_QUEUE_SIZE", 2048))
+        .with_max_export_batch_size(number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512))
+        .with_scheduled_delay(Duration::from_millis(number("OTEL_BSP_SCHEDULE_DELAY", 5000) as u64))
+        .build()
 }
 
 /// The default for `OTEL_EXPORTER_OTLP_TIMEOUT`, which includes retries.
@@ -191,3 +208,6 @@ fn resource() -> Resource {
     }
     builder.build()
 }
+
+#[cfg(test)]
+mod tests;

@@ -250,7 +250,7 @@ fn https_jwks_requires_a_trusted_certificate() {
     wrong_ca.environment.push(("SSL_CERT_FILE".to_owned(), other.path().join("ca.crt").display().to_string()));
     for builder in [wrong_hostname, wrong_ca] {
         let proxy = builder.start();
-        proxy.wait_log_text("TLS failed");
+        proxy.wait_log_text("the TLS handshake failed: invalid peer certificate");
         assert_identity_unavailable(&pay_as_alice(&proxy, &signer));
     }
     assert_eq!(upstream.executions("k1"), 1);

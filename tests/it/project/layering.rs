@@ -13,10 +13,11 @@ const LAYERS: &[(&str, &str)] = &[
     ("runtime", ""),
     ("failpoint", ""),
     ("tls", ""),
+    ("http_client", "tls"),
     ("routes", "idempotency"),
-    ("telemetry", "idempotency tls"),
+    ("telemetry", "idempotency tls http_client"),
     ("generate", "idempotency routes"),
-    ("jwt", "idempotency tls telemetry"),
+    ("jwt", "idempotency tls http_client telemetry"),
     ("store", "idempotency runtime failpoint tls telemetry"),
     ("upstream", "idempotency runtime failpoint tls telemetry"),
     ("proxy", "idempotency runtime failpoint tls routes telemetry jwt store upstream"),
@@ -24,7 +25,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("admin", "idempotency runtime failpoint tls routes telemetry jwt store upstream"),
     ("config", "idempotency tls routes telemetry jwt store upstream proxy server admin"),
     ("app", "idempotency runtime failpoint tls routes telemetry jwt store upstream proxy server admin config"),
-    ("cli", "idempotency failpoint routes generate jwt config app"),
+    ("cli", "idempotency failpoint http_client routes generate jwt config app"),
 ];
 
 /// Modules that must not use I/O, clocks, tasks, threads or randomness.

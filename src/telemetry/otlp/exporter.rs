@@ -1,0 +1,131 @@
+//! Sends batches of spans to the collector, and counts and logs failures.
+
+use std::{
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use arc_swap::ArcSwapOption;
+use bytes::Bytes;
+use http::{Request, Response};
+use opentelemetry_http::HttpError;
+use opentelemetry_otlp::{Protocol, WithExportConfig as _, WithHttpConfig as _};
+use opentelemetry_sdk::{
+    Resource,
+    error::{OTelSdkError, OTelSdkResult},
+    trace::{SpanData, SpanExporter},
+};
+use tokio::runtime::Handle;
+
+use crate::{
+    http_client::{HttpClient, Limits, RequestError},
+    tls,
+};
+
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The numbers of spans in successful and failed exports.
+#[derive(Debug, Default)]
+pub(super) struct Counts {
+    pub(super) exported: AtomicU64,
+    pub(super) undelivered: AtomicU64,
+}
+
+/// Runs the OTLP exporter on a Tokio runtime, because the SDK calls `export` from a thread that has none.
+#[derive(Debug)]
+pub(super) struct Exporter {
+    otlp: Arc<opentelemetry_otlp::SpanExporter>,
+    runtime: Handle,
+    /// The timeout for one batch, including retries.
+    timeout: Duration,
+    counts: Arc<Counts>,
+    last_error: Arc<ArcSwapOption<RequestError>>,
+    last_warning: ArcSwapOption<Instant>,
+}
+
+impl Exporter {
+    /// Creates an exporter that uses the current runtime.
+    pub(super) fn new(
+        endpoint: &str,
+        tls: Option<&tls::Client>,
+        timeout: Duration,
+        resource: &Resource,
+        counts: Arc<Counts>,
+    ) -> Result<Self, String> {
+        let client = HttpClient::new(tls, Limits { timeout, max_body_bytes: MAX_RESPONSE_BYTES });
+        let last_error = Arc::new(ArcSwapOption::empty());
+        let mut otlp = opentelemetry_otlp::SpanExporter::builder()
+            .with_http()
+            .with_http_client(Transport { client, last_error: Arc::clone(&last_error) })
+            .with_protocol(Protocol::HttpBinary)
+            .with_endpoint(endpoint)
+            .with_timeout(timeout)
+            .build()
+            .map_err(|error| error.to_string())?;
+        otlp.set_resource(resource);
+        let last_warning = ArcSwapOption::empty();
+        Ok(Self { otlp: Arc::new(otlp), runtime: Handle::current(), timeout, counts, last_error, last_warning })
+    }
+
+    fn warn(&self, spans: u64, error: &OTelSdkError) {
+        if self.last_warning.load().as_ref().is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
+            return;
+        }
+        self.last_warning.store(Some(Arc::new(Instant::now())));
+        let error = match self.last_error.load().as_deref() {
+            Some(cause @ RequestError::Tls(_)) => {
+                format!("{cause} (set OTEL_EXPORTER_OTLP_CERTIFICATE to trust a private CA)")
+            }
+            Some(cause) => cause.to_string(),
+            None => error.to_string(),
+        };
+        tracing::warn!(
+            spans,
+            error,
+            "trace spans were dropped; requests are unaffected (logged at most once per minute)"
+        );
+    }
+}
+
+impl SpanExporter for Exporter {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let (spans, otlp, timeout) = (batch.len() as u64, Arc::clone(&self.otlp), self.timeout);
+        self.last_error.store(None);
+        let task = self.runtime.spawn(async move {
+            tokio::time::timeout(timeout, otlp.export(batch)).await.unwrap_or(Err(OTelSdkError::Timeout(timeout)))
+        });
+        if let Err(error) = task.await.map_err(|_| OTelSdkError::AlreadyShutdown)? {
+            self.counts.undelivered.fetch_add(spans, Relaxed);
+            self.warn(spans, &error);
+            return Err(error);
+        }
+        self.counts.exported.fetch_add(spans, Relaxed);
+        Ok(())
+    }
+}
+
+/// Adapts [`HttpClient`] to the OTLP exporter.
+#[derive(Debug)]
+struct Transport {
+    client: HttpClient,
+    /// The error of the last attempt. The OTLP exporter replaces it with a generic "network error".
+    last_error: Arc<ArcSwapOption<RequestError>>,
+}
+
+impl opentelemetry_http::HttpClient for Transport {
+    fn send_bytes<'client: 'future, 'future>(
+        &'client self,
+        request: Request<Bytes>,
+    ) -> Pin<Box<dyn Future<Output = Result<Response<Bytes>, HttpError>> + Send + 'future>> {
+        Box::pin(async move {
+            let result = self.client.send(request).await.map_err(Arc::new);
+            self.last_error.store(result.as_ref().err().cloned());
+            result.map_err(HttpError::from)
+        })
+    }
+}
