@@ -3,27 +3,29 @@
 //! It has its own listener and limits, so it stays reachable when the proxy is overloaded. `/livez`, `/readyz` and
 //! `/metrics` are unauthenticated. All other endpoints require `admin.token` and are disabled if it is not set.
 
+pub(crate) mod api;
 mod audit;
+mod auth;
+mod error;
+mod extract;
 mod readiness;
 mod records;
-mod response;
 mod server;
-mod token;
 
 use std::{fmt, net::SocketAddr, sync::Arc};
 
-use arc_swap::ArcSwapOption;
-use bytes::Bytes;
-use http::{HeaderMap, Method, StatusCode, header, request::Parts};
+use axum::{
+    Extension, Router,
+    extract::State,
+    middleware,
+    response::IntoResponse,
+    routing::{get, post},
+};
+use http::{HeaderMap, StatusCode, header};
+use serde_json::json;
 use tokio::{net::TcpListener, sync::Notify};
 
-pub use self::response::AdminResponse;
-use self::{
-    audit::AuditLog,
-    readiness::ReadinessCheck,
-    records::{RecordsApi, RecordsRequest},
-    token::Token,
-};
+use self::{api::ShadowCounts, auth::Auth, error::ApiError, extract::Json, readiness::ReadinessCheck};
 use crate::{
     jwt::Verifier,
     routes::RouteTable,
@@ -49,13 +51,11 @@ impl fmt::Debug for Settings {
     }
 }
 
-/// The admin API's router and shared state.
-#[derive(Debug)]
+/// The admin API and the state that its handlers share.
 pub struct Admin {
-    token: ArcSwapOption<Token>,
+    auth: Arc<Auth>,
     readiness_check: ReadinessCheck,
-    records: RecordsApi,
-    audit: AuditLog,
+    store: Arc<dyn Store>,
     shadow_stats: Arc<ShadowRegistry>,
     shutdown: Shutdown,
     drain: Arc<Notify>,
@@ -73,23 +73,14 @@ impl Admin {
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         let readiness_check = ReadinessCheck::new(Arc::clone(&store), shutdown.clone());
-        let admin = Self {
-            token: ArcSwapOption::empty(),
-            readiness_check,
-            records: RecordsApi::new(store, Arc::clone(&metrics)),
-            audit: AuditLog::default(),
-            shadow_stats,
-            shutdown,
-            drain,
-            metrics,
-        };
+        let admin = Self { auth: Arc::default(), readiness_check, store, shadow_stats, shutdown, drain, metrics };
         admin.reload(settings);
         Arc::new(admin)
     }
 
     /// Applies a new token. Changing the listen address requires a restart.
     pub fn reload(&self, settings: &Settings) {
-        self.token.store(settings.token.as_deref().map(|token| Arc::new(Token::new(token))));
+        self.auth.set_token(settings.token.as_deref());
     }
 
     /// Sets the dependencies that `/readyz` checks. The store and the JWT signing keys are checked only if at least one
@@ -100,114 +91,61 @@ impl Admin {
 
     /// Serves until `stop` completes, then waits briefly for pending responses to be written.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, stop: impl Future<Output = ()>) {
-        server::serve(self, listener, stop).await;
+        server::serve(listener, self.router(), Arc::clone(&self.auth), stop).await;
     }
 
-    /// Handles one request. `body` is `None` if it exceeded [`Admin::body_limit`] or was incomplete.
-    pub async fn handle(&self, peer: SocketAddr, head: &Parts, body: Option<&Bytes>) -> AdminResponse {
-        let (method, path) = (&head.method, head.uri.path());
-        match path {
-            "/livez" => get_only(method, || AdminResponse::text(StatusCode::OK, "ok\n")),
-            "/readyz" => {
-                let readiness = self.readiness_check.readiness().await;
-                get_only(method, || readiness.to_response())
-            }
-            "/metrics" => get_only(method, || self.metrics_response(&head.headers)),
-            _ => match self.authorize(&head.headers) {
-                Ok(()) => self.handle_authorized(peer, head, body).await,
-                Err(response) => {
-                    self.audit.request_unauthorized(peer, method, path, response.status);
-                    response
-                }
-            },
-        }
-    }
-
-    /// Returns the maximum request body size in bytes, which is smaller for unauthorized requests.
-    #[must_use]
-    pub fn body_limit(&self, headers: &HeaderMap) -> usize {
-        if self.authorize(headers).is_ok() { MAX_AUTHORIZED_BODY_BYTES } else { MAX_UNAUTHORIZED_BODY_BYTES }
-    }
-
-    fn metrics_response(&self, headers: &HeaderMap) -> AdminResponse {
-        let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
-        let (content_type, body) = self.metrics.encode(accept);
-        AdminResponse { content_type, ..AdminResponse::text(StatusCode::OK, &body) }
-    }
-
-    async fn handle_authorized(&self, peer: SocketAddr, head: &Parts, body: Option<&Bytes>) -> AdminResponse {
-        let (method, path) = (&head.method, head.uri.path());
-        match path {
-            "/drain" if method == Method::POST => {
-                self.audit.drain_requested(peer);
-                // Mark the instance as not ready before responding, so that `/readyz` already fails when the client
-                // receives the 202.
-                self.shutdown.advance(Phase::NotReady);
-                self.drain.notify_one();
-                AdminResponse::json(StatusCode::ACCEPTED, &serde_json::json!({ "draining": true }))
-            }
-            "/drain" => method_not_allowed("POST"),
-            "/shadow" => {
-                let (since, routes) = self.shadow_stats.snapshot();
-                let since = timestamp::rfc3339(since);
-                get_only(method, || {
-                    AdminResponse::json(StatusCode::OK, &serde_json::json!({ "since": since, "routes": routes }))
-                })
-            }
-            _ => match path.strip_prefix("/records") {
-                Some(subpath) if subpath.is_empty() || subpath.starts_with('/') => {
-                    let request = RecordsRequest { peer, method, subpath, query: head.uri.query(), body };
-                    self.records.handle(&self.audit, &request).await
-                }
-                Some(_) | None => not_found(),
-            },
-        }
-    }
-
-    fn authorize(&self, headers: &HeaderMap) -> Result<(), AdminResponse> {
-        let token = self.token.load();
-        let Some(token) = token.as_deref() else {
-            return Err(AdminResponse::problem(
-                StatusCode::FORBIDDEN,
-                "This endpoint is disabled because `admin.token` is not set. Only /livez, /readyz and /metrics work \
-                 without a token.",
-            ));
-        };
-        if !token.is_presented_in(headers) {
-            let detail = "The admin token is missing or incorrect. Send the value of `admin.token` as \
-                `Authorization: Bearer TOKEN`.";
-            let problem = AdminResponse::problem(StatusCode::UNAUTHORIZED, detail);
-            return Err(problem.with_header("WWW-Authenticate", "Bearer realm=\"oncegate\""));
-        }
-        // Reject requests from web pages, even with a valid token. DNS rebinding is not a threat, because browsers
-        // never attach a bearer token automatically, so `Host` is not checked.
-        if headers.contains_key(header::ORIGIN) {
-            return Err(AdminResponse::problem(
-                StatusCode::FORBIDDEN,
-                "Browser requests are not allowed. Remove the `Origin` header.",
-            ));
-        }
-        Ok(())
+    /// Returns all routes. Each request must have the client's [`SocketAddr`] as an extension.
+    fn router(self: &Arc<Self>) -> Router {
+        let protected: Router = Router::new()
+            .merge(records::router(Arc::clone(&self.store), Arc::clone(&self.metrics)))
+            .route("/drain", post(drain))
+            .route("/shadow", get(shadow))
+            .method_not_allowed_fallback(method_not_allowed)
+            .fallback(async || ApiError::new(StatusCode::NOT_FOUND, "The admin API has no endpoint at this path."))
+            .with_state(Arc::clone(self));
+        // A layer on `protected` itself would run after routing, and axum would add an `Allow` header to a 401.
+        let authenticated: Router = Router::new()
+            .fallback_service(protected)
+            .layer(middleware::map_request_with_state(Arc::clone(&self.auth), auth::require_token));
+        Router::new()
+            .route("/livez", get(async || "ok\n"))
+            .route("/readyz", get(readyz))
+            .route("/metrics", get(metrics))
+            .method_not_allowed_fallback(method_not_allowed)
+            .fallback_service(authenticated)
+            .with_state(Arc::clone(self))
     }
 }
 
-/// Large enough for a resolve request that includes a response body to replay.
-const MAX_AUTHORIZED_BODY_BYTES: usize = 1 << 20;
-/// The body limit for requests without a valid token. Their body is unused but must still be read: closing a socket
-/// with unread data resets the connection, and the client may lose the response.
-const MAX_UNAUTHORIZED_BODY_BYTES: usize = 64 << 10;
-
-fn get_only(method: &Method, respond: impl FnOnce() -> AdminResponse) -> AdminResponse {
-    if matches!(*method, Method::GET | Method::HEAD) { respond() } else { method_not_allowed("GET, HEAD") }
+async fn readyz(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
+    let reasons = admin.readiness_check.reasons().await;
+    let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, Json(json!({ "ready": reasons.is_empty(), "reasons": reasons })))
 }
 
-fn method_not_allowed(allow: &'static str) -> AdminResponse {
+async fn metrics(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> impl IntoResponse {
+    let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
+    let (content_type, body) = admin.metrics.encode(accept);
+    ([(header::CONTENT_TYPE, content_type)], body)
+}
+
+async fn drain(State(admin): State<Arc<Admin>>, Extension(peer): Extension<SocketAddr>) -> impl IntoResponse {
+    audit::drain_requested(peer);
+    // Change the phase before responding, so that `/readyz` already fails when the client receives the 202.
+    admin.shutdown.advance(Phase::NotReady);
+    admin.drain.notify_one();
+    (StatusCode::ACCEPTED, Json(json!({ "draining": true })))
+}
+
+async fn shadow(State(admin): State<Arc<Admin>>) -> Json<ShadowCounts> {
+    let (since, routes) = admin.shadow_stats.snapshot();
+    Json(ShadowCounts { since: timestamp::rfc3339(since), routes })
+}
+
+/// axum adds the `Allow` header.
+async fn method_not_allowed() -> ApiError {
     let detail = "This endpoint does not support the request method. Use one listed in the `Allow` header.";
-    AdminResponse::problem(StatusCode::METHOD_NOT_ALLOWED, detail).with_header("Allow", allow)
-}
-
-fn not_found() -> AdminResponse {
-    AdminResponse::problem(StatusCode::NOT_FOUND, "The admin API has no endpoint at this path.")
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, detail)
 }
 
 #[cfg(test)]

@@ -17,19 +17,6 @@ use crate::{idempotency::RecordId, telemetry::log::AUDIT_TARGET};
 const MAX_REJECTIONS_PER_WINDOW: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// Writes the audit lines.
-#[derive(Debug, Default)]
-pub(super) struct AuditLog {
-    limiter: Mutex<RejectionLimiter>,
-}
-
-#[derive(Debug, Default)]
-struct RejectionLimiter {
-    window_start: Option<Instant>,
-    logged: u32,
-    suppressed: u64,
-}
-
 /// An operator's attempt to change a record.
 pub(super) struct AuditEntry<'a> {
     pub(super) peer: SocketAddr,
@@ -40,17 +27,16 @@ pub(super) struct AuditEntry<'a> {
     pub(super) route: Option<&'a str>,
     /// The record's state before the action.
     pub(super) before: &'static str,
-    /// The record's state after the action.
-    pub(super) after: &'a str,
     /// Whether the operator set `force`.
     pub(super) force: bool,
     /// The justification supplied by the operator.
     pub(super) reason: &'a str,
 }
 
-impl AuditLog {
-    pub(super) fn record_changed(&self, entry: &AuditEntry<'_>) {
-        let AuditEntry { peer, action, record_id, route, before, after, force, reason } = entry;
+impl AuditEntry<'_> {
+    /// Logs a successful change. `after` describes the record's new state.
+    pub(super) fn changed(&self, after: &str) {
+        let Self { peer, action, record_id, route, before, force, reason } = self;
         tracing::info!(
             target: AUDIT_TARGET, audit = true, %peer, action, %record_id, route, before, after, force, reason,
             "record changed by operator"
@@ -58,20 +44,34 @@ impl AuditLog {
     }
 
     /// Logs a change that was rejected, or that the store did not confirm.
-    pub(super) fn change_failed(&self, entry: &AuditEntry<'_>, error: &str) {
-        let AuditEntry { peer, action, record_id, route, before, after: _, force, reason } = entry;
+    pub(super) fn failed(&self, error: &str) {
+        let Self { peer, action, record_id, route, before, force, reason } = self;
         tracing::info!(
             target: AUDIT_TARGET, audit = true, %peer, action, %record_id, route, before, force, reason, error,
             "operator action failed"
         );
     }
+}
 
-    pub(super) fn drain_requested(&self, peer: SocketAddr) {
-        tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action = "drain", "drain requested");
-    }
+pub(super) fn drain_requested(peer: SocketAddr) {
+    tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action = "drain", "drain requested");
+}
 
-    /// Logs a request that failed authorization. Rate-limited so that an attacker cannot flood the log.
-    pub(super) fn request_unauthorized(&self, peer: SocketAddr, method: &http::Method, path: &str, status: StatusCode) {
+/// Logs requests that failed authorization. Rate-limited so that an attacker cannot flood the log.
+#[derive(Debug, Default)]
+pub(super) struct RejectionLog {
+    limiter: Mutex<RejectionLimiter>,
+}
+
+#[derive(Debug, Default)]
+struct RejectionLimiter {
+    window_start: Option<Instant>,
+    logged: u32,
+    suppressed: u64,
+}
+
+impl RejectionLog {
+    pub(super) fn log(&self, peer: SocketAddr, method: &http::Method, path: &str, status: StatusCode) {
         let now = Instant::now();
         let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
         if limiter.window_start.is_none_or(|window_start| now.duration_since(window_start) >= WINDOW) {

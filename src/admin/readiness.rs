@@ -3,7 +3,6 @@
 //! A store outage fails readiness but never liveness, because restarting oncegate would not fix the store.
 
 use std::{
-    fmt,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -12,11 +11,8 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use http::StatusCode;
-use serde_json::json;
 use tokio::{sync::Mutex, time::Instant};
 
-use super::AdminResponse;
 use crate::{
     jwt::Verifier,
     runtime::shutdown::{Phase, Shutdown},
@@ -44,11 +40,6 @@ pub(super) struct ReadinessCheck {
     has_protected_routes: AtomicBool,
 }
 
-/// The reasons why the instance is not ready, empty if it is. They are fixed strings because `/readyz` is
-/// unauthenticated and must not leak addresses or store error messages.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Readiness(pub(super) Vec<&'static str>);
-
 impl ReadinessCheck {
     pub(super) fn new(store: Arc<dyn Store>, shutdown: Shutdown) -> Self {
         Self {
@@ -65,13 +56,15 @@ impl ReadinessCheck {
         self.verifier.store(verifier);
     }
 
-    pub(super) async fn readiness(&self) -> Readiness {
+    /// Returns the reasons why the instance is not ready, or none if it is. They are fixed strings because `/readyz` is
+    /// unauthenticated and must not leak addresses or store error messages.
+    pub(super) async fn reasons(&self) -> Vec<&'static str> {
         let mut reasons = Vec::new();
         if self.shutdown.phase() > Phase::Running {
             reasons.push("draining");
         }
         if !self.has_protected_routes.load(Relaxed) {
-            return Readiness(reasons);
+            return reasons;
         }
         if let Err(reason) = self.ping_store().await {
             reasons.push(reason);
@@ -79,7 +72,7 @@ impl ReadinessCheck {
         if let Some(Err(reason)) = self.verifier.load().as_ref().map(|verifier| verifier.readiness()) {
             reasons.push(reason);
         }
-        Readiness(reasons)
+        reasons
     }
 
     async fn ping_store(&self) -> Result<(), &'static str> {
@@ -130,20 +123,5 @@ fn not_ready_reason(error: &StoreError) -> &'static str {
         | StoreError::Busy => "store: refused",
         StoreError::Suspended(reason) => reason.description(),
         StoreError::Indeterminate(_) => STORE_NO_RESPONSE,
-    }
-}
-
-impl Readiness {
-    /// Returns 200 if ready and 503 otherwise, with the reasons as JSON.
-    pub(super) fn to_response(&self) -> AdminResponse {
-        let ready = self.0.is_empty();
-        let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        AdminResponse::json(status, &json!({ "ready": ready, "reasons": self.0 }))
-    }
-}
-
-impl fmt::Debug for ReadinessCheck {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReadinessCheck").field("shutdown", &self.shutdown).finish_non_exhaustive()
     }
 }

@@ -5,7 +5,10 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderValue, header};
+use axum::body::{Body, to_bytes};
+use http::{Method, Request};
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -74,15 +77,37 @@ fn fixture(token: Option<&str>) -> Fixture {
     Fixture { admin, store, shutdown, drain }
 }
 
+#[derive(Debug, PartialEq)]
+struct TestResponse {
+    status: StatusCode,
+    headers: HeaderMap,
+    body: String,
+}
+
 impl Fixture {
-    async fn request(&self, method: Method, path: &str, authorization: &[&str]) -> AdminResponse {
-        let (mut head, ()) = http::Request::new(()).into_parts();
-        head.method = method;
-        head.uri = path.parse().expect("valid path");
+    async fn request(&self, method: Method, path: &str, authorization: &[&str]) -> TestResponse {
+        let mut request = Request::builder().method(method).uri(path).extension(SocketAddr::from(([127, 0, 0, 1], 1)));
         for line in authorization {
-            head.headers.append(header::AUTHORIZATION, HeaderValue::from_str(line).expect("valid header value"));
+            request = request.header(header::AUTHORIZATION, *line);
         }
-        self.admin.handle(([127, 0, 0, 1], 1).into(), &head, Some(&Bytes::new())).await
+        let request = request.body(Body::empty()).expect("valid request");
+        let Ok(response) = TowerToHyperService::new(self.admin.router()).call(request).await;
+        let (head, body) = response.into_parts();
+        let body = to_bytes(body, usize::MAX).await.expect("complete body");
+        TestResponse { status: head.status, headers: head.headers, body: String::from_utf8_lossy(&body).into_owned() }
+    }
+}
+
+#[tokio::test]
+async fn rejection_does_not_depend_on_path_or_method() {
+    for token in [None, Some("t")] {
+        let fixture = fixture(token);
+        let expected = fixture.request(Method::GET, "/nothing", &[]).await;
+        for path in ["/", "*", "/drain", "/shadow", "/records?limit=x", "/records/%ff", "/records/x/resolve"] {
+            for method in [Method::GET, Method::POST, Method::OPTIONS, Method::CONNECT] {
+                assert_eq!(fixture.request(method.clone(), path, &[]).await, expected, "{method} {path}");
+            }
+        }
     }
 }
 
@@ -131,7 +156,7 @@ async fn protected_endpoints_return_403_without_configured_token() {
     for path in ["/drain", "/records", "/nothing"] {
         let response = fixture.request(Method::POST, path, &["Bearer "]).await;
         assert_eq!(response.status, StatusCode::FORBIDDEN, "{path}");
-        assert_eq!(response.content_type, "application/problem+json");
+        assert_eq!(response.headers[header::CONTENT_TYPE], "application/problem+json");
     }
     assert_eq!(fixture.shutdown.phase(), Phase::Running);
 }
@@ -151,7 +176,7 @@ async fn authorization_requires_single_exact_bearer_token() {
     ] {
         let response = fixture.request(Method::POST, "/drain", lines).await;
         assert_eq!(response.status, StatusCode::UNAUTHORIZED, "{lines:?}");
-        assert_eq!(response.headers, [("WWW-Authenticate", "Bearer realm=\"oncegate\"")]);
+        assert_eq!(response.headers[header::WWW_AUTHENTICATE], "Bearer realm=\"oncegate\"");
         assert_eq!(fixture.request(Method::POST, "/nothing", lines).await.status, StatusCode::UNAUTHORIZED);
     }
     assert_eq!(fixture.shutdown.phase(), Phase::Running);
@@ -176,14 +201,16 @@ async fn reload_replaces_token() {
 async fn wrong_method_returns_allow_header() {
     let fixture = fixture(Some("t"));
     for (method, path, allow) in [
-        (Method::POST, "/livez", "GET, HEAD"),
-        (Method::PUT, "/readyz", "GET, HEAD"),
-        (Method::PUT, "/metrics", "GET, HEAD"),
+        (Method::POST, "/livez", "GET,HEAD"),
+        (Method::PUT, "/readyz", "GET,HEAD"),
+        (Method::PUT, "/metrics", "GET,HEAD"),
         (Method::GET, "/drain", "POST"),
+        (Method::POST, "/records", "GET,HEAD"),
     ] {
         let response = fixture.request(method, path, &["Bearer t"]).await;
         assert_eq!(response.status, StatusCode::METHOD_NOT_ALLOWED);
-        assert_eq!(response.headers, [("Allow", allow)]);
+        assert_eq!(response.headers[header::ALLOW], allow);
+        assert_eq!(response.headers[header::CONTENT_TYPE], "application/problem+json", "{path}");
     }
 }
 

@@ -326,13 +326,14 @@ fn invalid_requests(backend: &Backend) {
     let id = id_of(&single_record(&proxy, "state=unknown"));
     let missing_id = "0".repeat(64);
     for (path, part) in [
-        ("/records?state=lapsed", "`state`"),
+        ("/records?state=lapsed", "state: unknown variant `lapsed`"),
         ("/records?stat=unknown", "`stat`"),
         ("/records?limit=0", "`limit`"),
         ("/records?limit=501", "`limit`"),
         ("/records?cursor=nonsense", "`cursor`"),
         ("/records?cursor=s7-1", "`cursor`"),
         ("/records/abc", "Invalid record ID"),
+        ("/records/%ff", "Invalid record ID"),
         (&format!("/records/{}", id.to_uppercase()), "Invalid record ID"),
         (&format!("/records/{id}0"), "Invalid record ID"),
         (&format!("/records/{id}?verbose=1"), "verbose"),
@@ -367,8 +368,8 @@ fn invalid_requests(backend: &Backend) {
         "1 MiB",
     );
     for (method, path, allow) in [
-        ("POST", "/records".to_owned(), "GET, HEAD"),
-        ("DELETE", format!("/records/{id}"), "GET, HEAD"),
+        ("POST", "/records".to_owned(), "GET,HEAD"),
+        ("DELETE", format!("/records/{id}"), "GET,HEAD"),
         ("GET", format!("/records/{id}/resolve"), "POST"),
         ("PUT", format!("/records/{id}/release"), "POST"),
     ] {

@@ -1,13 +1,25 @@
 //! Tests for parsing list queries and resolve and release bodies.
 
+use axum::extract::{FromRequest, Request};
+use futures_util::FutureExt;
+use http::StatusCode;
+use serde::de::DeserializeOwned;
+
 use super::*;
-use crate::{
-    admin::records::resolve_release::{parse_release, parse_resolve},
-    idempotency::{
-        StoredBody,
-        operator::{OperatorAction, Resolution},
-    },
+use crate::idempotency::{
+    StoredBody,
+    operator::{OperatorAction, Resolution},
 };
+
+fn parse_query(text: &str) -> Result<(), ApiError> {
+    let Query(query) = Query::try_from_uri(&format!("/records?{text}").parse().unwrap())?;
+    list::cursor_and_limit(&query).map(drop)
+}
+
+fn parse<R: DeserializeOwned + TryInto<Change, Error = String>>(body: &str) -> Result<Change, String> {
+    let extracted = Json::<R>::from_request(Request::new(body.to_owned().into()), &()).now_or_never();
+    extracted.expect("the body is in memory").map_err(|error| error.detail)?.0.try_into()
+}
 
 #[test]
 fn query_error_names_invalid_parameter() {
@@ -15,24 +27,24 @@ fn query_error_names_invalid_parameter() {
     for good in
         ["", "&", "state=unknown", "state=unreadable&limit=500", "route=a+b%2Fc", "cursor=", "cursor=s0-1f&limit=1"]
     {
-        ListQuery::parse(good).unwrap_or_else(|error| panic!("{good}: {error}"));
+        parse_query(good).unwrap_or_else(|error| panic!("{good}: {error:?}"));
     }
-    ListQuery::parse(&format!("cursor=b{id}")).unwrap();
+    parse_query(&format!("cursor=b{id}")).unwrap();
     for (bad, part) in [
         ("stat=unknown", "`stat`"),
         ("=x", "``"),
-        ("state=expired", "`state`"),
-        ("state=", "`state`"),
+        ("state=expired", "state: unknown variant"),
+        ("state=", "state: unknown variant"),
         ("limit=0", "`limit`"),
         ("limit=501", "`limit`"),
-        ("limit=many", "`limit`"),
-        ("limit=", "`limit`"),
+        ("limit=many", "limit: "),
+        ("limit=", "limit: "),
         ("cursor=x", "`cursor`"),
         ("cursor=b00", "`cursor`"),
-        ("state=unknown&state=unknown", "twice"),
+        ("state=unknown&state=unknown", "duplicate field `state`"),
         ("token=s3cret", "`token`"),
     ] {
-        let error = ListQuery::parse(bad).expect_err(bad);
+        let error = parse_query(bad).expect_err(bad).detail;
         assert!(error.contains(part), "{bad}: {error}");
     }
 }
@@ -64,7 +76,7 @@ fn invalid_body_error_names_cause() {
         (r#"{"executed": false, "reason": "r", "status": 200}"#, "not executed"),
         (r#"{"executed": false, "reason": "r", "body": "x"}"#, "status"),
     ] {
-        let error = parse_resolve(bad.as_bytes()).map(|_| ()).expect_err(bad);
+        let error = parse::<ResolveRequest>(bad).map(|_| ()).expect_err(bad);
         assert!(error.contains(part), "{bad}: {error}");
     }
     for (bad, part) in [
@@ -74,17 +86,17 @@ fn invalid_body_error_names_cause() {
         (r#"{"reason": "r", "force": "yes"}"#, "JSON"),
         (r#"[true, "r"]"#, "JSON object"),
     ] {
-        let error = parse_release(bad.as_bytes()).map(|_| ()).expect_err(bad);
+        let error = parse::<ReleaseRequest>(bad).map(|_| ()).expect_err(bad);
         assert!(error.contains(part), "{bad}: {error}");
     }
     let long = format!(r#"{{"reason": "{}"}}"#, "r".repeat(501));
-    assert!(parse_release(long.as_bytes()).is_err());
+    assert!(parse::<ReleaseRequest>(&long).is_err());
 }
 
 #[test]
 fn valid_body_parses_to_action() {
     let change = r#"{"executed": true, "status": 201, "body": "{\"id\":1}", "content_type": "application/json", "reason": " seen in the ledger\n"}"#;
-    let change = parse_resolve(change.as_bytes()).unwrap();
+    let change = parse::<ResolveRequest>(change).unwrap();
     assert_eq!(change.reason, "seen in the ledger");
     let OperatorAction::Resolve(Resolution::Executed(Some(response))) = change.action else {
         panic!("{:?}", change.action)
@@ -94,7 +106,7 @@ fn valid_body_parses_to_action() {
     assert_eq!(response.headers[0].1, "application/json");
     assert_eq!(response.body, StoredBody::Full { bytes: r#"{"id":1}"#.into(), trailers: Vec::new() });
 
-    let parse_action = |text: &str| parse_resolve(text.as_bytes()).unwrap().action;
+    let parse_action = |text: &str| parse::<ResolveRequest>(text).unwrap().action;
     assert_eq!(
         parse_action(r#"{"executed": true, "reason": "r"}"#),
         OperatorAction::Resolve(Resolution::Executed(None))
@@ -107,6 +119,6 @@ fn valid_body_parses_to_action() {
     };
     assert_eq!((empty.status, empty.headers.len()), (Some(StatusCode::NO_CONTENT), 0));
     for (text, force) in [(r#"{"reason": "r"}"#, false), (r#"{"reason": "r", "force": true}"#, true)] {
-        assert_eq!(parse_release(text.as_bytes()).unwrap().action, OperatorAction::Release { force });
+        assert_eq!(parse::<ReleaseRequest>(text).unwrap().action, OperatorAction::Release { force });
     }
 }

@@ -60,6 +60,17 @@ fn other_endpoints_are_forbidden_if_no_token_is_configured() {
 }
 
 #[test]
+fn token_is_checked_before_the_body_size() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let path = format!("/records/{}/release", "0".repeat(64));
+    let response = Req::new("POST", &path).body("x".repeat(128 << 10)).send(proxy.admin());
+    assert_eq!(response.status, 401);
+    assert_eq!(response.header("cache-control"), Some("no-store"));
+    assert_eq!(response.header("x-content-type-options"), Some("nosniff"));
+}
+
+#[test]
 fn token_can_be_read_from_a_file() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream);

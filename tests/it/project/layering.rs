@@ -25,7 +25,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("admin", "idempotency runtime failpoint tls routes telemetry jwt store upstream"),
     ("config", "idempotency tls routes telemetry jwt store upstream proxy server admin"),
     ("app", "idempotency runtime failpoint tls routes telemetry jwt store upstream proxy server admin config"),
-    ("cli", "idempotency failpoint http_client routes generate jwt config app"),
+    ("cli", "idempotency failpoint http_client routes generate jwt admin config app"),
 ];
 
 /// Modules that must not use I/O, clocks, tasks, threads or randomness.

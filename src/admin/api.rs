@@ -1,0 +1,94 @@
+//! The request and response types that the admin API shares with the CLI.
+//!
+//! `docs/reference/admin-api.md` describes each member. Timestamps are RFC 3339 in UTC.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::idempotency::shadow::ShadowStats;
+pub(crate) use crate::store::listing::MAX_PAGE_SIZE;
+
+/// The query string of `GET /records`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListQuery {
+    pub(crate) state: Option<RecordState>,
+    pub(crate) route: Option<String>,
+    pub(crate) cursor: Option<String>,
+    pub(crate) limit: Option<usize>,
+}
+
+/// The response to `GET /records`. `cursor` is `None` on the last page.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RecordPage {
+    pub(crate) records: Vec<RecordInfo>,
+    pub(crate) cursor: Option<String>,
+}
+
+/// The state of a record. A claim whose lease has expired is `Unknown`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum, strum::AsRefStr)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum RecordState {
+    Unknown,
+    Claimed,
+    Completed,
+    #[default]
+    Unreadable,
+}
+
+/// A record's metadata. An unreadable record has only `id`, `state` and `problem`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RecordInfo {
+    pub(crate) id: String,
+    pub(crate) state: RecordState,
+    pub(crate) route: Option<String>,
+    pub(crate) since: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unknown_reason: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) upstream_status: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) changed_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) lease_expires_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) expires_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) problem: Option<String>,
+}
+
+/// The body of `POST /records/{id}/resolve`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ResolveRequest {
+    pub(crate) executed: bool,
+    pub(crate) status: Option<u16>,
+    pub(crate) body: Option<String>,
+    pub(crate) content_type: Option<String>,
+    pub(crate) reason: Option<String>,
+}
+
+/// The body of `POST /records/{id}/release`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ReleaseRequest {
+    pub(crate) force: Option<bool>,
+    pub(crate) reason: Option<String>,
+}
+
+/// The response to a resolve or release request. `after` is `completed`, or `free` if the record was deleted.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Transition {
+    pub(crate) id: String,
+    pub(crate) before: String,
+    pub(crate) after: String,
+}
+
+/// The response to `GET /shadow`: this instance's counts by route name.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ShadowCounts {
+    pub(crate) since: String,
+    pub(crate) routes: BTreeMap<String, ShadowStats>,
+}

@@ -1,0 +1,68 @@
+//! Authenticates requests with the admin bearer token.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use arc_swap::ArcSwapOption;
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use axum::{
+    Extension,
+    extract::{Request, State},
+};
+use http::{HeaderMap, StatusCode, header};
+use sha2::{Digest, Sha256};
+
+use super::{audit::RejectionLog, error::ApiError};
+
+/// Checks requests against the current value of `admin.token`.
+#[derive(Default)]
+pub(super) struct Auth {
+    /// Hashes are compared so that timing reveals neither the token's content nor its length.
+    token_hash: ArcSwapOption<[u8; 32]>,
+    rejections: RejectionLog,
+}
+
+impl Auth {
+    pub(super) fn set_token(&self, token: Option<&str>) {
+        self.token_hash.store(token.map(|token| Arc::new(Sha256::digest(token).into())));
+    }
+
+    pub(super) fn check(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+        let Some(expected) = self.token_hash.load_full() else {
+            let detail = "This endpoint is disabled because `admin.token` is not set. Only /livez, /readyz and \
+                /metrics work without a token.";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, detail));
+        };
+        let is_correct = |token| verify_slices_are_equal(&Sha256::digest(token), &*expected).is_ok();
+        if !bearer_token(headers).is_some_and(is_correct) {
+            let detail = "The admin token is missing or incorrect. Send the value of `admin.token` as \
+                `Authorization: Bearer TOKEN`.";
+            return Err(ApiError::new(StatusCode::UNAUTHORIZED, detail));
+        }
+        // Reject requests from web pages, even with a valid token. DNS rebinding is not a threat, because browsers
+        // never attach a bearer token automatically, so `Host` is not checked.
+        if headers.contains_key(header::ORIGIN) {
+            let detail = "Browser requests are not allowed. Remove the `Origin` header.";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, detail));
+        }
+        Ok(())
+    }
+}
+
+/// Middleware that rejects and logs requests that fail [`Auth::check`].
+pub(super) async fn require_token(
+    State(auth): State<Arc<Auth>>,
+    Extension(peer): Extension<SocketAddr>,
+    request: Request,
+) -> Result<Request, ApiError> {
+    auth.check(request.headers())
+        .inspect_err(|error| auth.rejections.log(peer, request.method(), request.uri().path(), error.status))?;
+    Ok(request)
+}
+
+/// Returns the bearer token (RFC 6750 §2.1) if there is exactly one `Authorization` header.
+fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
+    let mut values = headers.get_all(header::AUTHORIZATION).iter();
+    let (Some(value), None) = (values.next(), values.next()) else { return None };
+    let (scheme, token) = value.as_bytes().split_at_checked("bearer ".len())?;
+    scheme.eq_ignore_ascii_case(b"bearer ").then(|| token.trim_ascii())
+}

@@ -1,0 +1,86 @@
+//! The admin API's error type, which is sent as problem details (RFC 9457).
+
+use axum::{
+    extract::rejection::QueryRejection,
+    response::{IntoResponse, Response},
+};
+use http::{StatusCode, header};
+use serde_json::json;
+
+use crate::{idempotency::operator::ActionError, store::StoreError};
+
+/// An error response. Its problem type is `about:blank` and its title is the reason phrase of `status`.
+#[derive(Debug)]
+pub(super) struct ApiError {
+    pub(super) status: StatusCode,
+    pub(super) detail: String,
+}
+
+impl ApiError {
+    pub(super) fn new(status: StatusCode, detail: impl Into<String>) -> Self {
+        Self { status, detail: detail.into() }
+    }
+
+    pub(super) fn bad_request(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, detail)
+    }
+
+    pub(super) fn conflict(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::CONFLICT, detail)
+    }
+
+    pub(super) fn internal(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, detail)
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let Self { status, detail } = self;
+        let title = status.canonical_reason();
+        let body = json!({ "type": "about:blank", "title": title, "status": status.as_u16(), "detail": detail });
+        let challenge =
+            (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer realm=\"oncegate\"")]);
+        (status, challenge, [(header::CONTENT_TYPE, "application/problem+json")], format!("{body}\n")).into_response()
+    }
+}
+
+impl From<QueryRejection> for ApiError {
+    fn from(rejection: QueryRejection) -> Self {
+        Self::bad_request(format!("{}.", rejection.body_text()))
+    }
+}
+
+impl From<StoreError> for ApiError {
+    /// Includes the store's own message, so use this conversion only in endpoints that require the token.
+    fn from(error: StoreError) -> Self {
+        let detail = if let StoreError::NotSent(cause) | StoreError::Indeterminate(cause) = &error {
+            format!("{error}: {cause}")
+        } else {
+            error.to_string()
+        };
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
+    }
+}
+
+impl From<ActionError> for ApiError {
+    fn from(error: ActionError) -> Self {
+        match error {
+            ActionError::NotFound => Self::new(
+                StatusCode::NOT_FOUND,
+                "No record has this ID. The key was never used, was released, or has expired.",
+            ),
+            ActionError::InProgress => Self::conflict(
+                "The request is still in progress. Wait until it completes or its lease expires. Alternatively, \
+                 `release` with `\"force\": true` frees the key now, but a retry may then execute the operation a \
+                 second time.",
+            ),
+            ActionError::AlreadyCompleted => Self::conflict(
+                "The outcome is already known, so the record cannot be resolved. Use `release` to delete it.",
+            ),
+            ActionError::Unreadable => {
+                Self::conflict("The record cannot be read. Use `release` with `\"force\": true` to delete it.")
+            }
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Scans the store for one page of `GET /records`.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::view;
+use crate::{
+    admin::{
+        api::{ListQuery, MAX_PAGE_SIZE, RecordPage, RecordState},
+        error::ApiError,
+    },
+    store::{Cursor, ListedRecord, Store},
+    telemetry::timestamp,
+};
+
+const DEFAULT_LIMIT: usize = 100;
+/// The maximum number of store pages that one list request scans. If few records match the filter, the client gets a
+/// short page and a cursor to continue from.
+const MAX_STORE_PAGES: usize = 8;
+/// A list request fetches no further pages after this time.
+const TIME_BUDGET: Duration = Duration::from_secs(1);
+
+pub(super) async fn page(store: &dyn Store, query: &ListQuery) -> Result<RecordPage, ApiError> {
+    let (mut cursor, limit) = cursor_and_limit(query)?;
+    let (started, now) = (Instant::now(), timestamp::now());
+    let mut records = Vec::new();
+    for _ in 0..MAX_STORE_PAGES {
+        let page = match store.list(&cursor, limit - records.len()).await {
+            // Return the partial result. The client can resume from the cursor.
+            Err(_) if !records.is_empty() => break,
+            result => result?.ok_or_else(invalid_cursor)?,
+        };
+        records.extend(page.records.iter().filter(|entry| matches(query, entry)).map(|entry| match &entry.summary {
+            Ok(summary) => view::info(&entry.id, summary, now),
+            Err(error) => view::unreadable(&entry.id, *error),
+        }));
+        let Some(next) = page.next else { return Ok(RecordPage { records, cursor: None }) };
+        cursor = next;
+        // Stop once half of the requested records have been found. Each read fetches only the number still missing, so
+        // reaching the exact limit could take many small reads.
+        if records.len() * 2 >= limit || started.elapsed() >= TIME_BUDGET {
+            break;
+        }
+    }
+    Ok(RecordPage { records, cursor: Some(cursor.to_string()) })
+}
+
+pub(super) fn cursor_and_limit(query: &ListQuery) -> Result<(Cursor, usize), ApiError> {
+    let cursor = query.cursor.as_deref().unwrap_or_default().parse().map_err(|_| invalid_cursor())?;
+    match query.limit.unwrap_or(DEFAULT_LIMIT) {
+        limit @ 1..=MAX_PAGE_SIZE => Ok((cursor, limit)),
+        limit => Err(ApiError::bad_request(format!("`limit` must be between 1 and {MAX_PAGE_SIZE}, got `{limit}`."))),
+    }
+}
+
+fn invalid_cursor() -> ApiError {
+    ApiError::bad_request("`cursor` is not valid for this store. Use the cursor from the previous page.")
+}
+
+fn matches(query: &ListQuery, entry: &ListedRecord) -> bool {
+    let (state, route) = match &entry.summary {
+        // Shadow mode records never need resolving, and `/shadow` summarizes them.
+        Ok(summary) if summary.route.is_shadow() => return false,
+        Ok(summary) => (view::state(summary), Some(&*summary.route.0)),
+        Err(_) => (RecordState::Unreadable, None),
+    };
+    query.state.is_none_or(|filter| filter == state) && query.route.as_deref().is_none_or(|name| route == Some(name))
+}

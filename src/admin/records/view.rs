@@ -1,0 +1,95 @@
+//! Converts records to admin API responses. Includes only metadata, never the stored response's headers or body.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::{
+    admin::api::{RecordInfo, RecordState},
+    idempotency::{
+        RecordId, RecordSummary, State, StateKind, StoredBody, StoredRecord, StoredResponse, UnknownReason, WallMillis,
+        codec::DecodeError, operator::Resolver,
+    },
+    telemetry::timestamp::rfc3339,
+};
+
+/// The response to `GET /records/{id}` for a readable record.
+#[derive(Serialize)]
+pub(super) struct RecordDetails {
+    #[serde(flatten)]
+    info: RecordInfo,
+    lease_seconds: f64,
+    retention_seconds: f64,
+    response: Option<ResponseInfo>,
+    resolved_by_operator: bool,
+    resolved_by_probe: bool,
+}
+
+#[derive(Serialize)]
+struct ResponseInfo {
+    stored: bool,
+    status: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bytes: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
+}
+
+pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> RecordDetails {
+    let record = &stored.record;
+    RecordDetails {
+        info: info(id, &RecordSummary::from(stored), now),
+        lease_seconds: record.lease.as_secs_f64(),
+        retention_seconds: record.retention.as_secs_f64(),
+        response: match &record.state {
+            State::Claimed => None,
+            State::Completed(response) => Some(response_info(response)),
+            State::Unknown { response, .. } => response.as_ref().map(response_info),
+        },
+        resolved_by_operator: record.token.resolver() == Some(Resolver::Operator),
+        resolved_by_probe: record.token.resolver() == Some(Resolver::Probe),
+    }
+}
+
+/// Returns the members shared by the list and detail views. The `*_at` timestamps are approximate: they combine the age
+/// reported by the store with this instance's wall clock.
+pub(super) fn info(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> RecordInfo {
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let changed = now.0.saturating_sub(millis(summary.idle));
+    let after_change = |offset| rfc3339(WallMillis(changed.saturating_add(millis(offset))));
+    let reason = if let StateKind::Unknown(reason) = summary.effective_state() { Some(reason) } else { None };
+    RecordInfo {
+        id: id.to_string(),
+        state: state(summary),
+        route: Some(summary.route.0.to_string()),
+        since: Some(rfc3339(summary.started_at)),
+        unknown_reason: reason.map(|reason| reason.label().to_owned()),
+        upstream_status: if let Some(UnknownReason::UpstreamStatus(code)) = reason { Some(code.into()) } else { None },
+        changed_at: Some(after_change(Duration::ZERO)),
+        lease_expires_at: (summary.state == StateKind::Claimed).then(|| after_change(summary.lease)),
+        expires_at: Some(after_change(summary.retention)),
+        problem: None,
+    }
+}
+
+pub(super) fn unreadable(id: &RecordId, error: DecodeError) -> RecordInfo {
+    let problem = Some(error.to_string());
+    RecordInfo { id: id.to_string(), state: RecordState::Unreadable, problem, ..RecordInfo::default() }
+}
+
+pub(super) fn state(summary: &RecordSummary) -> RecordState {
+    match summary.effective_state() {
+        StateKind::Claimed => RecordState::Claimed,
+        StateKind::Completed => RecordState::Completed,
+        StateKind::Unknown(_) => RecordState::Unknown,
+    }
+}
+
+fn response_info(response: &StoredResponse) -> ResponseInfo {
+    let (bytes, reason) = match &response.body {
+        StoredBody::Full { bytes, .. } => (Some(bytes.len()), None),
+        StoredBody::NotStored(reason) => (None, Some(reason.label())),
+        StoredBody::NotLoaded => (None, None),
+    };
+    ResponseInfo { stored: reason.is_none(), status: response.status.map(u16::from), bytes, reason }
+}
