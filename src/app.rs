@@ -32,6 +32,7 @@ use crate::{
     config::{Diagnostic, LoadedConfig, Settings, Severity},
     failpoint,
     jwt::Verifier,
+    proxy::ConfigSnapshot,
     runtime::shutdown::{Phase, Shutdown},
     server::Server,
     store::Store,
@@ -114,6 +115,14 @@ impl App {
         self.tracer.flush(trace_flush_timeout(grace.saturating_sub(started.elapsed()))).await;
         self.shut_down_admin().await;
         result
+    }
+
+    /// Makes the proxy use the current settings for new connections and requests.
+    fn publish_settings(&self) {
+        let (proxy, routes) = (self.settings.proxy.clone(), self.settings.routes.clone());
+        let (upstream, verifier, tracer) = (Arc::clone(&self.upstream), self.verifier.clone(), self.tracer.clone());
+        self.server.reload(ConfigSnapshot::new(proxy, routes, upstream, verifier, tracer, &self.metrics));
+        self.metrics.set_certificate_expiry(&certificate_reload::expiry_times(&self.settings));
     }
 
     /// Starts the shutdown sequence in the background.

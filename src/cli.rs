@@ -28,6 +28,7 @@ mod top;
 
 use clap::{Parser, Subcommand};
 
+use self::error::CliError;
 pub use self::exit_code::Exit;
 use crate::failpoint::VERSION;
 
@@ -92,7 +93,7 @@ impl Cli {
     #[must_use]
     pub fn run() -> Exit {
         match Self::try_parse() {
-            Ok(cli) => cli.execute(),
+            Ok(cli) => cli.execute().unwrap_or_else(CliError::report),
             // clap also reports `--help` and `--version` as errors, but prints those to stdout.
             Err(error) if error.use_stderr() => {
                 let _ = error.print();
@@ -102,7 +103,8 @@ impl Cli {
         }
     }
 
-    fn execute(self) -> Exit {
+    /// Runs the command. A command that has already reported its own failure returns `Ok` with the exit code.
+    fn execute(self) -> Result<Exit, CliError> {
         match self.command {
             Command::Run(args) => run::execute(&args),
             Command::Init(args) => init::execute(&args),
@@ -117,8 +119,8 @@ impl Cli {
             Command::Policy(args) => policy::execute(&args),
             Command::Report(args) => shadow_report::execute(&args),
             Command::Openapi(args) => openapi::execute(&args),
-            Command::Schema(args) => schema::execute(&args),
-            Command::Completions(args) => completions::execute(&args),
+            Command::Schema(args) => Ok(schema::execute(&args)),
+            Command::Completions(args) => Ok(completions::execute(&args)),
             Command::Man(args) => man::execute(&args),
         }
     }

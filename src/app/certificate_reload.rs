@@ -10,7 +10,6 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use super::App;
 use crate::{
     config::Settings,
-    proxy::ConfigSnapshot,
     telemetry::metrics::CertificateRole,
     tls::{
         Client, Validity,
@@ -96,17 +95,7 @@ impl App {
     pub(super) fn replace_certificate(&mut self, server: Server) {
         let until = server.validity().map(|validity| validity.not_after);
         self.settings.proxy.tls = Some(server);
-        let (upstream, verifier) = (std::sync::Arc::clone(&self.upstream), self.verifier.clone());
-        let (settings, routes) = (self.settings.proxy.clone(), self.settings.routes.clone());
-        self.server.reload(ConfigSnapshot::new(
-            settings,
-            routes,
-            upstream,
-            verifier,
-            self.tracer.clone(),
-            &self.metrics,
-        ));
-        self.metrics.set_certificate_expiry(&expiry_times(&self.settings));
+        self.publish_settings();
         tracing::info!(not_after = until, "listener certificate reloaded");
     }
 }

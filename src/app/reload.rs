@@ -2,11 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{App, ConfigSource, certificate_reload};
+use super::{App, ConfigSource};
 use crate::{
     config::{Diagnostics, LoadedConfig, Settings, min_lease},
     jwt::Verifier,
-    proxy::ConfigSnapshot,
     store::config_check::RECORD_ID_SETTINGS,
     telemetry::{log::Log, otlp::Tracer},
     upstream::Upstream,
@@ -111,19 +110,10 @@ impl App {
         if new.telemetry != self.settings.telemetry {
             self.tracer = Tracer::start(&new.telemetry, &self.tracer);
         }
-        let (upstream, verifier, tracer) = (Arc::clone(&self.upstream), self.verifier.clone(), self.tracer.clone());
-        self.server.reload(ConfigSnapshot::new(
-            new.proxy.clone(),
-            new.routes.clone(),
-            upstream,
-            verifier,
-            tracer,
-            &self.metrics,
-        ));
-        self.admin.reload(&new.admin);
-        self.admin.configure_readiness(&new.routes, self.verifier.clone());
         self.settings = new;
-        self.metrics.set_certificate_expiry(&certificate_reload::expiry_times(&self.settings));
+        self.publish_settings();
+        self.admin.reload(&self.settings.admin);
+        self.admin.configure_readiness(&self.settings.routes, self.verifier.clone());
         needs_restart
     }
 }

@@ -1,12 +1,10 @@
 //! The CLI's admin API client. Finds the address and token, and sends requests.
 
-use std::{
-    net::IpAddr,
-    path::{Path, PathBuf},
-};
+use std::{net::IpAddr, path::PathBuf};
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, header, uri::Authority};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{Exit, config_lookup, error::CliError, output};
@@ -18,6 +16,8 @@ use crate::{
 
 /// The default value of `admin.listen`.
 const DEFAULT_ADDRESS: &str = "127.0.0.1:9180";
+
+const UNEXPECTED_RESPONSE: &str = "unexpected response; is this the oncegate admin API?";
 
 /// A page of 500 records is about 200 KiB. The timeout allows for a slow store.
 const LIMITS: Limits = Limits { timeout: std::time::Duration::from_secs(10), max_body_bytes: 8 << 20 };
@@ -54,17 +54,10 @@ impl AdminArgs {
         let settings = if self.config.is_none() && self.admin.is_some() && explicit_token.is_some() && !needs_config {
             None
         } else {
-            self.settings()?
+            let file = config_lookup::locate(self.config.as_deref());
+            file.as_deref().map(config_lookup::read).transpose()?.map(|loaded| loaded.settings)
         };
-        let listen = settings.as_ref().map(|settings| settings.admin.listen.clone());
-        let address = match (&self.admin, listen) {
-            (Some(address), _) => connect_address(address),
-            (None, Some(Some(address))) => connect_address(&address),
-            (None, Some(None)) => {
-                return Err(CliError::new(Exit::Unavailable, "the admin API is disabled (admin.listen is \"off\")"));
-            }
-            (None, None) => DEFAULT_ADDRESS.to_owned(),
-        };
+        let address = select_address(self.admin.as_deref(), settings.as_ref())?;
         let configured = settings.as_ref().and_then(|settings| settings.admin.token.clone());
         let Some(token) = explicit_token.or(configured) else {
             return Err(CliError::new(
@@ -75,13 +68,6 @@ impl AdminArgs {
             ));
         };
         Ok(AdminClient { address, token, settings })
-    }
-
-    fn settings(&self) -> Result<Option<Settings>, CliError> {
-        let Some(file) = config_lookup::locate(self.config.as_deref()) else {
-            return Ok(None);
-        };
-        config_lookup::read(&file).map(|loaded| Some(loaded.settings))
     }
 }
 
@@ -106,36 +92,42 @@ pub(super) fn connect_address(address: &str) -> String {
     }
 }
 
-/// Returns the admin address for commands that need no token: `admin`, else `admin.listen`, else the default.
-pub(super) fn resolve_address(config: Option<&Path>, admin: Option<&str>) -> Result<String, Exit> {
-    if let Some(address) = admin {
-        return Ok(connect_address(address));
-    }
-    let Some(file) = config_lookup::locate(config) else {
-        return Ok(DEFAULT_ADDRESS.to_owned());
-    };
-    match config_lookup::read(&file) {
-        Ok(loaded) => match loaded.settings.admin.listen {
-            Some(address) => Ok(connect_address(&address)),
-            None => {
-                output::print_stderr("error: the admin API is disabled (admin.listen is \"off\")\n");
-                Err(Exit::Unavailable)
-            }
-        },
-        Err(failure) => {
-            let exit = failure.report();
-            if config.is_some() {
-                return Err(exit);
-            }
+/// Options for the commands that need no token.
+#[derive(Debug, clap::Args)]
+pub(super) struct AddressArgs {
+    /// Configuration file to read admin.listen from [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
+    /// /etc/oncegate/oncegate.toml]
+    #[arg(long, short, value_name = "FILE", conflicts_with = "admin")]
+    config: Option<PathBuf>,
+
+    /// Admin API address as HOST:PORT [default: admin.listen, or 127.0.0.1:9180]
+    #[arg(long, value_name = "ADDR", value_parser = parse_address)]
+    admin: Option<String>,
+}
+
+impl AddressArgs {
+    pub(super) fn resolve(&self) -> Result<String, CliError> {
+        let file = if self.admin.is_some() { None } else { config_lookup::locate(self.config.as_deref()) };
+        let settings = match file.as_deref().map(config_lookup::read).transpose() {
             // A running instance keeps its last valid configuration. Failing its health check because of a bad edit
             // would trigger a restart, which would then fail on the same file.
-            output::print_stderr(&format!(
-                "warning: the configuration is not valid, trying the default address {}\n",
-                DEFAULT_ADDRESS
-            ));
-            Ok(DEFAULT_ADDRESS.to_owned())
-        }
+            Err(CliError { text, .. }) if self.config.is_none() => {
+                output::print_stderr(&format!(
+                    "{text}warning: the configuration is not valid, trying the default address {DEFAULT_ADDRESS}\n"
+                ));
+                None
+            }
+            result => result?.map(|loaded| loaded.settings),
+        };
+        select_address(self.admin.as_deref(), settings.as_ref())
     }
+}
+
+/// Returns the address to connect to: the value of `--admin`, else `admin.listen`, else the default.
+fn select_address(flag: Option<&str>, settings: Option<&Settings>) -> Result<String, CliError> {
+    let listen = settings.map_or(Some(DEFAULT_ADDRESS), |settings| settings.admin.listen.as_deref());
+    let address = flag.or(listen).map(connect_address);
+    address.ok_or_else(|| CliError::unavailable("the admin API is disabled (admin.listen is \"off\")"))
 }
 
 impl AdminClient {
@@ -143,11 +135,21 @@ impl AdminClient {
         &self.address
     }
 
+    pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
+        self.request(Method::GET, path, None)
+    }
+
+    pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: Option<&Value>) -> Result<T, CliError> {
+        self.request(Method::POST, path, body)
+    }
+
     /// Sends a request and returns the JSON body of a 200 or 202. Other responses become errors that quote the `detail`
     /// member of the response.
-    pub(super) fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, CliError> {
+    fn request<T: DeserializeOwned>(&self, method: Method, path: &str, body: Option<&Value>) -> Result<T, CliError> {
         match self.exchange(method, path, body)? {
-            (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => Ok(json),
+            (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => {
+                serde_json::from_value(json).map_err(|_| CliError::unavailable(UNEXPECTED_RESPONSE))
+            }
             (status, json) => Err(status_error(&self.address, status, json.as_ref())),
         }
     }
@@ -167,10 +169,7 @@ impl AdminClient {
         body: Option<&Value>,
     ) -> Result<(StatusCode, Option<Value>), CliError> {
         let Ok(bearer) = HeaderValue::try_from(format!("Bearer {}", self.token)) else {
-            return Err(CliError::new(
-                Exit::Usage,
-                "the admin token contains characters that are not allowed in an HTTP header",
-            ));
+            return Err(CliError::usage("the admin token contains characters that are not allowed in an HTTP header"));
         };
         let request = Request::builder()
             .method(method)
@@ -179,7 +178,7 @@ impl AdminClient {
             .header(header::CONTENT_TYPE, "application/json");
         let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
         let (status, text) = block_on(send(request, body, LIMITS))?
-            .map_err(|error| CliError::new(Exit::Unavailable, &describe_error(&self.address, &error)))?;
+            .map_err(|error| CliError::unavailable(describe_error(&self.address, &error)))?;
         Ok((status, serde_json::from_str(&text).ok()))
     }
 }
@@ -187,8 +186,7 @@ impl AdminClient {
 /// Runs `future` on a new single-threaded runtime.
 pub(super) fn block_on<T>(future: impl Future<Output = T>) -> Result<T, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| CliError::new(Exit::Failed, &format!("cannot start the async runtime: {error}")))?;
+    let runtime = runtime.map_err(|error| CliError::failed(format!("cannot start the async runtime: {error}")))?;
     let output = runtime.block_on(future);
     // Do not wait for a pending DNS lookup.
     runtime.shutdown_background();
@@ -217,9 +215,7 @@ pub(super) fn describe_error(address: &str, error: &RequestError) -> String {
 }
 
 fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> CliError {
-    let detail = problem
-        .and_then(|problem| problem["detail"].as_str())
-        .unwrap_or("unexpected response; is this the oncegate admin API?");
+    let detail = problem.and_then(|problem| problem["detail"].as_str()).unwrap_or(UNEXPECTED_RESPONSE);
     // Exit with 69 for a rejected token, an unavailable store, or a 200 without JSON (some other server).
     let exit = match status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE | StatusCode::OK => {
@@ -227,5 +223,5 @@ fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> C
         }
         _ => Exit::Failed,
     };
-    CliError::new(exit, &format!("{address} returned {}: {detail}", status.as_u16()))
+    CliError::new(exit, format!("{address} returned {}: {detail}", status.as_u16()))
 }

@@ -2,9 +2,11 @@
 
 use std::path::PathBuf;
 
-use clap::ValueEnum;
-
-use super::{Exit, config_lookup, output};
+use super::{
+    Exit, config_lookup,
+    error::CliError,
+    output::{self, Format},
+};
 use crate::{
     app::ConfigSource,
     config::{self, Diagnostic, Severity},
@@ -20,25 +22,20 @@ pub(super) struct Args {
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
 
+    /// Configuration file to validate, the same as giving it as FILE
+    #[arg(long, short, value_name = "FILE")]
+    config: Option<PathBuf>,
+
     /// Diagnostic format: text goes to standard error; json goes to standard output as an array of {file, line, column,
     /// severity, message, hint}
     #[arg(long, value_enum, default_value_t = Format::Text)]
     format: Format,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Format {
-    Text,
-    Json,
-}
-
-pub(super) fn execute(args: &Args) -> Exit {
-    let mut files = args.files.clone();
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    let mut files: Vec<PathBuf> = args.config.iter().chain(&args.files).cloned().collect();
     if files.is_empty() {
-        match config_lookup::require(None, "check") {
-            Ok(file) => files.push(file),
-            Err(error) => return error.report(),
-        }
+        files.push(config_lookup::require(None, "check")?);
     }
     let mut all: Vec<Diagnostic> = Vec::new();
     let mut exit = Exit::Ok;
@@ -59,10 +56,10 @@ pub(super) fn execute(args: &Args) -> Exit {
             }
         }
     }
-    match args.format {
+    Ok(match args.format {
         Format::Json => exit.or(output::print(&format!("{:#}\n", config::to_json(&all)))),
         Format::Text => exit,
-    }
+    })
 }
 
 fn summary(routes: Option<usize>, diagnostics: &[Diagnostic]) -> String {

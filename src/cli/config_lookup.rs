@@ -5,11 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Exit, error::CliError, output};
-use crate::{
-    app::ConfigSource,
-    config::{self, LoadedConfig},
-};
+use super::{Exit, error::CliError};
+use crate::{app::ConfigSource, config::LoadedConfig};
 
 pub(super) const ENV_VAR: &str = "ONCEGATE_CONFIG";
 const LOCAL_PATH: &str = "oncegate.toml";
@@ -27,7 +24,7 @@ pub(super) fn require(flag: Option<&Path>, purpose: &str) -> Result<PathBuf, Cli
             "no configuration file to {purpose}: create one with `oncegate init > {LOCAL_PATH}`, or name one on the \
              command line or in ${ENV_VAR}"
         );
-        CliError::new(Exit::Config, &text)
+        CliError::new(Exit::Config, text)
     })
 }
 
@@ -46,11 +43,7 @@ pub(super) fn load(flag: Option<&Path>, purpose: &str) -> Result<(PathBuf, Loade
 /// # Errors
 /// Returns the rendered diagnostics if the file is unreadable or invalid.
 pub(super) fn read(file: &Path) -> Result<LoadedConfig, CliError> {
-    let result = ConfigSource::File(file.to_owned()).load();
-    result.map_err(|diagnostics| CliError {
-        exit: Exit::Config,
-        text: config::render(&diagnostics.0, output::stderr_has_color()),
-    })
+    Ok(ConfigSource::File(file.to_owned()).load()?)
 }
 
 fn find(flag: Option<&Path>, variable: Option<OsString>, defaults: &[&Path]) -> Option<PathBuf> {

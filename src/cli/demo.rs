@@ -6,14 +6,14 @@ mod client;
 mod payment_api;
 mod printer;
 mod scenarios;
-mod temp_dir;
 
-use std::time::Duration;
+use std::{fs::Permissions, os::unix::fs::PermissionsExt, time::Duration};
 
+use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::{payment_api::PaymentApi, printer::Printer, temp_dir::TempDir};
-use super::{Exit, output};
+use self::{payment_api::PaymentApi, printer::Printer};
+use super::{Exit, error::CliError, output};
 use crate::{
     app::{App, ConfigSource, config_source::ConfigFlags},
     config,
@@ -33,18 +33,11 @@ pub(super) struct Args {
     keep_running: bool,
 }
 
-pub(super) fn execute(args: &Args) -> Exit {
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return report_error(&error),
-    };
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    let runtime = tokio::runtime::Runtime::new().map_err(demo_failed)?;
     let outcome = runtime.block_on(run_demo(args.keep_running));
     runtime.shutdown_timeout(Duration::from_secs(1));
-    match outcome {
-        Ok(true) => Exit::Ok,
-        Ok(false) => Exit::Failed,
-        Err(error) => report_error(&*error),
-    }
+    Ok(if outcome.map_err(demo_failed)? { Exit::Ok } else { Exit::Failed })
 }
 
 /// An error that prevented the demo from running, as opposed to a failed check.
@@ -52,7 +45,7 @@ type DemoError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Runs all scenarios and returns whether every check passed.
 async fn run_demo(keep_running: bool) -> Result<bool, DemoError> {
-    let dir = TempDir::create()?;
+    let dir = tempfile::Builder::new().prefix("oncegate-demo-").permissions(Permissions::from_mode(0o700)).tempdir()?;
     let api = PaymentApi::start().await?;
     let proxy = start_proxy(&api, &dir).await?;
     let mut printer = Printer::new(output::stdout_has_color());
@@ -95,9 +88,8 @@ async fn start_proxy(api: &PaymentApi, dir: &TempDir) -> Result<App, DemoError> 
     Ok(App::start(loaded.settings).await?)
 }
 
-fn report_error(error: &dyn std::fmt::Display) -> Exit {
-    output::print_stderr(&format!("error: the demo failed: {error}\n"));
-    Exit::Failed
+fn demo_failed(error: impl std::fmt::Display) -> CliError {
+    CliError::failed(format!("the demo failed: {error}"))
 }
 
 #[cfg(test)]

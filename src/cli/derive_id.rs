@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName, HeaderValue};
 
+use super::error::CliError;
 use crate::{
     config::Settings,
     idempotency::{
@@ -13,12 +14,24 @@ use crate::{
     jwt,
 };
 
-/// Returns the identity in a PEM client certificate, if it has one. Does not verify the certificate.
+/// Parses `Name: value` arguments. An error identifies the argument by `label` and position, because its text may
+/// contain a credential.
+pub(super) fn parse_headers(lines: &[String], label: &str) -> Result<HeaderMap, CliError> {
+    let parse = |line: &str| -> Option<(HeaderName, HeaderValue)> {
+        let (name, value) = line.split_once(':')?;
+        Some((name.parse().ok()?, value.trim_matches([' ', '\t']).parse().ok()?))
+    };
+    let invalid = |number| CliError::usage(format!("{label} {number} is not of the form 'Name: value'"));
+    lines.iter().zip(1_usize..).map(|(line, number)| parse(line).ok_or_else(|| invalid(number))).collect()
+}
+
+/// Returns the identity in the PEM file given with `--client-cert`, if any. Does not verify the certificate.
 ///
 /// # Errors
 /// Fails if the file cannot be read or parsed.
-pub(super) fn read_certificate_name(file: &Path) -> Result<Option<CertificateName>, String> {
-    let with_context = |reason: String| format!("--client-cert {}: {reason}", file.display());
+pub(super) fn read_certificate_name(file: Option<&Path>) -> Result<Option<CertificateName>, CliError> {
+    let Some(file) = file else { return Ok(None) };
+    let with_context = |reason: String| CliError::failed(format!("--client-cert {}: {reason}", file.display()));
     let pem = std::fs::read(file).map_err(|error| with_context(error.to_string()))?;
     jwt::certificate_name(&pem).map_err(with_context)
 }

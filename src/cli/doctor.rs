@@ -5,7 +5,11 @@ use std::{path::PathBuf, time::Duration};
 use http::StatusCode;
 use serde_json::json;
 
-use super::{Exit, admin_client, config_lookup, output};
+use super::{
+    Exit, admin_client, config_lookup,
+    error::CliError,
+    output::{self, Format},
+};
 use crate::{
     app::doctor_checks::{CheckStatus, Finding, run_checks},
     config::{Diagnostic, Settings, Severity},
@@ -36,41 +40,22 @@ pub(super) struct Args {
     format: Format,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Format {
-    Text,
-    Json,
-}
-
-pub(super) fn execute(args: &Args) -> Exit {
-    let (file, loaded) = match config_lookup::load(args.config.as_deref(), "check") {
-        Ok(loaded) => loaded,
-        Err(failure) => return failure.report(),
-    };
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    let (file, loaded) = config_lookup::load(args.config.as_deref(), "check")?;
     let mut results = check_config(&file.display().to_string(), &loaded.warnings);
-    let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            output::print_stderr(&format!("error: cannot start the async runtime: {error}\n"));
-            return Exit::Failed;
-        }
-    };
-    results.extend(runtime.block_on(async {
-        let mut results = Box::pin(run_checks(&loaded.settings)).await;
+    admin_client::block_on(async {
+        results.extend(Box::pin(run_checks(&loaded.settings)).await);
         results.extend(check_running_instance(&loaded.settings).await);
-        results
-    }));
-    // Do not wait for a pending DNS lookup.
-    runtime.shutdown_background();
+    })?;
     let printed = output::print(&match args.format {
         Format::Text => render_text(&results),
         Format::Json => render_json(&results),
     });
-    match results.iter().map(|result| result.severity).max() {
+    Ok(match results.iter().map(|result| result.severity).max() {
         Some(CheckStatus::Unreachable) => Exit::Unavailable,
         Some(CheckStatus::Error) => Exit::Failed,
         Some(CheckStatus::Ok | CheckStatus::Warning) | None => printed,
-    }
+    })
 }
 
 fn check_config(name: &str, warnings: &[Diagnostic]) -> Vec<Finding> {

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use http::Method;
+use serde::de::IgnoredAny;
 
 use super::{
     Exit,
@@ -37,39 +37,28 @@ pub(super) struct Args {
     connection: AdminArgs,
 
     /// Wait until the instance has stopped, optionally with a timeout such as --wait=30s
-    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, value_parser = parse_timeout)]
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, value_parser = config::parse_duration)]
     wait: Option<Option<Duration>>,
 }
 
-fn parse_timeout(text: &str) -> Result<Duration, String> {
-    config::parse_duration(text)
-}
-
-pub(super) fn execute(args: &Args) -> Exit {
-    match drain(args) {
-        Ok(message) => output::print(&message),
-        Err(failure) => failure.report(),
-    }
-}
-
-fn drain(args: &Args) -> Result<String, CliError> {
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let client = args.connection.client(false)?;
-    client.request(Method::POST, "/drain", None)?;
+    client.post::<IgnoredAny>("/drain", None)?;
     let address = client.address();
-    let Some(timeout) = args.wait else { return Ok(format!("oncegate at {address} is draining\n")) };
+    let Some(timeout) = args.wait else { return Ok(output::print(&format!("oncegate at {address} is draining\n"))) };
     let started = Instant::now();
     loop {
         // Only a failed connection means that the instance has stopped. A broken response means it is still stopping.
         if let Err(RequestError::Connect(_)) = admin_client::block_on(admin_client::get(address, "/livez", LIMITS))? {
-            return Ok(format!("oncegate at {address} stopped after {:.1} s\n", started.elapsed().as_secs_f64()));
+            return Ok(output::print(&format!(
+                "oncegate at {address} stopped after {:.1} s\n",
+                started.elapsed().as_secs_f64()
+            )));
         }
         if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
             let hint =
                 "it will exit within server.shutdown_delay + server.shutdown_grace; send SIGTERM twice to stop it now";
-            return Err(CliError::new(
-                Exit::Failed,
-                &format!("oncegate at {address} is still running\n  hint: {hint}"),
-            ));
+            return Err(CliError::failed(format!("oncegate at {address} is still running\n  hint: {hint}")));
         }
         thread::sleep(POLL_INTERVAL);
     }

@@ -1,6 +1,9 @@
 //! The error type shared by the subcommands.
 
+use std::fmt::Display;
+
 use super::{Exit, output};
+use crate::config::{self, Diagnostics};
 
 /// A formatted error message and the exit code that goes with it.
 #[derive(Debug)]
@@ -10,13 +13,31 @@ pub(super) struct CliError {
 }
 
 impl CliError {
-    pub(super) fn new(exit: Exit, text: &str) -> Self {
+    pub(super) fn new(exit: Exit, text: impl Display) -> Self {
         Self { exit, text: format!("error: {text}\n") }
+    }
+
+    pub(super) fn failed(text: impl Display) -> Self {
+        Self::new(Exit::Failed, text)
+    }
+
+    pub(super) fn usage(text: impl Display) -> Self {
+        Self::new(Exit::Usage, text)
+    }
+
+    pub(super) fn unavailable(text: impl Display) -> Self {
+        Self::new(Exit::Unavailable, text)
     }
 
     /// Prints the message to standard error and returns the exit code.
     pub(super) fn report(self) -> Exit {
         output::print_stderr(&self.text);
         self.exit
+    }
+}
+
+impl From<Diagnostics> for CliError {
+    fn from(diagnostics: Diagnostics) -> Self {
+        Self { exit: Exit::Config, text: config::render(&diagnostics.0, output::stderr_has_color()) }
     }
 }

@@ -6,7 +6,7 @@ mod report;
 use std::path::PathBuf;
 
 use self::parse_request::ExplainRequest;
-use super::{Exit, config_lookup, derive_id, output};
+use super::{Exit, config_lookup, derive_id, error::CliError, output};
 
 /// Show how oncegate would handle a request
 ///
@@ -39,23 +39,9 @@ pub(super) struct Args {
     data: Option<String>,
 }
 
-pub(super) fn execute(args: &Args) -> Exit {
-    let certificate = match args.client_cert.as_deref().map(derive_id::read_certificate_name).transpose() {
-        Ok(certificate) => certificate.flatten(),
-        Err(error) => {
-            output::print_stderr(&format!("error: {error}\n"));
-            return Exit::Failed;
-        }
-    };
-    let request = match ExplainRequest::parse(&args.method, &args.target, &args.headers, args.data.as_deref()) {
-        Ok(request) => ExplainRequest { certificate, ..request },
-        Err(error) => {
-            output::print_stderr(&format!("error: {error}\n"));
-            return if error.is_usage() { Exit::Usage } else { Exit::Failed };
-        }
-    };
-    match config_lookup::load(args.config.as_deref(), "explain the request with") {
-        Ok((_, loaded)) => output::print(&report::explain(&loaded.settings, &request)),
-        Err(failure) => failure.report(),
-    }
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    let certificate = derive_id::read_certificate_name(args.client_cert.as_deref())?;
+    let request = ExplainRequest::parse(&args.method, &args.target, &args.headers, args.data.as_deref())?;
+    let (_, loaded) = config_lookup::load(args.config.as_deref(), "explain the request with")?;
+    Ok(output::print(&report::explain(&loaded.settings, &ExplainRequest { certificate, ..request })))
 }

@@ -1,10 +1,10 @@
 //! `oncegate healthcheck`: queries `/livez` or `/readyz`, for container images without a shell or curl.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use http::StatusCode;
 
-use super::{Exit, admin_client, output};
+use super::{Exit, admin_client, error::CliError, output};
 use crate::http_client::{Limits, RequestError};
 
 /// Short enough to report a failure before the container runtime's own probe timeout.
@@ -17,43 +17,25 @@ const LIMITS: Limits = Limits { timeout: Duration::from_secs(2), max_body_bytes:
 /// none or it is invalid.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Configuration file to read admin.listen from
-    #[arg(long, short, value_name = "FILE", conflicts_with = "admin")]
-    config: Option<PathBuf>,
-
-    /// Admin API address as HOST:PORT
-    #[arg(long, value_name = "ADDR", value_parser = admin_client::parse_address)]
-    admin: Option<String>,
+    #[command(flatten)]
+    address: admin_client::AddressArgs,
 
     /// Check readiness (/readyz) instead of liveness (/livez)
     #[arg(long)]
     ready: bool,
 }
 
-pub(super) fn execute(args: &Args) -> Exit {
-    let address = match admin_client::resolve_address(args.config.as_deref(), args.admin.as_deref()) {
-        Ok(address) => address,
-        Err(exit) => return exit,
-    };
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    let address = args.address.resolve()?;
     let path = if args.ready { "/readyz" } else { "/livez" };
-    let health = match admin_client::block_on(probe(&address, path)) {
-        Ok(health) => health,
-        Err(failure) => return failure.report(),
-    };
-    match health {
+    match admin_client::block_on(probe(&address, path))? {
         Health::Healthy(body) => {
             // Ignore write errors: a full disk behind stdout must not get a healthy instance restarted.
             let _ = output::print(&body);
-            Exit::Ok
+            Ok(Exit::Ok)
         }
-        Health::Unhealthy(reason) => {
-            output::print_stderr(&format!("not healthy: {reason}\n"));
-            Exit::Failed
-        }
-        Health::Unreachable(reason) => {
-            output::print_stderr(&format!("{reason}\n"));
-            Exit::Unavailable
-        }
+        Health::Unhealthy(reason) => Err(CliError { exit: Exit::Failed, text: format!("not healthy: {reason}\n") }),
+        Health::Unreachable(reason) => Err(CliError::unavailable(reason)),
     }
 }
 

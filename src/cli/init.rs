@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Exit, output};
+use super::{Exit, error::CliError, output};
 use crate::generate::{openapi, starter_config};
 
 /// Generate a starter configuration
@@ -26,45 +26,32 @@ pub(super) struct Args {
     out: PathBuf,
 }
 
-pub(super) fn execute(args: &Args) -> Exit {
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let text = match &args.from_openapi {
         None => starter_config::without_routes(),
-        Some(file) => match config_from_openapi(file) {
-            Ok(text) => text,
-            Err(reason) => {
-                output::print_stderr(&format!("error: {reason}"));
-                return Exit::Failed;
-            }
-        },
+        Some(file) => config_from_openapi(file).map_err(CliError::failed)?,
     };
     if args.out == Path::new("-") {
-        return output::print(&text);
+        return Ok(output::print(&text));
     }
     let file = args.out.display();
-    match write_new(&args.out, &text) {
-        Ok(()) => {
-            output::print_stderr(&format!("created {file}; validate it with: oncegate check {file}\n"));
-            Exit::Ok
-        }
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            output::print_stderr(&format!(
-                "error: {file} already exists\n  hint: remove it, or choose another file with --out\n"
-            ));
-            Exit::Failed
-        }
-        Err(error) => {
-            output::print_stderr(&format!("error: cannot write {file}: {error}\n"));
-            Exit::Failed
-        }
-    }
+    write_new(&args.out, &text).map_err(|error| {
+        CliError::failed(if error.kind() == io::ErrorKind::AlreadyExists {
+            format!("{file} already exists\n  hint: remove it, or choose another file with --out")
+        } else {
+            format!("cannot write {file}: {error}")
+        })
+    })?;
+    output::print_stderr(&format!("created {file}; validate it with: oncegate check {file}\n"));
+    Ok(Exit::Ok)
 }
 
 fn config_from_openapi(file: &Path) -> Result<String, String> {
     let name = file.display().to_string();
-    let text = output::read_document(file).map_err(|error| format!("cannot read {name}: {error}\n"))?;
+    let text = output::read_document(file).map_err(|error| format!("cannot read {name}: {error}"))?;
     let operations = openapi::operations(&text).map_err(|problem| output::format_diagnostic(&name, &problem))?;
     for note in &operations.notes {
-        output::print_stderr(&format!("warning: {}", output::format_diagnostic(&name, note)));
+        output::print_stderr(&format!("warning: {}\n", output::format_diagnostic(&name, note)));
     }
     let (text, warnings) = starter_config::from_operations(&operations.found, &name);
     for warning in &warnings {

@@ -6,7 +6,7 @@ mod record_selector;
 
 use clap::Subcommand;
 
-use super::{Exit, admin_client::AdminArgs, error::CliError};
+use super::{Exit, admin_client::AdminArgs, error::CliError, output::Format};
 
 /// Inspect records and resolve unknown outcomes
 ///
@@ -26,23 +26,13 @@ enum Command {
     Release(record_commands::Release),
 }
 
-pub(super) fn execute(args: &Args) -> Exit {
-    let result = match &args.command {
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    match &args.command {
         Command::List(args) => list::execute(args),
         Command::Show(args) => args.execute(),
         Command::Resolve(args) => args.execute(),
         Command::Release(args) => args.execute(),
-    };
-    result.unwrap_or_else(CliError::report)
-}
-
-/// The output format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Format {
-    /// Human-readable text
-    Text,
-    /// A single JSON document
-    Json,
+    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use clap::CommandFactory;
 use clap_mangen::Man;
 
-use super::{Cli, Exit, output};
+use super::{Cli, Exit, error::CliError, output};
 
 /// Print the man page
 ///
@@ -11,14 +11,9 @@ use super::{Cli, Exit, output};
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {}
 
-pub(super) fn execute(_: &Args) -> Exit {
-    match render_page() {
-        Ok(page) => output::print(&page),
-        Err(error) => {
-            output::print_stderr(&format!("error: cannot generate the man page: {error}\n"));
-            Exit::Failed
-        }
-    }
+pub(super) fn execute(_: &Args) -> Result<Exit, CliError> {
+    let page = render_page().map_err(|error| CliError::failed(format!("cannot generate the man page: {error}")))?;
+    Ok(output::print(&page))
 }
 
 fn render_page() -> std::io::Result<String> {

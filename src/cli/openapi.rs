@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Exit, config_lookup, output};
+use super::{Exit, config_lookup, error::CliError, output};
 use crate::generate::{
     ApiConfig,
     openapi::{self, Augmented, Server},
@@ -35,48 +35,26 @@ pub(super) struct Args {
     out: PathBuf,
 }
 
-pub(super) fn execute(args: &Args) -> Exit {
-    let settings = match config_lookup::load(args.config.as_deref(), "read routes from") {
-        Ok((_, loaded)) => loaded.settings,
-        Err(failure) => return failure.report(),
-    };
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    let settings = config_lookup::load(args.config.as_deref(), "read routes from")?.1.settings;
     let input = ApiConfig { routes: &settings.routes, problem_base: &settings.proxy.problem_base };
     let name = args.spec.display().to_string();
-    let result =
-        output::read_document(&args.spec).map_err(|error| format!("cannot read {name}: {error}\n")).and_then(|text| {
-            let servers: Vec<Server> = args.server.iter().map(|url| Server::parse(url)).collect();
-            openapi::augment(input, &text, &servers).map_err(|problem| output::format_diagnostic(&name, &problem))
-        });
-    match result {
-        Ok(augmented) => {
-            let written = write(&args.out, &augmented.text);
-            if written != Exit::Ok {
-                return written;
-            }
-            for note in &augmented.notes {
-                output::print_stderr(&format!("warning: {}", output::format_diagnostic(&name, note)));
-            }
-            output::print_stderr(&summary(&name, &augmented));
-            Exit::Ok
-        }
-        Err(reason) => {
-            output::print_stderr(&format!("error: {reason}"));
-            Exit::Failed
-        }
+    let text =
+        output::read_document(&args.spec).map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
+    let servers: Vec<Server> = args.server.iter().map(|url| Server::parse(url)).collect();
+    let augmented = openapi::augment(input, &text, &servers)
+        .map_err(|problem| CliError::failed(output::format_diagnostic(&name, &problem)))?;
+    if args.out != Path::new("-") {
+        output::overwrite(&args.out, &augmented.text)
+            .map_err(|error| CliError::failed(format!("cannot write {}: {error}", args.out.display())))?;
+    } else if output::print(&augmented.text) != Exit::Ok {
+        return Ok(Exit::Failed);
     }
-}
-
-fn write(out: &Path, text: &str) -> Exit {
-    if out == Path::new("-") {
-        return output::print(text);
+    for note in &augmented.notes {
+        output::print_stderr(&format!("warning: {}\n", output::format_diagnostic(&name, note)));
     }
-    match output::overwrite(out, text) {
-        Ok(()) => Exit::Ok,
-        Err(error) => {
-            output::print_stderr(&format!("error: cannot write {}: {error}\n", out.display()));
-            Exit::Failed
-        }
-    }
+    output::print_stderr(&summary(&name, &augmented));
+    Ok(Exit::Ok)
 }
 
 fn summary(name: &str, augmented: &Augmented) -> String {

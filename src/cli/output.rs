@@ -1,15 +1,23 @@
 //! Terminal output, file I/O and formatting helpers shared by the subcommands.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, OpenOptions},
     io::{self, ErrorKind, IsTerminal, Read, Write},
     os::unix::fs::{MetadataExt, fchown},
     path::Path,
-    time::Duration,
 };
 
 use super::Exit;
 use crate::generate::openapi;
+
+/// The output format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Format {
+    /// Human-readable text
+    Text,
+    /// A single JSON document
+    Json,
+}
 
 /// Writes to standard output and returns the exit code from [`exit_for_write`].
 #[must_use]
@@ -67,14 +75,15 @@ pub(super) fn overwrite(path: &Path, text: &str) -> io::Result<()> {
     }
     // Open for writing first, because a rename would bypass the file's permissions.
     let metadata = OpenOptions::new().write(true).open(&file)?.metadata()?;
-    let temp_path = file.with_file_name(format!(".oncegate-{}", std::process::id()));
-    let replaced = File::create_new(&temp_path).and_then(|mut new| {
-        let replaced = fchown(&new, Some(metadata.uid()), Some(metadata.gid()))
-            .and_then(|()| new.set_permissions(metadata.permissions()))
-            .and_then(|()| new.write_all(text.as_bytes()))
-            .and_then(|()| new.sync_all())
-            .and_then(|()| fs::rename(&temp_path, &file));
-        replaced.inspect_err(|_| drop(fs::remove_file(&temp_path)))
+    let temporary = tempfile::NamedTempFile::with_prefix_in(".oncegate-", file.parent().unwrap_or(&file));
+    let replaced = temporary.and_then(|temporary| {
+        let mut new = temporary.as_file();
+        fchown(new, Some(metadata.uid()), Some(metadata.gid()))?;
+        new.set_permissions(metadata.permissions())?;
+        new.write_all(text.as_bytes())?;
+        new.sync_all()?;
+        temporary.persist(&file)?;
+        Ok(())
     });
     match replaced.as_ref().map_err(io::Error::kind) {
         Err(ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::ResourceBusy) => {
@@ -87,8 +96,8 @@ pub(super) fn overwrite(path: &Path, text: &str) -> io::Result<()> {
 /// Formats an OpenAPI diagnostic as `openapi.yaml:7:3: message`, followed by its hint.
 pub(super) fn format_diagnostic(name: &str, problem: &openapi::Diagnostic) -> String {
     let openapi::Diagnostic { line, column, message, hint } = problem;
-    let hint = if hint.is_empty() { String::new() } else { format!("  hint: {hint}\n") };
-    format!("{name}:{line}:{column}: {message}\n{hint}")
+    let hint = if hint.is_empty() { String::new() } else { format!("\n  hint: {hint}") };
+    format!("{name}:{line}:{column}: {message}{hint}")
 }
 
 pub(super) fn stdout_has_color() -> bool {
@@ -108,25 +117,3 @@ fn color_allowed() -> bool {
 pub(super) fn pluralize(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
-
-/// Formats a duration in configuration syntax, using the largest exact unit: `250ms`, `30s`, `7d`.
-pub(super) fn duration(duration: Duration) -> String {
-    let millis = duration.as_millis();
-    let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)];
-    match units.iter().find(|(_, unit)| millis > 0 && millis.is_multiple_of(*unit)) {
-        Some((name, unit)) => format!("{}{name}", millis / unit),
-        None => format!("{millis}ms"),
-    }
-}
-
-/// Formats a size in configuration syntax, using the largest exact unit: `1MiB`, `1500B`.
-pub(super) fn format_size(bytes: u64) -> String {
-    let units = [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    match units.iter().find(|(_, unit)| bytes > 0 && bytes.is_multiple_of(*unit)) {
-        Some((name, unit)) => format!("{}{name}", bytes / unit),
-        None => format!("{bytes}B"),
-    }
-}
-
-#[cfg(test)]
-mod tests;

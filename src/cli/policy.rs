@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{Exit, config_lookup, output};
+use super::{Exit, config_lookup, error::CliError, output};
 use crate::generate::{ApiConfig, policy_markdown};
 
 /// Generate idempotency documentation for your API's clients
@@ -22,29 +22,23 @@ pub(super) struct Args {
     route: Option<String>,
 }
 
-pub(super) fn execute(args: &Args) -> Exit {
-    let settings = match config_lookup::load(args.config.as_deref(), "document") {
-        Ok((_, loaded)) => loaded.settings,
-        Err(failure) => return failure.report(),
-    };
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    let settings = config_lookup::load(args.config.as_deref(), "document")?.1.settings;
     let routes = &settings.routes;
     let input = ApiConfig { routes, problem_base: &settings.proxy.problem_base };
     if let Some(name) = &args.route {
         let mut all = routes.routes.iter().chain([&routes.defaults]);
         let Some(route) = all.find(|route| *route.name.0 == *name) else {
             let names: Vec<&str> = input.protected_routes().map(|route| &*route.name.0).collect();
-            output::print_stderr(&format!("error: no route named {name:?}; protected routes: {}\n", names.join(", ")));
-            return Exit::Usage;
+            return Err(CliError::usage(format!("no route named {name:?}; protected routes: {}", names.join(", "))));
         };
         if !route.is_enforcing() {
-            output::print_stderr(&format!(
-                "error: route {name:?} is not protected: its `mode` is not \"enforce\", or `methods` is empty\n"
-            ));
-            return Exit::Failed;
+            return Err(CliError::failed(format!(
+                "route {name:?} is not protected: its `mode` is not \"enforce\", or `methods` is empty"
+            )));
         }
     } else if input.protected_routes().next().is_none() {
-        output::print_stderr("error: no routes are protected: `mode` is not \"enforce\", or `methods` is empty\n");
-        return Exit::Failed;
+        return Err(CliError::failed("no routes are protected: `mode` is not \"enforce\", or `methods` is empty"));
     }
-    output::print(&policy_markdown::markdown(input, args.route.as_deref()))
+    Ok(output::print(&policy_markdown::markdown(input, args.route.as_deref())))
 }

@@ -9,11 +9,12 @@ use std::{
 
 use tokio::runtime::Runtime;
 
-use super::{Exit, config_lookup, output};
-use crate::{
-    app::{self, ConfigChange, ConfigSource, Workers, config_source::ConfigFlags, log, workers},
-    config,
+use super::{
+    Exit,
+    config_lookup::{self, ENV_VAR, SYSTEM_PATH},
+    error::CliError,
 };
+use crate::app::{self, ConfigChange, ConfigSource, Workers, config_source::ConfigFlags, log, workers};
 
 /// Run the proxy
 ///
@@ -63,43 +64,25 @@ pub(super) struct Args {
 /// How long to wait for tasks to stop and the store file to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(super) fn execute(args: &Args) -> Exit {
-    let Some(source) = source(args) else {
-        output::print_stderr(&format!(
-            "error: no configuration file found at ./oncegate.toml or {}\n  hint: pass --config FILE, set ${}, or \
-             run without a file: oncegate run --upstream http://127.0.0.1:9000\n",
-            config_lookup::SYSTEM_PATH,
-            config_lookup::ENV_VAR,
-        ));
-        return Exit::Config;
-    };
-    let loaded = match source.load() {
-        Ok(loaded) => loaded,
-        Err(diagnostics) => {
-            output::print_stderr(&config::render(&diagnostics.0, output::stderr_has_color()));
-            return Exit::Config;
-        }
-    };
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    let source = source(args)?;
+    let loaded = source.load()?;
     // The guard also flushes the log if this thread panics.
-    let (log, _flush_guard) = match log::install(loaded.settings.log) {
-        Ok(installed) => installed,
-        Err(error) => return report_error(&format!("cannot set up logging: {error}")),
-    };
-    let (runtime, workers) =
-        match workers::build_runtime().and_then(|runtime| Ok((runtime, Workers::start(workers::default_count())?))) {
-            Ok((runtime, workers)) => (runtime, Arc::new(workers)),
-            Err(error) => return report_error(&format!("cannot start worker threads: {error}")),
-        };
+    let (log, _flush_guard) = log::install(loaded.settings.log)
+        .map_err(|error| CliError::failed(format!("cannot set up logging: {error}")))?;
+    let thread_error = |error| CliError::failed(format!("cannot start worker threads: {error}"));
+    let runtime = workers::build_runtime().map_err(thread_error)?;
+    let workers = Arc::new(Workers::start(workers::default_count()).map_err(thread_error)?);
     let change = if args.accept_config_change { ConfigChange::Accepted } else { ConfigChange::Refused };
     let result = runtime.block_on(app::run(source, loaded, change, &workers, log));
     close(runtime, workers);
-    match &result {
+    Ok(match &result {
         Ok(()) => Exit::Ok,
         Err(failure) => {
             tracing::error!(error = log::with_sources(failure), "fatal error, exiting");
             Exit::from(failure)
         }
-    }
+    })
 }
 
 /// Drops the runtimes, which drops the last store handle and closes the store file. Giving up after [`CLOSE_TIMEOUT`]
@@ -116,9 +99,9 @@ fn close(runtime: Runtime, workers: Arc<Workers>) {
     let _ = closed.recv_timeout(CLOSE_TIMEOUT);
 }
 
-fn source(args: &Args) -> Option<ConfigSource> {
+fn source(args: &Args) -> Result<ConfigSource, CliError> {
     if let Some(upstream) = &args.upstream {
-        return Some(ConfigSource::Flags(ConfigFlags {
+        return Ok(ConfigSource::Flags(ConfigFlags {
             upstream: upstream.clone(),
             listen: args.listen.clone(),
             admin: args.admin.clone(),
@@ -126,10 +109,11 @@ fn source(args: &Args) -> Option<ConfigSource> {
             require: args.require.clone(),
         }));
     }
-    config_lookup::locate(args.config.as_deref()).map(ConfigSource::File)
-}
-
-fn report_error(reason: &str) -> Exit {
-    output::print_stderr(&format!("error: {reason}\n"));
-    Exit::Failed
+    config_lookup::locate(args.config.as_deref()).map(ConfigSource::File).ok_or_else(|| {
+        let text = format!(
+            "no configuration file found at ./oncegate.toml or {SYSTEM_PATH}\n  hint: pass --config FILE, set \
+             ${ENV_VAR}, or run without a file: oncegate run --upstream http://127.0.0.1:9000"
+        );
+        CliError::new(Exit::Config, text)
+    })
 }

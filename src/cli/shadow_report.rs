@@ -5,11 +5,15 @@ mod parse_log;
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use http::Method;
 use serde_json::json;
 
-use super::{Exit, admin_client::AdminArgs, error::CliError, keys::Format, output};
-use crate::idempotency::shadow::ShadowStats;
+use super::{
+    Exit,
+    admin_client::AdminArgs,
+    error::CliError,
+    output::{self, Format},
+};
+use crate::{admin::api::ShadowCounts, idempotency::shadow::ShadowStats};
 
 /// Summarize the results of shadow mode
 ///
@@ -35,37 +39,27 @@ pub(super) struct Args {
 }
 
 /// Shadow mode counts per route, and the period they cover as RFC 3339 timestamps.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq, serde::Serialize)]
 struct Report {
     since: Option<String>,
     until: Option<String>,
     routes: BTreeMap<String, ShadowStats>,
 }
 
-pub(super) fn execute(args: &Args) -> Exit {
-    let result = if args.log.is_empty() { fetch_report(&args.connection) } else { parse_log::read(&args.log) };
-    let mut report = match result {
-        Ok(report) => report,
-        Err(failure) => return failure.report(),
+pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    let mut report = if args.log.is_empty() {
+        let ShadowCounts { since, routes } = args.connection.client(false)?.get("/shadow")?;
+        Report { since: Some(since), until: None, routes }
+    } else {
+        parse_log::read(&args.log)?
     };
     if let Some(only) = &args.route {
         report.routes.retain(|route, _| route == only);
     }
-    output::print(&match args.format {
+    Ok(output::print(&match args.format {
         Format::Text => format::render(&report),
-        Format::Json => {
-            let (since, until, routes) = (&report.since, &report.until, &report.routes);
-            format!("{:#}\n", json!({ "since": since, "until": until, "routes": routes }))
-        }
-    })
-}
-
-fn fetch_report(connection: &AdminArgs) -> Result<Report, CliError> {
-    let response = connection.client(false)?.request(Method::GET, "/shadow", None)?;
-    let routes = serde_json::from_value(response["routes"].clone());
-    let routes =
-        routes.map_err(|_| CliError::new(Exit::Unavailable, "unexpected response; is this the oncegate admin API?"))?;
-    Ok(Report { since: response["since"].as_str().map(str::to_owned), until: None, routes })
+        Format::Json => format!("{:#}\n", json!(report)),
+    }))
 }
 
 #[cfg(test)]

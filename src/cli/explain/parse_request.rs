@@ -1,8 +1,11 @@
 //! Parses the arguments of `oncegate explain` into a request.
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
+use http::{HeaderMap, Method, Uri, header};
 
-use crate::{cli::output::text_or_file, idempotency::scope::CertificateName};
+use crate::{
+    cli::{derive_id::parse_headers, error::CliError, output::text_or_file},
+    idempotency::scope::CertificateName,
+};
 
 /// The request to explain.
 #[derive(Clone, Debug)]
@@ -18,66 +21,31 @@ pub(super) struct ExplainRequest {
     pub(super) body: Vec<u8>,
 }
 
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ParseError {
-    #[error("`{0}` is not a valid HTTP method")]
-    Method(String),
-    #[error("invalid target `{0}`: expected a URL or a path such as /payments?x=1")]
-    Target(String),
-    // Identify the header by its position among the arguments, because its text may contain a credential.
-    #[error("header {0} is not of the form 'Name: value'")]
-    Header(usize),
-    #[error("cannot read the body: {0}")]
-    Body(#[from] std::io::Error),
-}
-
-impl ParseError {
-    /// Returns whether the error is caused by invalid arguments rather than I/O.
-    pub(super) fn is_usage(&self) -> bool {
-        match self {
-            Self::Method(_) | Self::Target(_) | Self::Header(_) => true,
-            Self::Body(_) => false,
-        }
-    }
-}
-
 impl ExplainRequest {
-    pub(super) fn parse(method: &str, target: &str, lines: &[String], data: Option<&str>) -> Result<Self, ParseError> {
-        let wrong_target = || ParseError::Target(target.to_owned());
-        let method = Method::from_bytes(method.as_bytes()).map_err(|_| ParseError::Method(method.to_owned()))?;
+    pub(super) fn parse(method: &str, target: &str, lines: &[String], data: Option<&str>) -> Result<Self, CliError> {
+        let wrong_target =
+            || CliError::usage(format!("invalid target `{target}`: expected a URL or a path such as /payments?x=1"));
+        let method = Method::from_bytes(method.as_bytes())
+            .map_err(|_| CliError::usage(format!("`{method}` is not a valid HTTP method")))?;
         let uri: Uri = target.parse().map_err(|_| wrong_target())?;
         let path = uri.path_and_query().filter(|path| path.as_str().starts_with('/')).ok_or_else(wrong_target)?;
         if uri.authority().is_some() != uri.scheme().is_some() {
             return Err(wrong_target());
         }
-        let mut headers = HeaderMap::new();
-        for (index, line) in lines.iter().enumerate() {
-            let (name, value) = parse_header(line).ok_or(ParseError::Header(index + 1))?;
-            headers.append(name, value);
-        }
+        let headers = parse_headers(lines, "header")?;
         let authority = match (uri.authority(), headers.get(header::HOST)) {
             (Some(authority), _) => authority.as_str().to_owned(),
             (None, Some(host)) => String::from_utf8_lossy(host.as_bytes()).into_owned(),
             (None, None) => String::new(),
         };
-        Ok(Self {
-            method,
-            authority,
-            target: path.as_str().to_owned(),
-            headers,
-            certificate: None,
-            body: data.map_or(Ok(Vec::new()), text_or_file)?,
-        })
+        let body = data
+            .map_or(Ok(Vec::new()), text_or_file)
+            .map_err(|error| CliError::failed(format!("cannot read the body: {error}")))?;
+        Ok(Self { method, authority, target: path.as_str().to_owned(), headers, certificate: None, body })
     }
 
     /// Returns the path without the query.
     pub(super) fn path(&self) -> &str {
         self.target.split_once('?').map_or(self.target.as_str(), |(path, _)| path)
     }
-}
-
-fn parse_header(line: &str) -> Option<(HeaderName, HeaderValue)> {
-    let (name, value) = line.split_once(':')?;
-    let value = value.trim_matches([' ', '\t']);
-    Some((name.parse().ok()?, HeaderValue::from_bytes(value.as_bytes()).ok()?))
 }

@@ -4,11 +4,8 @@ use std::fmt::Write;
 
 use super::parse_request::ExplainRequest;
 use crate::{
-    cli::{
-        derive_id,
-        output::{duration, format_size, pluralize},
-    },
-    config::Settings,
+    cli::{derive_id, output::pluralize},
+    config::{Settings, format_duration, format_size},
     idempotency::{
         Admission, BypassReason, Caller, Fingerprint, IdempotencyKey, Policy, RequestHead, RouteName, fingerprint,
         key::KeyError,
@@ -83,7 +80,7 @@ impl Report {
         self.line("", format!("scope {}, anonymous {}", sources(&policy.scope), anonymous(policy.scope.anonymous)));
         let in_flight = match policy.in_flight {
             InFlight::Reject => "reject".to_owned(),
-            InFlight::Wait { timeout } => format!("wait {}", duration(timeout)),
+            InFlight::Wait { timeout } => format!("wait {}", format_duration(timeout)),
         };
         let (unknown, probe) = match &policy.unknown {
             OnUnknown::Hold => ("hold", None),
@@ -98,9 +95,12 @@ impl Report {
         if let Some(plan) = probe {
             let (executed, not_executed) = (statuses(&plan.executed), statuses(&plan.not_executed));
             self.line("", format!("probe GET {}, executed {executed}", plan.path));
-            self.line("", format!("not_executed {not_executed}, settle {}", duration(plan.settle)));
+            self.line("", format!("not_executed {not_executed}, settle {}", format_duration(plan.settle)));
         }
-        self.line("", format!("lease {}, retention {}", duration(policy.lease), duration(policy.retention)));
+        self.line(
+            "",
+            format!("lease {}, retention {}", format_duration(policy.lease), format_duration(policy.retention)),
+        );
         let (request, response) = (format_size(policy.max_request_body), format_size(policy.max_response_body));
         self.line("", format!("max_request_body {request}, max_response_body {response}"));
         if let Some(authorize) = &policy.replay.authorize {

@@ -2,14 +2,13 @@
 
 use std::{collections::HashSet, fmt::Write};
 
-use http::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{AdminArgs, CliError, Exit, Format};
-use crate::cli::output;
-
-/// The largest page that the admin API allows.
-const PAGE_SIZE: usize = 500;
+use crate::{
+    admin::api::{ListQuery, MAX_PAGE_SIZE, RecordInfo, RecordPage, RecordState},
+    cli::output,
+};
 
 /// List records
 ///
@@ -22,7 +21,7 @@ pub(super) struct Args {
 
     /// Only list records in this state
     #[arg(long, value_name = "STATE")]
-    state: Option<State>,
+    state: Option<RecordState>,
 
     /// Only list records for this route
     #[arg(long, value_name = "NAME")]
@@ -37,50 +36,18 @@ pub(super) struct Args {
     format: Format,
 }
 
-#[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum State {
-    Unknown,
-    Claimed,
-    Completed,
-    Unreadable,
-}
-
-impl State {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Unknown => "unknown",
-            Self::Claimed => "claimed",
-            Self::Completed => "completed",
-            Self::Unreadable => "unreadable",
-        }
-    }
-}
-
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let client = args.connection.client(false)?;
     let limit = args.limit.unwrap_or(usize::MAX);
     let mut seen_ids = HashSet::new();
     let mut records = Vec::new();
-    let mut cursor = String::new();
+    let mut query =
+        ListQuery { state: args.state, route: args.route.clone(), cursor: None, limit: Some(MAX_PAGE_SIZE) };
     let truncated = loop {
-        let mut query = form_urlencoded::Serializer::new(String::new());
-        query.append_pair("limit", &PAGE_SIZE.to_string());
-        if let Some(state) = args.state {
-            query.append_pair("state", state.as_str());
-        }
-        if let Some(route) = &args.route {
-            query.append_pair("route", route);
-        }
-        if !cursor.is_empty() {
-            query.append_pair("cursor", &cursor);
-        }
-        let mut page = client.request(Method::GET, &format!("/records?{}", query.finish()), None)?;
-        let Value::Array(found) = page["records"].take() else {
-            return Err(CliError::new(Exit::Unavailable, "unexpected response; is this the oncegate admin API?"));
-        };
+        let encoded = serde_urlencoded::to_string(&query).map_err(CliError::failed)?;
+        let RecordPage { records: mut new_records, cursor } = client.get(&format!("/records?{encoded}"))?;
         // A Redis scan can return a record twice during rehashing or resharding.
-        let mut new_records: Vec<Value> =
-            found.into_iter().filter(|record| seen_ids.insert(string_member(record, "id").to_owned())).collect();
+        new_records.retain(|record| seen_ids.insert(record.id.clone()));
         let too_many = records.len().saturating_add(new_records.len()) > limit;
         new_records.truncate(limit - records.len());
         if args.format == Format::Text && !new_records.is_empty() {
@@ -90,10 +57,10 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             }
         }
         records.extend(new_records);
-        match page["cursor"].as_str() {
+        match cursor {
             None => break too_many,
             Some(_) if records.len() >= limit => break true,
-            Some(next) => next.clone_into(&mut cursor),
+            Some(_) => query.cursor = cursor,
         }
     };
     let printed = match args.format {
@@ -110,7 +77,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 }
 
 /// Formats one page of records as table rows.
-fn table(records: &[Value], with_header: bool) -> String {
+fn table(records: &[RecordInfo], with_header: bool) -> String {
     let mut lines = String::new();
     let mut line = |columns: [&str; 5]| {
         let [record_id, state, since, route, note] = columns;
@@ -121,18 +88,9 @@ fn table(records: &[Value], with_header: bool) -> String {
         line(["RECORD_ID", "STATE", "SINCE", "ROUTE", "REASON"]);
     }
     for record in records {
-        let note = ["unknown_reason", "problem"].iter().find_map(|name| record[*name].as_str()).unwrap_or_default();
-        line([
-            string_member(record, "id"),
-            string_member(record, "state"),
-            string_member(record, "since"),
-            string_member(record, "route"),
-            note,
-        ]);
+        let note = record.unknown_reason.as_deref().or(record.problem.as_deref()).unwrap_or_default();
+        let [since, route] = [&record.since, &record.route].map(|text| text.as_deref().unwrap_or("-"));
+        line([&record.id, record.state.as_ref(), since, route, note]);
     }
     lines
-}
-
-fn string_member<'a>(record: &'a Value, name: &str) -> &'a str {
-    record[name].as_str().unwrap_or("-")
 }

@@ -2,11 +2,13 @@
 
 use std::fmt::Write;
 
-use http::Method;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{AdminArgs, CliError, Exit, Format, record_selector::RecordSelector};
-use crate::cli::output::{self, text_or_file};
+use crate::{
+    admin::api::{ReleaseRequest, ResolveRequest, Transition},
+    cli::output::{self, text_or_file},
+};
 
 /// Show one record
 ///
@@ -27,7 +29,7 @@ pub(super) struct Show {
 impl Show {
     pub(super) fn execute(&self) -> Result<Exit, CliError> {
         let (client, record_id) = self.selector.resolve(&self.connection)?;
-        let record = client.request(Method::GET, &format!("/records/{record_id}"), None)?;
+        let record: Value = client.get(&format!("/records/{record_id}"))?;
         Ok(output::print(&match self.format {
             Format::Json => format!("{record:#}\n"),
             Format::Text => describe(&record),
@@ -77,26 +79,21 @@ pub(super) struct Resolve {
 
 impl Resolve {
     pub(super) fn execute(&self) -> Result<Exit, CliError> {
-        let mut payload = Map::new();
-        payload.insert("executed".to_owned(), json!(self.executed));
-        if let Some(status) = self.status {
-            payload.insert("status".to_owned(), json!(status));
-        }
-        if let Some(body) = &self.body {
-            let bytes = text_or_file(body);
-            let bytes =
-                bytes.map_err(|error| CliError::new(Exit::Failed, &format!("cannot read the body: {error}")))?;
-            let text = String::from_utf8(bytes).map_err(|_| {
-                CliError::new(Exit::Usage, "the response given with --body is not UTF-8; only text can be stored")
-            })?;
-            payload.insert("body".to_owned(), json!(text));
-        }
-        if let Some(content_type) = &self.content_type {
-            payload.insert("content_type".to_owned(), json!(content_type));
-        }
-        payload.insert("reason".to_owned(), json!(self.reason));
-        post_action(&self.selector, &self.connection, "resolve", Value::Object(payload))
+        let request = ResolveRequest {
+            executed: self.executed,
+            status: self.status,
+            body: self.body.as_deref().map(read_body).transpose()?,
+            content_type: self.content_type.clone(),
+            reason: Some(self.reason.clone()),
+        };
+        post_action(&self.selector, &self.connection, "resolve", json!(request))
     }
+}
+
+fn read_body(argument: &str) -> Result<String, CliError> {
+    let bytes = text_or_file(argument).map_err(|error| CliError::failed(format!("cannot read the body: {error}")))?;
+    String::from_utf8(bytes)
+        .map_err(|_| CliError::usage("the response given with --body is not UTF-8; only text can be stored"))
 }
 
 /// Delete a record, so that the next retry executes again
@@ -122,27 +119,21 @@ pub(super) struct Release {
 
 impl Release {
     pub(super) fn execute(&self) -> Result<Exit, CliError> {
-        let payload = json!({ "reason": self.reason, "force": self.force });
-        post_action(&self.selector, &self.connection, "release", payload)
+        let request = ReleaseRequest { force: Some(self.force), reason: Some(self.reason.clone()) };
+        post_action(&self.selector, &self.connection, "release", json!(request))
     }
 }
 
-fn post_action(
-    selector: &RecordSelector,
-    connection: &AdminArgs,
-    verb: &str,
-    payload: Value,
-) -> Result<Exit, CliError> {
+fn post_action(selector: &RecordSelector, connection: &AdminArgs, verb: &str, body: Value) -> Result<Exit, CliError> {
     let (client, record_id) = selector.resolve(connection)?;
-    let response = client.request(Method::POST, &format!("/records/{record_id}/{verb}"), Some(&payload))?;
-    let state = |name: &str| response[name].as_str().unwrap_or("?").to_owned();
-    Ok(output::print(&format!("{record_id}  {} -> {}\n", state("before"), state("after"))))
+    let Transition { id, before, after } = client.post(&format!("/records/{record_id}/{verb}"), Some(&body))?;
+    Ok(output::print(&format!("{id}  {before} -> {after}\n")))
 }
 
 /// Formats a record as one line per JSON member.
 fn describe(record: &Value) -> String {
     let mut text = String::new();
-    let mut line = |name: &str, value: &Value| {
+    for (name, value) in record.as_object().into_iter().flatten() {
         let value = match value {
             Value::String(text) => text.clone(),
             Value::Null => "-".to_owned(),
@@ -154,9 +145,6 @@ fn describe(record: &Value) -> String {
             Value::Bool(_) | Value::Number(_) | Value::Array(_) => value.to_string(),
         };
         let _ = writeln!(text, "{:<22}{value}", name.replace('_', " "));
-    };
-    for (name, value) in record.as_object().into_iter().flatten() {
-        line(name, value);
     }
     text
 }

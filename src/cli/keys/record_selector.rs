@@ -2,16 +2,16 @@
 
 use std::{collections::BTreeSet, path::PathBuf};
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::HeaderMap;
 
-use super::{AdminArgs, CliError, Exit};
+use super::{AdminArgs, CliError};
 use crate::{
     cli::{admin_client::AdminClient, derive_id, output},
     config::Settings,
     idempotency::{
         IdempotencyKey, RecordId,
         policy::{Mode, ScopeSource},
-        scope::{CallerError, ParseRecordIdError, VerifiedIdentity},
+        scope::{CallerError, VerifiedIdentity},
     },
     routes::Route,
 };
@@ -47,16 +47,16 @@ impl RecordSelector {
         if let Some(record_id) = &self.record_id {
             // clap does not enforce `requires = "key"` when --key would conflict with RECORD_ID.
             if !self.caller.is_empty() || self.client_cert.is_some() || self.route.is_some() {
-                return Err(usage_error(
+                return Err(CliError::usage(
                     "--caller, --client-cert and --route require --key and cannot be used with RECORD_ID",
                 ));
             }
-            let record_id = record_id.parse().map_err(|error: ParseRecordIdError| usage_error(&error.to_string()))?;
+            let record_id = record_id.parse::<RecordId>().map_err(CliError::usage)?;
             return Ok((connection.client(false)?, record_id));
         }
         let client = connection.client(true)?;
         let Some(settings) = &client.settings else {
-            return Err(usage_error("--key needs the configuration to compute the record ID: pass --config FILE"));
+            return Err(CliError::usage("--key needs the configuration to compute the record ID: pass --config FILE"));
         };
         let record_ids = self.candidate_ids(settings)?;
         // Each encryption key gives a different ID, so try them all. If no record exists, continue with the first ID so
@@ -84,25 +84,14 @@ impl RecordSelector {
         }
         let record_id = existing
             .or_else(|| record_ids.first().copied())
-            .ok_or_else(|| usage_error("cannot compute a record ID from this configuration"))?;
+            .ok_or_else(|| CliError::usage("cannot compute a record ID from this configuration"))?;
         Ok((client, record_id))
     }
 
     /// Returns the possible record IDs, one per encryption key.
     fn candidate_ids(&self, settings: &Settings) -> Result<Vec<RecordId>, CliError> {
-        let mut headers = HeaderMap::new();
-        for (index, line) in self.caller.iter().enumerate() {
-            let parsed = line.split_once(':').and_then(|(name, value)| {
-                let value = HeaderValue::from_str(value.trim_matches([' ', '\t'])).ok()?;
-                Some((name.parse::<HeaderName>().ok()?, value))
-            });
-            // Identify the header by its position among the arguments, because its text contains a credential.
-            let invalid = || usage_error(&format!("--caller number {} is not of the form 'Name: value'", index + 1));
-            let (name, value) = parsed.ok_or_else(invalid)?;
-            headers.append(name, value);
-        }
-        let certificate = self.client_cert.as_deref().map(derive_id::read_certificate_name).transpose();
-        let certificate = certificate.map_err(|reason| CliError::new(Exit::Failed, &reason))?.flatten();
+        let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
+        let certificate = derive_id::read_certificate_name(self.client_cert.as_deref())?;
         // Decode the token without verifying it. It has usually expired by the time an operator investigates.
         let credentials = derive_id::unverified_credentials(&headers, certificate);
         let key = self.key.as_deref().unwrap_or_default();
@@ -119,9 +108,9 @@ impl RecordSelector {
             record_ids.iter().filter_map(|record_ids| record_ids.as_ref().ok().cloned()).collect();
         match (distinct.len(), distinct.first(), record_ids.into_iter().last()) {
             (1, Some(record_ids), _) => Ok(record_ids.clone()),
-            (0, _, Some(Err(reason))) => Err(usage_error(&reason)),
-            (0, _, _) => Err(usage_error("the configuration has no such route")),
-            _ => Err(usage_error("the record ID depends on the route: select one with --route NAME")),
+            (0, _, Some(Err(reason))) => Err(CliError::usage(reason)),
+            (0, _, _) => Err(CliError::usage("the configuration has no such route")),
+            _ => Err(CliError::usage("the record ID depends on the route: select one with --route NAME")),
         }
     }
 }
@@ -154,8 +143,4 @@ fn ids_for_route(
         }
         Err(CallerError::DuplicateCredential) => Err("--caller contains the same credential twice".to_owned()),
     }
-}
-
-fn usage_error(text: &str) -> CliError {
-    CliError::new(Exit::Usage, text)
 }

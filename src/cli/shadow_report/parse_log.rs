@@ -5,16 +5,13 @@
 use std::{
     fs::File,
     io::{self, BufRead, BufReader, Read},
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 use serde::Deserialize;
 
 use super::Report;
-use crate::{
-    cli::{Exit, error::CliError},
-    idempotency::shadow::LOG_TARGET,
-};
+use crate::{cli::error::CliError, idempotency::shadow::LOG_TARGET};
 
 /// Bounds memory use. Shadow log lines are always shorter.
 const MAX_LINE_BYTES: u64 = 64 << 10;
@@ -44,20 +41,16 @@ pub(super) fn read(files: &[PathBuf]) -> Result<Report, CliError> {
         } else {
             File::open(file).and_then(|file| add(BufReader::new(file), &mut report))
         };
-        has_oncegate_lines |= result.map_err(|error| read_error(file, &error))?;
+        has_oncegate_lines |=
+            result.map_err(|error| CliError::failed(format!("cannot read {}: {error}", file.display())))?;
     }
     if !has_oncegate_lines {
         let hint = "set `log.format = \"json\"` (the default when standard error is not a terminal)";
-        return Err(CliError::new(
-            Exit::Failed,
-            &format!("the input contains no oncegate log lines in JSON format\n  hint: {hint}"),
-        ));
+        return Err(CliError::failed(format!(
+            "the input contains no oncegate log lines in JSON format\n  hint: {hint}"
+        )));
     }
     Ok(report)
-}
-
-fn read_error(file: &Path, error: &io::Error) -> CliError {
-    CliError::new(Exit::Failed, &format!("cannot read {}: {error}", file.display()))
 }
 
 /// Adds the shadow events in `log` to `report`. Returns whether any line came from oncegate.
@@ -71,7 +64,7 @@ pub(super) fn add(mut log: impl BufRead, report: &mut Report) -> io::Result<bool
         }
         let Some(json) = line.iter().position(|&byte| byte == b'{').map(|start| &line[start..]) else { continue };
         // After the first oncegate line, save time by parsing only lines that contain shadow mode's log target.
-        if (!has_oncegate_lines || contains_bytes(json, LOG_TARGET.as_bytes()))
+        if (!has_oncegate_lines || memchr::memmem::find(json, LOG_TARGET.as_bytes()).is_some())
             && let Ok(parsed) = serde_json::from_slice::<Line<'_>>(json)
         {
             has_oncegate_lines |= parsed.target.starts_with(concat!(env!("CARGO_CRATE_NAME"), "::"));
@@ -93,8 +86,4 @@ fn count(line: &Line<'_>, report: &mut Report) {
     let stats = report.routes.entry(line.route.to_string()).or_default();
     // Unrecognized verdicts, which other oncegate versions may write, are ignored.
     stats.add(line.verdict, &line.reason, line.first, line.status);
-}
-
-fn contains_bytes(haystack: &[u8], needle: &[u8]) -> bool {
-    haystack.windows(needle.len()).any(|window| window == needle)
 }

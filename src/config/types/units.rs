@@ -38,12 +38,12 @@ pub(in crate::config) fn parse_size(text: &str) -> Result<u64, ParseError> {
 }
 
 /// Formats a duration in configuration syntax, using the largest exact unit.
-pub(in crate::config) fn format_duration(duration: Duration) -> String {
+pub(crate) fn format_duration(duration: Duration) -> String {
     format_amount(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX), &DURATION_UNITS, "s")
 }
 
 /// Formats a size in configuration syntax, using the largest exact unit.
-pub(in crate::config) fn format_size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     format_amount(bytes, &SIZE_UNITS, "B")
 }
 

@@ -42,6 +42,21 @@ fn named_file_overrides_the_file_in_the_working_directory() {
 }
 
 #[test]
+fn check_accepts_the_config_option() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("oncegate.toml"), "not TOML").unwrap();
+    fs::write(dir.path().join("other.toml"), "[upstream]\nurl = \"http://127.0.0.1:9000\"\n").unwrap();
+    for option in ["--config", "-c"] {
+        let output = run_cli_in(dir.path(), &["check", option, "other.toml"]);
+        assert_eq!(output.code, 0, "{output:?}");
+        assert!(output.stdout.starts_with("other.toml: valid"), "{output:?}");
+    }
+    let both = run_cli_in(dir.path(), &["check", "--config", "other.toml", "oncegate.toml"]);
+    assert_eq!(both.code, 78, "{both:?}");
+    assert!(both.stdout.contains("other.toml: valid") && both.stdout.contains("oncegate.toml: not valid"), "{both:?}");
+}
+
+#[test]
 fn check_without_any_file_suggests_init() {
     let output = run_cli(&["check"]);
     assert_eq!(output.code, 78);

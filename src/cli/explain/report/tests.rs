@@ -133,8 +133,9 @@ fn url_sets_host_and_control_characters_are_replaced() {
 fn invalid_arguments_fail_without_echoing_headers() {
     let line = ["Authorization hunter2".to_owned()];
     let error = ExplainRequest::parse("POST", "/", &line, None).expect_err("not a header");
-    assert_eq!(error.to_string(), "header 1 is not of the form 'Name: value'");
+    assert_eq!(error.text, "error: header 1 is not of the form 'Name: value'\n");
     for (method, target) in [("PO ST", "/"), ("POST", "payments"), ("POST", "example.com:80"), ("POST", "*")] {
-        assert!(ExplainRequest::parse(method, target, &[], None).expect_err("refused").is_usage(), "{method} {target}");
+        let error = ExplainRequest::parse(method, target, &[], None).expect_err("refused");
+        assert_eq!(error.exit, crate::cli::Exit::Usage, "{method} {target}");
     }
 }
