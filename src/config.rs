@@ -37,6 +37,7 @@ use toml::{
     Spanned,
     de::{DeTable, DeValue},
 };
+pub(crate) use types::units::{format_duration, format_size};
 pub(crate) use validate::route_rules::min_lease;
 
 use self::{diagnostic::source::Source, interpolate::Context, report::Report};

@@ -39,7 +39,7 @@ fn plan(store: StoreKind, proxies: usize) -> Plan {
     let plan = match store {
         StoreKind::Redis => Plan::redis(),
         // A restart ends all leases on this store. A long lease allows a store timeout that outlasts a slow fsync.
-        StoreKind::Embedded => Plan { lease: std::time::Duration::from_secs(20), ..Plan::embedded() },
+        StoreKind::Embedded => Plan { lease: Duration::from_secs(20), ..Plan::embedded() },
         StoreKind::Sentinel => Plan::sentinel(),
         StoreKind::Cluster => Plan::cluster(),
     };
