@@ -92,7 +92,9 @@ impl Fixture {
         }
         let request = request.body(Body::empty()).expect("valid request");
         let Ok(response) = TowerToHyperService::new(self.admin.router()).call(request).await;
-        let (head, body) = response.into_parts();
+        let (mut head, body) = response.into_parts();
+        // axum sets this header on some responses, and hyper adds it to the rest.
+        head.headers.remove(header::CONTENT_LENGTH);
         let body = to_bytes(body, usize::MAX).await.expect("complete body");
         TestResponse { status: head.status, headers: head.headers, body: String::from_utf8_lossy(&body).into_owned() }
     }
