@@ -82,7 +82,7 @@ fn overflow_log() -> (KillOnDrop, PipeReader) {
     }
     let address = Address::Unix(socket);
     for _ in 1000..LOG_LINES {
-        assert_eq!(Req::pay("invalid key").send(&address).status, 400);
+        assert_eq!(Req::pay("not-ascii-é").send(&address).status, 400);
     }
     for number in 0..1000 {
         Req::pay(&format!("k{number}")).send(&address).expect(201, "", "executed");
