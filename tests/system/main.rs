@@ -19,6 +19,7 @@ mod all_stores;
 
 mod http;
 mod load;
+mod log_overflow;
 mod monitoring;
 mod openapi_validation;
 mod quick_start;
