@@ -55,12 +55,6 @@ pub struct JwksUrl {
     pub text: String,
     /// The host name or IP address, without IPv6 brackets.
     pub host: String,
-    /// The TCP port.
-    pub port: u16,
-    /// The value of the `Host` header.
-    pub authority: String,
-    /// Path and query.
-    pub target: String,
     /// The TLS client, or `None` for `http://`.
     pub tls: Option<tls::Client>,
 }

@@ -108,16 +108,8 @@ pub(super) fn resolve(
                     return None;
                 }
             };
-            let port = uri.port_u16().unwrap_or(if *secure { 443 } else { 80 });
             let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-            jwt::JwksSource::Url(Box::new(jwt::JwksUrl {
-                text: uri.to_string(),
-                authority: uri.authority().map(ToString::to_string).unwrap_or_default(),
-                target: uri.path_and_query().map_or("/", |target| target.as_str()).to_owned(),
-                host,
-                port,
-                tls,
-            }))
+            jwt::JwksSource::Url(Box::new(jwt::JwksUrl { text: uri.to_string(), host, tls }))
         }
     };
     let issuer = jwt.issuer.value.clone();
