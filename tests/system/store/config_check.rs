@@ -181,6 +181,27 @@ fn mismatched_instance_does_not_take_over_a_flushed_store() {
 }
 
 #[test]
+fn change_accepted_before_a_flush_does_not_override_a_later_config() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let builder = || Proxy::builder(&upstream).store(&redis.url());
+    builder().start().kill_9();
+    let stale = builder().defaults(OTHER_SCOPE).flag(ACCEPT_FLAG).skip_ready_wait().start();
+    stale.wait_log_text("now uses this configuration");
+    stale.sigstop();
+    // Discard any poll that Redis has not read yet.
+    redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);
+    redis.command(&["FLUSHALL"]);
+    let current = builder().start();
+    current.send(&tenant_request("k1")).expect(201, "", "executed");
+    stale.sigcont();
+    stale.wait_log_text("written with a different configuration");
+    stale.send(&tenant_request("k1")).expect(503, "store-unavailable", "not-executed");
+    current.send(&tenant_request("k1")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
 fn reload_that_changes_record_ids_is_rejected() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();

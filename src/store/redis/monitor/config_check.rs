@@ -18,12 +18,12 @@ use crate::{
 
 static CHECK_CONFIG: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../ops/scripts/check_config.lua")));
 
-/// What a poll does with a node's digest. Every action also updates a node that missed a change.
+/// What a poll does with a node's digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ConfigAction {
     /// Read the digest. Set a missing one only if the store's configuration is already known.
     Compare,
-    /// The other nodes have been read, so set a missing digest.
+    /// The other nodes have been read, so set a missing digest or replace one that missed a change.
     Propagate,
     /// Replace a different digest (`--accept-config-change`).
     Accept,
@@ -122,7 +122,8 @@ pub(super) async fn check(
     let (index, code) = match action {
         ConfigAction::Accept => (0, "accept"),
         ConfigAction::Complete => (active_index, "complete"),
-        ConfigAction::Compare | ConfigAction::Propagate => (active_index, ""),
+        ConfigAction::Compare => (active_index, "compare"),
+        ConfigAction::Propagate => (active_index, "propagate"),
     };
     let Some(digest) = known.digests.get(index) else { return Ok(None) };
     // An instance with the wrong configuration must not replace a lost digest with its own.

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::join;
 use redis::{cmd, pipe};
 use tokio::{
     runtime::Handle,
@@ -162,11 +163,10 @@ impl Task {
             let mut slots = metadata_slots(&self.keyspace().await, &moved).into_iter();
             let Some(slot) = slots.find(|slot| epochs.iter().all(|reply| reply.slot != *slot)) else { break };
             let keys = MetadataKeys::new(&self.shared.settings.namespace, slot);
-            let checks = async {
-                let epoch = self.check_epoch(conns, &keys, reported, delay_if_new).await?;
-                Ok((epoch, self.check_config(conns, &keys, action).await?))
-            };
-            if let Some((epoch, config)) = unless_moved(checks.await)? {
+            // Both scripts share one round trip. The epoch check goes first, because it creates the metadata.
+            let epoch = self.check_epoch(conns, &keys, reported, delay_if_new);
+            let (epoch, config) = join(epoch, self.check_config(conns, &keys, action)).await;
+            if let (Some(epoch), Some(config)) = (unless_moved(epoch)?, unless_moved(config)?) {
                 epochs.push(epoch);
                 configs.push(config);
             } else {

@@ -11,7 +11,7 @@
 -- ARGV[1]  the caller's digest
 -- ARGV[2]  the latest generation known to the caller
 -- ARGV[3]  1 to store the digest if none is set, else 0
--- ARGV[4]  'accept' to replace a different digest, 'complete' if the latest change has reached all primaries, or ''
+-- ARGV[4]  'compare', 'propagate', 'accept' or 'complete'; see ConfigAction in monitor/config_check.rs
 -- ARGV[5]  grace period in ms
 --
 -- Returns {digest, generation, PTTL of KEYS[2]}, or nil if no digest is set.
@@ -29,6 +29,9 @@ end
 if digest == string.rep('\0', 32) then
   if ARGV[3] ~= '1' then return nil end
   store_digest()
+elseif digest ~= ARGV[1] and ARGV[4] == 'compare' then
+  -- The caller's generation may be from before a flush, so it must read all primaries before it overrides one.
+  generation = stored_generation
 elseif digest ~= ARGV[1] and (ARGV[4] == 'accept' or generation > stored_generation) then
   store_digest()
   redis.call('SET', KEYS[2], '1')
