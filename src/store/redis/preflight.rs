@@ -15,13 +15,11 @@ use super::{
     conn::{
         errors::{self, TopologyKind},
         node::NodeConnections,
-        routed::Redirect,
     },
     ops::{
         record::{read, swap},
         scripts::EvalMode,
     },
-    redis_key_for,
 };
 use crate::{
     idempotency::{
@@ -31,8 +29,8 @@ use crate::{
     tls,
 };
 
-/// Maximum number of random keys to try when searching for one that a cluster node serves.
-const MAX_KEY_ATTEMPTS: usize = 500;
+/// How many random keys to try per round trip when searching for one that a cluster node serves.
+const KEY_SEARCH_BATCHES: [u64; 4] = [8, 64, 192, 256];
 
 /// The store settings that a server is checked against.
 #[derive(Clone, Debug)]
@@ -242,28 +240,39 @@ pub(super) async fn check_commands(
     let claim = Write::Claim(record);
     // A claim has no response to encrypt.
     let encoder = RecordEncoder::new(&Keyring::none());
-    let (conns, redirects) = conns.for_operation(false);
-    let conns = &conns;
-    // A random ID avoids collisions with other instances' checks. In a cluster, retry until the key is on this node.
-    for _ in 0..MAX_KEY_ATTEMPTS {
-        let mut id = RecordId([0; 32]);
-        getrandom::fill(&mut id.0).map_err(|error| NodeError::Unreachable(error.to_string()))?;
-        let redis_key = redis_key_for(&requirements.namespace, &id);
-        let claimed = swap(conns, &encoder, &id, &redis_key, Expect::Absent, &claim, EvalMode::BySource).await;
-        if requirements.kind == TopologyKind::Cluster
-            && let Some(Redirect::Moved(..) | Redirect::Ask(_) | Redirect::TryAgain) = redirects.take()
-        {
-            continue;
+    // A node that appears to serve no slots will receive no claims.
+    let Some(redis_key) = find_test_key(conns, requirements).await? else { return Ok(None) };
+    let id = RecordId([0; 32]);
+    let claimed = swap(conns, &encoder, &id, &redis_key, Expect::Absent, &claim, EvalMode::BySource).await;
+    let write_error = match &claimed {
+        Err(StoreError::Refused(text)) if errors::is_write_blocked(text) => Some(text.clone()),
+        Ok(_) | Err(_) => None,
+    };
+    check_result(claimed, requirements)?;
+    check_read_and_delete(conns, &encoder, &id, &redis_key, token, requirements).await?;
+    Ok(write_error)
+}
+
+/// Returns a key that the node serves and that is never listed as a record. It is random, to avoid collisions with
+/// other instances' checks.
+async fn find_test_key(conns: &NodeConnections, requirements: &Requirements) -> Result<Option<String>, NodeError> {
+    for count in KEY_SEARCH_BATCHES {
+        let random = getrandom::u64().map_err(|error| NodeError::Unreachable(error.to_string()))?;
+        let key = |number: u64| format!("{}:preflight-{random:016x}-{number}", requirements.namespace);
+        if requirements.kind != TopologyKind::Cluster {
+            return Ok(Some(key(0)));
         }
-        let write_error = match &claimed {
-            Err(StoreError::Refused(text)) if errors::is_write_blocked(text) => Some(text.clone()),
-            Ok(_) | Err(_) => None,
-        };
-        check_result(claimed, requirements)?;
-        check_read_and_delete(conns, &encoder, &id, &redis_key, token, requirements).await?;
-        return Ok(write_error);
+        let mut commands = pipe();
+        for number in 0..count {
+            commands.pttl(key(number));
+        }
+        let replies = commands.ignore_errors().query_async(&mut conns.connection(false)).await;
+        let replies: Vec<Result<i64, RedisError>> = replies.map_err(|error| classify_error(&error, requirements))?;
+        if let Some((number, _)) = (0..).zip(replies).find(|(_, reply)| !reply.as_ref().is_err_and(errors::is_redirect))
+        {
+            return Ok(Some(key(number)));
+        }
     }
-    // The node appears to serve no slots, so it will receive no claims.
     Ok(None)
 }
 

@@ -134,6 +134,21 @@ fn node_outage_returns_503_only_for_its_keys() {
 }
 
 #[test]
+fn preflight_of_a_node_with_one_slot_does_not_try_keys_one_by_one() {
+    let cluster = RedisCluster::start_with_spare(3, 1);
+    cluster.move_slot(100, 3);
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let stats = || cluster.nodes[3].command(&["INFO", "commandstats"]);
+    proxy.wait_until("the node is polled", || stats().contains("cmdstat_evalsha:"));
+    let stats = stats();
+    assert!(
+        stats.lines().all(|line| !line.starts_with("cmdstat_eval:") || line.contains("rejected_calls=0")),
+        "{stats}"
+    );
+}
+
+#[test]
 fn wrong_topology_or_password_is_rejected_at_startup() {
     let cluster = RedisCluster::start(3, 0);
     let single = RedisServer::start_with(&[]);

@@ -307,7 +307,10 @@ fn node_emptied_while_no_instance_ran_is_quarantined() {
 fn simultaneous_start_on_new_cluster_is_not_data_loss() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    let proxies = [0, 1, 2].map(|_| proxy_on(&cluster.url(), &upstream).skip_ready_wait().start());
+    // Three starting instances keep the machine busy, and a timeout would be logged as an error.
+    let builder =
+        || Proxy::builder(&upstream).store(&cluster.url()).set("store", "timeout = \"5s\"").defaults("lease = \"30s\"");
+    let proxies = [0, 1, 2].map(|_| builder().skip_ready_wait().start());
     for proxy in &proxies {
         proxy.wait_ready();
         assert_eq!(proxy.log_count("\"ERROR\""), 0, "{}", proxy.log_text());

@@ -155,8 +155,8 @@ pub(crate) fn is_redirect(error: &RedisError) -> bool {
 
 /// Converts the error for a slot that has moved or is migrating to `None`.
 ///
-/// `CLUSTERDOWN` remains an error. A restarted node sends it for its own slots for about two seconds, so skipping such a
-/// key would skip a data loss check just when it is needed.
+/// `CLUSTERDOWN` remains an error. A restarted node sends it for its own slots for about two seconds, so skipping
+/// such a key would skip a data loss check just when it is needed.
 pub(crate) fn unless_moved<T>(result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
     let is_moved = |message: &str| ["MOVED:", "ASK:", "TRYAGAIN:"].iter().any(|code| message.starts_with(code));
     match result {

@@ -30,8 +30,8 @@ use crate::{
     },
 };
 
-/// Slots per pipeline, limited so that claims on the same connection are not delayed for long.
-pub(super) const BATCH_SIZE: usize = 512;
+/// Slots per pipeline, limited so that polls and claims on the same connection are not delayed for long.
+pub(super) const BATCH_SIZE: usize = 128;
 /// The `PTTL` of a key that does not exist.
 pub(super) const MISSING: i64 = -2;
 

@@ -4,7 +4,6 @@
 //! check that Redis does not answer fails the whole poll, which leaves the connection unverified.
 
 use std::{
-    collections::HashSet,
     sync::{Arc, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
@@ -294,7 +293,7 @@ impl Task {
     }
 
     async fn run_scans(&self, mut scans: mpsc::Receiver<NodeConnections>) {
-        let (mut connection, mut checked) = (None, HashSet::new());
+        let (mut connection, mut checked) = (None, Vec::new());
         while let Some(conns) = scans.recv().await {
             let scan = std::mem::take(&mut lock(&self.health).next_scan);
             if connection.replace(conns.id()) != Some(conns.id()) || scan != Scan::NewSlots {
@@ -312,12 +311,17 @@ impl Task {
         &self,
         conns: &NodeConnections,
         scan: Scan,
-        checked: &mut HashSet<u16>,
+        checked: &mut Vec<u16>,
     ) -> Result<(), StoreError> {
         let (settings, keyspace) = (&self.shared.settings, self.keyspace().await);
+        if checked == keyspace.slots() {
+            return Ok(());
+        }
+        checked.sort_unstable();
         // A slot that leaves and returns is checked again.
         checked.retain(|slot| keyspace.slots().binary_search(slot).is_ok());
-        let unchecked: Vec<_> = keyspace.slots().iter().copied().filter(|slot| !checked.contains(slot)).collect();
+        let unchecked: Vec<_> =
+            keyspace.slots().iter().copied().filter(|slot| checked.binary_search(slot).is_err()).collect();
         let mut lost_count = 0;
         for slots in unchecked.chunks(BATCH_SIZE) {
             let (intact, lost) = match scan {

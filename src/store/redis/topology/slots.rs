@@ -31,7 +31,8 @@ pub(crate) fn hash_tag_for(slot: u16) -> Option<String> {
     });
     (0..1000).find_map(|number| {
         let start = number.to_string();
-        let ends = sums.iter().map(|sum| (sum ^ crc(&start)).to_be_bytes());
+        let start_crc = crc(&start);
+        let ends = sums.iter().map(|sum| (sum ^ start_crc).to_be_bytes());
         let end = ends.into_iter().find(|end| end.iter().all(u8::is_ascii_alphanumeric))?;
         Some(start + &end.map(char::from).iter().collect::<String>())
     })
