@@ -50,14 +50,19 @@ impl Database {
         let header = integrity::check_header(&files.database, &files.wal_path)?;
         let connection = connect(&files)?;
         let generation = header.check_contents(&connection, &files.wal_path)?;
-        let (last_commit, config, claims) = if connection.table_exists(None, "records")? {
+        let has_tables = connection.prepare("SELECT 1 FROM sqlite_schema")?.exists([])?;
+        let (last_commit, config, claims) = if has_tables {
             (Some(tables::clock(&connection)?), tables::config(&connection)?, tables::open_claims(&connection)?)
         } else {
             (None, None, Vec::new())
         };
 
         connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-        connection.pragma_update(None, "journal_mode", "WAL")?;
+        // The mode changes only after an interrupted creation or for a copy made with `VACUUM INTO`. SQLite then
+        // refuses checkpoints until the next read.
+        connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA user_version")?;
+        // After a change of mode, as for a copy made by `VACUUM INTO`, checkpoints fail until a read opens the WAL.
+        connection.pragma_query_one::<i32>(None, "user_version")?;
         let clock = Clock::new(now, last_commit);
         let now = clock.now();
         let mut database = Self { connection, files, clock, config, used_bytes: 0, generation };

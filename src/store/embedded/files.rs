@@ -41,7 +41,8 @@ pub(super) enum FileError {
     MissingDatabase(PathBuf),
     #[error(
         "the store was not closed cleanly and its write-ahead log {0} is missing or empty, so recent claims would be \
-         lost; restore the log (always move or copy both files together), or delete the store to discard all keys"
+         lost; restore the log (always move or copy both files together), or delete the store to discard all keys. \
+         If another SQLite program opened the store and merged the log, see docs/guarantee.md"
     )]
     MissingWal(PathBuf),
     #[error(

@@ -96,7 +96,7 @@ impl Header {
             return Err(FileError::Damaged(format!("its write-ahead log {} is corrupt", wal.display())));
         }
         if self.len <= MAX_SCANNED_BYTES {
-            let report: String = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
+            let report: String = connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
             if report != "ok" {
                 return Err(FileError::Damaged(report.lines().last().unwrap_or_default().to_owned()));
             }
@@ -120,7 +120,7 @@ pub(super) fn wal_frames(connection: &Connection) -> rusqlite::Result<u32> {
 /// Returns whether SQLite discarded acknowledged commits when it accepted only `valid_frames`. A power loss can leave
 /// at most one commit incomplete, because each is synced before the next begins.
 fn is_wal_damaged(wal: &File, valid_frames: u32) -> io::Result<bool> {
-    let Some(header) = read_at::<WAL_HEADER_LEN>(wal, 0)?.filter(|header| header.starts_with(&WAL_MAGIC)) else {
+    let Some(header) = read_at::<WAL_HEADER_LEN>(wal, 0)?.filter(is_wal_header_valid) else {
         return Ok(true);
     };
     let mut discarded_commits = 0;
@@ -132,6 +132,18 @@ fn is_wal_damaged(wal: &File, valid_frames: u32) -> io::Result<bool> {
         discarded_commits += usize::from(is_commit && has_current_salt);
     }
     Ok(discarded_commits > 1)
+}
+
+/// Verifies the magic number and the checksum. SQLite ignores the whole WAL if either is wrong.
+fn is_wal_header_valid(header: &[u8; WAL_HEADER_LEN]) -> bool {
+    let decode = if header[3] & 1 == 1 { u32::from_be_bytes } else { u32::from_le_bytes };
+    let (words, checksum) = header.as_chunks::<4>().0.split_at(6);
+    let (mut first, mut second) = (0_u32, 0_u32);
+    for pair in words.chunks_exact(2) {
+        first = first.wrapping_add(decode(pair[0])).wrapping_add(second);
+        second = second.wrapping_add(decode(pair[1])).wrapping_add(first);
+    }
+    header.starts_with(&WAL_MAGIC) && checksum == [first.to_be_bytes(), second.to_be_bytes()]
 }
 
 /// Returns `None` if the file is too short.

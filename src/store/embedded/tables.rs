@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rusqlite::{Connection, OptionalExtension, Result, params};
+use rusqlite::{Connection, OptionalExtension, Result, ffi, params};
 
 use super::{
     clock::ClockSample,
@@ -85,6 +85,15 @@ pub(super) fn expired(connection: &Connection, now: StoreTime, limit: usize) -> 
         bytes += row.get::<_, i64>(1)?;
     }
     Ok(ids)
+}
+
+/// Deletes a row that [`expired`] returned. Fails if the ID index lacks it, because sweeping would never finish.
+pub(super) fn delete_expired(connection: &Connection, id: &RecordId) -> Result<()> {
+    put(connection, id, None)?;
+    if connection.changes() == 0 {
+        return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), None));
+    }
+    Ok(())
 }
 
 /// Writes the row for `id`, or deletes it if `row` is `None`.

@@ -146,26 +146,26 @@ impl Writer {
     }
 
     /// Commits the batch along with some deletions of expired records, then sends its replies.
-    fn commit(&mut self, Batch { mut rows, replies, .. }: Batch) -> rusqlite::Result<()> {
+    fn commit(&mut self, Batch { rows, replies, .. }: Batch) -> rusqlite::Result<()> {
         if let Some(failure) = &self.failure {
             replies.into_iter().for_each(|(reply_to, _)| drop(reply_to.send(Err(frozen(failure)))));
             return Ok(());
         }
+        let mut expired = Vec::new();
         if self.is_sweeping {
             let limit = SWEPT_PER_BATCH + rows.len();
-            let expired = tables::expired(&self.database.connection, self.database.clock.now(), limit)?;
+            expired = tables::expired(&self.database.connection, self.database.clock.now(), limit)?;
             self.is_sweeping = !expired.is_empty();
-            for id in expired {
-                // The batch may already contain a new record with this ID.
-                rows.entry(id).or_insert(None);
-            }
         }
-        if rows.is_empty() {
+        if rows.is_empty() && expired.is_empty() {
             return Ok(());
         }
         failpoint::hit(Point::BeforeCommit);
-        self.database
-            .commit(|transaction| rows.iter().try_for_each(|(id, row)| tables::put(transaction, id, row.as_ref())))?;
+        self.database.commit(|transaction| {
+            // Delete first, because the batch may contain a new record with an expired record's ID.
+            expired.iter().try_for_each(|id| tables::delete_expired(transaction, id))?;
+            rows.iter().try_for_each(|(id, row)| tables::put(transaction, id, row.as_ref()))
+        })?;
         failpoint::hit(Point::AfterCommit);
         replies.into_iter().for_each(|(reply_to, reply)| drop(reply_to.send(Ok(reply))));
         self.database.checkpoint_if_due()

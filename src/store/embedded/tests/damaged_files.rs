@@ -124,9 +124,76 @@ fn interrupted_checkpoint_is_not_mistaken_for_damage() {
 }
 
 #[test]
+fn database_that_is_not_yet_in_wal_mode_opens() {
+    let dir = from_image(&[Some(closed_store()), None]);
+    Connection::open(path(&dir)).unwrap().execute_batch("PRAGMA journal_mode = DELETE").unwrap();
+    assert_eq!(count_rows(&open_database(&dir)), 100);
+}
+
+#[test]
 fn other_sqlite_connection_counts_as_in_use() {
     let dir = from_image(&[Some(closed_store()), None]);
     let other = Connection::open(path(&dir)).unwrap();
     other.execute_batch("SELECT count(*) FROM records").unwrap();
     assert!(matches!(try_open(&dir, WALL), Err(FileError::InUse)));
+}
+
+#[test]
+fn damaged_wal_header_is_rejected() {
+    let good = after_crash(&[None, None]);
+    for offset in 0..32 {
+        let mut files = good.clone();
+        files[1].as_mut().unwrap()[offset] ^= 1;
+        assert_rejected(files, "store.db-wal is corrupt");
+    }
+}
+
+/// Returns two damaged stores. Each has one bit of a record ID changed, in the table or in the index.
+fn stores_with_damaged_id() -> Vec<Image> {
+    let dir = tempdir().unwrap();
+    let mut database = open_database(&dir);
+    put(&mut database, [7], &paid());
+    database.close().unwrap();
+    let good = fs::read(path(&dir)).unwrap();
+    let damage = |offset: usize| {
+        let mut bad = good.clone();
+        bad[offset + 31] ^= 1;
+        [Some(bad), None]
+    };
+    let stores: Vec<_> = memchr::memmem::find_iter(&good, &record_id(7).0).map(damage).collect();
+    assert_eq!(stores.len(), 2);
+    stores
+}
+
+#[test]
+fn damaged_record_id_is_rejected() {
+    for files in stores_with_damaged_id() {
+        assert_rejected(files, "the store is damaged");
+    }
+}
+
+/// Large databases are not scanned at startup.
+#[test]
+fn sweeping_a_damaged_record_id_fails() {
+    for files in stores_with_damaged_id() {
+        let dir = from_image(&files);
+        let connection = Connection::open(path(&dir)).unwrap();
+        let expired = tables::expired(&connection, StoreTime(WALL + 25 * HOUR), 10).unwrap();
+        let error = tables::delete_expired(&connection, &expired[0]).unwrap_err();
+        assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::DatabaseCorrupt));
+    }
+}
+
+#[test]
+fn missing_table_is_rejected() {
+    let dir = from_image(&[Some(closed_store()), None]);
+    Connection::open(path(&dir)).unwrap().execute_batch("DROP TABLE records").unwrap();
+    assert_rejected(image(&dir), "the store is damaged");
+}
+
+#[test]
+fn compacted_copy_is_accepted() {
+    let (original, copy) = (from_image(&[Some(closed_store()), None]), tempdir().unwrap());
+    Connection::open(path(&original)).unwrap().execute("VACUUM INTO ?", [path(&copy).to_str()]).unwrap();
+    assert_eq!(count_rows(&open_database(&copy)), 100);
 }
