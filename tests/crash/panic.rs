@@ -270,9 +270,10 @@ fn embedded_writer_panic_stops_writes_until_restart() {
     const UNRECORDED: ExpectedResponse = (201, "", "unrecorded");
     let cases = [
         ("before-commit", REFUSED, EXECUTED, 1),
-        ("after-commit", REFUSED, UNKNOWN, 0),
+        // After the commit only the reply is lost. The proxy repeats the write and finds that it is durable.
+        ("after-commit", UNRECORDED, UNKNOWN, 1),
         ("before-commit:2", UNRECORDED, UNKNOWN, 1),
-        ("after-commit:2", UNRECORDED, REPLAYED, 1),
+        ("after-commit:2", EXECUTED, REPLAYED, 1),
     ];
     parallel(cases.len(), |index| {
         let (point, expected_first, expected_retry, executions) = cases[index];
