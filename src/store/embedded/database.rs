@@ -58,9 +58,7 @@ impl Database {
         };
 
         connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-        // The mode changes only after an interrupted creation or for a copy made with `VACUUM INTO`. SQLite then
-        // refuses checkpoints until the next read.
-        connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA user_version")?;
+        connection.pragma_update(None, "journal_mode", "WAL")?;
         // After a change of mode, as for a copy made by `VACUUM INTO`, checkpoints fail until a read opens the WAL.
         connection.pragma_query_one::<i32>(None, "user_version")?;
         let clock = Clock::new(now, last_commit);

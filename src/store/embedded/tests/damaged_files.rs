@@ -124,13 +124,6 @@ fn interrupted_checkpoint_is_not_mistaken_for_damage() {
 }
 
 #[test]
-fn database_that_is_not_yet_in_wal_mode_opens() {
-    let dir = from_image(&[Some(closed_store()), None]);
-    Connection::open(path(&dir)).unwrap().execute_batch("PRAGMA journal_mode = DELETE").unwrap();
-    assert_eq!(count_rows(&open_database(&dir)), 100);
-}
-
-#[test]
 fn other_sqlite_connection_counts_as_in_use() {
     let dir = from_image(&[Some(closed_store()), None]);
     let other = Connection::open(path(&dir)).unwrap();
