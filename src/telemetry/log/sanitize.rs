@@ -18,7 +18,9 @@ pub(super) fn write_text_field(out: &mut Writer<'_>, field: &Field, value: &dyn 
         write!(out, "{field}=")?;
     }
     let mut value = format!("{value:?}");
-    truncate(field.name(), &mut value);
+    if truncate(field.name(), &mut value) && value.starts_with('"') {
+        value.push('"');
+    }
     write_escaped(out, &value)
 }
 
@@ -37,12 +39,15 @@ pub(super) fn write_json_line(out: &mut Writer<'_>, mut line: String) -> fmt::Re
     writeln!(out)
 }
 
-fn truncate(name: &str, value: &mut String) {
+/// Returns whether the value was truncated.
+fn truncate(name: &str, value: &mut String) -> bool {
     // Backtraces are rare and not client-controlled.
-    if value.len() > MAX_FIELD_BYTES && name != "backtrace" {
+    let is_too_long = value.len() > MAX_FIELD_BYTES && name != "backtrace";
+    if is_too_long {
         value.truncate(value.floor_char_boundary(MAX_FIELD_BYTES));
         value.push('…');
     }
+    is_too_long
 }
 
 /// Writes `text`, JSON-escaping control characters (C0, DEL, C1), line separators and bidirectional overrides.

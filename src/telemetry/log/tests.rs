@@ -98,7 +98,7 @@ fn long_value_is_truncated_at_char_boundary() {
     let value: serde_json::Value = serde_json::from_str(&lines[0]).expect("valid JSON");
     assert_eq!(value["path"], format!("{}…", "é".repeat(1024)));
     let lines = logged(Format::Text, |_| tracing::info!(path = long, status = 200, "m"));
-    assert_eq!(lines, [format!("TIME  INFO m path=\"{}… status=200\n", "é".repeat(1023))]);
+    assert_eq!(lines, [format!("TIME  INFO m path=\"{}…\" status=200\n", "é".repeat(1023))]);
 }
 
 #[test]

@@ -75,8 +75,9 @@ impl<W: Write> Write for Output<W> {
 
     fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
         if line.is_empty() {
-            self.out.flush()?;
+            let flushed = self.out.flush();
             let _ = self.acknowledge.send(());
+            return flushed;
         }
         // Under sustained overload the queue is never empty.
         self.written = self.written.wrapping_add(1);
