@@ -25,7 +25,7 @@ pub(super) struct AuditEntry<'a> {
     pub(super) record_id: RecordId,
     /// The record's route, if the record could be read.
     pub(super) route: Option<&'a str>,
-    /// The record's state before the action.
+    /// The record's state before the action, or `unavailable` if the store could not be read.
     pub(super) before: &'static str,
     /// Whether the operator set `force`.
     pub(super) force: bool,

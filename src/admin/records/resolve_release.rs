@@ -44,23 +44,25 @@ impl Change {
         peer: SocketAddr,
         record_id: RecordId,
     ) -> Result<Transition, ApiError> {
-        let stored;
-        let current = match store.read(&record_id).await {
-            Err(StoreError::Corrupt(_)) => Lookup::Unreadable,
-            result => {
-                stored = result?;
-                stored.as_ref().map_or(Lookup::NotFound, Lookup::Record)
-            }
-        };
         let audit = AuditEntry {
             peer,
             action: if matches!(self.action, OperatorAction::Resolve(_)) { "resolve" } else { "release" },
             record_id,
-            route: if let Lookup::Record(stored) = current { Some(&stored.record.route.0) } else { None },
-            before: state_label(current),
+            route: None,
+            before: "unavailable",
             force: matches!(self.action, OperatorAction::Release { force: true }),
             reason: &self.reason,
         };
+        let stored;
+        let current = match store.read(&record_id).await {
+            Err(StoreError::Corrupt(_)) => Lookup::Unreadable,
+            result => {
+                stored = result.inspect_err(|_| audit.failed("store error"))?;
+                stored.as_ref().map_or(Lookup::NotFound, Lookup::Record)
+            }
+        };
+        let route = if let Lookup::Record(stored) = current { Some(&*stored.record.route.0) } else { None };
+        let audit = AuditEntry { route, before: state_label(current), ..audit };
         let token = random_operator_token()?;
         let (expect, write) = operator::decide(&self.action, current, token).inspect_err(|error| {
             audit.failed(match error {

@@ -271,6 +271,8 @@ fn store_outage_returns_503_and_changes_nothing() {
     expect_problem(get(&proxy, "/records"), 503, "store");
     expect_problem(get(&proxy, &format!("/records/{id}")), 503, "store");
     expect_problem(resolve(&proxy, &id, json!({ "executed": true, "reason": "r" })), 503, "store");
+    let audit = proxy.wait_log("the audit line", |event| event["message"] == "operator action failed");
+    assert_eq!([&audit["record_id"], &audit["before"], &audit["error"]], [id.as_str(), "unavailable", "store error"]);
     redis.restart();
     proxy.wait_until("the store is back", || get(&proxy, "/records").status == 200);
     assert_eq!(single_record(&proxy, "state=unknown")["id"], json!(id));
