@@ -19,7 +19,7 @@ fn parses_every_store_scheme() {
     for (text, location) in [
         ("memory:", Location::Memory),
         ("file:oncegate.db", Location::File("oncegate.db".into())),
-        ("file:/var/lib/a b.redb", Location::File("/var/lib/a b.redb".into())),
+        ("file:/var/lib/a b.db", Location::File("/var/lib/a b.db".into())),
         ("file:///var/lib/a.db", Location::File("/var/lib/a.db".into())),
         ("redis://redis", redis("redis", 6379, None, None, 0)),
         ("redis://redis:6380/3", redis("redis", 6380, None, None, 3)),

@@ -3,7 +3,7 @@
 --
 -- The metadata value never expires. It holds the configuration digest (32 bytes, all zero until check_config.lua sets
 -- it), the current epoch (16 bytes) and up to seven previous epochs. An epoch is a random ID that is replaced after
--- each data loss. If the epoch that the caller last read is not listed, data was lost and nobody has reported it yet.
+-- each data loss. If the epoch that the caller last read is not listed, data was lost and the loss is not yet reported.
 --
 -- KEYS[1]  the metadata
 -- KEYS[2]  holds the cause of the loss during a quarantine
