@@ -268,8 +268,10 @@ async fn find_test_key(conns: &NodeConnections, requirements: &Requirements) -> 
         }
         let replies = commands.ignore_errors().query_async(&mut conns.connection(false)).await;
         let replies: Vec<Result<i64, RedisError>> = replies.map_err(|error| classify_error(&error, requirements))?;
-        if let Some((number, _)) = (0..).zip(replies).find(|(_, reply)| !reply.as_ref().is_err_and(errors::is_redirect))
-        {
+        let local = (0..).zip(replies).find(|(_, reply)| !reply.as_ref().is_err_and(errors::is_redirect));
+        if let Some((number, reply)) = local {
+            // Redis checks permissions before the slot, so a forbidden command does not show that the key is local.
+            check_result(reply.map_err(errors::to_store_error), requirements)?;
             return Ok(Some(key(number)));
         }
     }
