@@ -18,14 +18,14 @@ use std::{
 
 use crate::support::{
     client::Req,
-    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
+    proxy::{Proxy, ProxyBuilder},
     redis::RedisServer,
     upstream::Upstream,
 };
 
 /// Uses a store timeout and lease that allow for many processes sharing few cores.
 fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
-    Proxy::builder(upstream).store(url).set("store", "timeout = \"400ms\"").defaults("lease = \"3s\"")
+    Proxy::builder(upstream).store(url).set("store", "timeout = \"1s\"").defaults("lease = \"4s\"")
 }
 
 /// Returns the Redis keys of all records on `server`.

@@ -1,7 +1,7 @@
 //! Tests `redis+cluster://`: routing by slot, failover, slot migration and node outages.
 
 use super::*;
-use crate::support::redis_topology::RedisCluster;
+use crate::{all_stores::admin_records::list_all, support::redis_topology::RedisCluster};
 
 #[test]
 fn records_are_distributed_across_nodes() {
@@ -107,8 +107,7 @@ fn unfinished_slot_migration_does_not_block_requests() {
     }
     let slot = cluster.slot(&record_keys(&cluster.nodes[owner])[0]);
     cluster.begin_slot_migration(slot, (owner + 1) % 3);
-    let page = Req::get("/records?limit=500").auth(ADMIN_TOKEN).send(proxy.admin());
-    assert_eq!(page.json()["records"].as_array().unwrap().len(), 12, "{}", page.text());
+    assert_eq!(list_all(&proxy, "limit=500").len(), 12);
     for number in 0..12 {
         proxy.send(&Req::pay(&format!("k{number}"))).expect(201, "", "replayed");
     }
