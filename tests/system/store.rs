@@ -3,6 +3,7 @@
 mod capacity;
 mod chunked_reads;
 mod config_check;
+mod failed_sync;
 mod redis;
 mod topologies;
 
