@@ -10,9 +10,7 @@ use memchr::memmem;
 use tokio::time::Instant;
 
 use super::{
-    ConfigSnapshot, Proxy,
-    body::BodyGuard,
-    client_address,
+    ConfigSnapshot, Proxy, client_address,
     context::{InboundHead, is_trusted},
     problem::Problem,
     response::IdempotencyStatus,
@@ -167,6 +165,10 @@ impl AccessLog {
         self.route_metrics.record_outcome(self.outcome, self.timings.overhead(self.started.elapsed()));
     }
 
+    pub(crate) fn record_body_bytes(&mut self, bytes: usize) {
+        self.bytes = self.bytes.saturating_add(bytes as u64);
+    }
+
     /// Returns the `outcome` field of the log line.
     fn outcome_label(&self) -> Option<&'static str> {
         match (self.idempotency_status, self.outcome) {
@@ -261,12 +263,6 @@ fn reveals_key(value: &str, min_key_length: usize, keys: &[Vec<u8>]) -> bool {
         let (value, key) = (normalize(value.as_bytes()), normalize(key));
         memmem::find(&key, &value).is_some() || (key.len() >= min_key_length && memmem::find(&value, &key).is_some())
     })
-}
-
-impl BodyGuard for AccessLog {
-    fn on_data(&mut self, bytes: usize) {
-        self.bytes = self.bytes.saturating_add(u64::try_from(bytes).unwrap_or(u64::MAX));
-    }
 }
 
 impl Drop for AccessLog {

@@ -8,7 +8,7 @@ use http::{HeaderName, Request, Response, StatusCode, Uri, header, request};
 use tokio::time::timeout;
 
 use super::{
-    body::{self, BoxError, Buffered, GuardedBody, Reservation},
+    body::{self, BoxError, Buffered, Reservation},
     context::RequestContext,
     passthrough,
     response::{self, IdempotencyStatus, Reply},
@@ -56,8 +56,8 @@ impl AuthResponse {
     pub(super) fn into_denial(self, context: &RequestContext) -> Reply {
         let Self { mut head, body, reservation } = self;
         head.headers = response::strip_idempotency_headers(head.headers);
+        let body = reservation.attach_to(body);
         let response = response::buffered(head, body, &Vec::new(), false, &context.inbound.parts.method);
-        let response = response.map(|body| GuardedBody::boxed(body, reservation));
         Reply { response, status: IdempotencyStatus::NotExecuted, outcome: Outcome::Denied }
     }
 }

@@ -4,7 +4,6 @@ mod request_buffer;
 
 use std::{
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -311,64 +310,6 @@ where
         false
     };
     tokio::time::timeout(TIMEOUT, reading).await.unwrap_or(false)
-}
-
-/// A value that must stay alive until a response body has been sent.
-pub(crate) trait BodyGuard: Send + Unpin + 'static {
-    /// Called with the length of each data frame.
-    fn on_data(&mut self, _bytes: usize) {}
-}
-
-impl BodyGuard for Reservation {}
-impl BodyGuard for Arc<Reservation> {}
-
-/// A body that owns a [`BodyGuard`].
-pub(crate) struct GuardedBody<G> {
-    body: Body,
-    /// An error delayed by one poll so that the output before it is flushed. hyper aborts the connection on a body
-    /// error, and the client might otherwise not even receive the head.
-    deferred_error: Option<BoxError>,
-    guard: G,
-}
-
-impl<G: BodyGuard> GuardedBody<G> {
-    pub(crate) fn boxed(body: Body, guard: G) -> Body {
-        Self { body, deferred_error: None, guard }.boxed_unsync()
-    }
-}
-
-impl<G: BodyGuard> http_body::Body for GuardedBody<G> {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        if let Some(error) = self.deferred_error.take() {
-            return Poll::Ready(Some(Err(error)));
-        }
-        match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-            Some(Err(error)) => {
-                self.deferred_error = Some(error);
-                cx.waker().wake_by_ref();
-                Poll::Pending
-            }
-            frame => {
-                if let Some(Ok(frame)) = &frame
-                    && let Some(data) = frame.data_ref()
-                {
-                    self.guard.on_data(data.len());
-                }
-                Poll::Ready(frame)
-            }
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.deferred_error.is_none() && self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
 }
 
 /// Returns the `Trailer` header value for `trailers`. hyper sends no HTTP/1.1 trailers without that header.

@@ -19,7 +19,6 @@ use self::{
 use super::{
     ConfigSnapshot, Proxy,
     access_log::{AccessLog, Timings},
-    body::GuardedBody,
     claim::ClaimGuard,
     error::ProxyError,
     key_forwarding,
@@ -35,6 +34,7 @@ use crate::{
         response::{is_replayable, replayable_headers, set_trace_link},
     },
     routes::Route,
+    runtime::memory_budget::with_guard,
     telemetry::{metrics, otlp::SpanParent},
     upstream::headers::RequestKind,
 };
@@ -218,8 +218,7 @@ impl Execution {
         let (record_id, route) = (&self.record_id, &self.route.name);
         let response = match result {
             UpstreamResult::Complete { head, bytes, trailers, reservation } => {
-                response::buffered(head, bytes, &trailers, self.wants_trailers, &self.method)
-                    .map(|body| GuardedBody::boxed(body, reservation))
+                response::buffered(head, with_guard(bytes, reservation), &trailers, self.wants_trailers, &self.method)
             }
             UpstreamResult::Streaming { mut head, prefix, rest, reason, reservation } => {
                 head.extensions.clear();

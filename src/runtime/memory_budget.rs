@@ -182,7 +182,7 @@ impl Reservation {
     /// Ties the reservation to `bytes`. It is released when the last clone or slice of the result is dropped.
     #[must_use]
     pub fn attach_to(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(ReservedBytes { bytes, _reservation: self })
+        with_guard(bytes, self)
     }
 }
 
@@ -192,12 +192,17 @@ impl Drop for Reservation {
     }
 }
 
-struct ReservedBytes {
-    bytes: Bytes,
-    _reservation: Reservation,
+/// Keeps `guard` alive until the last clone or slice of the result is dropped.
+pub(crate) fn with_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(GuardedBytes { bytes, _guard: guard })
 }
 
-impl AsRef<[u8]> for ReservedBytes {
+struct GuardedBytes<G> {
+    bytes: Bytes,
+    _guard: G,
+}
+
+impl<G> AsRef<[u8]> for GuardedBytes<G> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

@@ -1,9 +1,16 @@
 //! Passes one request to the proxy, and decides whether its connection stays open after the response.
 
-use std::{convert::Infallible, pin::Pin, sync::Arc};
+use std::{
+    convert::Infallible,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
 
+use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, Version, header};
-use http_body::Body as _;
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -12,7 +19,7 @@ use crate::{
     proxy::{
         Proxy,
         access_log::AccessLog,
-        body::{Body, BodyGuard, CheckedBody, GuardedBody},
+        body::{Body, BoxError, CheckedBody},
         response, service,
     },
     runtime::shutdown::Phase,
@@ -66,8 +73,9 @@ pub(super) fn handle(
             socket.set_reset_on_close(true);
         }
         guard.access.record_response(response.status());
+        let response = response.map(|body| GuardedBody { body, deferred_error: None, guard }.boxed_unsync());
         // Progress tracking must be outermost, so that the guards live until the last chunk is passed to hyper.
-        Ok(response.map(|body| stall_timeout::track_progress(GuardedBody::boxed(body, guard), wants_trailers)))
+        Ok(response.map(|body| stall_timeout::track_progress(body, wants_trailers)))
     })
 }
 
@@ -78,8 +86,42 @@ struct RequestGuard {
     _running: TaskTrackerToken,
 }
 
-impl BodyGuard for RequestGuard {
-    fn on_data(&mut self, bytes: usize) {
-        self.access.on_data(bytes);
+/// A response body that owns the [`RequestGuard`].
+struct GuardedBody {
+    body: Body,
+    /// An error delayed by one poll so that the output before it is flushed. hyper aborts the connection on a body
+    /// error, and the client might otherwise not even receive the head.
+    deferred_error: Option<BoxError>,
+    guard: RequestGuard,
+}
+
+impl http_body::Body for GuardedBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if let Some(error) = self.deferred_error.take() {
+            return Poll::Ready(Some(Err(error)));
+        }
+        match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            Some(Ok(frame)) => {
+                self.guard.access.record_body_bytes(frame.data_ref().map_or(0, Bytes::len));
+                Poll::Ready(Some(Ok(frame)))
+            }
+            Some(Err(error)) => {
+                self.deferred_error = Some(error);
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            }
+            None => Poll::Ready(None),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.deferred_error.is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
     }
 }

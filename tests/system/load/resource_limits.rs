@@ -14,7 +14,7 @@ use crate::{
 
 /// The body exceeds the socket buffers. Uses Redis because the embedded store is slow at this size in debug builds.
 #[test]
-fn replay_holds_body_memory_until_delivered() {
+fn responses_hold_body_memory_until_delivered() {
     const LARGE: usize = 16 << 20;
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
@@ -28,7 +28,10 @@ fn replay_holds_body_memory_until_delivered() {
         .defaults("lease = \"30s\"")
         .defaults("max_response_body = \"20MiB\"")
         .start();
-    proxy.send(&Req::pay("large")).expect(201, "", "executed");
+    let mut first = Req::pay("large").begin(proxy.address());
+    first.next_head().unwrap();
+    assert!(body_memory(&proxy) >= LARGE as f64);
+    first.read_exactly(LARGE);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
     let mut slow = Req::pay("large").begin(proxy.address());
     proxy.wait_until("the response is counted", || body_memory(&proxy) >= LARGE as f64);
