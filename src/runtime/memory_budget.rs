@@ -4,7 +4,7 @@
 //! unfinished uploads are *shed* to make room: their buffers are freed and their requests fail. Callers decide how to
 //! handle a reservation that still does not fit.
 
-mod waiting;
+mod uploads;
 
 use std::sync::{
     Arc,
@@ -14,7 +14,7 @@ use std::sync::{
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use self::waiting::WaitingUploads;
+use self::uploads::WaitingUploads;
 
 /// Small requests may exceed the limit by this fraction of it. Uploads that are not stalled are not shed while they use
 /// less than the same fraction, because other bodies are then the cause of the shortage.
