@@ -144,7 +144,7 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.instance }} is rejecting requests because of the {{ $labels.limit }} limit"
-          description: "Clients get 503 overloaded, or 409 for the waiters limit. Raise the limit, add instances, or find the source of the load."
+          description: "Clients get 503 overloaded, 409 for the waiters limit, or an aborted response for unread_response. Raise the limit, add instances, or find the source of the load."
 
       - alert: OncegateWaitersSaturated
         expr: sum by (job, instance) (oncegate_waiters) > 0.8 * sum by (job, instance) (oncegate_waiters_limit)

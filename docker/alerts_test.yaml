@@ -405,7 +405,7 @@ tests:
               severity: ticket
             exp_annotations:
               summary: "proxy-1 is rejecting requests because of the max_executions limit"
-              description: "Clients get 503 overloaded, or 409 for the waiters limit. Raise the limit, add instances, or find the source of the load."
+              description: "Clients get 503 overloaded, 409 for the waiters limit, or an aborted response for unread_response. Raise the limit, add instances, or find the source of the load."
       - eval_time: 30m
         alertname: OncegateLimitReached
         exp_alerts: []

@@ -171,7 +171,7 @@ pub struct Proxy {
     store: Arc<dyn Store>,
     naming: Arc<Naming>,
     pub(crate) shutdown: Shutdown,
-    metrics: Arc<Metrics>,
+    pub(crate) metrics: Arc<Metrics>,
     /// Metrics for requests that end before routing.
     unrouted_metrics: Arc<RouteMetrics>,
     in_flight: Arc<inflight::InFlightTable>,

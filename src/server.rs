@@ -3,6 +3,7 @@
 //! `listener` accepts connections, `connection` drives hyper on each one, and `request` passes each request to the
 //! [`Proxy`]. The other modules handle sockets, timeouts and safe connection closing.
 
+mod backlog;
 mod client;
 mod connection;
 mod keep_alive;

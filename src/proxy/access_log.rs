@@ -159,6 +159,11 @@ impl AccessLog {
         self.idempotency_status = Some(idempotency_status);
     }
 
+    /// Returns whether the idempotency rules produced the response, as opposed to forwarding the request unchanged.
+    pub(crate) fn is_protected(&self) -> bool {
+        self.idempotency_status.is_some_and(|status| status != IdempotencyStatus::Unprotected)
+    }
+
     /// Records the status and the proxy's overhead, just before the response head is sent.
     pub(crate) fn record_response(&mut self, status: StatusCode) {
         self.status = Some(status);

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::future::poll_immediate;
 use http::{HeaderMap, HeaderValue, Version, header, request::Parts};
 use http_body::{Frame, SizeHint};
@@ -29,6 +29,15 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The body type of every response sent to a client.
 pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
+
+/// A response extension with the memory, in bytes, that a body holds to produce its next frames.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct StreamingMemory {
+    /// Memory that already counts against the budget.
+    pub(crate) reserved: usize,
+    /// Buffers outside the budget that fill up if the client does not read.
+    pub(crate) buffers: usize,
+}
 
 /// Returns a body that consists of `bytes`.
 pub(super) fn full(bytes: Bytes) -> Body {
@@ -196,34 +205,6 @@ pub(super) async fn buffer_request(
     }
 }
 
-/// Accumulates body chunks. A body that arrives as one chunk is not copied.
-#[derive(Debug, Default)]
-struct ChunkBuffer {
-    single: Option<Bytes>,
-    joined: BytesMut,
-}
-
-impl ChunkBuffer {
-    fn length(&self) -> u64 {
-        let length = self.single.as_ref().map_or(self.joined.len(), Bytes::len);
-        length as u64
-    }
-
-    fn push(&mut self, chunk: Bytes) {
-        match self.single.take() {
-            None if self.joined.is_empty() => self.single = Some(chunk),
-            first => {
-                self.joined.extend_from_slice(&first.unwrap_or_default());
-                self.joined.extend_from_slice(&chunk);
-            }
-        }
-    }
-
-    fn into_bytes(self) -> Bytes {
-        self.single.unwrap_or_else(|| self.joined.freeze())
-    }
-}
-
 /// The result of [`buffer_response`].
 pub(super) enum Buffered<B> {
     Complete {
@@ -252,24 +233,29 @@ where
     B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin,
 {
     let mut reservation = memory.reserve();
-    let mut buffer = ChunkBuffer::default();
     let mut trailers = HeaderList::new();
     if body.size_hint().lower() > limit {
         return Buffered::TooLarge { prefix: Bytes::new(), rest: body, reservation };
     }
+    // Even a single chunk is copied, because it would keep the upstream connection's whole read buffer allocated.
+    let mut buffer = Vec::new();
     loop {
         let frame = match tokio::time::timeout(stall_timeout, body.frame()).await {
             Err(_) | Ok(Some(Err(_))) => return Buffered::Truncated,
-            Ok(None) => return Buffered::Complete { bytes: buffer.into_bytes(), trailers, reservation },
+            Ok(None) => return Buffered::Complete { bytes: without_spare_capacity(buffer), trailers, reservation },
             Ok(Some(Ok(frame))) => frame,
         };
         match frame.into_data() {
             Ok(data) => {
-                let length = buffer.length() + data.len() as u64;
+                let length = (buffer.len() + data.len()) as u64;
                 let fits = length <= limit && reservation.grow_for_response(data.len(), length);
-                buffer.push(data);
+                if fits && let Some(Ok(remaining)) = body.size_hint().exact().map(usize::try_from) {
+                    // If the announced length cannot be allocated at once, the buffer grows as the data arrives.
+                    let _ = buffer.try_reserve_exact(data.len().saturating_add(remaining));
+                }
+                buffer.extend_from_slice(&data);
                 if !fits {
-                    return Buffered::TooLarge { prefix: buffer.into_bytes(), rest: body, reservation };
+                    return Buffered::TooLarge { prefix: without_spare_capacity(buffer), rest: body, reservation };
                 }
             }
             Err(frame) => {
@@ -279,6 +265,11 @@ where
             }
         }
     }
+}
+
+/// The budget counts only a buffer's length. This copies because `shrink_to_fit` lets the allocator keep the excess.
+fn without_spare_capacity(buffer: Vec<u8>) -> Bytes {
+    if buffer.len() == buffer.capacity() { buffer.into() } else { Bytes::copy_from_slice(&buffer) }
 }
 
 /// Returns whether the client sent `Expect: 100-continue` (RFC 9110 §10.1.1). Reading such a body makes hyper send `100

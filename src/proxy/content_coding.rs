@@ -15,7 +15,7 @@ use http_body_util::{BodyExt, BodyStream, StreamBody};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use self::decoder::{Coding, Decoder};
-use super::body::{Body, BoxError};
+use super::body::{Body, BoxError, StreamingMemory};
 use crate::{
     idempotency::{HeaderList, StoredBody, StoredResponse, rejection::Overload},
     runtime::memory_budget::{MemoryBudget, Reservation},
@@ -25,6 +25,8 @@ use crate::{
 
 const MAX_DECODED_BYTES: u64 = 64 << 20;
 const CHUNK_BYTES: u64 = 32 << 10;
+/// How much decoded output hyper buffers for an HTTP/2 stream. It buffers less on HTTP/1.
+const MAX_UNSENT_BYTES: usize = 400 << 10;
 
 /// Limits the CPU and memory of first passes, whose memory use is not known in advance.
 static MEASURING: Semaphore = Semaphore::const_new(2);
@@ -69,7 +71,8 @@ fn is_zero_weight(parameter: &[u8]) -> bool {
 pub(super) struct DecodedBody {
     decoder: Decoder,
     length: u64,
-    _memory: Reservation,
+    memory: StreamingMemory,
+    _reservation: Reservation,
 }
 
 impl DecodedBody {
@@ -95,13 +98,16 @@ impl DecodedBody {
                 return Ok(None);
             }
         };
-        let mut memory = budget.reserve();
-        if !memory.grow_for_response(coding.memory_for(length), length) {
+        let decoder_bytes = coding.memory_for(length);
+        let mut reservation = budget.reserve();
+        if !reservation.grow_for_response(decoder_bytes, length) {
             return Err(Overload::BodyMemory);
         }
+        let buffers = usize::try_from(length).unwrap_or(usize::MAX).min(MAX_UNSENT_BYTES);
+        let memory = StreamingMemory { reserved: bytes.len() + decoder_bytes, buffers };
         update_headers(&mut stored.headers);
         update_headers(trailers);
-        Ok(Some(Self { decoder: coding.decoder(std::mem::take(bytes)), length, _memory: memory }))
+        Ok(Some(Self { decoder: coding.decoder(std::mem::take(bytes)), length, memory, _reservation: reservation }))
     }
 
     /// Inserts the decoded content into `response`, whose body must be empty except for trailers.
@@ -110,6 +116,7 @@ impl DecodedBody {
         if !response.headers().contains_key(header::TRAILER) {
             response.headers_mut().insert(header::CONTENT_LENGTH, self.length.into());
         }
+        response.extensions_mut().insert(self.memory);
         let chunks = stream::try_unfold(self, |body| async move { spawn_blocking(move || body.next_frame()).await? });
         response.map(|trailers| StreamBody::new(chunks.chain(BodyStream::new(trailers))).boxed_unsync())
     }

@@ -3,7 +3,11 @@
 //! One budget covers request bodies, upstream responses, and stored responses loaded for replay. When it is exhausted,
 //! unfinished uploads are *shed* to make room: their buffers are freed and their requests fail. Callers decide how to
 //! handle a reservation that still does not fit.
+//!
+//! Responses that wait for their clients are shed too. Only their own tasks can free them, so they are shed before the
+//! budget is exhausted.
 
+mod responses;
 mod uploads;
 
 use std::sync::{
@@ -14,13 +18,21 @@ use std::sync::{
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use self::uploads::WaitingUploads;
+pub(crate) use self::responses::UnreadResponse;
+use self::{
+    responses::WaitingResponses,
+    uploads::{STALLED_AFTER, WaitingUploads},
+};
 
 /// Small requests may exceed the limit by this fraction of it. Uploads that are not stalled are not shed while they use
 /// less than the same fraction, because other bodies are then the cause of the shortage.
 const SMALL_SHARE_DIVISOR: u64 = 16;
 /// Shed uploads may always hold this much memory, so that one upload can displace several from a small budget.
 const MIN_CLOSING_BYTES: u64 = 4 << 20;
+/// Waiting responses must leave this fraction of the limit to other bodies.
+const HEADROOM_DIVISOR: u64 = 4;
+/// One request's overhead is capped at this fraction of the limit, so that a very small budget remains usable.
+const MAX_OVERHEAD_DIVISOR: u64 = 32;
 /// The largest body of a small request.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
 
@@ -40,6 +52,7 @@ struct Counters {
     limit: AtomicU64,
     used: AtomicU64,
     uploads: WaitingUploads<PartialUpload>,
+    responses: WaitingResponses,
 }
 
 impl std::fmt::Debug for Counters {
@@ -56,6 +69,18 @@ pub struct Reservation {
     bytes: u64,
 }
 
+/// Keeps a response eligible for shedding, and its overhead reserved, until dropped.
+pub(crate) struct WaitingResponse {
+    id: u64,
+    overhead: Reservation,
+}
+
+impl Drop for WaitingResponse {
+    fn drop(&mut self) {
+        self.overhead.counters.responses.remove(self.id);
+    }
+}
+
 impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     #[must_use]
@@ -65,6 +90,7 @@ impl MemoryBudget {
                 limit: AtomicU64::new(limit),
                 used: AtomicU64::new(0),
                 uploads: WaitingUploads::new(),
+                responses: WaitingResponses::default(),
             }),
         }
     }
@@ -106,6 +132,31 @@ impl MemoryBudget {
         while self.counters.uploads.shed_one(u64::MAX) {}
     }
 
+    /// Registers a response that holds `reserved` bytes of the budget, and reserves `overhead` more for it. Sheds
+    /// responses, possibly including this one, if together they leave too little headroom.
+    pub(crate) fn add_waiting_response(
+        &self,
+        response: impl UnreadResponse + 'static,
+        reserved: usize,
+        overhead: usize,
+    ) -> WaitingResponse {
+        let mut reservation = self.reserve();
+        reservation.grow_beyond_limit(self.cap_overhead(overhead));
+        let id = self.counters.responses.insert(Box::new(response), reserved as u64 + reservation.bytes);
+        let (used, limit) = self.usage();
+        let allowance = limit - limit / HEADROOM_DIVISOR;
+        // Replays of one record can share a body, so the sum of their sizes alone does not show a shortage.
+        if used > allowance {
+            self.counters.responses.shed_above(allowance);
+        }
+        WaitingResponse { id, overhead: reservation }
+    }
+
+    /// Returns how many bytes of one request's `overhead` to reserve.
+    pub(crate) fn cap_overhead(&self, overhead: usize) -> usize {
+        overhead.min(usize::try_from(self.usage().1 / MAX_OVERHEAD_DIVISOR).unwrap_or(usize::MAX))
+    }
+
     /// Returns an empty reservation, to be extended with [`Reservation::grow`].
     #[must_use]
     pub fn reserve(&self) -> Reservation {
@@ -115,12 +166,13 @@ impl MemoryBudget {
 
 impl Reservation {
     /// Reserves `additional` bytes. Sheds uploads if necessary. Returns `false` and reserves nothing if the bytes still
-    /// do not fit.
+    /// do not fit; stalled responses are then shed to make room for a retry.
     #[must_use]
     pub fn grow(&mut self, additional: usize) -> bool {
         let limit = self.counters.limit.load(Relaxed);
         while !self.grow_within(additional, limit) {
             if !self.counters.uploads.shed_one(limit / SMALL_SHARE_DIVISOR) {
+                self.counters.responses.shed_stalled(self.bytes + additional as u64, STALLED_AFTER);
                 return false;
             }
         }
@@ -158,16 +210,18 @@ impl Reservation {
     /// rejected until usage drops again.
     #[must_use]
     pub fn grow_for_response(&mut self, additional: usize, total_length: u64) -> bool {
-        if self.grow(additional) {
-            return true;
+        if total_length > SMALL_RESPONSE_BYTES {
+            return self.grow(additional);
         }
-        let is_small = total_length <= SMALL_RESPONSE_BYTES;
-        if is_small {
-            let additional = additional as u64;
-            self.counters.used.fetch_add(additional, Relaxed);
-            self.bytes += additional;
+        self.grow_beyond_limit(additional);
+        true
+    }
+
+    fn grow_beyond_limit(&mut self, additional: usize) {
+        if !self.grow(additional) {
+            self.counters.used.fetch_add(additional as u64, Relaxed);
+            self.bytes += additional as u64;
         }
-        is_small
     }
 
     /// Grows the reservation to at least `length` bytes, under the rules of
@@ -207,3 +261,6 @@ impl<G> AsRef<[u8]> for GuardedBytes<G> {
         &self.bytes
     }
 }
+
+#[cfg(test)]
+mod tests;

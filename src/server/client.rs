@@ -16,6 +16,7 @@ use tokio::{
     net::{TcpStream, UnixStream},
 };
 
+use super::backlog::Backlogs;
 use crate::{
     failpoint::{self, Point},
     idempotency::scope::CertificateName,
@@ -61,6 +62,7 @@ pub(super) struct Client {
     pub(super) socket: Arc<Socket>,
     /// The peer's address; `None` on a unix socket.
     pub(super) peer: Option<IpAddr>,
+    pub(super) backlogs: Arc<Backlogs>,
     /// Whether the connection uses TLS.
     is_encrypted: bool,
     /// The identity in the verified client certificate.
@@ -69,7 +71,7 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(socket: Arc<Socket>, peer: Option<IpAddr>) -> Self {
-        Self { socket, peer, is_encrypted: false, certificate: None }
+        Self { socket, peer, backlogs: Arc::default(), is_encrypted: false, certificate: None }
     }
 
     /// Records the result of the TLS handshake.

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, UnixListener},
@@ -229,11 +230,21 @@ async fn serve_connection(server: Arc<Server>, socket: Socket, peer: Option<IpAd
     };
     let Negotiated { sniffed, h2, io, client } = negotiated;
     let io = TrackedIo::new(sniffed, io, Arc::clone(&activity));
-    if h2 {
+    let client = Arc::new(client);
+    let serving = if h2 {
         activity.set_h2();
-        Box::pin(connection::serve_http2(&server, settings, io, Arc::new(client), activity)).await;
+        connection::serve_http2(&server, settings, io, Arc::clone(&client), Arc::clone(&activity)).boxed()
     } else {
-        Box::pin(connection::serve_http1(&server, settings, io, Arc::new(client), activity)).await;
+        connection::serve_http1(&server, settings, io, Arc::clone(&client), Arc::clone(&activity)).boxed()
+    };
+    tokio::select! {
+        biased;
+        () = serving => {}
+        () = client.backlogs.monitor(&server.proxy, &activity) => {
+            // A normal close would leave the unread output in the kernel's memory.
+            client.socket.set_reset_on_close(true);
+            tracing::debug!("reset a client connection to free the memory of an unread response");
+        }
     }
 }
 

@@ -14,7 +14,9 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::{client::Client, keep_alive::KeepAliveBody, stall_timeout, timeouts::ActiveRequest};
+use super::{
+    backlog::BacklogTracker, client::Client, keep_alive::KeepAliveBody, stall_timeout, timeouts::ActiveRequest,
+};
 use crate::{
     proxy::{
         Proxy,
@@ -46,6 +48,7 @@ pub(super) fn handle(
     let body = KeepAliveBody::new(body, version, uploading);
     let keep_alive = body.keep_alive();
     let body = CheckedBody::for_request(body, &parts);
+    let backlogs = Arc::clone(&client.backlogs);
     let (prepared, cors) = service::prepare(proxy, client, Request::from_parts(parts, body));
     // An async block, because an `async fn` would store its arguments twice.
     Box::pin(async move {
@@ -73,7 +76,9 @@ pub(super) fn handle(
             socket.set_reset_on_close(true);
         }
         guard.access.record_response(response.status());
-        let response = response.map(|body| GuardedBody { body, deferred_error: None, guard }.boxed_unsync());
+        let backlog =
+            guard.access.is_protected().then(|| BacklogTracker::new(backlogs, response.extensions().get().copied()));
+        let response = response.map(|body| GuardedBody { body, backlog, deferred_error: None, guard }.boxed_unsync());
         // Progress tracking must be outermost, so that the guards live until the last chunk is passed to hyper.
         Ok(response.map(|body| stall_timeout::track_progress(body, wants_trailers)))
     })
@@ -89,6 +94,8 @@ struct RequestGuard {
 /// A response body that owns the [`RequestGuard`].
 struct GuardedBody {
     body: Body,
+    /// `None` for unprotected traffic, which is outside the memory budget.
+    backlog: Option<BacklogTracker>,
     /// An error delayed by one poll so that the output before it is flushed. hyper aborts the connection on a body
     /// error, and the client might otherwise not even receive the head.
     deferred_error: Option<BoxError>,
@@ -106,7 +113,10 @@ impl http_body::Body for GuardedBody {
         match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             Some(Ok(frame)) => {
                 self.guard.access.record_body_bytes(frame.data_ref().map_or(0, Bytes::len));
-                Poll::Ready(Some(Ok(frame)))
+                Poll::Ready(Some(Ok(match &mut self.backlog {
+                    Some(backlog) => frame.map_data(|data| backlog.track(data)),
+                    None => frame,
+                })))
             }
             Some(Err(error)) => {
                 self.deferred_error = Some(error);

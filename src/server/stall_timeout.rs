@@ -8,7 +8,7 @@ use std::{
     future::Future,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::{Context, Poll, ready},
@@ -19,7 +19,10 @@ use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 use hyper::rt::Executor;
-use tokio::time::{Instant, Sleep};
+use tokio::{
+    task::AbortHandle,
+    time::{Instant, Sleep},
+};
 
 use super::timeouts::Activity;
 use crate::{
@@ -30,10 +33,10 @@ use crate::{
 /// Bodies are split into chunks of one HTTP/2 frame, so that a slow reader still shows regular progress.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// A final chunk larger than this has its last byte sent separately.
+/// A frame larger than this has its last byte sent separately.
 ///
 /// hyper accepts a chunk as soon as part of it fits the window, and the stream task ends after the last chunk. Holding
-/// back one byte keeps the task and its stall timeout running until the rest fits. Small chunks nearly always fit.
+/// back one byte keeps the task and its stall timeout running until the rest fits. Small frames nearly always fit.
 const MAX_UNSPLIT_BYTES: usize = 1 << 10;
 
 tokio::task_local! {
@@ -43,14 +46,37 @@ tokio::task_local! {
 
 /// Tracks how long a stream has been waiting for the client to accept a chunk.
 #[derive(Debug)]
-struct StreamProgress {
+pub(super) struct StreamProgress {
     is_waiting: AtomicBool,
     since: AtomicInstant,
+    task: OnceLock<AbortHandle>,
 }
 
 impl StreamProgress {
     fn new() -> Arc<Self> {
-        Arc::new(Self { is_waiting: AtomicBool::new(false), since: AtomicInstant::now() })
+        Arc::new(Self { is_waiting: AtomicBool::new(false), since: AtomicInstant::now(), task: OnceLock::new() })
+    }
+
+    /// Returns the stream that the current task serves, or `None` on HTTP/1.
+    pub(super) fn current() -> Option<Arc<Self>> {
+        PROGRESS.try_with(Arc::clone).ok()
+    }
+
+    /// Returns when hyper took the latest chunk.
+    pub(super) fn last_chunk(&self) -> Instant {
+        self.since.last()
+    }
+
+    /// Aborts the stream's task, which resets the stream unless its last chunk is already queued.
+    pub(super) fn reset(&self) {
+        if let Some(task) = self.task.get() {
+            task.abort();
+        }
+    }
+
+    /// Returns whether the stream's task has ended.
+    pub(super) fn is_finished(&self) -> bool {
+        self.task.get().is_none_or(AbortHandle::is_finished)
     }
 
     fn chunk_consumed(&self) {
@@ -92,7 +118,8 @@ where
             executor: self.clone(),
             timer: None,
         };
-        tokio::spawn(PROGRESS.scope(progress, timed));
+        let task = tokio::spawn(PROGRESS.scope(Arc::clone(&progress), timed));
+        progress.task.get_or_init(|| task.abort_handle());
     }
 }
 
@@ -136,9 +163,9 @@ impl<F: Future<Output = ()>> Future for TimedStream<F> {
 /// Wraps an HTTP/2 response body to report progress, and to drop trailers unless `wants_trailers` is set. Returns an
 /// HTTP/1 body unchanged, since hyper filters those trailers itself.
 pub(super) fn track_progress(body: Body, wants_trailers: bool) -> Body {
-    match PROGRESS.try_with(Arc::clone) {
-        Ok(progress) => TrackedBody { body, rest: Bytes::new(), progress, wants_trailers }.boxed_unsync(),
-        Err(_) => body,
+    match StreamProgress::current() {
+        Some(progress) => TrackedBody { body, rest: Bytes::new(), progress, wants_trailers }.boxed_unsync(),
+        None => body,
     }
 }
 
@@ -155,7 +182,8 @@ impl http_body::Body for TrackedBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         self.progress.chunk_consumed();
-        if self.rest.is_empty() {
+        let is_new_frame = self.rest.is_empty();
+        if is_new_frame {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => self.rest = data,
@@ -165,9 +193,8 @@ impl http_body::Body for TrackedBody {
             }
         }
         let length = match self.rest.len() {
-            more if more > CHUNK_BYTES => CHUNK_BYTES,
-            last if last > MAX_UNSPLIT_BYTES => last - 1,
-            small => small,
+            small @ ..=MAX_UNSPLIT_BYTES if is_new_frame => small,
+            remaining => (remaining - 1).clamp(1, CHUNK_BYTES),
         };
         let chunk = self.rest.split_to(length);
         self.progress.chunk_offered();

@@ -109,6 +109,11 @@ impl Activity {
         self.blocked_since.last()
     }
 
+    /// Returns when the latest blocked write started waiting.
+    pub(super) fn blocked_since(&self) -> Instant {
+        self.blocked_since.last()
+    }
+
     fn record_write<T>(&self, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         let pending = written.is_pending();
         match (self.blocked.swap(pending, Relaxed), pending) {

@@ -1,12 +1,19 @@
 //! A blocking HTTP/2 client (prior knowledge or TLS) with control over stream resets and flow control.
 
+use std::convert::identity;
+
 use bytes::Bytes;
 use h2::{
     Reason, RecvStream, SendStream,
     client::{ResponseFuture, SendRequest},
 };
 use http::{HeaderMap, Request, StatusCode};
-use tokio::{runtime::Runtime, time::timeout};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, SimplexStream},
+    net::TcpStream,
+    runtime::Runtime,
+    time::timeout,
+};
 
 use super::{
     http1::{Address, DEADLINE},
@@ -48,22 +55,32 @@ pub(crate) struct H2Stream {
 
 impl H2Client {
     pub(crate) fn connect(to: &Address) -> Self {
-        Self::connect_with(to, h2::client::Builder::new())
+        Self::connect_with(to, h2::client::Builder::new(), identity)
     }
 
     /// Connects with an initial per-stream receive window of `bytes`.
     pub(crate) fn connect_with_window(to: &Address, bytes: u32) -> Self {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(bytes).initial_connection_window_size(1 << 30);
-        Self::connect_with(to, builder)
+        Self::connect_with(to, builder, identity)
     }
 
-    fn connect_with(to: &Address, builder: h2::client::Builder) -> Self {
+    /// Connects with large receive windows, but never reads from the socket.
+    pub(crate) fn connect_without_reading(to: &Address) -> Self {
+        let mut builder = h2::client::Builder::new();
+        builder.initial_window_size(1 << 30).initial_connection_window_size(1 << 30);
+        Self::connect_with(to, builder, |socket| tokio::io::join(SimplexStream::new_unsplit(1), socket))
+    }
+
+    fn connect_with<I>(to: &Address, builder: h2::client::Builder, wrap: impl FnOnce(TcpStream) -> I) -> Self
+    where
+        I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let address = to.tcp();
         let sender = runtime.block_on(async {
-            let stream = tokio::net::TcpStream::connect(address).await.unwrap();
-            let (sender, connection) = builder.handshake(stream).await.unwrap();
+            let stream = TcpStream::connect(address).await.unwrap();
+            let (sender, connection) = builder.handshake(wrap(stream)).await.unwrap();
             tokio::spawn(async {
                 // Connection errors surface on the individual streams.
                 let _ = connection.await;
@@ -79,7 +96,7 @@ impl H2Client {
         let address = to.tcp();
         let (config, name) = client.clone().alpn(&["h2"]).into_parts();
         let sender = runtime.block_on(async {
-            let stream = tokio::net::TcpStream::connect(address).await.unwrap();
+            let stream = TcpStream::connect(address).await.unwrap();
             let stream = tokio_rustls::TlsConnector::from(config).connect(name, stream).await.unwrap();
             assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
             let (sender, connection) = h2::client::handshake(stream).await.unwrap();
@@ -157,15 +174,19 @@ impl H2Client {
         })
     }
 
+    /// Waits for the head of a successful response, and returns the unread body.
+    pub(crate) fn skip_head(&self, stream: H2Stream) -> RecvStream {
+        let response = self.runtime.block_on(async { timeout(DEADLINE, stream.response).await });
+        let response = response.expect("timed out waiting for response headers").unwrap();
+        assert!(response.status().is_success(), "{response:?}");
+        response.into_body()
+    }
+
     /// Reads the response without releasing flow-control capacity. Returns the number of bytes read and the reset
     /// reason, if any.
     pub(crate) fn read_without_window_updates(&self, stream: H2Stream) -> (usize, Option<Reason>) {
+        let mut body = self.skip_head(stream);
         self.runtime.block_on(async {
-            let mut body = timeout(DEADLINE, stream.response)
-                .await
-                .expect("timed out waiting for response headers")
-                .unwrap()
-                .into_body();
             let mut bytes_read = 0;
             loop {
                 match timeout(DEADLINE, body.data()).await.expect("timed out waiting for the end of the stream") {

@@ -7,4 +7,5 @@ mod large_bodies;
 mod resource_limits;
 mod stalled_uploads;
 mod store_flood;
+mod unread_responses;
 mod unread_uploads;

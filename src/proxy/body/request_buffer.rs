@@ -15,8 +15,6 @@ const FIXED_OVERHEAD: usize = 48 << 10;
 const MAX_READ_BUFFER: usize = 128 << 10;
 /// The framing of one chunk, which also passes through the read buffer.
 const FRAMING_BYTES: usize = 16;
-/// One request's overhead is capped at this fraction of the budget, so that a very small budget remains usable.
-const MAX_OVERHEAD_DIVISOR: u64 = 32;
 
 pub(super) struct RequestBuffer<'a> {
     memory: &'a MemoryBudget,
@@ -95,7 +93,6 @@ impl<'a> RequestBuffer<'a> {
         let read_buffer = (2 * (self.length + self.chunks * FRAMING_BYTES)).min(MAX_READ_BUFFER);
         // The head keeps an earlier read buffer allocated.
         let overhead = FIXED_OVERHEAD + 3 * self.head_bytes + read_buffer;
-        let max_overhead = usize::try_from(self.memory.usage().1 / MAX_OVERHEAD_DIVISOR).unwrap_or(usize::MAX);
-        self.reservation.ensure_for_request(self.length + overhead.min(max_overhead), self.length)
+        self.reservation.ensure_for_request(self.length + self.memory.cap_overhead(overhead), self.length)
     }
 }

@@ -20,7 +20,7 @@ use crate::{
     idempotency::{NotStored, RecordId, RouteName},
     proxy::{
         ConfigSnapshot, Proxy,
-        body::{Body, BoxError},
+        body::{Body, BoxError, StreamingMemory},
         execute::Execution,
         limits::ExecutionPermit,
         response,
@@ -52,6 +52,9 @@ pub(super) struct StreamingBody {
 }
 
 impl StreamingBody {
+    /// hyper reads one frame ahead of the frame being sent, and each can be as large as the upstream read buffer.
+    pub(super) const MEMORY: StreamingMemory = StreamingMemory { reserved: 0, buffers: 1 << 20 };
+
     /// Returns a body that yields `prefix` and then `rest`.
     pub(super) fn boxed(
         execution: &Execution,

@@ -8,8 +8,8 @@ use std::{
 
 use tokio::{sync::oneshot, time::Instant};
 
-/// An upload that has made no progress for this long is stalled.
-const STALLED_AFTER: Duration = Duration::from_secs(2);
+/// A transfer that has made no progress for this long is stalled.
+pub(super) const STALLED_AFTER: Duration = Duration::from_secs(2);
 
 /// The time of the upload's last progress, and a unique number.
 type Key = (Instant, u64);

@@ -267,6 +267,8 @@ pub enum Limit {
     StoreSpace,
     /// A large response was not stored because the store is short of space, so its retries are rejected.
     StoredResponse,
+    /// A response that was waiting for its client was aborted to stay within `limits.body_memory`.
+    UnreadResponse,
 }
 
 impl From<Overload> for Limit {

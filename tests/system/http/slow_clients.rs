@@ -141,7 +141,8 @@ fn stalled_reader_is_disconnected() {
 
 #[test]
 fn stalled_h2_stream_is_reset_without_affecting_others() {
-    for window in [0, 1000] {
+    // The last window ends inside a short final chunk.
+    for window in [0, 1000, 196_900] {
         let latch = Latch::new();
         let script_latch = latch.clone();
         let upstream = Upstream::start(Script::on_request(move |exchange| {
@@ -150,7 +151,7 @@ fn stalled_h2_stream_is_reset_without_affecting_others() {
                 return exchange.respond(200, &[], b"");
             }
             exchange.execute();
-            exchange.respond(201, &[], &[b'x'; 200_000]);
+            exchange.respond(201, &[], &[b'x'; 197_000]);
         }));
         let proxy = Proxy::builder(&upstream).set("server", "idle_timeout = \"300ms\"").start();
         let mut client = H2Client::connect_with_window(proxy.address(), window);
@@ -169,6 +170,6 @@ fn stalled_h2_stream_is_reset_without_affecting_others() {
         let mut retry_client = H2Client::connect(proxy.address());
         let replay = retry_client.send(H2Client::pay("k1"), b"{}");
         assert_eq!((replay.status.as_u16(), replay.header("idempotency-status")), (201, Some("replayed")));
-        assert_eq!((replay.body.len(), upstream.executions("k1")), (200_000, 1));
+        assert_eq!((replay.body.len(), upstream.executions("k1")), (197_000, 1));
     }
 }

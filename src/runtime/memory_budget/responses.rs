@@ -1,0 +1,105 @@
+//! Orders the responses that are waiting for their clients, so that the longest wait is shed first.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+/// A response that its client has not read yet.
+pub(crate) trait UnreadResponse: Send {
+    /// Returns when the client last accepted part of the response.
+    fn last_progress(&self) -> Instant;
+
+    /// Aborts the response. Its memory is freed once its connection's task has run.
+    fn shed(&self);
+}
+
+#[derive(Default)]
+pub(super) struct WaitingResponses(Mutex<Queue>);
+
+#[derive(Default)]
+struct Queue {
+    entries: BTreeMap<u64, Entry>,
+    /// The `known_progress` and ID of each entry.
+    order: BTreeSet<(Instant, u64)>,
+    bytes: u64,
+    last_id: u64,
+}
+
+struct Entry {
+    response: Box<dyn UnreadResponse>,
+    bytes: u64,
+    /// Updated only when the entry is about to be shed, so that sending data does not take the lock.
+    known_progress: Instant,
+}
+
+impl WaitingResponses {
+    /// Adds a response that holds `bytes` of memory, and returns its ID.
+    pub(super) fn insert(&self, response: Box<dyn UnreadResponse>, bytes: u64) -> u64 {
+        let known_progress = response.last_progress();
+        let mut queue = self.queue();
+        queue.last_id += 1;
+        let id = queue.last_id;
+        queue.bytes += bytes;
+        queue.order.insert((known_progress, id));
+        queue.entries.insert(id, Entry { response, bytes, known_progress });
+        id
+    }
+
+    pub(super) fn remove(&self, id: u64) {
+        // Bound to a name, so that the response is dropped after the lock is released.
+        let _entry = self.queue().remove(id);
+    }
+
+    /// Sheds responses until the rest hold at most `allowance` bytes. A single response may exceed it.
+    pub(super) fn shed_above(&self, allowance: u64) {
+        while self.shed_oldest_if(|queue, _| queue.bytes > allowance && queue.entries.len() > 1).is_some() {}
+    }
+
+    /// Sheds responses that have waited for at least `min_wait`, until `bytes` are freed.
+    pub(super) fn shed_stalled(&self, mut bytes: u64, min_wait: Duration) {
+        while let Some(freed) = self.shed_oldest_if(|_, progress| bytes > 0 && progress.elapsed() >= min_wait) {
+            bytes = bytes.saturating_sub(freed);
+        }
+    }
+
+    /// Sheds the response with the oldest progress if `condition` holds for that time. Returns the response's bytes.
+    fn shed_oldest_if(&self, condition: impl Fn(&Queue, Instant) -> bool) -> Option<u64> {
+        let mut queue = self.queue();
+        let (_, id) = queue.oldest().filter(|&(progress, _)| condition(&queue, progress))?;
+        let entry = queue.remove(id)?;
+        // Shedding can drop the response, which calls `remove`.
+        drop(queue);
+        entry.response.shed();
+        Some(entry.bytes)
+    }
+
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Queue {
+    fn oldest(&mut self) -> Option<(Instant, u64)> {
+        loop {
+            let &(known_progress, id) = self.order.first()?;
+            let entry = self.entries.get_mut(&id)?;
+            entry.known_progress = entry.response.last_progress();
+            if entry.known_progress == known_progress {
+                return Some((known_progress, id));
+            }
+            self.order.pop_first();
+            self.order.insert((entry.known_progress, id));
+        }
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&id)?;
+        self.order.remove(&(entry.known_progress, id));
+        self.bytes -= entry.bytes;
+        Some(entry)
+    }
+}

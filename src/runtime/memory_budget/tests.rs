@@ -1,0 +1,77 @@
+//! Tests for the choice of responses to shed.
+
+use std::{sync::atomic::AtomicBool, time::Duration};
+
+use tokio::time::advance;
+
+use super::*;
+use crate::runtime::atomic_instant::AtomicInstant;
+
+#[derive(Default)]
+struct Reader {
+    progress: AtomicInstant,
+    is_shed: AtomicBool,
+}
+
+impl UnreadResponse for Arc<Reader> {
+    fn last_progress(&self) -> Instant {
+        self.progress.last()
+    }
+
+    fn shed(&self) {
+        self.is_shed.store(true, Relaxed);
+    }
+}
+
+struct Response {
+    reader: Arc<Reader>,
+    _memory: (Reservation, WaitingResponse),
+}
+
+impl Response {
+    fn wait(budget: &MemoryBudget, bytes: usize) -> Self {
+        let (reader, mut body) = (Arc::<Reader>::default(), budget.reserve());
+        assert!(body.grow(bytes));
+        let waiting = budget.add_waiting_response(Arc::clone(&reader), bytes, 0);
+        Self { reader, _memory: (body, waiting) }
+    }
+
+    fn is_shed(&self) -> bool {
+        self.reader.is_shed.load(Relaxed)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn response_with_the_oldest_progress_is_shed() {
+    let budget = MemoryBudget::new(1000);
+    drop(Response::wait(&budget, 700));
+    let responses = [250; 3].map(|bytes| Response::wait(&budget, bytes));
+    advance(Duration::from_millis(10)).await;
+    responses[0].reader.progress.touch();
+    assert!(!Response::wait(&budget, 1).is_shed());
+    assert_eq!(responses.each_ref().map(Response::is_shed), [false, true, false]);
+}
+
+#[test]
+fn single_response_may_use_the_whole_budget() {
+    assert!(!Response::wait(&MemoryBudget::new(1000), 1000).is_shed());
+}
+
+#[test]
+fn responses_that_share_a_body_are_not_shed() {
+    let budget = MemoryBudget::new(1000);
+    let first = Response::wait(&budget, 600);
+    let _sharing = budget.add_waiting_response(Arc::<Reader>::default(), 600, 10);
+    assert_eq!((first.is_shed(), budget.usage().0), (false, 610));
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_body_sheds_stalled_responses_for_its_retry() {
+    let budget = MemoryBudget::new(1000);
+    let responses = [250; 3].map(|bytes| Response::wait(&budget, bytes));
+    assert!(!budget.reserve().grow(400));
+    assert_eq!(responses.each_ref().map(Response::is_shed), [false; 3]);
+    advance(STALLED_AFTER).await;
+    assert!(!budget.reserve().grow(400));
+    assert_eq!(responses.each_ref().map(Response::is_shed), [true, true, false]);
+}

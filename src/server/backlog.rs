@@ -1,0 +1,164 @@
+//! Lets the memory budget abort protected responses that their clients do not read.
+//!
+//! A response's *backlog* is the data that has been passed to hyper but not written to the socket. hyper can hold that
+//! data long after it has dropped the body, so the data itself keeps the [`Backlog`] alive. Most backlogs are gone by
+//! the time hyper yields, and the budget never learns of them.
+
+use std::{
+    future::poll_fn,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use futures_util::task::AtomicWaker;
+use tokio::{task::coop, time::Instant};
+
+use super::{stall_timeout::StreamProgress, timeouts::Activity};
+use crate::{
+    proxy::{Proxy, body::StreamingMemory},
+    runtime::memory_budget::{UnreadResponse, WaitingResponse, with_guard},
+    telemetry::metrics::Limit,
+};
+
+/// The state and buffers of an HTTP/1 connection, including 64 KiB of TLS output.
+const CONNECTION_OVERHEAD: usize = 128 << 10;
+/// The task and state of an HTTP/2 stream, and the unused part of the buffer that its body was read into.
+const STREAM_OVERHEAD: usize = 16 << 10;
+
+/// The backlogs of one connection.
+#[derive(Debug, Default)]
+pub(super) struct Backlogs {
+    lists: Mutex<Lists>,
+    connection_task: AtomicWaker,
+}
+
+#[derive(Debug, Default)]
+struct Lists {
+    /// Created since the connection was last polled.
+    new: Vec<Weak<Backlog>>,
+    /// Shed, but possibly still in memory.
+    shed: Vec<Weak<Backlog>>,
+}
+
+struct Backlog {
+    /// Bytes of the response that already count against the budget.
+    reserved: usize,
+    /// Bytes to add to the budget while the response waits.
+    overhead: usize,
+    /// `None` on HTTP/1.
+    stream: Option<Arc<StreamProgress>>,
+    waiting: OnceLock<WaitingResponse>,
+}
+
+impl Backlogs {
+    /// Reports waiting responses to the budget. Completes when only closing the connection can free a shed response.
+    ///
+    /// The connection's task must poll this each time after it has polled hyper.
+    pub(super) async fn monitor(self: &Arc<Self>, proxy: &Arc<Proxy>, activity: &Arc<Activity>) {
+        poll_fn(|cx| {
+            self.connection_task.register(cx.waker());
+            // If tokio forced hyper to yield, a remaining backlog says nothing about the client.
+            drop(ready!(coop::poll_proceed(cx)));
+            while let Some(backlog) = self.take_new() {
+                let handle = BacklogHandle {
+                    backlog: Arc::downgrade(&backlog),
+                    backlogs: Arc::clone(self),
+                    stream: backlog.stream.clone(),
+                    activity: Arc::clone(activity),
+                    proxy: Arc::clone(proxy),
+                };
+                let register = || proxy.memory.add_waiting_response(handle, backlog.reserved, backlog.overhead);
+                backlog.waiting.get_or_init(register);
+            }
+            self.poll_must_close(cx)
+        })
+        .await;
+    }
+
+    fn take_new(&self) -> Option<Arc<Backlog>> {
+        let mut lists = self.lists();
+        std::iter::from_fn(|| lists.new.pop()).find_map(|backlog| backlog.upgrade())
+    }
+
+    /// A shed backlog remains after its stream was reset if the socket is blocked, and on HTTP/1, which has no reset.
+    fn poll_must_close(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut lists = self.lists();
+        lists.shed.retain(|backlog| backlog.strong_count() > 0);
+        for backlog in lists.shed.iter().filter_map(Weak::upgrade) {
+            if backlog.stream.as_ref().is_none_or(|stream| stream.is_finished()) {
+                return Poll::Ready(());
+            }
+            // The aborted stream task is already scheduled on this thread. Check again after it has run.
+            cx.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+
+    fn lists(&self) -> MutexGuard<'_, Lists> {
+        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The budget's reference to a backlog.
+struct BacklogHandle {
+    backlog: Weak<Backlog>,
+    backlogs: Arc<Backlogs>,
+    stream: Option<Arc<StreamProgress>>,
+    activity: Arc<Activity>,
+    proxy: Arc<Proxy>,
+}
+
+impl UnreadResponse for BacklogHandle {
+    fn last_progress(&self) -> Instant {
+        self.stream.as_ref().map_or_else(|| self.activity.blocked_since(), |stream| stream.last_chunk())
+    }
+
+    fn shed(&self) {
+        self.proxy.metrics.record_limit_reached(Limit::UnreadResponse);
+        if let Some(stream) = &self.stream {
+            stream.reset();
+        }
+        self.backlogs.lists().shed.push(Weak::clone(&self.backlog));
+        self.backlogs.connection_task.wake();
+    }
+}
+
+/// Ties the data of one response to its backlog.
+pub(super) struct BacklogTracker {
+    backlogs: Arc<Backlogs>,
+    streaming: StreamingMemory,
+    /// Dangling while all data has been written, so that a response that waits for the upstream is never shed.
+    current: Weak<Backlog>,
+}
+
+impl BacklogTracker {
+    pub(super) fn new(backlogs: Arc<Backlogs>, streaming: Option<StreamingMemory>) -> Self {
+        Self { backlogs, streaming: streaming.unwrap_or_default(), current: Weak::new() }
+    }
+
+    /// Adds `data` to the backlog until the result is dropped.
+    pub(super) fn track(&mut self, data: Bytes) -> Bytes {
+        let backlog = self.current.upgrade().unwrap_or_else(|| self.start_backlog(data.len()));
+        with_guard(data, backlog)
+    }
+
+    /// A buffered body is a single frame, and so is the buffered prefix of a streaming body.
+    fn start_backlog(&mut self, first_frame_bytes: usize) -> Arc<Backlog> {
+        let stream = StreamProgress::current();
+        let is_h2 = stream.is_some();
+        let backlog = Arc::new(Backlog {
+            reserved: first_frame_bytes + self.streaming.reserved,
+            overhead: self.streaming.buffers + if is_h2 { STREAM_OVERHEAD } else { CONNECTION_OVERHEAD },
+            stream,
+            waiting: OnceLock::new(),
+        });
+        self.current = Arc::downgrade(&backlog);
+        self.backlogs.lists().new.push(Arc::downgrade(&backlog));
+        // An HTTP/1 body is polled by the connection's own task.
+        if is_h2 {
+            self.backlogs.connection_task.wake();
+        }
+        backlog
+    }
+}

@@ -1,0 +1,222 @@
+//! Responses that clients never read must not exhaust memory or affect other requests.
+
+use std::io::Write;
+
+use flate2::{Compression, write::GzEncoder};
+use h2::{Reason, RecvStream};
+
+use crate::{
+    all_stores::limits::body_memory,
+    support::{
+        backend::Backend,
+        bystander::Bystander,
+        client::{Client, Req},
+        h2_client::H2Client,
+        metrics::Scrape,
+        proxy::Proxy,
+        sync::Latch,
+        upstream::{Script, Upstream},
+    },
+};
+
+const MIB: u64 = 1 << 20;
+/// Responses of this size are buffered even if the budget is exhausted.
+const SMALL: usize = 60_000;
+const LARGE: usize = 900_000;
+/// Responses of this size exceed `max_response_body`.
+const STREAMED: usize = 4 << 20;
+
+/// Responds to `/plain?N` and `/gzip?N` with N bytes.
+fn upstream() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| {
+        let target = exchange.request.target.clone();
+        let Some((path, length)) = target.split_once('?') else { return exchange.pay() };
+        exchange.execute();
+        let body = vec![b'x'; length.parse().unwrap()];
+        if path == "/gzip" {
+            let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+            encoder.write_all(&body).unwrap();
+            exchange.respond(201, &[("Content-Encoding", "gzip")], &encoder.finish().unwrap());
+        } else {
+            exchange.respond(201, &[], &body);
+        }
+    }))
+}
+
+fn start_proxy(backend: &Backend, upstream: &Upstream, budget_mib: u64) -> Proxy {
+    let builder = backend.proxy(upstream).set("limits", &format!("body_memory = \"{budget_mib}MiB\""));
+    builder
+        .set("store", "timeout = \"5s\"")
+        .defaults("lease = \"30s\"")
+        .route("name = \"pay\"\npath = \"/pay\"")
+        .start()
+}
+
+fn plain(length: usize) -> String {
+    format!("/plain?{length}")
+}
+
+fn request(target: &str, key: &str) -> Req {
+    Req::new("POST", target).auth("a").key(key)
+}
+
+fn h2_request(target: &str, key: &str) -> http::request::Builder {
+    H2Client::request("POST", target).header("authorization", "Bearer a").header("idempotency-key", key)
+}
+
+fn shed_responses(proxy: &Proxy) -> f64 {
+    Scrape::fetch(proxy).get("oncegate_limits_reached_total{limit=\"unread_response\"}")
+}
+
+/// Sends a request and reads only the head of its response.
+fn read_head(proxy: &Proxy, request: &Req) -> Client {
+    let mut client = request.begin(proxy.address());
+    assert_eq!(client.next_head().unwrap().start_line, "HTTP/1.1 201 Created");
+    client
+}
+
+/// Requests 100 replays of `target` on each connection, and never extends the flow-control `window`.
+fn stall_h2_replays(proxy: &Proxy, target: &str, window: u32, connections: usize) -> Vec<(H2Client, Vec<RecvStream>)> {
+    proxy.send(&request(target, "unread")).expect(201, "", "executed");
+    let stall = |_| {
+        let mut client = H2Client::connect_with_window(proxy.address(), window);
+        let streams: Vec<_> = (0..100).map(|_| client.start(h2_request(target, "unread"), true)).collect();
+        let bodies: Vec<_> = streams.into_iter().map(|stream| client.skip_head(stream)).collect();
+        (client, bodies)
+    };
+    (0..connections).map(stall).collect()
+}
+
+/// Runs `attack`, which returns its open connections and executes the key `unread`. Resident memory may reach 1.5 times
+/// the budget, as in the Kubernetes manifest. With a smaller budget than the default, the idle process is not counted.
+fn survive<T>(backend: &Backend, budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
+    let upstream = upstream();
+    let proxy = start_proxy(backend, &upstream, budget_mib);
+    let idle = if budget_mib < 256 { proxy.peak_memory() } else { 0 };
+    let bystander = Bystander::start(&[proxy.address()]);
+
+    let connections = attack(&proxy);
+    proxy.wait_until("responses are shed", || shed_responses(&proxy) > 0.0);
+    bystander.wait_payments(10);
+    let large = request(&plain(LARGE), "large").body(vec![b'x'; LARGE]);
+    for status in ["executed", "replayed"] {
+        assert_eq!(proxy.send(&large).expect(201, "", status).body.len(), LARGE);
+    }
+    bystander.finish(&upstream);
+
+    let peak = (proxy.peak_memory() - idle) / MIB;
+    println!("peak memory: {peak} MiB with a budget of {budget_mib} MiB");
+    assert!(peak < budget_mib * 3 / 2, "{peak} MiB");
+    drop(connections);
+    proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
+    assert_eq!(["unread", "large"].map(|key| upstream.executions(key)), [1, 1]);
+}
+
+#[test]
+fn default_budget_fits_the_kubernetes_limit() {
+    survive(&Backend::Embedded, 256, |proxy| stall_h2_replays(proxy, &plain(SMALL), 0, 80));
+}
+
+#[test]
+fn decoded_replays_are_shed() {
+    survive(&Backend::redis(), 64, |proxy| stall_h2_replays(proxy, "/gzip?60000", 0, 15));
+}
+
+#[test]
+fn http1_replays_are_shed() {
+    let unread = request(&plain(LARGE), "unread");
+    survive(&Backend::redis(), 64, |proxy| (0..150).map(|_| read_head(proxy, &unread)).collect::<Vec<_>>());
+}
+
+/// Leaves 150 first responses unread, and checks that the oldest is aborted. Its key is `unread`.
+fn stall_first_responses(proxy: &Proxy, length: usize) -> Vec<Client> {
+    let mut oldest = read_head(proxy, &request(&plain(length), "unread"));
+    let others = (0..150).map(|number| read_head(proxy, &request(&plain(length), &format!("k{number}")))).collect();
+    assert!(oldest.read_to_end().0.len() < length);
+    others
+}
+
+#[test]
+fn shed_first_response_is_replayed() {
+    survive(&Backend::redis(), 64, |proxy| {
+        let clients = stall_first_responses(proxy, LARGE);
+        assert_eq!(proxy.send(&request(&plain(LARGE), "unread")).expect(201, "", "replayed").body.len(), LARGE);
+        clients
+    });
+}
+
+#[test]
+fn shed_streaming_response_does_not_execute_again() {
+    survive(&Backend::redis(), 64, |proxy| {
+        let clients = stall_first_responses(proxy, STREAMED);
+        proxy.send(&request(&plain(STREAMED), "unread")).expect(409, "answer-not-kept", "executed");
+        clients
+    });
+}
+
+/// The flow-control windows are open, so the responses are queued inside the connection and their tasks have ended.
+#[test]
+fn http2_connection_that_is_not_read_is_closed() {
+    survive(&Backend::Embedded, 64, |proxy| {
+        proxy.send(&request(&plain(SMALL), "unread")).expect(201, "", "executed");
+        let stall = |_| {
+            let replays = || Scrape::fetch(proxy).get("oncegate_duplicates_prevented_total{route=\"_defaults\"}");
+            let before = replays();
+            let mut client = H2Client::connect_without_reading(proxy.address());
+            let streams: Vec<_> = (0..100).map(|_| client.start(h2_request(&plain(SMALL), "unread"), true)).collect();
+            proxy.wait_until("the responses are queued", || replays() >= before + 100.0);
+            (client, streams)
+        };
+        (0..25).map(stall).collect::<Vec<_>>()
+    });
+}
+
+/// A load balancer sends the requests of many clients over one connection.
+#[test]
+fn shedding_a_stream_keeps_its_connection_open() {
+    let upstream = upstream();
+    let proxy = start_proxy(&Backend::Embedded, &upstream, 4);
+    let mut client = H2Client::connect_with_window(proxy.address(), 1000);
+    let oldest = client.start(h2_request(&plain(SMALL), "unread"), true);
+    proxy.wait_until("the response is waiting", || body_memory(&proxy) > SMALL as f64);
+    let mut unread = Vec::new();
+    for number in 0..100 {
+        let stream = client.start(h2_request(&plain(SMALL), "unread"), true);
+        unread.push(client.skip_head(stream));
+        assert_eq!(client.send(H2Client::pay(&format!("k{number}")), b"{}").status, 201);
+    }
+    assert_eq!(client.read_without_window_updates(oldest).1, Some(Reason::CANCEL));
+    assert_eq!(upstream.executions_total(), 101);
+}
+
+#[test]
+fn reading_client_and_quiet_event_stream_are_not_shed() {
+    const PART: usize = 512 << 10;
+    let finish = Latch::new();
+    let script_finish = finish.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| match exchange.request.target.as_str() {
+        "/events" => {
+            exchange.chunked(201, &[("Content-Type", "text/event-stream")]);
+            exchange.chunk(&[&vec![b'x'; STREAMED][..], b"first"].concat());
+            script_finish.wait();
+            exchange.chunk(b"last");
+            exchange.last_chunk(&[]);
+        }
+        "/download" => exchange.respond(201, &[], &vec![b'x'; 100 * PART]),
+        _ => exchange.respond(201, &[], &vec![b'x'; LARGE]),
+    }));
+    let proxy = start_proxy(&Backend::Embedded, &upstream, 32);
+    let mut events = read_head(&proxy, &request("/events", "events"));
+    proxy.wait_until("the event stream is waiting", || body_memory(&proxy) > 0.0);
+    events.read_exactly(STREAMED);
+    events.read_until(b"first");
+    let mut download = read_head(&proxy, &request("/download", "download"));
+    let mut unread = Vec::new();
+    for _ in 0..100 {
+        unread.push(read_head(&proxy, &request("/other", "unread")));
+        download.read_exactly(PART);
+    }
+    assert!(shed_responses(&proxy) > 0.0);
+    finish.open();
+    events.read_until(b"last");
+}
