@@ -208,7 +208,7 @@ pub(super) struct Admin {
 /// The `[limits]` section: resource limits for one instance.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Limits {
-    /// Total memory for buffered bodies and the connections that transfer them. At the limit, stalled uploads get 503
+    /// Total memory for protected requests, their responses and their buffers. At the limit, stalled uploads get 503
     /// first, then large requests. Responses up to 64 KiB are stored even at the limit; larger ones are only forwarded,
     /// and their retries get 409 `answer-not-kept`. Unread responses are aborted above three quarters of the limit.
     #[schemars(extend("default" = "256MiB"))]

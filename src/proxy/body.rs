@@ -193,7 +193,7 @@ pub(super) async fn buffer_request(
             buffer = waited.0;
             waited.1.map_err(|_| Rejection::RequestTimeout)?
         };
-        let Some(frame) = frame else { return Ok(buffer.into_bytes()) };
+        let Some(frame) = frame else { return buffer.finish().ok_or(NO_MEMORY) };
         let frame = frame.map_err(|_| Rejection::RequestInvalid(InvalidRequest::BodyBroken))?;
         let Ok(data) = frame.into_data() else { continue };
         if buffer.length() + data.len() as u64 > limit {

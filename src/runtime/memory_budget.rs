@@ -144,7 +144,9 @@ impl MemoryBudget {
         reservation.grow_beyond_limit(self.cap_overhead(overhead));
         let id = self.counters.responses.insert(Box::new(response), reserved as u64 + reservation.bytes);
         let (used, limit) = self.usage();
-        let allowance = limit - limit / HEADROOM_DIVISOR;
+        let headroom = limit / HEADROOM_DIVISOR;
+        // Above the limit, running requests need more than the headroom, and they cannot be shed.
+        let allowance = if used > limit { headroom } else { limit - headroom };
         // Replays of one record can share a body, so the sum of their sizes alone does not show a shortage.
         if used > allowance {
             self.counters.responses.shed_above(allowance);

@@ -11,6 +11,8 @@ const BLOCK_BYTES: usize = 16 << 10;
 /// The state of a connection and its request (measured at 21 KiB), the unused part of the last block, and a margin for
 /// the allocator.
 const FIXED_OVERHEAD: usize = 48 << 10;
+/// The tasks and store commands of a running request. One HTTP/2 connection can start 200 requests at once.
+const RUNNING_OVERHEAD: usize = 20 << 10;
 /// hyper's read buffer grows with the input, up to twice the default `server.max_header_bytes`.
 const MAX_READ_BUFFER: usize = 128 << 10;
 /// The framing of one chunk, which also passes through the read buffer.
@@ -47,13 +49,13 @@ impl<'a> RequestBuffer<'a> {
         self.length as u64
     }
 
-    /// Appends a chunk. Returns `false` if the budget has no room for it.
+    /// Appends a chunk. Returns `false` if the budget has no room for a body that arrives in several parts.
     pub(super) fn push(&mut self, chunk: Bytes, is_last: bool) -> bool {
         self.length += chunk.len();
         self.chunks += 1;
         if is_last && self.chunks == 1 {
             self.whole = Some(chunk);
-            return self.reservation.ensure_for_request(self.length, self.length);
+            return true;
         }
         if !self.reserve_with_overhead() {
             return false;
@@ -83,10 +85,12 @@ impl<'a> RequestBuffer<'a> {
         Some((Self { blocks, reservation, ..self }, output))
     }
 
-    /// Returns the body. The overhead stays reserved with it, because the connection keeps its buffers.
-    pub(super) fn into_bytes(self) -> Bytes {
-        let Self { reservation, whole, blocks, .. } = self;
-        reservation.attach_to(whole.unwrap_or_else(|| blocks.concat().into()))
+    /// Returns the body, or `None` if the budget has no room to run the request. An upload's overhead stays reserved
+    /// with the body, because the connection keeps its buffers.
+    pub(super) fn finish(self) -> Option<Bytes> {
+        let Self { memory, mut reservation, whole, blocks, length, head_bytes, .. } = self;
+        let fits = reservation.ensure_for_request(length + memory.cap_overhead(RUNNING_OVERHEAD + head_bytes), length);
+        fits.then(|| reservation.attach_to(whole.unwrap_or_else(|| blocks.concat().into())))
     }
 
     fn reserve_with_overhead(&mut self) -> bool {

@@ -53,6 +53,16 @@ async fn response_with_the_oldest_progress_is_shed() {
 }
 
 #[test]
+fn responses_keep_a_quarter_of_an_exceeded_budget() {
+    let budget = MemoryBudget::new(1000);
+    let responses = [200; 3].map(|bytes| Response::wait(&budget, bytes));
+    let mut running = budget.reserve();
+    assert!(running.grow(400));
+    let _last = budget.add_waiting_response(Arc::<Reader>::default(), 0, 10);
+    assert_eq!(responses.each_ref().map(Response::is_shed), [true, true, false]);
+}
+
+#[test]
 fn single_response_may_use_the_whole_budget() {
     assert!(!Response::wait(&MemoryBudget::new(1000), 1000).is_shed());
 }

@@ -132,6 +132,23 @@ fn target_over_64_kib_is_414() {
 }
 
 #[test]
+fn running_requests_without_a_body_count_against_body_memory() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream).set("limits", "body_memory = \"256KiB\"").start();
+    let request = |number: usize| Req::pay(&format!("k{number}")).body("");
+    // Each request counts as 1/32 of this budget, and small requests may exceed it by 1/16.
+    let running: Vec<_> = (0..34).map(|number| request(number).begin(proxy.address())).collect();
+    upstream.wait_requests(34);
+    proxy.send(&request(34)).expect(503, "overloaded", "not-executed");
+    latch.open();
+    for mut client in running {
+        client.response().expect(201, "", "executed");
+    }
+    proxy.send(&request(34)).expect(201, "", "executed");
+    assert_eq!(upstream.executions_total(), 35);
+}
+
+#[test]
 fn exhausted_body_memory_is_503() {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = Proxy::builder(&upstream)

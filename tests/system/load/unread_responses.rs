@@ -177,8 +177,8 @@ fn shedding_a_stream_keeps_its_connection_open() {
     let upstream = upstream();
     let proxy = start_proxy(&Backend::Embedded, &upstream, 4);
     let mut client = H2Client::connect_with_window(proxy.address(), 1000);
+    proxy.send(&request(&plain(SMALL), "unread")).expect(201, "", "executed");
     let oldest = client.start(h2_request(&plain(SMALL), "unread"), true);
-    proxy.wait_until("the response is waiting", || body_memory(&proxy) > SMALL as f64);
     let mut unread = Vec::new();
     for number in 0..100 {
         let stream = client.start(h2_request(&plain(SMALL), "unread"), true);
