@@ -30,6 +30,9 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// The body type of every response sent to a client.
 pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
 
+/// How much of a response hyper queues for an HTTP/2 stream. With the default settings, HTTP/1 queues as much.
+pub(crate) const SEND_BUFFER_BYTES: usize = 64 << 10;
+
 /// A response extension with the memory, in bytes, that a body holds to produce its next frames.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StreamingMemory {

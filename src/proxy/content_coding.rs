@@ -15,7 +15,7 @@ use http_body_util::{BodyExt, BodyStream, StreamBody};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use self::decoder::{Coding, Decoder};
-use super::body::{Body, BoxError, StreamingMemory};
+use super::body::{Body, BoxError, SEND_BUFFER_BYTES, StreamingMemory};
 use crate::{
     idempotency::{HeaderList, StoredBody, StoredResponse, rejection::Overload},
     runtime::memory_budget::{MemoryBudget, Reservation},
@@ -25,8 +25,6 @@ use crate::{
 
 const MAX_DECODED_BYTES: u64 = 64 << 20;
 const CHUNK_BYTES: u64 = 32 << 10;
-/// How much decoded output hyper buffers for an HTTP/2 stream. It buffers less on HTTP/1.
-const MAX_UNSENT_BYTES: usize = 400 << 10;
 
 /// Limits the CPU and memory of first passes, whose memory use is not known in advance.
 static MEASURING: Semaphore = Semaphore::const_new(2);
@@ -103,7 +101,7 @@ impl DecodedBody {
         if !reservation.grow_for_response(decoder_bytes, length) {
             return Err(Overload::BodyMemory);
         }
-        let buffers = usize::try_from(length).unwrap_or(usize::MAX).min(MAX_UNSENT_BYTES);
+        let buffers = usize::try_from(length).unwrap_or(usize::MAX).min(SEND_BUFFER_BYTES);
         let memory = StreamingMemory { reserved: bytes.len() + decoder_bytes, buffers };
         update_headers(&mut stored.headers);
         update_headers(trailers);

@@ -222,7 +222,7 @@ impl Execution {
             }
             UpstreamResult::Streaming { mut head, prefix, rest, reason, reservation } => {
                 head.extensions.clear();
-                head.extensions.insert(StreamingBody::MEMORY);
+                head.extensions.insert(StreamingBody::memory(reason));
                 let body = StreamingBody::boxed(self, reservation.attach_to(prefix), rest, reason, running);
                 Response::from_parts(head, body)
             }

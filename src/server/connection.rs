@@ -20,7 +20,10 @@ use super::{
     timeouts::{self, Activity, StopReason, TimedConnection, TrackedIo},
     transport::Transport,
 };
-use crate::{proxy::Settings, runtime::shutdown::Phase};
+use crate::{
+    proxy::{Settings, body::SEND_BUFFER_BYTES},
+    runtime::shutdown::Phase,
+};
 
 type Io = TrackedIo<Transport>;
 
@@ -147,6 +150,7 @@ pub(super) async fn serve_http2(
             .timer(TokioTimer::new())
             .max_header_list_size(u32::try_from(settings.max_header_bytes).unwrap_or(u32::MAX))
             .max_concurrent_streams(200)
+            .max_send_buf_size(SEND_BUFFER_BYTES)
             .serve_connection(TokioIo::new(io), service);
     let mut timed =
         TimedConnection::new(connection, Arc::clone(&activity), settings.header_timeout, settings.idle_timeout);

@@ -23,8 +23,7 @@ use crate::tls;
 /// request that has already executed.
 const MAX_HEADERS: usize = 500;
 
-/// Size limit of hyper's buffer in bytes. It limits the size of the response headers, and how much of the body is
-/// buffered for a slow client.
+/// Size limit of hyper's buffer in bytes. It limits the size of the response headers.
 const MAX_BUFFER: usize = 512 * 1024;
 
 /// Connecting to a Unix socket with a full backlog fails immediately instead of waiting, so it is retried after this

@@ -20,7 +20,7 @@ use crate::{
     idempotency::{NotStored, RecordId, RouteName},
     proxy::{
         ConfigSnapshot, Proxy,
-        body::{Body, BoxError, StreamingMemory},
+        body::{Body, BoxError, SEND_BUFFER_BYTES, StreamingMemory},
         execute::Execution,
         limits::ExecutionPermit,
         response,
@@ -52,8 +52,13 @@ pub(super) struct StreamingBody {
 }
 
 impl StreamingBody {
-    /// hyper reads one frame ahead of the frame being sent, and each can be as large as the upstream read buffer.
-    pub(super) const MEMORY: StreamingMemory = StreamingMemory { reserved: 0, buffers: 1 << 20 };
+    /// Estimates the memory of a response that waits for its client.
+    pub(super) fn memory(reason: NotStored) -> StreamingMemory {
+        /// A download fills three upstream read buffers. Events rarely arrive fast enough to make them grow.
+        const READ_AHEAD_BYTES: usize = 192 << 10;
+        let read_ahead = if reason == NotStored::Streamed { 0 } else { READ_AHEAD_BYTES };
+        StreamingMemory { reserved: 0, buffers: SEND_BUFFER_BYTES + read_ahead }
+    }
 
     /// Returns a body that yields `prefix` and then `rest`.
     pub(super) fn boxed(

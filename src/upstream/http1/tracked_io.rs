@@ -15,7 +15,7 @@ use std::{
 };
 
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf},
     time::{Instant, sleep},
 };
 
@@ -234,7 +234,9 @@ fn total_len(slices: &[IoSlice<'_>]) -> usize {
 
 impl AsyncRead for TrackedIo {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.0.with_socket(|stream| stream.poll_read(cx, buf))
+        // hyper doubles its buffer whenever a read fills it, and a slow client keeps several such buffers allocated.
+        const MAX_READ_BYTES: u64 = (64 << 10) - 1;
+        self.0.with_socket(|stream| Pin::new(&mut stream.take(MAX_READ_BYTES)).poll_read(cx, buf))
     }
 }
 

@@ -128,10 +128,10 @@ fn http1_replays_are_shed() {
     survive(&Backend::redis(), 64, |proxy| (0..150).map(|_| read_head(proxy, &unread)).collect::<Vec<_>>());
 }
 
-/// Leaves 150 first responses unread, and checks that the oldest is aborted. Its key is `unread`.
-fn stall_first_responses(proxy: &Proxy, length: usize) -> Vec<Client> {
+/// Leaves `count` first responses unread, and checks that the oldest is aborted. Its key is `unread`.
+fn stall_first_responses(proxy: &Proxy, length: usize, count: usize) -> Vec<Client> {
     let mut oldest = read_head(proxy, &request(&plain(length), "unread"));
-    let others = (0..150).map(|number| read_head(proxy, &request(&plain(length), &format!("k{number}")))).collect();
+    let others = (1..count).map(|number| read_head(proxy, &request(&plain(length), &format!("k{number}")))).collect();
     assert!(oldest.read_to_end().0.len() < length);
     others
 }
@@ -139,7 +139,7 @@ fn stall_first_responses(proxy: &Proxy, length: usize) -> Vec<Client> {
 #[test]
 fn shed_first_response_is_replayed() {
     survive(&Backend::redis(), 64, |proxy| {
-        let clients = stall_first_responses(proxy, LARGE);
+        let clients = stall_first_responses(proxy, LARGE, 150);
         assert_eq!(proxy.send(&request(&plain(LARGE), "unread")).expect(201, "", "replayed").body.len(), LARGE);
         clients
     });
@@ -148,7 +148,7 @@ fn shed_first_response_is_replayed() {
 #[test]
 fn shed_streaming_response_does_not_execute_again() {
     survive(&Backend::redis(), 64, |proxy| {
-        let clients = stall_first_responses(proxy, STREAMED);
+        let clients = stall_first_responses(proxy, STREAMED, 250);
         proxy.send(&request(&plain(STREAMED), "unread")).expect(409, "answer-not-kept", "executed");
         clients
     });
@@ -207,7 +207,7 @@ fn reading_client_and_quiet_event_stream_are_not_shed() {
     }));
     let proxy = start_proxy(&Backend::Embedded, &upstream, 32);
     let mut events = read_head(&proxy, &request("/events", "events"));
-    proxy.wait_until("the event stream is waiting", || body_memory(&proxy) > 0.0);
+    proxy.wait_until("the event stream is waiting", || body_memory(&proxy) > 100_000.0);
     events.read_exactly(STREAMED);
     events.read_until(b"first");
     let mut download = read_head(&proxy, &request("/download", "download"));
@@ -219,4 +219,15 @@ fn reading_client_and_quiet_event_stream_are_not_shed() {
     assert!(shed_responses(&proxy) > 0.0);
     finish.open();
     events.read_until(b"last");
+}
+
+#[test]
+fn streaming_responses_that_fit_the_budget_are_not_shed() {
+    let upstream = upstream();
+    let proxy = start_proxy(&Backend::Embedded, &upstream, 64);
+    let start = |number| read_head(&proxy, &request(&plain(STREAMED), &format!("k{number}")));
+    for mut client in (0..100).map(start).collect::<Vec<_>>() {
+        client.read_exactly(STREAMED);
+    }
+    assert_eq!(shed_responses(&proxy), 0.0);
 }
