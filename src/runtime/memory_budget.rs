@@ -55,6 +55,19 @@ struct Counters {
     responses: WaitingResponses,
 }
 
+impl Counters {
+    fn shed_excess_responses(&self) {
+        let (used, limit) = (self.used.load(Relaxed), self.limit.load(Relaxed));
+        let headroom = limit / HEADROOM_DIVISOR;
+        // Above the limit, running requests need more than the headroom, and they cannot be shed.
+        let allowance = if used > limit { headroom } else { limit - headroom };
+        // Replays of one record can share a body, so the sum of their sizes alone does not show a shortage.
+        if used > allowance {
+            self.responses.shed_above(allowance);
+        }
+    }
+}
+
 impl std::fmt::Debug for Counters {
     /// Omits the uploads, which contain request bodies.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -95,9 +108,10 @@ impl MemoryBudget {
         }
     }
 
-    /// Changes the limit. Existing reservations are unaffected.
+    /// Changes the limit, and sheds the waiting responses that no longer fit. Other reservations are unaffected.
     pub fn resize(&self, limit: u64) {
         self.counters.limit.store(limit, Relaxed);
+        self.counters.shed_excess_responses();
     }
 
     /// Returns `(used, limit)` in bytes.
@@ -143,14 +157,7 @@ impl MemoryBudget {
         let mut reservation = self.reserve();
         reservation.grow_beyond_limit(self.cap_overhead(overhead));
         let id = self.counters.responses.insert(Box::new(response), reserved as u64 + reservation.bytes);
-        let (used, limit) = self.usage();
-        let headroom = limit / HEADROOM_DIVISOR;
-        // Above the limit, running requests need more than the headroom, and they cannot be shed.
-        let allowance = if used > limit { headroom } else { limit - headroom };
-        // Replays of one record can share a body, so the sum of their sizes alone does not show a shortage.
-        if used > allowance {
-            self.counters.responses.shed_above(allowance);
-        }
+        self.counters.shed_excess_responses();
         WaitingResponse { id, overhead: reservation }
     }
 
@@ -174,6 +181,7 @@ impl Reservation {
         let limit = self.counters.limit.load(Relaxed);
         while !self.grow_within(additional, limit) {
             if !self.counters.uploads.shed_one(limit / SMALL_SHARE_DIVISOR) {
+                self.counters.shed_excess_responses();
                 self.counters.responses.shed_stalled(self.bytes + additional as u64, STALLED_AFTER);
                 return false;
             }

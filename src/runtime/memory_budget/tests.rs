@@ -63,6 +63,14 @@ fn responses_keep_a_quarter_of_an_exceeded_budget() {
 }
 
 #[test]
+fn lowering_the_limit_sheds_responses() {
+    let budget = MemoryBudget::new(1000);
+    let responses = [200; 3].map(|bytes| Response::wait(&budget, bytes));
+    budget.resize(700);
+    assert_eq!(responses.each_ref().map(Response::is_shed), [true, false, false]);
+}
+
+#[test]
 fn single_response_may_use_the_whole_budget() {
     assert!(!Response::wait(&MemoryBudget::new(1000), 1000).is_shed());
 }
