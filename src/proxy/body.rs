@@ -42,6 +42,12 @@ pub(crate) struct StreamingMemory {
     pub(crate) buffers: usize,
 }
 
+/// Returns the approximate memory of `headers`.
+pub(crate) fn header_bytes(headers: &HeaderMap) -> usize {
+    const ENTRY_BYTES: usize = 64;
+    headers.iter().map(|(name, value)| ENTRY_BYTES + name.as_str().len() + value.len()).sum()
+}
+
 /// Returns a body that consists of `bytes`.
 pub(super) fn full(bytes: Bytes) -> Body {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
@@ -90,11 +96,8 @@ impl<B> CheckedBody<B> {
 
     /// Wraps the body of the request with this head.
     pub(crate) fn for_request(body: B, head: &Parts) -> Self {
-        const ENTRY_BYTES: usize = 64;
-        let headers: usize =
-            head.headers.iter().map(|(name, value)| ENTRY_BYTES + name.as_str().len() + value.len()).sum();
         let target = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
-        Self { head_bytes: headers + target, ..Self::new(body, head.version) }
+        Self { head_bytes: header_bytes(&head.headers) + target, ..Self::new(body, head.version) }
     }
 }
 

@@ -5,6 +5,7 @@
 //! the time hyper yields, and the budget never learns of them.
 
 use std::{
+    collections::VecDeque,
     future::poll_fn,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
     task::{Context, Poll, ready},
@@ -12,31 +13,40 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
+use http::Response;
+use http_body::Body as _;
 use tokio::{task::coop, time::Instant};
 
 use super::{stall_timeout::StreamProgress, timeouts::Activity};
 use crate::{
-    proxy::{Proxy, body::StreamingMemory},
+    proxy::{
+        Proxy,
+        body::{Body, StreamingMemory, header_bytes},
+    },
     runtime::memory_budget::{UnreadResponse, WaitingResponse, with_guard},
     telemetry::metrics::Limit,
 };
 
+/// The number of concurrent streams, and therefore of unsent responses, on an HTTP/2 connection.
+pub(super) const MAX_STREAMS: u16 = 200;
 /// The state and buffers of an HTTP/1 connection, including 64 KiB of TLS output.
 const CONNECTION_OVERHEAD: usize = 128 << 10;
 /// The task and state of an HTTP/2 stream, and the unused part of the buffer that its body was read into.
 const STREAM_OVERHEAD: usize = 16 << 10;
 
 /// The backlogs of one connection.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Backlogs {
     lists: Mutex<Lists>,
     connection_task: AtomicWaker,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Lists {
     /// Created since the connection was last polled.
     new: Vec<Weak<Backlog>>,
+    /// HTTP/2 responses without a body. Flow control does not delay them, so they wait only on a blocked socket.
+    heads: VecDeque<Arc<Backlog>>,
     /// Shed, but possibly still in memory.
     shed: Vec<Weak<Backlog>>,
 }
@@ -46,7 +56,7 @@ struct Backlog {
     reserved: usize,
     /// Bytes to add to the budget while the response waits.
     overhead: usize,
-    /// `None` on HTTP/1.
+    /// `None` if only closing the connection frees the backlog.
     stream: Option<Arc<StreamProgress>>,
     waiting: OnceLock<WaitingResponse>,
 }
@@ -60,10 +70,13 @@ impl Backlogs {
             self.connection_task.register(cx.waker());
             // If tokio forced hyper to yield, a remaining backlog says nothing about the client.
             drop(ready!(coop::poll_proceed(cx)));
+            if !activity.is_blocked() {
+                self.lists().heads.clear();
+            }
             while let Some(backlog) = self.take_new() {
                 let handle = BacklogHandle {
                     backlog: Arc::downgrade(&backlog),
-                    backlogs: Arc::clone(self),
+                    backlogs: Arc::downgrade(self),
                     stream: backlog.stream.clone(),
                     activity: Arc::clone(activity),
                     proxy: Arc::clone(proxy),
@@ -74,6 +87,22 @@ impl Backlogs {
             self.poll_must_close(cx)
         })
         .await;
+    }
+
+    fn add_head(&self, bytes: usize) {
+        let backlog = Arc::new(Backlog {
+            reserved: 0,
+            overhead: STREAM_OVERHEAD + bytes,
+            stream: None,
+            waiting: OnceLock::new(),
+        });
+        let mut lists = self.lists();
+        if lists.heads.len() == usize::from(MAX_STREAMS) {
+            lists.heads.pop_front();
+        }
+        lists.new.push(Arc::downgrade(&backlog));
+        lists.heads.push_back(backlog);
+        self.connection_task.wake();
     }
 
     fn take_new(&self) -> Option<Arc<Backlog>> {
@@ -100,10 +129,10 @@ impl Backlogs {
     }
 }
 
-/// The budget's reference to a backlog.
+/// The budget's reference to a backlog. It is weak, because dropping the backlog removes it from the budget.
 struct BacklogHandle {
     backlog: Weak<Backlog>,
-    backlogs: Arc<Backlogs>,
+    backlogs: Weak<Backlogs>,
     stream: Option<Arc<StreamProgress>>,
     activity: Arc<Activity>,
     proxy: Arc<Proxy>,
@@ -111,7 +140,7 @@ struct BacklogHandle {
 
 impl UnreadResponse for BacklogHandle {
     fn last_progress(&self) -> Instant {
-        self.stream.as_ref().map_or_else(|| self.activity.blocked_since(), |stream| stream.last_chunk())
+        self.stream.as_ref().map_or_else(|| self.activity.last_write_progress(), |stream| stream.last_chunk())
     }
 
     fn shed(&self) {
@@ -119,22 +148,34 @@ impl UnreadResponse for BacklogHandle {
         if let Some(stream) = &self.stream {
             stream.reset();
         }
-        self.backlogs.lists().shed.push(Weak::clone(&self.backlog));
-        self.backlogs.connection_task.wake();
+        if let Some(backlogs) = self.backlogs.upgrade() {
+            backlogs.lists().shed.push(Weak::clone(&self.backlog));
+            backlogs.connection_task.wake();
+        }
     }
 }
 
 /// Ties the data of one response to its backlog.
 pub(super) struct BacklogTracker {
     backlogs: Arc<Backlogs>,
+    /// `None` on HTTP/1.
+    stream: Option<Arc<StreamProgress>>,
+    /// Counted for as long as the body waits, because a stored response's headers and body share a buffer.
+    head_bytes: usize,
     streaming: StreamingMemory,
     /// Dangling while all data has been written, so that a response that waits for the upstream is never shed.
     current: Weak<Backlog>,
 }
 
 impl BacklogTracker {
-    pub(super) fn new(backlogs: Arc<Backlogs>, streaming: Option<StreamingMemory>) -> Self {
-        Self { backlogs, streaming: streaming.unwrap_or_default(), current: Weak::new() }
+    /// Starts tracking a response that the current task is about to pass to hyper.
+    pub(super) fn start(backlogs: Arc<Backlogs>, response: &Response<Body>) -> Self {
+        let (stream, head_bytes) = (StreamProgress::current(), header_bytes(response.headers()));
+        if stream.is_some() && response.body().is_end_stream() {
+            backlogs.add_head(head_bytes);
+        }
+        let streaming = response.extensions().get().copied().unwrap_or_default();
+        Self { backlogs, stream, head_bytes, streaming, current: Weak::new() }
     }
 
     /// Adds `data` to the backlog until the result is dropped.
@@ -145,12 +186,12 @@ impl BacklogTracker {
 
     /// A buffered body is a single frame, and so is the buffered prefix of a streaming body.
     fn start_backlog(&mut self, first_frame_bytes: usize) -> Arc<Backlog> {
-        let stream = StreamProgress::current();
-        let is_h2 = stream.is_some();
+        let is_h2 = self.stream.is_some();
+        let transport = if is_h2 { STREAM_OVERHEAD } else { CONNECTION_OVERHEAD };
         let backlog = Arc::new(Backlog {
             reserved: first_frame_bytes + self.streaming.reserved,
-            overhead: self.streaming.buffers + if is_h2 { STREAM_OVERHEAD } else { CONNECTION_OVERHEAD },
-            stream,
+            overhead: transport + self.head_bytes + self.streaming.buffers,
+            stream: self.stream.clone(),
             waiting: OnceLock::new(),
         });
         self.current = Arc::downgrade(&backlog);

@@ -57,7 +57,6 @@ enum CloseState {
 const HALF_CLOSE_GRACE: Duration = Duration::from_secs(2);
 
 /// The client connection that a request arrived on.
-#[derive(Debug)]
 pub(super) struct Client {
     pub(super) socket: Arc<Socket>,
     /// The peer's address; `None` on a unix socket.

@@ -13,6 +13,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 
 use super::{
     Server,
+    backlog::MAX_STREAMS,
     client::{Client, SocketIo},
     lingering_close,
     request::handle,
@@ -149,7 +150,7 @@ pub(super) async fn serve_http2(
         http2::Builder::new(StreamExecutor::new(timeouts::stall_timeout(settings.idle_timeout), Arc::clone(&activity)))
             .timer(TokioTimer::new())
             .max_header_list_size(u32::try_from(settings.max_header_bytes).unwrap_or(u32::MAX))
-            .max_concurrent_streams(200)
+            .max_concurrent_streams(u32::from(MAX_STREAMS))
             .max_send_buf_size(SEND_BUFFER_BYTES)
             .serve_connection(TokioIo::new(io), service);
     let mut timed =

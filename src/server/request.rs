@@ -76,8 +76,7 @@ pub(super) fn handle(
             socket.set_reset_on_close(true);
         }
         guard.access.record_response(response.status());
-        let backlog =
-            guard.access.is_protected().then(|| BacklogTracker::new(backlogs, response.extensions().get().copied()));
+        let backlog = guard.access.is_protected().then(|| BacklogTracker::start(backlogs, &response));
         let response = response.map(|body| GuardedBody { body, backlog, deferred_error: None, guard }.boxed_unsync());
         // Progress tracking must be outermost, so that the guards live until the last chunk is passed to hyper.
         Ok(response.map(|body| stall_timeout::track_progress(body, wants_trailers)))

@@ -109,8 +109,8 @@ impl Activity {
         self.blocked_since.last()
     }
 
-    /// Returns when the latest blocked write started waiting.
-    pub(super) fn blocked_since(&self) -> Instant {
+    /// Returns when a blocked socket last accepted data.
+    pub(super) fn last_write_progress(&self) -> Instant {
         self.blocked_since.last()
     }
 

@@ -11,7 +11,7 @@ use crate::{
         backend::Backend,
         bystander::Bystander,
         client::{Client, Req},
-        h2_client::H2Client,
+        h2_client::{H2Client, H2Stream},
         metrics::Scrape,
         proxy::Proxy,
         sync::Latch,
@@ -26,7 +26,7 @@ const LARGE: usize = 900_000;
 /// Responses of this size exceed `max_response_body`.
 const STREAMED: usize = 4 << 20;
 
-/// Responds to `/plain?N` and `/gzip?N` with N bytes.
+/// Responds to `/plain?N`, `/gzip?N` and `/header?N` with N bytes. The last adds a 30 kB header.
 fn upstream() -> Upstream {
     Upstream::start(Script::on_request(|exchange| {
         let target = exchange.request.target.clone();
@@ -37,6 +37,8 @@ fn upstream() -> Upstream {
             let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
             encoder.write_all(&body).unwrap();
             exchange.respond(201, &[("Content-Encoding", "gzip")], &encoder.finish().unwrap());
+        } else if path == "/header" {
+            exchange.respond(201, &[("Link", &"x".repeat(30_000))], &body);
         } else {
             exchange.respond(201, &[], &body);
         }
@@ -154,21 +156,36 @@ fn shed_streaming_response_does_not_execute_again() {
     });
 }
 
-/// The flow-control windows are open, so the responses are queued inside the connection and their tasks have ended.
+/// Requests replays with open flow-control windows, so that they are queued inside connections that are never read.
+fn block_h2_connections(proxy: &Proxy, target: &str) -> Vec<(H2Client, Vec<H2Stream>)> {
+    const CONNECTIONS: u32 = 30;
+    proxy.send(&request(target, "unread")).expect(201, "", "executed");
+    let replays = || Scrape::fetch(proxy).get("oncegate_duplicates_prevented_total{route=\"_defaults\"}");
+    let block = |number: u32| {
+        let mut client = H2Client::connect_without_reading(proxy.address());
+        let streams = (0..100).map(|_| client.start(h2_request(target, "unread"), true)).collect();
+        proxy.wait_until("the responses are queued", || replays() >= f64::from(100 * number));
+        (client, streams)
+    };
+    let clients = (1..=CONNECTIONS).map(block).collect();
+    let open = || Scrape::fetch(proxy).get("oncegate_connections");
+    proxy.wait_until("connections are closed", || open() < f64::from(CONNECTIONS));
+    clients
+}
+
 #[test]
 fn http2_connection_that_is_not_read_is_closed() {
-    survive(&Backend::Embedded, 64, |proxy| {
-        proxy.send(&request(&plain(SMALL), "unread")).expect(201, "", "executed");
-        let stall = |_| {
-            let replays = || Scrape::fetch(proxy).get("oncegate_duplicates_prevented_total{route=\"_defaults\"}");
-            let before = replays();
-            let mut client = H2Client::connect_without_reading(proxy.address());
-            let streams: Vec<_> = (0..100).map(|_| client.start(h2_request(&plain(SMALL), "unread"), true)).collect();
-            proxy.wait_until("the responses are queued", || replays() >= before + 100.0);
-            (client, streams)
-        };
-        (0..25).map(stall).collect::<Vec<_>>()
-    });
+    survive(&Backend::Embedded, 64, |proxy| block_h2_connections(proxy, &plain(SMALL)));
+}
+
+#[test]
+fn large_headers_without_a_body_are_shed() {
+    survive(&Backend::Embedded, 64, |proxy| block_h2_connections(proxy, "/header?0"));
+}
+
+#[test]
+fn large_headers_with_a_small_body_are_shed() {
+    survive(&Backend::Embedded, 64, |proxy| stall_h2_replays(proxy, "/header?2000", 0, 15));
 }
 
 /// A load balancer sends the requests of many clients over one connection.
