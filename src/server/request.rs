@@ -48,7 +48,7 @@ pub(super) fn handle(
     let body = KeepAliveBody::new(body, version, uploading);
     let keep_alive = body.keep_alive();
     let body = CheckedBody::for_request(body, &parts);
-    let backlogs = Arc::clone(&client.backlogs);
+    let (backlogs, is_tcp) = (Arc::clone(&client.backlogs), client.peer.is_some());
     let (prepared, cors) = service::prepare(proxy, client, Request::from_parts(parts, body));
     // An async block, because an `async fn` would store its arguments twice.
     Box::pin(async move {
@@ -76,7 +76,9 @@ pub(super) fn handle(
             socket.set_reset_on_close(true);
         }
         guard.access.record_response(response.status());
-        let backlog = guard.access.is_protected().then(|| BacklogTracker::start(backlogs, &response));
+        // A Unix socket has no reset, so an aborted close-delimited body would appear complete.
+        let may_shed = guard.access.is_protected() && (is_tcp || !close_delimited);
+        let backlog = may_shed.then(|| BacklogTracker::start(backlogs, &response));
         let response = response.map(|body| GuardedBody { body, backlog, deferred_error: None, guard }.boxed_unsync());
         // Progress tracking must be outermost, so that the guards live until the last chunk is passed to hyper.
         Ok(response.map(|body| stall_timeout::track_progress(body, wants_trailers)))
@@ -93,7 +95,7 @@ struct RequestGuard {
 /// A response body that owns the [`RequestGuard`].
 struct GuardedBody {
     body: Body,
-    /// `None` for unprotected traffic, which is outside the memory budget.
+    /// `None` if the memory budget must not shed the response.
     backlog: Option<BacklogTracker>,
     /// An error delayed by one poll so that the output before it is flushed. hyper aborts the connection on a body
     /// error, and the client might otherwise not even receive the head.

@@ -248,3 +248,21 @@ fn streaming_responses_that_fit_the_budget_are_not_shed() {
     }
     assert_eq!(shed_responses(&proxy), 0.0);
 }
+
+#[test]
+fn close_delimited_response_on_a_unix_socket_is_not_shed() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.chunked(201, &[]);
+        exchange.chunk(&vec![b'x'; STREAMED]);
+        exchange.last_chunk(&[]);
+    }));
+    let builder = Proxy::builder(&upstream).set("limits", "body_memory = \"8MiB\"");
+    let listen = format!("listen = \"unix:{}\"", builder.dir().join("proxy.sock").display());
+    let proxy = builder.set("server", &listen).start();
+    let http10 = String::from_utf8(request("/", "old").bytes()).unwrap().replace("HTTP/1.1", "HTTP/1.0");
+    let mut oldest = proxy.send_raw(http10);
+    oldest.next_head().unwrap();
+    let _unread: Vec<_> = (0..30).map(|number| read_head(&proxy, &request("/", &format!("k{number}")))).collect();
+    assert!(shed_responses(&proxy) > 0.0);
+    assert_eq!(oldest.read_to_end().0.len(), STREAMED);
+}
