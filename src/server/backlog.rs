@@ -14,7 +14,6 @@ use std::{
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use http::Response;
-use http_body::Body as _;
 use tokio::{task::coop, time::Instant};
 
 use super::{stall_timeout::StreamProgress, timeouts::Activity};
@@ -45,7 +44,7 @@ pub(super) struct Backlogs {
 struct Lists {
     /// Created since the connection was last polled.
     new: Vec<Weak<Backlog>>,
-    /// HTTP/2 responses without a body. Flow control does not delay them, so they wait only on a blocked socket.
+    /// The heads of HTTP/2 responses. Flow control does not delay them, so they wait only on a blocked socket.
     heads: VecDeque<Arc<Backlog>>,
     /// Shed, but possibly still in memory.
     shed: Vec<Weak<Backlog>>,
@@ -171,7 +170,7 @@ impl BacklogTracker {
     /// Starts tracking a response that the current task is about to pass to hyper.
     pub(super) fn start(backlogs: Arc<Backlogs>, response: &Response<Body>) -> Self {
         let (stream, head_bytes) = (StreamProgress::current(), header_bytes(response.headers()));
-        if stream.is_some() && response.body().is_end_stream() {
+        if stream.is_some() {
             backlogs.add_head(head_bytes);
         }
         let streaming = response.extensions().get().copied().unwrap_or_default();

@@ -65,10 +65,10 @@ impl H2Client {
         Self::connect_with(to, builder, identity)
     }
 
-    /// Connects with large receive windows, but never reads from the socket.
-    pub(crate) fn connect_without_reading(to: &Address) -> Self {
+    /// Connects with a per-stream receive window of `bytes`, and never reads from the socket.
+    pub(crate) fn connect_without_reading(to: &Address, bytes: u32) -> Self {
         let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(1 << 30).initial_connection_window_size(1 << 30);
+        builder.initial_window_size(bytes).initial_connection_window_size(1 << 30);
         Self::connect_with(to, builder, |socket| tokio::io::join(SimplexStream::new_unsplit(1), socket))
     }
 

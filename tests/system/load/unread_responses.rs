@@ -77,11 +77,11 @@ fn read_head(proxy: &Proxy, request: &Req) -> Client {
     client
 }
 
-/// Requests 100 replays of `target` on each connection, and never extends the flow-control `window`.
-fn stall_h2_replays(proxy: &Proxy, target: &str, window: u32, connections: usize) -> Vec<(H2Client, Vec<RecvStream>)> {
+/// Requests 100 replays of `target` on each connection, and never extends the flow-control window of zero.
+fn stall_h2_replays(proxy: &Proxy, target: &str, connections: usize) -> Vec<(H2Client, Vec<RecvStream>)> {
     proxy.send(&request(target, "unread")).expect(201, "", "executed");
     let stall = |_| {
-        let mut client = H2Client::connect_with_window(proxy.address(), window);
+        let mut client = H2Client::connect_with_window(proxy.address(), 0);
         let streams: Vec<_> = (0..100).map(|_| client.start(h2_request(target, "unread"), true)).collect();
         let bodies: Vec<_> = streams.into_iter().map(|stream| client.skip_head(stream)).collect();
         (client, bodies)
@@ -116,12 +116,12 @@ fn survive<T>(backend: &Backend, budget_mib: u64, attack: impl FnOnce(&Proxy) ->
 
 #[test]
 fn default_budget_fits_the_kubernetes_limit() {
-    survive(&Backend::Embedded, 256, |proxy| stall_h2_replays(proxy, &plain(SMALL), 0, 80));
+    survive(&Backend::Embedded, 256, |proxy| stall_h2_replays(proxy, &plain(SMALL), 80));
 }
 
 #[test]
 fn decoded_replays_are_shed() {
-    survive(&Backend::redis(), 64, |proxy| stall_h2_replays(proxy, "/gzip?60000", 0, 15));
+    survive(&Backend::redis(), 64, |proxy| stall_h2_replays(proxy, "/gzip?60000", 15));
 }
 
 #[test]
@@ -156,13 +156,13 @@ fn shed_streaming_response_does_not_execute_again() {
     });
 }
 
-/// Requests replays with open flow-control windows, so that they are queued inside connections that are never read.
-fn block_h2_connections(proxy: &Proxy, target: &str) -> Vec<(H2Client, Vec<H2Stream>)> {
+/// Requests replays over sockets that are never read. Their heads and first `window` bytes queue inside the connection.
+fn block_h2_connections(proxy: &Proxy, target: &str, window: u32) -> Vec<(H2Client, Vec<H2Stream>)> {
     const CONNECTIONS: u32 = 30;
     proxy.send(&request(target, "unread")).expect(201, "", "executed");
     let replays = || Scrape::fetch(proxy).get("oncegate_duplicates_prevented_total{route=\"_defaults\"}");
     let block = |number: u32| {
-        let mut client = H2Client::connect_without_reading(proxy.address());
+        let mut client = H2Client::connect_without_reading(proxy.address(), window);
         let streams = (0..100).map(|_| client.start(h2_request(target, "unread"), true)).collect();
         proxy.wait_until("the responses are queued", || replays() >= f64::from(100 * number));
         (client, streams)
@@ -175,17 +175,17 @@ fn block_h2_connections(proxy: &Proxy, target: &str) -> Vec<(H2Client, Vec<H2Str
 
 #[test]
 fn http2_connection_that_is_not_read_is_closed() {
-    survive(&Backend::Embedded, 64, |proxy| block_h2_connections(proxy, &plain(SMALL)));
+    survive(&Backend::Embedded, 64, |proxy| block_h2_connections(proxy, &plain(SMALL), 1 << 30));
 }
 
 #[test]
 fn large_headers_without_a_body_are_shed() {
-    survive(&Backend::Embedded, 64, |proxy| block_h2_connections(proxy, "/header?0"));
+    survive(&Backend::Embedded, 64, |proxy| block_h2_connections(proxy, "/header?0", 0));
 }
 
 #[test]
 fn large_headers_with_a_small_body_are_shed() {
-    survive(&Backend::Embedded, 64, |proxy| stall_h2_replays(proxy, "/header?2000", 0, 15));
+    survive(&Backend::Embedded, 64, |proxy| block_h2_connections(proxy, "/header?2000", 0));
 }
 
 /// A load balancer sends the requests of many clients over one connection.
