@@ -19,10 +19,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 pub(crate) use self::responses::UnreadResponse;
-use self::{
-    responses::WaitingResponses,
-    uploads::{STALLED_AFTER, WaitingUploads},
-};
+use self::{responses::WaitingResponses, uploads::WaitingUploads};
 
 /// Small requests may exceed the limit by this fraction of it. Uploads that are not stalled are not shed while they use
 /// less than the same fraction, because other bodies are then the cause of the shortage.
@@ -156,7 +153,9 @@ impl MemoryBudget {
     ) -> WaitingResponse {
         let mut reservation = self.reserve();
         reservation.grow_beyond_limit(self.cap_overhead(overhead));
-        let id = self.counters.responses.insert(Box::new(response), reserved as u64 + reservation.bytes);
+        // Without the cap, a response that is larger than the allowance could never be delivered.
+        let bytes = (reserved as u64 + reservation.bytes).min(self.usage().1 / 2);
+        let id = self.counters.responses.insert(Box::new(response), bytes);
         self.counters.shed_excess_responses();
         WaitingResponse { id, overhead: reservation }
     }
@@ -182,7 +181,7 @@ impl Reservation {
         while !self.grow_within(additional, limit) {
             if !self.counters.uploads.shed_one(limit / SMALL_SHARE_DIVISOR) {
                 self.counters.shed_excess_responses();
-                self.counters.responses.shed_stalled(self.bytes + additional as u64, STALLED_AFTER);
+                self.counters.responses.shed_stalled(self.bytes + additional as u64);
                 return false;
             }
         }

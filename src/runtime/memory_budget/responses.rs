@@ -3,10 +3,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
 };
 
 use tokio::time::Instant;
+
+use super::uploads::STALLED_AFTER;
+
+/// Even a fast client makes a large response wait briefly, so a very small budget would abort ordinary downloads.
+const MIN_ALLOWANCE: u64 = 12 << 20;
 
 /// A response that its client has not read yet.
 pub(crate) trait UnreadResponse: Send {
@@ -54,22 +58,24 @@ impl WaitingResponses {
         let _entry = self.queue().remove(id);
     }
 
-    /// Sheds responses until the rest hold at most `allowance` bytes. A single response may exceed it.
+    /// Sheds responses until the rest hold at most `allowance` bytes. Below [`MIN_ALLOWANCE`], sheds only stalled ones.
     pub(super) fn shed_above(&self, allowance: u64) {
-        while self.shed_oldest_if(|queue, _| queue.bytes > allowance && queue.entries.len() > 1).is_some() {}
+        let is_excess = |total, is_stalled| total > allowance && (is_stalled || total > MIN_ALLOWANCE);
+        while self.shed_oldest_if(is_excess).is_some() {}
     }
 
-    /// Sheds responses that have waited for at least `min_wait`, until `bytes` are freed.
-    pub(super) fn shed_stalled(&self, mut bytes: u64, min_wait: Duration) {
-        while let Some(freed) = self.shed_oldest_if(|_, progress| bytes > 0 && progress.elapsed() >= min_wait) {
+    /// Sheds stalled responses until `bytes` are freed.
+    pub(super) fn shed_stalled(&self, mut bytes: u64) {
+        while let Some(freed) = self.shed_oldest_if(|_, is_stalled| bytes > 0 && is_stalled) {
             bytes = bytes.saturating_sub(freed);
         }
     }
 
-    /// Sheds the response with the oldest progress if `condition` holds for that time. Returns the response's bytes.
-    fn shed_oldest_if(&self, condition: impl Fn(&Queue, Instant) -> bool) -> Option<u64> {
+    /// Sheds the longest-waiting response if `condition(total_bytes, is_stalled)` holds, and returns its bytes.
+    fn shed_oldest_if(&self, condition: impl Fn(u64, bool) -> bool) -> Option<u64> {
         let mut queue = self.queue();
-        let (_, id) = queue.oldest().filter(|&(progress, _)| condition(&queue, progress))?;
+        let (_, id) =
+            queue.oldest().filter(|&(progress, _)| condition(queue.bytes, progress.elapsed() >= STALLED_AFTER))?;
         let entry = queue.remove(id)?;
         // Shedding can drop the response, which calls `remove`.
         drop(queue);

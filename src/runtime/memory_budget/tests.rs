@@ -4,7 +4,7 @@ use std::{sync::atomic::AtomicBool, time::Duration};
 
 use tokio::time::advance;
 
-use super::*;
+use super::{uploads::STALLED_AFTER, *};
 use crate::runtime::atomic_instant::AtomicInstant;
 
 #[derive(Default)]
@@ -43,9 +43,9 @@ impl Response {
 
 #[tokio::test(start_paused = true)]
 async fn response_with_the_oldest_progress_is_shed() {
-    let budget = MemoryBudget::new(1000);
-    drop(Response::wait(&budget, 700));
-    let responses = [250; 3].map(|bytes| Response::wait(&budget, bytes));
+    let budget = MemoryBudget::new(1000 << 20);
+    drop(Response::wait(&budget, 700 << 20));
+    let responses = [250 << 20; 3].map(|bytes| Response::wait(&budget, bytes));
     advance(Duration::from_millis(10)).await;
     responses[0].reader.progress.touch();
     assert!(!Response::wait(&budget, 1).is_shed());
@@ -54,42 +54,52 @@ async fn response_with_the_oldest_progress_is_shed() {
 
 #[test]
 fn responses_keep_a_quarter_of_an_exceeded_budget() {
-    let budget = MemoryBudget::new(1000);
-    let responses = [200; 3].map(|bytes| Response::wait(&budget, bytes));
+    let budget = MemoryBudget::new(1000 << 20);
+    let responses = [200 << 20; 3].map(|bytes| Response::wait(&budget, bytes));
     let mut running = budget.reserve();
-    assert!(running.grow(400));
+    assert!(running.grow(400 << 20));
     let _last = budget.add_waiting_response(Arc::<Reader>::default(), 0, 10);
     assert_eq!(responses.each_ref().map(Response::is_shed), [true, true, false]);
 }
 
 #[test]
 fn lowering_the_limit_sheds_responses() {
-    let budget = MemoryBudget::new(1000);
-    let responses = [200; 3].map(|bytes| Response::wait(&budget, bytes));
-    budget.resize(700);
+    let budget = MemoryBudget::new(1000 << 20);
+    let responses = [200 << 20; 3].map(|bytes| Response::wait(&budget, bytes));
+    budget.resize(700 << 20);
     assert_eq!(responses.each_ref().map(Response::is_shed), [true, false, false]);
 }
 
 #[test]
 fn single_response_may_use_the_whole_budget() {
-    assert!(!Response::wait(&MemoryBudget::new(1000), 1000).is_shed());
+    assert!(!Response::wait(&MemoryBudget::new(1000 << 20), 1000 << 20).is_shed());
 }
 
 #[test]
 fn responses_that_share_a_body_are_not_shed() {
-    let budget = MemoryBudget::new(1000);
-    let first = Response::wait(&budget, 600);
-    let _sharing = budget.add_waiting_response(Arc::<Reader>::default(), 600, 10);
-    assert_eq!((first.is_shed(), budget.usage().0), (false, 610));
+    let budget = MemoryBudget::new(1000 << 20);
+    let first = Response::wait(&budget, 600 << 20);
+    let _sharing = budget.add_waiting_response(Arc::<Reader>::default(), 600 << 20, 10 << 20);
+    assert_eq!((first.is_shed(), budget.usage().0), (false, 610 << 20));
 }
 
 #[tokio::test(start_paused = true)]
 async fn refused_body_sheds_stalled_responses_for_its_retry() {
-    let budget = MemoryBudget::new(1000);
-    let responses = [250; 3].map(|bytes| Response::wait(&budget, bytes));
-    assert!(!budget.reserve().grow(400));
+    let budget = MemoryBudget::new(1000 << 20);
+    let responses = [250 << 20; 3].map(|bytes| Response::wait(&budget, bytes));
+    assert!(!budget.reserve().grow(400 << 20));
     assert_eq!(responses.each_ref().map(Response::is_shed), [false; 3]);
     advance(STALLED_AFTER).await;
-    assert!(!budget.reserve().grow(400));
+    assert!(!budget.reserve().grow(400 << 20));
     assert_eq!(responses.each_ref().map(Response::is_shed), [true, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn very_small_budget_sheds_only_stalled_responses() {
+    let budget = MemoryBudget::new(1000);
+    let responses = [300; 3].map(|bytes| Response::wait(&budget, bytes));
+    assert_eq!(responses.each_ref().map(Response::is_shed), [false; 3]);
+    advance(STALLED_AFTER).await;
+    assert!(!Response::wait(&budget, 1).is_shed());
+    assert_eq!(responses.each_ref().map(Response::is_shed), [true, false, false]);
 }

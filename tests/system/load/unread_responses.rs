@@ -192,18 +192,18 @@ fn large_headers_with_a_small_body_are_shed() {
 #[test]
 fn shedding_a_stream_keeps_its_connection_open() {
     let upstream = upstream();
-    let proxy = start_proxy(&Backend::Embedded, &upstream, 4);
+    let proxy = start_proxy(&Backend::Embedded, &upstream, 16);
     let mut client = H2Client::connect_with_window(proxy.address(), 1000);
     proxy.send(&request(&plain(SMALL), "unread")).expect(201, "", "executed");
     let oldest = client.start(h2_request(&plain(SMALL), "unread"), true);
     let mut unread = Vec::new();
-    for number in 0..100 {
+    for number in 0..190 {
         let stream = client.start(h2_request(&plain(SMALL), "unread"), true);
         unread.push(client.skip_head(stream));
         assert_eq!(client.send(H2Client::pay(&format!("k{number}")), b"{}").status, 201);
     }
     assert_eq!(client.read_without_window_updates(oldest).1, Some(Reason::CANCEL));
-    assert_eq!(upstream.executions_total(), 101);
+    assert_eq!(upstream.executions_total(), 191);
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn close_delimited_response_on_a_unix_socket_is_not_shed() {
         exchange.chunk(&vec![b'x'; STREAMED]);
         exchange.last_chunk(&[]);
     }));
-    let builder = Proxy::builder(&upstream).set("limits", "body_memory = \"8MiB\"");
+    let builder = Proxy::builder(&upstream).set("limits", "body_memory = \"16MiB\"");
     let listen = format!("listen = \"unix:{}\"", builder.dir().join("proxy.sock").display());
     let proxy = builder.set("server", &listen).start();
     let http10 = String::from_utf8(request("/", "old").bytes()).unwrap().replace("HTTP/1.1", "HTTP/1.0");
