@@ -238,7 +238,7 @@ impl Proxy {
         let config = self.config.load();
         let gauge = |name, help, value: u64| Sample::gauge(name, help, value as f64);
         let mut samples = vec![
-            gauge("oncegate_body_memory_bytes", "Memory used by buffered request and response bodies", used),
+            gauge("oncegate_body_memory_bytes", "Memory counted against limits.body_memory", used),
             gauge("oncegate_body_memory_limit_bytes", "Memory limit for buffered bodies (limits.body_memory)", limit),
             gauge(
                 "oncegate_waiters_limit",
