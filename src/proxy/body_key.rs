@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::task::spawn_blocking;
 
 use super::{
     access_log::AccessLog,
@@ -17,6 +16,7 @@ use super::{
 use crate::{
     idempotency::{Admission, Rejection},
     routes::Route,
+    runtime::blocking,
 };
 
 /// Buffers the body within the limits of `route`, and admits the request again. Returns the final route, the admission
@@ -37,7 +37,7 @@ pub(super) async fn admit(
         (Arc::clone(route), admission)
     };
     // Parsing a large body would delay the worker's other requests. The blocking pool is unavailable during shutdown.
-    let decided = if body.len() > MAX_INLINE_BYTES { spawn_blocking(decide).await.ok() } else { Some(decide()) };
+    let decided = if body.len() > MAX_INLINE_BYTES { blocking::run(decide).await.ok() } else { Some(decide()) };
     let (route, admission) = decided.unwrap_or((route, Admission::Reject(Rejection::Draining)));
     access.set_route(&route, &context.config, &context.inbound, &admission);
     (route, admission, Some(body))

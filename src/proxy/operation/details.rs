@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::task::spawn_blocking;
 
 use super::fingerprint::request_head;
 use crate::{
@@ -14,6 +13,7 @@ use crate::{
     },
     proxy::{access_log::AccessLog, context::RequestContext},
     routes::Route,
+    runtime::blocking,
 };
 
 /// The largest body that is parsed on the worker thread. Each source parses the body again.
@@ -35,7 +35,7 @@ pub(super) async fn collect(
         let is_large = body.len() > MAX_INLINE_BYTES;
         let (inbound, route, key, body) = (Arc::clone(&context.inbound), Arc::clone(route), key.clone(), body.clone());
         let read = move || reference::collect(&route.policy.reference, &request_head(&inbound), &body, &key);
-        if is_large { spawn_blocking(read).await.unwrap_or_default() } else { read() }
+        if is_large { blocking::run(read).await.unwrap_or_default() } else { read() }
     };
     let method = &context.inbound.parts.method;
     Arc::new(RequestDetails {

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::task::spawn_blocking;
 
 use crate::{
     idempotency::{Fingerprint, RequestHead},
     proxy::context::{InboundHead, RequestContext},
     routes::Route,
+    runtime::blocking,
 };
 
 /// The largest body that is hashed on the worker thread.
@@ -22,7 +22,7 @@ pub(crate) async fn compute(context: &RequestContext, route: &Arc<Route>, body: 
     if body.len() > MAX_INLINE_BYTES {
         let (inbound, route, body) = (Arc::clone(&context.inbound), Arc::clone(route), body.clone());
         let task =
-            spawn_blocking(move || Fingerprint::compute(&route.policy.fingerprint, &request_head(&inbound), &body));
+            blocking::run(move || Fingerprint::compute(&route.policy.fingerprint, &request_head(&inbound), &body));
         // The blocking pool is unavailable during runtime shutdown. Fall back to hashing inline.
         if let Ok(fingerprint) = task.await {
             return fingerprint;

@@ -1,0 +1,40 @@
+//! Runs CPU-intensive work off the worker threads, with limited concurrency.
+//!
+//! tokio starts up to 512 blocking threads per runtime. Their stacks, heaps and temporary buffers are outside
+//! `limits.body_memory`, and more threads than CPUs do not finish sooner.
+
+use std::sync::LazyLock;
+
+use tokio::{
+    sync::Semaphore,
+    task::{JoinError, spawn_blocking},
+};
+
+use super::workers;
+
+static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(workers::default_count()));
+
+/// Runs `work` on a blocking thread. At most one call per worker thread runs at a time.
+///
+/// # Errors
+/// Fails if `work` panics or the runtime is shutting down.
+pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
+    run_limited(&PERMITS, work).await
+}
+
+/// Like [`run`], with separate `permits`, for work that takes long enough to delay other callers.
+pub(crate) async fn run_limited<T: Send + 'static>(
+    permits: &'static Semaphore,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    let permit = permits.acquire().await;
+    spawn_blocking(move || {
+        // The work continues after its caller is cancelled, so it must own the permit.
+        let _permit = permit;
+        work()
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests;
