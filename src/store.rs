@@ -142,7 +142,7 @@ pub enum StoreError {
     #[error("new claims suspended: {0}")]
     Suspended(admission::SuspendReason),
     /// The store is overloaded. The operation was not applied, and a retry may succeed.
-    #[error("the store is overloaded with claims")]
+    #[error("the store is overloaded")]
     Busy,
     /// No usable reply arrived. The operation may or may not have been applied.
     #[error("the store did not confirm the operation")]

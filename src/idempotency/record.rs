@@ -165,6 +165,13 @@ impl StoredRecord {
 }
 
 impl Record {
+    /// Copies the response, if any, out of shared network buffers.
+    pub fn detach_response(&mut self) {
+        if let State::Completed(response) | State::Unknown { response: Some(response), .. } = &mut self.state {
+            response.detach();
+        }
+    }
+
     /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease expires when `idle`
     /// is strictly greater than its duration.
     #[must_use]

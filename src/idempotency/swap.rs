@@ -68,6 +68,15 @@ impl Write {
         }
     }
 
+    /// Returns the [size](super::StoredResponse::size) of the response to write, or 0 if there is none.
+    #[must_use]
+    pub fn response_size(&self) -> usize {
+        match self.record().map(|record| &record.state) {
+            Some(State::Completed(response) | State::Unknown { response: Some(response), .. }) => response.size(),
+            Some(State::Claimed | State::Unknown { response: None, .. }) | None => 0,
+        }
+    }
+
     /// Returns whether the writer needs the response in `current` if this write conflicts with that record.
     ///
     /// A retry needs the response to replay it. A request that finishes after another writer completed its record needs
@@ -153,9 +162,8 @@ impl RecordSlot {
     /// Copies the response out of shared network buffers, so that a store can retain the slot in memory.
     #[must_use]
     pub fn detached(mut self) -> Self {
-        let state = self.entry.as_mut().map(|(record, _)| &mut record.state);
-        if let Some(State::Completed(response) | State::Unknown { response: Some(response), .. }) = state {
-            response.detach();
+        if let Some((record, _)) = &mut self.entry {
+            record.detach_response();
         }
         self
     }

@@ -23,7 +23,7 @@ use super::{
     tombstones::Tombstones,
     usage::{Usage, UsageEstimate},
 };
-use crate::idempotency::{ClaimToken, Expect, RecordId, State, StoredRecord, SwapResult, Write};
+use crate::idempotency::{ClaimToken, Expect, RecordId, StoredRecord, SwapResult, Write};
 
 /// Longer than the default `store.quarantine`, so that each data loss is logged only once.
 pub(super) const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(90);
@@ -343,10 +343,7 @@ impl AdmissionStore {
         expect: Expect,
         write: &'a Write,
     ) -> StoreFuture<'a, SwapResult> {
-        let bytes = match write.record().map(|record| &record.state) {
-            Some(State::Completed(response) | State::Unknown { response: Some(response), .. }) => response.size(),
-            Some(State::Claimed | State::Unknown { response: None, .. }) | None => 0,
-        };
+        let bytes = write.response_size();
         if bytes < MIN_ESTIMATED_BYTES {
             return self.inner.swap(id, expect, write);
         }
