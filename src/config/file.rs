@@ -132,7 +132,8 @@ pub(super) struct Upstream {
     /// the upstream's keep-alive timeout.
     #[schemars(extend("default" = "2s"))]
     pub(super) idle_reuse: Located<BoundedDuration<0>>,
-    /// Maximum concurrent protected upstream requests. Further requests wait up to `connect_timeout`, then get 503.
+    /// Maximum concurrent protected upstream requests, including those whose outcome is being written to the store.
+    /// Further requests wait up to `connect_timeout`, then get 503.
     #[schemars(extend("default" = 256))]
     pub(super) max_connections: Located<BoundedInt<1, 1_000_000>>,
     /// The `Host` header to send: `preserve` (the client's) or `upstream` (the host in `url`).

@@ -253,11 +253,13 @@ where
         };
         match frame.into_data() {
             Ok(data) => {
-                let length = (buffer.len() + data.len()) as u64;
-                let fits = length <= limit && reservation.grow_for_response(data.len(), length);
-                if fits && let Some(Ok(remaining)) = body.size_hint().exact().map(usize::try_from) {
-                    // If the announced length cannot be allocated at once, the buffer grows as the data arrives.
-                    let _ = buffer.try_reserve_exact(data.len().saturating_add(remaining));
+                // An announced length is allocated at once, so it is also counted at once.
+                let remaining = body.size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+                let length = (buffer.len() + data.len()).saturating_add(remaining.unwrap_or(0));
+                let fits = length as u64 <= limit && reservation.ensure_for_response(length);
+                if fits && remaining.is_some() {
+                    // If the allocation fails, the buffer grows as the data arrives.
+                    let _ = buffer.try_reserve_exact(length - buffer.len());
                 }
                 buffer.extend_from_slice(&data);
                 if !fits {

@@ -12,13 +12,16 @@ use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
-use tokio::{sync::Semaphore, task::spawn_blocking};
+use tokio::sync::Semaphore;
 
 use self::decoder::{Coding, Decoder};
 use super::body::{Body, BoxError, SEND_BUFFER_BYTES, StreamingMemory};
 use crate::{
     idempotency::{HeaderList, StoredBody, StoredResponse, rejection::Overload},
-    runtime::memory_budget::{MemoryBudget, Reservation},
+    runtime::{
+        blocking,
+        memory_budget::{MemoryBudget, Reservation},
+    },
     telemetry::log::with_sources,
     upstream::headers::list_members,
 };
@@ -88,7 +91,7 @@ impl DecodedBody {
         if bytes.is_empty() {
             return Ok(None);
         }
-        let length = match measure(coding.decoder(bytes.clone())).await {
+        let length = match measure(coding, bytes.clone()).await {
             Ok(length) => length,
             Err(error) => {
                 let error = with_sources(&error);
@@ -98,7 +101,7 @@ impl DecodedBody {
         };
         let decoder_bytes = coding.memory_for(length);
         let mut reservation = budget.reserve();
-        if !reservation.grow_for_response(decoder_bytes, length) {
+        if !reservation.ensure_for_replay(decoder_bytes, length) {
             return Err(Overload::BodyMemory);
         }
         let buffers = usize::try_from(length).unwrap_or(usize::MAX).min(SEND_BUFFER_BYTES);
@@ -115,7 +118,7 @@ impl DecodedBody {
             response.headers_mut().insert(header::CONTENT_LENGTH, self.length.into());
         }
         response.extensions_mut().insert(self.memory);
-        let chunks = stream::try_unfold(self, |body| async move { spawn_blocking(move || body.next_frame()).await? });
+        let chunks = stream::try_unfold(self, |body| async move { blocking::run(move || body.next_frame()).await? });
         response.map(|trailers| StreamBody::new(chunks.chain(BodyStream::new(trailers))).boxed_unsync())
     }
 
@@ -127,14 +130,10 @@ impl DecodedBody {
 }
 
 /// Returns the decoded length in bytes.
-async fn measure(decoder: Decoder) -> io::Result<u64> {
-    let permit = MEASURING.acquire().await.map_err(io::Error::other)?;
-    let task = spawn_blocking(move || {
-        // The task continues after a client disconnects, so it must own the permit.
-        let _permit = permit;
-        io::copy(&mut decoder.take(MAX_DECODED_BYTES + 1), &mut io::sink())
-    });
-    match task.await?? {
+async fn measure(coding: Coding, encoded: Bytes) -> io::Result<u64> {
+    // The decoder is created after the wait for a permit, because its buffers are not counted yet.
+    let count = move || io::copy(&mut coding.decoder(encoded).take(MAX_DECODED_BYTES + 1), &mut io::sink());
+    match blocking::run_limited(&MEASURING, count).await?? {
         length @ ..=MAX_DECODED_BYTES => Ok(length),
         _ => Err(io::Error::other(format!("the decoded body exceeds {} MiB", MAX_DECODED_BYTES >> 20))),
     }

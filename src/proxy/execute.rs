@@ -34,9 +34,8 @@ use crate::{
         response::{is_replayable, replayable_headers, set_trace_link},
     },
     routes::Route,
-    runtime::memory_budget::with_guard,
     telemetry::{metrics, otlp::SpanParent},
-    upstream::headers::RequestKind,
+    upstream::{UpstreamPermit, headers::RequestKind},
 };
 
 /// The result of [`execute`].
@@ -108,7 +107,8 @@ impl Execution {
     async fn run(self, mut guard: Box<ClaimGuard>, request: BufferedRequest, sender: ReplySender) {
         let gauge = self.config.route_metrics(&self.route).track_execution();
         let mut sender = Some(sender);
-        let (result, upstream) = guard.renew_during(pin!(self.call_upstream(&guard, request, &mut sender))).await;
+        let (result, upstream, upstream_permit) =
+            guard.renew_during(pin!(self.call_upstream(&guard, request, &mut sender))).await;
         failpoint::hit(Point::ResponseRead);
 
         let running = (guard.take_permit(), gauge);
@@ -117,7 +117,9 @@ impl Execution {
             self.proxy.metrics.record_limit_reached(metrics::Limit::StoredResponse);
         }
         let started = Instant::now();
-        let status = guard.settle(settlement, result.reservation()).await;
+        let status = guard.settle(settlement).await;
+        // Held until now, so that responses cannot pile up in memory when the store is slower than the upstream.
+        drop(upstream_permit);
         self.parent_span.record_step("settle", started, status.as_str());
         let timings = Timings { upstream, store: started.elapsed(), ..Timings::default() };
 
@@ -133,14 +135,14 @@ impl Execution {
         }
     }
 
-    /// Returns the upstream's result and the time it took. If `response_timeout` passes first, sends the client a 504
-    /// through `sender` and keeps waiting.
+    /// Returns the upstream's result, the time it took, and the call's permit. If `response_timeout` passes first, sends
+    /// the client a 504 through `sender` and keeps waiting.
     async fn call_upstream(
         &self,
         guard: &ClaimGuard,
         outgoing: BufferedRequest,
         sender: &mut Option<ReplySender>,
-    ) -> (UpstreamResult, Duration) {
+    ) -> (UpstreamResult, Duration, Option<UpstreamPermit>) {
         let started = Instant::now();
         let mut call = UpstreamCall {
             proxy: &self.proxy,
@@ -150,6 +152,7 @@ impl Execution {
             max_response_body: self.route.policy.max_response_body,
             span: self.parent_span.start_upstream(&self.method, || self.config.upstream.settings().target.address()),
             execution_deadline: None,
+            permit: None,
         };
         let on_timeout = || {
             if let Some(sender) = sender.take() {
@@ -161,7 +164,7 @@ impl Execution {
         let elapsed = started.elapsed();
         result.record_on_span(&mut call.span);
         self.record_upstream_metrics(&result, elapsed);
-        (result, elapsed)
+        (result, elapsed, call.permit)
     }
 
     fn record_upstream_metrics(&self, result: &UpstreamResult, elapsed: Duration) {
@@ -218,7 +221,7 @@ impl Execution {
         let (record_id, route) = (&self.record_id, &self.route.name);
         let response = match result {
             UpstreamResult::Complete { head, bytes, trailers, reservation } => {
-                response::buffered(head, with_guard(bytes, reservation), &trailers, self.wants_trailers, &self.method)
+                response::buffered(head, reservation.attach_to(bytes), &trailers, self.wants_trailers, &self.method)
             }
             UpstreamResult::Streaming { mut head, prefix, rest, reason, reservation } => {
                 head.extensions.clear();

@@ -26,17 +26,23 @@ use self::{responses::WaitingResponses, uploads::WaitingUploads};
 const SMALL_SHARE_DIVISOR: u64 = 16;
 /// Shed uploads may always hold this much memory, so that one upload can displace several from a small budget.
 const MIN_CLOSING_BYTES: u64 = 4 << 20;
+/// Small replays may exceed the limit by this fraction of it, which is more than the requests that ask for them may.
+const REPLAY_SHARE_DIVISOR: u64 = 8;
+/// Small replays may always exceed the limit by this much, so that a very small budget still replays its responses.
+const MIN_REPLAY_SHARE: u64 = 1 << 20;
 /// Waiting responses must leave this fraction of the limit to other bodies.
 const HEADROOM_DIVISOR: u64 = 4;
 /// One request's overhead is capped at this fraction of the limit, so that a very small budget remains usable.
 const MAX_OVERHEAD_DIVISOR: u64 = 32;
+/// The task and store command of a write that is retried in the background.
+const RETRY_OVERHEAD: usize = 16 << 10;
 /// The largest body of a small request.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
 
 /// The received blocks of an unfinished request body, and their reservation.
 pub(crate) type PartialUpload = (Vec<Vec<u8>>, Reservation);
 
-/// Responses up to this size are buffered even when the budget is exhausted.
+/// Responses up to this size are buffered and replayed even when the budget is exhausted.
 pub(crate) const SMALL_RESPONSE_BYTES: u64 = 64 << 10;
 
 /// A limit on the total size of buffered bodies. Clones share the same budget.
@@ -160,6 +166,14 @@ impl MemoryBudget {
         WaitingResponse { id, overhead: reservation }
     }
 
+    /// Reserves memory to retry a store write with a response of `bytes` after its request has ended. The write cannot
+    /// be refused, so this may exceed the limit.
+    pub(crate) fn reserve_for_retry(&self, bytes: usize) -> Reservation {
+        let mut reservation = self.reserve();
+        reservation.grow_beyond_limit(bytes + self.cap_overhead(RETRY_OVERHEAD));
+        reservation
+    }
+
     /// Returns how many bytes of one request's `overhead` to reserve.
     pub(crate) fn cap_overhead(&self, overhead: usize) -> usize {
         overhead.min(usize::try_from(self.usage().1 / MAX_OVERHEAD_DIVISOR).unwrap_or(usize::MAX))
@@ -191,12 +205,24 @@ impl Reservation {
     /// Grows the reservation to at least `bytes`, for a request body of `length` bytes. A small body may exceed the
     /// limit slightly, so that large ones cannot block it.
     pub(crate) fn ensure_for_request(&mut self, bytes: usize, length: usize) -> bool {
+        let share = self.counters.limit.load(Relaxed) / SMALL_SHARE_DIVISOR;
+        self.ensure(bytes, (length <= SMALL_REQUEST_BYTES).then_some(share))
+    }
+
+    /// Grows the reservation to at least `bytes`, to replay a body of `length` bytes. A small body may exceed the limit
+    /// slightly.
+    pub(crate) fn ensure_for_replay(&mut self, bytes: usize, length: u64) -> bool {
+        let share = (self.counters.limit.load(Relaxed) / REPLAY_SHARE_DIVISOR).max(MIN_REPLAY_SHARE);
+        self.ensure(bytes, (length <= SMALL_RESPONSE_BYTES).then_some(share))
+    }
+
+    /// Grows the reservation to at least `bytes`. If shedding does not make room, exceeds the limit by up to `excess`.
+    fn ensure(&mut self, bytes: usize, excess: Option<u64>) -> bool {
         let missing = bytes.saturating_sub(usize::try_from(self.bytes).unwrap_or(usize::MAX));
         let limit = self.counters.limit.load(Relaxed);
         missing == 0
             || self.grow(missing)
-            || (length <= SMALL_REQUEST_BYTES
-                && self.grow_within(missing, limit.saturating_add(limit / SMALL_SHARE_DIVISOR)))
+            || excess.is_some_and(|excess| self.grow_within(missing, limit.saturating_add(excess)))
     }
 
     fn grow_within(&mut self, additional: usize, limit: u64) -> bool {
@@ -211,19 +237,13 @@ impl Reservation {
         reserved.is_ok()
     }
 
-    /// Like [`grow`](Self::grow), but always succeeds while `total_length`, the response size including the new bytes,
-    /// is at most 64 KiB.
+    /// Grows the reservation to at least `length` bytes of an upstream response. Always succeeds up to 64 KiB.
     ///
     /// The operation has already executed, so discarding a small response would leave retries with nothing to replay.
-    /// Usage can therefore exceed the budget, by an amount that the connection limits bound. New request bodies are
-    /// rejected until usage drops again.
-    #[must_use]
-    pub fn grow_for_response(&mut self, additional: usize, total_length: u64) -> bool {
-        if total_length > SMALL_RESPONSE_BYTES {
-            return self.grow(additional);
-        }
-        self.grow_beyond_limit(additional);
-        true
+    /// Usage can therefore exceed the budget, by an amount that `upstream.max_connections` bounds. New request
+    /// bodies are rejected until usage drops again.
+    pub(crate) fn ensure_for_response(&mut self, length: usize) -> bool {
+        self.ensure(length, (length as u64 <= SMALL_RESPONSE_BYTES).then_some(u64::MAX))
     }
 
     fn grow_beyond_limit(&mut self, additional: usize) {
@@ -231,15 +251,6 @@ impl Reservation {
             self.counters.used.fetch_add(additional as u64, Relaxed);
             self.bytes += additional as u64;
         }
-    }
-
-    /// Grows the reservation to at least `length` bytes, under the rules of
-    /// [`grow_for_response`](Self::grow_for_response).
-    #[must_use]
-    pub fn ensure_for_response(&mut self, length: usize) -> bool {
-        let total_length = length as u64;
-        let missing = length.saturating_sub(usize::try_from(self.bytes).unwrap_or(usize::MAX));
-        missing == 0 || self.grow_for_response(missing, total_length)
     }
 
     /// Ties the reservation to `bytes`. It is released when the last clone or slice of the result is dropped.

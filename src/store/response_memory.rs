@@ -23,7 +23,7 @@ pub(super) fn attach_reservation(record: &mut Record, mut reservation: Reservati
     if let Some(StoredBody::Full { bytes, .. }) = body_mut(record)
         && !bytes.is_empty()
     {
-        if !reservation.ensure_for_response(bytes.len()) {
+        if !reservation.ensure_for_replay(bytes.len(), bytes.len() as u64) {
             return Err(StoreError::MemoryLimit);
         }
         *bytes = reservation.attach_to(std::mem::take(bytes));

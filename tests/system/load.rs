@@ -5,6 +5,7 @@ mod hostile_connections;
 mod keys_list;
 mod large_bodies;
 mod resource_limits;
+mod slow_store;
 mod stalled_uploads;
 mod store_flood;
 mod unread_responses;

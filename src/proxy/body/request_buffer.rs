@@ -11,8 +11,8 @@ const BLOCK_BYTES: usize = 16 << 10;
 /// The state of a connection and its request (measured at 21 KiB), the unused part of the last block, and a margin for
 /// the allocator.
 const FIXED_OVERHEAD: usize = 48 << 10;
-/// The tasks and store commands of a running request. One HTTP/2 connection can start 200 requests at once.
-const RUNNING_OVERHEAD: usize = 20 << 10;
+/// The tasks, buffers and store commands of a running request. One HTTP/2 connection can start 200 requests at once.
+const RUNNING_OVERHEAD: usize = 32 << 10;
 /// hyper's read buffer grows with the input, up to twice the default `server.max_header_bytes`.
 const MAX_READ_BUFFER: usize = 128 << 10;
 /// The framing of one chunk, which also passes through the read buffer.

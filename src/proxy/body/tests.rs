@@ -102,9 +102,9 @@ async fn oldest_upload_is_shed_and_its_memory_is_free_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn small_requests_fit_beside_complete_bodies() {
-    let memory = MemoryBudget::new(1 << 20);
+    let memory = MemoryBudget::new(2 << 20);
     let mut complete = memory.reserve();
-    assert!(complete.grow(1 << 20));
+    assert!(complete.grow(2 << 20));
     let mut waiting = Box::pin(collected(ScriptedBody { stalls: true, ..script(&["ab"]) }, 9, &memory));
     assert_eq!(poll_immediate(&mut waiting).await, None);
     let large = script(&[&*"x".repeat(20_000).leak()]);
@@ -214,6 +214,29 @@ async fn only_small_responses_may_exceed_budget() {
     assert!(matches!(large, Buffered::TooLarge { .. }));
     drop((small, large, upload));
     assert!(memory.reserve().grow(100), "all reservations must be released");
+}
+
+#[tokio::test(start_paused = true)]
+async fn announced_response_length_is_counted_when_it_is_allocated() {
+    struct Announcing(ScriptedBody);
+    impl http_body::Body for Announcing {
+        type Data = Bytes;
+        type Error = BoxError;
+
+        fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+            Pin::new(&mut self.0).poll_frame(cx)
+        }
+
+        fn size_hint(&self) -> SizeHint {
+            SizeHint::with_exact(900_000)
+        }
+    }
+    let body = || Announcing(ScriptedBody { stalls: true, ..script(&["ab"]) });
+    let memory = MemoryBudget::new(1 << 20);
+    let mut first = std::pin::pin!(buffer_response(body(), 1 << 20, SECOND, &memory));
+    assert!(poll_immediate(&mut first).await.is_none());
+    assert_eq!(memory.usage().0, 900_002);
+    assert!(matches!(buffer_response(body(), 1 << 20, SECOND, &memory).await, Buffered::TooLarge { .. }));
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,17 +7,26 @@ use crate::{
         Claim, Expect, Record, State, StoredRecord, SwapResult, Write,
         operator::{LateOutcome, classify_late_outcome},
     },
-    proxy::Proxy,
+    proxy::{Proxy, inflight::InFlightGuard},
     runtime::shutdown::Phase,
     store::{Store, StoreError},
     telemetry::log::AUDIT_TARGET,
 };
 
-/// Retries an outcome write until the store replies or the shutdown grace period expires, then drops `guards`.
+/// Retries an outcome write until the store replies or the shutdown grace period expires, then drops `in_flight`.
 ///
 /// If the store rejects the write, the lease is renewed instead so that retries still get `in-progress`.
-pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, write: Write, guards: impl Send + 'static) {
+pub(super) fn retry_in_background(
+    proxy: &Arc<Proxy>,
+    claim: Claim,
+    mut write: Write,
+    in_flight: Option<InFlightGuard>,
+) {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+    if let Write::Complete(record) | Write::MarkUnknown(record) = &mut write {
+        record.detach_response();
+    }
+    let memory = proxy.memory.reserve_for_retry(write.response_size());
     let proxy = Arc::clone(proxy);
     let tracker = proxy.outcome_tasks.clone();
     let pending_gauge = proxy.metrics.track_pending_write();
@@ -32,7 +41,7 @@ pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, write: Write
                 );
             }
         }
-        drop((guards, pending_gauge));
+        drop((in_flight, memory, pending_gauge));
     }));
 }
 

@@ -17,6 +17,7 @@ use crate::{
 pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
     let release = PendingRelease { proxy: Arc::clone(proxy), claim };
+    let memory = proxy.memory.reserve_for_retry(0);
     let shutdown = proxy.shutdown.clone();
     let tracker = proxy.outcome_tasks.clone();
     runtime.spawn(tracker.track_future(async move {
@@ -26,6 +27,7 @@ pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
             }
             () = shutdown.reached(Phase::GraceExpired) => {}
         }
+        drop(memory);
     }));
 }
 
@@ -61,6 +63,7 @@ impl PendingRelease {
     /// recreate it after the first release.
     async fn repeat_after_lease(self) {
         tokio::time::sleep(self.claim.lease).await;
-        self.retry_until_acknowledged().await;
+        // Boxed to keep the sleeping task small.
+        Box::pin(self.retry_until_acknowledged()).await;
     }
 }

@@ -52,7 +52,7 @@ pub(crate) enum UpstreamResult {
     /// Some or all of the request was sent, but no final response head arrived.
     Lost(UnknownReason),
     /// A fully buffered response.
-    Complete { head: http::response::Parts, bytes: Bytes, trailers: HeaderList, reservation: Arc<Reservation> },
+    Complete { head: http::response::Parts, bytes: Bytes, trailers: HeaderList, reservation: Reservation },
     /// An event stream, or a response too large to buffer. `prefix` has been read and `rest` has not.
     Streaming {
         head: http::response::Parts,
@@ -72,14 +72,6 @@ impl UpstreamResult {
             Self::Lost(reason) => span.end_with_error(reason.label()),
             Self::Complete { head, .. } | Self::Streaming { head, .. } => span.end_with_status(head.status),
             Self::Truncated { .. } => span.end_with_error("response_truncated"),
-        }
-    }
-
-    /// Returns the memory reservation of a fully buffered response.
-    pub(crate) fn reservation(&self) -> Option<Arc<Reservation>> {
-        match self {
-            Self::Complete { reservation, .. } => Some(Arc::clone(reservation)),
-            Self::NotSent(_) | Self::Lost(_) | Self::Streaming { .. } | Self::Truncated { .. } => None,
         }
     }
 }
@@ -109,6 +101,8 @@ pub(crate) struct UpstreamCall<'a> {
     pub(crate) span: UpstreamSpan,
     /// When to stop waiting for the upstream: the time of the first send attempt plus `max_execution`.
     pub(crate) execution_deadline: Option<Instant>,
+    /// The `upstream.max_connections` permit, once it has been acquired.
+    pub(crate) permit: Option<UpstreamPermit>,
 }
 
 impl UpstreamCall<'_> {
@@ -131,6 +125,7 @@ impl UpstreamCall<'_> {
             // The upstream did not process the request, so one retry on a new connection is safe.
             sent = self.send(&permit, Freshness::New, &mut on_response_timeout).await;
         }
+        self.permit = Some(permit);
         match sent {
             SendResult::Response(response) => self.read_body(*response).await,
             SendResult::Retryable => UpstreamResult::NotSent(NotSent::Unreachable),
@@ -255,7 +250,7 @@ impl UpstreamCall<'_> {
         match buffered {
             Buffered::Complete { bytes, mut trailers, reservation } => {
                 trailers.retain(|(name, _)| !response::is_idempotency_header(name.as_str()));
-                UpstreamResult::Complete { head, bytes, trailers, reservation: Arc::new(reservation) }
+                UpstreamResult::Complete { head, bytes, trailers, reservation }
             }
             Buffered::TooLarge { prefix, rest, reservation } => UpstreamResult::Streaming {
                 head,

@@ -103,3 +103,16 @@ async fn very_small_budget_sheds_only_stalled_responses() {
     assert!(!Response::wait(&budget, 1).is_shed());
     assert_eq!(responses.each_ref().map(Response::is_shed), [true, false, false]);
 }
+
+#[test]
+fn small_replays_exceed_the_limit_by_at_most_an_eighth() {
+    const SMALL: usize = SMALL_RESPONSE_BYTES as usize;
+    let budget = MemoryBudget::new(64 << 20);
+    let mut running = budget.reserve();
+    assert!(running.grow(64 << 20));
+    assert!(!budget.reserve().ensure_for_replay(SMALL + 1, SMALL_RESPONSE_BYTES + 1));
+    let mut replays: Vec<_> = (0..1000).map(|_| budget.reserve()).collect();
+    replays.retain_mut(|replay| replay.ensure_for_replay(SMALL, SMALL_RESPONSE_BYTES));
+    assert_eq!(budget.usage().0, 72 << 20);
+    assert!(budget.reserve().ensure_for_response(SMALL), "an executed request must keep its response");
+}

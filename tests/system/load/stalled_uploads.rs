@@ -52,8 +52,8 @@ fn stall_first(proxy: &Proxy) -> Vec<Client> {
     clients
 }
 
-/// Runs `attack`, which returns its open connections. Resident memory may reach 1.5 times the budget, as in the
-/// Kubernetes manifest. With a smaller budget than the default, the idle process is not counted.
+/// Runs `attack`, which returns its open connections. Resident memory may reach 1.5 times the budget. With a smaller
+/// budget than the default, the idle process is not counted.
 fn survive<T>(budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();

@@ -90,7 +90,7 @@ fn stall_h2_replays(proxy: &Proxy, target: &str, connections: usize) -> Vec<(H2C
 }
 
 /// Runs `attack`, which returns its open connections and executes the key `unread`. Resident memory may reach 1.5 times
-/// the budget, as in the Kubernetes manifest. With a smaller budget than the default, the idle process is not counted.
+/// the budget. With a smaller budget than the default, the idle process is not counted.
 fn survive<T>(backend: &Backend, budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
     let upstream = upstream();
     let proxy = start_proxy(backend, &upstream, budget_mib);

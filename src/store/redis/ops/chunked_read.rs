@@ -174,7 +174,7 @@ impl RedisStore {
             }
             if offset == partial.prefix.len() {
                 let length = usize::try_from(chunk.length).unwrap_or(usize::MAX);
-                if !reservation.grow_for_response(length, chunk.length) {
+                if !reservation.ensure_for_replay(length, chunk.length) {
                     return Err(ReadError::Store(StoreError::MemoryLimit));
                 }
                 bytes.reserve_exact(length.saturating_sub(offset));

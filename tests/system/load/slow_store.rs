@@ -1,0 +1,92 @@
+//! Responses must not pile up in memory when the store is slower than the upstream.
+
+use crate::{
+    all_stores::limits::body_memory,
+    support::{
+        client::{Req, parallel},
+        fault_relay::FaultRelay,
+        proxy::{Proxy, ProxyBuilder},
+        redis::RedisServer,
+        sync::Latch,
+        upstream::{Script, Upstream},
+    },
+};
+
+/// Too large to be compressed, and written over the Redis connection for large records.
+const LARGE: usize = 900_000;
+const PART_OF_BODY: &[u8] = b"xxxxxxxxxxxxxxxx";
+
+fn large_responses() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(201, &[], &vec![b'x'; LARGE]);
+    }))
+}
+
+fn proxy_behind(relay: &FaultRelay, upstream: &Upstream) -> ProxyBuilder {
+    let builder = Proxy::builder(upstream).store(&format!("redis://{}", relay.address()));
+    builder.set("store", "timeout = \"15s\"").defaults("lease = \"60s\"")
+}
+
+#[test]
+fn request_counts_towards_max_connections_until_its_outcome_is_stored() {
+    let (redis, upstream) = (RedisServer::start(), large_responses());
+    let relay = FaultRelay::start(redis.address());
+    let builder = proxy_behind(&relay, &upstream).set("upstream", "max_connections = 1");
+    let proxy = builder.set("upstream", "connect_timeout = \"1s\"").start();
+    relay.hold_at(PART_OF_BODY);
+    let mut first = Req::pay("first").begin(proxy.address());
+    relay.wait_held();
+    proxy.send(&Req::pay("second")).expect(503, "overloaded", "not-executed");
+    relay.restore();
+    first.response().expect(201, "", "executed");
+    proxy.send(&Req::pay("second")).expect(201, "", "executed");
+    assert_eq!(["first", "second"].map(|key| upstream.executions(key)), [1, 1]);
+}
+
+#[test]
+fn responses_that_wait_for_redis_are_not_copied() {
+    const REQUESTS: usize = 100;
+    let (redis, upstream) = (RedisServer::start(), large_responses());
+    let relay = FaultRelay::start(redis.address());
+    let proxy = proxy_behind(&relay, &upstream).start();
+    let idle = proxy.peak_memory();
+    let request = |number| Req::pay(&format!("k{number}"));
+    relay.hold_at(PART_OF_BODY);
+    std::thread::scope(|scope| {
+        scope.spawn(|| parallel(REQUESTS, |number| proxy.send(&request(number)).expect(201, "", "executed").status));
+        proxy.wait_until("all responses are buffered", || body_memory(&proxy) >= (REQUESTS * LARGE) as f64);
+        relay.restore();
+    });
+    let growth = proxy.peak_memory() - idle;
+    assert!(growth < (2 * REQUESTS * LARGE) as u64, "{} MiB", growth >> 20);
+    for number in 0..REQUESTS {
+        assert_eq!(proxy.send(&request(number)).expect(201, "", "replayed").body.len(), LARGE);
+    }
+    assert_eq!(upstream.executions_total(), REQUESTS);
+}
+
+#[test]
+fn writes_that_are_retried_in_the_background_count_against_the_budget() {
+    const HEADER_BYTES: usize = 50_000;
+    for (status, counted, retry) in [(204, HEADER_BYTES, "replayed"), (429, 1, "released")] {
+        let (redis, latch) = (RedisServer::start(), Latch::new());
+        let script_latch = latch.clone();
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            exchange.execute();
+            script_latch.wait();
+            exchange.respond(status, &[("Link", &"x".repeat(HEADER_BYTES))], b"");
+        }));
+        let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+        let mut client = Req::pay("k").begin(proxy.address());
+        latch.wait_for_waiters(1);
+        redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+        latch.open();
+        client.response().expect(status, "", "unrecorded");
+        assert!(body_memory(&proxy) >= counted as f64);
+        redis.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
+        proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
+        proxy.send_until_not(&Req::pay("k"), "store-unavailable").expect(status, "", retry);
+        assert_eq!(upstream.executions("k"), if retry == "replayed" { 1 } else { 2 });
+    }
+}
