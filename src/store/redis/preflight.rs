@@ -84,6 +84,8 @@ pub(super) enum SettingWarning {
     NotDurable,
     /// The eviction policy is not known to be `noeviction`, and `store.allow_eviction` permits it.
     Evicting,
+    /// The eviction policy also applies to keys without a TTL.
+    EvictingMetadata,
     /// No `maxmemory`.
     Unbounded,
     /// Replicas are connected, and `store.wait_replicas` is 0.
@@ -98,7 +100,7 @@ impl SettingWarning {
     /// Returns where the setting is changed.
     pub(super) fn remedy(self) -> &'static str {
         match self {
-            Self::NotDurable | Self::Evicting | Self::Unbounded => "edit redis.conf",
+            Self::NotDurable | Self::Evicting | Self::EvictingMetadata | Self::Unbounded => "edit redis.conf",
             Self::ReplicasNotAwaited { .. } | Self::FewerReplicas { .. } | Self::MoreReplicas { .. } => {
                 "make store.wait_replicas equal to the number of replicas per primary"
             }
@@ -113,6 +115,11 @@ impl SettingWarning {
             }
             Self::Evicting => {
                 "Redis may evict records (store.allow_eviction), and their retries would execute again".to_owned()
+            }
+            Self::EvictingMetadata => {
+                "an allkeys-* policy can evict oncegate's metadata, which counts as data loss and suspends new keys \
+                 for store.quarantine: use a volatile-* policy"
+                    .to_owned()
             }
             Self::Unbounded => {
                 "Redis has no maxmemory and may be killed when the host runs out of memory: set maxmemory, with \
@@ -226,6 +233,9 @@ fn check_durability(info: &str, requirements: &Requirements) -> Result<Vec<Setti
                  the risk with store.allow_eviction = true"
             )));
         }
+    }
+    if eviction_policy(info).is_some_and(|policy| policy.starts_with("allkeys-")) {
+        warnings.push(SettingWarning::EvictingMetadata);
     }
     if info_field(info, "maxmemory") == Some("0") {
         warnings.push(SettingWarning::Unbounded);

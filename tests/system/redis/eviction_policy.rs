@@ -1,9 +1,10 @@
-//! A Redis endpoint whose `INFO` omits the memory fields, so that its eviction policy cannot be determined.
+//! A Redis that evicts keys, or whose `INFO` omits the memory fields so that its eviction policy cannot be determined.
 
 use crate::support::{
     client::Req,
     doctor::{check_status, doctor, row},
     fault_relay::FaultRelay,
+    metrics::Scrape,
     proxy::{Proxy, ProxyBuilder},
     redis::RedisServer,
     redis_topology::{RedisCluster, wait_for},
@@ -52,6 +53,53 @@ fn unreported_policy_must_be_confirmed_and_a_reported_one_takes_precedence() {
     proxy.wait_log_text("data loss detected");
     assert_eq!(proxy.send(&Req::pay("k2")).problem_type(), "store-unavailable");
     assert_eq!(upstream.executions("k2"), 1);
+}
+
+/// No request is sent until the instance is unready, so only its own polls can find that Redis is full.
+fn expect_full_until_memory_is_freed(redis: &RedisServer, config: &ProxyBuilder, upstream: &Upstream) {
+    let proxy = config.start();
+    redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
+    proxy.wait_log_text("out of memory: raise maxmemory");
+    let polls =
+        || Scrape::fetch(&proxy).get("oncegate_store_operation_seconds_count{op=\"config_check\",backend=\"redis\"}");
+    for _ in 0..3 {
+        let before = polls();
+        proxy.wait_until("the store is polled", || polls() > before);
+        assert!(proxy.admin_get("/readyz").text().contains("store: full"));
+        proxy.send(&Req::pay("k")).expect(503, "store-unavailable", "not-executed");
+    }
+    redis.command(&["CONFIG", "SET", "maxmemory", "64mb"]);
+    proxy.wait_ready();
+    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("k"), 1);
+    assert_eq!(redis.command(&["EXISTS", "oncegate:{agreement}:unused"]), ":0\r\n");
+}
+
+#[test]
+fn full_redis_that_hides_its_usage_is_reported() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let relay = FaultRelay::start(redis.address());
+    hide_memory_fields(&relay);
+    let config = proxy_behind(&relay, &upstream).set("store", "assume_noeviction = true");
+    expect_full_until_memory_is_freed(&redis, &config, &upstream);
+}
+
+#[test]
+fn full_cache_with_nothing_to_evict_is_reported() {
+    let (redis, upstream) = (RedisServer::start_with(&["--maxmemory-policy", "volatile-lru"]), Upstream::payments());
+    let config = Proxy::builder(&upstream).store(&redis.url()).set("store", "allow_eviction = true");
+    expect_full_until_memory_is_freed(&redis, &config, &upstream);
+}
+
+#[test]
+fn policy_that_can_evict_the_metadata_is_named_before_and_after_the_loss() {
+    let (redis, upstream) = (RedisServer::start_with(&["--maxmemory-policy", "allkeys-random"]), Upstream::payments());
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", "allow_eviction = true").start();
+    proxy.wait_log_text("use a volatile-* policy");
+    let (_, rows) = doctor(&proxy.config.file());
+    assert!(rows.iter().any(|row| row.to_string().contains("use a volatile-* policy")), "{rows:?}");
+    redis.command(&["DEL", "oncegate:{agreement}:record"]);
+    proxy.wait_log_text("an allkeys-* policy evicted");
 }
 
 #[test]

@@ -1,9 +1,16 @@
 //! Decides from a primary's memory usage whether it has room for new claims.
 
+use redis::cmd;
+
+use super::metadata_keys::MetadataKeys;
 use crate::store::{
+    StoreError,
     admission::SuspendReason,
     config_check::LowCapacity,
-    redis::preflight::{info_field, info_number},
+    redis::{
+        conn::{errors, node::NodeConnections},
+        preflight::{info_field, info_number},
+    },
     usage::Space,
 };
 
@@ -35,6 +42,20 @@ pub(crate) fn check(space: Option<Space>, was_full: bool) -> Option<LowCapacity>
             format_mib(max)
         ),
     })
+}
+
+/// Returns a report if the node rejects writes for lack of memory. Redis checks its memory before it evaluates `XX`, so
+/// the test writes nothing.
+pub(super) async fn test_write(
+    conns: &NodeConnections,
+    keys: &MetadataKeys,
+) -> Result<Option<LowCapacity>, StoreError> {
+    let mut command = cmd("SET");
+    command.arg(keys.unused()).arg("").arg("XX");
+    match command.query_async::<()>(&mut conns.ordered_connection()).await.map_err(errors::to_store_error) {
+        Err(StoreError::Refused(text)) => Ok(errors::is_out_of_memory(&text).then(out_of_memory)),
+        reply => reply.map(|()| None),
+    }
 }
 
 /// Returns the report for a node that replied `OOM`.

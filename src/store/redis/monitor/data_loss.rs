@@ -63,8 +63,9 @@ impl LossCause {
     pub(super) fn message(self) -> &'static str {
         match self {
             Self::MetadataMissing => {
-                "Redis lost all data: it was flushed or restarted empty. Set appendonly yes, use a dedicated Redis, \
-                 and fail over only to replicas that are in sync"
+                "Redis lost oncegate's metadata: it was flushed or restarted empty, or an allkeys-* policy evicted the \
+                 key. Set appendonly yes, use a dedicated Redis with maxmemory-policy noeviction, and fail over only \
+                 to replicas that are in sync"
             }
             Self::EpochChanged => {
                 "Redis lost data: its dataset was replaced, or another instance reported a loss. Check the other \

@@ -34,6 +34,11 @@ impl MetadataKeys {
         [self.metadata(), self.key("config")]
     }
 
+    /// Returns a key in the same slot that never exists.
+    pub(super) fn unused(&self) -> String {
+        self.key("unused")
+    }
+
     fn key(&self, suffix: &str) -> String {
         format!("{}:{suffix}", self.prefix)
     }

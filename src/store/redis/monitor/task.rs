@@ -148,6 +148,7 @@ impl Task {
     async fn poll(&self, conns: &NodeConnections, keyspace: &Keyspace, trigger: Trigger) -> Result<(), StoreError> {
         let replica_deadline = tokio::time::Instant::now() + self.shared.settings.timeout * 3 / 4;
         let info = self.check_info(conns).await?;
+        self.check_capacity(conns, keyspace, &info).await?;
         self.check_last_claim(conns, keyspace).await?;
         let reported = lock(&self.health).loss.unreported_loss();
         let delay_if_new = trigger == Trigger::Check { may_be_new: true } && self.may_have_peers(conns, &info);
@@ -184,15 +185,27 @@ impl Task {
         Ok(())
     }
 
-    /// Checks `INFO` for evictions, clock jumps and low memory, and returns it.
+    /// Checks `INFO` for evictions and clock jumps, and returns it.
     async fn check_info(&self, conns: &NodeConnections) -> Result<String, StoreError> {
         let sent_at = since_boot();
         let info: String = cmd("INFO").query_async(&mut conns.ordered_connection()).await.map_err(to_store_error)?;
         self.observe(Observation::Info { text: &info, sent_at });
-        let mut health = lock(&self.health);
-        health.space = capacity::measure(&info, self.shared.settings.allow_eviction);
-        health.low_capacity = capacity::check(health.space, health.low_capacity.is_some());
         Ok(info)
+    }
+
+    /// Checks whether the node has room for new claims.
+    async fn check_capacity(&self, conns: &NodeConnections, keyspace: &Keyspace, info: &str) -> Result<(), StoreError> {
+        let settings = &self.shared.settings;
+        let space = capacity::measure(info, settings.allow_eviction);
+        let mut low_capacity = capacity::check(space, lock(&self.health).low_capacity.is_some());
+        // The limit may be hidden, or the node may have nothing left to evict.
+        let has_unmeasured_limit = space.is_none() && info_number(info, "maxmemory") != Some(0);
+        if has_unmeasured_limit && let Some(&slot) = metadata_slots(keyspace, &[]).first() {
+            low_capacity = capacity::test_write(conns, &MetadataKeys::new(&settings.namespace, slot)).await?;
+        }
+        let mut health = lock(&self.health);
+        (health.space, health.low_capacity) = (space, low_capacity);
+        Ok(())
     }
 
     /// Checks that the node has the latest claim written through an earlier connection. This detects a rollback that

@@ -63,7 +63,7 @@ fn risky_settings_give_warnings() {
             &info_with("noeviction", "allkeys-lru"),
             &Requirements { allow_eviction: true, ..standalone() }
         ),
-        Ok(vec![SettingWarning::Evicting])
+        Ok(vec![SettingWarning::Evicting, SettingWarning::EvictingMetadata])
     );
 }
 
