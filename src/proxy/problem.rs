@@ -234,7 +234,10 @@ impl Problem {
             )
             .idempotency_status(IdempotencyStatus::Executed)
             .with_member("original_status", original_status.map(|status| json!(status.as_u16()))),
-            Rejection::StoreUnavailable => Self::store_unavailable(),
+            Rejection::StoreUnavailable => Self::store_unavailable("The idempotency store is unavailable"),
+            Rejection::ConfigConflict => {
+                Self::store_unavailable("This instance and its store have different idempotency settings for the route")
+            }
             Rejection::Overloaded(overload) => Self {
                 // Draining the rest of the upload would keep its read buffer allocated.
                 close: *overload == Overload::BodyMemory,
@@ -261,13 +264,12 @@ impl Problem {
         .with_retry_after(1)
     }
 
-    fn store_unavailable() -> Self {
+    fn store_unavailable(cause: &str) -> Self {
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "store-unavailable",
             "Store unavailable",
-            "The idempotency store is unavailable. This request was not executed; retry with the same \
-             idempotency key.",
+            format!("{cause}. This request was not executed; retry with the same idempotency key."),
         )
         .with_retry_after(1)
     }

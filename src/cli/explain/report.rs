@@ -316,6 +316,7 @@ fn rejection_reason(rejection: &Rejection) -> String {
         | Rejection::OutcomeUnknown { .. }
         | Rejection::ResponseNotStored { .. }
         | Rejection::StoreUnavailable
+        | Rejection::ConfigConflict
         | Rejection::Overloaded(_)
         | Rejection::Draining => rejection.label().to_owned(),
     }

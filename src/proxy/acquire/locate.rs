@@ -74,7 +74,7 @@ pub(super) async fn locate(operation: &Operation<'_>) -> Result<(LocatedRecord, 
 
 async fn search(operation: &Operation<'_>, view: &NamingView) -> Result<(LocatedRecord, Event), Rejection> {
     if view.suspension == Some(SuspendReason::ConfigMismatch) {
-        return Err(Rejection::StoreUnavailable);
+        return Err(Rejection::ConfigConflict);
     }
     let (proxy, own) = (&*operation.context.proxy, &operation.claim_request);
     let previous = previous_ids(operation, &view.others).await?;

@@ -44,7 +44,7 @@ pub(super) async fn previous_ids(operation: &Operation<'_>, others: &[OtherConfi
         for policy in policies {
             match derive(operation, &other.namespace, policy.clone()).await? {
                 Some(request) if request.id == own.id => {}
-                _ if other.stage == Stage::Current => return Err(Rejection::StoreUnavailable),
+                _ if other.stage == Stage::Current => return Err(Rejection::ConfigConflict),
                 Some(request) => {
                     previous.is_changing |= other.stage == Stage::GracePeriod;
                     if previous.requests.iter().all(|known| known.id != request.id) {

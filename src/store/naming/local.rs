@@ -109,12 +109,19 @@ impl LocalConfig {
 
     fn conflict(&self, stored: &StoredConfig, changes: &str, affected: &str) -> Conflict {
         let flag = self.flag_for(stored);
+        let mut remedy = format!("use the store's settings, or switch the store to these with `oncegate run {flag}`");
+        if stored.history.is_rollback(&self.preferred()) {
+            remedy.push_str(
+                ". These settings were superseded, so this is expected on an old instance during a deploy, and the \
+                 flag would roll the deploy back",
+            );
+        }
         Conflict {
             message: format!(
                 "the store was written with a different configuration: {changes}. {affected} get 503, because their \
                  retries could execute again"
             ),
-            remedy: format!("use the store's settings, or switch the store to these with `oncegate run {flag}`"),
+            remedy,
         }
     }
 }

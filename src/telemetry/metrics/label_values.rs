@@ -72,7 +72,7 @@ impl Outcome {
             Rejection::InProgress { .. } => Self::Conflict,
             Rejection::OutcomeUnknown { .. } => Self::UnknownBlocked,
             Rejection::ResponseNotStored { .. } => Self::NotStored,
-            Rejection::StoreUnavailable => Self::RejectedStore,
+            Rejection::StoreUnavailable | Rejection::ConfigConflict => Self::RejectedStore,
             Rejection::Overloaded(_) => Self::RejectedOverload,
             Rejection::Draining => Self::Draining,
         }

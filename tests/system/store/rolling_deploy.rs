@@ -65,6 +65,8 @@ fn deploy_and_roll_back(url: &str) {
     replace(&mut instances, 0, new.clone().flag(ACCEPT_FLAG));
     expect_refused(&instances[1], "after");
     instances[1].wait_log_text("route `partners` (/partners): `scope` changes");
+    instances[1].wait_log_text("expected on an old instance during a deploy");
+    assert!(instances[1].send(&order("after")).text().contains("different idempotency settings"));
     // A restarted old instance does not undo the change.
     replace(&mut instances, 1, old.clone().flag(ACCEPT_FLAG));
     instances[1].wait_log_text("was not applied");
