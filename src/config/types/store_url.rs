@@ -54,7 +54,7 @@ impl FromText for Location {
 /// Suggests a supported scheme. If `scheme` appears to ask for TLS, so does every suggestion.
 fn scheme_hint(scheme: &str) -> String {
     let scheme = scheme.to_ascii_lowercase();
-    let wants_tls = ["ss", "tls", "valkeys"].into_iter().any(|marker| scheme.contains(marker));
+    let wants_tls = ["ss", "tls", "valkeys", "clusters", "sentinels"].into_iter().any(|marker| scheme.contains(marker));
     let candidates = || SCHEMES.into_iter().filter(|known| !wants_tls || uses_tls(known));
     let same_topology = |known: &&str| known.split_once('+').is_some_and(|(_, topology)| scheme.contains(topology));
     match candidates().find(same_topology).or_else(|| closest_match(&scheme, candidates())) {

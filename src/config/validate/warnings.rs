@@ -199,8 +199,8 @@ fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, report: &mu
             report.warning(span(), message).hint(hint);
         }
         Location::Sentinel(_) | Location::Cluster(_) if file.store.wait_replicas.value.0 == Some(0) => {
-            let hint = "set `wait_replicas` to 1 or more so that replicas store each idempotency key before its \
-                 request is executed";
+            let hint = "set `wait_replicas` to the number of replicas per primary, so that they store each idempotency \
+                 key before its request is executed";
             let message = "a Redis failover can lose unreplicated records, and their retries would execute again";
             report.warning(span(), message).hint(hint);
         }

@@ -147,6 +147,8 @@ fn hints_never_drop_tls() {
         ("rediss+clustr://a", "`rediss+cluster:`"),
         ("REDISS+CLUSTER://a", "`rediss+cluster:`"),
         ("redis+cluster+tls://a", "`rediss+cluster:`"),
+        ("redis+clusters://a", "`rediss+cluster:`"),
+        ("redis+sentinels://a/m", "`rediss+sentinel:`"),
         ("rediss-sentinel://a/m", "`rediss+sentinel:`"),
         ("rediss+unix:/a", "`rediss:`"),
         ("valkeys://a", "`rediss:`"),
