@@ -15,6 +15,8 @@ const FIXED_OVERHEAD: usize = 48 << 10;
 const RUNNING_OVERHEAD: usize = 32 << 10;
 /// hyper's read buffer grows with the input, up to twice the default `server.max_header_bytes`.
 const MAX_READ_BUFFER: usize = 128 << 10;
+/// A head keeps the buffer that it was read or decompressed into allocated, which is up to this many times its size.
+const HEAD_BUFFER_FACTOR: usize = 3;
 /// The framing of one chunk, which also passes through the read buffer.
 const FRAMING_BYTES: usize = 16;
 
@@ -26,7 +28,7 @@ pub(super) struct RequestBuffer<'a> {
     blocks: Vec<Vec<u8>>,
     length: usize,
     chunks: usize,
-    head_bytes: usize,
+    head_memory: usize,
     last_progress: Instant,
 }
 
@@ -40,7 +42,7 @@ impl<'a> RequestBuffer<'a> {
             blocks: Vec::new(),
             length: 0,
             chunks: 0,
-            head_bytes,
+            head_memory: HEAD_BUFFER_FACTOR * head_bytes,
             last_progress: now,
         }
     }
@@ -88,15 +90,14 @@ impl<'a> RequestBuffer<'a> {
     /// Returns the body, or `None` if the budget has no room to run the request. An upload's overhead stays reserved
     /// with the body, because the connection keeps its buffers.
     pub(super) fn finish(self) -> Option<Bytes> {
-        let Self { memory, mut reservation, whole, blocks, length, head_bytes, .. } = self;
-        let fits = reservation.ensure_for_request(length + memory.cap_overhead(RUNNING_OVERHEAD + head_bytes), length);
+        let Self { memory, mut reservation, whole, blocks, length, head_memory, .. } = self;
+        let fits = reservation.ensure_for_request(length + memory.cap_overhead(RUNNING_OVERHEAD + head_memory), length);
         fits.then(|| reservation.attach_to(whole.unwrap_or_else(|| blocks.concat().into())))
     }
 
     fn reserve_with_overhead(&mut self) -> bool {
         let read_buffer = (2 * (self.length + self.chunks * FRAMING_BYTES)).min(MAX_READ_BUFFER);
-        // The head keeps an earlier read buffer allocated.
-        let overhead = FIXED_OVERHEAD + 3 * self.head_bytes + read_buffer;
+        let overhead = FIXED_OVERHEAD + self.head_memory + read_buffer;
         self.reservation.ensure_for_request(self.length + self.memory.cap_overhead(overhead), self.length)
     }
 }

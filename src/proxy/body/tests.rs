@@ -100,6 +100,13 @@ async fn oldest_upload_is_shed_and_its_memory_is_free_at_once() {
     assert_eq!(memory.usage().0, 0);
 }
 
+#[test]
+fn running_request_counts_the_buffer_of_its_head() {
+    let memory = MemoryBudget::new(64 << 20);
+    let _body = RequestBuffer::new(&memory, 60_000, Instant::now()).finish().unwrap();
+    assert_eq!(memory.usage().0, (32 << 10) + 3 * 60_000);
+}
+
 #[tokio::test(start_paused = true)]
 async fn small_requests_fit_beside_complete_bodies() {
     let memory = MemoryBudget::new(2 << 20);

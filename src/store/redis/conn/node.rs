@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use redis::{RedisError, aio::MultiplexedConnection, cmd};
 use tokio::{
     runtime::Handle,
-    sync::{Semaphore, SemaphorePermit},
+    sync::Semaphore,
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -46,10 +46,6 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 /// Concurrent chunked reads per node: enough to saturate the connection while each chunk still meets its timeout.
 const MAX_CHUNKED_READS: usize = 4;
 
-/// Bytes of large records that are being written to one node. Each write makes several copies of its record, which are
-/// outside `limits.body_memory`.
-const MAX_LARGE_WRITE_BYTES: u32 = 4 << 20;
-
 /// A handle to a node's connections, with the redirect state of one operation.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeConnections {
@@ -70,9 +66,6 @@ struct Connections {
     /// Per-worker replacements for `small`, indexed by worker number minus one. `None` if connecting failed.
     per_worker: Vec<Option<SharedConnection>>,
     read_permits: Arc<Semaphore>,
-    /// One permit per byte.
-    write_permits: Semaphore,
-    store_timeout: Duration,
     replicas: Option<ReplicaWaitQueue>,
     write_error: Mutex<Option<String>>,
 }
@@ -181,8 +174,6 @@ impl NodeConnections {
             large,
             per_worker,
             read_permits: Arc::new(Semaphore::new(MAX_CHUNKED_READS)),
-            write_permits: Semaphore::new(MAX_LARGE_WRITE_BYTES as usize),
-            store_timeout,
             replicas,
             write_error: Mutex::default(),
         };
@@ -236,19 +227,6 @@ impl NodeConnections {
     /// Returns the semaphore that limits chunked reads.
     pub(crate) fn read_permits(&self) -> Arc<Semaphore> {
         Arc::clone(&self.connections.read_permits)
-    }
-
-    /// Waits until a record of `bytes` may be written. A record that exceeds the limit is written alone.
-    ///
-    /// # Errors
-    /// Returns `Busy` after half of `store.timeout`, so that a write that starts has time to finish.
-    pub(crate) async fn acquire_write_permit(&self, bytes: usize) -> Result<SemaphorePermit<'_>, StoreError> {
-        let Connections { write_permits, store_timeout, .. } = &*self.connections;
-        let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(MAX_LARGE_WRITE_BYTES);
-        match timeout(*store_timeout / 2, write_permits.acquire_many(permits)).await {
-            Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => Err(StoreError::Busy),
-        }
     }
 
     /// Pings the two shared connections. Workers ping their own, so that a busy worker is not mistaken for an outage.

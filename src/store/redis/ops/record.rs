@@ -85,10 +85,6 @@ pub(crate) async fn swap(
         Write::Restore(_) => "g",
     };
     let min_unknown_age = if min_unknown_age.is_zero() { 0 } else { codec::millis(min_unknown_age) };
-    let _permit = match write.response_size() {
-        ..=MAX_INLINE_LEN => None,
-        size => Some(Box::pin(conns.acquire_write_permit(size)).await?),
-    };
     let record = write.record().map(|record| encoder.encode(id, record)).unwrap_or_default();
     let retention = write.record().map_or(1, |record| codec::millis(record.retention));
     let mut connection = conns.connection(record.len() > MAX_INLINE_LEN);
