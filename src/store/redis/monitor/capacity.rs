@@ -45,7 +45,7 @@ pub(crate) fn check(space: Option<Space>, was_full: bool) -> Option<LowCapacity>
 }
 
 /// Returns a report if the node rejects writes for lack of memory. Redis checks its memory before it evaluates `XX`, so
-/// the test writes nothing.
+/// the test writes nothing. It finds nothing while the slot of `keys` is migrating.
 pub(super) async fn test_write(
     conns: &NodeConnections,
     keys: &MetadataKeys,

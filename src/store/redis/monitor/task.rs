@@ -199,9 +199,11 @@ impl Task {
         let space = capacity::measure(info, settings.allow_eviction);
         let mut low_capacity = capacity::check(space, lock(&self.health).low_capacity.is_some());
         // The limit may be hidden, or the node may have nothing left to evict.
-        let has_unmeasured_limit = space.is_none() && info_number(info, "maxmemory") != Some(0);
-        if has_unmeasured_limit && let Some(&slot) = metadata_slots(keyspace, &[]).first() {
-            low_capacity = capacity::test_write(conns, &MetadataKeys::new(&settings.namespace, slot)).await?;
+        if space.is_none() && info_number(info, "maxmemory") != Some(0) {
+            for slot in metadata_slots(keyspace, &[]) {
+                let keys = MetadataKeys::new(&settings.namespace, slot);
+                low_capacity = low_capacity.or(capacity::test_write(conns, &keys).await?);
+            }
         }
         let mut health = lock(&self.health);
         (health.space, health.low_capacity) = (space, low_capacity);
