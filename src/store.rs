@@ -53,8 +53,8 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Linearizable record storage with expiry, timed by the store's own clock.
 ///
-/// Every operation finishes within `store.timeout`, except that a listing or a large response is read in steps that
-/// may queue and take one timeout each. Dropping a future leaves the result unknown, as with
+/// Every operation finishes within `store.timeout`, except that a listing or a large response is transferred in steps
+/// that may queue and take one timeout each. Dropping a future leaves the result unknown, as with
 /// [`StoreError::Indeterminate`].
 pub trait Store: Send + Sync + 'static {
     /// Atomically applies `write` if the record matches `expect`, as specified by

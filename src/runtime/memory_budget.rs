@@ -240,7 +240,7 @@ impl Reservation {
     /// Grows the reservation to at least `length` bytes of an upstream response. Always succeeds up to 64 KiB.
     ///
     /// The operation has already executed, so discarding a small response would leave retries with nothing to replay.
-    /// Usage can therefore exceed the budget, by an amount that `upstream.max_connections` bounds. New request
+    /// Usage can therefore exceed the budget, at a rate that `upstream.max_connections` limits. New request
     /// bodies are rejected until usage drops again.
     pub(crate) fn ensure_for_response(&mut self, length: usize) -> bool {
         self.ensure(length, (length as u64 <= SMALL_RESPONSE_BYTES).then_some(u64::MAX))

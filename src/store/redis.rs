@@ -25,14 +25,22 @@ use std::{
 
 use tokio::{
     runtime::Handle,
-    time::{Instant, timeout_at},
+    sync::OwnedSemaphorePermit,
+    time::{Instant, timeout, timeout_at},
 };
 
 use self::{
-    conn::node::NodeConnections,
+    conn::node::{MAX_LARGE_WRITE_BYTES, NodeConnections},
     index::Index,
     monitor::Monitor,
-    ops::{chunked_read::SharedReads, claim::SwapFlags, purge, record::SwapOutcome, scripts::EvalMode, tombstone},
+    ops::{
+        chunked_read::SharedReads,
+        claim::SwapFlags,
+        purge,
+        record::SwapOutcome,
+        scripts::{EvalMode, MAX_INLINE_LEN},
+        tombstone,
+    },
     topology::{Preflight, Topology},
 };
 pub(super) use self::{
@@ -109,6 +117,16 @@ impl RedisStore {
         F: Future<Output = Result<T, StoreError>>,
     {
         self.topology.run(redis_key, preflight, Instant::now() + self.timeout, operation).await
+    }
+
+    /// Waits up to `store.timeout` until a large response of `bytes` may be written to the node that serves
+    /// `redis_key`. The write gets its own timeout afterwards, because a write that times out has to be sent again.
+    async fn acquire_write_permit(&self, redis_key: &str, bytes: usize) -> Result<OwnedSemaphorePermit, StoreError> {
+        let get_permits = |conns: NodeConnections| async move { Ok(conns.write_permits()) };
+        let permits = self.run_on_node(redis_key, Preflight::NotRequired, get_permits).await?;
+        // A response that exceeds the limit is written alone.
+        let count = u32::try_from(bytes).unwrap_or(u32::MAX).min(MAX_LARGE_WRITE_BYTES);
+        timeout(self.timeout, permits.acquire_many_owned(count)).await.ok().and_then(Result::ok).ok_or(StoreError::Busy)
     }
 
     async fn purge_record(&self, id: &RecordId, token: ClaimToken) -> Result<bool, StoreError> {
@@ -301,6 +319,10 @@ impl Store for RedisStore {
             }
             let flags = &SwapFlags::default();
             let redis_key = &*self.redis_key(id);
+            let _permit = match write.response_size() {
+                ..=MAX_INLINE_LEN => None,
+                bytes => Some(Box::pin(self.acquire_write_permit(redis_key, bytes)).await?),
+            };
             let operation =
                 |conns| async move { self.swap_on_node(&conns, (id, redis_key), expect, write, flags).await };
             let result = self.run_on_node(redis_key, preflight, operation).await;

@@ -21,6 +21,8 @@ struct State {
     stall_requests: bool,
     stall_replies: bool,
     refuse: bool,
+    /// The bandwidth of each connection towards the target, in bytes per second.
+    request_rate: Option<u32>,
     /// When a request contains these bytes, its reply is dropped and the connection is closed. Applies once.
     lose_reply_to: Option<Vec<u8>>,
     lost_replies: usize,
@@ -83,6 +85,11 @@ impl FaultRelay {
         self.shared.state.update(|state| state.stall_requests = true);
     }
 
+    /// Limits each connection to `bytes_per_second` towards the target.
+    pub(crate) fn throttle_requests(&self, bytes_per_second: u32) {
+        self.shared.state.update(|state| state.request_rate = Some(bytes_per_second));
+    }
+
     /// Delays all replies until `restore` is called.
     pub(crate) fn stall_replies(&self) {
         self.shared.state.update(|state| state.stall_replies = true);
@@ -131,6 +138,7 @@ impl FaultRelay {
             state.stall_requests = false;
             state.stall_replies = false;
             state.lose_reply_to = None;
+            state.request_rate = None;
             state.rewrite = None;
             state.hold_at = None;
             state.holding = false;
@@ -212,6 +220,10 @@ fn relay_connection(shared: &Arc<Shared>, client: TcpStream, server: Socket) {
                 }
                 Some(true)
             });
+            let request_rate = requests.state.lock().request_rate;
+            if let Some(rate) = request_rate {
+                thread::sleep(Duration::from_secs(n as u64) / rate);
+            }
             let mut request = buffer[..n].to_vec();
             if let Some((pattern, replacement)) = &requests.state.lock().rewrite
                 && let Some(at) = find(&request, pattern)

@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tokio::time::Instant;
+
 use crate::{
     idempotency::{
         Claim, Expect, Record, State, StoredRecord, SwapResult, Write,
@@ -13,9 +15,11 @@ use crate::{
     telemetry::log::AUDIT_TARGET,
 };
 
+const MIN_DELAY: Duration = Duration::from_millis(50);
+
 /// Retries an outcome write until the store replies or the shutdown grace period expires, then drops `in_flight`.
 ///
-/// If the store rejects the write, the lease is renewed instead so that retries still get `in-progress`.
+/// If the store rejects the write or is busy, the lease is renewed instead so that retries still get `in-progress`.
 pub(super) fn retry_in_background(
     proxy: &Arc<Proxy>,
     claim: Claim,
@@ -49,7 +53,8 @@ async fn retry_write(store: &dyn Store, claim: &Claim, write: Write) {
     let holder = Expect::HeldBy(claim.token);
     // Retry several times per lease. Once it expires, other instances treat the outcome as unknown.
     let max_delay = (claim.lease / 3).min(Duration::from_secs(1));
-    let mut delay = Duration::from_millis(50);
+    let mut delay = MIN_DELAY;
+    let mut next_renewal = Instant::now();
     loop {
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(max_delay);
@@ -64,9 +69,16 @@ async fn retry_write(store: &dyn Store, claim: &Claim, write: Write) {
                 return tracing::info!(record_id = %claim.id, "outcome was already stored");
             }
             Ok(SwapResult::Conflict { current: stored }) => return log_late_outcome(claim, &write, stored.as_ref()),
-            // A store that is too full for a response may still accept a renewal.
-            Err(StoreError::Refused(_) | StoreError::Suspended(_)) => {
-                drop(store.swap(&claim.id, holder, &claim.renew()).await)
+            // A store that is too full or too busy for a response may still accept a renewal.
+            Err(error @ (StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Busy)) => {
+                let now = Instant::now();
+                if now >= next_renewal && store.swap(&claim.id, holder, &claim.renew()).await.is_ok() {
+                    next_renewal = now + claim.lease / 3;
+                }
+                // A busy store is making progress. Backing off would leave it idle once its queue is empty.
+                if matches!(error, StoreError::Busy) {
+                    delay = MIN_DELAY;
+                }
             }
             // The store has permanently stopped accepting writes. Retrying would only delay shutdown.
             Err(error @ StoreError::Frozen(_)) => {
@@ -78,7 +90,7 @@ async fn retry_write(store: &dyn Store, claim: &Claim, write: Write) {
             }
             // The conflicting record does not currently fit in the memory budget, or was just deleted.
             Err(StoreError::MemoryLimit | StoreError::Disappeared) => {}
-            Err(StoreError::NotSent(_) | StoreError::Busy | StoreError::Indeterminate(_) | StoreError::Corrupt(_)) => {}
+            Err(StoreError::NotSent(_) | StoreError::Indeterminate(_) | StoreError::Corrupt(_)) => {}
         }
     }
 }

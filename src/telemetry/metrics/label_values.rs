@@ -212,7 +212,7 @@ pub enum StoreErrorKind {
     Frozen,
     /// The store is temporarily not accepting new idempotency keys.
     Suspended,
-    /// Too many requests are already waiting to claim a key.
+    /// Too many operations are queued for the store.
     Busy,
     /// No reply arrived, so a write may or may not have been applied.
     Indeterminate,

@@ -66,10 +66,37 @@ fn responses_that_wait_for_redis_are_not_copied() {
     assert_eq!(upstream.executions_total(), REQUESTS);
 }
 
+/// The link needs longer than the lease for all responses. An expired lease would let a retry execute again.
+#[test]
+fn leases_are_renewed_while_outcomes_queue_for_a_slow_link() {
+    const REQUESTS: usize = 160;
+    let (redis, upstream) = (RedisServer::start(), large_responses());
+    let relay = FaultRelay::start(redis.address());
+    let builder = Proxy::builder(&upstream).set("store", "timeout = \"1s\"").defaults("lease = \"12s\"");
+    let builder = builder.defaults("unknown = \"retry\"");
+    let proxy = builder.clone().store(&format!("redis://{}", relay.address())).start();
+    let other = builder.store(&redis.url()).start();
+    relay.throttle_requests(8_000_000);
+    let request = |number| Req::pay(&format!("k{number}"));
+    let statuses = parallel(REQUESTS, |number| proxy.send(&request(number)).idempotency_status().to_owned());
+    assert!(statuses.iter().any(|status| status == "unrecorded"));
+    let mut pending: Vec<_> = (0..REQUESTS).collect();
+    while let count @ 1.. = pending.len() {
+        other.wait_until("another outcome is stored", || {
+            pending.retain(|&number| {
+                let retry = other.send(&request(number));
+                !retry.is_replay() && retry.expect(409, "in-progress", "in-progress").status == 409
+            });
+            pending.len() < count
+        });
+    }
+    assert_eq!(upstream.executions_total(), REQUESTS);
+}
+
 #[test]
 fn writes_that_are_retried_in_the_background_count_against_the_budget() {
     const HEADER_BYTES: usize = 50_000;
-    for (status, counted, retry) in [(204, HEADER_BYTES, "replayed"), (429, 1, "released")] {
+    for (status, counted, retry) in [(204, HEADER_BYTES, "replayed"), (429, 16 << 10, "released")] {
         let (redis, latch) = (RedisServer::start(), Latch::new());
         let script_latch = latch.clone();
         let upstream = Upstream::start(Script::on_request(move |exchange| {
