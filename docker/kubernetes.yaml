@@ -73,8 +73,8 @@ spec:
               exec: { command: [/oncegate, drain, --wait] }
           resources:
             requests: { cpu: 50m, memory: 64Mi }
-            # limits.body_memory (256MiB) plus overhead.
-            limits: { memory: 384Mi }
+            # Twice limits.body_memory (256MiB). See docs/guides/overload.md.
+            limits: { memory: 512Mi }
           securityContext:
             runAsUser: 65532
             runAsGroup: 65532
