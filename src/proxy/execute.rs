@@ -135,8 +135,8 @@ impl Execution {
         }
     }
 
-    /// Returns the upstream's result, the time it took, and the call's permit. If `response_timeout` passes first, sends
-    /// the client a 504 through `sender` and keeps waiting.
+    /// Returns the upstream's result, the time it took, and the call's permit. If `response_timeout` passes first,
+    /// sends the client a 504 through `sender` and keeps waiting.
     async fn call_upstream(
         &self,
         guard: &ClaimGuard,
