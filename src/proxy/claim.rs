@@ -22,6 +22,7 @@ use self::{
 };
 use super::{
     Proxy,
+    body::Reservation,
     context::RequestContext,
     inflight::{ClaimKind, InFlightGuard},
     limits::ExecutionPermit,
@@ -151,8 +152,13 @@ impl ClaimGuard {
         self.needs_cleanup = released.is_err() || self.lease.may_have_delayed_write();
     }
 
-    /// Stores the outcome and returns the `Idempotency-Status` to report. A failed write is retried in the background.
-    pub(super) async fn settle(mut self: Box<Self>, settlement: Settlement) -> IdempotencyStatus {
+    /// Stores the outcome and returns the `Idempotency-Status` to report. A failed write is retried in the background,
+    /// where it continues to hold the response's memory `reservation`.
+    pub(super) async fn settle(
+        mut self: Box<Self>,
+        settlement: Settlement,
+        reservation: Option<Arc<Reservation>>,
+    ) -> IdempotencyStatus {
         let (if_stored, otherwise) = match settlement {
             Settlement::Complete(_) => (IdempotencyStatus::Executed, IdempotencyStatus::Unrecorded),
             Settlement::Release => (IdempotencyStatus::Released, IdempotencyStatus::Unrecorded),
@@ -179,7 +185,7 @@ impl ClaimGuard {
                     "failed to store the outcome; retrying in the background"
                 );
                 if !write.is_release() {
-                    self.persist_in_background(write);
+                    self.persist_in_background(write, reservation);
                 }
                 false
             }
@@ -207,8 +213,11 @@ impl ClaimGuard {
 
     /// Retries `write` in a background task. The key stays in the in-flight table until that task ends, so that
     /// `store_down = "bypass"` does not forward a duplicate request.
-    fn persist_in_background(&mut self, write: Write) {
-        persist::retry_in_background(&self.proxy, self.claim.clone(), write, self.in_flight.take());
+    fn persist_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
+        let counted = reservation.as_deref().map_or(0, Reservation::bytes);
+        let overhead = self.proxy.memory.reserve_for_retry(write.response_size().saturating_sub(counted));
+        let guards = (reservation, overhead, self.in_flight.take());
+        persist::retry_in_background(&self.proxy, self.claim.clone(), write, guards);
     }
 
     async fn swap(&self, expect: Expect, write: &Write) -> Result<RetriedSwap, StoreError> {
@@ -224,7 +233,7 @@ impl Drop for ClaimGuard {
         if *self.is_dispatched.get_mut() {
             let reason = UnknownReason::InternalError;
             self.route_metrics.record_unknown(reason);
-            self.persist_in_background(self.claim.settle(Settlement::Unknown { reason, response: None }));
+            self.persist_in_background(self.claim.settle(Settlement::Unknown { reason, response: None }), None);
         } else {
             release_in_background(&self.proxy, self.claim.clone());
         }

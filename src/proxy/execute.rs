@@ -34,6 +34,7 @@ use crate::{
         response::{is_replayable, replayable_headers, set_trace_link},
     },
     routes::Route,
+    runtime::memory_budget::with_guard,
     telemetry::{metrics, otlp::SpanParent},
     upstream::{UpstreamPermit, headers::RequestKind},
 };
@@ -117,7 +118,7 @@ impl Execution {
             self.proxy.metrics.record_limit_reached(metrics::Limit::StoredResponse);
         }
         let started = Instant::now();
-        let status = guard.settle(settlement).await;
+        let status = guard.settle(settlement, result.reservation()).await;
         // Held until now, so that responses cannot pile up in memory when the store is slower than the upstream.
         drop(upstream_permit);
         self.parent_span.record_step("settle", started, status.as_str());
@@ -221,7 +222,7 @@ impl Execution {
         let (record_id, route) = (&self.record_id, &self.route.name);
         let response = match result {
             UpstreamResult::Complete { head, bytes, trailers, reservation } => {
-                response::buffered(head, reservation.attach_to(bytes), &trailers, self.wants_trailers, &self.method)
+                response::buffered(head, with_guard(bytes, reservation), &trailers, self.wants_trailers, &self.method)
             }
             UpstreamResult::Streaming { mut head, prefix, rest, reason, reservation } => {
                 head.extensions.clear();

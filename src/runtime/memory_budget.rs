@@ -26,7 +26,8 @@ use self::{responses::WaitingResponses, uploads::WaitingUploads};
 const SMALL_SHARE_DIVISOR: u64 = 16;
 /// Shed uploads may always hold this much memory, so that one upload can displace several from a small budget.
 const MIN_CLOSING_BYTES: u64 = 4 << 20;
-/// Small replays may exceed the limit by this fraction of it, which is more than the requests that ask for them may.
+/// Small replays may exceed the limit by this fraction of it. It is above the share of small requests, so that an
+/// admitted retry has room for its response.
 const REPLAY_SHARE_DIVISOR: u64 = 8;
 /// Small replays may always exceed the limit by this much, so that a very small budget still replays its responses.
 const MIN_REPLAY_SHARE: u64 = 1 << 20;
@@ -166,8 +167,8 @@ impl MemoryBudget {
         WaitingResponse { id, overhead: reservation }
     }
 
-    /// Reserves memory to retry a store write with a response of `bytes` after its request has ended. The write cannot
-    /// be refused, so this may exceed the limit.
+    /// Reserves memory to retry a store write after its request has ended, plus `bytes` of data that is not counted
+    /// yet. The write cannot be refused, so this may exceed the limit.
     pub(crate) fn reserve_for_retry(&self, bytes: usize) -> Reservation {
         let mut reservation = self.reserve();
         reservation.grow_beyond_limit(bytes + self.cap_overhead(RETRY_OVERHEAD));
@@ -187,6 +188,10 @@ impl MemoryBudget {
 }
 
 impl Reservation {
+    pub(crate) fn bytes(&self) -> usize {
+        usize::try_from(self.bytes).unwrap_or(usize::MAX)
+    }
+
     /// Reserves `additional` bytes. Sheds uploads if necessary. Returns `false` and reserves nothing if the bytes still
     /// do not fit; stalled responses are then shed to make room for a retry.
     #[must_use]
@@ -218,7 +223,7 @@ impl Reservation {
 
     /// Grows the reservation to at least `bytes`. If shedding does not make room, exceeds the limit by up to `excess`.
     fn ensure(&mut self, bytes: usize, excess: Option<u64>) -> bool {
-        let missing = bytes.saturating_sub(usize::try_from(self.bytes).unwrap_or(usize::MAX));
+        let missing = bytes.saturating_sub(self.bytes());
         let limit = self.counters.limit.load(Relaxed);
         missing == 0
             || self.grow(missing)

@@ -9,7 +9,7 @@ use crate::{
         Claim, Expect, Record, State, StoredRecord, SwapResult, Write,
         operator::{LateOutcome, classify_late_outcome},
     },
-    proxy::{Proxy, inflight::InFlightGuard},
+    proxy::Proxy,
     runtime::shutdown::Phase,
     store::{Store, StoreError},
     telemetry::log::AUDIT_TARGET,
@@ -17,20 +17,14 @@ use crate::{
 
 const MIN_DELAY: Duration = Duration::from_millis(50);
 
-/// Retries an outcome write until the store replies or the shutdown grace period expires, then drops `in_flight`.
+/// Retries an outcome write until the store replies or the shutdown grace period expires, then drops `guards`.
 ///
 /// If the store rejects the write or is busy, the lease is renewed instead so that retries still get `in-progress`.
-pub(super) fn retry_in_background(
-    proxy: &Arc<Proxy>,
-    claim: Claim,
-    mut write: Write,
-    in_flight: Option<InFlightGuard>,
-) {
+pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, mut write: Write, guards: impl Send + 'static) {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
     if let Write::Complete(record) | Write::MarkUnknown(record) = &mut write {
         record.detach_response();
     }
-    let memory = proxy.memory.reserve_for_retry(write.response_size());
     let proxy = Arc::clone(proxy);
     let tracker = proxy.outcome_tasks.clone();
     let pending_gauge = proxy.metrics.track_pending_write();
@@ -45,7 +39,7 @@ pub(super) fn retry_in_background(
                 );
             }
         }
-        drop((in_flight, memory, pending_gauge));
+        drop((guards, pending_gauge));
     }));
 }
 

@@ -52,7 +52,7 @@ pub(crate) enum UpstreamResult {
     /// Some or all of the request was sent, but no final response head arrived.
     Lost(UnknownReason),
     /// A fully buffered response.
-    Complete { head: http::response::Parts, bytes: Bytes, trailers: HeaderList, reservation: Reservation },
+    Complete { head: http::response::Parts, bytes: Bytes, trailers: HeaderList, reservation: Arc<Reservation> },
     /// An event stream, or a response too large to buffer. `prefix` has been read and `rest` has not.
     Streaming {
         head: http::response::Parts,
@@ -72,6 +72,14 @@ impl UpstreamResult {
             Self::Lost(reason) => span.end_with_error(reason.label()),
             Self::Complete { head, .. } | Self::Streaming { head, .. } => span.end_with_status(head.status),
             Self::Truncated { .. } => span.end_with_error("response_truncated"),
+        }
+    }
+
+    /// Returns the memory reservation of a fully buffered response.
+    pub(crate) fn reservation(&self) -> Option<Arc<Reservation>> {
+        match self {
+            Self::Complete { reservation, .. } => Some(Arc::clone(reservation)),
+            Self::NotSent(_) | Self::Lost(_) | Self::Streaming { .. } | Self::Truncated { .. } => None,
         }
     }
 }
@@ -250,7 +258,7 @@ impl UpstreamCall<'_> {
         match buffered {
             Buffered::Complete { bytes, mut trailers, reservation } => {
                 trailers.retain(|(name, _)| !response::is_idempotency_header(name.as_str()));
-                UpstreamResult::Complete { head, bytes, trailers, reservation }
+                UpstreamResult::Complete { head, bytes, trailers, reservation: Arc::new(reservation) }
             }
             Buffered::TooLarge { prefix, rest, reservation } => UpstreamResult::Streaming {
                 head,

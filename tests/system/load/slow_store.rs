@@ -5,6 +5,8 @@ use crate::{
     support::{
         client::{Req, parallel},
         fault_relay::FaultRelay,
+        h2_client::H2Client,
+        metrics::Scrape,
         proxy::{Proxy, ProxyBuilder},
         redis::RedisServer,
         sync::Latch,
@@ -91,6 +93,26 @@ fn leases_are_renewed_while_outcomes_queue_for_a_slow_link() {
         });
     }
     assert_eq!(upstream.executions_total(), REQUESTS);
+}
+
+/// Counting the body twice would abort responses that fit, although their clients cannot get a replay yet.
+#[test]
+fn pending_write_shares_its_body_with_the_unread_response() {
+    let (redis, latch) = (RedisServer::start(), Latch::new());
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        script_latch.wait();
+        exchange.respond(201, &[], &vec![b'x'; LARGE]);
+    }));
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    let mut client = H2Client::connect_with_window(proxy.address(), 0);
+    let stream = client.start(H2Client::pay("k"), true);
+    latch.wait_for_waiters(1);
+    redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    latch.open();
+    let _unread = client.skip_head(stream);
+    assert_eq!(Scrape::fetch(&proxy).get("oncegate_pending_outcome_writes"), 1.0);
+    assert_eq!(body_memory(&proxy) as usize / LARGE, 1);
 }
 
 #[test]
