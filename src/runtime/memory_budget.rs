@@ -26,7 +26,7 @@ use self::{responses::WaitingResponses, uploads::WaitingUploads};
 const SMALL_SHARE_DIVISOR: u64 = 16;
 /// Shed uploads may always hold this much memory, so that one upload can displace several from a small budget.
 const MIN_CLOSING_BYTES: u64 = 4 << 20;
-/// Small replays may exceed the limit by this fraction of it. It is above the share of small requests, so that an
+/// Small replays may exceed the limit by this fraction of it. Small requests get a smaller fraction, so that an
 /// admitted retry has room for its response.
 const REPLAY_SHARE_DIVISOR: u64 = 8;
 /// Small replays may always exceed the limit by this much, so that a very small budget still replays its responses.
@@ -167,8 +167,8 @@ impl MemoryBudget {
         WaitingResponse { id, overhead: reservation }
     }
 
-    /// Reserves memory to retry a store write after its request has ended, plus `bytes` of data that is not counted
-    /// yet. The write cannot be refused, so this may exceed the limit.
+    /// Reserves the overhead of a store write that is retried in the background, plus `bytes` for any part of its
+    /// response that has no reservation. The write cannot be refused, so this may exceed the limit.
     pub(crate) fn reserve_for_retry(&self, bytes: usize) -> Reservation {
         let mut reservation = self.reserve();
         reservation.grow_beyond_limit(bytes + self.cap_overhead(RETRY_OVERHEAD));
@@ -245,8 +245,7 @@ impl Reservation {
     /// Grows the reservation to at least `length` bytes of an upstream response. Always succeeds up to 64 KiB.
     ///
     /// The operation has already executed, so discarding a small response would leave retries with nothing to replay.
-    /// Usage can therefore exceed the budget, at a rate that `upstream.max_connections` limits. New request
-    /// bodies are rejected until usage drops again.
+    /// Usage can therefore exceed the budget. New request bodies are then rejected until usage drops again.
     pub(crate) fn ensure_for_response(&mut self, length: usize) -> bool {
         self.ensure(length, (length as u64 <= SMALL_RESPONSE_BYTES).then_some(u64::MAX))
     }

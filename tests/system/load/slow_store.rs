@@ -82,14 +82,19 @@ fn leases_are_renewed_while_outcomes_queue_for_a_slow_link() {
     let request = |number| Req::pay(&format!("k{number}"));
     let statuses = parallel(REQUESTS, |number| proxy.send(&request(number)).idempotency_status().to_owned());
     assert!(statuses.iter().any(|status| status == "unrecorded"));
+    let is_stored = |number| {
+        let retry = other.send(&request(number));
+        if !retry.is_replay() {
+            retry.expect(409, "in-progress", "in-progress");
+        }
+        retry.is_replay()
+    };
     let mut pending: Vec<_> = (0..REQUESTS).collect();
-    while let count @ 1.. = pending.len() {
+    while !pending.is_empty() {
+        let before = pending.len();
         other.wait_until("another outcome is stored", || {
-            pending.retain(|&number| {
-                let retry = other.send(&request(number));
-                !retry.is_replay() && retry.expect(409, "in-progress", "in-progress").status == 409
-            });
-            pending.len() < count
+            pending.retain(|&number| !is_stored(number));
+            pending.len() < before
         });
     }
     assert_eq!(upstream.executions_total(), REQUESTS);
