@@ -28,7 +28,7 @@ use self::{
     systemd::SystemdNotifier,
 };
 pub use self::{config_source::ConfigSource, startup::AppError};
-pub use crate::store::naming::ConfigChange;
+pub use crate::store::id_settings::ConfigChange;
 use crate::{
     admin::Admin,
     config::{Diagnostic, LoadedConfig, Settings, Severity},
@@ -75,14 +75,15 @@ pub struct App {
 }
 
 impl App {
-    /// Opens the store, binds the listeners and starts serving with one worker.
+    /// Opens the store, binds the listeners and starts serving with one worker. Unlike [`run`], this checks the
+    /// settings that determine record IDs only once, so no key is claimed if the store is unreachable at that time.
     ///
     /// # Errors
     /// Fails if the store cannot be used or a listener cannot be bound. Resources opened so far are released.
     pub async fn start(settings: Settings) -> Result<Self, AppError> {
         let workers =
             Workers::start(1).map_err(|error| AppError::Internal(format!("cannot start worker threads: {error}")))?;
-        startup::start(settings, ConfigChange::Refused, &Arc::new(workers)).await
+        startup::start(settings, ConfigChange::Refused, &Arc::new(workers)).await.map(|(app, _)| app)
     }
 
     /// Returns the proxy's bound address, such as `127.0.0.1:8080` or `unix:/path`.
@@ -170,7 +171,8 @@ impl fmt::Debug for App {
 /// Runs oncegate until a signal or `POST /drain` shuts it down. The caller must stop `workers` afterwards.
 ///
 /// # Errors
-/// Fails if startup fails or the proxy stops unexpectedly.
+/// Fails if startup fails, if the proxy stops unexpectedly, or if a store that was unreachable at startup turns out to
+/// have other settings for record IDs.
 pub async fn run(
     source: ConfigSource,
     mut loaded: LoadedConfig,
@@ -191,7 +193,7 @@ pub async fn run(
     }
     loaded.settings.admin.load_token_file();
     fd_limit::raise(&loaded.settings);
-    let mut app = tokio::select! {
+    let (mut app, mut id_check) = tokio::select! {
         started = startup::start(loaded.settings, change, workers) => started?,
         // No requests have been accepted yet, so exit without draining.
         () = wait_for_stop_signal(&mut signals) => return Ok(()),
@@ -204,6 +206,7 @@ pub async fn run(
     let drain = Arc::clone(&app.drain);
     let mut draining = None;
     let mut signalled = false;
+    let mut mismatch = None;
     let mut certificates = CertificateWatcher::new();
     // A signal that interrupted a reload, to be handled in the next iteration.
     let mut pending_event = None;
@@ -217,6 +220,10 @@ pub async fn run(
                     app.replace_certificate(new);
                     continue;
                 }
+                found = id_check.watch(), if mismatch.is_none() => {
+                    mismatch = Some(found);
+                    ControlEvent::Drain
+                }
                 () = drain.notified() => ControlEvent::Drain,
                 result = app.wait_for_proxy() => break result,
             },
@@ -226,7 +233,7 @@ pub async fn run(
             ControlEvent::Reload => {
                 systemd.reloading();
                 tokio::select! {
-                    () = app.reload(&source, &log) => systemd.ready(&app.address),
+                    () = app.reload(&source, &log, &mut id_check) => systemd.ready(&app.address),
                     // A reload can be slow. Cancelling it is safe because it changes nothing before its last await.
                     event = signals.next() => pending_event = Some(event),
                 }
@@ -264,7 +271,7 @@ pub async fn run(
         watchdog.abort();
     }
     tracing::info!(drain_seconds = draining.map(|(since, _)| since.elapsed().as_secs_f64()), "oncegate stopped");
-    result
+    mismatch.map_or(result, |mismatch| Err(AppError::ConfigChanged(mismatch)))
 }
 
 /// Returns the timeout for the final span export, given the remaining grace period. It is capped so that an unreachable

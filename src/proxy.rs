@@ -16,10 +16,11 @@ use tokio_util::task::TaskTracker;
 
 pub use self::response::IdempotencyStatus;
 use crate::{
+    idempotency::HashKey,
     jwt::Verifier,
     routes::{Route, RouteTable},
     runtime::{memory_budget::MemoryBudget, shutdown::Shutdown},
-    store::{Naming, Store},
+    store::Store,
     telemetry::{
         metrics::{Metrics, RouteMetrics, Sample},
         otlp::Tracer,
@@ -169,7 +170,7 @@ impl ConfigSnapshot {
 pub struct Proxy {
     pub(crate) config: ArcSwap<ConfigSnapshot>,
     store: Arc<dyn Store>,
-    naming: Arc<Naming>,
+    hash_key: HashKey,
     pub(crate) shutdown: Shutdown,
     pub(crate) metrics: Arc<Metrics>,
     /// Metrics for requests that end before routing.
@@ -195,7 +196,7 @@ impl Proxy {
     pub fn new(
         config: ConfigSnapshot,
         store: Arc<dyn Store>,
-        naming: Arc<Naming>,
+        hash_key: HashKey,
         shadow_stats: Arc<ShadowRegistry>,
         shutdown: Shutdown,
         metrics: Arc<Metrics>,
@@ -206,7 +207,7 @@ impl Proxy {
         Arc::new(Self {
             config: ArcSwap::from_pointee(config),
             store,
-            naming,
+            hash_key,
             shutdown,
             unrouted_metrics: metrics.no_route(),
             metrics,
@@ -226,7 +227,6 @@ impl Proxy {
     pub(crate) fn reload(&self, config: ConfigSnapshot) {
         self.memory.resize(config.settings.body_memory);
         self.shadow.resize(config.settings.body_memory);
-        self.naming.update_retention(&config.routes);
         self.config.store(Arc::new(config));
     }
 

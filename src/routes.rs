@@ -7,7 +7,7 @@
 //! upstream still receives the path exactly as the client sent it.
 
 mod host;
-pub mod naming;
+pub mod id_settings;
 mod path;
 
 use std::{cell::OnceCell, sync::Arc};
@@ -72,23 +72,6 @@ impl Route {
     #[must_use]
     pub fn is_enforcing(&self) -> bool {
         self.policy.mode == Mode::Enforce && !self.policy.methods.is_empty()
-    }
-
-    /// Returns whether a request could match both routes.
-    fn overlaps(&self, other: &Self) -> bool {
-        let hosts = match (&self.matcher.host, &other.matcher.host) {
-            (Some(one), Some(other)) => one.covers(other) || other.covers(one),
-            (None, _) | (_, None) => true,
-        };
-        hosts
-            && self.matcher.path.overlaps(&other.matcher.path)
-            && self.policy.methods.iter().any(|method| other.policy.methods.contains(method))
-    }
-
-    /// Returns whether the routes overlap and are equally specific, so that file order decides between them.
-    fn ties_with(&self, other: &Self) -> bool {
-        let (one, another) = (&self.matcher.path, &other.matcher.path);
-        self.overlaps(other) && !one.is_more_specific_than(another) && !another.is_more_specific_than(one)
     }
 }
 

@@ -5,13 +5,14 @@
 
 use std::{future::Future, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use tokio::runtime::Handle;
 
 use self::encoding::encrypt::RecordEncoder;
 pub use self::listing::{Cursor, IndexPage, IndexProgress, ListedRecord, Page};
 use crate::{
     idempotency::{
-        ClaimToken, Expect, Keyring, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError,
+        ClaimToken, Expect, HashKey, Keyring, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError,
         decide::StoreFailure,
     },
     runtime::memory_budget::MemoryBudget,
@@ -26,11 +27,11 @@ pub mod embedded;
 mod encoding;
 #[cfg(any(test, feature = "failpoints"))]
 mod failpoints;
+pub mod id_settings;
 pub mod inspect;
 pub mod listing;
 pub mod memory;
 mod metered;
-pub mod naming;
 pub mod redis;
 mod response_memory;
 pub mod retry;
@@ -42,7 +43,6 @@ pub use self::{
     config_check::StoreStatus,
     credentials::{CredentialReader, CredentialSource, Credentials, Rotation},
     metered::metered,
-    naming::Naming,
 };
 
 /// The future returned by store operations, boxed so that [`Store`] can be a trait object.
@@ -70,8 +70,15 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the record, if it exists and has not expired.
     fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>>;
 
-    /// Synchronizes `naming` with the store's configuration history, and reports data loss and low capacity.
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus>;
+    /// Reports data loss and low capacity.
+    fn health(&self) -> StoreFuture<'_, StoreStatus>;
+
+    /// Atomically stores `new`, if given, provided that the stored settings equal `expected`. Returns the settings that
+    /// are stored afterwards, or `None` if there are none.
+    ///
+    /// The value is opaque to the store and never expires. See [`id_settings`].
+    fn swap_settings<'a>(&'a self, expected: Option<&'a [u8]>, new: Option<&'a [u8]>)
+    -> StoreFuture<'a, Option<Bytes>>;
 
     /// Deletes a completed record, provided that it still has this token. Returns whether it was deleted.
     ///
@@ -90,7 +97,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns whether records are spread over shards that fail independently.
     ///
-    /// If so, [`StoreError::Suspended`] applies to one shard only, unless the reason is a configuration mismatch.
+    /// If so, [`StoreError::Suspended`] applies to one shard only.
     fn is_sharded(&self) -> bool;
 
     /// Returns how many data losses this instance has detected, or learned of from other instances. Always 0 for a
@@ -191,6 +198,8 @@ pub struct Settings {
     pub assume_noeviction: bool,
     /// The keys that encrypt and decrypt stored responses.
     pub keys: Keyring,
+    /// The key that record IDs, fingerprints and caller tags are hashed with.
+    pub hash_key: HashKey,
     /// The embedded store's size limit in bytes. New claims are suspended above it.
     pub max_size: u64,
     /// How long claims are suspended after data loss.

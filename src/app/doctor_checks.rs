@@ -8,7 +8,7 @@ use crate::{
     admin::token_file,
     config::Settings,
     idempotency::WallMillis,
-    store::{inspect, naming::ConfigChange},
+    store::{Location, id_settings, inspect},
     telemetry::{metrics::CertificateRole, timestamp},
     tls::{ExpiryStatus, Validity},
     upstream,
@@ -21,8 +21,8 @@ pub async fn run_checks(settings: &Settings) -> Vec<Finding> {
     let store = inspect::inspect(&settings.store).await;
     let is_reachable = store.iter().all(|finding| finding.severity != CheckStatus::Unreachable);
     results.extend(store);
-    if is_reachable {
-        results.extend(inspect::compare_config(&settings.store, &settings.naming(ConfigChange::Refused)).await);
+    if is_reachable && settings.store.location != Location::Memory {
+        results.push(id_settings::diagnose(&settings.id_settings(), inspect::read_settings(&settings.store).await));
     }
     let now = i64::try_from(timestamp::now().0 / 1000).unwrap_or(i64::MAX);
     results.extend(

@@ -6,19 +6,21 @@ use super::{App, ConfigSource};
 use crate::{
     config::{Diagnostics, LoadedConfig, Settings, min_lease},
     jwt::Verifier,
+    routes::id_settings::IdSettings,
+    store::id_settings::IdCheck,
     telemetry::{log::Log, otlp::Tracer},
     upstream::Upstream,
 };
 
 impl App {
     /// Reloads `source` and reports the result in the log and metrics.
-    pub(super) async fn reload(&mut self, source: &ConfigSource, log: &Log) {
+    pub(super) async fn reload(&mut self, source: &ConfigSource, log: &Log, id_check: &mut IdCheck) {
         let ConfigSource::File(path) = source else {
             tracing::warn!("nothing to reload: oncegate was started without a configuration file");
             return;
         };
         let file = path.display().to_string();
-        let result = self.try_reload(source, log).await;
+        let result = self.try_reload(source, log, id_check).await;
         self.metrics.record_reload(result.is_ok());
         match result {
             Ok(()) => tracing::info!(file, routes = self.settings.routes.routes.len(), "reloaded"),
@@ -27,23 +29,21 @@ impl App {
     }
 
     /// Loads and applies `source`. On error, the running configuration is unchanged.
-    async fn try_reload(&mut self, source: &ConfigSource, log: &Log) -> Result<(), String> {
+    async fn try_reload(&mut self, source: &ConfigSource, log: &Log, id_check: &mut IdCheck) -> Result<(), String> {
         let unchanged = |reason: &str| format!("{reason}; keeping the previous configuration");
         let loaded = load_config(source.clone()).await.map_err(unchanged)?.map_err(|diagnostics| {
             super::log_diagnostics(&diagnostics.0);
             unchanged("the file is not valid")
         })?;
-        if self.changes_record_ids(&loaded.settings) {
-            let changes = loaded.settings.routes.naming_table().changes_from(&self.settings.routes.naming_table());
-            return Err(format!(
-                "the new file changes record IDs: {changes}; keeping the previous configuration. To apply the change, \
-                 restart with --accept-config-change"
-            ));
-        }
         self.validate_leases(&loaded.settings)?;
         super::log_diagnostics(&loaded.warnings);
         let jwks_error = |()| unchanged("cannot load signing keys from the new `jwt.jwks`");
-        self.verifier = self.renew_verifier(&loaded.settings).await.map_err(jwks_error)?;
+        let verifier = self.renew_verifier(&loaded.settings).await.map_err(jwks_error)?;
+        // A reload does not apply the new `[store]`.
+        let store = &self.settings.store;
+        let id_settings = IdSettings::new(&loaded.settings.routes, &store.namespace, &store.hash_key);
+        id_check.reload(id_settings).await.map_err(|reason| unchanged(&reason))?;
+        self.verifier = verifier;
         let needs_restart = self.apply_settings(loaded.settings);
         log.reload(self.settings.log);
         if !needs_restart.is_empty() {
@@ -51,12 +51,6 @@ impl App {
             tracing::warn!(keys, "changes to these settings require a restart; keeping their previous values");
         }
         Ok(())
-    }
-
-    /// Returns whether `new` would derive different record IDs. Ignores its `[store]`, which a reload does not apply.
-    fn changes_record_ids(&self, new: &Settings) -> bool {
-        let namespace = &self.settings.store.namespace;
-        self.settings.routes.naming_digest(namespace, None) != new.routes.naming_digest(namespace, None)
     }
 
     /// Checks that each route's new `lease` is long enough for the `store.timeout` currently in use. The file was

@@ -6,7 +6,7 @@ use crate::{
     idempotency::shadow::NOT_OBSERVED,
     server::Server,
     store::{
-        Naming, Store,
+        Store,
         admission::{Admission, SuspendReason},
     },
     telemetry::{
@@ -43,15 +43,6 @@ pub(super) fn data_loss(metrics: &Metrics, store: &Arc<dyn Store>) {
         let Some(store) = store.upgrade() else { return Vec::new() };
         let help = "Times that the store was found to have lost records";
         vec![Sample::counter("oncegate_store_data_loss", help, store.data_loss_count() as f64)]
-    });
-}
-
-/// Registers the gauge for a configuration that differs from the store's.
-pub(super) fn config_conflict(metrics: &Metrics, naming: &Arc<Naming>) {
-    let naming = Arc::clone(naming);
-    metrics.register_sampler(move || {
-        let help = "1 if this instance and the store derive different record IDs for some requests, otherwise 0";
-        vec![Sample::gauge("oncegate_store_config_conflict", help, f64::from(naming.view().conflict.is_some()))]
     });
 }
 

@@ -20,7 +20,10 @@ use crate::{
         workers::Workers,
     },
     server::{Server, listener::Listener},
-    store::{self, Location, OpenError, RedisEndpoint, Store, config_check},
+    store::{
+        self, Location, OpenError, RedisEndpoint, Store, config_check,
+        id_settings::{IdCheck, Mismatch},
+    },
     telemetry::{log::with_sources, metrics::Metrics, otlp::Tracer, shadow_stats::ShadowRegistry},
     upstream::Upstream,
 };
@@ -34,6 +37,9 @@ pub enum AppError {
     /// The store's file is in use or cannot be opened.
     #[error("{0}")]
     StoreFile(String),
+    /// The settings that determine record IDs differ from the store's.
+    #[error("{0}. To proceed, {remedy}", remedy = Mismatch::REMEDY)]
+    ConfigChanged(Mismatch),
     /// A listener cannot be bound.
     #[error("cannot listen on {address} ({key}): {source}. {}", bind_hint(source))]
     Bind {
@@ -79,7 +85,11 @@ fn bind_hint(error: &io::Error) -> &'static str {
 }
 
 /// See [`App::start`].
-pub(super) async fn start(settings: Settings, change: ConfigChange, workers: &Arc<Workers>) -> Result<App, AppError> {
+pub(super) async fn start(
+    settings: Settings,
+    change: ConfigChange,
+    workers: &Arc<Workers>,
+) -> Result<(App, IdCheck), AppError> {
     let metrics = Metrics::new();
     metrics.set_certificate_expiry(&certificate_reload::expiry_times(&settings));
     let memory = MemoryBudget::new(settings.proxy.body_memory);
@@ -99,9 +109,11 @@ pub(super) async fn start(settings: Settings, change: ConfigChange, workers: &Ar
     };
     let admin_address = admin_listener.as_ref().and_then(|listener| listener.local_addr().ok());
 
-    let naming = settings.naming(change);
-    scrape_metrics::config_conflict(&metrics, &naming);
-    let store = config_check::with_admission(store, Arc::clone(&naming)).await;
+    let store = config_check::with_admission(store).await;
+    let admission = Arc::clone(store.admission());
+    let id_check = IdCheck::start(Arc::clone(&unmetered), admission, settings.id_settings(), change)
+        .await
+        .map_err(AppError::ConfigChanged)?;
     scrape_metrics::admission(&metrics, store.admission());
     let store: Arc<dyn Store> = store;
     let shutdown = Shutdown::new();
@@ -125,8 +137,15 @@ pub(super) async fn start(settings: Settings, change: ConfigChange, workers: &Ar
     let snapshot =
         ConfigSnapshot::new(settings.proxy.clone(), routes, pool, verifier.clone(), tracer.clone(), &metrics);
     scrape_metrics::shadow_stats(&metrics, &shadow_stats);
-    let proxy =
-        Proxy::new(snapshot, Arc::clone(&store), naming, shadow_stats, shutdown.clone(), Arc::clone(&metrics), memory);
+    let proxy = Proxy::new(
+        snapshot,
+        Arc::clone(&store),
+        settings.store.hash_key.clone(),
+        shadow_stats,
+        shutdown.clone(),
+        Arc::clone(&metrics),
+        memory,
+    );
     let server = Server::new(proxy);
     scrape_metrics::server(&metrics, &server);
     store::unresolved::watcher::spawn(unmetered, &metrics, shutdown.clone());
@@ -137,7 +156,7 @@ pub(super) async fn start(settings: Settings, change: ConfigChange, workers: &Ar
         let stop_admin = Arc::clone(&stop_admin);
         tokio::spawn(Arc::clone(&admin).serve(listener, async move { stop_admin.notified().await }))
     });
-    Ok(App {
+    let app = App {
         settings,
         store,
         upstream,
@@ -153,7 +172,8 @@ pub(super) async fn start(settings: Settings, change: ConfigChange, workers: &Ar
         admin_task,
         address,
         admin_address,
-    })
+    };
+    Ok((app, id_check))
 }
 
 /// Opens the store. An unusable one is fatal only if a route enforces idempotency: shadow mode must not stop traffic.

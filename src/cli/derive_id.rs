@@ -8,7 +8,7 @@ use super::error::CliError;
 use crate::{
     config::Settings,
     idempotency::{
-        Caller, IdempotencyKey, NamingKey, Policy, RecordId,
+        Caller, IdempotencyKey, Policy, RecordId,
         scope::{CallerError, CertificateName, VerifiedIdentity, bearer_token},
     },
     jwt,
@@ -42,24 +42,15 @@ pub(super) fn unverified_credentials(headers: &HeaderMap, certificate: Option<Ce
     VerifiedIdentity { token: token.and_then(|token| jwt::unverified_claims(token).ok()), certificate, upstream: None }
 }
 
-/// Returns the caller and the possible record IDs: one for each entry of `store.encryption_key`, in order, or a single
-/// ID if that setting is empty. The correct ID depends on the active encryption key, which is recorded only in the
-/// store.
-pub(super) fn caller_and_ids(
+/// Returns the caller and the record ID.
+pub(super) fn caller_and_id(
     settings: &Settings,
     policy: &Policy,
     headers: &HeaderMap,
     credentials: &VerifiedIdentity,
     key: &IdempotencyKey,
-) -> Result<(Caller, Vec<RecordId>), CallerError> {
+) -> Result<(Caller, RecordId), CallerError> {
     let caller = Caller::identify(&policy.scope, headers, credentials)?;
-    let plain = RecordId::derive(&settings.proxy.namespace, &caller, key);
-    let record_ids = naming_keys(settings).iter().map(|key| plain.keyed(key)).collect();
-    Ok((caller, record_ids))
-}
-
-/// Returns the secret keys that may be used to hash record IDs and fingerprints. A new store uses the first.
-pub(super) fn naming_keys(settings: &Settings) -> Vec<NamingKey> {
-    let keys = settings.store.keys.naming_keys();
-    if keys.is_empty() { vec![NamingKey::PLAIN] } else { keys }
+    let record_id = RecordId::derive(&settings.proxy.namespace, &caller, key).keyed(&settings.store.hash_key);
+    Ok((caller, record_id))
 }

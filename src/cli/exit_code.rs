@@ -20,7 +20,7 @@ pub enum Exit {
     CannotBind = 71,
     /// The store's file is in use, or cannot be opened.
     StoreFile = 73,
-    /// The configuration is not valid.
+    /// The configuration is not valid, or changes record IDs.
     Config = 78,
 }
 
@@ -43,6 +43,7 @@ impl From<&AppError> for Exit {
             AppError::StoreUnusable(_) => Self::Unavailable,
             AppError::StoreFile(_) => Self::StoreFile,
             AppError::Bind { .. } => Self::CannotBind,
+            AppError::ConfigChanged(_) => Self::Config,
             AppError::Internal(_) => Self::Failed,
         }
     }

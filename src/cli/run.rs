@@ -55,15 +55,14 @@ pub(super) struct Args {
     /// Accept a configuration change that alters record IDs
     ///
     /// Record IDs depend on `scope`, `forward_auth`, `key.sources`, `key.uniqueness`, the matchers of routes that
-    /// override them, and `store.encryption_key`. Requests whose ID changes get 503 for about 10 seconds after the
-    /// change, and on instances with other settings. Other requests are not affected.
+    /// override them, and `store.hash_key`. Without this flag, oncegate exits with 78 if they differ from the settings
+    /// that the store last accepted. The settings accepted before those also start without it (a rollback).
     ///
-    /// Without a value, the flag never restores a superseded configuration. To roll back, pass the ID of the store's
-    /// current configuration, which `oncegate doctor` and the log print.
+    /// A retry of a request whose record ID changes can execute again. Running instances keep their settings.
     ///
     /// On Redis, a change of `store.namespace` is not detected: the new namespace is empty, so retries execute again.
-    #[arg(long, value_name = "ID", require_equals = true)]
-    accept_config_change: Option<Option<String>>,
+    #[arg(long)]
+    accept_config_change: bool,
 }
 
 /// How long to wait for tasks to stop and the store file to close.
@@ -78,11 +77,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let thread_error = |error| CliError::failed(format!("cannot start worker threads: {error}"));
     let runtime = workers::build_runtime().map_err(thread_error)?;
     let workers = Arc::new(Workers::start(workers::default_count()).map_err(thread_error)?);
-    let change = match &args.accept_config_change {
-        None => ConfigChange::Refused,
-        Some(None) => ConfigChange::Accepted,
-        Some(Some(id)) => ConfigChange::Replacing(id.clone()),
-    };
+    let change = if args.accept_config_change { ConfigChange::Accepted } else { ConfigChange::Refused };
     let result = runtime.block_on(app::run(source, loaded, change, &workers, log));
     close(runtime, workers);
     Ok(match &result {

@@ -15,7 +15,7 @@ use super::{
     tls_section::{ClientTls, ServerTls, UpstreamTls},
     types::{
         BoundedDuration, BoundedInt, BoundedSize, ReplicaCount, UNLIMITED_SIZE,
-        encryption_key::EncryptionKeys,
+        encryption_key::{EncryptionKeys, SecretKey},
         strings::{AdminListen, AdminToken, Namespace, OptionalPath, OtlpEndpoint, ProblemBase},
     },
     value::{List, Located},
@@ -173,11 +173,15 @@ pub(super) struct Store {
     /// when the disk is nearly full. The write-ahead log uses 8 to 32 MiB more.
     #[schemars(extend("default" = "8GiB"))]
     pub(super) max_size: Located<BoundedSize<{ 1 << 20 }, UNLIMITED_SIZE>>,
-    /// Key for encrypting stored responses and hashing record IDs: 32 random bytes in base64, preferably from
-    /// `${file:PATH}`. In a list, the first key encrypts, all keys decrypt, and `""` accepts unencrypted responses.
-    /// Generate one with `openssl rand -base64 32`.
+    /// Key for encrypting stored responses and references: 32 random bytes in base64, preferably from `${file:PATH}`.
+    /// In a list, the first key encrypts, all keys decrypt, and `""` accepts unencrypted responses. Generate one with
+    /// `openssl rand -base64 32`.
     #[schemars(extend("default" = ""))]
     pub(super) encryption_key: EncryptionKeys,
+    /// Key for hashing record IDs, fingerprints and credentials, in the same format. Required with `encryption_key`.
+    /// Changing it changes every record ID, so it is not meant to be rotated.
+    #[schemars(extend("default" = ""))]
+    pub(super) hash_key: Located<SecretKey>,
     /// Number of Redis replicas that must acknowledge reserving an idempotency key and storing its outcome. If too few
     /// acknowledge the reservation, the request gets 503. If too few acknowledge the outcome, the response has
     /// `Idempotency-Status: unrecorded`. With `0`, a failover can lose recent records. Required for Sentinel and

@@ -1,12 +1,10 @@
 //! The result of loading a configuration.
 
-use std::sync::Arc;
-
 use super::diagnostic::Diagnostic;
 use crate::{
     admin, jwt, proxy,
-    routes::RouteTable,
-    store::{self, Naming, naming::ConfigChange},
+    routes::{RouteTable, id_settings::IdSettings},
+    store,
     telemetry::{log, otlp},
     upstream,
 };
@@ -33,10 +31,10 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Returns the settings that affect record IDs, for comparison with the store's.
+    /// Returns the settings that determine record IDs.
     #[must_use]
-    pub fn naming(&self, change: ConfigChange) -> Arc<Naming> {
-        Naming::new(&self.routes, &self.store.namespace, &self.store.keys, change)
+    pub fn id_settings(&self) -> IdSettings {
+        IdSettings::new(&self.routes, &self.store.namespace, &self.store.hash_key)
     }
 
     /// Returns the configuration keys that differ in `new` and cannot be applied by a reload.

@@ -15,8 +15,8 @@ use super::{
     swap::{Expect, SwapResult},
 };
 
-/// How many times one request may call [`Acquire::start`]. A request starts over if too little of its lease is left to
-/// send it, or if the store's configuration changed.
+/// How many times one request may report [`Event::Start`]. A request starts over if too little of its lease is left to
+/// send it.
 const MAX_STARTS: u8 = 4;
 /// The number of write conflicts after which a request is rejected. Prevents an endless loop if the store misbehaves.
 const MAX_CONFLICTS: u8 = 32;
@@ -63,19 +63,17 @@ pub enum Step {
     Reject(Rejection),
     /// Final: forward the request unprotected (`store_down = "bypass"`).
     Bypass,
-    /// The record ID has no record, and none may be created under it. Call [`Acquire::start`] again.
-    Restart,
 }
 
 /// The result of a [`Step`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
+    /// The first event. Reported again if the request released its claim unused and starts over.
+    Start,
     /// The step succeeded.
     Done,
     /// The store returned the current record, or `None` if there is none.
     Found(Option<Box<StoredRecord>>),
-    /// The first event after a start, if the selected ID has a record that could not be loaded.
-    FoundUnreadable,
     /// A concurrent change made the step obsolete.
     Conflict,
     /// The store operation failed.
@@ -130,12 +128,10 @@ pub struct Conditions<'a> {
     pub policy: &'a Policy,
     /// The operation to claim.
     pub request: &'a ClaimRequest,
-    /// Time since the previous call to `start` or `next`.
+    /// Time since the previous call to `next`.
     pub elapsed: Duration,
     /// This process's other execution of the key, if any.
     pub local: Option<LocalExecution>,
-    /// Whether the record ID comes from a previous encryption key or configuration, so that no record may be created.
-    pub uses_previous_key: bool,
     /// The resource limit that a new execution would exceed, if any.
     pub exceeded_limit: Option<Overload>,
 }
@@ -163,7 +159,6 @@ pub struct Acquire {
 enum Pending {
     #[default]
     Nothing,
-    Locate,
     Claim,
     Takeover,
     Read(IfAbsent),
@@ -187,7 +182,6 @@ enum Pending {
 enum IfAbsent {
     Claim,
     InProgress,
-    Restart,
     Overloaded(Overload),
 }
 
@@ -198,36 +192,16 @@ impl Acquire {
         Self { wait_remaining: policy.in_flight.wait_timeout(), ..Self::default() }
     }
 
-    /// Starts or restarts the state machine. `elapsed` is the time since the previous call to `start` or `next`. The
-    /// caller must then choose the record ID and report [`Event::Found`], including the record if it read one.
-    ///
-    /// # Errors
-    /// Fails if the request has restarted too often.
-    pub fn start(&mut self, elapsed: Duration) -> Result<(), Rejection> {
-        self.advance_time(elapsed);
-        if !try_increment(&mut self.starts, MAX_STARTS) {
-            return Err(Rejection::Overloaded(Overload::StaleClaims));
-        }
-        // Before a restart, this request may itself have taken over the record and released it.
-        self.outcome_ttl = Duration::ZERO;
-        self.pending = Pending::Locate;
-        Ok(())
-    }
-
     /// Returns the next step, given the result of the previous one.
     pub fn next(&mut self, event: Event, now: &Conditions<'_>) -> Step {
         self.advance_time(now.elapsed);
         match (std::mem::take(&mut self.pending), event) {
-            (Pending::Locate, Event::Found(current)) => {
-                if let Some(current) = current {
-                    self.observe(&current, now);
-                }
+            (_, Event::Start) if try_increment(&mut self.starts, MAX_STARTS) => {
+                // Before a restart, this request may itself have taken over the record and released it.
+                self.outcome_ttl = Duration::ZERO;
                 self.claim_or_read(now)
             }
-            (Pending::Locate, Event::FoundUnreadable) => {
-                self.has_seen_record = true;
-                self.claim_or_read(now)
-            }
+            (_, Event::Start) => Step::Reject(Rejection::Overloaded(Overload::StaleClaims)),
 
             (Pending::Claim | Pending::Takeover, Event::Done) => self.issue(Pending::Execute, Step::Execute),
             (Pending::Claim | Pending::Takeover | Pending::Read(_), Event::Found(Some(current))) => {
@@ -263,7 +237,7 @@ impl Acquire {
 
             // Bypass the store only for a key with no sign of an earlier attempt. Another request in this process may
             // have started executing the key while this claim was pending.
-            (Pending::Locate | Pending::Claim, Event::StoreFailed(failure)) => {
+            (Pending::Claim, Event::StoreFailed(failure)) => {
                 on_store_failure(failure, !self.has_seen_record && now.local.is_none(), now)
             }
             (Pending::Takeover | Pending::Read(_) | Pending::Resolve, Event::StoreFailed(failure)) => {
@@ -286,8 +260,6 @@ impl Acquire {
         let if_absent = if matches!(now.local, Some(LocalExecution::Executing | LocalExecution::Persisting)) {
             // Do not claim a key this process is executing, even if the store lost its record.
             IfAbsent::InProgress
-        } else if now.uses_previous_key {
-            IfAbsent::Restart
         } else if let Some(limit) = now.exceeded_limit {
             IfAbsent::Overloaded(limit)
         } else if self.has_seen_outcome() {
@@ -379,7 +351,6 @@ impl Acquire {
             _ if self.has_seen_outcome() => Step::Reject(Rejection::StoreUnavailable),
             IfAbsent::Claim => self.retry(now),
             IfAbsent::InProgress => Step::Reject(Rejection::InProgress { started_at: now.request.started_at }),
-            IfAbsent::Restart => Step::Restart,
             IfAbsent::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
         }
     }

@@ -1,6 +1,5 @@
-//! The secrets in `store.encryption_key`, and the keys derived from them.
+//! The secrets in `store.encryption_key` and `store.hash_key`, and the keys derived from them.
 //!
-//! Each secret yields a public ID, an encryption key for responses (used by `store::encoding`) and a [`NamingKey`].
 //! Record IDs, fingerprints and caller tags are hashes of client data. Applying an HMAC to them prevents an attacker
 //! who can read the store from testing guesses of that data.
 
@@ -35,8 +34,8 @@ impl StoreKey {
 
     /// Derives the HMAC key for record IDs, fingerprints and caller tags.
     #[must_use]
-    pub fn naming_key(&self) -> NamingKey {
-        NamingKey(Some((self.id(), mac(&self.0, "oncegate/naming-key/v1", b""))))
+    pub fn hash_key(&self) -> HashKey {
+        HashKey(Some((self.id(), mac(&self.0, "oncegate/hash-key/v1", b""))))
     }
 
     /// Derives the key that encrypts stored responses.
@@ -73,11 +72,11 @@ impl fmt::Debug for KeyId {
     }
 }
 
-/// An optional HMAC key for record IDs, fingerprints and caller tags.
+/// The optional HMAC key for record IDs, fingerprints and caller tags (`store.hash_key`).
 #[derive(Clone, PartialEq, Eq)]
-pub struct NamingKey(Option<(KeyId, [u8; 32])>);
+pub struct HashKey(Option<(KeyId, [u8; 32])>);
 
-impl NamingKey {
+impl HashKey {
     /// No key. Hashes are used unchanged.
     pub const PLAIN: Self = Self(None);
 
@@ -93,35 +92,35 @@ impl NamingKey {
     }
 }
 
-impl fmt::Debug for NamingKey {
+impl fmt::Debug for HashKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.id() {
-            Some(id) => write!(f, "NamingKey({id})"),
-            None => f.write_str("NamingKey(plain)"),
+            Some(id) => write!(f, "HashKey({id})"),
+            None => f.write_str("HashKey(plain)"),
         }
     }
 }
 
 impl RecordId {
-    /// Returns the HMAC of this record ID, or the ID unchanged if no encryption key is configured.
+    /// Returns the HMAC of this record ID, or the ID unchanged if there is no key.
     #[must_use]
-    pub fn keyed(self, hmac_key: &NamingKey) -> Self {
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
         Self(hmac_key.apply("oncegate/cell/keyed/v1", self.0))
     }
 }
 
 impl Fingerprint {
-    /// Returns the HMAC of this fingerprint, or the fingerprint unchanged if no encryption key is configured.
+    /// Returns the HMAC of this fingerprint, or the fingerprint unchanged if there is no key.
     #[must_use]
-    pub fn keyed(self, hmac_key: &NamingKey) -> Self {
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
         Self(hmac_key.apply("oncegate/fingerprint/keyed/v1", self.0))
     }
 }
 
 impl CallerTag {
-    /// Returns the HMAC of this credential hash, or the hash unchanged if no encryption key is configured.
+    /// Returns the HMAC of this credential hash, or the hash unchanged if there is no key.
     #[must_use]
-    pub fn keyed(self, hmac_key: &NamingKey) -> Self {
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
         Self(hmac_key.apply("oncegate/credential/keyed/v1", self.0))
     }
 }
@@ -129,7 +128,7 @@ impl CallerTag {
 impl ClaimRequest {
     /// Replaces the record ID, fingerprint and credential hash with their HMACs. Apply this only once.
     #[must_use]
-    pub fn keyed(self, hmac_key: &NamingKey) -> Self {
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
         Self {
             id: self.id.keyed(hmac_key),
             fingerprint: self.fingerprint.keyed(hmac_key),
@@ -140,10 +139,9 @@ impl ClaimRequest {
 }
 
 /// The secrets in `store.encryption_key`, in order. The first encrypts new responses, and all are used for decryption.
-/// The store tracks which secret its record IDs are hashed with.
 ///
-/// An entry may be `None`, which accepts unencrypted records and record IDs hashed without a secret. This allows
-/// encryption to be enabled or disabled on a store that is in use.
+/// An entry may be `None`, which accepts unencrypted records. This allows encryption to be
+/// enabled or disabled on a store that is in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyring(Vec<Option<StoreKey>>);
 
@@ -163,7 +161,7 @@ impl Keyring {
         Self(keys)
     }
 
-    /// Returns a keyring that disables encryption and keyed hashing.
+    /// Returns a keyring that disables encryption.
     #[must_use]
     pub fn none() -> Self {
         Self::new([])
@@ -184,12 +182,6 @@ impl Keyring {
     #[must_use]
     pub fn allows_plaintext(&self) -> bool {
         self.0.contains(&None)
-    }
-
-    /// Returns each entry's HMAC key for record IDs, with [`NamingKey::PLAIN`] for plaintext. Never empty.
-    #[must_use]
-    pub fn naming_keys(&self) -> Vec<NamingKey> {
-        self.0.iter().map(|key| key.as_ref().map_or(NamingKey::PLAIN, StoreKey::naming_key)).collect()
     }
 }
 

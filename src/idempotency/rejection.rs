@@ -52,9 +52,6 @@ pub enum Rejection {
     },
     /// The store is unavailable.
     StoreUnavailable,
-    /// The store's configuration derives another record ID for this request.
-    #[strum(serialize = "store-unavailable")]
-    ConfigConflict,
     /// A resource limit was reached.
     Overloaded(Overload),
     /// The proxy is shutting down.

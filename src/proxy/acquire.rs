@@ -2,14 +2,10 @@
 //!
 //! The pure state machine [`Acquire`] chooses the steps. This module performs them.
 
-mod locate;
-mod other_configs;
-
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use self::locate::LocatedRecord;
 use super::{
     access_log::AccessLog,
     claim::{self, ClaimGuard},
@@ -79,14 +75,14 @@ impl<'a> Acquirer<'a> {
 
     // Rare steps are boxed to keep the per-request future small.
     async fn run(&mut self, access: &mut AccessLog) -> Result<Acquired, ProxyError> {
-        let (mut io, mut event) = self.start().await?;
+        let (operation, mut event) = (self.operation, Event::Start);
+        let read_started = self.last_transition;
+        let mut io = RecordIo { operation, read_started, held: None, waiter: None, probe_guard: None };
         loop {
-            // The record can be under an ID from a previous encryption key or configuration.
-            access.record_id = Some(*io.id());
             if let Event::Found(current) = &event {
                 access.age = current.as_ref().map(|current| current.idle);
             }
-            event = match self.next(event, &io.located) {
+            event = match self.next(event) {
                 Step::Claim { expect, previous } => io.claim(expect, previous).await?,
                 Step::Read => io.read().await,
                 Step::Renew => Box::pin(io.renew_local_claim()).await,
@@ -94,15 +90,6 @@ impl<'a> Acquirer<'a> {
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
                 Step::Probe => Box::pin(io.probe(access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
-                Step::Restart => {
-                    (io, event) = self.start().await?;
-                    continue;
-                }
-                Step::Execute if let Some(guard) = io.take_outdated_claim() => {
-                    Box::pin(guard.release()).await;
-                    (io, event) = self.start().await?;
-                    continue;
-                }
                 Step::Execute => match io.admit(&mut self.is_key_counted).await? {
                     Some(guard) => return Ok(Acquired::Claim(guard)),
                     None => Event::Conflict,
@@ -114,34 +101,25 @@ impl<'a> Acquirer<'a> {
         }
     }
 
-    async fn start(&mut self) -> Result<(RecordIo<'a>, Event), Rejection> {
-        let (operation, elapsed) = (self.operation, self.take_elapsed());
-        self.machine.start(elapsed)?;
-        let (located, event) = locate::locate(operation).await?;
-        let read_started = self.last_transition;
-        Ok((RecordIo { operation, located, read_started, held: None, waiter: None, probe_guard: None }, event))
-    }
-
-    fn next(&mut self, event: Event, located: &LocatedRecord) -> Step {
-        let proxy = &self.operation.context.proxy;
+    fn next(&mut self, event: Event) -> Step {
+        let (proxy, request) = (&self.operation.context.proxy, &self.operation.claim_request);
         let conditions = Conditions {
             elapsed: self.take_elapsed(),
             policy: &self.operation.route.policy,
-            request: &located.request,
-            local: proxy.in_flight.local_execution(&located.request.id),
-            uses_previous_key: !located.may_create,
+            request,
+            local: proxy.in_flight.local_execution(&request.id),
             exceeded_limit: self.exceeded_limit(),
         };
         let is_absent = event == Event::Found(None);
         let step = self.machine.next(event, &conditions);
         if self.machine.is_exhausted() {
             tracing::error!(
-                record_id = %located.request.id,
+                record_id = %request.id,
                 "record changed during every claim attempt; rejecting the request with 503"
             );
         } else if is_absent && step == Step::Reject(Rejection::StoreUnavailable) {
             tracing::warn!(
-                record_id = %located.request.id,
+                record_id = %request.id,
                 "record disappeared while a retry was being handled; rejecting the retry with 503"
             );
         }
@@ -169,10 +147,9 @@ impl<'a> Acquirer<'a> {
     }
 }
 
-/// Performs steps on one record ID, and owns the resources that last from one step to the next.
+/// Performs the steps, and owns the resources that last from one step to the next.
 struct RecordIo<'a> {
     operation: &'a Operation<'a>,
-    located: LocatedRecord,
     /// When the latest claim or read was sent.
     read_started: BootTime,
     /// A confirmed claim, and the precondition that it was written under.
@@ -184,12 +161,12 @@ struct RecordIo<'a> {
 
 impl RecordIo<'_> {
     fn id(&self) -> &RecordId {
-        &self.located.request.id
+        &self.operation.claim_request.id
     }
 
     async fn claim(&mut self, expect: Expect, previous: Option<Box<Record>>) -> Result<Event, Overload> {
         let Operation { context, route, .. } = *self.operation;
-        let claim = self.located.request.to_claim(claim::random_token(), previous);
+        let claim = self.operation.claim_request.to_claim(claim::random_token(), previous);
         let mut guard = Box::new(ClaimGuard::new(context, route, claim));
         // Get the `max_executions` permit before replacing an existing record. Undoing the replacement for lack of a
         // permit would reset the record's age.
@@ -247,7 +224,7 @@ impl RecordIo<'_> {
         tokio::select! {
             () = waiter.changed(timeout) => {}
             () = client.disconnected() => {
-                return Err(ProxyError::ClientDisconnected { started_at: self.located.request.started_at });
+                return Err(ProxyError::ClientDisconnected { started_at: self.operation.claim_request.started_at });
             }
         }
         access.timings.waited += wait_started.elapsed();
@@ -301,13 +278,6 @@ impl RecordIo<'_> {
                 Event::StoreFailed(error.failure())
             }
         }
-    }
-
-    /// Returns a claim that created a record while the store's configuration changed. It must not be executed, because
-    /// another instance may already have found this ID unused and claimed the operation under another one.
-    fn take_outdated_claim(&mut self) -> Option<Box<ClaimGuard>> {
-        let is_outdated = self.located.is_outdated(&self.operation.context.proxy);
-        self.held.take_if(|(_, expect)| is_outdated && *expect == Expect::Absent).map(|(guard, _)| guard)
     }
 
     /// Returns the confirmed claim, ready to execute. If a limit is exceeded, releases the claim and fails. If this

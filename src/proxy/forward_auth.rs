@@ -40,28 +40,6 @@ pub(super) async fn look_up(
     })
 }
 
-/// Like [`look_up`], for the `settings` of another configuration. Returns `None` if the endpoint reports no ID, so
-/// that a mistaken or removed endpoint does not block the route after it was replaced.
-pub(super) async fn look_up_previous(
-    context: &RequestContext,
-    policy: &Policy,
-    settings: &ForwardAuth,
-) -> Result<Option<Lookup>, Rejection> {
-    match try_look_up(context, policy, settings).await {
-        Ok(lookup) => Ok(Some(lookup)),
-        Err(AuthError::Failed(cause)) if cause.is::<NoIdentity>() => Ok(None),
-        Err(error) => {
-            tracing::warn!(endpoint = %settings.request, %error, "previous forward_auth.request failed");
-            Err(Rejection::IdentityUnavailable)
-        }
-    }
-}
-
-/// A response without an ID, whose status does not indicate a temporary failure.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct NoIdentity(AuthError);
-
 async fn try_look_up(context: &RequestContext, policy: &Policy, settings: &ForwardAuth) -> Result<Lookup, AuthError> {
     let mut head = auth_request::build(context, policy, &settings.request)?;
     let reads_body = settings.identity.reads_body();
@@ -81,9 +59,7 @@ async fn try_look_up(context: &RequestContext, policy: &Policy, settings: &Forwa
     if is_denial(response.head.status) {
         return Ok(Lookup::Denied(Box::new(response)));
     }
-    let is_temporary = matches!(response.head.status.as_u16(), 408 | 429 | 500..);
-    let identity = read_identity(&response, settings)
-        .map_err(|error| if is_temporary { error } else { AuthError::failed(NoIdentity(error)) })?;
+    let identity = read_identity(&response, settings)?;
     // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
     if scope::credential_headers(policy, &context.inbound.parts.headers).is_empty() {
         return Ok(Lookup::Accepted(None));

@@ -27,7 +27,6 @@ pub(super) struct Operation<'a> {
     pub(super) context: &'a RequestContext,
     pub(super) route: &'a Arc<Route>,
     pub(super) key: &'a IdempotencyKey,
-    /// The record ID and hashes, before any encryption key is applied to them.
     pub(super) claim_request: ClaimRequest,
     pub(super) body: Bytes,
 }
@@ -46,9 +45,8 @@ impl<'a> Operation<'a> {
         access: &mut AccessLog,
     ) -> Result<Self, Rejection> {
         let (policy, settings, proxy) = (&route.policy, &context.config.settings, &context.proxy);
-        let id = RecordId::derive(&settings.namespace, caller, key);
-        let naming_key = proxy.naming.current_key();
-        access.record_id = Some(naming_key.map_or(id, |key| id.keyed(key)));
+        let id = RecordId::derive(&settings.namespace, caller, key).keyed(&proxy.hash_key);
+        access.record_id = Some(id);
 
         let body = match buffered {
             Some(body) => body,
@@ -57,8 +55,8 @@ impl<'a> Operation<'a> {
 
         let claim_request = ClaimRequest {
             id,
-            fingerprint: fingerprint::compute(context, route, &body).await,
-            caller: caller.tag(),
+            fingerprint: fingerprint::compute(context, route, &body).await.keyed(&proxy.hash_key),
+            caller: caller.tag().keyed(&proxy.hash_key),
             route: route.name.clone(),
             started_at: timestamp::now(),
             details: Some(details::collect(context, route, key, &body, access).await),

@@ -235,9 +235,6 @@ impl Problem {
             .idempotency_status(IdempotencyStatus::Executed)
             .with_member("original_status", original_status.map(|status| json!(status.as_u16()))),
             Rejection::StoreUnavailable => Self::store_unavailable("The idempotency store is unavailable"),
-            Rejection::ConfigConflict => {
-                Self::store_unavailable("This instance and its store have different idempotency settings for the route")
-            }
             Rejection::Overloaded(overload) => Self {
                 // Draining the rest of the upload would keep its read buffer allocated.
                 close: *overload == Overload::BodyMemory,

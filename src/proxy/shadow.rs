@@ -267,11 +267,7 @@ impl Observer {
             window: policy.key.window_for(&key),
         };
         let unkeyed = shadow::claim_request(claim_request, policy, self.config.upstream.settings().max_execution);
-        let keyed = match self.proxy.naming.current_key() {
-            Some(key) => unkeyed.keyed(key),
-            None => unkeyed,
-        };
-        Ok(keyed.to_claim(claim::random_token(), None))
+        Ok(unkeyed.keyed(&self.proxy.hash_key).to_claim(claim::random_token(), None))
     }
 
     /// Claims the shadow record. Returns the prediction and whether the claim succeeded, or `None` if every attempt

@@ -4,7 +4,7 @@
 //! executions still renew and complete, and existing records are still returned unless record IDs may be wrong. A claim
 //! that races with the start of a suspension is released before it is used.
 //!
-//! The `config_check` module decides when to call [`Admission::suspend`] and [`Admission::resume`].
+//! The `config_check` and `id_settings` modules decide when to call [`Admission::suspend`] and [`Admission::resume`].
 
 use std::{
     collections::BTreeMap,
@@ -16,10 +16,11 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use tokio::{sync::Notify, task::AbortHandle, time::Instant};
 
 use super::{
-    Cursor, IndexPage, IndexProgress, Naming, Page, Store, StoreError, StoreFuture, StoreStatus,
+    Cursor, IndexPage, IndexProgress, Page, Store, StoreError, StoreFuture, StoreStatus,
     tombstones::Tombstones,
     usage::{Usage, UsageEstimate},
 };
@@ -34,16 +35,13 @@ const MIN_ESTIMATED_BYTES: usize = 1 << 10;
 /// Why new claims are suspended, ordered from most to least restrictive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SuspendReason {
-    /// This instance derives record IDs differently from the configuration recorded in the store.
-    ConfigMismatch,
-    /// The configuration has not been compared with the store's yet.
+    /// The settings that determine record IDs have not been compared with the store's yet.
     ConfigUnverified,
     /// The store lost records. Claims wait until clients have stopped retrying the lost keys.
     DataLoss,
-    /// The stored configuration just changed, and other instances may not have detected it yet.
-    ConfigChanging,
-    /// The store's configuration has not been read recently, so another instance may have changed it.
-    ConfigStale,
+    /// Data loss is not ruled out yet: the store has not been checked, or it was found empty and the instances that
+    /// used it earlier need time to notice.
+    DataUnverified,
     /// The store is nearly full. The remaining space is reserved for running executions.
     Full,
     /// The embedded store's disk is nearly full.
@@ -52,24 +50,15 @@ pub enum SuspendReason {
 
 impl SuspendReason {
     /// All variants.
-    pub const ALL: [Self; 7] = [
-        Self::ConfigMismatch,
-        Self::ConfigUnverified,
-        Self::DataLoss,
-        Self::ConfigChanging,
-        Self::ConfigStale,
-        Self::Full,
-        Self::LowDisk,
-    ];
+    pub const ALL: [Self; 5] =
+        [Self::ConfigUnverified, Self::DataLoss, Self::DataUnverified, Self::Full, Self::LowDisk];
 
     /// Returns the metric label value.
     #[must_use]
     pub fn label(self) -> &'static str {
         match self {
-            Self::ConfigMismatch => "config_mismatch",
             Self::ConfigUnverified => "config_unverified",
-            Self::ConfigStale => "config_stale",
-            Self::ConfigChanging => "config_changing",
+            Self::DataUnverified => "data_unverified",
             Self::DataLoss => "data_loss",
             Self::Full => "full",
             Self::LowDisk => "low_disk",
@@ -80,10 +69,8 @@ impl SuspendReason {
     #[must_use]
     pub fn description(self) -> &'static str {
         match self {
-            Self::ConfigMismatch => "store: configuration mismatch",
             Self::ConfigUnverified => "store: configuration not verified yet",
-            Self::ConfigStale => "store: configuration not verified recently",
-            Self::ConfigChanging => "store: configuration change in progress",
+            Self::DataUnverified => "store: checking for data loss",
             Self::DataLoss => "store: data loss detected, new keys suspended",
             Self::Full => "store: full",
             Self::LowDisk => "store: low disk space",
@@ -93,8 +80,8 @@ impl SuspendReason {
     /// Returns whether existing records may be used. Returns `false` if this instance may derive the wrong record IDs.
     fn allows_replay(self) -> bool {
         match self {
-            Self::ConfigMismatch | Self::ConfigUnverified => false,
-            Self::ConfigStale | Self::ConfigChanging | Self::DataLoss | Self::Full | Self::LowDisk => true,
+            Self::ConfigUnverified => false,
+            Self::DataUnverified | Self::DataLoss | Self::Full | Self::LowDisk => true,
         }
     }
 
@@ -106,18 +93,14 @@ impl SuspendReason {
     pub fn allows_bypass(self) -> bool {
         match self {
             Self::Full | Self::LowDisk => true,
-            Self::ConfigMismatch
-            | Self::ConfigUnverified
-            | Self::ConfigStale
-            | Self::ConfigChanging
-            | Self::DataLoss => false,
+            Self::ConfigUnverified | Self::DataUnverified | Self::DataLoss => false,
         }
     }
 
     fn is_error(self) -> bool {
         match self {
-            Self::ConfigMismatch | Self::DataLoss | Self::Full | Self::LowDisk => true,
-            Self::ConfigUnverified | Self::ConfigStale | Self::ConfigChanging => false,
+            Self::DataLoss | Self::Full | Self::LowDisk => true,
+            Self::ConfigUnverified | Self::DataUnverified => false,
         }
     }
 }
@@ -125,10 +108,8 @@ impl SuspendReason {
 impl fmt::Display for SuspendReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::ConfigMismatch => "configuration mismatch",
             Self::ConfigUnverified => "configuration not verified yet",
-            Self::ConfigStale => "configuration not verified recently",
-            Self::ConfigChanging => "configuration change in progress",
+            Self::DataUnverified => "checking for data loss",
             Self::DataLoss => "data loss detected",
             Self::Full => "the store is full",
             Self::LowDisk => "low disk space",
@@ -149,12 +130,12 @@ pub struct Admission {
 type LastLogged = Option<Instant>;
 
 impl Admission {
-    /// Creates the initial state, which suspends claims until the first configuration check succeeds.
+    /// Creates the initial state, which suspends claims until the first health check succeeds.
     pub(super) fn unverified() -> Self {
         Self {
             suspended: AtomicBool::new(true),
             usage: UsageEstimate::default(),
-            reasons: Mutex::new(BTreeMap::from([(SuspendReason::ConfigUnverified, None)])),
+            reasons: Mutex::new(BTreeMap::from([(SuspendReason::DataUnverified, None)])),
         }
     }
 
@@ -176,7 +157,7 @@ impl Admission {
         }
     }
 
-    /// Suspends claims without logging. The next configuration check logs the details.
+    /// Suspends claims without logging. The next health check logs the details.
     fn suspend_silently(&self, reason: SuspendReason) {
         let mut reasons = self.reasons();
         reasons.entry(reason).or_default();
@@ -221,9 +202,9 @@ pub struct AdmissionStore {
     inner: Arc<dyn Store>,
     admission: Arc<Admission>,
     tombstones: Tombstones,
-    /// Triggers an immediate configuration check.
+    /// Triggers an immediate health check.
     recheck: Arc<Notify>,
-    /// The configuration check task, aborted on drop.
+    /// The health check task, aborted on drop.
     checker: Option<AbortHandle>,
 }
 
@@ -280,10 +261,10 @@ impl AdmissionStore {
         }
     }
 
-    /// Suspends all claims after the inner store rejected one for `reason`, and triggers a configuration check. Does
+    /// Suspends all claims after the inner store rejected one for `reason`, and triggers a health check. Does
     /// nothing if only one shard is affected.
     fn propagate_suspension(&self, reason: SuspendReason) {
-        if !self.inner.is_sharded() || reason == SuspendReason::ConfigMismatch {
+        if !self.inner.is_sharded() {
             self.admission.suspend_silently(reason);
             self.recheck.notify_one();
         }
@@ -321,10 +302,10 @@ impl AdmissionStore {
             {
                 Err(error)
             }
-            // The configuration check is failing because the store is down. Report an outage, so that `store_down`
+            // The health check is failing because the store is down. Report an outage, so that `store_down`
             // applies.
             Err(StoreError::NotSent(error) | StoreError::Indeterminate(error))
-                if matches!(reason, SuspendReason::ConfigUnverified | SuspendReason::ConfigStale) =>
+                if matches!(reason, SuspendReason::ConfigUnverified | SuspendReason::DataUnverified) =>
             {
                 Err(StoreError::NotSent(error))
             }
@@ -401,8 +382,16 @@ impl Store for AdmissionStore {
         self.inner.list(from, limit)
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus> {
-        self.inner.check_config(naming)
+    fn swap_settings<'a>(
+        &'a self,
+        expected: Option<&'a [u8]>,
+        new: Option<&'a [u8]>,
+    ) -> StoreFuture<'a, Option<Bytes>> {
+        self.inner.swap_settings(expected, new)
+    }
+
+    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+        self.inner.health()
     }
 
     fn usage(&self) -> Usage {

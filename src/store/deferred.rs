@@ -5,10 +5,11 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use tokio::{task::AbortHandle, time::sleep};
 
 use super::{
-    Cursor, IndexPage, IndexProgress, Naming, OpenError, Page, Settings, Store, StoreError, StoreFuture, StoreStatus,
+    Cursor, IndexPage, IndexProgress, OpenError, Page, Settings, Store, StoreError, StoreFuture, StoreStatus,
     open_with_budget,
 };
 use crate::{
@@ -76,8 +77,16 @@ impl Store for DeferredStore {
         self.with_store(move |store| store.read(id))
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus> {
-        self.with_store(move |store| store.check_config(naming))
+    fn swap_settings<'a>(
+        &'a self,
+        expected: Option<&'a [u8]>,
+        new: Option<&'a [u8]>,
+    ) -> StoreFuture<'a, Option<Bytes>> {
+        self.with_store(move |store| store.swap_settings(expected, new))
+    }
+
+    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+        self.with_store(|store| store.health())
     }
 
     fn is_sharded(&self) -> bool {

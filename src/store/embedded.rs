@@ -24,13 +24,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use tokio::{
     sync::{Semaphore, oneshot},
     task::spawn_blocking,
     time::timeout,
 };
 
-pub(super) use self::inspect::{inspect, read_config};
+pub(super) use self::inspect::{inspect, read_settings};
 use self::{
     clock::StartupTime,
     database::Database,
@@ -39,7 +40,7 @@ use self::{
     writer::{Command, RecordReply, ReplySender, SwapRequest, Writer},
 };
 use super::{
-    Naming, OpenError, RecordEncoder, Store, StoreError, StoreFuture, StoreStatus,
+    OpenError, RecordEncoder, Store, StoreError, StoreFuture, StoreStatus,
     listing::{Cursor, IndexPage, MAX_PAGE_SIZE, Page, Selection},
     response_memory::charge_to_budget,
 };
@@ -214,9 +215,17 @@ impl Store for EmbeddedStore {
         false
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus> {
-        let naming = Arc::clone(naming);
-        Box::pin(self.submit(move |reply_to| Command::CheckConfig { naming, reply_to }))
+    fn swap_settings<'a>(
+        &'a self,
+        expected: Option<&'a [u8]>,
+        new: Option<&'a [u8]>,
+    ) -> StoreFuture<'a, Option<Bytes>> {
+        let (expected, new) = (expected.map(Bytes::copy_from_slice), new.map(Bytes::copy_from_slice));
+        Box::pin(self.submit(move |reply_to| Command::SwapSettings { expected, new, reply_to }))
+    }
+
+    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+        Box::pin(self.submit(|reply_to| Command::Health { reply_to }))
     }
 
     fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {

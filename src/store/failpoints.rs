@@ -4,7 +4,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Cursor, IndexPage, IndexProgress, Naming, Page, Store, StoreError, StoreFuture, StoreStatus};
+use bytes::Bytes;
+
+use super::{Cursor, IndexPage, IndexProgress, Page, Store, StoreError, StoreFuture, StoreStatus};
 use crate::{
     failpoint::{self, Defect, Operation, Point, Stage},
     idempotency::{ClaimToken, Expect, Record, RecordId, State, StoredRecord, SwapResult, UnknownReason, Write},
@@ -45,8 +47,16 @@ impl Store for FailpointStore {
         self.inner.read(id)
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus> {
-        self.inner.check_config(naming)
+    fn swap_settings<'a>(
+        &'a self,
+        expected: Option<&'a [u8]>,
+        new: Option<&'a [u8]>,
+    ) -> StoreFuture<'a, Option<Bytes>> {
+        self.inner.swap_settings(expected, new)
+    }
+
+    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+        self.inner.health()
     }
 
     fn is_sharded(&self) -> bool {

@@ -1,6 +1,8 @@
 //! Store diagnostics for `oncegate doctor`. They modify no records and are safe to run on a store in use.
 
-use super::{Location, Naming, Rotation, Settings, embedded, redis};
+use bytes::Bytes;
+
+use super::{BoxError, Location, Rotation, Settings, embedded, redis};
 
 /// The result of one diagnostic check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,28 +71,16 @@ pub async fn check_credentials(settings: Settings) -> Result<(), String> {
     redis::check_credentials(&Settings { rotation: Rotation::default(), ..settings }).await
 }
 
-/// Compares the settings that affect record IDs with the store's. Returns `None` for the memory store.
-pub async fn compare_config(settings: &Settings, naming: &Naming) -> Option<Finding> {
-    let check = "store configuration";
-    let stored = match &settings.location {
-        Location::Memory => return None,
-        Location::File(path) => embedded::read_config(path).map(Vec::from_iter),
+/// Returns the value of [`Store::swap_settings`](super::Store::swap_settings) without opening the store.
+///
+/// # Errors
+/// Fails if the store cannot be read.
+pub async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxError> {
+    match &settings.location {
+        Location::Memory => Ok(None),
+        Location::File(path) => embedded::read_settings(path),
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
-            Box::pin(redis::read_config(settings)).await
+            Box::pin(redis::read_settings(settings)).await
         }
-    };
-    Some(match stored {
-        Err(error) => {
-            let remedy = "fix any other problems with the store, and run this command again";
-            Finding::problem(CheckStatus::Warning, check, format!("cannot be read: {error}"), remedy)
-        }
-        Ok(stored) if stored.is_empty() => {
-            let namespace = &settings.namespace;
-            Finding::ok(check, format!("new namespace {namespace:?}: no records of earlier requests will be found"))
-        }
-        Ok(stored) => match naming.conflict_with(&stored) {
-            Some(conflict) => Finding::problem(CheckStatus::Error, check, conflict.message, conflict.remedy),
-            None => Finding::ok(check, "this file derives the same record IDs"),
-        },
-    })
+    }
 }

@@ -5,14 +5,15 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Instant,
 };
 
+use bytes::Bytes;
+
 use super::{
-    Naming, Store, StoreFuture, StoreStatus,
+    Store, StoreFuture, StoreStatus,
     listing::{Cursor, IndexPage, ListedRecord, MAX_PAGE_SIZE, Page, Selection},
-    naming::StoredConfig,
 };
 use crate::idempotency::{
     Expect, RecordId, RecordSlot, RecordSummary, State, StoreTime, StoredRecord, SwapResult, Write,
@@ -29,7 +30,7 @@ const SWEPT_PER_SWAP: usize = 2;
 pub struct MemoryStore {
     start: Instant,
     shards: [Mutex<Shard>; SHARDS],
-    config: Mutex<Option<Arc<StoredConfig>>>,
+    settings: Mutex<Option<Bytes>>,
 }
 
 /// The records in one range of IDs.
@@ -52,7 +53,7 @@ impl MemoryStore {
     /// Creates an empty store.
     #[must_use]
     pub fn new() -> Self {
-        Self { start: Instant::now(), shards: Default::default(), config: Mutex::default() }
+        Self { start: Instant::now(), shards: Default::default(), settings: Mutex::default() }
     }
 
     /// Returns the number of records, including expired ones that have not been removed yet.
@@ -186,14 +187,22 @@ impl Store for MemoryStore {
         false
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus> {
-        Box::pin(async move {
-            let mut config = lock(&self.config);
-            while let Some(next) = naming.reconcile(std::slice::from_ref(&*config), true) {
-                *config = Some(next);
-            }
-            Ok(StoreStatus::default())
-        })
+    fn swap_settings<'a>(
+        &'a self,
+        expected: Option<&'a [u8]>,
+        new: Option<&'a [u8]>,
+    ) -> StoreFuture<'a, Option<Bytes>> {
+        let mut settings = lock(&self.settings);
+        if let Some(new) = new
+            && settings.as_deref() == expected
+        {
+            *settings = Some(Bytes::copy_from_slice(new));
+        }
+        Box::pin(std::future::ready(Ok(settings.clone())))
+    }
+
+    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+        Box::pin(async { Ok(StoreStatus::default()) })
     }
 
     fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {

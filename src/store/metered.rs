@@ -8,7 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Cursor, IndexPage, IndexProgress, Location, Naming, Page, Store, StoreError, StoreFuture, StoreStatus};
+use bytes::Bytes;
+
+use super::{Cursor, IndexPage, IndexProgress, Location, Page, Store, StoreError, StoreFuture, StoreStatus};
 use crate::{
     idempotency::{ClaimToken, Expect, RecordId, StoredRecord, SwapResult, Write},
     telemetry::metrics::{StoreErrorKind, StoreMetrics, StoreOp},
@@ -73,9 +75,17 @@ impl Store for MeteredStore {
         self.inner.data_loss_count()
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus> {
+    fn swap_settings<'a>(
+        &'a self,
+        expected: Option<&'a [u8]>,
+        new: Option<&'a [u8]>,
+    ) -> StoreFuture<'a, Option<Bytes>> {
+        self.inner.swap_settings(expected, new)
+    }
+
+    fn health(&self) -> StoreFuture<'_, StoreStatus> {
         Box::pin(async move {
-            let status = self.measure(StoreOp::CheckConfig, self.inner.check_config(naming)).await;
+            let status = self.measure(StoreOp::Health, self.inner.health()).await;
             self.series.set_up(status.is_ok());
             status
         })

@@ -9,7 +9,7 @@
 //! - `conn`: connections to one node, reconnection and replica acknowledgement.
 //! - `topology`: routing to the right node.
 //! - `preflight`: checks of server settings and permissions.
-//! - `monitor`: detection of data loss, configuration mismatches and low memory.
+//! - `monitor`: detection of data loss and low memory.
 
 mod conn;
 mod index;
@@ -23,6 +23,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use tokio::{
     runtime::Handle,
     sync::OwnedSemaphorePermit,
@@ -39,16 +40,16 @@ use self::{
         purge,
         record::SwapOutcome,
         scripts::{EvalMode, MAX_INLINE_LEN},
-        tombstone,
+        settings, tombstone,
     },
     topology::{Preflight, Topology},
 };
 pub(super) use self::{
-    monitor::read_config,
+    ops::settings::read_settings,
     preflight::inspect::{check_credentials, inspect},
 };
 use super::{
-    Naming, OpenError, RecordEncoder, Settings, Store, StoreError, StoreFuture, StoreStatus,
+    OpenError, RecordEncoder, Settings, Store, StoreError, StoreFuture, StoreStatus,
     listing::{Cursor, IndexPage, IndexProgress, Page},
 };
 use crate::{
@@ -351,8 +352,16 @@ impl Store for RedisStore {
         Box::pin(self.read_record(id))
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus> {
-        Box::pin(self.monitor.check(naming))
+    fn swap_settings<'a>(
+        &'a self,
+        expected: Option<&'a [u8]>,
+        new: Option<&'a [u8]>,
+    ) -> StoreFuture<'a, Option<Bytes>> {
+        Box::pin(settings::swap(&self.topology, &self.namespace, expected, new, Instant::now() + self.timeout))
+    }
+
+    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+        Box::pin(self.monitor.check())
     }
 
     fn is_sharded(&self) -> bool {

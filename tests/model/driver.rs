@@ -29,10 +29,7 @@ impl Protocol {
     }
 
     fn start(&self, world: &mut World, attempt: u8) {
-        match world.machine(attempt).start(Duration::ZERO) {
-            Ok(()) => self.report(world, attempt, acquire::Event::Found(None)),
-            Err(_) => world.set_phase(attempt, Phase::Done),
-        }
+        self.report(world, attempt, acquire::Event::Start);
     }
 
     /// Reports the result of a step whose duration does not matter. Omitting it reduces the state space.
@@ -66,7 +63,6 @@ impl Protocol {
             },
             elapsed,
             local: self.local_execution(world, attempt),
-            uses_previous_key: false,
             exceeded_limit: None,
         };
         let step = world.machine(attempt).next(event, &conditions);
@@ -119,7 +115,7 @@ impl Protocol {
                 world.set_phase(attempt, Phase::Done);
             }
             acquire::Step::Reject(_) => world.set_phase(attempt, Phase::Done),
-            acquire::Step::Bypass | acquire::Step::Restart => panic!("no modelled configuration allows {step:?}"),
+            acquire::Step::Bypass => panic!("no modelled configuration allows {step:?}"),
         }
     }
 

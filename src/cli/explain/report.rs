@@ -197,22 +197,20 @@ impl Report {
             self.compared_headers(&policy.scope, request);
             return self.line("record ID", "pass the ID that the upstream reports with --identity ID");
         }
-        let (caller, record_ids) =
-            match derive_id::caller_and_ids(settings, policy, &request.headers, &credentials, key) {
-                Ok(derived) => derived,
-                Err(CallerError::Unverified) => {
-                    return self.rejected(&Rejection::CallerUnverified(TokenRejection::MissingClaim));
-                }
-                Err(CallerError::Unknown)
-                    if Caller::awaiting_challenge(&policy.scope, &request.headers, &[]).is_some() =>
-                {
-                    return self.line("protected", "yes: forwarded to obtain a Digest challenge, and never replayed");
-                }
-                Err(CallerError::Unknown) => return self.rejected(&Rejection::CallerUnknown),
-                Err(CallerError::DuplicateCredential) => {
-                    return self.rejected(&Rejection::RequestInvalid(InvalidRequest::DuplicateCredential));
-                }
-            };
+        let (caller, record_id) = match derive_id::caller_and_id(settings, policy, &request.headers, &credentials, key)
+        {
+            Ok(derived) => derived,
+            Err(CallerError::Unverified) => {
+                return self.rejected(&Rejection::CallerUnverified(TokenRejection::MissingClaim));
+            }
+            Err(CallerError::Unknown) if Caller::awaiting_challenge(&policy.scope, &request.headers, &[]).is_some() => {
+                return self.line("protected", "yes: forwarded to obtain a Digest challenge, and never replayed");
+            }
+            Err(CallerError::Unknown) => return self.rejected(&Rejection::CallerUnknown),
+            Err(CallerError::DuplicateCredential) => {
+                return self.rejected(&Rejection::RequestInvalid(InvalidRequest::DuplicateCredential));
+            }
+        };
         let length = u64::try_from(request.body.len()).unwrap_or(u64::MAX);
         if length > policy.max_request_body {
             return self.rejected(&Rejection::RequestTooLarge { limit: policy.max_request_body });
@@ -225,25 +223,9 @@ impl Report {
         }
         let head = request.head();
         let fingerprint = Fingerprint::compute(&policy.fingerprint, &head, &request.body);
-        let keys = derive_id::naming_keys(settings);
-        for (index, key) in keys.iter().enumerate() {
-            let label = if index == 0 { "fingerprint" } else { "" };
-            self.line(
-                label,
-                format!("{}{}", hex::encode(fingerprint.keyed(key).0), encryption_key_note(index, keys.len())),
-            );
-        }
+        self.line("fingerprint", hex::encode(fingerprint.keyed(&settings.store.hash_key).0));
         self.line("", format!("covers {}", fingerprint_inputs(policy, request)));
-        for (index, record_id) in record_ids.iter().enumerate() {
-            let label = if index == 0 { "record ID" } else { "" };
-            self.line(label, format!("{record_id}{}", encryption_key_note(index, record_ids.len())));
-        }
-        if record_ids.len() > 1 {
-            self.line(
-                "",
-                "the ID depends on the store's active encryption key; `oncegate keys show --key` tries each one",
-            );
-        }
+        self.line("record ID", record_id.to_string());
     }
 
     fn rejected(&mut self, rejection: &Rejection) {
@@ -258,11 +240,6 @@ impl Report {
         };
         self.line("protected", format!("rejected: {status} {} ({})", rejection.label(), rejection_reason(rejection)));
     }
-}
-
-/// Returns a suffix identifying the encryption key, or an empty string if there is only one.
-fn encryption_key_note(index: usize, key_count: usize) -> String {
-    if key_count > 1 { format!(" (with entry {} of store.encryption_key)", index + 1) } else { String::new() }
 }
 
 /// Explains a rejection. Rejections that need a running proxy or a store never occur in `explain`, so only their label
@@ -316,7 +293,6 @@ fn rejection_reason(rejection: &Rejection) -> String {
         | Rejection::OutcomeUnknown { .. }
         | Rejection::ResponseNotStored { .. }
         | Rejection::StoreUnavailable
-        | Rejection::ConfigConflict
         | Rejection::Overloaded(_)
         | Rejection::Draining => rejection.label().to_owned(),
     }

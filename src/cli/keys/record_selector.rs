@@ -63,38 +63,21 @@ impl RecordSelector {
         let Some(settings) = &client.settings else {
             return Err(CliError::usage("--key needs the configuration to compute the record ID: pass --config FILE"));
         };
-        let record_ids = self.candidate_ids(settings)?;
-        // Each encryption key gives a different ID, so try them all. If no record exists, continue with the first ID so
-        // that the admin API returns its usual 404.
-        let mut existing = None;
-        for record_id in &record_ids {
-            if client.find_record::<serde_json::Value>(*record_id)?.is_some() {
-                existing = Some(*record_id);
-                break;
-            }
-        }
-        if existing.is_none() {
+        let record_id = self.derive_id(settings)?;
+        if client.find_record::<serde_json::Value>(record_id)?.is_none() {
             // If this configuration differs from the running instance's, the computed ID is wrong. Print a note, so
             // that the operator does not take "not found" as proof that the request never ran.
             output::print_stderr(&format!(
                 "note: no record found with this configuration (namespace `{}`, {}). Check that the running instance \
                  uses the same configuration and environment variables.\n",
                 settings.store.namespace,
-                match settings.store.keys.naming_keys().iter().filter(|key| key.id().is_some()).count() {
-                    0 => "no encryption key".to_owned(),
-                    1 => "one encryption key".to_owned(),
-                    count => format!("{count} encryption keys"),
-                }
+                if settings.store.hash_key.id().is_some() { "with a hash key" } else { "no hash key" }
             ));
         }
-        let record_id = existing
-            .or_else(|| record_ids.first().copied())
-            .ok_or_else(|| CliError::usage("cannot compute a record ID from this configuration"))?;
         Ok((client, record_id))
     }
 
-    /// Returns the possible record IDs, one per encryption key.
-    fn candidate_ids(&self, settings: &Settings) -> Result<Vec<RecordId>, CliError> {
+    fn derive_id(&self, settings: &Settings) -> Result<RecordId, CliError> {
         let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
         let certificate = derive_id::read_certificate_name(self.client_cert.as_deref())?;
         // Decode the token without verifying it. It has usually expired by the time an operator investigates.
@@ -109,11 +92,10 @@ impl RecordSelector {
             Some(name) => active_routes().filter(|route| *route.name.0 == **name).collect(),
         };
         let record_ids: Vec<_> =
-            routes.iter().map(|route| ids_for_route(settings, route, &headers, &credentials, key)).collect();
-        let distinct: BTreeSet<Vec<RecordId>> =
-            record_ids.iter().filter_map(|record_ids| record_ids.as_ref().ok().cloned()).collect();
+            routes.iter().map(|route| id_for_route(settings, route, &headers, &credentials, key)).collect();
+        let distinct: BTreeSet<RecordId> = record_ids.iter().flatten().copied().collect();
         match (distinct.len(), distinct.first(), record_ids.into_iter().last()) {
-            (1, Some(record_ids), _) => Ok(record_ids.clone()),
+            (1, Some(record_id), _) => Ok(*record_id),
             (0, _, Some(Err(reason))) => Err(CliError::usage(reason)),
             (0, _, _) => Err(CliError::usage("the configuration has no such route")),
             _ => Err(CliError::usage("the record ID depends on the route: select one with --route NAME")),
@@ -132,24 +114,23 @@ fn parse_key(text: &str, rules: &KeyRules) -> Result<IdempotencyKey, String> {
     IdempotencyKey::parse(text.as_bytes(), rules).map_err(|_| format!("--key is not a valid {header} value"))
 }
 
-fn ids_for_route(
+fn id_for_route(
     settings: &Settings,
     route: &Route,
     headers: &HeaderMap,
     credentials: &VerifiedIdentity,
     key: &str,
-) -> Result<Vec<RecordId>, String> {
+) -> Result<RecordId, String> {
     let policy = &route.policy;
     let key = parse_key(key, &policy.key)?;
     if policy.scope.uniqueness == Uniqueness::Global {
-        let plain = RecordId::global(&settings.proxy.namespace, &key);
-        return Ok(derive_id::naming_keys(settings).iter().map(|key| plain.keyed(key)).collect());
+        return Ok(RecordId::global(&settings.proxy.namespace, &key).keyed(&settings.store.hash_key));
     }
     if policy.scope.forward_auth.is_some() && credentials.upstream.is_none() {
         return Err("`scope` lists forward-auth; pass the ID that the upstream reports with --identity ID".to_owned());
     }
-    match derive_id::caller_and_ids(settings, policy, headers, credentials, &key) {
-        Ok((_, record_ids)) => Ok(record_ids),
+    match derive_id::caller_and_id(settings, policy, headers, credentials, &key) {
+        Ok((_, record_id)) => Ok(record_id),
         Err(CallerError::Unknown) => {
             let sources: Vec<String> = policy.scope.sources.iter().map(ToString::to_string).collect();
             let more_flags =

@@ -9,7 +9,8 @@ use std::ops::Range;
 use crate::config::suggest::closest_match;
 
 /// Configuration keys whose values are hidden. Misspellings and longer names such as `api_token` also match.
-const FUZZY_SECRET_NAMES: [&str; 6] = ["token", "password", "passphrase", "secret", "credential", "encryption_key"];
+const FUZZY_SECRET_NAMES: [&str; 7] =
+    ["token", "password", "passphrase", "secret", "credential", "encryption_key", "hash_key"];
 /// Further keys whose values are hidden. These names are too short to match misspellings reliably.
 const EXACT_SECRET_NAMES: [&str; 6] = ["pass", "passwd", "pwd", "auth", "pw", "apikey"];
 

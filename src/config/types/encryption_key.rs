@@ -1,4 +1,5 @@
-//! Parses `store.encryption_key`: one base64-encoded 32-byte key, or a list of keys. Errors never include the value.
+//! Parses the base64-encoded 32-byte keys in `store.encryption_key` and `store.hash_key`. Errors
+//! never include the value.
 
 use std::fmt;
 
@@ -14,14 +15,14 @@ use crate::{
     idempotency::{Keyring, StoreKey},
 };
 
-/// One key, or `None` for the empty string, which means no encryption.
+/// One key, or `None` for the empty string.
 #[derive(Clone, PartialEq)]
-pub(in crate::config) struct EncryptionKey(Option<StoreKey>);
+pub(in crate::config) struct SecretKey(pub(in crate::config) Option<StoreKey>);
 
 const GENERATE_KEY_HINT: &str =
     "generate a key with `openssl rand -base64 32` and load it from a file: \"${file:/run/secrets/oncegate.key}\"";
 
-impl FromText for EncryptionKey {
+impl FromText for SecretKey {
     const EXPECTED: &'static str = "a base64-encoded 32-byte key";
     const ERRORS_OMIT_INPUT: bool = true;
 
@@ -48,8 +49,8 @@ impl FromText for EncryptionKey {
 #[derive(JsonSchema)]
 #[schemars(untagged, title = "a base64-encoded 32-byte key, or a list of keys", extend("x-type" = "string or list"))]
 pub(in crate::config) enum EncryptionKeys {
-    One(#[schemars(with = "Located<EncryptionKey>")] EncryptionKey),
-    Many(Vec<Located<EncryptionKey>>),
+    One(#[schemars(with = "Located<SecretKey>")] SecretKey),
+    Many(Vec<Located<SecretKey>>),
 }
 
 impl EncryptionKeys {

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use crate::{
     config::{file, report::Report, value::Span},
+    idempotency::{HashKey, StoreKey},
     store::{Location, QUARANTINE, RedisEndpoint, Rotation, Settings},
     tls,
 };
@@ -17,6 +18,7 @@ pub(super) fn resolve(store: &file::Store, base_dir: &Path, report: &mut Report)
         allow_eviction: store.allow_eviction.value,
         assume_noeviction: store.assume_noeviction.value,
         keys: store.encryption_key.keyring(),
+        hash_key: resolve_hash_key(store, report),
         max_size: store.max_size.value.0,
         quarantine: store.quarantine.value.0,
         tls: resolve_store_tls(store, base_dir, report),
@@ -24,6 +26,17 @@ pub(super) fn resolve(store: &file::Store, base_dir: &Path, report: &mut Report)
         sentinel_auth: store.sentinel_auth.value.clone(),
         rotation: Rotation::default(),
     }
+}
+
+/// Without a hash key, a reader of an encrypted store could still test guesses of credentials and request bodies.
+fn resolve_hash_key(store: &file::Store, report: &mut Report) -> HashKey {
+    let secret = store.hash_key.value.0.as_ref();
+    if secret.is_none() && store.encryption_key.keyring().primary().is_some() && !report.is_invalid(&store.hash_key) {
+        let hint = "generate a second key with `openssl rand -base64 32` and set `hash_key = \
+             \"${file:/run/secrets/oncegate-hash.key}\"`. In the container image, set ONCEGATE_HASH_KEY";
+        report.error(store.hash_key.span.clone(), "`store.encryption_key` requires `store.hash_key`").hint(hint);
+    }
+    secret.map_or(HashKey::PLAIN, StoreKey::hash_key)
 }
 
 /// Deployments with automatic failover have no default: 0 allows duplicates, and any other value may block all claims.

@@ -1,7 +1,8 @@
 //! Opens, recovers, checkpoints and closes the SQLite database.
 
-use std::{io, path::Path, sync::Arc};
+use std::{io, path::Path};
 
+use bytes::Bytes;
 use rusqlite::{Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE};
 
 use super::{
@@ -10,7 +11,6 @@ use super::{
     integrity::{self, APPLICATION_ID, Generation, PAGE_SIZE},
     tables,
 };
-use crate::store::naming::StoredConfig;
 
 /// About 8 MiB. A longer WAL needs fewer page writes per record, but operations wait for each checkpoint.
 const CHECKPOINT_FRAMES: u32 = 2000;
@@ -31,8 +31,8 @@ pub(super) struct Database {
     /// Declared after the connection, so that the lock is released last.
     pub(super) files: Files,
     pub(super) clock: Clock,
-    /// A copy of the `config` table.
-    pub(super) config: Option<Arc<StoredConfig>>,
+    /// A copy of the `settings` table.
+    pub(super) settings: Option<Bytes>,
     /// The size of the pages in use, as of the last commit.
     pub(super) used_bytes: u64,
     generation: Generation,
@@ -51,8 +51,8 @@ impl Database {
         let connection = connect(&files)?;
         let generation = header.check_contents(&connection, &files.wal_path)?;
         let has_tables = connection.prepare("SELECT 1 FROM sqlite_schema")?.exists([])?;
-        let (last_commit, config, claims) = if has_tables {
-            (Some(tables::clock(&connection)?), tables::config(&connection)?, tables::open_claims(&connection)?)
+        let (last_commit, settings, claims) = if has_tables {
+            (Some(tables::clock(&connection)?), tables::settings(&connection)?, tables::open_claims(&connection)?)
         } else {
             (None, None, Vec::new())
         };
@@ -63,7 +63,7 @@ impl Database {
         connection.pragma_query_one::<i32>(None, "user_version")?;
         let clock = Clock::new(now, last_commit);
         let now = clock.now();
-        let mut database = Self { connection, files, clock, config, used_bytes: 0, generation };
+        let mut database = Self { connection, files, clock, settings, used_bytes: 0, generation };
         // The database file must say that it needs the WAL before any record is written there.
         database.restart_wal(generation.with_needs_wal(true))?;
         database.checkpoint()?;
@@ -100,10 +100,10 @@ impl Database {
         Ok(())
     }
 
-    /// Saves `config` in the database file itself, because `oncegate doctor` cannot read the WAL of a store in use.
-    pub(super) fn set_config(&mut self, config: Arc<StoredConfig>) -> rusqlite::Result<()> {
-        self.commit(|transaction| tables::set_config(transaction, &config))?;
-        self.config = Some(config);
+    /// Saves `settings` in the database file itself, because `oncegate doctor` cannot read the WAL of a store in use.
+    pub(super) fn set_settings(&mut self, settings: Bytes) -> rusqlite::Result<()> {
+        self.commit(|transaction| tables::set_settings(transaction, &settings))?;
+        self.settings = Some(settings);
         self.checkpoint()
     }
 

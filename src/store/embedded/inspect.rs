@@ -7,10 +7,10 @@ use std::{
     io::{self, Write},
     os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::Arc,
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use rusqlite::{Connection, OpenFlags};
 
 use super::{
@@ -25,7 +25,6 @@ use super::{
 use crate::store::{
     BoxError,
     inspect::{CheckStatus, Finding},
-    naming::StoredConfig,
 };
 
 const SYNC_SAMPLES: usize = 20;
@@ -77,8 +76,8 @@ pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
     findings
 }
 
-/// Returns the configuration history in the store at `path`, if it has one.
-pub(in crate::store) fn read_config(path: &Path) -> Result<Option<Arc<StoredConfig>>, BoxError> {
+/// Returns the settings saved in the store at `path`, if it has any.
+pub(in crate::store) fn read_settings(path: &Path) -> Result<Option<Bytes>, BoxError> {
     if is_missing_or_empty(path)? {
         return Ok(None);
     }
@@ -87,7 +86,7 @@ pub(in crate::store) fn read_config(path: &Path) -> Result<Option<Arc<StoredConf
     // With `immutable`, SQLite takes no lock and does not open the WAL.
     let uri = format!("file:{}?immutable=1", escaped.concat());
     let connection = Connection::open_with_flags(uri, OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI)?;
-    Ok(tables::config(&connection)?)
+    Ok(tables::settings(&connection)?)
 }
 
 fn check_file(path: &Path, max_size: u64) -> Result<Finding, FileError> {

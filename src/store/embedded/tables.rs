@@ -1,7 +1,8 @@
 //! The schema of the embedded store, and its queries.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
+use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension, Result, ffi, params};
 
 use super::{
@@ -10,7 +11,7 @@ use super::{
 };
 use crate::{
     idempotency::{RecordId, StoreTime},
-    store::{listing::Selection, naming::StoredConfig},
+    store::listing::Selection,
 };
 
 /// Record IDs are random, so a table ordered by ID would write a different page for every change. `records` is in
@@ -31,7 +32,7 @@ pub(super) const SCHEMA: &str = "
 
     -- One row each.
     CREATE TABLE clock (time INTEGER NOT NULL, boot_id INTEGER, since_boot INTEGER NOT NULL) STRICT;
-    CREATE TABLE config (digest BLOB NOT NULL, history BLOB) STRICT;
+    CREATE TABLE settings (value BLOB NOT NULL) STRICT;
 ";
 
 /// Runs at every start, so that a file without the index gets one. Earlier builds had `open_claims` instead.
@@ -146,27 +147,13 @@ pub(super) fn set_clock(connection: &Connection, sample: ClockSample) -> Result<
     connection.prepare_cached(sql)?.execute(values).map(drop)
 }
 
-/// Returns the history of the settings that affect record IDs.
-pub(super) fn config(connection: &Connection) -> Result<Option<Arc<StoredConfig>>> {
-    let sql =
-        if has_history(connection)? { "SELECT digest, history FROM config" } else { "SELECT digest, NULL FROM config" };
-    let config = connection.query_row(sql, [], |row| {
-        Ok(StoredConfig::decode(row.get(0)?, row.get::<_, Option<Vec<u8>>>(1)?.unwrap_or_default()))
-    });
-    config.optional()
+/// Returns the value of [`Store::swap_settings`](crate::store::Store::swap_settings).
+pub(super) fn settings(connection: &Connection) -> Result<Option<Bytes>> {
+    connection.query_row("SELECT value FROM settings", [], |row| row.get::<_, Vec<u8>>(0).map(Bytes::from)).optional()
 }
 
-pub(super) fn set_config(connection: &Connection, config: &StoredConfig) -> Result<()> {
-    if !has_history(connection)? {
-        connection.execute_batch("ALTER TABLE config ADD COLUMN history BLOB")?;
-    }
-    let values = (config.revision, &config.document[..]);
-    connection.execute("REPLACE INTO config (rowid, digest, history) VALUES (1, ?, ?)", values).map(drop)
-}
-
-/// Earlier versions stored only the digest.
-fn has_history(connection: &Connection) -> Result<bool> {
-    Ok(connection.prepare("SELECT * FROM config")?.column_index("history").is_ok())
+pub(super) fn set_settings(connection: &Connection, value: &[u8]) -> Result<()> {
+    connection.execute("REPLACE INTO settings (rowid, value) VALUES (1, ?)", [value]).map(drop)
 }
 
 fn to_seconds(time: StoreTime) -> i64 {

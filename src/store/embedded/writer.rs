@@ -6,13 +6,11 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        Arc,
-        mpsc::{Receiver, RecvTimeoutError},
-    },
+    sync::mpsc::{Receiver, RecvTimeoutError},
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::{
@@ -24,7 +22,7 @@ use super::{
 use crate::{
     failpoint::{self, Point},
     idempotency::{Expect, RecordId, RecordSlot, StoreTime, StoredRecord, SwapResult, Write},
-    store::{Cursor, ListedRecord, Naming, Page, RecordEncoder, StoreError, StoreStatus, listing::Selection},
+    store::{Cursor, ListedRecord, Page, RecordEncoder, StoreError, StoreStatus, listing::Selection},
 };
 
 const MAX_BATCH_COMMANDS: usize = 256;
@@ -41,7 +39,8 @@ pub(super) enum Command {
     Swap(Box<SwapRequest>),
     Read { id: RecordId, load: Load, reply_to: ReplySender<RecordReply<Option<StoredRecord>>> },
     List { selection: Selection, after: Option<RecordId>, limit: usize, reply_to: ReplySender<Page> },
-    CheckConfig { naming: Arc<Naming>, reply_to: ReplySender<StoreStatus> },
+    SwapSettings { expected: Option<Bytes>, new: Option<Bytes>, reply_to: ReplySender<Option<Bytes>> },
+    Health { reply_to: ReplySender<StoreStatus> },
     Ping { reply_to: ReplySender<()> },
 }
 
@@ -137,9 +136,10 @@ impl Writer {
                 Command::List { selection, after, limit, reply_to } => {
                     drop(reply_to.send(self.list(selection, after, limit)))
                 }
-                Command::CheckConfig { naming, reply_to } => {
-                    drop(reply_to.send(self.check_config(&naming)));
+                Command::SwapSettings { expected, new, reply_to } => {
+                    drop(reply_to.send(self.swap_settings(expected, new)))
                 }
+                Command::Health { reply_to } => drop(reply_to.send(Ok(self.health()))),
                 Command::Ping { reply_to } => drop(reply_to.send(self.check_writable())),
             }
             if batch.bytes >= MAX_BATCH_BYTES {
@@ -259,18 +259,23 @@ impl Writer {
         Ok(Page { records, next: rows.last().filter(|_| has_more).map(|row| Cursor::After(row.id)) })
     }
 
-    fn check_config(&mut self, naming: &Naming) -> Result<StoreStatus, StoreError> {
-        while let Some(changed) = naming.reconcile(std::slice::from_ref(&self.database.config), true) {
+    fn swap_settings(&mut self, expected: Option<Bytes>, new: Option<Bytes>) -> Result<Option<Bytes>, StoreError> {
+        if let Some(new) = new
+            && self.database.settings == expected
+        {
             self.check_writable()?;
-            self.database.set_config(changed).map_err(|error| self.fail("update", &error))?;
+            self.database.set_settings(new).map_err(|error| self.fail("update", &error))?;
         }
-        let low_capacity = self.space.low_capacity(self.database.used_bytes);
-        Ok(StoreStatus {
+        Ok(self.database.settings.clone())
+    }
+
+    fn health(&mut self) -> StoreStatus {
+        StoreStatus {
             grace_period: Duration::ZERO,
             data_loss: None,
-            low_capacity,
+            low_capacity: self.space.low_capacity(self.database.used_bytes),
             space: Some(self.space.measure(self.database.used_bytes)),
-        })
+        }
     }
 
     /// Stops writing if a file was removed or replaced, because the next process would not see further claims.

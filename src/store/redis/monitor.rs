@@ -1,7 +1,7 @@
 //! Decides whether each Redis primary can accept new claims.
 //!
-//! One `task` per primary runs three separate checks: data loss (`node_state`), configuration (`config_check`) and
-//! memory (`capacity`). Standalone Redis and Sentinel have one primary.
+//! One `task` per primary runs two separate checks: data loss (`node_state`) and memory (`capacity`).
+//! Standalone Redis and Sentinel have one primary.
 //!
 //! A lost record would let a retry execute again, so a detected loss starts a *quarantine* that suspends new claims.
 //! Each detection covers a different failure:
@@ -17,7 +17,6 @@
 //! In a cluster, each primary is quarantined separately. A quarantined slot stays quarantined if it moves.
 
 pub(super) mod capacity;
-mod config_check;
 mod data_loss;
 mod epoch;
 mod metadata_keys;
@@ -29,7 +28,10 @@ mod task;
 
 use std::{
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
     time::Instant,
 };
 
@@ -37,49 +39,38 @@ use futures_util::future::join_all;
 use redis::{Pipeline, RedisError, Value};
 use tokio::runtime::Handle;
 
-pub(in crate::store) use self::config_check::read_config;
 use self::{
-    config_check::ConfigUpdate,
     data_loss::LossCause,
     epoch::Epochs,
-    metadata_keys::{MetadataKeys, split_metadata},
+    metadata_keys::current_epoch,
     node_state::{Epoch, Observation, Status},
     recent_claims::RecentClaims,
     slot_markers::{SlotMarker, SlotStatus},
-    state::{Scan, Shared, should_log},
+    state::{Scan, Shared},
     task::{NodeMonitor, Trigger},
 };
 use super::{
     conn::{errors, node::NodeConnections},
-    topology::{Primary, Topology, target::format_endpoint, with_deadline},
+    topology::{Primary, Topology, with_deadline},
 };
 use crate::store::{
-    Naming, RedisEndpoint, Settings, StoreError, StoreStatus,
-    admission::SuspendReason,
-    config_check::DataLoss,
-    naming::{Revision, StoredConfig},
+    RedisEndpoint, Settings, StoreError, StoreStatus, admission::SuspendReason, config_check::DataLoss,
 };
-
-/// How many times one store check may poll the primaries while propagating the configuration to all of them.
-const MAX_POLL_PASSES: usize = 4;
 
 /// Owns the task of each primary, and admits claims based on their results.
 #[derive(Debug)]
 pub(super) struct Monitor {
     shared: Arc<Shared>,
     /// Set by the first [`check`](Self::check).
-    naming: OnceLock<Arc<Naming>>,
+    is_started: AtomicBool,
     nodes: Mutex<Vec<Arc<NodeMonitor>>>,
     /// The runtime for the tasks, regardless of which worker first uses a node.
     runtime: Handle,
-    /// When a configuration change blocked by unreachable nodes was last logged.
-    pending_change_logged: Mutex<Option<Instant>>,
 }
 
 /// The values that a claim pipeline must read back for the claim to be valid.
 #[derive(Debug)]
 pub(super) struct ExpectedMetadata {
-    revision: Revision,
     epoch: Arc<Epoch>,
     marker: Option<SlotMarker>,
 }
@@ -96,8 +87,7 @@ impl ExpectedMetadata {
     /// Returns whether `replies` show unchanged metadata and there is no slot to check, which is the common case.
     /// Otherwise the claim needs [`Monitor::verify_claim`].
     pub(super) fn is_unchanged(&self, replies: &[Result<Value, RedisError>]) -> bool {
-        let expected = (&self.revision[..], &self.epoch.id[..]);
-        matches!(replies, [Ok(Value::BulkString(found))] if split_metadata(found) == Some(expected))
+        matches!(replies, [Ok(Value::BulkString(found))] if current_epoch(found) == Some(&self.epoch.id[..]))
     }
 }
 
@@ -113,19 +103,12 @@ impl Monitor {
             topology,
             settings: settings.clone(),
             opened_at,
-            config: Mutex::default(),
             epochs: Epochs::new()?,
             claims: Mutex::default(),
             slots: Mutex::default(),
             losses: Mutex::default(),
         });
-        Ok(Self {
-            shared,
-            naming: OnceLock::new(),
-            nodes: Mutex::default(),
-            runtime: Handle::current(),
-            pending_change_logged: Mutex::default(),
-        })
+        Ok(Self { shared, is_started: AtomicBool::new(false), nodes: Mutex::default(), runtime: Handle::current() })
     }
 
     /// Checks that the node can accept a claim, polling it first if the connection is new.
@@ -162,38 +145,14 @@ impl Monitor {
         let marker = self.shared.marker_for(redis_key);
         let is_slot_lost = marker.as_ref().is_some_and(|marker| lock(&self.shared.slots).is_quarantined(marker.slot));
         let (health, now) = (node.health(), Instant::now());
-        match (self.revision(), health.loss.status(now)) {
-            (Err(reason @ (SuspendReason::ConfigMismatch | SuspendReason::ConfigChanging)), _) => Err(reason),
-            (_, Status::Quarantined { .. }) => Err(SuspendReason::DataLoss),
+        match health.loss.status(now) {
+            Status::Quarantined { .. } => Err(SuspendReason::DataLoss),
             _ if is_slot_lost => Err(SuspendReason::DataLoss),
-            (Ok(revision), Status::Open { epoch, connection }) if connection == conns.id() => {
-                health.suspend_reason(now).map_or(Ok(ExpectedMetadata { revision, epoch, marker }), Err)
+            Status::Open { epoch, connection } if connection == conns.id() => {
+                health.suspend_reason(now).map_or(Ok(ExpectedMetadata { epoch, marker }), Err)
             }
-            _ => Err(SuspendReason::ConfigUnverified),
+            Status::Open { .. } | Status::Unverified => Err(SuspendReason::DataUnverified),
         }
-    }
-
-    /// Returns the revision of the configuration under which this instance may claim.
-    fn revision(&self) -> Result<Revision, SuspendReason> {
-        let view = self.naming.get().ok_or(SuspendReason::ConfigUnverified)?.view();
-        view.suspension.map_or(view.revision.ok_or(SuspendReason::ConfigUnverified), Err)
-    }
-
-    /// Updates [`Naming`] after a claim may have missed a configuration change. The claim stays in place, so that the
-    /// request can start over under the new revision instead of failing.
-    async fn refresh_config(&self, conns: &NodeConnections, epoch: &Epoch) -> Result<(), StoreError> {
-        let keys = MetadataKeys::new(&self.shared.settings.namespace, epoch.slot);
-        // A redirect for a metadata key must not reroute the claim.
-        let (conns, _) = conns.for_operation(false);
-        let found = config_check::check(&conns, &keys, &ConfigUpdate::default()).await?;
-        self.observe_configs(&[found])
-    }
-
-    fn observe_configs(&self, found: &[Option<Arc<StoredConfig>>]) -> Result<(), StoreError> {
-        let naming = self.naming.get();
-        let is_known =
-            found.iter().all(|copy| naming.zip(copy.as_ref()).is_some_and(|(naming, copy)| naming.observe(copy)));
-        if is_known { Ok(()) } else { Err(StoreError::Suspended(SuspendReason::ConfigUnverified)) }
     }
 
     /// Checks the `replies` to [`ExpectedMetadata::add_reads`] after a claim was written.
@@ -222,14 +181,12 @@ impl Monitor {
             }
         }
         let found = match replies.first() {
-            Some(Ok(Value::BulkString(metadata))) => split_metadata(metadata),
+            Some(Ok(Value::BulkString(metadata))) => current_epoch(metadata),
             Some(Ok(Value::Nil)) => None,
             // The metadata key's slot moved. The claim is valid if a new poll of the node finds no data loss.
             Some(Err(error)) if errors::is_redirect(error) => {
                 node.observe(Observation::MetadataChanged);
-                self.admit_claim(conns, redis_key).await?;
-                let configs = node.health().configs.clone();
-                return self.observe_configs(&configs);
+                return self.admit_claim(conns, redis_key).await.map(drop);
             }
             Some(_) | None => {
                 return Err(StoreError::Indeterminate("failed to read the metadata key after the claim".into()));
@@ -237,10 +194,7 @@ impl Monitor {
         };
         let cause = match found {
             None => LossCause::MetadataMissing,
-            Some((_, epoch)) if epoch != expected.epoch.id => LossCause::EpochChanged,
-            Some((revision, _)) if revision != expected.revision => {
-                return Box::pin(self.refresh_config(conns, &expected.epoch)).await;
-            }
+            Some(epoch) if epoch != expected.epoch.id => LossCause::EpochChanged,
             Some(_) => return Ok(()),
         };
         node.observe(Observation::WrongEpoch(cause));
@@ -295,10 +249,7 @@ impl Monitor {
     /// Returns the most restrictive suspension on any cluster node or slot. A single primary's suspensions apply to the
     /// whole store, so [`check`](Self::check) reports them instead.
     pub(super) fn shard_suspension(&self) -> Option<SuspendReason> {
-        if !self.shared.topology.is_cluster()
-            || !self.is_started()
-            || self.revision() == Err(SuspendReason::ConfigMismatch)
-        {
+        if !self.shared.topology.is_cluster() || !self.is_started() {
             return None;
         }
         let lost = lock(&self.shared.slots).is_any_quarantined().then_some(SuspendReason::DataLoss);
@@ -308,34 +259,15 @@ impl Monitor {
         serving.filter_map(|node| node.health().suspend_reason(now)).chain(lost).min()
     }
 
-    /// Polls all primaries. See [`Store::check_config`](crate::store::Store::check_config).
-    ///
-    /// An unreachable primary normally blocks only its own slots. A configuration change waits for all primaries,
-    /// because an old instance that can reach only the missing one would keep claiming there.
-    pub(super) async fn check(&self, naming: &Arc<Naming>) -> Result<StoreStatus, StoreError> {
-        let Shared { topology, settings, config, .. } = &*self.shared;
+    /// Polls all primaries. An unreachable one blocks only its own slots.
+    pub(super) async fn check(&self) -> Result<StoreStatus, StoreError> {
+        let Shared { topology, settings, .. } = &*self.shared;
         let may_be_new =
             !topology.is_cluster() || (!self.is_started() && slot_markers::initialize(topology, settings).await?);
-        self.naming.get_or_init(|| Arc::clone(naming));
-        *lock(config) = ConfigUpdate { value: naming.known(), replaces: Vec::new() };
-        let mut polled = Vec::new();
-        for _ in 0..MAX_POLL_PASSES {
-            let (primaries, all_slots_served) = topology.primaries();
-            let nodes = self.update_nodes(&primaries);
-            polled = self.poll_all(&primaries, Trigger::Check { may_be_new }).await?;
-            let all_polled = all_slots_served && polled.len() == nodes.len();
-            let mut found: Vec<_> = polled.iter().flat_map(|node| node.health().configs.clone()).collect();
-            found.dedup();
-            let Some(next) = naming.reconcile(&found, all_polled) else {
-                *lock(config) = ConfigUpdate { value: naming.known(), replaces: Vec::new() };
-                if !all_polled && naming.view().is_changing {
-                    self.log_pending_change(&nodes, &polled);
-                }
-                break;
-            };
-            *lock(config) = ConfigUpdate { value: Some(next), replaces: found.into_iter().flatten().collect() };
-        }
-        self.status(&polled)
+        self.is_started.store(true, SeqCst);
+        let (primaries, _) = topology.primaries();
+        self.remove_other_nodes(&primaries);
+        Ok(Self::status(&self.poll_all(&primaries, Trigger::Check { may_be_new }).await?))
     }
 
     /// Returns the nodes that replied within `store.timeout`, or an error if none did.
@@ -358,10 +290,7 @@ impl Monitor {
     }
 
     /// Returns the conditions that apply to the whole store. Those of a cluster node affect only its own claims.
-    fn status(&self, polled: &[Arc<NodeMonitor>]) -> Result<StoreStatus, StoreError> {
-        if self.revision() == Err(SuspendReason::ConfigUnverified) {
-            return Err(StoreError::Indeterminate("no primary has oncegate metadata".into()));
-        }
+    fn status(polled: &[Arc<NodeMonitor>]) -> StoreStatus {
         let now = Instant::now();
         let grace_period = polled.iter().map(|node| node.health().grace_left(now)).min().unwrap_or_default();
         let spaces = polled.iter().filter_map(|node| node.health().space);
@@ -374,33 +303,19 @@ impl Monitor {
                 status.data_loss = Some(DataLoss { message: cause.message().to_owned(), quarantine_left: until - now });
             }
         }
-        Ok(status)
-    }
-
-    fn log_pending_change(&self, nodes: &[Arc<NodeMonitor>], polled: &[Arc<NodeMonitor>]) {
-        if should_log(&mut lock(&self.pending_change_logged)) {
-            let unreachable = nodes.iter().filter(|node| polled.iter().all(|polled| polled.endpoint != node.endpoint));
-            let unreachable: Vec<_> =
-                unreachable.filter_map(|node| node.endpoint.as_ref()).map(format_endpoint).collect();
-            tracing::error!(
-                unreachable_nodes = unreachable.join(", "),
-                "the configuration change has not reached every cluster node: requests whose record ID changes get 503 \
-                 until all slots are served and these nodes are reachable"
-            );
-        }
+        status
     }
 
     fn is_started(&self) -> bool {
-        self.naming.get().is_some()
+        self.is_started.load(SeqCst)
     }
 
-    /// Returns the monitors of `primaries`, and stops those of other nodes once they are not quarantined.
-    fn update_nodes(&self, primaries: &[Primary]) -> Vec<Arc<NodeMonitor>> {
+    /// Stops the monitors of nodes that are not among `primaries`, once they are not quarantined.
+    fn remove_other_nodes(&self, primaries: &[Primary]) {
         lock(&self.nodes).retain(|node| {
             primaries.iter().any(|primary| primary.endpoint == node.endpoint)
                 || node.health().loss.quarantine(Instant::now()).is_some()
         });
-        primaries.iter().map(|primary| self.node(primary.endpoint.as_ref())).collect()
     }
 
     fn node_for(&self, conns: &NodeConnections) -> Arc<NodeMonitor> {
@@ -419,7 +334,7 @@ impl Monitor {
     }
 }
 
-/// Locks monitor state. Nested locks are taken in this order: node list, node health, configuration, slots, claims.
+/// Locks monitor state. Nested locks are taken in this order: node list, node health, slots, claims.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Poisoning is harmless: no critical section leaves the state inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

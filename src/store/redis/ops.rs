@@ -7,4 +7,5 @@ pub(super) mod purge;
 pub(super) mod record;
 pub(super) mod release_unreadable;
 pub(super) mod scripts;
+pub(super) mod settings;
 pub(super) mod tombstone;

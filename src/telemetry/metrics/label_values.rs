@@ -72,7 +72,7 @@ impl Outcome {
             Rejection::InProgress { .. } => Self::Conflict,
             Rejection::OutcomeUnknown { .. } => Self::UnknownBlocked,
             Rejection::ResponseNotStored { .. } => Self::NotStored,
-            Rejection::StoreUnavailable | Rejection::ConfigConflict => Self::RejectedStore,
+            Rejection::StoreUnavailable => Self::RejectedStore,
             Rejection::Overloaded(_) => Self::RejectedOverload,
             Rejection::Draining => Self::Draining,
         }
@@ -193,10 +193,9 @@ pub enum StoreOp {
     Get,
     /// Lists records.
     List,
-    /// Checks, once per second, that the settings that affect record IDs match those recorded in the store.
-    #[strum(serialize = "config_check")]
-    CheckConfig,
-    /// Checks the store's health.
+    /// Checks for data loss and low capacity, once per second.
+    Health,
+    /// Checks that the store is reachable.
     Ping,
 }
 

@@ -1,7 +1,7 @@
 //! The names of the metadata keys that oncegate stores on each primary.
 //!
 //! A standalone server has one set of keys. A cluster node has two, in its highest and lowest slots, so that one set
-//! remains when the other's slot migrates. `check_epoch.lua` and `check_config.lua` document the values.
+//! remains when the other's slot migrates. `check_epoch.lua` documents the values.
 
 use crate::store::redis::topology::slots::{Keyspace, hash_tag_for};
 
@@ -19,7 +19,7 @@ impl MetadataKeys {
         Self { slot, prefix: format!("{namespace}:{{{tag}}}") }
     }
 
-    /// Returns the key that holds the configuration revision and the epoch. Every claim reads it.
+    /// Returns the key that holds the epoch. Every claim reads it.
     pub(super) fn metadata(&self) -> String {
         self.key("record")
     }
@@ -27,11 +27,6 @@ impl MetadataKeys {
     /// Returns the `KEYS` of `check_epoch.lua`.
     pub(super) fn for_epoch(&self, instance_id: u64) -> [String; 3] {
         [self.metadata(), self.key("loss"), self.key(&format!("gate:{instance_id:016x}"))]
-    }
-
-    /// Returns the `KEYS` of `check_config.lua`.
-    pub(super) fn for_config(&self) -> [String; 2] {
-        [self.metadata(), self.key("config")]
     }
 
     /// Returns a key in the same slot that never exists.
@@ -44,9 +39,9 @@ impl MetadataKeys {
     }
 }
 
-/// Splits a metadata value into its configuration revision and current epoch.
-pub(super) fn split_metadata(metadata: &[u8]) -> Option<(&[u8], &[u8])> {
-    Some((metadata.get(..32)?, metadata.get(32..48)?))
+/// Returns the current epoch in a metadata value.
+pub(super) fn current_epoch(metadata: &[u8]) -> Option<&[u8]> {
+    metadata.get(..16)
 }
 
 /// Returns a node's highest and lowest slots that have not `moved`. All instances use this rule, so they share the same

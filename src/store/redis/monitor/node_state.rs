@@ -44,7 +44,7 @@ pub(super) enum Observation<'a> {
     Polled { connection: u64, epoch: Epoch, reported: Option<LossCause> },
     /// A claim found the epoch missing or replaced.
     WrongEpoch(LossCause),
-    /// A claim found that the metadata key has moved or holds another configuration.
+    /// A claim found that the metadata key has moved.
     MetadataChanged,
 }
 

@@ -6,7 +6,6 @@ use std::{
 };
 
 use super::{
-    config_check::ConfigUpdate,
     data_loss::LossCounter,
     epoch::Epochs,
     lock,
@@ -18,7 +17,6 @@ use crate::store::{
     RedisEndpoint, Settings,
     admission::{LOG_REPEAT_INTERVAL, SuspendReason},
     config_check::LowCapacity,
-    naming::StoredConfig,
     redis::{
         redis_key_for,
         topology::{Topology, slots::slot, target::format_endpoint},
@@ -32,8 +30,6 @@ pub(super) struct Shared {
     pub(super) topology: Arc<Topology>,
     pub(super) settings: Settings,
     pub(super) opened_at: Instant,
-    /// What each poll does with the configuration history.
-    pub(super) config: Mutex<ConfigUpdate>,
     pub(super) epochs: Epochs,
     pub(super) claims: Mutex<RecentClaims>,
     pub(super) slots: Mutex<SlotQuarantines>,
@@ -77,12 +73,12 @@ pub(super) enum Scan {
     QuarantineAll,
 }
 
-/// The latest results of the data loss, configuration and capacity checks on one primary.
+/// The latest results of the data loss and capacity checks on one primary.
 #[derive(Debug, Default)]
 pub(super) struct NodeHealth {
     pub(super) loss: NodeState,
-    /// The configuration in each set of metadata keys, or `None` for a set that has none yet.
-    pub(super) configs: Vec<Option<Arc<StoredConfig>>>,
+    /// Whether any poll has completed.
+    pub(super) is_polled: bool,
     pub(super) low_capacity: Option<LowCapacity>,
     pub(super) space: Option<Space>,
     pub(super) next_scan: Scan,
@@ -116,8 +112,7 @@ impl NodeHealth {
     pub(super) fn suspend_reason(&self, now: Instant) -> Option<SuspendReason> {
         let reasons = [
             (SuspendReason::DataLoss, self.loss.quarantine(now).is_some()),
-            (SuspendReason::ConfigUnverified, self.configs.iter().all(Option::is_none)),
-            (SuspendReason::ConfigChanging, !self.grace_left(now).is_zero()),
+            (SuspendReason::DataUnverified, !self.is_polled || !self.grace_left(now).is_zero()),
             (SuspendReason::Full, self.low_capacity.is_some()),
         ];
         reasons.into_iter().find_map(|(reason, active)| active.then_some(reason))
@@ -127,7 +122,9 @@ impl NodeHealth {
     pub(super) fn log_suspension(&mut self, endpoint: &RedisEndpoint) {
         let (redis, now) = (format_endpoint(endpoint), Instant::now());
         // An unverified node is normal at startup, so it is not logged.
-        let Some(current) = self.suspend_reason(now).filter(|reason| *reason != SuspendReason::ConfigUnverified) else {
+        let Some(current) =
+            self.suspend_reason(now).filter(|reason| self.is_polled || *reason != SuspendReason::DataUnverified)
+        else {
             if let Some((cleared, _)) = self.suspension_logged.take() {
                 self.loss_logged.take_if(|_| cleared == SuspendReason::DataLoss);
                 tracing::info!(redis, reason = cleared.description(), "claim suspension cleared on a cluster node");
@@ -149,8 +146,8 @@ impl NodeHealth {
             tracing::warn!(
                 redis,
                 reason,
-                "new claims suspended on a cluster node: waiting for other instances and nodes to detect its \
-                 configuration"
+                "new claims suspended on a cluster node: the node is empty; waiting for other instances to report \
+                 whether it lost data"
             );
         }
     }

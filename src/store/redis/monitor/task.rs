@@ -8,7 +8,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::future::join;
 use redis::{cmd, pipe};
 use tokio::{
     runtime::Handle,
@@ -18,7 +17,7 @@ use tokio::{
 };
 
 use super::{
-    capacity, config_check,
+    capacity,
     data_loss::LossCause,
     epoch::EpochReply,
     lock,
@@ -152,20 +151,15 @@ impl Task {
         self.check_last_claim(conns, keyspace).await?;
         let reported = lock(&self.health).loss.unreported_loss();
         let delay_if_new = trigger == Trigger::Check { may_be_new: true } && self.may_have_peers(conns, &info);
-        let update = lock(&self.shared.config).clone();
 
         // Check two sets of metadata keys. A slot that has moved is replaced by the next candidate.
-        let (mut epochs, mut configs, mut moved) = (Vec::<EpochReply>::new(), Vec::new(), Vec::new());
+        let (mut epochs, mut moved) = (Vec::<EpochReply>::new(), Vec::new());
         while epochs.len() < 2 && moved.len() < MAX_SLOT_ATTEMPTS {
             let mut slots = metadata_slots(&self.keyspace().await, &moved).into_iter();
             let Some(slot) = slots.find(|slot| epochs.iter().all(|reply| reply.slot != *slot)) else { break };
             let keys = MetadataKeys::new(&self.shared.settings.namespace, slot);
-            // Both scripts share one round trip. The epoch check goes first, because it creates the metadata.
-            let epoch = self.check_epoch(conns, &keys, reported, delay_if_new);
-            let (epoch, config) = join(epoch, config_check::check(conns, &keys, &update)).await;
-            if let (Some(epoch), Some(config)) = (unless_moved(epoch)?, unless_moved(config)?) {
+            if let Some(epoch) = unless_moved(self.check_epoch(conns, &keys, reported, delay_if_new).await)? {
                 epochs.push(epoch);
-                configs.push(config);
             } else {
                 moved.push(slot.unwrap_or_default());
                 self.shared.topology.refresh();
@@ -179,8 +173,8 @@ impl Task {
             epochs.iter().for_each(|reply| self.shared.epochs.confirm(reply));
         }
         // There is no epoch if the node has no slots, or all candidates are migrating.
-        let epoch = epochs.into_iter().next().ok_or(StoreError::Suspended(SuspendReason::ConfigUnverified))?.epoch;
-        lock(&self.health).configs = configs;
+        let epoch = epochs.into_iter().next().ok_or(StoreError::Suspended(SuspendReason::DataUnverified))?.epoch;
+        lock(&self.health).is_polled = true;
         self.observe(Observation::Polled { connection: conns.id(), epoch, reported });
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Claims a new key in one round trip.
 //!
 //! The pipeline sends `SET NX PX`, reads the start and TTL of any existing record, and reads the metadata key. If the
-//! metadata shows data loss or an unknown configuration, the claim is released before it is used.
+//! metadata shows data loss, the claim is released before it is used.
 //! The TTL comes from the script that updates the index of unresolved records. No decision depends on its reply.
 
 use std::{
@@ -159,7 +159,7 @@ impl RedisStore {
         Ok(found)
     }
 
-    /// Releases a claim that was written after data loss or a configuration change.
+    /// Releases a claim that was written after data loss.
     async fn release_unused_claim(
         &self,
         conns: &NodeConnections,

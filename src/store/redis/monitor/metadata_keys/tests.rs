@@ -8,7 +8,6 @@ fn standalone_key_names_are_stable() {
     let keys = MetadataKeys::new("oncegate", None);
     let name = |suffix| format!("oncegate:{{agreement}}:{suffix}");
     assert_eq!(keys.for_epoch(0xab), ["record", "loss", "gate:00000000000000ab"].map(name));
-    assert_eq!(keys.for_config(), ["record", "config"].map(name));
 }
 
 #[test]
@@ -24,7 +23,7 @@ fn node_uses_highest_and_lowest_slots() {
 #[test]
 fn all_keys_hash_to_their_slot() {
     let keys = MetadataKeys::new("oncegate", Some(5460));
-    for name in keys.for_epoch(1).into_iter().chain(keys.for_config()) {
+    for name in keys.for_epoch(1) {
         assert_eq!(slot(&name), 5460, "{name}");
     }
 }

@@ -1,9 +1,9 @@
 #!lua flags=allow-oom
 -- Detects data loss, and reports it to other instances by starting a new epoch and a quarantine.
 --
--- The metadata value never expires. It holds the configuration revision (32 bytes, all zero until check_config.lua sets
--- it), the current epoch (16 bytes) and up to seven previous epochs. An epoch is a random ID that is replaced after
--- each data loss. If the epoch that the caller last read is not listed, data was lost and the loss is not yet reported.
+-- The metadata value never expires. It holds the current epoch (16 bytes) and up to seven previous epochs. An epoch is
+-- a random ID that is replaced after each data loss. If the epoch that the caller last read is not listed, data was
+-- lost and the loss is not yet reported.
 --
 -- KEYS[1]  the metadata
 -- KEYS[2]  holds the cause of the loss during a quarantine
@@ -21,7 +21,7 @@
 local known_epoch, expected_count, loss = ARGV[2], tonumber(ARGV[3]), ARGV[6]
 local metadata = redis.call('GET', KEYS[1]) or ''
 local count = tonumber(redis.call('GET', KEYS[3]) or '0')
-local epoch, history = string.sub(metadata, 33, 48), string.sub(metadata, 33)
+local epoch, history = string.sub(metadata, 1, 16), metadata
 local is_missing = #epoch < 16
 
 local function is_listed(wanted)
@@ -44,9 +44,8 @@ elseif known_epoch ~= '' and epoch == known_epoch and count < expected_count the
 end
 
 if is_missing or loss ~= '' then
-  local revision = string.sub(metadata .. string.rep('\0', 32), 1, 32)
   epoch = ARGV[1]
-  redis.call('SET', KEYS[1], revision .. epoch .. string.sub(history, 1, 7 * 16))
+  redis.call('SET', KEYS[1], epoch .. string.sub(history, 1, 7 * 16))
 end
 if loss ~= '' then redis.call('SET', KEYS[2], loss, 'PX', ARGV[7]) end
 -- A delayed poll must not lower the counter.

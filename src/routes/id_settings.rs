@@ -1,0 +1,163 @@
+//! Describes the settings that determine record IDs, in a form that can be stored and compared.
+//!
+//! Instances that share a store must derive the same ID for the same request. Otherwise a retry that reaches another
+//! instance finds no record and executes again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Route, RouteTable};
+use crate::idempotency::{HashKey, Policy};
+
+/// Maps the name of a setting to its values, in the configuration syntax.
+type Values = BTreeMap<String, Vec<String>>;
+
+/// The settings of a configuration that determine record IDs. Contains no secrets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdSettings {
+    store: Values,
+    defaults: Values,
+    /// The enforcing routes that derive IDs differently from `[defaults]`, by name.
+    routes: BTreeMap<String, RouteSettings>,
+    /// The names of the routes that do not enforce. They have no records to lose, so they match any settings.
+    unprotected: BTreeSet<String>,
+    /// Whether `[defaults]` or any route enforces.
+    is_enforcing: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct RouteSettings {
+    /// Which requests `rules` apply to.
+    matcher: Values,
+    rules: Values,
+}
+
+impl IdSettings {
+    /// Describes `table`, `store.namespace` and `store.hash_key`.
+    #[must_use]
+    pub fn new(table: &RouteTable, namespace: &str, hash_key: &HashKey) -> Self {
+        let digest = hash_key.id().map(|id| format!("digest {id}"));
+        let mut settings = Self {
+            store: values([("namespace", texts([namespace])), ("hash_key", texts(digest))]),
+            defaults: rules(&table.defaults.policy),
+            routes: BTreeMap::new(),
+            unprotected: BTreeSet::new(),
+            is_enforcing: table.enforcing().next().is_some(),
+        };
+        for route in &table.routes {
+            let rules = rules(&route.policy);
+            if !route.is_enforcing() {
+                settings.unprotected.insert(route.name.to_string());
+            } else if rules != settings.defaults {
+                settings.routes.insert(route.name.to_string(), RouteSettings { matcher: matcher(route), rules });
+            }
+        }
+        settings
+    }
+
+    /// Returns whether any request is protected. If not, there are no record IDs to compare.
+    #[must_use]
+    pub fn is_enforcing(&self) -> bool {
+        self.is_enforcing
+    }
+
+    /// Returns whether these settings protect requests under rules that `old` did not enforce.
+    #[must_use]
+    pub fn enforces_more_than(&self, old: &Self) -> bool {
+        self.is_enforcing && (!old.is_enforcing || self.routes.keys().any(|name| !old.routes.contains_key(name)))
+    }
+
+    /// Describes each difference from `old` that can change a record ID, naming the route and the setting.
+    #[must_use]
+    pub fn changes_from(&self, old: &Self) -> Vec<String> {
+        if !self.is_enforcing || !old.is_enforcing {
+            return Vec::new();
+        }
+        let mut changes = compare("[store]", &old.store, &self.store);
+        changes.extend(compare("[defaults]", &old.defaults, &self.defaults));
+        for name in old.routes.keys().chain(self.routes.keys()).collect::<BTreeSet<_>>() {
+            if old.unprotected.contains(name) || self.unprotected.contains(name) {
+                continue;
+            }
+            let (place, before, after) = (format!("route `{name}`"), old.routes.get(name), self.routes.get(name));
+            if let (Some(before), Some(after)) = (before, after) {
+                changes.extend(compare(&place, &before.matcher, &after.matcher));
+            }
+            let before = before.map_or(&old.defaults, |route| &route.rules);
+            changes.extend(compare(&place, before, after.map_or(&self.defaults, |route| &route.rules)));
+        }
+        changes
+    }
+
+    /// Returns what a store that held `old` must remember next. A route that stops enforcing keeps its old settings,
+    /// because its records still exist, and other instances may still enforce it.
+    #[must_use]
+    pub fn replacing(&self, old: &Self) -> Self {
+        let mut next = self.clone();
+        for (name, route) in &old.routes {
+            if next.unprotected.remove(name) {
+                next.routes.insert(name.clone(), route.clone());
+            }
+        }
+        next
+    }
+
+    /// Returns these settings without the routes that do not enforce.
+    #[must_use]
+    pub fn enforced(&self) -> Self {
+        Self { unprotected: BTreeSet::new(), ..self.clone() }
+    }
+}
+
+/// `fingerprint` is included only with `request-hash`. Otherwise a difference causes a 422, not a second execution.
+fn rules(Policy { key, scope, fingerprint, .. }: &Policy) -> Values {
+    let mut rules = vec![
+        ("scope", sorted(&scope.sources)),
+        ("key.sources", texts(&key.sources)),
+        ("key.uniqueness", texts([scope.uniqueness])),
+    ];
+    if let Some(auth) = &scope.forward_auth {
+        rules.push(("forward_auth.request", texts([&auth.request])));
+        rules.push(("forward_auth.identity", texts([&auth.identity])));
+        rules.push(("forward_auth.headers", sorted(&auth.headers)));
+    }
+    if key.has_request_hash() {
+        rules.push(("fingerprint.body", texts([fingerprint.body])));
+        rules.push(("fingerprint.ignore", sorted(&fingerprint.ignore)));
+        rules.push(("fingerprint.headers", sorted(&fingerprint.headers)));
+    }
+    values(rules)
+}
+
+fn matcher(Route { matcher, policy, .. }: &Route) -> Values {
+    values([
+        ("path", texts([matcher.path.as_str()])),
+        ("host", texts(&matcher.host)),
+        ("methods", sorted(&policy.methods)),
+        ("ignore_case", texts([matcher.ignore_case])),
+    ])
+}
+
+fn compare(place: &str, old: &Values, new: &Values) -> Vec<String> {
+    let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
+    let describe = |name: &String| {
+        let [before, after] = [old, new].map(|values| values.get(name).map(Vec::as_slice).unwrap_or_default());
+        let alias = if name == "key.sources" { " (or `key.header`)" } else { "" };
+        (before != after).then(|| format!("{place}: `{name}`{alias} changes from {before:?} to {after:?}"))
+    };
+    names.into_iter().filter_map(describe).collect()
+}
+
+fn values(entries: impl IntoIterator<Item = (&'static str, Vec<String>)>) -> Values {
+    entries.into_iter().map(|(name, values)| (name.to_owned(), values)).collect()
+}
+
+fn texts(values: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
+    values.into_iter().map(|value| value.to_string()).collect()
+}
+
+/// For lists whose order has no effect.
+fn sorted(values: &[impl ToString]) -> Vec<String> {
+    values.iter().map(ToString::to_string).collect::<BTreeSet<_>>().into_iter().collect()
+}

@@ -1,0 +1,241 @@
+//! The check at startup that this instance derives record IDs like the instances that used the store before it.
+//!
+//! The store remembers the accepted [`IdSettings`] and the ones before those. No key is claimed or replayed until the
+//! check has passed. Afterwards an instance does not look again, so no deploy can disturb it.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    BoxError, Store, StoreError,
+    admission::{Admission, SuspendReason},
+    inspect::{CheckStatus, Finding},
+};
+use crate::{routes::id_settings::IdSettings, telemetry::log::with_sources};
+
+/// How often a check that failed is repeated, and how often the count of data losses is read.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How many times one check starts over because another instance wrote first.
+const MAX_ATTEMPTS: usize = 8;
+
+const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes can execute again";
+
+/// How to handle settings that differ from those in the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConfigChange {
+    /// Fail, unless they are the previous settings.
+    Refused,
+    /// Store them as the accepted settings (`--accept-config-change`).
+    Accepted,
+}
+
+/// The differences between this instance's settings and those in the store.
+#[derive(Debug, thiserror::Error)]
+#[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
+pub struct Mismatch(String);
+
+impl Mismatch {
+    /// What an operator can do about a mismatch.
+    pub const REMEDY: &str = "restore these settings, or start once with `oncegate run --accept-config-change`";
+}
+
+/// The value in the store, encoded as JSON.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    accepted: IdSettings,
+    previous: Option<IdSettings>,
+}
+
+/// How an instance's settings relate to the stored ones.
+enum Verdict {
+    New,
+    Same,
+    /// They are the previous settings.
+    Rollback(Mismatch),
+    Changed(Mismatch),
+}
+
+/// Compares `own` with the `stored` value, and returns the value to store if the instance goes on to use `own`.
+///
+/// A rollback exchanges the accepted and previous settings. Old and new instances can therefore both restart during a
+/// deploy, and every start that switches between the two logs a warning.
+fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
+    let first = || Stored { accepted: own.clone(), previous: None };
+    let Some(stored) = stored else { return (Verdict::New, first()) };
+    let Ok(Stored { accepted, previous }) = serde_json::from_slice(stored) else {
+        let unreadable = "the settings in the store are damaged or from another version".to_owned();
+        return (Verdict::Changed(Mismatch(unreadable)), first());
+    };
+    let changes = own.changes_from(&accepted);
+    let verdict = if changes.is_empty() {
+        Verdict::Same
+    } else if previous.as_ref().is_some_and(|previous| own.changes_from(previous).is_empty()) {
+        Verdict::Rollback(Mismatch(changes.join("; ")))
+    } else {
+        Verdict::Changed(Mismatch(changes.join("; ")))
+    };
+    let next = own.replacing(&accepted);
+    let previous = if next.enforced() == accepted.enforced() { previous } else { Some(accepted.enforced()) };
+    (verdict, Stored { accepted: next, previous })
+}
+
+/// Reports what a start with `own` would do, given the result of reading the `stored` value.
+#[must_use]
+pub fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Finding {
+    let check = "store configuration";
+    match stored.map(|stored| compare(own, stored.as_deref()).0) {
+        _ if !own.is_enforcing() => Finding::ok(check, "not compared, because no route enforces idempotency"),
+        Ok(Verdict::New) => Finding::ok(check, "new namespace: no records of earlier requests will be found"),
+        Ok(Verdict::Same) => Finding::ok(check, "this file derives the same record IDs"),
+        Ok(Verdict::Rollback(mismatch)) => {
+            let remedy = "none is needed for a rollback: the previous settings start without a flag";
+            Finding::problem(CheckStatus::Warning, check, mismatch.to_string(), remedy)
+        }
+        Ok(Verdict::Changed(mismatch)) => {
+            Finding::problem(CheckStatus::Error, check, mismatch.to_string(), Mismatch::REMEDY)
+        }
+        Err(error) => {
+            let remedy = "fix any other problems with the store, and run this command again";
+            Finding::problem(CheckStatus::Warning, check, format!("cannot be read: {error}"), remedy)
+        }
+    }
+}
+
+/// Why a check did not pass.
+enum CheckError {
+    Mismatch(Mismatch),
+    Store(StoreError),
+}
+
+/// One instance's check. The owner must keep polling [`watch`](Self::watch).
+pub struct IdCheck {
+    store: Arc<dyn Store>,
+    admission: Arc<Admission>,
+    own: IdSettings,
+    /// Set until the check at startup has passed.
+    pending: Option<ConfigChange>,
+    /// The stored value when a check last passed.
+    last_seen: Option<Bytes>,
+    /// The store's count of data losses when it last had a value.
+    data_losses: u64,
+}
+
+impl IdCheck {
+    /// Runs the check. If the store is unavailable, claims stay suspended until [`watch`](Self::watch) completes it.
+    ///
+    /// # Errors
+    /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts that.
+    pub async fn start(
+        store: Arc<dyn Store>,
+        admission: Arc<Admission>,
+        own: IdSettings,
+        change: ConfigChange,
+    ) -> Result<Self, Mismatch> {
+        let mut check = Self { store, admission, own, pending: Some(change), last_seen: None, data_losses: 0 };
+        check.check_pending().await?;
+        Ok(check)
+    }
+
+    /// Completes the check at startup, and returns only if that finds a mismatch. Cancel-safe.
+    ///
+    /// Also restores the value after the store has lost it, so that the next deploy is still checked.
+    pub async fn watch(&mut self) -> Mismatch {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Err(mismatch) = self.check_pending().await {
+                return mismatch;
+            }
+            let data_losses = self.store.data_loss_count();
+            if data_losses > self.data_losses && self.store.swap_settings(None, self.last_seen.as_deref()).await.is_ok()
+            {
+                self.data_losses = data_losses;
+            }
+        }
+    }
+
+    /// Adopts the settings of a reloaded file. A route that starts to enforce is checked against the store first.
+    ///
+    /// # Errors
+    /// Returns the reason if `new` changes record IDs, or if that cannot be ruled out.
+    pub async fn reload(&mut self, new: IdSettings) -> Result<(), String> {
+        let refuse = |mismatch| format!("{mismatch}. To apply the change, restart with --accept-config-change");
+        let changes = new.changes_from(&self.own);
+        if !changes.is_empty() {
+            return Err(refuse(Mismatch(changes.join("; "))));
+        }
+        // Also tell the store about a new shadow route, which may then start to enforce without the flag.
+        if new != self.own
+            && let Err(error) = self.check(&new, ConfigChange::Refused).await
+            && new.enforces_more_than(&self.own)
+        {
+            return Err(match error {
+                CheckError::Mismatch(mismatch) => refuse(mismatch),
+                CheckError::Store(error) => {
+                    format!("cannot compare the settings for record IDs with the store's: {}", with_sources(&error))
+                }
+            });
+        }
+        self.own = new;
+        Ok(())
+    }
+
+    async fn check_pending(&mut self) -> Result<(), Mismatch> {
+        let Some(change) = self.pending else { return Ok(()) };
+        match self.check(&self.own.clone(), change).await {
+            Ok(()) => {
+                self.pending = None;
+                self.admission.resume(SuspendReason::ConfigUnverified);
+            }
+            Err(CheckError::Mismatch(mismatch)) => return Err(mismatch),
+            Err(CheckError::Store(error)) => {
+                let message = format!("cannot verify the configuration against the store: {}", with_sources(&error));
+                self.admission.suspend(SuspendReason::ConfigUnverified, &message);
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares `own` with the store, and saves it there if it passes.
+    async fn check(&mut self, own: &IdSettings, change: ConfigChange) -> Result<(), CheckError> {
+        if !own.is_enforcing() {
+            return Ok(());
+        }
+        let mut stored = self.store.swap_settings(None, None).await.map_err(CheckError::Store)?;
+        for _ in 0..MAX_ATTEMPTS {
+            let (verdict, next) = match compare(own, stored.as_deref()) {
+                (Verdict::Changed(mismatch), _) if change == ConfigChange::Refused => {
+                    return Err(CheckError::Mismatch(mismatch));
+                }
+                passed => passed,
+            };
+            let next = serde_json::to_vec(&next).expect("invariant: all map keys are strings");
+            if stored.as_deref() != Some(&next) {
+                stored = self.store.swap_settings(stored.as_deref(), Some(&next)).await.map_err(CheckError::Store)?;
+            }
+            if stored.as_deref() == Some(&next) {
+                log(&verdict, change);
+                self.last_seen = stored;
+                return Ok(());
+            }
+        }
+        Err(CheckError::Store(StoreError::Busy))
+    }
+}
+
+fn log(verdict: &Verdict, change: ConfigChange) {
+    match verdict {
+        Verdict::New => tracing::info!(
+            "initialising a new namespace; if `store.namespace` or `store.url` was changed, retries of earlier \
+             requests can execute again"
+        ),
+        Verdict::Same if change == ConfigChange::Refused => {}
+        Verdict::Same => {
+            tracing::warn!("the store already has these settings; omit --accept-config-change on the next deploy");
+        }
+        Verdict::Rollback(mismatch) => tracing::warn!("returning to the previous settings: {mismatch}"),
+        Verdict::Changed(mismatch) => tracing::warn!("accepted by --accept-config-change: {mismatch}"),
+    }
+}
