@@ -3,7 +3,7 @@
 //! A store provides compare-and-swap on records with expiry. It contains no policy: [`crate::idempotency`] decides what
 //! to write and how to respond when the store fails.
 
-use std::{future::Future, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
+use std::{future::Future, pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use tokio::runtime::Handle;
@@ -11,22 +11,18 @@ use tokio::runtime::Handle;
 use self::encoding::encrypt::RecordEncoder;
 pub use self::listing::{Cursor, IndexPage, IndexProgress, ListedRecord, Page};
 use crate::{
-    idempotency::{
-        ClaimToken, Expect, HashKey, Keyring, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError,
-        decide::StoreFailure,
-    },
+    idempotency::{ClaimToken, Expect, RecordId, StoredRecord, SwapResult, Write},
     runtime::memory_budget::MemoryBudget,
-    tls,
 };
 
-pub mod admission;
-pub mod config_check;
 mod credentials;
 mod deferred;
 pub mod embedded;
 mod encoding;
+mod error;
 #[cfg(any(test, feature = "failpoints"))]
 mod failpoints;
+pub mod health;
 pub mod id_settings;
 pub mod inspect;
 pub mod listing;
@@ -35,21 +31,22 @@ mod metered;
 pub mod redis;
 mod response_memory;
 pub mod retry;
+mod settings;
+pub mod suspension;
 mod tombstones;
 pub mod unresolved;
 pub mod usage;
 
 pub use self::{
-    config_check::StoreStatus,
     credentials::{CredentialReader, CredentialSource, Credentials, Rotation},
+    error::{BoxError, OpenError, StoreError},
+    health::Health,
     metered::metered,
+    settings::{ClusterAddress, Location, QUARANTINE, RedisAddress, RedisEndpoint, SentinelAddress, Settings},
 };
 
 /// The future returned by store operations, boxed so that [`Store`] can be a trait object.
 pub type StoreFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + Send + 'a>>;
-
-/// A type-erased error.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Linearizable record storage with expiry, timed by the store's own clock.
 ///
@@ -71,7 +68,7 @@ pub trait Store: Send + Sync + 'static {
     fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>>;
 
     /// Reports data loss and low capacity.
-    fn health(&self) -> StoreFuture<'_, StoreStatus>;
+    fn health(&self) -> StoreFuture<'_, Health>;
 
     /// Atomically stores `new`, if given, provided that the stored settings equal `expected`. Returns the settings that
     /// are stored afterwards, or `None` if there are none.
@@ -89,8 +86,8 @@ pub trait Store: Send + Sync + 'static {
         )
     }
 
-    /// Returns how full the store is, without I/O. Backends instead report their measurements in [`StoreStatus`], from
-    /// which [`admission::AdmissionStore`] computes this value.
+    /// Returns how full the store is, without I/O. Backends instead report their measurements in [`Health`], from
+    /// which [`suspension::AdmissionStore`] computes this value.
     fn usage(&self) -> usage::Usage {
         usage::Usage::default()
     }
@@ -131,231 +128,6 @@ pub trait Store: Send + Sync + 'static {
 
     /// Checks that the store is reachable and can accept claims. Used for readiness.
     fn ping(&self) -> StoreFuture<'_, ()>;
-}
-
-/// A failed store operation.
-#[derive(Debug, thiserror::Error)]
-pub enum StoreError {
-    /// The operation was never sent, so it was not applied.
-    #[error("the store cannot be reached")]
-    NotSent(#[source] BoxError),
-    /// The store replied with an error. The operation was not applied.
-    #[error("the store rejected the operation: {0}")]
-    Refused(String),
-    /// Writes are disabled until the process restarts. The operation was not applied.
-    #[error("the store is no longer writable: {0}")]
-    Frozen(String),
-    /// New claims are suspended. The operation was not applied.
-    #[error("new claims suspended: {0}")]
-    Suspended(admission::SuspendReason),
-    /// The store is overloaded. The operation was not applied, and a retry may succeed.
-    #[error("the store is overloaded")]
-    Busy,
-    /// No usable reply arrived. The operation may or may not have been applied.
-    #[error("the store did not confirm the operation")]
-    Indeterminate(#[source] BoxError),
-    /// The record exists, but its response does not fit in the available `limits.body_memory`. Nothing was changed.
-    #[error("stored response exceeds available `limits.body_memory`")]
-    MemoryLimit,
-    /// A record with an outcome was deleted while it was being read. Nothing was changed. A claim must not be repeated,
-    /// because it would succeed and execute the operation again.
-    #[error("the record was deleted while it was being read")]
-    Disappeared,
-    /// The stored value cannot be decoded.
-    #[error("the record cannot be read: {0}")]
-    Corrupt(#[source] DecodeError),
-}
-
-impl StoreError {
-    /// Returns the error's category, which determines how the proxy handles a request whose key could not be claimed.
-    #[must_use]
-    pub fn failure(&self) -> StoreFailure {
-        match self {
-            Self::NotSent(_) | Self::Refused(_) | Self::Frozen(_) => StoreFailure::NotApplied,
-            Self::Suspended(reason) if reason.allows_bypass() => StoreFailure::NotApplied,
-            // An overloaded store is not down, so it must not be bypassed.
-            Self::Suspended(_) | Self::Busy => StoreFailure::ClaimsSuspended,
-            Self::Disappeared => StoreFailure::ClaimsSuspended,
-            Self::Indeterminate(_) => StoreFailure::Indeterminate,
-            Self::Corrupt(_) => StoreFailure::Unreadable,
-            Self::MemoryLimit => StoreFailure::MemoryLimit,
-        }
-    }
-}
-
-/// The validated `[store]` settings.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
-    /// The backend and its address.
-    pub location: Location,
-    /// The prefix of every Redis key. Also an input to record IDs.
-    pub namespace: String,
-    /// The timeout for one operation.
-    pub timeout: Duration,
-    /// Whether to accept a Redis eviction policy, which can lose records.
-    pub allow_eviction: bool,
-    /// Whether to treat a Redis that does not report its eviction policy as `noeviction`.
-    pub assume_noeviction: bool,
-    /// The keys that encrypt and decrypt stored responses.
-    pub keys: Keyring,
-    /// The key that record IDs, fingerprints and caller tags are hashed with.
-    pub hash_key: HashKey,
-    /// The embedded store's size limit in bytes. New claims are suspended above it.
-    pub max_size: u64,
-    /// How long claims are suspended after data loss.
-    pub quarantine: Duration,
-    /// The TLS client configuration for Redis, if enabled.
-    pub tls: Option<tls::Client>,
-    /// The number of Redis replicas that must acknowledge each claim and outcome.
-    pub wait_replicas: u32,
-    /// The credentials for the Sentinels.
-    pub sentinel_auth: Option<Credentials>,
-    /// Where new connections get credentials that have changed since startup.
-    pub rotation: Rotation,
-}
-
-impl Settings {
-    /// Makes stores opened with these settings use the credentials of `new` for new connections. Returns whether the
-    /// credentials changed. Does nothing if `new` has another address, because its credentials are for that server.
-    pub fn reload_credentials(&mut self, new: &Self) -> bool {
-        if !self.location.has_same_address(&new.location) {
-            return false;
-        }
-        let changed = self.location != new.location || self.sentinel_auth != new.sentinel_auth;
-        (self.location, self.sentinel_auth) = (new.location.clone(), new.sentinel_auth.clone());
-        self.rotation.redis.reload(new.location.credentials(), &new.rotation.redis);
-        self.rotation.sentinel.reload(new.sentinel_auth.clone().unwrap_or_default(), &new.rotation.sentinel);
-        changed
-    }
-}
-
-/// The default `store.quarantine`. Most clients stop retrying automatically within a minute.
-pub const QUARANTINE: Duration = Duration::from_secs(60);
-
-/// The parsed `store.url`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Location {
-    /// `memory:`
-    Memory,
-    /// `file:PATH`, already resolved against the configuration file's folder.
-    File(PathBuf),
-    /// `redis://…`, `rediss://…` or `redis+unix:PATH`
-    Redis(RedisAddress),
-    /// `redis+sentinel://…` or `rediss+sentinel://…`
-    Sentinel(SentinelAddress),
-    /// `redis+cluster://…` or `rediss+cluster://…`
-    Cluster(ClusterAddress),
-}
-
-impl Location {
-    /// Returns the username and password in the URL.
-    #[must_use]
-    pub fn credentials(&self) -> Credentials {
-        self.clone().split_credentials().1
-    }
-
-    /// Returns whether the URLs are equal apart from their credentials.
-    #[must_use]
-    pub fn has_same_address(&self, other: &Self) -> bool {
-        self.clone().split_credentials().0 == other.clone().split_credentials().0
-    }
-
-    fn split_credentials(mut self) -> (Self, Credentials) {
-        let credentials = match &mut self {
-            Self::Memory | Self::File(_) => Credentials::default(),
-            Self::Redis(address) => {
-                Credentials { username: address.username.take(), password: address.password.take() }
-            }
-            Self::Sentinel(address) => std::mem::take(&mut address.credentials),
-            Self::Cluster(address) => std::mem::take(&mut address.credentials),
-        };
-        (self, credentials)
-    }
-}
-
-/// The address of a Redis primary managed by Sentinel.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SentinelAddress {
-    /// Hosts and ports of the Sentinels.
-    pub sentinels: Vec<(String, u16)>,
-    /// Whether the URL scheme requires TLS.
-    pub tls: bool,
-    /// The primary's name in the Sentinel configuration.
-    pub master: String,
-    /// The credentials for the primary.
-    pub credentials: Credentials,
-    /// Database number.
-    pub database: u32,
-}
-
-/// The address of a Redis Cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterAddress {
-    /// Hosts and ports of the nodes used to discover the rest.
-    pub seeds: Vec<(String, u16)>,
-    /// Whether the URL scheme requires TLS.
-    pub tls: bool,
-    /// The credentials for all nodes.
-    pub credentials: Credentials,
-}
-
-/// The address of a standalone Redis server.
-#[derive(Clone, PartialEq, Eq)]
-pub struct RedisAddress {
-    /// TCP or unix socket.
-    pub endpoint: RedisEndpoint,
-    /// ACL user; `None` is `default`.
-    pub username: Option<String>,
-    /// Password.
-    pub password: Option<String>,
-    /// Database number.
-    pub database: u32,
-}
-
-/// The transport address of a Redis server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RedisEndpoint {
-    /// Host and port.
-    Tcp(String, u16),
-    /// Host and port, with TLS.
-    Tls(String, u16),
-    /// A unix socket.
-    Unix(PathBuf),
-}
-
-impl std::fmt::Debug for RedisAddress {
-    /// Redacts the password.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RedisAddress")
-            .field("endpoint", &self.endpoint)
-            .field("username", &self.username)
-            .field("password", &self.password.as_ref().map(|_| "***"))
-            .field("database", &self.database)
-            .finish()
-    }
-}
-
-/// A failure to open a store. An unreachable Redis does not cause one, because the store keeps reconnecting.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// Another process uses the file (exit code 73).
-    #[error(
-        "the store {} is in use by another process. Only one oncegate may use an embedded store: stop the other \
-         process, or use Redis (store.url = \"redis://…\") to run several instances", .0.display()
-    )]
-    InUse(PathBuf),
-    /// The file cannot be opened or created, or is not a store (exit code 73).
-    #[error("the store {} (store.url) cannot be opened: {source}", path.display())]
-    File {
-        /// The path of the store file.
-        path: PathBuf,
-        /// The underlying error.
-        #[source]
-        source: BoxError,
-    },
-    /// Redis is reachable but has the wrong version, role, eviction policy or credentials (exit code 69).
-    #[error("{0}")]
-    Unusable(String),
 }
 
 /// Opens the configured store with no memory limit on the responses read from it.

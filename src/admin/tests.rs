@@ -17,7 +17,7 @@ use tokio::{
 use super::*;
 use crate::{
     idempotency::{Expect, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError},
-    store::{Cursor, Naming, Page, StoreError, StoreFuture, StoreStatus, admission::SuspendReason},
+    store::{Cursor, Health, Naming, Page, StoreError, StoreFuture, suspension::SuspendReason},
 };
 
 /// A stub store that implements only `ping`.
@@ -40,7 +40,7 @@ impl Store for PingOnlyStore {
         false
     }
 
-    fn check_config<'a>(&'a self, _: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus> {
+    fn check_config<'a>(&'a self, _: &'a Arc<Naming>) -> StoreFuture<'a, Health> {
         unreachable!("unexpected config check")
     }
 

@@ -7,7 +7,7 @@ use crate::{
     server::Server,
     store::{
         Store,
-        admission::{Admission, SuspendReason},
+        suspension::{SuspendReason, Suspensions},
     },
     telemetry::{
         metrics::{Metrics, Sample},
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Registers the store's usage, and a gauge for each reason why it can temporarily stop accepting new keys.
-pub(super) fn admission(metrics: &Metrics, admission: &Arc<Admission>) {
+pub(super) fn admission(metrics: &Metrics, admission: &Arc<Suspensions>) {
     let admission = Arc::clone(admission);
     metrics.register_sampler(move || {
         let sample = |reason: SuspendReason| {

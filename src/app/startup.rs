@@ -21,7 +21,7 @@ use crate::{
     },
     server::{Server, listener::Listener},
     store::{
-        self, Location, OpenError, RedisEndpoint, Store, config_check,
+        self, Location, OpenError, RedisEndpoint, Store, health,
         id_settings::{IdCheck, Mismatch},
     },
     telemetry::{log::with_sources, metrics::Metrics, otlp::Tracer, shadow_stats::ShadowRegistry},
@@ -109,7 +109,7 @@ pub(super) async fn start(
     };
     let admin_address = admin_listener.as_ref().and_then(|listener| listener.local_addr().ok());
 
-    let store = config_check::with_admission(store).await;
+    let store = health::with_admission(store).await;
     let admission = Arc::clone(store.admission());
     let id_check = IdCheck::start(Arc::clone(&unmetered), admission, settings.id_settings(), change)
         .await

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::{task::AbortHandle, time::sleep};
 
 use super::{
-    Cursor, IndexPage, IndexProgress, OpenError, Page, Settings, Store, StoreError, StoreFuture, StoreStatus,
+    Cursor, Health, IndexPage, IndexProgress, OpenError, Page, Settings, Store, StoreError, StoreFuture,
     open_with_budget,
 };
 use crate::{
@@ -85,7 +85,7 @@ impl Store for DeferredStore {
         self.with_store(move |store| store.swap_settings(expected, new))
     }
 
-    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+    fn health(&self) -> StoreFuture<'_, Health> {
         self.with_store(|store| store.health())
     }
 

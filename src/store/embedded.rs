@@ -40,7 +40,7 @@ use self::{
     writer::{Command, RecordReply, ReplySender, SwapRequest, Writer},
 };
 use super::{
-    OpenError, RecordEncoder, Store, StoreError, StoreFuture, StoreStatus,
+    Health, OpenError, RecordEncoder, Store, StoreError, StoreFuture,
     listing::{Cursor, IndexPage, MAX_PAGE_SIZE, Page, Selection},
     response_memory::charge_to_budget,
 };
@@ -224,7 +224,7 @@ impl Store for EmbeddedStore {
         Box::pin(self.submit(move |reply_to| Command::SwapSettings { expected, new, reply_to }))
     }
 
-    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+    fn health(&self) -> StoreFuture<'_, Health> {
         Box::pin(self.submit(|reply_to| Command::Health { reply_to }))
     }
 

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Cursor, IndexPage, IndexProgress, Page, Store, StoreError, StoreFuture, StoreStatus};
+use super::{Cursor, Health, IndexPage, IndexProgress, Page, Store, StoreError, StoreFuture};
 use crate::{
     failpoint::{self, Defect, Operation, Point, Stage},
     idempotency::{ClaimToken, Expect, Record, RecordId, State, StoredRecord, SwapResult, UnknownReason, Write},
@@ -55,7 +55,7 @@ impl Store for FailpointStore {
         self.inner.swap_settings(expected, new)
     }
 
-    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+    fn health(&self) -> StoreFuture<'_, Health> {
         self.inner.health()
     }
 

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     BoxError, Store, StoreError,
-    admission::{Admission, SuspendReason},
     inspect::{CheckStatus, Finding},
+    suspension::{SuspendReason, Suspensions},
 };
 use crate::{routes::id_settings::IdSettings, telemetry::log::with_sources};
 
@@ -113,7 +113,7 @@ enum CheckError {
 /// One instance's check. The owner must keep polling [`watch`](Self::watch).
 pub struct IdCheck {
     store: Arc<dyn Store>,
-    admission: Arc<Admission>,
+    admission: Arc<Suspensions>,
     own: IdSettings,
     /// Set until the check at startup has passed.
     pending: Option<ConfigChange>,
@@ -130,7 +130,7 @@ impl IdCheck {
     /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts that.
     pub async fn start(
         store: Arc<dyn Store>,
-        admission: Arc<Admission>,
+        admission: Arc<Suspensions>,
         own: IdSettings,
         change: ConfigChange,
     ) -> Result<Self, Mismatch> {

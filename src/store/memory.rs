@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    Store, StoreFuture, StoreStatus,
+    Health, Store, StoreFuture,
     listing::{Cursor, IndexPage, ListedRecord, MAX_PAGE_SIZE, Page, Selection},
 };
 use crate::idempotency::{
@@ -201,8 +201,8 @@ impl Store for MemoryStore {
         Box::pin(std::future::ready(Ok(settings.clone())))
     }
 
-    fn health(&self) -> StoreFuture<'_, StoreStatus> {
-        Box::pin(async { Ok(StoreStatus::default()) })
+    fn health(&self) -> StoreFuture<'_, Health> {
+        Box::pin(async { Ok(Health::default()) })
     }
 
     fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {

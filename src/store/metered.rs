@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Cursor, IndexPage, IndexProgress, Location, Page, Store, StoreError, StoreFuture, StoreStatus};
+use super::{Cursor, Health, IndexPage, IndexProgress, Page, Store, StoreError, StoreFuture};
 use crate::{
     idempotency::{ClaimToken, Expect, RecordId, StoredRecord, SwapResult, Write},
     telemetry::metrics::{StoreErrorKind, StoreMetrics, StoreOp},
@@ -24,20 +24,6 @@ struct MeteredStore {
 /// Wraps `store` so that every operation is recorded in `series`.
 pub fn metered(store: Arc<dyn Store>, series: StoreMetrics) -> Arc<dyn Store> {
     Arc::new(MeteredStore { inner: store, series })
-}
-
-impl Location {
-    /// Returns the backend name used in logs and metrics.
-    #[must_use]
-    pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Memory => "memory",
-            Self::File(_) => "file",
-            Self::Redis(_) => "redis",
-            Self::Sentinel(_) => "redis+sentinel",
-            Self::Cluster(_) => "redis+cluster",
-        }
-    }
 }
 
 impl MeteredStore {
@@ -83,7 +69,7 @@ impl Store for MeteredStore {
         self.inner.swap_settings(expected, new)
     }
 
-    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+    fn health(&self) -> StoreFuture<'_, Health> {
         Box::pin(async move {
             let status = self.measure(StoreOp::Health, self.inner.health()).await;
             self.series.set_up(status.is_ok());

@@ -49,7 +49,7 @@ pub(super) use self::{
     preflight::inspect::{check_credentials, inspect},
 };
 use super::{
-    OpenError, RecordEncoder, Settings, Store, StoreError, StoreFuture, StoreStatus,
+    Health, OpenError, RecordEncoder, Settings, Store, StoreError, StoreFuture,
     listing::{Cursor, IndexPage, IndexProgress, Page},
 };
 use crate::{
@@ -360,7 +360,7 @@ impl Store for RedisStore {
         Box::pin(settings::swap(&self.topology, &self.namespace, expected, new, Instant::now() + self.timeout))
     }
 
-    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+    fn health(&self) -> StoreFuture<'_, Health> {
         Box::pin(self.monitor.check())
     }
 

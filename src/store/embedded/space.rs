@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::fs::statvfs;
 
-use crate::store::{admission::SuspendReason, config_check::LowCapacity, usage::Space};
+use crate::store::{health::LowCapacity, suspension::SuspendReason, usage::Space};
 
 /// A fraction of the disk, within these bounds, is reserved for storing the responses of requests in flight.
 const RESERVE_DIVISOR: u64 = 20;

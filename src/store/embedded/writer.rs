@@ -22,7 +22,7 @@ use super::{
 use crate::{
     failpoint::{self, Point},
     idempotency::{Expect, RecordId, RecordSlot, StoreTime, StoredRecord, SwapResult, Write},
-    store::{Cursor, ListedRecord, Page, RecordEncoder, StoreError, StoreStatus, listing::Selection},
+    store::{Cursor, Health, ListedRecord, Page, RecordEncoder, StoreError, listing::Selection},
 };
 
 const MAX_BATCH_COMMANDS: usize = 256;
@@ -40,7 +40,7 @@ pub(super) enum Command {
     Read { id: RecordId, load: Load, reply_to: ReplySender<RecordReply<Option<StoredRecord>>> },
     List { selection: Selection, after: Option<RecordId>, limit: usize, reply_to: ReplySender<Page> },
     SwapSettings { expected: Option<Bytes>, new: Option<Bytes>, reply_to: ReplySender<Option<Bytes>> },
-    Health { reply_to: ReplySender<StoreStatus> },
+    Health { reply_to: ReplySender<Health> },
     Ping { reply_to: ReplySender<()> },
 }
 
@@ -269,8 +269,8 @@ impl Writer {
         Ok(self.database.settings.clone())
     }
 
-    fn health(&mut self) -> StoreStatus {
-        StoreStatus {
+    fn health(&mut self) -> Health {
+        Health {
             grace_period: Duration::ZERO,
             data_loss: None,
             low_capacity: self.space.low_capacity(self.database.used_bytes),

@@ -53,9 +53,7 @@ use super::{
     conn::{errors, node::NodeConnections},
     topology::{Primary, Topology, with_deadline},
 };
-use crate::store::{
-    RedisEndpoint, Settings, StoreError, StoreStatus, admission::SuspendReason, config_check::DataLoss,
-};
+use crate::store::{Health, RedisEndpoint, Settings, StoreError, health::DataLoss, suspension::SuspendReason};
 
 /// Owns the task of each primary, and admits claims based on their results.
 #[derive(Debug)]
@@ -260,7 +258,7 @@ impl Monitor {
     }
 
     /// Polls all primaries. An unreachable one blocks only its own slots.
-    pub(super) async fn check(&self) -> Result<StoreStatus, StoreError> {
+    pub(super) async fn check(&self) -> Result<Health, StoreError> {
         let Shared { topology, settings, .. } = &*self.shared;
         let may_be_new =
             !topology.is_cluster() || (!self.is_started() && slot_markers::initialize(topology, settings).await?);
@@ -290,12 +288,12 @@ impl Monitor {
     }
 
     /// Returns the conditions that apply to the whole store. Those of a cluster node affect only its own claims.
-    fn status(polled: &[Arc<NodeMonitor>]) -> StoreStatus {
+    fn status(polled: &[Arc<NodeMonitor>]) -> Health {
         let now = Instant::now();
         let grace_period = polled.iter().map(|node| node.health().grace_left(now)).min().unwrap_or_default();
         let spaces = polled.iter().filter_map(|node| node.health().space);
         let space = spaces.max_by(|one, other| one.ratio().total_cmp(&other.ratio()));
-        let mut status = StoreStatus { grace_period, data_loss: None, low_capacity: None, space };
+        let mut status = Health { grace_period, data_loss: None, low_capacity: None, space };
         if let Some(node) = polled.iter().find(|node| node.endpoint.is_none()) {
             let health = node.health();
             status.low_capacity.clone_from(&health.low_capacity);

@@ -17,7 +17,7 @@ use oncegate::{
         shutdown::{Phase, Shutdown},
     },
     server::{Server, listener::Listener},
-    store::{self, Cursor, Naming, Page, Store, StoreError, StoreFuture, StoreStatus, naming::ConfigChange},
+    store::{self, Cursor, Health, Naming, Page, Store, StoreError, StoreFuture, naming::ConfigChange},
     telemetry::{metrics::Metrics, otlp::Tracer},
     upstream::Upstream as Pool,
 };
@@ -75,7 +75,7 @@ impl Store for DelayingStore {
         self.inner.is_sharded()
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus> {
+    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, Health> {
         self.inner.check_config(naming)
     }
 

@@ -5,7 +5,7 @@ use std::{os::unix::fs::FileTypeExt, thread, time::Instant};
 use oncegate::{
     idempotency::{State, codec},
     runtime::memory_budget::MemoryBudget,
-    store::admission::SuspendReason,
+    store::suspension::SuspendReason,
 };
 use tokio::{runtime, sync::oneshot};
 

@@ -5,12 +5,12 @@ use redis::cmd;
 use super::metadata_keys::MetadataKeys;
 use crate::store::{
     StoreError,
-    admission::SuspendReason,
-    config_check::LowCapacity,
+    health::LowCapacity,
     redis::{
         conn::{errors, node::NodeConnections},
         preflight::{info_field, info_number},
     },
+    suspension::SuspendReason,
     usage::Space,
 };
 

@@ -15,12 +15,12 @@ use super::{
 };
 use crate::store::{
     RedisEndpoint, Settings,
-    admission::{LOG_REPEAT_INTERVAL, SuspendReason},
-    config_check::LowCapacity,
+    health::LowCapacity,
     redis::{
         redis_key_for,
         topology::{Topology, slots::slot, target::format_endpoint},
     },
+    suspension::{LOG_REPEAT_INTERVAL, SuspendReason},
     usage::Space,
 };
 

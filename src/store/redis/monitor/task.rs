@@ -30,7 +30,6 @@ use crate::{
     runtime::boot_time::since_boot,
     store::{
         RedisEndpoint, StoreError,
-        admission::SuspendReason,
         redis::{
             conn::{
                 errors::{to_store_error, unless_moved},
@@ -41,6 +40,7 @@ use crate::{
             redis_key_for,
             topology::{slots::Keyspace, target::format_endpoint},
         },
+        suspension::SuspendReason,
     },
 };
 

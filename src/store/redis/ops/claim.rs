@@ -19,7 +19,6 @@ use crate::{
     idempotency::{Expect, Record, RecordId, State, StoredRecord, Write, codec},
     store::{
         StoreError,
-        admission::SuspendReason,
         redis::{
             RedisStore,
             conn::{
@@ -29,6 +28,7 @@ use crate::{
             is_held_by,
             monitor::ExpectedMetadata,
         },
+        suspension::SuspendReason,
     },
     telemetry::timestamp,
 };

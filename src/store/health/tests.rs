@@ -16,7 +16,7 @@ use crate::{
 #[derive(Default)]
 struct StubStore {
     inner: MemoryStore,
-    status: Mutex<Option<StoreStatus>>,
+    status: Mutex<Option<Health>>,
 }
 
 impl Store for StubStore {
@@ -36,7 +36,7 @@ impl Store for StubStore {
         self.inner.is_sharded()
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus> {
+    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, Health> {
         let status = self.status.lock().expect("lock is not poisoned").clone();
         Box::pin(async move {
             let status = status.ok_or_else(|| StoreError::NotSent("unreachable".into()))?;
@@ -50,8 +50,8 @@ impl Store for StubStore {
     }
 }
 
-fn healthy() -> StoreStatus {
-    StoreStatus::default()
+fn healthy() -> Health {
+    Health::default()
 }
 
 struct Fixture {
@@ -60,14 +60,14 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn start(first: Option<StoreStatus>) -> Self {
+    async fn start(first: Option<Health>) -> Self {
         let stub = Arc::new(StubStore { status: Mutex::new(first), ..StubStore::default() });
         let naming = in_namespace("a", ConfigChange::Refused);
         let store = with_admission(Arc::clone(&stub) as Arc<dyn Store>, naming).await;
         Self { stub, store }
     }
 
-    fn set_status(&self, status: Option<StoreStatus>) {
+    fn set_status(&self, status: Option<Health>) {
         *self.stub.status.lock().expect("lock is not poisoned") = status;
     }
 
@@ -109,7 +109,7 @@ async fn stale_check_suspends_claims() {
 
 #[tokio::test(start_paused = true)]
 async fn claims_wait_on_a_store_that_was_found_empty() {
-    let fixture = Fixture::start(Some(StoreStatus { grace_period: Duration::from_secs(4), ..healthy() })).await;
+    let fixture = Fixture::start(Some(Health { grace_period: Duration::from_secs(4), ..healthy() })).await;
     fixture.set_status(Some(healthy()));
     advance_seconds(3).await;
     assert_eq!(fixture.suspend_reason().await, Some(SuspendReason::ConfigChanging));
@@ -135,9 +135,9 @@ async fn mismatch_suspends_claims_until_resolved() {
 #[tokio::test(start_paused = true)]
 async fn quarantine_expires_but_low_capacity_lasts_until_cleared() {
     let data_loss = DataLoss { message: "a test".to_owned(), quarantine_left: Duration::from_secs(60) };
-    let fixture = Fixture::start(Some(StoreStatus { data_loss: Some(data_loss), ..healthy() })).await;
+    let fixture = Fixture::start(Some(Health { data_loss: Some(data_loss), ..healthy() })).await;
     let low_capacity = LowCapacity { reason: SuspendReason::LowDisk, message: "a test".to_owned() };
-    fixture.set_status(Some(StoreStatus { low_capacity: Some(low_capacity), ..healthy() }));
+    fixture.set_status(Some(Health { low_capacity: Some(low_capacity), ..healthy() }));
     advance_seconds(58).await;
     assert_eq!(fixture.suspend_reason().await, Some(SuspendReason::DataLoss));
     advance_seconds(2).await;

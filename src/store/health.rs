@@ -9,7 +9,7 @@ use tokio::{
 
 use super::{
     Store,
-    admission::{Admission, AdmissionStore, SuspendReason},
+    suspension::{AdmissionStore, SuspendReason, Suspensions},
     usage::Space,
 };
 
@@ -17,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of [`Store::health`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoreStatus {
+pub struct Health {
     /// Time until claims may start on a store that was found empty, or zero.
     pub grace_period: Duration,
     /// Set while new claims are suspended because the store lost records.
@@ -50,7 +50,7 @@ pub struct LowCapacity {
 ///
 /// Runs one check before returning, then checks in the background until the returned store is dropped.
 pub async fn with_admission(store: Arc<dyn Store>) -> Arc<AdmissionStore> {
-    let (admission, recheck) = (Arc::new(Admission::unverified()), Arc::new(Notify::new()));
+    let (admission, recheck) = (Arc::new(Suspensions::unverified()), Arc::new(Notify::new()));
     let mut checker = HealthChecker {
         store: Arc::clone(&store),
         admission: Arc::clone(&admission),
@@ -66,7 +66,7 @@ pub async fn with_admission(store: Arc<dyn Store>) -> Arc<AdmissionStore> {
 /// The background task that polls the store and suspends or resumes claims.
 struct HealthChecker {
     store: Arc<dyn Store>,
-    admission: Arc<Admission>,
+    admission: Arc<Suspensions>,
     recheck: Arc<Notify>,
     /// When claims may start on a store that was found empty.
     grace_until: Instant,
@@ -92,8 +92,8 @@ impl HealthChecker {
         }
     }
 
-    fn apply(&mut self, status: StoreStatus) {
-        let StoreStatus { grace_period, data_loss, low_capacity, space } = status;
+    fn apply(&mut self, status: Health) {
+        let Health { grace_period, data_loss, low_capacity, space } = status;
         self.admission.usage.finish_check(space);
         let now = Instant::now();
         self.grace_until = self.grace_until.max(now + grace_period);

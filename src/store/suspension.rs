@@ -4,7 +4,7 @@
 //! executions still renew and complete, and existing records are still returned unless record IDs may be wrong. A claim
 //! that races with the start of a suspension is released before it is used.
 //!
-//! The `config_check` and `id_settings` modules decide when to call [`Admission::suspend`] and [`Admission::resume`].
+//! The `health` and `id_settings` modules decide when to call [`Suspensions::suspend`] and [`Suspensions::resume`].
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use bytes::Bytes;
 use tokio::{sync::Notify, task::AbortHandle, time::Instant};
 
 use super::{
-    Cursor, IndexPage, IndexProgress, Page, Store, StoreError, StoreFuture, StoreStatus,
+    Cursor, Health, IndexPage, IndexProgress, Page, Store, StoreError, StoreFuture,
     tombstones::Tombstones,
     usage::{Usage, UsageEstimate},
 };
@@ -119,7 +119,7 @@ impl fmt::Display for SuspendReason {
 
 /// The set of active suspensions. New claims are admitted while it is empty.
 #[derive(Debug, Default)]
-pub struct Admission {
+pub struct Suspensions {
     /// Whether `reasons` is non-empty. Lets claims skip the lock.
     suspended: AtomicBool,
     reasons: Mutex<BTreeMap<SuspendReason, LastLogged>>,
@@ -129,7 +129,7 @@ pub struct Admission {
 /// When a suspension was last logged, or `None` if it has not been logged.
 type LastLogged = Option<Instant>;
 
-impl Admission {
+impl Suspensions {
     /// Creates the initial state, which suspends claims until the first health check succeeds.
     pub(super) fn unverified() -> Self {
         Self {
@@ -197,10 +197,10 @@ impl Admission {
     }
 }
 
-/// A store wrapper that enforces [`Admission`].
+/// A store wrapper that enforces [`Suspensions`].
 pub struct AdmissionStore {
     inner: Arc<dyn Store>,
-    admission: Arc<Admission>,
+    admission: Arc<Suspensions>,
     tombstones: Tombstones,
     /// Triggers an immediate health check.
     recheck: Arc<Notify>,
@@ -211,13 +211,13 @@ pub struct AdmissionStore {
 impl AdmissionStore {
     /// Wraps `inner`. Notifies `recheck` when `inner` reports a suspension of its own.
     #[must_use]
-    pub fn new(inner: Arc<dyn Store>, admission: Arc<Admission>, recheck: Arc<Notify>) -> Self {
+    pub fn new(inner: Arc<dyn Store>, admission: Arc<Suspensions>, recheck: Arc<Notify>) -> Self {
         Self { inner, admission, tombstones: Tombstones::default(), recheck, checker: None }
     }
 
     /// Returns the set of active suspensions.
     #[must_use]
-    pub fn admission(&self) -> &Arc<Admission> {
+    pub fn admission(&self) -> &Arc<Suspensions> {
         &self.admission
     }
 
@@ -390,7 +390,7 @@ impl Store for AdmissionStore {
         self.inner.swap_settings(expected, new)
     }
 
-    fn health(&self) -> StoreFuture<'_, StoreStatus> {
+    fn health(&self) -> StoreFuture<'_, Health> {
         self.inner.health()
     }
 

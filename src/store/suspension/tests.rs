@@ -74,7 +74,7 @@ impl Store for StubStore {
         self.inner.is_sharded()
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, StoreStatus> {
+    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, Health> {
         self.inner.check_config(naming)
     }
 
@@ -83,8 +83,8 @@ impl Store for StubStore {
     }
 }
 
-fn fixture() -> (Arc<StubStore>, Arc<Admission>, AdmissionStore) {
-    let (stub, admission) = (Arc::new(StubStore::default()), Arc::new(Admission::default()));
+fn fixture() -> (Arc<StubStore>, Arc<Suspensions>, AdmissionStore) {
+    let (stub, admission) = (Arc::new(StubStore::default()), Arc::new(Suspensions::default()));
     let store =
         AdmissionStore::new(Arc::clone(&stub) as Arc<dyn Store>, Arc::clone(&admission), Arc::new(Notify::new()));
     (stub, admission, store)
@@ -218,7 +218,7 @@ async fn only_low_capacity_and_outages_allow_bypass() {
 
 #[test]
 fn most_restrictive_reason_is_reported() {
-    let admission = Admission::unverified();
+    let admission = Suspensions::unverified();
     assert_eq!(admission.reason(), Some(SuspendReason::ConfigUnverified));
     admission.suspend(SuspendReason::Full, "a test");
     admission.suspend(SuspendReason::ConfigMismatch, "a test");

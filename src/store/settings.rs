@@ -1,0 +1,173 @@
+//! The validated `[store]` settings.
+
+use std::{path::PathBuf, time::Duration};
+
+use super::credentials::{Credentials, Rotation};
+use crate::{
+    idempotency::{HashKey, Keyring},
+    tls,
+};
+
+/// The validated `[store]` settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The backend and its address.
+    pub location: Location,
+    /// The prefix of every Redis key. Also an input to record IDs.
+    pub namespace: String,
+    /// The timeout for one operation.
+    pub timeout: Duration,
+    /// Whether to accept a Redis eviction policy, which can lose records.
+    pub allow_eviction: bool,
+    /// Whether to treat a Redis that does not report its eviction policy as `noeviction`.
+    pub assume_noeviction: bool,
+    /// The keys that encrypt and decrypt stored responses.
+    pub keys: Keyring,
+    /// The key that record IDs, fingerprints and caller tags are hashed with.
+    pub hash_key: HashKey,
+    /// The embedded store's size limit in bytes. New claims are suspended above it.
+    pub max_size: u64,
+    /// How long claims are suspended after data loss.
+    pub quarantine: Duration,
+    /// The TLS client configuration for Redis, if enabled.
+    pub tls: Option<tls::Client>,
+    /// The number of Redis replicas that must acknowledge each claim and outcome.
+    pub wait_replicas: u32,
+    /// The credentials for the Sentinels.
+    pub sentinel_auth: Option<Credentials>,
+    /// Where new connections get credentials that have changed since startup.
+    pub rotation: Rotation,
+}
+
+impl Settings {
+    /// Makes stores opened with these settings use the credentials of `new` for new connections. Returns whether the
+    /// credentials changed. Does nothing if `new` has another address, because its credentials are for that server.
+    pub fn reload_credentials(&mut self, new: &Self) -> bool {
+        if !self.location.has_same_address(&new.location) {
+            return false;
+        }
+        let changed = self.location != new.location || self.sentinel_auth != new.sentinel_auth;
+        (self.location, self.sentinel_auth) = (new.location.clone(), new.sentinel_auth.clone());
+        self.rotation.redis.reload(new.location.credentials(), &new.rotation.redis);
+        self.rotation.sentinel.reload(new.sentinel_auth.clone().unwrap_or_default(), &new.rotation.sentinel);
+        changed
+    }
+}
+
+/// The default `store.quarantine`. Most clients stop retrying automatically within a minute.
+pub const QUARANTINE: Duration = Duration::from_secs(60);
+
+/// The parsed `store.url`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Location {
+    /// `memory:`
+    Memory,
+    /// `file:PATH`, already resolved against the configuration file's folder.
+    File(PathBuf),
+    /// `redis://…`, `rediss://…` or `redis+unix:PATH`
+    Redis(RedisAddress),
+    /// `redis+sentinel://…` or `rediss+sentinel://…`
+    Sentinel(SentinelAddress),
+    /// `redis+cluster://…` or `rediss+cluster://…`
+    Cluster(ClusterAddress),
+}
+
+impl Location {
+    /// Returns the backend name used in logs and metrics.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::File(_) => "file",
+            Self::Redis(_) => "redis",
+            Self::Sentinel(_) => "redis+sentinel",
+            Self::Cluster(_) => "redis+cluster",
+        }
+    }
+
+    /// Returns the username and password in the URL.
+    #[must_use]
+    pub fn credentials(&self) -> Credentials {
+        self.clone().split_credentials().1
+    }
+
+    /// Returns whether the URLs are equal apart from their credentials.
+    #[must_use]
+    pub fn has_same_address(&self, other: &Self) -> bool {
+        self.clone().split_credentials().0 == other.clone().split_credentials().0
+    }
+
+    fn split_credentials(mut self) -> (Self, Credentials) {
+        let credentials = match &mut self {
+            Self::Memory | Self::File(_) => Credentials::default(),
+            Self::Redis(address) => {
+                Credentials { username: address.username.take(), password: address.password.take() }
+            }
+            Self::Sentinel(address) => std::mem::take(&mut address.credentials),
+            Self::Cluster(address) => std::mem::take(&mut address.credentials),
+        };
+        (self, credentials)
+    }
+}
+
+/// The address of a Redis primary managed by Sentinel.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SentinelAddress {
+    /// Hosts and ports of the Sentinels.
+    pub sentinels: Vec<(String, u16)>,
+    /// Whether the URL scheme requires TLS.
+    pub tls: bool,
+    /// The primary's name in the Sentinel configuration.
+    pub master: String,
+    /// The credentials for the primary.
+    pub credentials: Credentials,
+    /// Database number.
+    pub database: u32,
+}
+
+/// The address of a Redis Cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterAddress {
+    /// Hosts and ports of the nodes used to discover the rest.
+    pub seeds: Vec<(String, u16)>,
+    /// Whether the URL scheme requires TLS.
+    pub tls: bool,
+    /// The credentials for all nodes.
+    pub credentials: Credentials,
+}
+
+/// The address of a standalone Redis server.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RedisAddress {
+    /// TCP or unix socket.
+    pub endpoint: RedisEndpoint,
+    /// ACL user; `None` is `default`.
+    pub username: Option<String>,
+    /// Password.
+    pub password: Option<String>,
+    /// Database number.
+    pub database: u32,
+}
+
+/// The transport address of a Redis server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RedisEndpoint {
+    /// Host and port.
+    Tcp(String, u16),
+    /// Host and port, with TLS.
+    Tls(String, u16),
+    /// A unix socket.
+    Unix(PathBuf),
+}
+
+impl std::fmt::Debug for RedisAddress {
+    /// Redacts the password.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RedisAddress")
+            .field("endpoint", &self.endpoint)
+            .field("username", &self.username)
+            .field("password", &self.password.as_ref().map(|_| "***"))
+            .field("database", &self.database)
+            .finish()
+    }
+}
