@@ -95,22 +95,13 @@ groups:
           description: "A write to the store file failed, or the file was replaced. New keys are rejected and outcomes are not stored. Free up space or repair the disk, then restart oncegate."
 
       - alert: OncegateNewKeysSuspended
-        expr: oncegate_store_claims_suspended{reason!="config_changing"} == 1
+        expr: oncegate_store_claims_suspended == 1
         for: 1m
         labels:
           severity: page
         annotations:
           summary: "{{ $labels.instance }} is rejecting new keys ({{ $labels.reason }})"
           description: "Requests with a new key get 503. Check the oncegate log for the cause, and see docs/reference/admin-api.md#readiness-reasons."
-
-      - alert: OncegateConfigConflict
-        expr: oncegate_store_config_conflict == 1
-        for: 2m
-        labels:
-          severity: page
-        annotations:
-          summary: "{{ $labels.instance }} and its store derive different record IDs"
-          description: "Requests whose record ID differs get 503. The oncegate log names the route and setting. See docs/guides/configuration-changes.md."
 
       - alert: OncegateBypassInUse
         expr: sum by (job, instance, route) (increase(oncegate_requests_total{outcome="bypassed"}[5m])) > 0

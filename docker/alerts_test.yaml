@@ -274,8 +274,8 @@ tests:
     input_series:
       - series: 'oncegate_store_claims_suspended{job="oncegate",instance="proxy-1",reason="full"}'
         values: '0 0 1 1 1 1 0 0 0'
-      - series: 'oncegate_store_claims_suspended{job="oncegate",instance="proxy-1",reason="config_changing"}'
-        values: '1x8'
+      - series: 'oncegate_store_claims_suspended{job="oncegate",instance="proxy-1",reason="data_unverified"}'
+        values: '1 0x7'
     alert_rule_test:
       - eval_time: 0m
         alertname: OncegateNewKeysSuspended
@@ -530,22 +530,3 @@ tests:
       - eval_time: 97h
         alertname: OncegateCertificateExpiresSoon
         exp_alerts: []
-
-  - interval: 1m
-    input_series:
-      - series: 'oncegate_store_config_conflict{job="oncegate",instance="proxy-1"}'
-        values: '0 1 1 1 1 0'
-    alert_rule_test:
-      - eval_time: 2m
-        alertname: OncegateConfigConflict
-        exp_alerts: []
-      - eval_time: 4m
-        alertname: OncegateConfigConflict
-        exp_alerts:
-          - exp_labels:
-              job: oncegate
-              instance: proxy-1
-              severity: page
-            exp_annotations:
-              summary: "proxy-1 and its store derive different record IDs"
-              description: "Requests whose record ID differs get 503. The oncegate log names the route and setting. See docs/guides/configuration-changes.md."

@@ -2,7 +2,8 @@
 # All pods meet the `restricted` Pod Security Standard.
 #
 #   kubectl create secret generic oncegate --from-literal=redis-password="$(openssl rand -hex 32)" \
-#       --from-literal=encryption-key="$(openssl rand -base64 32)" --from-literal=admin-token="$(openssl rand -hex 32)"
+#       --from-literal=encryption-key="$(openssl rand -base64 32)" --from-literal=hash-key="$(openssl rand -base64 32)" \
+#       --from-literal=admin-token="$(openssl rand -hex 32)"
 #   kubectl apply -f docker/kubernetes.yaml
 #
 # Before applying, replace the two example.com images, set your API's port and health check path, and make the API
@@ -47,6 +48,8 @@ spec:
               value: redis://:$(REDIS_PASSWORD)@oncegate-redis:6379/0
             - name: ONCEGATE_ENCRYPTION_KEY
               valueFrom: { secretKeyRef: { name: oncegate, key: encryption-key } }
+            - name: ONCEGATE_HASH_KEY
+              valueFrom: { secretKeyRef: { name: oncegate, key: hash-key } }
             - name: ONCEGATE_ADMIN_TOKEN
               valueFrom: { secretKeyRef: { name: oncegate, key: admin-token } }
           ports:

@@ -73,6 +73,19 @@ impl Route {
     pub fn is_enforcing(&self) -> bool {
         self.policy.mode == Mode::Enforce && !self.policy.methods.is_empty()
     }
+
+    /// Returns whether this route is selected for some requests that also match `other`.
+    fn takes_requests_from(&self, other: &Self) -> bool {
+        let hosts = match (&self.matcher.host, &other.matcher.host) {
+            (Some(one), Some(other)) => one.covers(other) || other.covers(one),
+            (None, _) | (_, None) => true,
+        };
+        let (ours, theirs) = (&self.matcher.path, &other.matcher.path);
+        hosts
+            && ours.overlaps(theirs)
+            && self.policy.methods.iter().any(|method| other.policy.methods.contains(method))
+            && (ours.is_more_specific_than(theirs) || self.index < other.index && !theirs.is_more_specific_than(ours))
+    }
 }
 
 /// All routes of a configuration.

@@ -17,7 +17,7 @@ use tokio::{
 use super::*;
 use crate::{
     idempotency::{Expect, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError},
-    store::{Cursor, Health, Naming, Page, StoreError, StoreFuture, suspension::SuspendReason},
+    store::{Cursor, Health, Page, StoreError, StoreFuture, suspension::SuspendReason},
 };
 
 /// A stub store that implements only `ping`.
@@ -40,7 +40,11 @@ impl Store for PingOnlyStore {
         false
     }
 
-    fn check_config<'a>(&'a self, _: &'a Arc<Naming>) -> StoreFuture<'a, Health> {
+    fn swap_settings<'a>(&'a self, _: Option<&'a [u8]>, _: Option<&'a [u8]>) -> StoreFuture<'a, Option<bytes::Bytes>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    fn health(&self) -> StoreFuture<'_, Health> {
         unreachable!("unexpected config check")
     }
 

@@ -290,7 +290,7 @@ fn only_listeners_and_the_store_need_a_restart() {
     let new = |rest: &str| settings(&with_upstream(rest));
     assert_eq!(old.needs_restart(&new("[server]\nlisten = \"127.0.0.1:1\"")), ["server.listen"]);
     assert_eq!(old.needs_restart(&new("[admin]\nlisten = \"off\"")), ["admin.listen"]);
-    let key = format!("encryption_key = \"{}\"", "A".repeat(43));
+    let key = format!("encryption_key = \"{0}\"\nhash_key = \"{0}\"", "A".repeat(43));
     for store in ["url = \"memory:\"", "namespace = \"x\"", "timeout = \"1s\"", "allow_eviction = true", &key] {
         assert_eq!(old.needs_restart(&new(&format!("[store]\n{store}"))), ["[store]"], "{store}");
     }

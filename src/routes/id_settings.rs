@@ -50,7 +50,7 @@ impl IdSettings {
             if !route.is_enforcing() {
                 settings.unprotected.insert(route.name.to_string());
             } else if rules != settings.defaults {
-                settings.routes.insert(route.name.to_string(), RouteSettings { matcher: matcher(route), rules });
+                settings.routes.insert(route.name.to_string(), RouteSettings { matcher: matcher(route, table), rules });
             }
         }
         settings
@@ -130,12 +130,23 @@ fn rules(Policy { key, scope, fingerprint, .. }: &Policy) -> Values {
     values(rules)
 }
 
-fn matcher(Route { matcher, policy, .. }: &Route) -> Values {
+/// Includes the routes with other rules that take precedence, because adding one changes the IDs of its requests.
+fn matcher(route: &Route, table: &RouteTable) -> Values {
+    let Route { matcher, policy, .. } = route;
+    let describe = |other: &Route| {
+        let (methods, host) = (sorted(&other.policy.methods).join(","), texts(&other.matcher.host).concat());
+        let case = if other.matcher.ignore_case { " (any case)" } else { "" };
+        format!("{methods} {host}{}{case}", other.matcher.path.as_str())
+    };
+    let others = table.routes.iter().filter(|other| other.takes_requests_from(route));
+    let others: Vec<_> =
+        others.filter(|other| rules(&other.policy) != rules(policy)).map(|other| describe(other)).collect();
     values([
         ("path", texts([matcher.path.as_str()])),
         ("host", texts(&matcher.host)),
         ("methods", sorted(&policy.methods)),
         ("ignore_case", texts([matcher.ignore_case])),
+        ("overlapping routes", sorted(&others)),
     ])
 }
 

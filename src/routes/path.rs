@@ -274,6 +274,17 @@ impl PathTemplate {
         segments.chain(std::iter::once(u8::from(!self.rest)))
     }
 
+    /// Returns whether a path could match both templates, ignoring case.
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        let (ours, theirs) = (self.segments.len(), other.segments.len());
+        let lengths_fit = (ours == theirs) || if ours < theirs { self.rest } else { other.rest };
+        let compatible = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
+            (Segment::Literal { folded: ours, .. }, Segment::Literal { folded: theirs, .. }) => ours == theirs,
+            (Segment::Any, _) | (_, Segment::Any) => true,
+        };
+        lengths_fit && self.segments.iter().zip(&other.segments).all(compatible)
+    }
+
     /// Returns whether both templates match the same paths.
     pub(super) fn is_equivalent(&self, other: &Self, ignore_case: bool) -> bool {
         let same = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
-use super::*;
+use super::{id_settings::IdSettings, *};
 use crate::idempotency::{
-    NamingDigest,
+    HashKey,
     policy::{
         BodyFormat, FingerprintRules, InFlight, KeyRules, OnStoreDown, OnUnknown, ReplayRules, ScopeRules,
         StatusClasses,
@@ -293,33 +293,33 @@ fn partners(path: &str, methods: &[Method]) -> Route {
     route
 }
 
-fn naming_digest(routes: Vec<Route>) -> NamingDigest {
-    table(routes).naming_digest("ns", None)
+fn id_settings(routes: Vec<Route>) -> IdSettings {
+    IdSettings::new(&table(routes), "ns", &HashKey::PLAIN)
 }
 
 #[test]
-fn default_like_route_affects_digest_only_when_overlapping() {
-    let alone = naming_digest(vec![partners("/partners/{*rest}", POST)]);
+fn default_like_route_affects_id_settings_only_when_overlapping() {
+    let alone = id_settings(vec![partners("/partners/{*rest}", POST)]);
     for disjoint in [
         route("orders", "/orders", POST),
         route("orders", "/partners/orders", &[Method::PATCH]),
         route("orders", "/{a}/{b}/c", &[Method::PUT]),
     ] {
-        assert_eq!(naming_digest(vec![disjoint.clone(), partners("/partners/{*rest}", POST)]), alone, "{disjoint:?}");
+        assert_eq!(id_settings(vec![disjoint.clone(), partners("/partners/{*rest}", POST)]), alone, "{disjoint:?}");
     }
     assert_eq!(
-        naming_digest(vec![route("a", "/a", POST)]),
-        naming_digest(vec![route("b", "/b/{*rest}", POST)]),
+        id_settings(vec![route("a", "/a", POST)]),
+        id_settings(vec![route("b", "/b/{*rest}", POST)]),
         "routes that derive IDs like the defaults are ignored"
     );
     for overlapping in [
         route("orders", "/partners/orders", POST),
         route("orders", "/Partners/Orders", POST).ignore_case(),
         route("orders", "/partners/orders", POST).host("api.example.com"),
-        route("orders", "/{any}/orders", &[Method::PATCH, Method::POST]),
+        route("orders", "/partners/{any}", &[Method::PATCH, Method::POST]),
     ] {
         assert_ne!(
-            naming_digest(vec![overlapping.clone(), partners("/partners/{*rest}", POST)]),
+            id_settings(vec![overlapping.clone(), partners("/partners/{*rest}", POST)]),
             alone,
             "{overlapping:?}"
         );
@@ -327,19 +327,20 @@ fn default_like_route_affects_digest_only_when_overlapping() {
 }
 
 #[test]
-fn custom_route_matcher_and_tie_order_affect_digest() {
-    let one = naming_digest(vec![partners("/partners/{id}", POST)]);
-    assert_ne!(naming_digest(vec![partners("/partners/{id}", &[Method::PATCH])]), one);
-    assert_ne!(naming_digest(vec![partners("/partners/{id}", POST).ignore_case()]), one);
-    assert_ne!(naming_digest(vec![partners("/partners/{id}", POST).host("h")]), one);
+fn custom_route_matcher_and_tie_order_affect_id_settings() {
+    let one = id_settings(vec![partners("/partners/{id}", POST)]);
+    assert_ne!(id_settings(vec![partners("/partners/{id}", &[Method::PATCH])]), one);
+    assert_ne!(id_settings(vec![partners("/partners/{id}", POST).ignore_case()]), one);
+    assert_ne!(id_settings(vec![partners("/partners/{id}", POST).host("h")]), one);
 
     let other = || route("plain", "/partners/{name}", POST);
     let partners = || partners("/partners/{id}", POST);
     assert_ne!(
-        naming_digest(vec![partners(), other()]),
-        naming_digest(vec![other(), partners()]),
+        id_settings(vec![partners(), other()]),
+        id_settings(vec![other(), partners()]),
         "order matters for tied routes"
     );
-    let (a, b) = (|| self::partners("/a", POST), || self::partners("/b", POST));
-    assert_eq!(naming_digest(vec![a(), b()]), naming_digest(vec![b(), a()]), "order is ignored for disjoint routes");
+    let a = || Route { name: "a".into(), ..self::partners("/a", POST) };
+    let b = || self::partners("/b", POST);
+    assert_eq!(id_settings(vec![a(), b()]), id_settings(vec![b(), a()]), "order is ignored for disjoint routes");
 }

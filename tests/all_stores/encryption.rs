@@ -9,7 +9,9 @@ use crate::support::{
 
 pub(crate) const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
-const OTHER: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
+pub(crate) const OTHER: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
+
+pub(crate) const HASH_KEY: &str = "QEFCQ0RFRkdISUpLTE1OT1BRUlNUVVZXWFlaW1xdXl8=";
 
 /// Starts an upstream whose responses have a per-caller body and a header that is easy to locate in a record.
 pub(crate) fn secret_upstream() -> Upstream {
@@ -21,8 +23,9 @@ pub(crate) fn secret_upstream() -> Upstream {
     }))
 }
 
+/// Sets `store.encryption_key`, and a fixed `store.hash_key`.
 pub(crate) fn with_keys(builder: ProxyBuilder, keys: &str) -> ProxyBuilder {
-    builder.set("store", &format!("encryption_key = {keys}"))
+    builder.set("store", &format!("encryption_key = {keys}")).set("store", &format!("hash_key = {HASH_KEY:?}"))
 }
 
 /// Asserts that a retry gets `outcome-unknown` and no part of the stored response.
@@ -68,7 +71,6 @@ fn remove_key(backend: &Backend) {
     let upstream = secret_upstream();
     // Even `retry` must not re-execute: another instance may be able to read the record.
     let builder = backend.proxy(&upstream).defaults("unknown = \"retry\"");
-    // `OTHER` derives the record IDs, so it stays in the list throughout.
     let old = with_keys(builder.clone(), &format!("{OTHER:?}")).start();
     let both = restart_with_keys(&builder, old, &format!("[{KEY:?}, {OTHER:?}]"));
     both.send(&Req::pay("k1")).expect(201, "", "executed");

@@ -72,10 +72,10 @@ fn read_files(folder: &Path, skip: &str) -> Vec<(String, Vec<u8>)> {
     files
 }
 
-/// Returns the record ID and fingerprint that an attacker without the encryption key would compute for the first
+/// Returns the record ID and fingerprint that an attacker without the hash key would compute for the first
 /// request.
 fn unkeyed_hashes(builder: &ProxyBuilder) -> [Vec<u8>; 2] {
-    let builder = builder.clone().set("store", "encryption_key = \"\"");
+    let builder = builder.clone().set("store", "encryption_key = \"\"").set("store", "hash_key = \"\"");
     let file = builder.dir().join("guess.toml");
     fs::write(&file, builder.toml()).unwrap();
     let arguments = ["explain", "--config", file.to_str().unwrap(), "POST", "/pay/canary-path?canary-path=0"];
@@ -104,7 +104,8 @@ fn unkeyed_hashes(builder: &ProxyBuilder) -> [Vec<u8>; 2] {
 fn scan_for_leaks(backend: &Backend, key: &str) -> (Vec<&'static str>, bool) {
     let upstream = upstream();
     let builder = backend.proxy(&upstream).set("log", "level = \"debug\"");
-    let builder = builder.set("store", &format!("encryption_key = {key:?}"));
+    let builder =
+        builder.set("store", &format!("encryption_key = {key:?}")).set("store", &format!("hash_key = {key:?}"));
     let mut proxy = builder.start();
     for number in 0..REQUESTS {
         proxy.send(&request(number));

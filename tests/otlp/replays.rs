@@ -46,7 +46,12 @@ fn replay_links(backend: &Backend) {
 fn encrypted_record_stores_its_trace_context() {
     let (collector, upstream) = (Collector::start(), Upstream::payments());
     let key = "encryption_key = \"c2VhbC1rZXktb2YtdGhlLWNhbmFyeS10ZXN0cy0hISE=\"";
-    let mut proxy = collector.proxy_for(&upstream).store("file:records.db").set("store", key).start();
+    let mut proxy = collector
+        .proxy_for(&upstream)
+        .store("file:records.db")
+        .set("store", key)
+        .set("store", &key.replace("encryption_key", "hash_key"))
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     let spans = collector.shut_down_and_collect(&mut proxy);

@@ -309,12 +309,6 @@ impl Proxy {
         self.wait_until("the proxy is ready", || self.admin_get("/readyz").status == 200);
     }
 
-    /// Waits until the metrics report that this instance and the store derive different record IDs.
-    pub(crate) fn wait_config_conflict(&self) {
-        let is_reported = || self.admin_get("/metrics").text().contains("\noncegate_store_config_conflict 1");
-        self.wait_until("the configuration conflict is reported", is_reported);
-    }
-
     /// Waits until `/readyz` fails.
     pub(crate) fn wait_not_ready(&self) {
         self.wait_until("the proxy is not ready", || self.admin_get("/readyz").status != 200);
@@ -417,6 +411,17 @@ impl Proxy {
 
     pub(crate) fn sighup(&self) {
         self.signal(Signal::HUP);
+    }
+
+    /// Writes `config` to this instance's file and sends SIGHUP. Returns the log line if the reload is refused.
+    pub(crate) fn reload(&self, config: &ProxyBuilder) -> Result<(), String> {
+        let results = || self.log_lines().into_iter().filter(|line| line.contains("reloaded")).collect::<Vec<_>>();
+        let before = results().len();
+        std::fs::write(self.config.file(), config.toml()).unwrap();
+        self.sighup();
+        self.wait_until("the reload has finished", || results().len() > before);
+        let line = results().swap_remove(before);
+        if line.contains("not reloaded") { Err(line) } else { Ok(()) }
     }
 
     /// Sends SIGSTOP and waits until the process has stopped.

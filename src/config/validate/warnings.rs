@@ -207,7 +207,7 @@ fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, report: &mu
         Location::File(_) | Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {}
     }
     if is_remote(&settings.store.location) && settings.store.keys.primary().is_none() {
-        let hint = "generate a key with `openssl rand -base64 32` and set `encryption_key = \
+        let hint = "generate two keys with `openssl rand -base64 32`, and set `hash_key` and `encryption_key = \
              \"${file:/run/secrets/oncegate.key}\"`";
         let message = "responses are stored unencrypted in a remote Redis";
         report.warning(span(), message).hint(hint);

@@ -24,7 +24,6 @@ struct Request {
     machine: Acquire,
     policy: Policy,
     local: Option<LocalExecution>,
-    uses_previous_key: bool,
     exceeded_limit: Option<Overload>,
     window: Option<Duration>,
 }
@@ -34,14 +33,7 @@ impl Request {
     fn new(unknown: OnUnknown) -> Self {
         let in_flight = InFlight::Wait { timeout: 10 * SECOND };
         let policy = Policy { unknown, in_flight, store_down: OnStoreDown::Bypass, ..samples::policy() };
-        Self {
-            machine: Acquire::new(&policy),
-            policy,
-            local: None,
-            uses_previous_key: false,
-            exceeded_limit: None,
-            window: None,
-        }
+        Self { machine: Acquire::new(&policy), policy, local: None, exceeded_limit: None, window: None }
     }
 
     /// Returns a request that has sent its first claim.
@@ -61,7 +53,7 @@ impl Request {
     }
 
     fn start(&mut self) -> Step {
-        self.machine.start(Duration::ZERO).map_or_else(Step::Reject, |()| self.next(ABSENT))
+        self.next(Event::Start)
     }
 
     fn next(&mut self, event: Event) -> Step {
@@ -69,9 +61,9 @@ impl Request {
     }
 
     fn after(&mut self, elapsed: Duration, event: Event) -> Step {
-        let Self { ref policy, local, uses_previous_key, exceeded_limit, .. } = *self;
+        let Self { ref policy, local, exceeded_limit, .. } = *self;
         let request = &ClaimRequest { window: self.window, ..samples::claim_request(policy) };
-        self.machine.next(event, &Conditions { policy, request, elapsed, local, uses_previous_key, exceeded_limit })
+        self.machine.next(event, &Conditions { policy, request, elapsed, local, exceeded_limit })
     }
 }
 
@@ -130,8 +122,7 @@ fn wait_timeout_spans_restarts() {
     assert_eq!(request.after(4 * SECOND, Event::Done), CLAIM);
     assert_eq!(request.next(Event::Done), Step::Execute);
     // The lease goes stale before the request is sent, and another request claims the key.
-    request.machine.start(SECOND).unwrap();
-    assert_eq!(request.next(ABSENT), CLAIM);
+    assert_eq!(request.after(SECOND, Event::Start), CLAIM);
     assert_eq!(request.next(live_claim()), Step::Wait(5 * SECOND));
     assert_eq!(request.clone().next(Event::WaitRefused), in_progress());
     assert_eq!(request.after(5 * SECOND, Event::Done), CLAIM);
@@ -171,14 +162,6 @@ fn key_that_started_executing_locally_is_not_bypassed() {
     for local in [LocalExecution::Executing, LocalExecution::Persisting, LocalExecution::ClaimLost] {
         assert_eq!(Request { local: Some(local), ..Request::claiming(OnUnknown::Hold) }.next(STORE_DOWN), UNAVAILABLE);
     }
-}
-
-#[test]
-fn key_with_unreadable_record_is_not_bypassed() {
-    let mut request = Request::new(OnUnknown::Hold);
-    request.machine.start(Duration::ZERO).unwrap();
-    assert_eq!(request.next(Event::FoundUnreadable), CLAIM);
-    assert_eq!(request.next(STORE_DOWN), UNAVAILABLE);
 }
 
 #[test]
@@ -223,7 +206,6 @@ fn request_that_may_not_claim_can_replay_but_not_bypass() {
     let limit = Overload::NewKeys;
     for (mut request, if_absent) in [
         (Request { exceeded_limit: Some(limit), ..new() }, Step::Reject(Rejection::Overloaded(limit))),
-        (Request { uses_previous_key: true, ..new() }, Step::Restart),
         (Request { local: Some(LocalExecution::Executing), ..new() }, Step::Renew),
     ] {
         assert_eq!(request.start(), Step::Read);

@@ -5,14 +5,10 @@ use std::sync::Mutex;
 use super::*;
 use crate::{
     idempotency::{Expect, RecordId, StoredRecord, SwapResult, Write},
-    store::{
-        Cursor, Page, StoreError, StoreFuture,
-        memory::MemoryStore,
-        naming::{ConfigChange, tests::in_namespace},
-    },
+    store::{Cursor, Page, StoreError, StoreFuture, memory::MemoryStore},
 };
 
-/// A store whose `check_config` returns a preset status, or an error if none is set.
+/// A store whose `health` returns a preset status, or an error if none is set.
 #[derive(Default)]
 struct StubStore {
     inner: MemoryStore,
@@ -36,13 +32,17 @@ impl Store for StubStore {
         self.inner.is_sharded()
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, Health> {
+    fn swap_settings<'a>(
+        &'a self,
+        expected: Option<&'a [u8]>,
+        new: Option<&'a [u8]>,
+    ) -> StoreFuture<'a, Option<bytes::Bytes>> {
+        self.inner.swap_settings(expected, new)
+    }
+
+    fn health(&self) -> StoreFuture<'_, Health> {
         let status = self.status.lock().expect("lock is not poisoned").clone();
-        Box::pin(async move {
-            let status = status.ok_or_else(|| StoreError::NotSent("unreachable".into()))?;
-            self.inner.check_config(naming).await?;
-            Ok(status)
-        })
+        Box::pin(async move { status.ok_or_else(|| StoreError::NotSent("unreachable".into())) })
     }
 
     fn ping(&self) -> StoreFuture<'_, ()> {
@@ -62,8 +62,7 @@ struct Fixture {
 impl Fixture {
     async fn start(first: Option<Health>) -> Self {
         let stub = Arc::new(StubStore { status: Mutex::new(first), ..StubStore::default() });
-        let naming = in_namespace("a", ConfigChange::Refused);
-        let store = with_admission(Arc::clone(&stub) as Arc<dyn Store>, naming).await;
+        let store = with_admission(Arc::clone(&stub) as Arc<dyn Store>).await;
         Self { stub, store }
     }
 
@@ -85,23 +84,10 @@ async fn advance_seconds(count: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn claims_resume_once_config_matches() {
+async fn claims_resume_after_the_first_check() {
     assert_eq!(Fixture::start(Some(healthy())).await.suspend_reason().await, None);
     let fixture = Fixture::start(None).await;
-    assert_eq!(fixture.suspend_reason().await, Some(SuspendReason::ConfigUnverified));
-    fixture.set_status(Some(healthy()));
-    advance_seconds(1).await;
-    assert_eq!(fixture.suspend_reason().await, None);
-}
-
-#[tokio::test(start_paused = true)]
-async fn stale_check_suspends_claims() {
-    let fixture = Fixture::start(Some(healthy())).await;
-    fixture.set_status(None);
-    advance_seconds(4).await;
-    assert_eq!(fixture.suspend_reason().await, None);
-    advance_seconds(2).await;
-    assert_eq!(fixture.suspend_reason().await, Some(SuspendReason::ConfigStale));
+    assert_eq!(fixture.suspend_reason().await, Some(SuspendReason::DataUnverified));
     fixture.set_status(Some(healthy()));
     advance_seconds(1).await;
     assert_eq!(fixture.suspend_reason().await, None);
@@ -112,23 +98,8 @@ async fn claims_wait_on_a_store_that_was_found_empty() {
     let fixture = Fixture::start(Some(Health { grace_period: Duration::from_secs(4), ..healthy() })).await;
     fixture.set_status(Some(healthy()));
     advance_seconds(3).await;
-    assert_eq!(fixture.suspend_reason().await, Some(SuspendReason::ConfigChanging));
+    assert_eq!(fixture.suspend_reason().await, Some(SuspendReason::DataUnverified));
     advance_seconds(1).await;
-    assert_eq!(fixture.suspend_reason().await, None);
-}
-
-#[tokio::test(start_paused = true)]
-async fn mismatch_suspends_claims_until_resolved() {
-    let fixture = Fixture::start(None).await;
-    let store = &fixture.stub.inner;
-    store.check_config(&in_namespace("b", ConfigChange::Refused)).await.expect("the store is in memory");
-    fixture.set_status(Some(healthy()));
-    advance_seconds(60).await;
-    assert_eq!(fixture.suspend_reason().await, Some(SuspendReason::ConfigMismatch));
-    store.check_config(&in_namespace("a", ConfigChange::Accepted)).await.expect("the store is in memory");
-    advance_seconds(9).await;
-    assert_eq!(fixture.suspend_reason().await, Some(SuspendReason::ConfigChanging));
-    advance_seconds(3).await;
     assert_eq!(fixture.suspend_reason().await, None);
 }
 

@@ -74,8 +74,16 @@ impl Store for StubStore {
         self.inner.is_sharded()
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, Health> {
-        self.inner.check_config(naming)
+    fn swap_settings<'a>(
+        &'a self,
+        expected: Option<&'a [u8]>,
+        new: Option<&'a [u8]>,
+    ) -> StoreFuture<'a, Option<Bytes>> {
+        self.inner.swap_settings(expected, new)
+    }
+
+    fn health(&self) -> StoreFuture<'_, Health> {
+        self.inner.health()
     }
 
     fn ping(&self) -> StoreFuture<'_, ()> {
@@ -90,11 +98,9 @@ fn fixture() -> (Arc<StubStore>, Arc<Suspensions>, AdmissionStore) {
     (stub, admission, store)
 }
 
-const ALL: [SuspendReason; 7] = [
-    SuspendReason::ConfigMismatch,
+const ALL: [SuspendReason; 5] = [
     SuspendReason::ConfigUnverified,
-    SuspendReason::ConfigStale,
-    SuspendReason::ConfigChanging,
+    SuspendReason::DataUnverified,
     SuspendReason::DataLoss,
     SuspendReason::Full,
     SuspendReason::LowDisk,
@@ -151,7 +157,7 @@ async fn existing_record_is_returned_unless_ids_may_be_wrong() {
         assert!(matches!(try_claim(&store, &claim(1, 1)).await, Ok(SwapResult::Applied)));
         admission.suspend(reason, "a test");
         let swapped = try_claim(&store, &claim(1, 2)).await;
-        if matches!(reason, SuspendReason::ConfigMismatch | SuspendReason::ConfigUnverified) {
+        if reason == SuspendReason::ConfigUnverified {
             assert!(is_suspended(&swapped, reason), "{reason:?}: {swapped:?}");
         } else {
             let Ok(SwapResult::Conflict { current: Some(StoredRecord { record, .. }) }) = swapped else {
@@ -207,10 +213,10 @@ async fn only_low_capacity_and_outages_allow_bypass() {
         assert_eq!(failure(try_claim(&store, &claim(1, 1)).await), expected, "{reason:?}");
         stub.unreachable.store(true, Ordering::SeqCst);
         let expected = match reason {
-            SuspendReason::ConfigUnverified | SuspendReason::ConfigStale => StoreFailure::NotApplied,
+            SuspendReason::ConfigUnverified | SuspendReason::DataUnverified => StoreFailure::NotApplied,
             // The store may hold a record for the key.
             SuspendReason::Full | SuspendReason::LowDisk => StoreFailure::Indeterminate,
-            SuspendReason::ConfigMismatch | SuspendReason::DataLoss | SuspendReason::ConfigChanging => expected,
+            SuspendReason::DataLoss => expected,
         };
         assert_eq!(failure(try_claim(&store, &claim(1, 1)).await), expected, "{reason:?}, store unreachable");
     }
@@ -219,12 +225,12 @@ async fn only_low_capacity_and_outages_allow_bypass() {
 #[test]
 fn most_restrictive_reason_is_reported() {
     let admission = Suspensions::unverified();
-    assert_eq!(admission.reason(), Some(SuspendReason::ConfigUnverified));
+    assert_eq!(admission.reason(), Some(SuspendReason::DataUnverified));
     admission.suspend(SuspendReason::Full, "a test");
-    admission.suspend(SuspendReason::ConfigMismatch, "a test");
-    assert_eq!(admission.reason(), Some(SuspendReason::ConfigMismatch));
-    admission.resume(SuspendReason::ConfigMismatch);
+    admission.suspend(SuspendReason::ConfigUnverified, "a test");
+    assert_eq!(admission.reason(), Some(SuspendReason::ConfigUnverified));
     admission.resume(SuspendReason::ConfigUnverified);
+    admission.resume(SuspendReason::DataUnverified);
     assert_eq!(admission.reason(), Some(SuspendReason::Full));
     admission.resume(SuspendReason::Full);
     assert_eq!(admission.reason(), None);

@@ -71,6 +71,7 @@ pub(crate) fn settings(location: Location) -> Settings {
         allow_eviction: false,
         assume_noeviction: false,
         quarantine: QUARANTINE,
+        hash_key: oncegate::idempotency::HashKey::PLAIN,
         max_size: MAX_SIZE,
         keys: Keyring::none(),
         tls: None,

@@ -17,7 +17,7 @@ use oncegate::{
         shutdown::{Phase, Shutdown},
     },
     server::{Server, listener::Listener},
-    store::{self, Cursor, Health, Naming, Page, Store, StoreError, StoreFuture, naming::ConfigChange},
+    store::{self, Cursor, Health, Page, Store, StoreError, StoreFuture},
     telemetry::{metrics::Metrics, otlp::Tracer},
     upstream::Upstream as Pool,
 };
@@ -75,8 +75,16 @@ impl Store for DelayingStore {
         self.inner.is_sharded()
     }
 
-    fn check_config<'a>(&'a self, naming: &'a Arc<Naming>) -> StoreFuture<'a, Health> {
-        self.inner.check_config(naming)
+    fn swap_settings<'a>(
+        &'a self,
+        expected: Option<&'a [u8]>,
+        new: Option<&'a [u8]>,
+    ) -> StoreFuture<'a, Option<bytes::Bytes>> {
+        self.inner.swap_settings(expected, new)
+    }
+
+    fn health(&self) -> StoreFuture<'_, Health> {
+        self.inner.health()
     }
 
     fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
@@ -114,7 +122,7 @@ impl InProcessProxy {
         let bound = runtime.block_on(Listener::bind(&ListenAddress::Tcp("127.0.0.1:0".to_owned()))).unwrap();
         let address = Address::Tcp(bound.local_address().parse().unwrap());
         let _entered = runtime.enter();
-        let naming = settings.naming(ConfigChange::Refused);
+        let hash_key = settings.store.hash_key.clone();
         let upstream = Arc::new(Pool::new(settings.upstream));
         let metrics = Metrics::new();
         let snapshot =
@@ -123,7 +131,7 @@ impl InProcessProxy {
         let proxy = Proxy::new(
             snapshot,
             dyn_store,
-            naming,
+            hash_key,
             Arc::default(),
             shutdown.clone(),
             metrics,

@@ -1,131 +1,192 @@
-//! After a change to any setting that affects record IDs, an earlier request is still found, and is replayed only if
-//! its caller is certain.
+//! A change to a setting that determines record IDs is refused at startup and by SIGHUP, unless it is accepted.
 
-use crate::support::{
-    backend::Backend,
-    client::Req,
-    jwt::{Signer, claims, jwks},
-    proxy::Proxy,
-    upstream::{Script, Upstream},
+use crate::{
+    all_stores::encryption::{HASH_KEY, KEY, OTHER, with_keys},
+    support::{
+        backend::Backend,
+        client::Req,
+        proxy::{Proxy, ProxyBuilder},
+        upstream::{Script, Upstream},
+    },
 };
 
+const ACCEPT_FLAG: &str = "--accept-config-change";
+const ROLLBACK: &str = "returning to the previous settings";
 const FORWARD_AUTH: &str =
     "scope = [\"forward-auth\"]\nforward_auth = { request = \"GET /me\", identity = \"json:/id\" }";
+const PARTNER: &str = "scope = [\"header:X-Partner\"]";
+const SHADOW: &str = "mode = \"shadow\"";
 
 fn order(key: &str) -> Req {
-    Req::post("/orders?id=q").auth("a").key(key).body("{ \"id\": 7 }")
+    Req::post("/orders").auth("a").header("X-Partner", "p").key(key).body("{ \"id\": 7 }")
 }
 
-fn api(auth_status: u16) -> Script {
-    Script::on_request(move |exchange| match exchange.request.target.as_str() {
-        "/me" => exchange.respond(auth_status, &[("Content-Type", "application/json")], br#"{"id":1,"name":"n"}"#),
-        _ => exchange.pay(),
-    })
+/// Adds the route `orders` with the settings in `lines`.
+fn orders(builder: &ProxyBuilder, lines: &[&str]) -> ProxyBuilder {
+    builder.clone().route(&format!("name = \"orders\"\npath = \"/orders\"\n{}", lines.join("\n")))
 }
 
-/// Executes `request` with the route settings `before`, checks that `after` conflicts in `setting`, and accepts it.
-fn change(before: &str, after: &str, setting: &str, request: &Req, signers: &[&Signer]) -> (Proxy, Upstream) {
-    let upstream = Upstream::start(api(200));
-    let builder = Backend::Embedded.proxy(&upstream);
-    std::fs::write(builder.dir().join("jwks.json"), jwks(signers)).unwrap();
-    let with = |lines: &str| {
-        let builder = builder.clone().route(&format!("name = \"orders\"\npath = \"/orders\"\n{lines}"));
-        if lines.contains("jwt:") { builder.set("jwt", "jwks = \"file:jwks.json\"") } else { builder }
-    };
-    with(before).start().send(request).expect(201, "", "executed");
-    let refused = with(after).start();
-    refused.wait_log("the route and setting", |event| {
-        event["level"] == "ERROR" && ["route `orders`", setting].iter().all(|text| event.to_string().contains(text))
-    });
-    refused.send(request).expect(503, "store-unavailable", "not-executed");
-    assert!(refused.admin_get("/metrics").text().contains("\noncegate_store_config_conflict 1"));
-    drop(refused);
-    (with(after).flag("--accept-config-change").start(), upstream)
-}
-
+/// Asserts that the start fails with a message that contains `change`, the consequence and the flag.
 #[track_caller]
-fn expect_retry((proxy, upstream): &(Proxy, Upstream), request: &Req, status: u16) {
-    let response = proxy.send(request);
-    assert_eq!((response.status, upstream.executions_total()), (status, 1), "{}", response.text());
-    assert_eq!(status == 409, response.text().contains("caller-changed"));
+fn expect_refused(builder: &ProxyBuilder, change: &str) -> String {
+    let (code, log) = builder.start_expecting_exit();
+    assert_eq!(code, 78, "{log}");
+    assert!([change, "can execute again", ACCEPT_FLAG].iter().all(|text| log.contains(text)), "{change}: {log}");
+    log
 }
 
 #[test]
-fn key_source_change_replays() {
-    let (before, after) = ("key.sources = [\"json:/id\"]", "key.sources = [\"query:id\", \"json:/id\"]");
-    let changed = change(before, after, "`key.sources`", &order("k"), &[]);
-    expect_retry(&changed, &order("k"), 201);
-    // Without the query, the record ID is the same as before, so there is no grace period.
-    let unchanged = Req::post("/orders").auth("a").body("{\"id\":8}");
-    changed.0.send(&unchanged).expect(201, "", "executed");
-}
-
-#[test]
-fn fingerprint_is_checked_with_request_hash() {
-    let before = "key = { sources = [\"request-hash\"], window = \"10m\" }";
-    let changed =
-        change(before, &format!("{before}\nfingerprint.body = \"json\""), "`fingerprint.body`", &order("k"), &[]);
-    expect_retry(&changed, &order("k"), 422);
-}
-
-#[test]
-fn uniqueness_change_replays_only_to_the_same_caller() {
-    let changed = change("key.uniqueness = \"global\"", "", "`key.uniqueness`", &order("k"), &[]);
-    expect_retry(&changed, &order("k"), 201);
-    expect_retry(&changed, &order("k").without("Authorization").auth("b"), 409);
-}
-
-#[test]
-fn added_scope_source_never_replays_across_callers() {
-    // A record includes commonly named tenant headers even if `scope` does not list them.
-    for (name, status) in [("X-Tenant", 201), ("X-Region", 409)] {
-        let (after, request) =
-            (format!("scope = [\"header:Authorization\", \"header:{name}\"]"), order("k").header(name, "a"));
-        let changed = change("", &after, "`scope`", &request, &[]);
-        expect_retry(&changed, &request, status);
-        expect_retry(&changed, &order("k").header(name, "b"), 409);
+fn each_setting_is_refused_by_a_reload_and_at_startup() {
+    let hash = "key = { sources = [\"request-hash\"], window = \"10m\" }";
+    let (other_field, other_path) = (FORWARD_AUTH.replace("/id", "/name"), FORWARD_AUTH.replace("/me", "/you"));
+    let cases: [(&[&str], &[&str], &str); 10] = [
+        (&[], &[PARTNER], "scope"),
+        (&[PARTNER], &[], "scope"),
+        (&[], &["key.header = \"X-Request-Key\""], "key.sources"),
+        (&[], &["key.uniqueness = \"global\""], "key.uniqueness"),
+        (&[hash], &[hash, "fingerprint.body = \"json\""], "fingerprint.body"),
+        (&[FORWARD_AUTH], &[&other_field], "forward_auth.identity"),
+        (&[FORWARD_AUTH], &[&other_path], "forward_auth.request"),
+        (&[PARTNER], &[PARTNER, "methods = [\"PATCH\"]"], "methods"),
+        (&[PARTNER], &[PARTNER, "ignore_case = true"], "ignore_case"),
+        (&[PARTNER], &[PARTNER, "host = \"api.test\""], "host"),
+    ];
+    let upstream = Upstream::payments();
+    for (before, after, setting) in cases {
+        let builder = Backend::Embedded.proxy(&upstream);
+        let (change, after) = (format!("route `orders`: `{setting}`"), orders(&builder, after));
+        let error = orders(&builder, before).start().reload(&after).unwrap_err();
+        assert!(error.contains(&change) && error.contains(ACCEPT_FLAG), "{error}");
+        expect_refused(&after, &change);
     }
 }
 
 #[test]
-fn jwt_scope_can_be_added_and_removed() {
-    let (signer, scope) = (Signer::es256("k1"), "scope = [\"jwt:sub\"]");
-    let token = format!("Bearer {}", signer.token(&claims("alice")));
-    let request = order("k").without("Authorization").header("Authorization", &token);
-    expect_retry(&change("", scope, "`scope`", &request, &[&signer]), &request, 201);
-    expect_retry(&change(scope, "scope = []", "`scope`", &request, &[&signer]), &request, 409);
+fn refused_reload_applies_nothing() {
+    let upstream = Upstream::payments();
+    let builder = Proxy::builder(&upstream);
+    let proxy = builder.start();
+    proxy.send(&order("k")).expect(201, "", "executed");
+    let error = proxy.reload(&builder.defaults(PARTNER).defaults("mismatch_status = 409")).unwrap_err();
+    assert!(error.contains("[defaults]: `scope`"), "{error}");
+    proxy.send(&order("k")).expect(201, "", "replayed");
+    proxy.send(&order("k").body("other")).expect(422, "key-reused", "mismatch");
 }
 
 #[test]
-fn forward_auth_settings_are_checked() {
-    let after = FORWARD_AUTH.replace("/id", "/name");
-    expect_retry(&change(FORWARD_AUTH, &after, "`forward_auth.identity`", &order("k"), &[]), &order("k"), 409);
+fn only_routes_that_change_an_id_count_as_a_change() {
+    let upstream = Upstream::payments();
+    let base = Backend::Embedded.proxy(&upstream);
+    let partners = format!("name = \"partners\"\npath = \"/partners/{{*rest}}\"\n{PARTNER}");
+    let builder = base.clone().route(&partners);
+    orders(&builder, &[]).start().send(&order("k")).expect(201, "", "executed");
+    let renamed = builder.clone().route("name = \"sales\"\npath = \"/orders\"\nkey = { required = true }");
+    let reordered = builder.clone().defaults("scope = [\"header:X-API-Key\", \"header:Authorization\"]");
+    for unchanged in [renamed, reordered.defaults("retention = \"3d\"").defaults("unknown = \"retry\"")] {
+        let proxy = unchanged.start();
+        proxy.send(&order("k")).expect(201, "", "replayed");
+        assert_eq!(proxy.log_count("record IDs"), 0);
+    }
+    expect_refused(&base, "route `partners`: `scope`");
+    expect_refused(&base.route(&partners.replace("\"partners\"", "\"other\"")), "route `other`: `scope`");
+    // It has the settings of `[defaults]`, but takes requests from a route that does not.
+    expect_refused(&builder.route("name = \"nested\"\npath = \"/partners/orders\""), "`overlapping routes`");
+}
+
+#[test]
+fn only_the_immediately_previous_settings_start_without_the_flag() {
+    let upstream = Upstream::payments();
+    let first = Backend::Embedded.proxy(&upstream);
+    let (second, third) = (orders(&first, &[PARTNER]), orders(&first, &["scope = []"]));
+    first.start().send(&order("k")).expect(201, "", "executed");
+    let accepted = second.clone().flag(ACCEPT_FLAG).start();
+    accepted.wait_log_text("accepted by --accept-config-change");
+    // The documented cost of the change.
+    accepted.send(&order("k")).expect(201, "", "executed");
+    drop(accepted);
+
+    // Every switch is logged, and a restart with the same settings is not.
+    for (builder, warnings) in [(&second, 0), (&first, 1), (&first, 0), (&second, 1)] {
+        let proxy = builder.start();
+        assert_eq!(proxy.log_count(ROLLBACK), warnings);
+        proxy.send(&order("k")).expect(201, "", "replayed");
+    }
+    drop(third.flag(ACCEPT_FLAG).start());
+    expect_refused(&first, "route `orders`: `scope`");
+    second.start().wait_log_text(ROLLBACK);
+    assert_eq!(upstream.executions("k"), 2);
+}
+
+#[test]
+fn route_keeps_its_settings_while_it_is_in_shadow_mode() {
+    let upstream = Upstream::payments();
+    let builder = Backend::Embedded.proxy(&upstream);
+    let proxy = builder.start();
+    let (shadow, enforce) = (orders(&builder, &[PARTNER, SHADOW]), orders(&builder, &[PARTNER]));
+    for step in [&shadow, &enforce] {
+        proxy.reload(step).unwrap();
+    }
+    proxy.send(&order("k")).expect(201, "", "executed");
+
+    proxy.reload(&orders(&builder, &["scope = []", SHADOW])).unwrap();
+    let changed = orders(&builder, &["scope = []"]);
+    assert!(proxy.reload(&changed).unwrap_err().contains("route `orders`: `scope`"));
+    drop(proxy);
+    expect_refused(&changed, "route `orders`: `scope`");
+    enforce.start().send(&order("k")).expect(201, "", "replayed");
+}
+
+#[test]
+fn shadow_only_instance_is_checked_when_it_starts_to_enforce() {
+    let upstream = Upstream::payments();
+    let builder = Backend::Embedded.proxy(&upstream);
+    let changed = builder.clone().defaults(PARTNER);
+    // Not even the flag makes it write its settings.
+    let shadow = changed.clone().defaults(SHADOW).flag(ACCEPT_FLAG);
+    drop(shadow.start());
+    builder.start().send(&order("k")).expect(201, "", "executed");
+    let proxy = shadow.start();
+    assert!(proxy.reload(&changed).unwrap_err().contains("[defaults]: `scope`"));
+    proxy.reload(&builder).unwrap();
+    proxy.send(&order("k")).expect(201, "", "replayed");
+}
+
+#[test]
+fn hash_key_and_namespace_are_checked_and_the_key_is_not_stored() {
+    let upstream = Upstream::payments();
+    let plain = Backend::Embedded.proxy(&upstream);
+    let builder = with_keys(plain.clone(), &format!("{KEY:?}"));
+    builder.start().send(&order("k")).expect(201, "", "executed");
+    let log = expect_refused(&builder.clone().set("store", &format!("hash_key = {OTHER:?}")), "[store]: `hash_key`");
+    let file = String::from_utf8_lossy(&std::fs::read(builder.dir().join("records.db")).unwrap()).into_owned();
+    assert!(file.contains("hash_key") && !log.contains(&OTHER[..40]));
+    // The second text is the decoded key.
+    for secret in [&HASH_KEY[..40], "@ABCDEFGHIJKLMNO"] {
+        assert!(!log.contains(secret) && !file.contains(secret));
+    }
+    expect_refused(&plain, "[store]: `hash_key`");
+    expect_refused(&builder.clone().set("store", "namespace = \"two\""), "[store]: `namespace`");
+    let (code, log) = builder.clone().set("store", "hash_key = \"\"").start_expecting_exit();
+    assert!(code == 78 && log.contains("`store.encryption_key` requires `store.hash_key`"), "{log}");
+    builder.start().send(&order("k")).expect(201, "", "replayed");
 }
 
 #[test]
 fn equal_id_from_another_forward_auth_field_gets_no_replay() {
+    let api = |me: &'static [u8]| {
+        Script::on_request(move |exchange| match exchange.request.target.as_str() {
+            "/me" => exchange.respond(200, &[("Content-Type", "application/json")], me),
+            _ => exchange.pay(),
+        })
+    };
     for uniqueness in ["caller", "global"] {
         let before = format!("{FORWARD_AUTH}\nkey.uniqueness = {uniqueness:?}");
-        let upstream = Upstream::start(api(200));
+        let upstream = Upstream::start(api(br#"{"id":1}"#));
         let builder = Backend::Embedded.proxy(&upstream);
         builder.clone().defaults(&before).start().send(&order("k")).expect(201, "", "executed");
-        upstream.set_script(Script::on_request(|exchange| {
-            exchange.respond(200, &[("Content-Type", "application/json")], br#"{"id":2,"account":1}"#)
-        }));
-        let proxy = builder.defaults(&before.replace("/id", "/account")).flag("--accept-config-change").start();
-        expect_retry(&(proxy, upstream), &order("k").without("Authorization").auth("b"), 409);
+        upstream.set_script(api(br#"{"id":2,"account":1}"#));
+        let proxy = builder.defaults(&before.replace("/id", "/account")).flag(ACCEPT_FLAG).start();
+        let response = proxy.send(&order("k").without("Authorization").auth("b"));
+        assert_eq!((response.problem_type().as_str(), upstream.executions_total()), ("caller-changed", 1));
     }
-}
-
-#[test]
-fn previous_forward_auth_endpoint_blocks_requests_only_while_it_fails_temporarily() {
-    let changed = change(FORWARD_AUTH, "", "`scope`", &order("k"), &[]);
-    expect_retry(&changed, &order("k"), 409);
-    let (proxy, upstream) = changed;
-    upstream.set_script(api(500));
-    upstream.close_idle();
-    proxy.send(&order("k")).expect(503, "identity-unavailable", "not-executed");
-    upstream.set_script(api(404));
-    upstream.close_idle();
-    proxy.send_until_not(&order("new"), "identity-unavailable").expect(201, "", "executed");
 }

@@ -24,6 +24,7 @@ fn check_and_explain_never_print_the_encryption_key() {
     };
     for value in [format!("{KEY:?}"), "\"${file:the.key}\"".to_owned(), format!("[{KEY:?}, {:?}]", &KEY[4..])] {
         let builder = builder.clone().set("store", &format!("encryption_key = {value}"));
+        let builder = builder.set("store", &format!("hash_key = {value}"));
         builder.write();
         let config = builder.file().display().to_string();
         for arguments in [

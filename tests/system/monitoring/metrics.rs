@@ -48,20 +48,14 @@ fn store_outage_is_reported() {
     proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
     let is_down = || Scrape::fetch(&proxy).get("oncegate_store_up{backend=\"redis\"}") == 0.0;
     proxy.wait_until("the store is reported as down", is_down);
-    let suspended = |reason: &str| format!("oncegate_store_claims_suspended{{reason=\"{reason}\"}}");
-    proxy.wait_until("claims are suspended", || Scrape::fetch(&proxy).get(&suspended("config_stale")) == 1.0);
     let scrape = Scrape::fetch(&proxy);
     scrape.expect("pay", &[("executed", 1), ("rejected_store", 1)]);
     let failed = |op: &str, kind: &str| {
         scrape.get(&format!("oncegate_store_errors_total{{op=\"{op}\",kind=\"{kind}\",backend=\"redis\"}}"))
     };
-    assert!(failed("config_check", "not_sent") + failed("config_check", "indeterminate") >= 1.0);
+    assert!(failed("health", "not_sent") + failed("health", "indeterminate") >= 1.0);
 
     redis.restart();
     proxy.wait_ready();
-    let scrape = Scrape::fetch(&proxy);
-    assert_eq!(
-        (scrape.get("oncegate_store_up{backend=\"redis\"}"), scrape.get(&suspended("config_stale"))),
-        (1.0, 0.0)
-    );
+    proxy.wait_until("the store is reported as up", || !is_down());
 }

@@ -60,8 +60,7 @@ fn expect_full_until_memory_is_freed(redis: &RedisServer, config: &ProxyBuilder,
     let proxy = config.start();
     redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
     proxy.wait_log_text("out of memory: raise maxmemory");
-    let polls =
-        || Scrape::fetch(&proxy).get("oncegate_store_operation_seconds_count{op=\"config_check\",backend=\"redis\"}");
+    let polls = || Scrape::fetch(&proxy).get("oncegate_store_operation_seconds_count{op=\"health\",backend=\"redis\"}");
     for _ in 0..3 {
         let before = polls();
         proxy.wait_until("the store is polled", || polls() > before);

@@ -178,28 +178,24 @@ fn bypassed_request_withholds_its_key() {
 
 #[test]
 fn key_with_pending_outcome_write_is_not_bypassed() {
-    // With several encryption keys, a record has several candidate IDs.
-    let key = |letter: &str| format!("\"{}=\"", letter.repeat(43));
-    for keys in [String::new(), format!("encryption_key = [{}, {}]", key("A"), key("E"))] {
-        let mut redis = RedisServer::start();
-        let (upstream, latch) = Upstream::with_latch();
-        let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", &keys);
-        let proxy = proxy.defaults("store_down = \"bypass\"").start();
-        let mut client = Req::pay("k1").begin(proxy.address());
-        upstream.wait_requests(1);
-        redis.kill();
+    let mut redis = RedisServer::start();
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream).store(&redis.url());
+    let proxy = proxy.defaults("store_down = \"bypass\"").start();
+    let mut client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    redis.kill();
+    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    latch.open();
+    client.response().expect(201, "", "unrecorded");
+    for _ in 0..2 {
         proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
-        latch.open();
-        client.response().expect(201, "", "unrecorded");
-        for _ in 0..2 {
-            proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
-        }
-        proxy.send(&Req::pay("k2")).expect(201, "", "unprotected");
-        redis.restart();
-        // Retries find the claim until the background write completes.
-        proxy.wait_until("the response is stored", || proxy.send(&Req::pay("k1")).is_replay());
-        assert_eq!(upstream.executions("k1"), 1, "{keys}");
     }
+    proxy.send(&Req::pay("k2")).expect(201, "", "unprotected");
+    redis.restart();
+    // Retries find the claim until the background write completes.
+    proxy.wait_until("the response is stored", || proxy.send(&Req::pay("k1")).is_replay());
+    assert_eq!(upstream.executions("k1"), 1);
 }
 
 #[test]

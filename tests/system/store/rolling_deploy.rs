@@ -1,19 +1,22 @@
-//! Deploying and rolling back a route with its own `scope` affects only that route, and executes nothing twice.
+//! No deploy disturbs a client of an unchanged route: a refused one, a canary, a rollback or a key rotation.
 
-use crate::support::{
-    backend::{Backend, on_stores},
-    bystander::Bystander,
-    client::Req,
-    doctor::{check_status, doctor, row},
-    fault_relay::FaultRelay,
-    proxy::{Proxy, ProxyBuilder},
-    redis::RedisServer,
-    redis_topology::{RedisCluster, Sentinels},
-    upstream::Upstream,
+use crate::{
+    all_stores::encryption::{KEY, OTHER, with_keys},
+    support::{
+        backend::{Backend, on_stores},
+        bystander::Bystander,
+        client::Req,
+        doctor::{check_status, doctor, row},
+        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
+        redis::RedisServer,
+        redis_topology::{RedisCluster, Sentinels},
+        upstream::{Script, Upstream},
+    },
 };
 
 const ACCEPT_FLAG: &str = "--accept-config-change";
 const PARTNERS: &str = "name = \"partners\"\npath = \"/partners\"\nscope = [\"header:X-Partner\"]";
+const ROLLBACK: &str = "returning to the previous settings";
 const CHECK: &str = "store configuration";
 const NEW_NAMESPACE: &str = "initialising a new namespace";
 
@@ -21,78 +24,100 @@ fn order(key: &str) -> Req {
     Req::post("/partners").auth("a").header("X-Partner", "p").key(key)
 }
 
+/// Asserts that `doctor` reports the changed route with this verdict.
 #[track_caller]
-fn expect_refused(proxy: &Proxy, key: &str) {
-    proxy.send(&order(key)).expect(503, "store-unavailable", "not-executed");
-    // The conflict persists, but a single readiness check can time out on a slow machine.
-    proxy.wait_ready();
-}
-
-#[track_caller]
-fn execute_after_grace_period(proxy: &Proxy, key: &str) {
-    proxy.send_until_not(&order(key), "store-unavailable").expect(201, "", "executed");
-}
-
-/// Checks that `doctor` reports the changed route, and returns the flag that it suggests.
-fn suggested_flag(builder: &ProxyBuilder) -> String {
+fn expect_diagnosis(builder: &ProxyBuilder, verdict: &str) {
     builder.write();
     let (code, rows) = doctor(&builder.file());
     let text = row(&rows, CHECK);
-    assert_eq!((code, check_status(&rows, CHECK)), (1, "fail"), "{text}");
-    assert!(text.contains("route `partners` (/partners): `scope` changes"), "{text}");
-    text[text.find(ACCEPT_FLAG).unwrap()..].split('`').next().unwrap().to_owned()
+    assert_eq!(check_status(&rows, CHECK), verdict, "{text}");
+    assert!(text.contains("route `partners`: `scope` changes") && text.contains("can execute again"), "{text}");
+    assert!(verdict != "fail" || code == 1 && text.contains(ACCEPT_FLAG), "{code} {text}");
+}
+
+fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
+    Proxy::builder(upstream).store(url).set("store", "timeout = \"5s\"").route("name = \"pay\"\npath = \"/pay\"")
+}
+
+/// Replaces one instance while the bystander keeps paying.
+fn replace(instances: &mut [Proxy; 2], index: usize, builder: &ProxyBuilder, bystander: &Bystander) {
+    let _stopping = std::mem::replace(&mut instances[index], builder.start());
+    bystander.set_targets(&instances.each_ref().map(Proxy::address));
+    bystander.wait_payments(4);
 }
 
 fn deploy_and_roll_back(url: &str) {
     let upstream = Upstream::payments();
-    let old =
-        Proxy::builder(&upstream).store(url).set("store", "timeout = \"5s\"").route("name = \"pay\"\npath = \"/pay\"");
+    let old = proxy_on(url, &upstream);
     let new = old.clone().route(PARTNERS);
     let mut instances = [old.start(), old.start()];
     let bystander = Bystander::start(&instances.each_ref().map(Proxy::address));
-    let replace = |instances: &mut [Proxy; 2], index: usize, builder: ProxyBuilder| {
-        let _stopping = std::mem::replace(&mut instances[index], builder.start());
-        bystander.set_targets(&instances.each_ref().map(Proxy::address));
-        bystander.wait_payments(4);
-    };
     instances[0].send(&order("before")).expect(201, "", "executed");
-    assert_eq!(suggested_flag(&new), ACCEPT_FLAG);
 
-    replace(&mut instances, 0, new.clone());
-    expect_refused(&instances[0], "before");
+    expect_diagnosis(&new, "fail");
+    let (code, log) = new.start_expecting_exit();
+    assert!(code == 78 && log.contains("route `partners`: `scope` changes"), "{log}");
+
+    // A canary leaves the old instance alone, even on the changed route.
+    replace(&mut instances, 0, &new.clone().flag(ACCEPT_FLAG), &bystander);
+    instances[0].send(&order("canary")).expect(201, "", "executed");
     instances[1].send(&order("before")).expect(201, "", "replayed");
+    instances[1].send(&order("during")).expect(201, "", "executed");
+    assert_eq!((instances[1].admin_get("/readyz").status, instances[1].log_count("record IDs")), (200, 0));
 
-    replace(&mut instances, 0, new.clone().flag(ACCEPT_FLAG));
-    expect_refused(&instances[1], "after");
-    instances[1].wait_log_text("route `partners` (/partners): `scope` changes");
-    instances[1].wait_log_text("expected on an old instance during a deploy");
-    assert!(instances[1].send(&order("after")).text().contains("different idempotency settings"));
-    // A restarted old instance does not undo the change.
-    replace(&mut instances, 1, old.clone().flag(ACCEPT_FLAG));
-    instances[1].wait_log_text("was not applied");
-    execute_after_grace_period(&instances[0], "after");
-    expect_refused(&instances[1], "after");
-    replace(&mut instances, 1, new.clone().flag(ACCEPT_FLAG));
-    for key in ["before", "after"] {
-        instances[1].send(&order(key)).expect(201, "", "replayed");
-    }
-    // The unchanged route stores this key under the changed route's previous ID.
-    execute_after_grace_period(&instances[1], "shared");
-    instances[1].send(&Req::post("/pay").auth("a").key("shared")).expect(201, "", "executed");
-    instances[1].send(&order("shared")).expect(201, "", "replayed");
+    // An old instance restarts during the canary, and then the deploy completes without the flag.
+    replace(&mut instances, 1, &old, &bystander);
+    instances[1].wait_log_text(ROLLBACK);
+    replace(&mut instances, 1, &new, &bystander);
+    instances[1].send(&order("canary")).expect(201, "", "replayed");
 
+    expect_diagnosis(&old, "warn");
     for index in [0, 1] {
-        replace(&mut instances, index, old.clone());
-        expect_refused(&instances[index], "after");
+        replace(&mut instances, index, &old, &bystander);
     }
-    let rollback = suggested_flag(&old);
-    instances[1].wait_log_text(&rollback);
-    replace(&mut instances, 0, old.clone().flag(&rollback));
-    execute_after_grace_period(&instances[1], "rolled-back");
-    for key in ["before", "after", "rolled-back"] {
+    instances[0].wait_log("a warning", |event| event["level"] == "WARN" && event.to_string().contains(ROLLBACK));
+    for key in ["before", "during"] {
         instances[1].send(&order(key)).expect(201, "", "replayed");
-        assert_eq!(upstream.executions(key), 1, "{key}");
     }
+    assert_eq!(["before", "during", "canary"].map(|key| upstream.executions(key)), [1, 1, 1]);
+    bystander.finish(&upstream);
+}
+
+#[test]
+fn bystander_is_unaffected_by_a_rotation_of_the_encryption_key() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.target == "/lost" {
+            exchange.execute();
+            exchange.close();
+        } else {
+            exchange.pay();
+        }
+    }));
+    let builder = proxy_on(&redis.url(), &upstream).defaults("reference = [\"key\"]");
+    let step = |keys: &[&str]| with_keys(builder.clone(), &format!("{keys:?}"));
+    let mut instances = [step(&[KEY]).start(), step(&[KEY]).start()];
+    let bystander = Bystander::start(&instances.each_ref().map(Proxy::address));
+    let lost = Req::post("/lost").auth("a").key("order-1001");
+    instances[0].send(&lost).expect(502, "outcome-unknown", "unknown");
+    instances[0].send(&order("old")).expect(201, "", "executed");
+    for keys in [[KEY, OTHER], [OTHER, KEY]] {
+        for index in [0, 1] {
+            replace(&mut instances, index, &step(&keys), &bystander);
+            instances[index].send(&order("old")).expect(201, "", "replayed");
+            instances[index].send(&lost).expect(409, "outcome-unknown", "unknown");
+            let listed = Req::get("/records?state=unknown").auth(ADMIN_TOKEN).send(instances[index].admin());
+            assert!(listed.text().contains("order-1001"), "{listed:?}");
+        }
+    }
+    for index in [0, 1] {
+        replace(&mut instances, index, &step(&[OTHER]), &bystander);
+    }
+    // The old key was removed before these records expired. They are still found, so nothing executes again.
+    for request in [order("old"), lost] {
+        instances[0].send(&request).expect(409, "outcome-unknown", "unknown");
+    }
+    assert_eq!((upstream.executions("old"), upstream.executions("order-1001")), (1, 1));
     bystander.finish(&upstream);
 }
 
@@ -111,23 +136,6 @@ fn bystander_is_unaffected_on_a_cluster() {
     deploy_and_roll_back(&RedisCluster::start(3, 0).url());
 }
 
-#[test]
-fn claim_that_reaches_redis_after_a_change_executes_only_on_an_unchanged_route() {
-    for (request, status, executions) in [(Req::pay("k"), 201, 1), (order("k"), 503, 0)] {
-        let (redis, upstream) = (RedisServer::start(), Upstream::payments());
-        let relay = FaultRelay::start(redis.address());
-        let builder = Proxy::builder(&upstream).set("store", "timeout = \"10s\"").defaults("lease = \"60s\"");
-        let old = builder.clone().store(&format!("redis://{}", relay.address())).start();
-        relay.hold_at(b"\r\nNX\r\n");
-        let mut client = request.begin(old.address());
-        relay.wait_held();
-        let _new = builder.store(&redis.url()).route(PARTNERS).flag(ACCEPT_FLAG).start();
-        relay.restore();
-        assert_eq!(client.response().status, status);
-        assert_eq!((upstream.executions("k"), redis.record_keys().len()), (executions, executions));
-    }
-}
-
 on_stores!([embedded, redis], doctor_compares_a_file_with_a_store_in_use => doctor_compares);
 
 fn doctor_compares(backend: &Backend) {
@@ -138,7 +146,7 @@ fn doctor_compares(backend: &Backend) {
     let proxy = builder.start();
     proxy.wait_log_text(NEW_NAMESPACE);
     assert!(row(&doctor(&builder.file()).1, CHECK).contains("same record IDs"));
-    assert_eq!(suggested_flag(&builder.route(PARTNERS)), ACCEPT_FLAG);
+    expect_diagnosis(&builder.route(PARTNERS), "fail");
     proxy.send(&order("k")).expect(201, "", "executed");
 }
 
@@ -151,35 +159,4 @@ fn only_the_first_start_in_a_namespace_logs_its_initialisation() {
         assert_eq!(proxy.log_count(NEW_NAMESPACE), count);
         proxy.send(&order("k")).expect(201, "", status);
     }
-}
-
-#[test]
-fn embedded_store_detects_a_new_namespace() {
-    let upstream = Upstream::payments();
-    let builder = Backend::Embedded.proxy(&upstream);
-    builder.start().send(&order("k")).expect(201, "", "executed");
-    let renamed = builder.set("store", "namespace = \"two\"").skip_ready_wait();
-    let refused = renamed.start();
-    refused.wait_log_text("`store.namespace` changes");
-    refused.send(&order("k")).expect(503, "store-unavailable", "not-executed");
-    assert!(refused.admin_get("/readyz").text().contains("configuration mismatch"));
-    drop(refused);
-    let accepted = renamed.flag(ACCEPT_FLAG).start();
-    accepted.wait_log_text(NEW_NAMESPACE);
-    accepted.send(&order("k")).expect(201, "", "replayed");
-}
-
-#[test]
-fn store_with_only_a_digest_refuses_everything_until_a_matching_instance_describes_it() {
-    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
-    let builder = Proxy::builder(&upstream).store(&redis.url());
-    builder.start().send(&Req::pay("k")).expect(201, "", "executed");
-    assert_eq!(redis.command(&["DEL", "oncegate:{agreement}:config"]), ":1\r\n");
-    let changed = builder.clone().route(PARTNERS).skip_ready_wait().start();
-    changed.wait_log_text("only a hash");
-    changed.send(&Req::pay("k")).expect(503, "store-unavailable", "not-executed");
-    let _matching = builder.start();
-    changed.wait_ready();
-    changed.send(&Req::pay("k")).expect(201, "", "replayed");
-    expect_refused(&changed, "other");
 }

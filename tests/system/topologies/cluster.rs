@@ -97,9 +97,7 @@ fn slot_migration_under_load_causes_no_loss_or_duplicates() {
 fn node_outage_does_not_bypass_records_on_other_nodes() {
     let mut cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    // With two encryption keys, each operation has two candidate IDs, usually on different nodes.
-    let keys = format!("encryption_key = [\"{}=\", \"{}=\"]", "A".repeat(43), "E".repeat(43));
-    let proxy = proxy_on(&cluster.url(), &upstream).set("store", &keys).defaults("store_down = \"bypass\"").start();
+    let proxy = proxy_on(&cluster.url(), &upstream).defaults("store_down = \"bypass\"").start();
     for number in 0..30 {
         proxy.send(&Req::pay(&format!("k{number}"))).expect(201, "", "executed");
     }

@@ -1,5 +1,4 @@
-//! Each cluster primary is monitored separately. Data loss, low memory or an outage suspends claims on that node only,
-//! while the config check covers all nodes.
+//! Each cluster primary is monitored separately. Data loss, low memory or an outage suspends claims on that node only.
 
 use super::*;
 use crate::{
@@ -10,9 +9,6 @@ use crate::{
         redis_topology::{RedisCluster, wait_for},
     },
 };
-
-const OTHER_SCOPE: &str = "scope = [\"header:X-API-Key\"]";
-const ACCEPT_FLAG: &str = "--accept-config-change";
 
 /// These tests never wait for a lease to expire, so they can allow more time than the failover tests.
 pub(super) fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
@@ -29,7 +25,7 @@ fn execute_keys(cluster: &RedisCluster, proxies: &[&Proxy], prefix: &str, count:
     let mut before = counts();
     let keys = (0..count).map(|number| {
         let key = format!("{prefix}{number}");
-        // Retry, because a busy machine can exceed `store.timeout` and a new config check briefly delays claims.
+        // Retry, because a busy machine can exceed `store.timeout`.
         proxies[number % proxies.len()].send_until_settled(&tenant_request(&key)).expect(201, "", "executed");
         let now = counts();
         let node = (0..now.len()).find(|node| now[*node] > before[*node]).unwrap();
@@ -212,8 +208,8 @@ fn long_node_outage_affects_only_its_own_keys() {
     let mut cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxy = proxy_on(&cluster.url(), &upstream).start();
-    // Kill the node that owns the standalone config check key. A cluster must not depend on it.
-    let down = cluster.owner(cluster.slot("oncegate:{agreement}:record"));
+    // A new instance needs the node that holds the accepted settings, so kill another one.
+    let down = (cluster.owner(cluster.slot("oncegate:settings")) + 1) % 3;
     cluster.nodes[down].kill();
     let started = Instant::now();
     let (mut executed, mut late) = (0, 0);
@@ -357,106 +353,4 @@ fn eviction_on_one_node_is_detected() {
     assert!(!node.command(&["INFO", "stats"]).contains("evicted_keys:0"));
     proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
     expect_suspended(&cluster, &proxy, &upstream, "new", &[2]);
-}
-
-#[test]
-fn instance_with_mismatched_config_cannot_claim() {
-    let cluster = RedisCluster::start(3, 0);
-    let upstream = Upstream::payments();
-    let first = proxy_on(&cluster.url(), &upstream).start();
-    let keys = execute_keys(&cluster, &[&first], "k", 9);
-    let second = proxy_on(&cluster.url(), &upstream).defaults(OTHER_SCOPE).skip_ready_wait().start();
-    second.wait_log("an error that names the flag", |event| {
-        event["level"] == "ERROR" && event.to_string().contains(ACCEPT_FLAG)
-    });
-    for (key, _) in &keys {
-        second.send(&tenant_request(key)).expect(503, "store-unavailable", "not-executed");
-        first.send(&tenant_request(key)).expect(201, "", "replayed");
-    }
-    second.wait_config_conflict();
-    // This also holds on a node that has just lost its stored config digest.
-    cluster.nodes[0].command(&["FLUSHALL"]);
-    for (key, _) in &keys {
-        second.send(&tenant_request(key)).expect(503, "store-unavailable", "not-executed");
-        assert_eq!(upstream.executions(key), 1);
-    }
-    first.wait_until("data loss is detected", || first.admin_get("/readyz").text().contains("data loss"));
-    expect_suspended(&cluster, &first, &upstream, "new", &[0]);
-}
-
-#[test]
-fn config_change_waits_for_every_node() {
-    let mut cluster = RedisCluster::start(3, 0);
-    let upstream = Upstream::payments();
-    let old = proxy_on(&cluster.url(), &upstream).start();
-    execute_keys(&cluster, &[&old], "k", 6);
-    cluster.nodes[2].kill();
-    old.wait_not_ready();
-    let new = proxy_on(&cluster.url(), &upstream).defaults(OTHER_SCOPE).flag(ACCEPT_FLAG).skip_ready_wait().start();
-    let port = cluster.nodes[2].port().to_string();
-    new.wait_log("an error that names the node", |event| {
-        event["level"] == "ERROR"
-            && event.to_string().contains(&port)
-            && event.to_string().contains("has not reached every cluster node")
-    });
-    let started = Instant::now();
-    old.wait_log("an error that names the flag", |event| {
-        event["level"] == "ERROR" && event.to_string().contains(ACCEPT_FLAG)
-    });
-    // Claims stay suspended, because an old instance might still reach the unavailable node.
-    let mut sent = 0;
-    while started.elapsed() < Duration::from_secs(12) {
-        for proxy in [&old, &new] {
-            proxy.send(&tenant_request(&format!("wait{sent}"))).expect(503, "store-unavailable", "not-executed");
-            sent += 1;
-        }
-        thread::sleep(Duration::from_millis(100));
-    }
-    let restarted = Instant::now();
-    cluster.nodes[2].restart();
-    cluster.wait_healthy();
-    new.wait_log_text("the configuration change is complete");
-    assert!(restarted.elapsed() > Duration::from_secs(9), "{:?}", restarted.elapsed());
-    let keys = execute_keys(&cluster, &[&new], "new", 12);
-    for (key, _) in &keys {
-        old.send(&tenant_request(key)).expect(503, "store-unavailable", "not-executed");
-        assert_eq!(upstream.executions(key), 1);
-    }
-    assert_eq!(upstream.executions_total(), 6 + 12);
-}
-
-#[test]
-fn config_digest_unused_during_a_change_is_updated_later() {
-    let cluster = RedisCluster::start(3, 0);
-    let upstream = Upstream::payments();
-    let mut old = proxy_on(&cluster.url(), &upstream).start();
-    execute_keys(&cluster, &[&old], "k", 3);
-    // Slot 5460 holds a config digest. After these moves it is not at either end of node 2's slots, so it is not read.
-    cluster.move_slot(5_460, 2);
-    cluster.move_slot(5_459, 2);
-    old.kill_9();
-    let mut accepting =
-        proxy_on(&cluster.url(), &upstream).defaults(OTHER_SCOPE).flag(ACCEPT_FLAG).skip_ready_wait().start();
-    accepting.wait_log_text("the configuration change is complete");
-    accepting.kill_9();
-    let proxies: Vec<_> = (0..2).map(|_| proxy_on(&cluster.url(), &upstream).defaults(OTHER_SCOPE).start()).collect();
-    // Slot 5460 becomes node 2's first slot, so its outdated digest is read again.
-    cluster.move_slot(5_459, 1);
-    let record = wait_for("the outdated config digest", || {
-        let reply = cluster.nodes[2].command(&["CLUSTER", "GETKEYSINSLOT", "5460", "10"]);
-        reply.split("\r\n").find(|name| name.ends_with(":record")).map(str::to_owned)
-    });
-    let other = wait_for("a current config digest", || {
-        let reply = cluster.nodes[0].command(&["CLUSTER", "GETKEYSINSLOT", "0", "10"]);
-        reply.split("\r\n").find(|name| name.ends_with(":record")).map(str::to_owned)
-    });
-    wait_for("the outdated digest to be updated", || {
-        let digest = |node: usize, name: &str| cluster.nodes[node].command(&["GETRANGE", name, "0", "7"]);
-        (digest(2, &record) == digest(0, &other)).then_some(())
-    });
-    for proxy in &proxies {
-        proxy.wait_ready();
-        assert_eq!(proxy.log_count(ACCEPT_FLAG), 0, "{}", proxy.log_text());
-    }
-    execute_keys(&cluster, &[&proxies[0], &proxies[1]], "after", 9);
 }

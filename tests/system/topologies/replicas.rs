@@ -106,9 +106,9 @@ fn replay_and_bypass_work_during_long_replica_outage() {
     redis.replicas[0].pause();
     rejecting.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
     // A slow start also logs this message.
-    let unverified = || [&rejecting, &bypassing].map(|proxy| proxy.log_count("configuration not verified yet"));
+    let unverified = || [&rejecting, &bypassing].map(|proxy| proxy.log_count("new claims suspended"));
     let unverified_at_start = unverified();
-    // Continue for longer than a config check stays valid.
+    // Continue for several health checks.
     let deadline = Instant::now() + Duration::from_secs(7);
     for number in 0.. {
         if Instant::now() > deadline {

@@ -41,7 +41,11 @@ fn redacts_misspelled_secret_keys() {
 #[test]
 fn ordinary_keys_are_not_treated_as_secret() {
     for (table, key) in all_keys() {
-        assert_eq!(is_secret(key), ["token", "encryption_key", "sentinel_auth"].contains(&key), "{table} {key}");
+        assert_eq!(
+            is_secret(key),
+            ["token", "encryption_key", "hash_key", "sentinel_auth"].contains(&key),
+            "{table} {key}"
+        );
         assert!(!is_admin_table(key), "{table} {key}");
         let table = table.trim_matches(['[', ']']);
         assert_eq!(is_admin_table(table), table == "admin", "{table}");

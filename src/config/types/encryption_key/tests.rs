@@ -11,13 +11,19 @@ use crate::config::{parse, render};
 const BYTES: [u8; 32] = [0xFB; 32];
 
 fn keyring(value: &str) -> Keyring {
-    let text = format!("[upstream]\nurl = \"http://127.0.0.1:9000\"\n[store]\nencryption_key = {value}\n");
+    let text = format!(
+        "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[store]\nencryption_key = {value}\nhash_key = \"{}\"\n",
+        "E".repeat(43)
+    );
     let loaded = parse(&text, "a", Path::new(""), &|_| None).unwrap_or_else(|diagnostics| panic!("{diagnostics}"));
     loaded.settings.store.keys
 }
 
 fn rendered_error(value: &str, env: &dyn Fn(&str) -> Option<String>) -> String {
-    let text = format!("[upstream]\nurl = \"http://127.0.0.1:9000\"\n[store]\nencryption_key = {value}\n");
+    let text = format!(
+        "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[store]\nencryption_key = {value}\nhash_key = \"{}\"\n",
+        "E".repeat(43)
+    );
     render(&parse(&text, "a", Path::new(""), env).unwrap_err().0, false)
 }
 

@@ -46,7 +46,10 @@ fn warns_about_unencrypted_remote_redis() {
     let local = warnings_for("[store]\nurl = \"redis+cluster://127.0.0.1:7000,localhost:7001\"\nwait_replicas = 1");
     assert!(!local.contains(&expected[0].to_owned()), "{local:?}");
     let key = "A".repeat(43);
-    assert_eq!(warnings_for(&format!("[store]\nurl = \"redis://redis\"\nencryption_key = \"{key}\"")), NO_WARNINGS);
+    assert_eq!(
+        warnings_for(&format!("[store]\nurl = \"redis://redis\"\nencryption_key = \"{key}\"\nhash_key = \"{key}\"")),
+        NO_WARNINGS
+    );
 }
 
 #[test]

@@ -41,6 +41,7 @@ async fn memory_store() -> Arc<dyn Store> {
         wait_replicas: 0,
         sentinel_auth: None,
         rotation: store::Rotation::default(),
+        hash_key: crate::idempotency::HashKey::PLAIN,
         max_size: 1 << 30,
     };
     store::open(&settings).await.unwrap()
