@@ -73,8 +73,6 @@ pub(super) struct Rules {
     pub(super) scope: List<ScopeSource>,
     /// Handling of a request that has an idempotency key but none of the credentials listed in `scope`: `reject` (400)
     /// or `share` (treat such requests as coming from one caller). Requests with cookies are never shared.
-    /// With `reject`, a request that may start Digest authentication gets the upstream's challenge, or is forwarded if
-    /// it has a `Content-Type` and an empty body.
     #[schemars(extend("default" = "reject"))]
     pub(super) anonymous: Located<Anonymous>,
     /// The upstream lookup used by `scope = ["forward-auth"]`.

@@ -217,7 +217,7 @@ impl fmt::Display for ScopeSource {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Anonymous {
-    /// Respond with 400 `caller-unknown`, unless the request may start Digest authentication.
+    /// Respond with 400 `caller-unknown`.
     #[default]
     Reject,
     /// Treat all such requests as one caller. Requests with a cookie are still rejected, because it may identify a

@@ -89,22 +89,6 @@ impl Caller {
         Ok(caller)
     }
 
-    /// Returns a caller for the request with which curl starts Digest authentication: it has no credentials, and a
-    /// `Content-Type` but an empty body. Returns `None` for any other request.
-    ///
-    /// All such callers share record IDs. The tag is derived from `random`, so their responses are never replayed.
-    #[must_use]
-    pub fn awaiting_challenge(rules: &ScopeRules, headers: &HeaderMap, random: &[u8]) -> Option<Self> {
-        let withholds_body = headers.contains_key(header::CONTENT_TYPE)
-            && headers.get(header::CONTENT_LENGTH).is_some_and(|length| length.as_bytes() == b"0");
-        if !withholds_body || headers.contains_key(header::COOKIE) || !may_await_challenge(rules, headers) {
-            return None;
-        }
-        let mut tag = Digest::new(CREDENTIAL_DOMAIN);
-        tag.part(b"random").part(random);
-        Some(Self { tag: CallerTag(tag.finish()), uniqueness: rules.uniqueness, ..Self::shared("anonymous") })
-    }
-
     fn from_sources(rules: &ScopeRules, headers: &HeaderMap, verified: &VerifiedIdentity) -> Result<Self, CallerError> {
         if rules.sources.is_empty() {
             return Ok(Self::shared("everyone"));
@@ -257,12 +241,6 @@ pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
         selected.append(header::COOKIE, value);
     }
     selected
-}
-
-/// Returns whether an unidentified request could come from a Digest client that has not received its challenge yet.
-#[must_use]
-pub fn may_await_challenge(rules: &ScopeRules, headers: &HeaderMap) -> bool {
-    rules.sources.iter().any(is_authorization) && !caller_headers::has_credential_header(rules, headers)
 }
 
 /// A hash of the caller's full credentials. Two unverified JWTs for the same subject produce the same record ID but

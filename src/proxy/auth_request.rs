@@ -1,5 +1,5 @@
-//! Sends a bodiless request to the upstream to check a client's credentials. `replay.authorize`, `forward-auth` and the
-//! lookup of Digest challenges share this mechanism.
+//! Sends a bodiless request to the upstream to check a client's credentials. `replay.authorize` and `forward-auth`
+//! share this mechanism.
 
 use std::time::Duration;
 

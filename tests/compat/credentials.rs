@@ -58,7 +58,7 @@ fn curl(proxy: &Proxy, path: &str, scheme: &[&str], user: &str) -> Value {
 #[test]
 fn requests_signed_by_curl_do_not_execute_again() {
     let shop = Shop::start();
-    let proxy = shop.proxy().start();
+    let proxy = shop.proxy().defaults("anonymous = \"share\"").start();
     for (path, scheme) in
         [("/", &["--aws-sigv4", "aws:amz:us-east-1:ecs"][..]), ("/digest/payments", &["--digest"][..])]
     {

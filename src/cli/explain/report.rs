@@ -203,9 +203,6 @@ impl Report {
             Err(CallerError::Unverified) => {
                 return self.rejected(&Rejection::CallerUnverified(TokenRejection::MissingClaim));
             }
-            Err(CallerError::Unknown) if Caller::awaiting_challenge(&policy.scope, &request.headers, &[]).is_some() => {
-                return self.line("protected", "yes: forwarded to obtain a Digest challenge, and never replayed");
-            }
             Err(CallerError::Unknown) => return self.rejected(&Rejection::CallerUnknown),
             Err(CallerError::DuplicateCredential) => {
                 return self.rejected(&Rejection::RequestInvalid(InvalidRequest::DuplicateCredential));

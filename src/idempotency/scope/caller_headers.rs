@@ -141,10 +141,5 @@ fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: 
     kind == Kind::Credential && (rules.sources.is_empty() || rules.sources.iter().any(is_verified_by))
 }
 
-/// Returns whether any header is named like a credential. Cookies do not count.
-pub(super) fn has_credential_header(rules: &ScopeRules, headers: &HeaderMap) -> bool {
-    headers.keys().any(|name| classify(name) == Some(Kind::Credential) && !rules.caller_headers.exclude.contains(name))
-}
-
 #[cfg(test)]
 mod tests;

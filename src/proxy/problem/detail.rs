@@ -67,8 +67,8 @@ pub(super) fn caller_unknown(policy: &Policy) -> String {
     let sources: Vec<String> = policy.scope.sources.iter().map(ToString::to_string).collect();
     let remedy = match policy.scope.anonymous {
         Anonymous::Reject => {
-            "Send credentials with the request. If the API has no authentication, its operator can set `anonymous = \
-             \"share\"` or `scope = []`. The former also lets every client obtain a Digest challenge."
+            "Send credentials with the request. If the API has no authentication or uses Digest, its operator can \
+             set `anonymous = \"share\"` or `scope = []`."
         }
         Anonymous::Share => {
             "The request has a Cookie header and may belong to a logged-in user, so `anonymous = \"share\"` does not \

@@ -34,7 +34,7 @@ pub enum Outcome {
     Invalid,
     /// Forwarded unprotected, because the store was down.
     Bypassed,
-    /// A replay that `replay.authorize` did not allow, a `forward-auth` refusal, or a Digest challenge.
+    /// A replay that `replay.authorize` did not allow, or a `forward-auth` refusal.
     Denied,
     /// Forwarded without idempotency protection, for example because the request had no key.
     Passthrough,

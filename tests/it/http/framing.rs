@@ -352,9 +352,8 @@ fn continue_is_sent_only_when_the_body_is_needed() {
     // A retry must still send its body, which is part of the fingerprint.
     let mut client = proxy.send_raw(Req::pay("k1").header("Expect", "100-continue").bytes());
     client.response().expect(201, "", "replayed");
-    // The request without credentials causes only the lookup of a Digest challenge.
     let received: Vec<_> = upstream.requests().into_iter().map(|sent| sent.target).collect();
-    assert_eq!(received, ["/pay", "/"]);
+    assert_eq!(received, ["/pay"]);
 
     // HTTP/1.0 clients get no 100.
     let mut client = proxy.send_raw(

@@ -8,7 +8,7 @@ use crate::{
     support::{
         client::Req,
         proxy::{Proxy, ProxyBuilder},
-        upstream::{Request, Upstream},
+        upstream::Upstream,
     },
 };
 
@@ -114,9 +114,7 @@ fn unusable_key_is_never_forwarded() {
     for (request, status, problem) in rejected_requests() {
         proxy.send(&request).expect(status, problem, "not-executed");
     }
-    // The request without credentials causes a separate request for a Digest challenge.
-    let forwarded = |request: &Request| request.method == "POST" || !request.body.bytes.is_empty();
-    assert_eq!(upstream.requests().into_iter().filter(forwarded).count(), 0);
+    assert_eq!(upstream.requests().len(), 0);
 }
 
 #[test]

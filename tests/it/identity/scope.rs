@@ -80,9 +80,8 @@ fn anonymous_keyed_request_is_rejected_with_advice() {
     // Unprotected requests need no caller.
     proxy.send(&Req::post("/pay")).expect(201, "", "");
     proxy.send(&Req::post("/pay").key("k1").header("X-API-Key", "a")).expect(201, "", "executed");
-    // The rejected request causes only the lookup of a Digest challenge.
     let received: Vec<_> = upstream.requests().iter().map(|sent| format!("{} {}", sent.method, sent.target)).collect();
-    assert_eq!(received, ["GET /", "POST /pay", "POST /pay"]);
+    assert_eq!(received, ["POST /pay", "POST /pay"]);
 }
 
 #[test]

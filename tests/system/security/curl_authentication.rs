@@ -10,15 +10,13 @@ use crate::support::{
 #[test]
 fn second_attempt_is_refused_and_second_user_executes() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
-        if exchange.request.method != "POST" {
-            exchange.respond(404, &[], b"");
-        } else if exchange.request.header("authorization").is_some() {
+        if exchange.request.header("authorization").is_some() {
             exchange.pay();
         } else {
             exchange.respond(401, &[("WWW-Authenticate", r#"Digest realm="api", nonce="n", qop="auth""#)], b"");
         }
     }));
-    let proxy = Proxy::builder(&upstream).start();
+    let proxy = Proxy::builder(&upstream).defaults("anonymous = \"share\"").start();
     for (key, scheme) in [("k1", &["--digest"][..]), ("k2", &["--aws-sigv4", "aws:amz:eu:pay"][..])] {
         let statuses = [("a:secret", 1), ("a:secret", 2), ("b:secret", 1)].map(|(user, attempt)| {
             let mut curl = Command::new("curl");
