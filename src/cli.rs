@@ -20,12 +20,10 @@ mod keys;
 mod man;
 mod openapi;
 mod output;
-mod policy;
 mod run;
 mod schema;
 mod shadow_report;
 mod token;
-mod top;
 
 use clap::{Parser, Subcommand};
 
@@ -80,9 +78,7 @@ enum Command {
     Keys(keys::Args),
     Token(token::Args),
     Drain(drain::Args),
-    Top(top::Args),
     Doctor(doctor::Args),
-    Policy(policy::Args),
     Report(shadow_report::Args),
     Openapi(openapi::Args),
     Schema(schema::Args),
@@ -117,9 +113,7 @@ impl Cli {
             Command::Keys(args) => keys::execute(&args),
             Command::Token(args) => token::execute(&args),
             Command::Drain(args) => drain::execute(&args),
-            Command::Top(args) => top::execute(&args),
             Command::Doctor(args) => doctor::execute(&args),
-            Command::Policy(args) => policy::execute(&args),
             Command::Report(args) => shadow_report::execute(&args),
             Command::Openapi(args) => openapi::execute(&args),
             Command::Schema(args) => Ok(schema::execute(&args)),

@@ -9,18 +9,18 @@ use super::{
     Exit, admin_client, config_lookup,
     error::CliError,
     output::{self, Format},
-    top,
 };
 use crate::{
     app::{
         doctor_checks::{CheckStatus, Finding, run_checks},
-        doctor_unknown,
+        doctor_unknown::{self, UnknownTotals},
     },
     config::{Diagnostic, Settings, Severity},
     http_client::{Limits, RequestError},
 };
 
-const LIMITS: Limits = Limits { timeout: Duration::from_secs(3), max_body_bytes: 64 * 1024 };
+/// The body limit is large because the `/metrics` response grows with the number of routes.
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(3), max_body_bytes: 16 << 20 };
 
 /// Check the configuration, upstream, store and system limits
 ///
@@ -84,8 +84,25 @@ async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
         return Some(finding);
     }
     let address = admin_client::connect_address(settings.admin.listen.as_deref()?);
-    let (totals, is_complete) = top::fetch_unknown_totals(&address).await.ok()?;
-    Some(doctor_unknown::finding(totals, is_complete))
+    let (StatusCode::OK, metrics) = admin_client::get(&address, "/metrics", LIMITS).await.ok()? else { return None };
+    // Yields the labels and value of each sample of a gauge.
+    let samples = |name: &'static str| {
+        let lines = metrics.lines().filter_map(move |line| line.strip_prefix("oncegate_unknown_")?.strip_prefix(name));
+        lines.filter_map(|line| line.rsplit_once(' ').and_then(|(labels, value)| Some((labels, value.parse().ok()?))))
+    };
+    let sum = |name| samples(name).map(|(_, value): (_, f64)| value).sum::<f64>();
+    let times = |name| {
+        let has_records = |route| samples("records").any(|(labels, count)| labels == route && count > 0.0);
+        let times = samples(name).filter(move |(route, _)| has_records(*route));
+        times.filter_map(|(_, seconds)| Duration::try_from_secs_f64(seconds).ok())
+    };
+    let totals = UnknownTotals {
+        count: sum("records") as u32,
+        expiring: sum("expiring_records") as u32,
+        oldest_age: times("oldest_age_seconds").max().unwrap_or_default(),
+        earliest_expiry: times("earliest_expiry_seconds").min().unwrap_or_default(),
+    };
+    Some(doctor_unknown::finding(totals, sum("index_complete") > 0.0))
 }
 
 /// Queries `/readyz`. Returns `None` if the admin API is disabled.

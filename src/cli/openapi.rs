@@ -3,10 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{Exit, config_lookup, error::CliError, output};
-use crate::generate::{
-    ApiConfig,
-    openapi::{self, Augmented, Server},
-};
+use crate::generate::openapi::{self, Augmented, Server};
 
 /// Add the idempotency header and errors to an OpenAPI document
 ///
@@ -37,12 +34,11 @@ pub(super) struct Args {
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let settings = config_lookup::load(args.config.as_deref(), "read routes from")?.1.settings;
-    let input = ApiConfig { routes: &settings.routes, problem_base: &settings.proxy.problem_base };
     let name = args.spec.display().to_string();
     let text =
         output::read_document(&args.spec).map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
     let servers: Vec<Server> = args.server.iter().map(|url| Server::parse(url)).collect();
-    let augmented = openapi::augment(input, &text, &servers)
+    let augmented = openapi::augment(&settings.routes, &text, &servers)
         .map_err(|problem| CliError::failed(output::format_diagnostic(&name, &problem)))?;
     if args.out != Path::new("-") {
         output::overwrite(&args.out, &augmented.text)

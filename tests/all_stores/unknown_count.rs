@@ -1,15 +1,12 @@
-//! The claims of a killed instance appear in metrics, the log, `top` and `doctor` without any retry.
+//! The claims of a killed instance appear in metrics, the log and `doctor` without any retry.
 
-use super::{
-    admin_records::{id_of, list_all},
-    keys_command::expect_success,
-};
+use super::admin_records::{id_of, list_all};
 use crate::support::{
     backend::{Backend, each_durable_store},
     client::Req,
     doctor::{check_status, doctor, row},
     metrics::Scrape,
-    proxy::{log_field, run_cli},
+    proxy::log_field,
     upstream::Upstream,
 };
 
@@ -39,14 +36,10 @@ fn after_restart(backend: &Backend) {
     }
 
     let admin = proxy.admin_address();
-    let top = expect_success(run_cli(&["top", "--once", "--admin", &admin]));
-    let cells = |start: &str| top.lines().find(|line| line.starts_with(start)).unwrap().split_whitespace();
-    assert!(cells("ROUTE").zip(cells("pay ")).any(|cell| cell == ("UNKNOWN", "3")), "{top}");
-    assert!(top.contains("the first expires in"), "{top}");
-
     let config = proxy.config.clone().set("admin", &format!("listen = \"{admin}\""));
     config.write();
     let (_, rows) = doctor(&config.file());
     assert_eq!(check_status(&rows, "unknown outcomes"), "warn");
     assert!(row(&rows, "unknown outcomes").contains("3 unresolved"), "{rows:?}");
+    assert!(row(&rows, "unknown outcomes").contains("the first expires in 23h"), "{rows:?}");
 }

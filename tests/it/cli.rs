@@ -9,6 +9,4 @@ mod init;
 mod key_sources;
 mod keys;
 mod openapi;
-mod policy;
 mod running_proxy;
-mod top;

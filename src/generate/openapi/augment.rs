@@ -13,9 +13,9 @@ use super::{
     tree::NodeId,
 };
 use crate::{
-    generate::{ApiConfig, humanize},
+    generate::humanize,
     idempotency::{Policy, extract::FieldSource, policy::InFlight},
-    routes::Route,
+    routes::{Route, RouteTable},
 };
 
 /// The component name of the schema shared by the added error responses.
@@ -41,16 +41,16 @@ pub struct Augmented {
 ///
 /// # Errors
 /// Fails if the document is invalid, or uses a construct that cannot be edited safely.
-pub fn augment(config: ApiConfig<'_>, text: &str, servers: &[Server]) -> Result<Augmented, Diagnostic> {
+pub fn augment(routes: &RouteTable, text: &str, servers: &[Server]) -> Result<Augmented, Diagnostic> {
     let without_bom = text.strip_prefix('\u{FEFF}').unwrap_or(text);
-    let first = augment_once(config, without_bom, servers)?;
+    let first = augment_once(routes, without_bom, servers)?;
     // A second pass verifies that the output still parses and needs no further edits.
     let internal_error = |diagnostic: &Diagnostic| Diagnostic {
         message: format!("the generated document failed verification: {}", diagnostic.message),
         hint: "nothing was written; this is a bug in oncegate, please report it with this document".to_owned(),
         ..diagnostic.clone()
     };
-    let second = augment_once(config, &first.text, servers).map_err(|diagnostic| internal_error(&diagnostic))?;
+    let second = augment_once(routes, &first.text, servers).map_err(|diagnostic| internal_error(&diagnostic))?;
     if second.text != first.text || second.protected != first.protected {
         return Err(internal_error(&Diagnostic::at(without_bom, 0, "a second run would change it again", "")));
     }
@@ -58,7 +58,7 @@ pub fn augment(config: ApiConfig<'_>, text: &str, servers: &[Server]) -> Result<
     Ok(Augmented { text: format!("{bom}{}", first.text), ..first })
 }
 
-fn augment_once(config: ApiConfig<'_>, text: &str, servers: &[Server]) -> Result<Augmented, Diagnostic> {
+fn augment_once(routes: &RouteTable, text: &str, servers: &[Server]) -> Result<Augmented, Diagnostic> {
     let document = Document::read(parse(text)?)?;
     let tree = &document.tree;
     let mut edits = Edits::new(tree);
@@ -69,7 +69,7 @@ fn augment_once(config: ApiConfig<'_>, text: &str, servers: &[Server]) -> Result
     for operation in document.operation_nodes()? {
         let declared_servers = document.servers(operation.item, operation.id);
         let servers = if servers.is_empty() { &declared_servers } else { servers };
-        let route = find_protected_route(config, &operation, servers, &document, &mut notes);
+        let route = find_protected_route(routes, &operation, servers, &document, &mut notes);
         let name = route.map(|route| route.name.to_string());
         if let Some(other) = route_by_operation.get(&operation.id) {
             if *other != name {
@@ -104,7 +104,7 @@ fn augment_once(config: ApiConfig<'_>, text: &str, servers: &[Server]) -> Result
 /// Returns the first route that protects the operation on any of its servers. Adds a note if the route differs between
 /// servers.
 fn find_protected_route<'s>(
-    config: ApiConfig<'s>,
+    routes: &'s RouteTable,
     operation: &OperationNode<'_>,
     servers: &[Server],
     document: &Document<'_>,
@@ -112,8 +112,7 @@ fn find_protected_route<'s>(
 ) -> Option<&'s Route> {
     // The path template can be matched as a request path, because `{id}` never equals a literal route segment.
     let route = |server: &Server| {
-        let route =
-            config.routes.find(&operation.method, &server.authority, &format!("{}{}", server.base, operation.path));
+        let route = routes.find(&operation.method, &server.authority, &format!("{}{}", server.base, operation.path));
         (route.is_enforcing() && route.policy.methods.contains(&operation.method)).then_some(route.as_ref())
     };
     let mut routes: Vec<&Route> = servers.iter().filter_map(route).collect();

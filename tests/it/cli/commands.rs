@@ -282,7 +282,6 @@ fn stdout_write_errors_fail_except_broken_pipe() {
         &["completions", "bash"],
         &["check", config],
         &["check", "--format", "json", config],
-        &["policy", "--config", config],
         &["explain", "--config", config, "POST", "/"],
         &["--help"],
         &["--version"],
@@ -296,5 +295,13 @@ fn stdout_write_errors_fail_except_broken_pipe() {
         let (code, stderr) = run_with_stdout(writer, args);
         assert_eq!(code, Some(0), "{args:?}: {stderr}");
         assert!(!stderr.contains("error"), "{args:?}: {stderr}");
+    }
+}
+
+#[test]
+fn admin_address_needs_a_port() {
+    for command in ["healthcheck", "drain"] {
+        let output = run_cli(&[command, "--admin", "localhost"]);
+        assert!(output.code == 2 && output.stderr.contains("expected HOST:PORT"), "{output:?}");
     }
 }

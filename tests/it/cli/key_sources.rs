@@ -1,4 +1,4 @@
-//! `explain`, `keys`, `policy` and `openapi` with every kind of key source.
+//! `explain`, `keys` and `openapi` with every kind of key source.
 
 use serde_json::{Value, json};
 
@@ -57,17 +57,6 @@ fn explain_reports_unreadable_bodies() {
 }
 
 #[test]
-fn policy_describes_each_source() {
-    let text = run(&builder(&Upstream::payments()), &["policy"]);
-    let fields = "`X-Once`, the query parameter `requestId`, the JSON member `/id` or the form field `token`";
-    assert!(
-        text.contains(fields) && text.contains("1 hour after it ends, even if the repeat is intentional"),
-        "{text}"
-    );
-    assert!(!text.contains("requests without a key, are not protected"), "{text}");
-}
-
-#[test]
 fn openapi_describes_each_source() {
     let config = builder(&Upstream::payments());
     let file = config.dir().join("api.yaml");
@@ -81,5 +70,8 @@ fn openapi_describes_each_source() {
         let names: Vec<Value> = declared.map(|parameter| json!([parameter["in"], parameter["name"]])).collect();
         assert_eq!(names, [json!(["header", "X-Once"]), json!(["query", "requestId"])]);
         assert_eq!(operation["x-idempotency-key"]["sources"], json!(SOURCES));
+        let text = operation["x-idempotency-key"]["description"].as_str().unwrap();
+        assert!(text.contains("the JSON member `/id` or the form field `token`"), "{text}");
+        assert!(text.contains("1 hour after it ends, even if the repeat is intentional"), "{text}");
     }
 }

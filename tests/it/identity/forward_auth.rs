@@ -157,7 +157,6 @@ fn commands_take_the_identity_as_an_argument() {
     args.extend(["--identity", "1"]);
     let report = run_cli(&args).stdout;
     assert!(report.contains(&record_id) && report.contains("differs in x-org"), "{report}");
-    assert!(run_cli(&["policy", "--config", file]).stdout.contains("refresh your token or session"));
 }
 
 #[test]
