@@ -74,7 +74,7 @@ error: `8080` has no host
 error: the URL has no valid HOST:PORT
  --> command line:3:9
   |
-3 | --store redis://:*******@
+3 | --store redis://*********
   |         ^^^^^^^^^^^^^^^^^
   |
   = help: use `redis://HOST:PORT/DB`
