@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io,
+    io::{self, Write},
     path::{Path, PathBuf},
 };
 
@@ -49,12 +49,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 fn config_from_openapi(file: &Path) -> Result<String, String> {
     let name = file.display().to_string();
     let text = output::read_document(file).map_err(|error| format!("cannot read {name}: {error}"))?;
-    let operations = openapi::operations(&text).map_err(|problem| output::format_diagnostic(&name, &problem))?;
-    for note in &operations.notes {
-        output::print_stderr(&format!("warning: {}\n", output::format_diagnostic(&name, note)));
-    }
-    let (text, warnings) = starter_config::from_operations(&operations.found, &name);
-    for warning in &warnings {
+    let (operations, notes) = openapi::Document::parse(&name, &text)?.operations()?;
+    let (text, warnings) = starter_config::from_operations(&operations, &name);
+    for warning in notes.iter().chain(&warnings) {
         output::print_stderr(&format!("warning: {warning}\n"));
     }
     Ok(text)
@@ -62,6 +59,5 @@ fn config_from_openapi(file: &Path) -> Result<String, String> {
 
 /// Creates a file, removing it again if the write fails. Fails if `path` exists, even as a dangling symlink.
 fn write_new(path: &Path, text: &str) -> io::Result<()> {
-    File::create_new(path)?;
-    output::overwrite(path, text).inspect_err(|_| drop(fs::remove_file(path)))
+    File::create_new(path)?.write_all(text.as_bytes()).inspect_err(|_| drop(fs::remove_file(path)))
 }

@@ -1,17 +1,21 @@
 //! `oncegate openapi`: adds the idempotency header and error responses to an OpenAPI document.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
 
 use super::{Exit, config_lookup, error::CliError, output};
-use crate::generate::openapi::{self, Augmented, Server};
+use crate::generate::openapi::{Augmented, Document, Server};
 
 /// Add the idempotency header and errors to an OpenAPI document
 ///
-/// Adds the idempotency key and oncegate's error responses (400, 409, 422, 503) to each protected operation. Existing
-/// definitions, comments and formatting are preserved, so a second run changes nothing. Supports OpenAPI 3.0 to 3.2 in
-/// YAML or JSON.
+/// Adds the idempotency key, Idempotency-Status and oncegate's error responses to each protected operation. Values and
+/// their order are preserved, but comments and formatting are not, so the input is never overwritten. Supports OpenAPI
+/// 3.0 to 3.2 in YAML or JSON.
 ///
-/// Example: oncegate openapi --config oncegate.toml openapi.yaml --out openapi.yaml
+/// Example: oncegate openapi --config oncegate.toml openapi.yaml --out public.yaml
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// OpenAPI document, or - for standard input
@@ -27,7 +31,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "URL")]
     server: Vec<String>,
 
-    /// Output file, which may be SPEC itself, or - for standard output
+    /// Output file, which must not be SPEC, or - for standard output
     #[arg(long, short, value_name = "FILE|-", default_value = "-")]
     out: PathBuf,
 }
@@ -38,16 +42,21 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let text =
         output::read_document(&args.spec).map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
     let servers: Vec<Server> = args.server.iter().map(|url| Server::parse(url)).collect();
-    let augmented = openapi::augment(&settings.routes, &text, &servers)
-        .map_err(|problem| CliError::failed(output::format_diagnostic(&name, &problem)))?;
+    let document = Document::parse(&name, &text).map_err(CliError::failed)?;
+    let augmented = document.augment(&settings.routes, &servers).map_err(CliError::failed)?;
     if args.out != Path::new("-") {
-        output::overwrite(&args.out, &augmented.text)
+        let file_id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+        let input = if args.spec == Path::new("-") { Path::new("/dev/stdin") } else { &args.spec };
+        if file_id(input).is_some_and(|input| file_id(&args.out) == Some(input)) {
+            return Err(CliError::usage("--out is the input file, whose comments would be lost; choose another file"));
+        }
+        fs::write(&args.out, &augmented.text)
             .map_err(|error| CliError::failed(format!("cannot write {}: {error}", args.out.display())))?;
     } else if output::print(&augmented.text) != Exit::Ok {
         return Ok(Exit::Failed);
     }
     for note in &augmented.notes {
-        output::print_stderr(&format!("warning: {}\n", output::format_diagnostic(&name, note)));
+        output::print_stderr(&format!("warning: {note}\n"));
     }
     output::print_stderr(&summary(&name, &augmented));
     Ok(Exit::Ok)

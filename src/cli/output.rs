@@ -1,14 +1,12 @@
 //! Terminal output, file I/O and formatting helpers shared by the subcommands.
 
 use std::{
-    fs::{self, OpenOptions},
+    fs,
     io::{self, ErrorKind, IsTerminal, Read, Write},
-    os::unix::fs::{MetadataExt, fchown},
     path::Path,
 };
 
 use super::Exit;
-use crate::generate::openapi;
 
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -59,45 +57,6 @@ pub(super) fn text_or_file(argument: &str) -> io::Result<Vec<u8>> {
 pub(super) fn read_document(file: &Path) -> io::Result<String> {
     let bytes = if file == Path::new("-") { text_or_file("@-")? } else { fs::read(file)? };
     String::from_utf8(bytes).map_err(|_| io::Error::new(ErrorKind::InvalidData, "the content is not UTF-8"))
-}
-
-/// Replaces a file atomically, so that a full disk leaves the original intact. Falls back to writing in place for
-/// devices, bind-mounted files and read-only directories.
-pub(super) fn overwrite(path: &Path, text: &str) -> io::Result<()> {
-    // Replace the target of a symlink, not the link.
-    let file = match path.canonicalize() {
-        Ok(file) if file.is_file() && !path.starts_with("/dev") => file,
-        Ok(_) | Err(_) => return fs::write(path, text),
-    };
-    // Skip identical content to avoid triggering file watchers.
-    if fs::read(&file).is_ok_and(|current| current == text.as_bytes()) {
-        return Ok(());
-    }
-    // Open for writing first, because a rename would bypass the file's permissions.
-    let metadata = OpenOptions::new().write(true).open(&file)?.metadata()?;
-    let temporary = tempfile::NamedTempFile::with_prefix_in(".oncegate-", file.parent().unwrap_or(&file));
-    let replaced = temporary.and_then(|temporary| {
-        let mut new = temporary.as_file();
-        fchown(new, Some(metadata.uid()), Some(metadata.gid()))?;
-        new.set_permissions(metadata.permissions())?;
-        new.write_all(text.as_bytes())?;
-        new.sync_all()?;
-        temporary.persist(&file)?;
-        Ok(())
-    });
-    match replaced.as_ref().map_err(io::Error::kind) {
-        Err(ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::ResourceBusy) => {
-            fs::write(&file, text)
-        }
-        Ok(()) | Err(_) => replaced,
-    }
-}
-
-/// Formats an OpenAPI diagnostic as `openapi.yaml:7:3: message`, followed by its hint.
-pub(super) fn format_diagnostic(name: &str, problem: &openapi::Diagnostic) -> String {
-    let openapi::Diagnostic { line, column, message, hint } = problem;
-    let hint = if hint.is_empty() { String::new() } else { format!("\n  hint: {hint}") };
-    format!("{name}:{line}:{column}: {message}{hint}")
 }
 
 pub(super) fn stdout_has_color() -> bool {

@@ -1,16 +1,13 @@
 //! Adds the idempotency key and oncegate's error responses to each protected operation of an OpenAPI document.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 use http::StatusCode;
 use serde_json::{Map, Value, json};
 
 use super::{
-    Diagnostic, Document,
-    document::{OperationNode, Server, names_match},
-    edit::Edits,
-    parse,
-    tree::NodeId,
+    document::{Document, OperationNode, Server, names_match},
+    yaml,
 };
 use crate::{
     generate::humanize,
@@ -20,8 +17,9 @@ use crate::{
 
 /// The component name of the schema shared by the added error responses.
 const SCHEMA_NAME: &str = "IdempotencyProblem";
+const STATUS_HEADER: &str = "Idempotency-Status";
 
-/// An OpenAPI document updated by [`augment`], with a summary of the changes.
+/// An OpenAPI document updated by [`Document::augment`], with a summary of the changes.
 #[derive(Clone, Debug)]
 pub struct Augmented {
     /// The complete updated document.
@@ -33,72 +31,101 @@ pub struct Augmented {
     /// Number of operations that were modified.
     pub changed: usize,
     /// Warnings for the document's author.
-    pub notes: Vec<Diagnostic>,
+    pub notes: Vec<String>,
 }
 
-/// Documents the key and error responses of every protected operation in `text`. Running it on its own output
-/// changes nothing. A non-empty `servers` overrides the servers in the document.
-///
-/// # Errors
-/// Fails if the document is invalid, or uses a construct that cannot be edited safely.
-pub fn augment(routes: &RouteTable, text: &str, servers: &[Server]) -> Result<Augmented, Diagnostic> {
-    let without_bom = text.strip_prefix('\u{FEFF}').unwrap_or(text);
-    let first = augment_once(routes, without_bom, servers)?;
-    // A second pass verifies that the output still parses and needs no further edits.
-    let internal_error = |diagnostic: &Diagnostic| Diagnostic {
-        message: format!("the generated document failed verification: {}", diagnostic.message),
-        hint: "nothing was written; this is a bug in oncegate, please report it with this document".to_owned(),
-        ..diagnostic.clone()
-    };
-    let second = augment_once(routes, &first.text, servers).map_err(|diagnostic| internal_error(&diagnostic))?;
-    if second.text != first.text || second.protected != first.protected {
-        return Err(internal_error(&Diagnostic::at(without_bom, 0, "a second run would change it again", "")));
-    }
-    let bom = if without_bom.len() == text.len() { "" } else { "\u{FEFF}" };
-    Ok(Augmented { text: format!("{bom}{}", first.text), ..first })
-}
-
-fn augment_once(routes: &RouteTable, text: &str, servers: &[Server]) -> Result<Augmented, Diagnostic> {
-    let document = Document::read(parse(text)?)?;
-    let tree = &document.tree;
-    let mut edits = Edits::new(tree);
-    let mut notes = Vec::new();
-    let mut route_by_operation: HashMap<NodeId, Option<String>> = HashMap::new();
-    let mut changed: HashSet<NodeId> = HashSet::new();
-    let mut needs_schema = false;
-    for operation in document.operation_nodes()? {
-        let declared_servers = document.servers(operation.item, operation.id);
-        let servers = if servers.is_empty() { &declared_servers } else { servers };
-        let route = find_protected_route(routes, &operation, servers, &document, &mut notes);
-        let name = route.map(|route| route.name.to_string());
-        if let Some(other) = route_by_operation.get(&operation.id) {
-            if *other != name {
-                let message = format!(
-                    "{} {} shares its definition with a path that matches a different route",
-                    operation.method, operation.path
-                );
-                return Err(tree.diagnostic(operation.id, message, "define the operation separately for each path"));
+impl Document {
+    /// Documents the key and error responses of every protected operation. Running it on its own output changes
+    /// nothing. A non-empty `servers` overrides the servers in the document.
+    ///
+    /// # Errors
+    /// Returns a message for the user if the document is invalid.
+    pub fn augment(&self, routes: &RouteTable, servers: &[Server]) -> Result<Augmented, String> {
+        let (mut root, mut notes, mut changed) = (self.root.clone(), Vec::new(), 0);
+        let mut route_by_operation = HashMap::new();
+        for operation in self.operation_nodes()? {
+            let declared_servers = self.servers(&operation);
+            let servers = if servers.is_empty() { &declared_servers } else { servers };
+            let route = find_protected_route(routes, &operation, servers, self, &mut notes);
+            let name = route.map(|route| route.name.to_string());
+            let pointer = &operation.pointer;
+            match (route_by_operation.insert(pointer.clone(), name.clone()), route, root.pointer_mut(pointer)) {
+                (Some(other), ..) if other != name => {
+                    let message = "paths that match different routes share this operation";
+                    return Err(self.message(pointer, message, "define the operation separately for each path"));
+                }
+                (None, Some(route), Some(value)) => {
+                    extend(value, self, &operation, route, &mut notes).ok_or_else(|| {
+                        let message = "`parameters` or `responses` has the wrong structure";
+                        self.message(pointer, message, "check the document with an OpenAPI validator")
+                    })?;
+                    changed += usize::from(value != operation.value);
+                }
+                _ => {}
             }
+        }
+        if changed > 0 {
+            add_components(&mut root)
+                .ok_or_else(|| self.message("/components", "expected a map of maps", "remove empty members"))?;
+        }
+        let text = if self.is_json { yaml::to_json(&root) } else { yaml::to_yaml(&root) };
+        let protected = route_by_operation.values().flatten().count();
+        Ok(Augmented { text, operations: route_by_operation.len(), protected, changed, notes })
+    }
+}
+
+/// Returns the value at `path` below `value`, creating missing maps, and `default` at the end. Returns `None` if a
+/// value on the way is not a map.
+fn entry<'v>(mut value: &'v mut Value, path: &[&str], default: Value) -> Option<&'v mut Value> {
+    let (last, parents) = path.split_last()?;
+    for name in parents {
+        value = value.as_object_mut()?.entry(*name).or_insert_with(|| json!({}));
+    }
+    Some(value.as_object_mut()?.entry(*last).or_insert(default))
+}
+
+/// Extends `value`, a copy of `operation`. Returns `None` if a member has the wrong type.
+fn extend(
+    value: &mut Value,
+    document: &Document,
+    operation: &OperationNode<'_>,
+    route: &Route,
+    notes: &mut Vec<String>,
+) -> Option<()> {
+    for field in route.policy.key.fields() {
+        if let Some(parameter) = missing_parameter(document, operation, route, field, notes) {
+            entry(value, &["parameters"], json!([]))?.as_array_mut()?.push(parameter);
+        }
+    }
+    if let Some(extension) = key_extension(&route.policy) {
+        entry(value, &["x-idempotency-key"], extension)?;
+    }
+    let errors = error_responses(&route.policy);
+    for (status, description) in &errors {
+        entry(value, &["responses", &status.to_string()], json!({ "description": description }))?;
+    }
+    let problem = json!({ "$ref": format!("#/components/schemas/{SCHEMA_NAME}") });
+    for (status, response) in value["responses"].as_object_mut()?.iter_mut().filter(|(key, _)| !key.starts_with("x-")) {
+        // Copy a shared response, because unprotected operations may refer to it too.
+        let Some((target, _)) = document.resolve(response) else {
+            let pointer = format!("{}/responses/{status}", operation.pointer);
+            notes.push(document.message(&pointer, "cannot extend this `$ref`", "bundle the document into one file"));
             continue;
-        }
-        route_by_operation.insert(operation.id, name);
-        let Some(route) = route else { continue };
-        // Add the responses before the parameter. If both are inserted at the same offset, the responses must come
-        // first to stay inside the `responses` map.
-        let added_responses = add_responses(&mut edits, &document, &operation, route)?;
-        let added_parameter = add_parameters(&mut edits, &document, &operation, route, &mut notes)?;
-        let added_extension = add_extension(&mut edits, &document, &operation, &route.policy)?;
-        needs_schema |= added_responses;
-        if added_parameter || added_extension || added_responses {
-            changed.insert(operation.id);
+        };
+        *response = target.clone();
+        entry(
+            response,
+            &["headers", STATUS_HEADER],
+            json!({ "$ref": format!("#/components/headers/{STATUS_HEADER}") }),
+        )?;
+        if errors.iter().any(|(error, _)| error.to_string() == *status) {
+            let schema = entry(response, &["content", "application/problem+json", "schema"], problem.clone())?;
+            if *schema != problem && !schema["anyOf"].as_array().is_some_and(|schemas| schemas.contains(&problem)) {
+                *schema = json!({ "anyOf": [schema, problem] });
+            }
         }
     }
-    if needs_schema {
-        add_schema(&mut edits, &document)?;
-    }
-    let protected = route_by_operation.values().flatten().count();
-    let text = if edits.is_empty() { text.to_owned() } else { edits.apply() };
-    Ok(Augmented { text, operations: route_by_operation.len(), protected, changed: changed.len(), notes })
+    Some(())
 }
 
 /// Returns the first route that protects the operation on any of its servers. Adds a note if the route differs between
@@ -107,8 +134,8 @@ fn find_protected_route<'s>(
     routes: &'s RouteTable,
     operation: &OperationNode<'_>,
     servers: &[Server],
-    document: &Document<'_>,
-    notes: &mut Vec<Diagnostic>,
+    document: &Document,
+    notes: &mut Vec<String>,
 ) -> Option<&'s Route> {
     // The path template can be matched as a request path, because `{id}` never equals a literal route segment.
     let route = |server: &Server| {
@@ -125,31 +152,30 @@ fn find_protected_route<'s>(
             operation.method, operation.path, first.name
         );
         let hint = "select a server with --server URL";
-        notes.push(document.tree.diagnostic(operation.id, message, hint));
+        notes.push(document.message(&operation.pointer, &message, hint));
     }
     Some(first)
 }
 
 /// Returns the Parameter Object for one key source, unless it is in the body or the operation already declares it.
 fn missing_parameter(
-    document: &Document<'_>,
+    document: &Document,
     operation: &OperationNode<'_>,
     route: &Route,
     field: &FieldSource,
-    notes: &mut Vec<Diagnostic>,
+    notes: &mut Vec<String>,
 ) -> Option<Value> {
     let (location, name) = match field {
         FieldSource::Header(name) => ("header", humanize::header(name)),
         FieldSource::Query(name) => ("query", name.clone()),
         FieldSource::Json(_) | FieldSource::Form(_) => return None,
     };
-    let tree = &document.tree;
     let is_required = is_parameter_required(&route.policy);
     let is_key = |found: &str| found == name || (location == "header" && found.eq_ignore_ascii_case(&name));
-    let declared = document.find_parameter(location, operation.item, operation.id, is_key).or_else(|| {
+    let declared = document.find_parameter(location, operation, is_key).or_else(|| {
         // For an external `$ref`, only the component name is known, and it may be spelled differently.
         document
-            .find_parameter(location, operation.item, operation.id, |found| names_match(found, &name))
+            .find_parameter(location, operation, |found| names_match(found, &name))
             .filter(|(_, required)| required.is_none())
     });
     if let Some((name, required)) = declared {
@@ -160,9 +186,9 @@ fn missing_parameter(
                 "{} {}: {name} is {documented} in the document, but oncegate {configured}",
                 operation.method, operation.path
             );
-            notes.push(tree.diagnostic(
-                operation.id,
-                message,
+            notes.push(document.message(
+                &operation.pointer,
+                &message,
                 &format!("change the document or `key.required` of route `{}`", route.name),
             ));
         }
@@ -174,7 +200,11 @@ fn missing_parameter(
             "the key pattern of route `{}` was omitted: it may not be a valid OpenAPI (ECMA-262) pattern",
             route.name
         );
-        notes.push(tree.diagnostic(operation.id, message, "remove Rust-specific regex syntax from `key.pattern`"));
+        notes.push(document.message(
+            &operation.pointer,
+            &message,
+            "remove Rust-specific regex syntax from `key.pattern`",
+        ));
     }
     Some(parameter)
 }
@@ -184,19 +214,12 @@ fn is_parameter_required(policy: &Policy) -> bool {
     policy.key.required && policy.key.sources.len() == 1
 }
 
-/// Adds `x-idempotency-key` if parameters alone do not describe the key. Body schemas are not edited, because other
-/// operations may share them.
-fn add_extension(
-    edits: &mut Edits<'_, '_>,
-    document: &Document<'_>,
-    operation: &OperationNode<'_>,
-    policy: &Policy,
-) -> Result<bool, Diagnostic> {
-    const NAME: &str = "x-idempotency-key";
+/// Returns the value of `x-idempotency-key` if parameters alone do not describe the key. Body schemas are not edited,
+/// because other operations may share them.
+fn key_extension(policy: &Policy) -> Option<Value> {
     let rules = &policy.key;
-    let is_needed = rules.sources.len() > 1 || rules.has_body_field() || rules.has_request_hash();
-    if !is_needed || document.tree.get(operation.id, NAME).is_some() {
-        return Ok(false);
+    if rules.sources.len() == 1 && !rules.has_body_field() && !rules.has_request_hash() {
+        return None;
     }
     let mut sentences = Vec::new();
     if rules.fields().next().is_some() {
@@ -207,39 +230,7 @@ fn add_extension(
     }
     let sources: Vec<String> = rules.sources.iter().map(ToString::to_string).collect();
     let required = rules.required && !rules.has_request_hash();
-    let value = json!({ "sources": sources, "required": required, "description": sentences.join(" ") });
-    edits.insert_entries(operation.id, None, &[(NAME.to_owned(), value)])?;
-    Ok(true)
-}
-
-fn add_parameters(
-    edits: &mut Edits<'_, '_>,
-    document: &Document<'_>,
-    operation: &OperationNode<'_>,
-    route: &Route,
-    notes: &mut Vec<Diagnostic>,
-) -> Result<bool, Diagnostic> {
-    let tree = &document.tree;
-    let fields = route.policy.key.fields();
-    let parameters: Vec<Value> =
-        fields.filter_map(|field| missing_parameter(document, operation, route, field, notes)).collect();
-    if parameters.is_empty() {
-        return Ok(false);
-    }
-    if let Some(index) = tree.entry_index(operation.id, "parameters") {
-        let list = tree.entries(operation.id)[index].1;
-        edits.append_items(list, &parameters)?;
-    } else if let Some(merged) = tree.get(operation.id, "parameters") {
-        let message = "cannot add to `parameters` inherited through a YAML merge key (`<<`)";
-        return Err(tree.diagnostic(merged, message, "define `parameters` directly in this operation"));
-    } else {
-        // By convention, `parameters` precedes `requestBody` and `responses`.
-        let insert_before =
-            ["requestBody", "responses"].into_iter().filter_map(|key| tree.entry_index(operation.id, key)).min();
-        let after = insert_before.and_then(|index| index.checked_sub(1));
-        edits.insert_entries(operation.id, after, &[("parameters".to_owned(), Value::Array(parameters))])?;
-    }
-    Ok(true)
+    Some(json!({ "sources": sources, "required": required, "description": sentences.join(" ") }))
 }
 
 /// Returns the Parameter Object for a key source, and whether `key.pattern` had to be omitted.
@@ -276,37 +267,8 @@ fn is_portable(pattern: &str) -> bool {
     !NON_PORTABLE.iter().any(|syntax| pattern.replace("(?:", "(").contains(syntax))
 }
 
-fn add_responses(
-    edits: &mut Edits<'_, '_>,
-    document: &Document<'_>,
-    operation: &OperationNode<'_>,
-    route: &Route,
-) -> Result<bool, Diagnostic> {
-    let tree = &document.tree;
-    let all = error_responses(&route.policy);
-    let Some(index) = tree.entry_index(operation.id, "responses") else {
-        if let Some(merged) = tree.get(operation.id, "responses") {
-            let message = "cannot add to `responses` inherited through a YAML merge key (`<<`)";
-            return Err(tree.diagnostic(merged, message, "define `responses` directly in this operation"));
-        }
-        let value: Map<String, Value> = all.into_iter().collect();
-        edits.insert_entries(operation.id, None, &[("responses".to_owned(), Value::Object(value))])?;
-        return Ok(true);
-    };
-    let map = tree.entries(operation.id)[index].1;
-    let missing: Vec<_> = all.into_iter().filter(|(status, _)| tree.get(map, status).is_none()).collect();
-    if missing.is_empty() {
-        return Ok(false);
-    }
-    // Keep a trailing `default` response last.
-    let default = tree.entry_index(map, "default").filter(|index| index + 1 == tree.entries(map).len());
-    let after = default.and_then(|index| index.checked_sub(1));
-    edits.insert_entries(map, after, &missing)?;
-    Ok(true)
-}
-
-/// Returns the Response Objects for oncegate's errors, sorted by status.
-fn error_responses(policy: &Policy) -> Vec<(String, Value)> {
+/// Returns the status and description of oncegate's errors, sorted by status.
+fn error_responses(policy: &Policy) -> Vec<(u16, String)> {
     let subject = match (policy.key.headers().next(), policy.key.fields().count()) {
         (Some(header), 1) => humanize::header(header),
         _ => format!("The key in {}", humanize::key_fields(policy)),
@@ -343,42 +305,23 @@ fn error_responses(policy: &Policy) -> Vec<(String, Value)> {
             "The key was used for a different request (key-reused).".to_owned(),
         ));
     }
-    all.push((503, "This request was not executed; retry with the same key after Retry-After.".to_owned()));
+    let others = [
+        (413, "The body is too large (request-too-large). This request was not executed."),
+        (502, "The API was unreachable or its response was lost. Idempotency-Status says whether it was executed."),
+        (503, "This request was not executed; retry with the same key after Retry-After."),
+        (504, "The API did not respond in time, and may still execute the request. Retry with the same key."),
+    ];
+    all.extend(others.map(|(status, description)| (status, description.to_owned())));
     all.sort_by_key(|(status, _)| *status);
-    let reference = format!("#/components/schemas/{SCHEMA_NAME}");
-    all.into_iter()
-        .map(|(status, description)| {
-            let content = json!({ "application/problem+json": { "schema": { "$ref": reference } } });
-            (status.to_string(), json!({ "description": description, "content": content }))
-        })
-        .collect()
+    all
 }
 
-fn add_schema(edits: &mut Edits<'_, '_>, document: &Document<'_>) -> Result<(), Diagnostic> {
-    let tree = &document.tree;
-    let nested_schema = |wrap: &[&str]| {
-        let mut value = problem_schema();
-        for name in wrap.iter().rev() {
-            value = json!({ *name: value });
-        }
-        value
-    };
-    let Some(index) = tree.entry_index(tree.root, "components") else {
-        return edits.insert_entries(
-            tree.root,
-            None,
-            &[("components".to_owned(), nested_schema(&["schemas", SCHEMA_NAME]))],
-        );
-    };
-    let components = tree.entries(tree.root)[index].1;
-    let Some(index) = tree.entry_index(components, "schemas") else {
-        return edits.insert_entries(components, None, &[("schemas".to_owned(), nested_schema(&[SCHEMA_NAME]))]);
-    };
-    let schemas = tree.entries(components)[index].1;
-    if tree.get(schemas, SCHEMA_NAME).is_some() {
-        return Ok(());
-    }
-    edits.insert_entries(schemas, None, &[(SCHEMA_NAME.to_owned(), nested_schema(&[]))])
+fn add_components(root: &mut Value) -> Option<()> {
+    entry(root, &["components", "schemas", SCHEMA_NAME], problem_schema())?;
+    let description = "What happened to the operation: executed, replayed, in-progress, released, not-executed, \
+                       mismatch, unknown, unrecorded or unprotected.";
+    let header = json!({ "description": description, "schema": { "type": "string" } });
+    entry(root, &["components", "headers", STATUS_HEADER], header).map(drop)
 }
 
 /// Returns the schema of oncegate's problem responses (RFC 9457), valid in both OpenAPI 3.0 and JSON Schema.

@@ -1,13 +1,15 @@
 //! Reads the version, servers, operations and header parameters of an OpenAPI document.
 
-use super::{
-    Diagnostic, Operations,
-    tree::{NodeId, NodeKind, Tree},
-};
+use serde_json::Value;
 
-/// A syntax tree with a supported `openapi` version.
-pub(super) struct Document<'a> {
-    pub(super) tree: Tree<'a>,
+use super::yaml::{self, text};
+
+/// An OpenAPI document with a supported version. Its errors and notes start with the document's name.
+#[derive(Clone, Debug)]
+pub struct Document {
+    pub(super) name: String,
+    pub(super) root: Value,
+    pub(super) is_json: bool,
 }
 
 /// A server URL from an OpenAPI document.
@@ -36,12 +38,13 @@ pub struct Operation {
     pub key: Option<(String, bool)>,
 }
 
-/// An operation's position in the tree: `item` is its Path Item Object and `id` its Operation Object.
+/// An operation of any method. `item` is its Path Item Object, and `pointer` the JSON Pointer of `value`.
 pub(super) struct OperationNode<'a> {
     pub(super) path: &'a str,
-    pub(super) item: NodeId,
+    pub(super) item: &'a Value,
     pub(super) method: http::Method,
-    pub(super) id: NodeId,
+    pub(super) value: &'a Value,
+    pub(super) pointer: String,
 }
 
 /// The keys of a Path Item Object that define operations.
@@ -70,80 +73,73 @@ impl Server {
     }
 }
 
-impl<'a> Document<'a> {
-    pub(super) fn read(tree: Tree<'a>) -> Result<Self, Diagnostic> {
-        if let Some(version) = tree.get(tree.root, "swagger") {
+impl Document {
+    /// Parses `source`, which is YAML or JSON. `name` is the file name to show in messages.
+    ///
+    /// # Errors
+    /// Returns a message for the user if `source` is not a supported OpenAPI document.
+    pub fn parse(name: &str, source: &str) -> Result<Self, String> {
+        let source = source.strip_prefix('\u{FEFF}').unwrap_or(source);
+        let root = yaml::parse(source).map_err(|error| format!("{name}:{error}"))?;
+        let is_json = serde_json::from_str::<serde::de::IgnoredAny>(source).is_ok();
+        let document = Self { name: name.to_owned(), root, is_json };
+        if document.root.get("swagger").is_some() {
             let hint = "convert it to OpenAPI 3 first, for example with `npx swagger2openapi`";
-            return Err(tree.diagnostic(version, "Swagger 2.0 is not supported", hint));
+            return Err(document.message("/swagger", "Swagger 2.0 is not supported", hint));
         }
-        let hint = "the document needs a top-level version, such as `openapi: 3.1.0`";
-        let Some(version) = tree.get(tree.root, "openapi") else {
-            return Err(tree.diagnostic(tree.root, "not an OpenAPI document: the `openapi` field is missing", hint));
-        };
-        let version_text = tree.scalar(version).unwrap_or_default();
-        if !["3.0", "3.1", "3.2"]
-            .iter()
-            .any(|known| version_text == *known || version_text.starts_with(&format!("{known}.")))
-        {
-            return Err(tree.diagnostic(
-                version,
-                format!("OpenAPI {version_text} is not supported"),
-                "use version 3.0, 3.1 or 3.2",
-            ));
+        let version = format!("{}.", text(&document.root["openapi"]).unwrap_or_default());
+        if !["3.0.", "3.1.", "3.2."].iter().any(|known| version.starts_with(known)) {
+            let hint = "use version 3.0, 3.1 or 3.2, such as `openapi: 3.1.0`";
+            return Err(document.message("/openapi", "the OpenAPI version is missing or not supported", hint));
         }
-        Ok(Self { tree })
+        Ok(document)
+    }
+
+    /// Formats an error or note about the value at the JSON Pointer `pointer`.
+    pub(super) fn message(&self, pointer: &str, message: &str, hint: &str) -> String {
+        format!("{}#{pointer}: {message}\n  hint: {hint}", self.name)
+    }
+
+    /// Follows local `$ref`s from `value`. Returns the target, and its JSON Pointer unless it is `value` itself. Returns
+    /// `None` for an external, dangling or circular reference.
+    pub(super) fn resolve<'a>(&'a self, mut value: &'a Value) -> Option<(&'a Value, Option<&'a str>)> {
+        let mut pointer = None;
+        for _ in 0..8 {
+            let Some(reference) = text(&value["$ref"]) else { return Some((value, pointer)) };
+            pointer = reference.strip_prefix('#');
+            value = self.root.pointer(pointer?)?;
+        }
+        None
     }
 
     /// Returns every operation under `paths`, regardless of method.
-    pub(super) fn operation_nodes(&self) -> Result<Vec<OperationNode<'_>>, Diagnostic> {
-        let tree = &self.tree;
+    pub(super) fn operation_nodes(&self) -> Result<Vec<OperationNode<'_>>, String> {
         let mut found = Vec::new();
-        let Some(paths) = tree.get(tree.root, "paths") else { return Ok(found) };
-        for &(key, value) in tree.entries(paths) {
-            let Some(path) = tree.scalar(key).filter(|path| path.starts_with('/')) else { continue };
-            let item = self.resolve_path_item(value)?;
-            for (name, method) in METHODS {
-                if let Some(id) = tree.get(item, name).filter(|&id| tree.is_map(id)) {
-                    found.push(OperationNode { path, item, method, id: tree.resolve_alias(id) });
-                }
+        for (path, item) in
+            self.root["paths"].as_object().into_iter().flatten().filter(|(path, _)| path.starts_with('/'))
+        {
+            let own = format!("/paths/{}", path.replace('~', "~0").replace('/', "~1"));
+            let (item, target) = self.resolve(item).ok_or_else(|| {
+                let hint = "bundle the document into one file first, for example with `npx @redocly/cli bundle`";
+                self.message(&own, "cannot resolve this `$ref`", hint)
+            })?;
+            for (name, method) in METHODS.into_iter().filter(|(name, _)| item[name].is_object()) {
+                let pointer = format!("{}/{name}", target.unwrap_or(&own));
+                found.push(OperationNode { path, item, method, value: &item[name], pointer });
             }
         }
         Ok(found)
     }
 
-    /// Follows aliases and local `$ref`s to a Path Item Object.
-    fn resolve_path_item(&self, mut id: NodeId) -> Result<NodeId, Diagnostic> {
-        let tree = &self.tree;
-        for _ in 0..8 {
-            id = tree.resolve_alias(id);
-            let Some(reference) = tree.get(id, "$ref") else { return Ok(id) };
-            let target = tree.scalar(reference).unwrap_or_default();
-            let Some(next) = tree.resolve_pointer(target) else {
-                let hint = "bundle the document into one file first, for example with `npx @redocly/cli bundle`";
-                return Err(tree.diagnostic(reference, format!("cannot resolve the path reference {target}"), hint));
-            };
-            id = next;
-        }
-        Err(tree.diagnostic(
-            id,
-            "this path has a circular or too deeply nested `$ref`",
-            "define the path item directly",
-        ))
-    }
-
     /// Returns the operation's servers, falling back to those of its path and then of the document.
-    pub(super) fn servers(&self, item: NodeId, operation: NodeId) -> Vec<Server> {
-        let tree = &self.tree;
-        let listed = [operation, item, tree.root].into_iter().find_map(|id| {
-            let servers = tree.get(id, "servers")?;
-            (!tree.items(servers).is_empty()).then_some(servers)
-        });
+    pub(super) fn servers(&self, operation: &OperationNode<'_>) -> Vec<Server> {
+        let mut lists =
+            [operation.value, operation.item, &self.root].into_iter().filter_map(|at| at["servers"].as_array());
         let mut servers: Vec<Server> = Vec::new();
-        for &server in listed.map(|list| tree.items(list)).unwrap_or_default() {
-            let Some(url) = tree.get_str(server, "url") else { continue };
-            let mut url = url.to_owned();
-            for &(name, variable) in tree.get(server, "variables").map(|all| tree.entries(all)).unwrap_or_default() {
-                if let (Some(name), Some(default)) = (tree.scalar(name), tree.get_str(variable, "default")) {
+        for server in lists.find(|list| !list.is_empty()).into_iter().flatten() {
+            let Some(mut url) = text(&server["url"]).map(str::to_owned) else { continue };
+            for (name, variable) in server["variables"].as_object().into_iter().flatten() {
+                if let Some(default) = text(&variable["default"]) {
                     url = url.replace(&format!("{{{name}}}"), default);
                 }
             }
@@ -163,69 +159,47 @@ impl<'a> Document<'a> {
     pub(super) fn find_parameter(
         &self,
         location: &str,
-        item: NodeId,
-        operation: NodeId,
+        operation: &OperationNode<'_>,
         matches_name: impl Fn(&str) -> bool,
     ) -> Option<(String, Option<bool>)> {
-        let tree = &self.tree;
-        let lists = [operation, item].into_iter().filter_map(|id| tree.get(id, "parameters"));
-        for &parameter in lists.flat_map(|list| tree.items(list)) {
-            let mut id = tree.resolve_alias(parameter);
-            if let Some(reference) = tree.get_str(id, "$ref") {
-                match tree.resolve_pointer(reference) {
-                    Some(target) => id = tree.resolve_alias(target),
-                    // External files are not loaded, so match on the name in the reference.
-                    None => {
-                        let name = reference.rsplit(['/', '#']).next().unwrap_or_default();
-                        let name = name.split('.').next().unwrap_or_default();
-                        if matches_name(name) {
-                            return Some((name.to_owned(), None));
-                        }
-                        continue;
-                    }
-                }
-            }
-            if tree.get_str(id, "in") == Some(location)
-                && let Some(name) = tree.get_str(id, "name").filter(|name| matches_name(name))
-            {
-                return Some((name.to_owned(), Some(tree.get_str(id, "required") == Some("true"))));
-            }
-        }
-        None
+        let lists = [operation.value, operation.item].into_iter().filter_map(|at| at["parameters"].as_array());
+        lists.flatten().find_map(|parameter| {
+            let (name, required) = match self.resolve(parameter) {
+                Some((parameter, _)) if parameter["in"] != location => return None,
+                Some((parameter, _)) => (text(&parameter["name"])?, Some(text(&parameter["required"]) == Some("true"))),
+                // External files are not loaded, so match on the name in the reference.
+                None => (text(&parameter["$ref"])?.rsplit(['/', '#']).next()?.split('.').next()?, None),
+            };
+            matches_name(name).then(|| (name.to_owned(), required))
+        })
     }
 
-    /// Returns the POST and PATCH operations.
-    pub(super) fn operations(&self) -> Result<Operations, Diagnostic> {
-        let tree = &self.tree;
-        let mut operations = Operations::default();
-        for OperationNode { path, item, method, id } in self.operation_nodes()? {
-            if tree.get(id, "callbacks").is_some_and(|callbacks| !tree.entries(callbacks).is_empty()) {
-                let message =
-                    format!("skipped the callbacks of {method} {path}: outgoing requests do not pass through oncegate");
-                operations.notes.push(tree.diagnostic(id, message, ""));
-            }
-            if method != http::Method::POST && method != http::Method::PATCH {
+    /// Returns the POST and PATCH operations in document order, and notes about skipped callbacks and webhooks.
+    ///
+    /// # Errors
+    /// Fails if a path refers to another file.
+    pub fn operations(&self) -> Result<(Vec<Operation>, Vec<String>), String> {
+        let (mut found, mut outgoing) = (Vec::new(), vec!["/webhooks".to_owned()]);
+        for operation in self.operation_nodes()? {
+            outgoing.push(format!("{}/callbacks", operation.pointer));
+            if operation.method != http::Method::POST && operation.method != http::Method::PATCH {
                 continue;
             }
-            let text = |key: &str| tree.get_str(id, key).filter(|text| !text.is_empty()).map(str::to_owned);
-            operations.found.push(Operation {
-                method,
-                path: path.to_owned(),
-                servers: self.servers(item, id),
-                id: text("operationId"),
-                summary: text("summary"),
+            let member = |key: &str| text(&operation.value[key]).filter(|text| !text.is_empty()).map(str::to_owned);
+            found.push(Operation {
+                method: operation.method.clone(),
+                path: operation.path.to_owned(),
+                servers: self.servers(&operation),
+                id: member("operationId"),
+                summary: member("summary"),
                 key: self
-                    .find_parameter("header", item, id, is_idempotency_header)
+                    .find_parameter("header", &operation, is_idempotency_header)
                     .map(|(name, required)| (name, required == Some(true))),
             });
         }
-        if let Some(webhooks) = tree.get(tree.root, "webhooks")
-            && matches!(tree.node(tree.resolve_alias(webhooks)).kind, NodeKind::Map(_))
-        {
-            let message = "skipped webhooks: outgoing requests do not pass through oncegate";
-            operations.notes.push(tree.diagnostic(webhooks, message, ""));
-        }
-        Ok(operations)
+        outgoing.retain(|at| self.root.pointer(at).and_then(Value::as_object).is_some_and(|map| !map.is_empty()));
+        let note = |at: &String| self.message(at, "skipped", "outgoing requests do not pass through oncegate");
+        Ok((found, outgoing.iter().map(note).collect()))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests for the starter configuration.
 
 use super::*;
-use crate::generate::openapi::operations;
+use crate::generate::openapi::Document;
 
 #[test]
 fn route_names_are_unique_and_kebab_case() {
@@ -36,7 +36,7 @@ fn sanitizes_path_parameter_names() {
 fn document_text_cannot_inject_toml() {
     let text = "openapi: 3.0.0\npaths:\n  /a\"b:\n    post:\n      operationId: \"x\\\"\\n[admin]\"\n      \
                 summary: \"one\\n[server]\\nlisten = 1\"\n";
-    let (config, _) = from_operations(&operations(text).unwrap().found, "a\nfile");
+    let (config, _) = from_operations(&Document::parse("api", text).unwrap().operations().unwrap().0, "a\nfile");
     assert!(config.lines().any(|line| line == "# one [server] listen = 1"), "{config}");
     assert!(config.lines().any(|line| line == r#"path = "/a\"b""#), "{config}");
     assert_eq!(config.matches("\n[server]\n").count(), 1, "{config}");

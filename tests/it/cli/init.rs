@@ -89,7 +89,7 @@ fn openapi_operations_become_routes() {
         ]
     );
     assert!(output.stdout.contains("# Move money 💸 / once\n"), "{}", output.stdout);
-    assert!(output.stderr.contains("ledger.json:25:5") || output.stderr.contains("webhooks"), "{output:?}");
+    assert!(output.stderr.contains("ledger.json#/webhooks"), "{output:?}");
 
     let output = run_cli(&["init", "--from-openapi", &fixture("references.yaml")]);
     let names: Vec<String> = routes(&output.stdout).into_iter().map(|route| route.0 + " " + &route.2).collect();
@@ -101,13 +101,13 @@ fn openapi_operations_become_routes() {
 fn invalid_openapi_is_reported_with_its_location() {
     let dir = tempfile::tempdir().unwrap();
     for (name, text, location) in [
-        ("old.yaml", "swagger: '2.0'\npaths: {}\n", "old.yaml:1:10"),
-        ("new.yaml", "openapi: 4.0.0\n", "new.yaml:1:10"),
-        ("none.yaml", "info:\n  title: x\n", "none.yaml:1:1"),
+        ("old.yaml", "swagger: '2.0'\npaths: {}\n", "old.yaml#/swagger"),
+        ("new.yaml", "openapi: 4.0.0\n", "new.yaml#/openapi"),
+        ("none.yaml", "info:\n  title: x\n", "none.yaml#/openapi"),
         ("torn.yaml", "openapi: 3.0.0\npaths: [\n", "torn.yaml:"),
-        ("torn.json", "{\"openapi\": \"3.0.0\",\n  \"paths\": {", "torn.json:2:12"),
+        ("torn.json", "{\"openapi\": \"3.0.0\",\n  \"paths\": {", "torn.json:2:"),
         ("empty.yaml", "", "empty.yaml:1:1"),
-        ("split.yaml", "openapi: 3.0.0\npaths:\n  /a:\n    $ref: a.yaml\n", "split.yaml:4:11"),
+        ("split.yaml", "openapi: 3.0.0\npaths:\n  /a:\n    $ref: a.yaml\n", "split.yaml#/paths/~1a"),
     ] {
         std::fs::write(dir.path().join(name), text).unwrap();
         let output = run_cli_in(dir.path(), &["init", "--from-openapi", name, "--out", "generated.toml"]);
