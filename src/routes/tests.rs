@@ -64,7 +64,7 @@ fn table(routes: Vec<Route>) -> RouteTable {
         policy: policy(&[Method::POST, Method::PATCH], false),
         index: routes.len(),
     };
-    let routes = routes.into_iter().map(Arc::new).collect();
+    let routes = routes.into_iter().enumerate().map(|(index, route)| Arc::new(Route { index, ..route })).collect();
     RouteTable { routes, defaults: Arc::new(defaults), authority: "own.example:9000".to_owned() }
 }
 

@@ -119,7 +119,7 @@ impl HealthChecker {
 
         // Last, so that claims are not admitted before the other reasons are set.
         if self.grace_until > now {
-            let message = "the store is empty; waiting for other instances to report whether it lost data";
+            let message = "the store is empty; waiting for other instances to report whether it had records";
             self.admission.suspend(SuspendReason::DataUnverified, message);
         } else {
             self.admission.resume(SuspendReason::DataUnverified);

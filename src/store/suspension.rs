@@ -70,7 +70,7 @@ impl SuspendReason {
     pub fn description(self) -> &'static str {
         match self {
             Self::ConfigUnverified => "store: configuration not verified yet",
-            Self::DataUnverified => "store: checking for data loss",
+            Self::DataUnverified => "store: data not verified yet",
             Self::DataLoss => "store: data loss detected, new keys suspended",
             Self::Full => "store: full",
             Self::LowDisk => "store: low disk space",
@@ -109,7 +109,7 @@ impl fmt::Display for SuspendReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::ConfigUnverified => "configuration not verified yet",
-            Self::DataUnverified => "checking for data loss",
+            Self::DataUnverified => "data not verified yet",
             Self::DataLoss => "data loss detected",
             Self::Full => "the store is full",
             Self::LowDisk => "low disk space",

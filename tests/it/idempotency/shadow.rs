@@ -135,8 +135,8 @@ fn shadow_only_config_is_ready_without_a_store() {
     let config = std::fs::read_to_string(proxy.config.file()).unwrap();
     std::fs::write(proxy.config.file(), config.replace("mode = \"shadow\"", "mode = \"enforce\"")).unwrap();
     proxy.sighup();
-    proxy.wait_event("reloaded");
-    assert_eq!(proxy.admin_get("/readyz").status, 503);
+    proxy.wait_log_text("not reloaded: cannot compare");
+    assert_eq!(proxy.admin_get("/readyz").status, 200);
 }
 
 #[test]

@@ -23,12 +23,9 @@ fn shadow_instance_starts_on_a_locked_file_and_enforces_only_once_it_is_open() {
     proxy.wait_log_text("in use by another process");
     proxy.send(&Req::pay("k2")).expect(201, "", "");
 
-    enforcing.write();
-    proxy.sighup();
-    proxy.wait_event("reloaded");
-    assert_eq!(proxy.admin_get("/readyz").status, 503);
-    assert_eq!(proxy.send(&Req::pay("k1")).problem_type(), "store-unavailable");
+    assert!(proxy.reload(&enforcing).unwrap_err().contains("cannot compare"));
     owner.kill_9();
+    proxy.wait_until("the reload succeeds", || proxy.reload(&enforcing).is_ok());
     proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
 }

@@ -41,7 +41,7 @@ fn store_outage_does_not_affect_requests() {
 }
 
 #[test]
-fn unusable_redis_does_not_stop_a_shadow_instance_and_enforcing_fails_closed() {
+fn unusable_redis_does_not_stop_a_shadow_instance_and_prevents_a_reload_to_enforce() {
     for (setting, bad, good) in [("requirepass", "other", "secret"), ("maxmemory-policy", "allkeys-lru", "noeviction")]
     {
         let mut redis = RedisServer::start_with(&["--requirepass", "secret", &format!("--{setting}"), bad]);
@@ -52,12 +52,9 @@ fn unusable_redis_does_not_stop_a_shadow_instance_and_enforcing_fails_closed() {
         proxy.wait_log_text("the store cannot be used");
         proxy.send(&Req::pay("k1")).expect(201, "", "");
 
-        enforcing.write();
-        proxy.sighup();
-        proxy.wait_event("reloaded");
-        assert_eq!(proxy.admin_get("/readyz").status, 503);
-        assert_eq!(proxy.send(&Req::pay("k2")).problem_type(), "store-unavailable");
+        assert!(proxy.reload(&enforcing).unwrap_err().contains("cannot compare"));
         assert_eq!(redis.command(&["CONFIG", "SET", setting, good]), "+OK\r\n");
+        proxy.wait_until("the reload succeeds", || proxy.reload(&enforcing).is_ok());
         proxy.send_until_settled(&Req::pay("k2")).expect(201, "", "executed");
         assert_eq!(upstream.executions("k2"), 1);
     }

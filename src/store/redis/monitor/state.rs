@@ -147,7 +147,7 @@ impl NodeHealth {
                 redis,
                 reason,
                 "new claims suspended on a cluster node: the node is empty; waiting for other instances to report \
-                 whether it lost data"
+                 whether it had records"
             );
         }
     }
