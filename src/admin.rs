@@ -81,7 +81,7 @@ impl fmt::Debug for Settings {
 pub struct Admin {
     auth: Arc<Auth>,
     readiness_check: ReadinessCheck,
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     shadow_stats: Arc<ShadowRegistry>,
     shutdown: Shutdown,
     drain: Arc<Notify>,
@@ -92,7 +92,7 @@ impl Admin {
     /// Creates the admin API. `drain` is notified on each `POST /drain`.
     pub fn new(
         settings: &Settings,
-        store: Arc<dyn Store>,
+        store: Arc<Store>,
         shadow_stats: Arc<ShadowRegistry>,
         shutdown: Shutdown,
         drain: Arc<Notify>,

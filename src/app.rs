@@ -56,7 +56,7 @@ const EXIT_MARGIN: Duration = Duration::from_secs(1);
 /// A running oncegate instance. Dropping it does not stop it: call [`App::stop`].
 pub struct App {
     settings: Settings,
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     upstream: Arc<Upstream>,
     verifier: Option<Arc<Verifier>>,
     server: Arc<Server>,

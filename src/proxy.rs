@@ -169,7 +169,7 @@ impl ConfigSnapshot {
 /// The state shared by all requests of one oncegate instance.
 pub struct Proxy {
     pub(crate) config: ArcSwap<ConfigSnapshot>,
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     hash_key: HashKey,
     pub(crate) shutdown: Shutdown,
     pub(crate) metrics: Arc<Metrics>,
@@ -195,7 +195,7 @@ impl Proxy {
     #[must_use]
     pub fn new(
         config: ConfigSnapshot,
-        store: Arc<dyn Store>,
+        store: Arc<Store>,
         hash_key: HashKey,
         shadow_stats: Arc<ShadowRegistry>,
         shutdown: Shutdown,

@@ -1,22 +1,38 @@
-//! Record storage: the [`Store`] trait and its memory, embedded and Redis backends.
+//! Record storage: one [`Store`] over a memory, embedded or Redis [`Backend`].
 //!
 //! A store provides compare-and-swap on records with expiry. It contains no policy: [`crate::idempotency`] decides what
 //! to write and how to respond when the store fails.
 
-use std::{future::Future, pin::Pin, sync::Arc};
-
-use bytes::Bytes;
-use tokio::runtime::Handle;
-
-use self::encoding::encrypt::RecordEncoder;
-pub use self::listing::{Cursor, IndexPage, IndexProgress, ListedRecord, Page};
-use crate::{
-    idempotency::{ClaimToken, Expect, RecordId, StoredRecord, SwapResult, Write},
-    runtime::memory_budget::MemoryBudget,
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
 };
 
+use bytes::Bytes;
+use tokio::{sync::Notify, time::timeout};
+
+use self::{
+    backend::{Change, Part, Selection, When, Written},
+    health::HealthTracker,
+    listing::MAX_PAGE_SIZE,
+    rows::RowCodec,
+    suspension::{SuspendReason, Suspensions},
+    usage::{MIN_ESTIMATED_BYTES, Usage, UsageEstimate},
+};
+use crate::{
+    idempotency::{
+        ClaimToken, Expect, RecordId, StoredRecord, SwapResult, Write,
+        swap::{Condition, Phase, Transition},
+    },
+    runtime::memory_budget::MemoryBudget,
+    telemetry::metrics::{StoreMetrics, StoreOp},
+};
+
+pub mod backend;
 mod credentials;
-mod deferred;
 pub mod embedded;
 mod encoding;
 mod error;
@@ -27,10 +43,10 @@ pub mod id_settings;
 pub mod inspect;
 pub mod listing;
 pub mod memory;
-mod metered;
+mod open;
 pub mod redis;
-mod response_memory;
 pub mod retry;
+mod rows;
 mod settings;
 pub mod suspension;
 mod tombstones;
@@ -38,164 +54,350 @@ pub mod unresolved;
 pub mod usage;
 
 pub use self::{
+    backend::Backend,
     credentials::{CredentialReader, CredentialSource, Credentials, Rotation},
     error::{BoxError, OpenError, StoreError},
     health::Health,
-    metered::metered,
+    listing::{Cursor, IndexProgress, ListedRecord, Page},
+    open::{open, open_backend, open_or_retry, open_with_budget},
     settings::{ClusterAddress, Location, QUARANTINE, RedisAddress, RedisEndpoint, SentinelAddress, Settings},
 };
 
-/// The future returned by store operations, boxed so that [`Store`] can be a trait object.
-pub type StoreFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + Send + 'a>>;
+/// How many times a read starts over because its large record was replaced.
+const MAX_READ_ATTEMPTS: usize = 4;
 
-/// Linearizable record storage with expiry, timed by the store's own clock.
+/// Linearizable record storage with expiry, timed by the backend's clock.
 ///
 /// Every operation finishes within `store.timeout`, except that a listing or a large response is transferred in steps
 /// that may queue and take one timeout each. Dropping a future leaves the result unknown, as with
-/// [`StoreError::Indeterminate`].
-pub trait Store: Send + Sync + 'static {
-    /// Atomically applies `write` if the record matches `expect`, as specified by
-    /// [`RecordSlot::swap`](crate::idempotency::RecordSlot::swap).
+/// [`StoreError::Indeterminate`]. Every method fails with a [`StoreError`] if the backend does.
+pub struct Store {
+    /// Empty while [`open_or_retry`] is still trying.
+    backend: OnceLock<Box<dyn Backend>>,
+    rows: RowCodec,
+    suspensions: Suspensions,
+    usage: UsageEstimate,
+    /// Set by [`start_health_checks`](Self::start_health_checks).
+    metrics: OnceLock<StoreMetrics>,
+    /// Triggers an immediate health check.
+    recheck: Arc<Notify>,
+    /// These two are from the latest [`Health`].
+    data_losses: AtomicU64,
+    is_sharded: AtomicBool,
+}
+
+impl Store {
+    /// Creates a store over `backend` that counts the responses it reads against `budget`.
+    #[must_use]
+    pub fn new(backend: Box<dyn Backend>, settings: &Settings, budget: &MemoryBudget) -> Self {
+        Self { backend: OnceLock::from(backend), ..Self::without_backend(settings, budget) }
+    }
+
+    fn without_backend(settings: &Settings, budget: &MemoryBudget) -> Self {
+        Self {
+            backend: OnceLock::new(),
+            rows: RowCodec::new(settings, budget),
+            suspensions: Suspensions::default(),
+            usage: UsageEstimate::default(),
+            metrics: OnceLock::new(),
+            recheck: Arc::default(),
+            data_losses: AtomicU64::new(0),
+            is_sharded: AtomicBool::new(false),
+        }
+    }
+
+    /// Atomically applies `write` if the record matches `expect`, as specified by [`Transition::new`].
     ///
     /// Makes one attempt. On success the write is as durable as the backend allows. A refused swap returns the existing
-    /// record, but omits a large response unless `Write::needs_response` is true.
-    ///
-    /// After an operator releases a record, its former claim holder cannot recreate it by renewing or by marking it
-    /// unknown. If the holder later receives the upstream's response, that response is still stored.
-    fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult>;
+    /// record, but omits a large response unless [`Write::needs_response`] is true.
+    pub async fn swap(&self, id: &RecordId, expect: Expect, write: &Write) -> Result<SwapResult, StoreError> {
+        // Rare paths are boxed, because this future is part of every request's.
+        if let (Expect::Unreadable, Write::Delete) = (expect, write) {
+            return Box::pin(self.delete_unreadable(id)).await;
+        }
+        let claim = if let Write::Claim(record) = write { Some(record.token) } else { None };
+        let result = match claim.and_then(|_| self.suspensions.reason()) {
+            Some(reason) => Err(StoreError::Suspended(reason)),
+            None => {
+                let started = Instant::now();
+                let result = self.write(id, expect, write).await;
+                self.record(operation(expect, write), started, result)
+            }
+        };
+        let Some(token) = claim else { return result };
+        match result {
+            Ok(swapped) => self.verify_claim(token, swapped),
+            Err(error @ (StoreError::Suspended(_) | StoreError::Refused(_))) if expect == Expect::Absent => {
+                Box::pin(self.read_instead_of_claim(id, token, error)).await
+            }
+            Err(error) => Err(error),
+        }
+    }
 
-    /// Returns the record, if it exists and has not expired.
-    fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>>;
+    async fn write(&self, id: &RecordId, expect: Expect, write: &Write) -> Result<SwapResult, StoreError> {
+        let (backend, Transition { when, tombstone }) = (self.backend()?, Transition::new(expect, write));
+        let size = write.response_size();
+        let pending = (size >= MIN_ESTIMATED_BYTES).then(|| self.usage.begin_write(size as u64));
+        let change = Change {
+            row: match write.record() {
+                Some(record) => Some(self.rows.encode(id, record, size).await?),
+                None => None,
+            },
+            is_claim: matches!(write, Write::Claim(_)),
+            // A lost renewal is repeated anyway, and a lost release only leaves a claim whose lease expires.
+            replicate: matches!(write, Write::Claim(_) | Write::Complete(_) | Write::MarkUnknown(_)),
+            tombstone,
+        };
+        let written = backend.write(id, When::Matches(&when), &change).await;
+        drop(change);
+        if pending.map(drop).is_some() && self.usage.is_check_due() {
+            self.recheck.notify_one();
+        }
+        let current = match written.inspect_err(|error| self.adopt_suspension(error))? {
+            Written::Created => return Ok(SwapResult::applied(expect, true)),
+            Written::Changed => return Ok(SwapResult::applied(expect, false)),
+            Written::Conflict(None) => None,
+            Written::Conflict(Some(row)) => {
+                self.rows.decode(backend, id, row, |current| write.needs_response(current)).await?
+            }
+        };
+        Ok(SwapResult::refused(expect, write, current))
+    }
 
-    /// Reports data loss and low capacity.
-    fn health(&self) -> StoreFuture<'_, Health>;
+    /// Suspends all claims after the backend has refused one, unless only a shard is affected.
+    fn adopt_suspension(&self, error: &StoreError) {
+        // Without health checks, nothing would end the suspension.
+        if let StoreError::Suspended(reason) | StoreError::UnsafeClaim(reason) = error
+            && self.metrics.get().is_some()
+            && !self.is_sharded.load(Relaxed)
+        {
+            self.suspensions.suspend_silently(*reason);
+            self.recheck.notify_one();
+        }
+    }
 
-    /// Atomically stores `new`, if given, provided that the stored settings equal `expected`. Returns the settings that
-    /// are stored afterwards, or `None` if there are none.
-    ///
-    /// The value is opaque to the store and never expires. See [`id_settings`].
-    fn swap_settings<'a>(&'a self, expected: Option<&'a [u8]>, new: Option<&'a [u8]>)
-    -> StoreFuture<'a, Option<Bytes>>;
+    /// Checks the result of a claim against a suspension that began while it was being written.
+    fn verify_claim(&self, token: ClaimToken, swapped: SwapResult) -> Result<SwapResult, StoreError> {
+        // A lack of space does not affect a claim that is already stored.
+        let Some(reason) = self.suspensions.reason().filter(|reason| !reason.allows_bypass()) else {
+            return Ok(swapped);
+        };
+        match &swapped {
+            SwapResult::Conflict { current } if current.as_ref().is_none_or(|found| found.record.token != token) => {
+                if reason.allows_replay() {
+                    Ok(swapped)
+                } else {
+                    Err(StoreError::Suspended(reason))
+                }
+            }
+            SwapResult::Applied | SwapResult::Recreated | SwapResult::Conflict { .. } => {
+                Err(StoreError::UnsafeClaim(reason))
+            }
+        }
+    }
+
+    /// Returns the existing record after a claim was refused with `refusal`, so that replays work while the store is
+    /// suspended, full or read-only.
+    async fn read_instead_of_claim(
+        &self,
+        id: &RecordId,
+        token: ClaimToken,
+        refusal: StoreError,
+    ) -> Result<SwapResult, StoreError> {
+        let reason = if let StoreError::Suspended(reason) = refusal { Some(reason) } else { None };
+        let allows_replay = reason.is_none_or(SuspendReason::allows_replay);
+        let read = match self.read(id).await {
+            // Retry once: a slow store may still confirm that there is no record.
+            Err(StoreError::Indeterminate(_)) => self.read(id).await,
+            read => read,
+        };
+        match (read, reason) {
+            // An earlier attempt wrote this claim. It was neither verified nor replicated, so it must not be used.
+            (Ok(Some(found)), _) if found.record.token == token => {
+                Err(reason.map_or_else(|| refusal.for_existing_record(), StoreError::UnsafeClaim))
+            }
+            (Ok(current @ Some(_)), _) if allows_replay => Ok(SwapResult::Conflict { current }),
+            (Err(error @ (StoreError::Corrupt(_) | StoreError::MemoryLimit | StoreError::Disappeared)), _)
+                if allows_replay =>
+            {
+                Err(error)
+            }
+            // The checks are failing because the store is down. Report an outage, so that `store_down` applies.
+            (
+                Err(StoreError::NotSent(error) | StoreError::Indeterminate(error)),
+                Some(SuspendReason::ConfigUnverified | SuspendReason::DataUnverified),
+            ) => Err(StoreError::NotSent(error)),
+            // A record may exist, so a read without a reply must not lead to a bypass.
+            (Err(error @ (StoreError::NotSent(_) | StoreError::Indeterminate(_))), _)
+                if reason.is_none_or(SuspendReason::allows_bypass) =>
+            {
+                Err(error)
+            }
+            (Ok(_) | Err(_), _) => Err(refusal),
+        }
+    }
+
+    /// Deletes the record only if it cannot be decoded. It has no usable token, so its first bytes identify it.
+    async fn delete_unreadable(&self, id: &RecordId) -> Result<SwapResult, StoreError> {
+        let changed = || StoreError::Indeterminate("the record changed while it was being released".into());
+        let backend = self.backend()?;
+        let Some(row) = backend.read(id, Part::Head).await? else { return Ok(SwapResult::Conflict { current: None }) };
+        // The head can be valid while the response is corrupt.
+        match self.rows.decode(backend, id, row.clone(), |_| true).await {
+            Err(StoreError::Corrupt(_)) => {}
+            decoded => return Ok(SwapResult::Conflict { current: Some(decoded?.ok_or_else(changed)?) }),
+        }
+        match backend.write(id, When::HasHead(&row.bytes), &Change::default()).await? {
+            Written::Created | Written::Changed => Ok(SwapResult::Applied),
+            Written::Conflict(None) => Ok(SwapResult::Conflict { current: None }),
+            Written::Conflict(Some(_)) => Err(changed()),
+        }
+    }
 
     /// Deletes a completed record, provided that it still has this token. Returns whether it was deleted.
     ///
-    /// Unlike an operator's release, this leaves no tombstone for each record, so it frees space in a full store.
-    fn purge<'a>(&'a self, id: &'a RecordId, token: ClaimToken) -> StoreFuture<'a, bool> {
-        Box::pin(
-            async move { Ok(self.swap(id, Expect::AnyState(token), &Write::Delete).await? == SwapResult::Applied) },
-        )
+    /// Unlike an operator's release, this leaves no tombstone, so it frees space in a full store.
+    pub async fn purge(&self, id: &RecordId, token: ClaimToken) -> Result<bool, StoreError> {
+        let when = Condition { phases: &[Phase::Completed], token: Some(token), min_unknown_for: Default::default() };
+        let (started, delete) = (Instant::now(), Change::default());
+        let written = self.backend()?.write(id, When::Matches(&when), &delete).await;
+        Ok(self.record(StoreOp::Release, started, written)? == Written::Changed)
     }
 
-    /// Returns how full the store is, without I/O. Backends instead report their measurements in [`Health`], from
-    /// which [`suspension::AdmissionStore`] computes this value.
-    fn usage(&self) -> usage::Usage {
-        usage::Usage::default()
+    /// Returns the record, if it exists and has not expired.
+    pub async fn read(&self, id: &RecordId) -> Result<Option<StoredRecord>, StoreError> {
+        let started = Instant::now();
+        let read = Box::pin(async {
+            let backend = self.backend()?;
+            for _ in 0..MAX_READ_ATTEMPTS {
+                let Some(row) = backend.read(id, Part::Head).await? else { return Ok(None) };
+                if let Some(stored) = self.rows.decode(backend, id, row, |_| true).await? {
+                    return Ok(Some(stored));
+                }
+            }
+            Err(StoreError::Indeterminate("the record kept changing while it was being read".into()))
+        });
+        self.record(StoreOp::Get, started, read.await)
     }
 
-    /// Returns whether records are spread over shards that fail independently.
-    ///
-    /// If so, [`StoreError::Suspended`] applies to one shard only.
-    fn is_sharded(&self) -> bool;
-
-    /// Returns how many data losses this instance has detected, or learned of from other instances. Always 0 for a
-    /// backend that cannot lose records while it is open.
-    fn data_loss_count(&self) -> u64 {
-        0
+    /// Returns a page of up to `limit` records, capped at [`MAX_PAGE_SIZE`], or `None` if the cursor is not from this
+    /// store. The work per call is bounded regardless of the store's size.
+    pub async fn list(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<Page>, StoreError> {
+        let started = Instant::now();
+        self.record(StoreOp::List, started, self.list_unmetered(which, from, limit).await)
     }
 
-    /// Returns a page of up to `limit` records, capped at [`MAX_PAGE_SIZE`](listing::MAX_PAGE_SIZE), or `None` if the
-    /// cursor is not from this store. The work per call is bounded regardless of the store's size.
-    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>>;
-
-    /// Returns up to `limit` claimed and unknown records with IDs above `after`, in ID order. The work does not depend
-    /// on the number of completed records.
-    ///
-    /// The records come from an advisory index, which no decision about a request uses. The default implementation has
-    /// no index, and returns an empty, incomplete page.
-    fn list_unresolved(&self, _after: Option<RecordId>, _limit: usize) -> StoreFuture<'_, IndexPage> {
-        Box::pin(async { Ok(IndexPage::default()) })
+    /// Keeps background counts out of the latency and error metrics.
+    async fn list_unmetered(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<Page>, StoreError> {
+        let page = self.backend()?.scan(which, from, limit.clamp(1, MAX_PAGE_SIZE)).await?;
+        Ok(page.map(|Page { records, next, is_complete }| {
+            let records = records.iter().map(|(id, row)| ListedRecord { id: *id, summary: self.rows.summary(id, row) });
+            Page { records: records.collect(), next, is_complete }
+        }))
     }
 
-    /// Does a bounded amount of work to complete the index, if it is incomplete.
-    fn maintain_index(&self) -> StoreFuture<'_, IndexProgress> {
-        Box::pin(async { Ok(IndexProgress::Idle) })
+    /// See [`Backend::rebuild_index`].
+    pub async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {
+        self.backend()?.rebuild_index(restart).await
     }
 
-    /// Marks the index as incomplete, so that it is rebuilt. Returns `false` if this store never needs a rebuild.
-    fn invalidate_index(&self) -> StoreFuture<'_, bool> {
-        Box::pin(async { Ok(false) })
+    /// See [`Backend::swap_settings`] and [`id_settings`].
+    pub async fn swap_settings(
+        &self,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, StoreError> {
+        self.backend()?.swap_settings(expected, new).await
     }
 
     /// Checks that the store is reachable and can accept claims. Used for readiness.
-    fn ping(&self) -> StoreFuture<'_, ()>;
-}
+    pub async fn ping(&self) -> Result<(), StoreError> {
+        let started = Instant::now();
+        self.record(StoreOp::Ping, started, self.backend()?.ping().await)?;
+        self.suspensions.reason().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
+    }
 
-/// Opens the configured store with no memory limit on the responses read from it.
-///
-/// # Errors
-/// See [`open_with_budget`].
-pub async fn open(settings: &Settings) -> Result<Arc<dyn Store>, OpenError> {
-    open_with_budget(settings, &MemoryBudget::new(u64::MAX), &Arc::default()).await
-}
-
-/// Opens the configured store, counting responses read from disk or Redis against the memory `budget`.
-///
-/// Each runtime in `workers` gets its own Redis connection. If Redis is unreachable, the store still opens, and its
-/// operations fail until it connects.
-///
-/// # Errors
-/// Returns an [`OpenError`] if the store is locked, damaged or misconfigured.
-pub async fn open_with_budget(
-    settings: &Settings,
-    budget: &MemoryBudget,
-    workers: &Arc<[Handle]>,
-) -> Result<Arc<dyn Store>, OpenError> {
-    let store: Arc<dyn Store> = match &settings.location {
-        Location::Memory => Arc::new(memory::MemoryStore::new()),
-        Location::File(path) => {
-            let (path, timeout, max_size) = (path.clone(), settings.timeout, settings.max_size);
-            let encoder = RecordEncoder::new(&settings.keys);
-            let opened = tokio::task::spawn_blocking({
-                let path = path.clone();
-                move || embedded::open(&path, timeout, max_size, encoder)
-            });
-            match opened.await {
-                Ok(opened) => Arc::new(opened?.with_memory_budget(budget)),
-                Err(error) => return Err(OpenError::File { path, source: error.into() }),
+    /// Starts recording `metrics`, and suspending claims on data loss or low capacity.
+    ///
+    /// Runs one check before returning, then checks in the background until the store is dropped. Claims are suspended
+    /// until a check has succeeded.
+    pub async fn start_health_checks(self: &Arc<Self>, metrics: StoreMetrics) {
+        self.suspensions.suspend_silently(SuspendReason::DataUnverified);
+        self.metrics.get_or_init(|| metrics);
+        let mut tracker = HealthTracker::default();
+        self.check_health(&mut tracker).await;
+        let (store, recheck) = (Arc::downgrade(self), Arc::clone(&self.recheck));
+        tokio::spawn(async move {
+            loop {
+                let _ = timeout(tracker.next_check(), recheck.notified()).await;
+                let Some(store) = store.upgrade() else { return };
+                store.check_health(&mut tracker).await;
             }
+        });
+    }
+
+    async fn check_health(&self, tracker: &mut HealthTracker) {
+        let started = Instant::now();
+        self.usage.begin_check();
+        let result = self.record(StoreOp::Health, started, async { self.backend()?.health().await }.await);
+        self.metrics.get().inspect(|metrics| metrics.set_up(result.is_ok()));
+        // After a failure, claims stay as they are. A backend that can lose data also checks for that in each claim.
+        let Ok(health) = result else { return };
+        self.usage.finish_check(health.space);
+        self.data_losses.store(health.data_losses, Relaxed);
+        self.is_sharded.store(health.is_sharded, Relaxed);
+        tracker.apply(&health, &self.suspensions);
+    }
+
+    /// Returns the set of active suspensions.
+    #[must_use]
+    pub fn suspensions(&self) -> &Suspensions {
+        &self.suspensions
+    }
+
+    /// Returns how full the store is, without I/O.
+    #[must_use]
+    pub fn usage(&self) -> Usage {
+        Usage { ratio: self.usage.ratio(), is_suspended: self.suspensions.reason().is_some() }
+    }
+
+    /// Returns the fraction of the size limit that was in use at the last check, or `None` if there is no known limit.
+    #[must_use]
+    pub fn measured_usage(&self) -> Option<f64> {
+        self.usage.measured_ratio()
+    }
+
+    /// Returns [`Health::data_losses`] as of the last check.
+    #[must_use]
+    pub fn data_loss_count(&self) -> u64 {
+        self.data_losses.load(Relaxed)
+    }
+
+    fn backend(&self) -> Result<&dyn Backend, StoreError> {
+        let not_open = || StoreError::NotSent("it could not be opened; see the earlier error".into());
+        self.backend.get().map(Box::as_ref).ok_or_else(not_open)
+    }
+
+    /// Adds an operation that began at `started` to the metrics, and returns its result.
+    fn record<T>(&self, op: StoreOp, started: Instant, result: Result<T, StoreError>) -> Result<T, StoreError> {
+        if let Some(metrics) = self.metrics.get() {
+            metrics.record_operation(op, started.elapsed(), result.as_ref().err().map(StoreError::kind));
         }
-        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
-            let store = redis::RedisStore::start(settings, budget, workers)?;
-            store.wait_for_first_connect().await?;
-            Arc::new(store)
-        }
-    };
-    #[cfg(any(test, feature = "failpoints"))]
-    let store = failpoints::wrap(store);
-    Ok(store)
+        result
+    }
 }
 
-/// Like [`open_with_budget`], but logs a locked, damaged or misconfigured store and keeps trying in the background.
-/// Operations fail until the store is usable.
-///
-/// # Errors
-/// Fails only if the OS random number generator does.
-pub async fn open_or_retry(
-    settings: &Settings,
-    budget: &MemoryBudget,
-    workers: &Arc<[Handle]>,
-) -> Result<Arc<dyn Store>, OpenError> {
-    let error = match open_with_budget(settings, budget, workers).await {
-        Ok(store) => return Ok(store),
-        Err(error) => error,
-    };
-    tracing::error!("starting without the store, because no route enforces idempotency: {error}");
-    let store: Arc<dyn Store> = match error {
-        // A Redis store reconnects and repeats its checks by itself.
-        OpenError::Unusable(_) => Arc::new(redis::RedisStore::start(settings, budget, workers)?),
-        OpenError::InUse(_) | OpenError::File { .. } => {
-            Arc::new(deferred::DeferredStore::start(settings.clone(), budget.clone(), &error))
-        }
-    };
-    Ok(store)
+/// Returns the metric label of a swap.
+fn operation(expect: Expect, write: &Write) -> StoreOp {
+    match write {
+        Write::Claim(_) if expect == Expect::Absent => StoreOp::Claim,
+        Write::Claim(_) => StoreOp::Takeover,
+        Write::Renew(_) => StoreOp::Renew,
+        Write::Complete(_) => StoreOp::Complete,
+        Write::MarkUnknown(_) => StoreOp::MarkUnknown,
+        Write::Delete | Write::Restore(_) => StoreOp::Release,
+    }
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

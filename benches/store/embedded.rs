@@ -125,7 +125,7 @@ pub(crate) async fn fill(file: &Path, from: u64, size: u64) -> Result<()> {
 }
 
 /// Opens the store and returns the time that took.
-async fn open(file: &Path) -> Result<(Arc<dyn Store>, Duration)> {
+async fn open(file: &Path) -> Result<(Arc<Store>, Duration)> {
     let settings = workload::settings(&format!("file:{}", file.display()))?;
     loop {
         let started = Instant::now();

@@ -74,7 +74,7 @@ async fn seed(url: &str, completed: u64) -> Result<()> {
     Ok(())
 }
 
-async fn execute(store: &dyn Store, id: RecordId) -> Result<()> {
+async fn execute(store: &Store, id: RecordId) -> Result<()> {
     let claim = claim(id, Duration::from_secs(600));
     let response = StoredResponse {
         status: Some(StatusCode::CREATED),
@@ -85,7 +85,7 @@ async fn execute(store: &dyn Store, id: RecordId) -> Result<()> {
     apply(store, id, Expect::HeldBy(claim.token), claim.settle(Settlement::Complete(response))).await
 }
 
-async fn apply(store: &dyn Store, id: RecordId, expect: Expect, write: Write) -> Result<()> {
+async fn apply(store: &Store, id: RecordId, expect: Expect, write: Write) -> Result<()> {
     let swapped = store.swap(&id, expect, &write).await?;
     if swapped == SwapResult::Applied { Ok(()) } else { Err(format!("record {id}: {swapped:?}").into()) }
 }

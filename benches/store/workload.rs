@@ -82,7 +82,7 @@ pub(crate) fn app_settings(url: &str) -> Result<config::Settings> {
 }
 
 /// Adds long-lived records, in record ID order if `is_sorted`.
-pub(crate) async fn fill(store: &Arc<dyn Store>, numbers: Range<u64>, is_sorted: bool) -> Result<RunStats> {
+pub(crate) async fn fill(store: &Arc<Store>, numbers: Range<u64>, is_sorted: bool) -> Result<RunStats> {
     let mut numbers: Vec<u64> = numbers.collect();
     if is_sorted {
         numbers.sort_by_cached_key(|number| id_prefix(*number));
@@ -91,19 +91,19 @@ pub(crate) async fn fill(store: &Arc<dyn Store>, numbers: Range<u64>, is_sorted:
 }
 
 /// Runs the measured workload on a store of `size` records.
-pub(crate) async fn measure(store: &Arc<dyn Store>, size: u64) -> Result<RunStats> {
+pub(crate) async fn measure(store: &Arc<Store>, size: u64) -> Result<RunStats> {
     let first = FIRST_TEMPORARY_RECORD * size.ilog10() as u64;
     run_pairs(store, first..first + PAIRS, MEASURE_CONCURRENCY, SHORT_RETENTION).await
 }
 
 /// Writes at full load until the process is killed.
-pub(crate) async fn run_forever(store: &Arc<dyn Store>, size: u64) -> Result<RunStats> {
+pub(crate) async fn run_forever(store: &Arc<Store>, size: u64) -> Result<RunStats> {
     let first = FIRST_TEMPORARY_RECORD * size.ilog10() as u64 + PAIRS;
     run_pairs(store, first..u64::MAX, FILL_CONCURRENCY, SHORT_RETENTION).await
 }
 
 /// Reads random records one at a time. Returns the mean latency in microseconds.
-pub(crate) async fn read(store: &Arc<dyn Store>, size: u64) -> Result<f64> {
+pub(crate) async fn read(store: &Arc<Store>, size: u64) -> Result<f64> {
     let started = Instant::now();
     for read in 0..READS {
         // Use a hash as a deterministic random number.
@@ -117,7 +117,7 @@ pub(crate) async fn read(store: &Arc<dyn Store>, size: u64) -> Result<f64> {
 }
 
 async fn run_pairs(
-    store: &Arc<dyn Store>,
+    store: &Arc<Store>,
     numbers: impl Iterator<Item = u64> + Send + 'static,
     concurrency: u64,
     retention: Duration,
@@ -150,7 +150,7 @@ async fn run_pairs(
 
 /// Claims and completes one record. Returns how many times the claim was rejected first.
 async fn run_pair(
-    store: &dyn Store,
+    store: &Store,
     number: u64,
     retention: Duration,
     claims: &mut LatencyHistogram,

@@ -31,7 +31,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Evaluates readiness on demand from the shutdown phase, the store and the JWT keys.
 pub(super) struct ReadinessCheck {
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     shutdown: Shutdown,
     /// The cached ping result. The lock is held during a ping so that only one runs at a time.
     last_ping: Mutex<Option<(Instant, Result<(), &'static str>)>>,
@@ -43,7 +43,7 @@ pub(super) struct ReadinessCheck {
 }
 
 impl ReadinessCheck {
-    pub(super) fn new(store: Arc<dyn Store>, shutdown: Shutdown) -> Self {
+    pub(super) fn new(store: Arc<Store>, shutdown: Shutdown) -> Self {
         Self {
             store,
             shutdown,
@@ -134,7 +134,7 @@ fn not_ready_reason(error: &StoreError) -> &'static str {
         | StoreError::MemoryLimit
         | StoreError::Disappeared
         | StoreError::Busy => "store: refused",
-        StoreError::Suspended(reason) => reason.description(),
+        StoreError::Suspended(reason) | StoreError::UnsafeClaim(reason) => reason.description(),
         StoreError::Indeterminate(_) => STORE_NO_RESPONSE,
     }
 }

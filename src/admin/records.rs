@@ -27,18 +27,18 @@ use super::{
 };
 use crate::{
     idempotency::operator::ActionError,
-    store::{Store, StoreError},
+    store::{IndexProgress, Store, StoreError},
     telemetry::{metrics::Metrics, timestamp},
 };
 
 #[derive(Clone)]
 struct Records {
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     metrics: Arc<Metrics>,
 }
 
 /// Returns the routes under `/records`. The caller must add authentication.
-pub(super) fn router<S>(store: Arc<dyn Store>, metrics: Arc<Metrics>) -> Router<S> {
+pub(super) fn router<S>(store: Arc<Store>, metrics: Arc<Metrics>) -> Router<S> {
     Router::new()
         .route("/records", get(list))
         .route("/records/reindex", post(reindex))
@@ -62,7 +62,7 @@ async fn reindex(
     Extension(peer): Extension<SocketAddr>,
 ) -> Result<Json<serde_json::Value>, ApiError> {
     audit::reindex_requested(peer);
-    let rebuilding = records.store.invalidate_index().await?;
+    let rebuilding = records.store.rebuild_index(true).await? == IndexProgress::Rebuilding;
     Ok(Json(serde_json::json!({ "rebuilding": rebuilding })))
 }
 

@@ -1,9 +1,6 @@
 //! Tests for admin routing, authorization, readiness and connection limits.
 
-use std::{
-    sync::atomic::{AtomicUsize, Ordering},
-    time::Duration,
-};
+use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use http::{Method, Request};
@@ -16,69 +13,27 @@ use tokio::{
 
 use super::*;
 use crate::{
-    idempotency::{Expect, RecordId, StoredRecord, SwapResult, Write, codec::DecodeError},
-    store::{Cursor, Health, Page, StoreError, StoreFuture, suspension::SuspendReason},
+    idempotency::codec::DecodeError,
+    store::{
+        StoreError,
+        suspension::SuspendReason,
+        tests::{Faults, stub},
+    },
 };
-
-/// A stub store that implements only `ping`.
-#[derive(Default)]
-struct PingOnlyStore {
-    ping_error: std::sync::Mutex<Option<fn() -> StoreError>>,
-    pings: AtomicUsize,
-}
-
-impl Store for PingOnlyStore {
-    fn swap<'a>(&'a self, _: &'a RecordId, _: Expect, _: &'a Write) -> StoreFuture<'a, SwapResult> {
-        unreachable!("unexpected swap")
-    }
-
-    fn read<'a>(&'a self, _: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
-        unreachable!("unexpected read")
-    }
-
-    fn is_sharded(&self) -> bool {
-        false
-    }
-
-    fn swap_settings<'a>(&'a self, _: Option<&'a [u8]>, _: Option<&'a [u8]>) -> StoreFuture<'a, Option<bytes::Bytes>> {
-        Box::pin(async { Ok(None) })
-    }
-
-    fn health(&self) -> StoreFuture<'_, Health> {
-        unreachable!("unexpected config check")
-    }
-
-    fn list<'a>(&'a self, _: &'a Cursor, _: usize) -> StoreFuture<'a, Option<Page>> {
-        unreachable!("unexpected list")
-    }
-
-    fn ping(&self) -> StoreFuture<'_, ()> {
-        self.pings.fetch_add(1, Ordering::Relaxed);
-        let ping_error = *self.ping_error.lock().expect("lock is not poisoned");
-        Box::pin(async move { ping_error.map_or(Ok(()), |error| Err(error())) })
-    }
-}
 
 struct Fixture {
     admin: Arc<Admin>,
-    store: Arc<PingOnlyStore>,
+    faults: Arc<std::sync::Mutex<Faults>>,
     shutdown: Shutdown,
     drain: Arc<Notify>,
 }
 
 fn fixture(token: Option<&str>) -> Fixture {
-    let store = Arc::new(PingOnlyStore::default());
+    let (store, faults) = stub();
     let (shutdown, drain) = (Shutdown::new(), Arc::new(Notify::new()));
     let settings = Settings { listen: None, token_file: None, token: token.map(str::to_owned) };
-    let admin = Admin::new(
-        &settings,
-        Arc::clone(&store) as Arc<dyn Store>,
-        Arc::default(),
-        shutdown.clone(),
-        Arc::clone(&drain),
-        Metrics::new(),
-    );
-    Fixture { admin, store, shutdown, drain }
+    let admin = Admin::new(&settings, store, Arc::default(), shutdown.clone(), Arc::clone(&drain), Metrics::new());
+    Fixture { admin, faults, shutdown, drain }
 }
 
 #[derive(Debug, PartialEq)]
@@ -140,7 +95,7 @@ async fn readiness_hides_store_error_details() {
     ];
     for (error, reason) in cases {
         let fixture = fixture(None);
-        *fixture.store.ping_error.lock().expect("lock is not poisoned") = Some(error);
+        fixture.faults.lock().unwrap().ping_error = Some(error);
         let response = fixture.request(Method::GET, "/readyz", &[]).await;
         assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(response.body, format!("{{\"ready\":false,\"reasons\":[\"{reason}\"]}}\n"));
@@ -153,7 +108,7 @@ async fn readiness_caches_store_ping() {
     for _ in 0..20 {
         fixture.request(Method::GET, "/readyz", &[]).await;
     }
-    assert_eq!(fixture.store.pings.load(Ordering::Relaxed), 1);
+    assert_eq!(fixture.faults.lock().unwrap().pings, 1);
 }
 
 #[tokio::test]
@@ -307,7 +262,7 @@ async fn all_readiness_reasons_are_documented() {
     reasons.push(crate::jwt::NO_KEYS.to_owned());
     for error in errors {
         let fixture = fixture(None);
-        *fixture.store.ping_error.lock().expect("lock is not poisoned") = Some(error);
+        fixture.faults.lock().unwrap().ping_error = Some(error);
         let response = fixture.request(Method::GET, "/readyz", &[]).await.body;
         reasons.push(response.split('"').nth(5).expect("a reason").to_owned());
     }

@@ -5,22 +5,22 @@ use std::sync::Arc;
 use crate::{
     idempotency::shadow::NOT_OBSERVED,
     server::Server,
-    store::{
-        Store,
-        suspension::{SuspendReason, Suspensions},
-    },
+    store::{Store, suspension::SuspendReason},
     telemetry::{
         metrics::{Metrics, Sample},
         shadow_stats::ShadowRegistry,
     },
 };
 
-/// Registers the store's usage, and a gauge for each reason why it can temporarily stop accepting new keys.
-pub(super) fn admission(metrics: &Metrics, admission: &Arc<Suspensions>) {
-    let admission = Arc::clone(admission);
+/// Registers the store's usage, its count of data losses, and a gauge for each reason why it can temporarily stop
+/// accepting new keys.
+pub(super) fn store(metrics: &Metrics, store: &Arc<Store>) {
+    // A strong reference would keep the store open for as long as the metrics exist.
+    let store = Arc::downgrade(store);
     metrics.register_sampler(move || {
+        let Some(store) = store.upgrade() else { return Vec::new() };
         let sample = |reason: SuspendReason| {
-            let suspended = if admission.is_suspended_for(reason) { 1.0 } else { 0.0 };
+            let suspended = if store.suspensions().is_suspended_for(reason) { 1.0 } else { 0.0 };
             Sample::gauge(
                 "oncegate_store_claims_suspended",
                 "1 if new keys are being rejected for this reason, otherwise 0",
@@ -29,20 +29,10 @@ pub(super) fn admission(metrics: &Metrics, admission: &Arc<Suspensions>) {
             .with_label("reason", reason.label())
         };
         let help = "Fraction of the store's size limit that is in use; in a cluster, on the fullest primary";
-        let usage =
-            admission.usage.measured_ratio().map(|ratio| Sample::gauge("oncegate_store_usage_ratio", help, ratio));
-        SuspendReason::ALL.into_iter().map(sample).chain(usage).collect()
-    });
-}
-
-/// Registers the count of data losses.
-pub(super) fn data_loss(metrics: &Metrics, store: &Arc<dyn Store>) {
-    // A strong reference would keep the store open for as long as the metrics exist.
-    let store = Arc::downgrade(store);
-    metrics.register_sampler(move || {
-        let Some(store) = store.upgrade() else { return Vec::new() };
+        let usage = store.measured_usage().map(|ratio| Sample::gauge("oncegate_store_usage_ratio", help, ratio));
         let help = "Times that the store was found to have lost records";
-        vec![Sample::counter("oncegate_store_data_loss", help, store.data_loss_count() as f64)]
+        let losses = Sample::counter("oncegate_store_data_loss", help, store.data_loss_count() as f64);
+        SuspendReason::ALL.into_iter().map(sample).chain(usage).chain([losses]).collect()
     });
 }
 

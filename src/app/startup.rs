@@ -21,7 +21,7 @@ use crate::{
     },
     server::{Server, listener::Listener},
     store::{
-        self, Location, OpenError, RedisEndpoint, Store, health,
+        self, Location, OpenError, RedisEndpoint, Store,
         id_settings::{IdCheck, Mismatch},
     },
     telemetry::{log::with_sources, metrics::Metrics, otlp::Tracer, shadow_stats::ShadowRegistry},
@@ -94,10 +94,6 @@ pub(super) async fn start(
     metrics.set_certificate_expiry(&certificate_reload::expiry_times(&settings));
     let memory = MemoryBudget::new(settings.proxy.body_memory);
     let store = open_store(&settings, &memory, workers).await?;
-    scrape_metrics::data_loss(&metrics, &store);
-    // Background counts are kept out of the latency and error metrics of store operations.
-    let unmetered = Arc::clone(&store);
-    let store = store::metered(store, metrics.register_store(settings.store.location.kind()));
     let proxy_listener = Listener::bind(&settings.proxy.listen).await.map_err(|source| AppError::Bind {
         key: "server.listen",
         address: format_listen_address(&settings.proxy.listen),
@@ -109,13 +105,10 @@ pub(super) async fn start(
     };
     let admin_address = admin_listener.as_ref().and_then(|listener| listener.local_addr().ok());
 
-    let store = health::with_admission(store).await;
-    let admission = Arc::clone(store.admission());
-    let id_check = IdCheck::start(Arc::clone(&unmetered), admission, settings.id_settings(), change)
-        .await
-        .map_err(AppError::ConfigChanged)?;
-    scrape_metrics::admission(&metrics, store.admission());
-    let store: Arc<dyn Store> = store;
+    store.start_health_checks(metrics.register_store(settings.store.location.kind())).await;
+    let id_check =
+        IdCheck::start(Arc::clone(&store), settings.id_settings(), change).await.map_err(AppError::ConfigChanged)?;
+    scrape_metrics::store(&metrics, &store);
     let shutdown = Shutdown::new();
     let drain = Arc::new(Notify::new());
     let stop_admin = Arc::new(Notify::new());
@@ -148,7 +141,7 @@ pub(super) async fn start(
     );
     let server = Server::new(proxy);
     scrape_metrics::server(&metrics, &server);
-    store::unresolved::watcher::spawn(unmetered, &metrics, shutdown.clone());
+    store::unresolved::watcher::spawn(Arc::clone(&store), &metrics, shutdown.clone());
 
     let address = proxy_listener.local_address().to_owned();
     let proxy_task = tokio::spawn(Arc::clone(&server).serve(proxy_listener, Arc::clone(workers)));
@@ -177,16 +170,12 @@ pub(super) async fn start(
 }
 
 /// Opens the store. An unusable one is fatal only if a route enforces idempotency: shadow mode must not stop traffic.
-async fn open_store(
-    settings: &Settings,
-    memory: &MemoryBudget,
-    workers: &Workers,
-) -> Result<Arc<dyn Store>, OpenError> {
+async fn open_store(settings: &Settings, memory: &MemoryBudget, workers: &Workers) -> Result<Arc<Store>, OpenError> {
     let is_required = settings.routes.enforcing().next().is_some();
     if is_required {
         store::open_with_budget(&settings.store, memory, &workers.runtimes()).await
     } else {
-        store::open_or_retry(&settings.store, memory, &workers.runtimes()).await
+        Ok(store::open_or_retry(&settings.store, memory, &workers.runtimes()).await)
     }
 }
 
@@ -236,7 +225,7 @@ impl App {
 /// Spawns a task that logs "ready" once the store and the JWT signing keys are available. Startup does not wait for
 /// them.
 fn log_when_ready(
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     verifier: Option<Arc<Verifier>>,
     shutdown: Shutdown,
     routes: usize,

@@ -54,12 +54,14 @@ pub enum Step {
     Probe,
     /// Complete this record with a probe's response, if its outcome is still unknown. Report `Done` or `Conflict`.
     Resolve(Box<Record>, StoredResponse),
-    /// The key is claimed, so send the request to the upstream. If this process turns out to be executing the key
-    /// already, release the claim and report `Conflict` instead.
+    /// The key is claimed, so send the request to the upstream. Report `Conflict` instead if this process turns out to
+    /// be executing the key already, or `LimitReached` if a limit was reached while the claim was being written.
     Execute,
+    /// Release the claim, which must not be executed. Report `Done`, even if that has to be repeated in the background.
+    Release,
     /// Final: replay this response.
     Replay(StoredResponse),
-    /// Final: release the claim, if there is one, and reject the request.
+    /// Final: reject the request.
     Reject(Rejection),
     /// Final: forward the request unprotected (`store_down = "bypass"`).
     Bypass,
@@ -78,6 +80,8 @@ pub enum Event {
     Conflict,
     /// The store operation failed.
     StoreFailed(StoreFailure),
+    /// A new execution would exceed this limit.
+    LimitReached(Overload),
     /// Too many requests are waiting already.
     WaitRefused,
     /// The probe finished.
@@ -175,6 +179,15 @@ enum Pending {
     },
     Resolve,
     Execute,
+    Release(AfterRelease),
+}
+
+/// How to continue once an unused claim has been released.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum AfterRelease {
+    Retry,
+    Overloaded(Overload),
+    Unavailable,
 }
 
 /// How to continue once the key is known to have no earlier record.
@@ -209,6 +222,18 @@ impl Acquire {
             }
             (Pending::Claim | Pending::Takeover, Event::Found(None)) => self.retry(now),
 
+            // The claim was written, but must not be used.
+            (Pending::Claim | Pending::Takeover, Event::StoreFailed(StoreFailure::UnsafeClaim)) => {
+                self.release(AfterRelease::Unavailable)
+            }
+            (Pending::Execute, Event::Conflict) => self.release(AfterRelease::Retry),
+            (Pending::Execute, Event::LimitReached(limit)) => self.release(AfterRelease::Overloaded(limit)),
+            (Pending::Release(then), Event::Done) => match then {
+                AfterRelease::Retry => self.retry(now),
+                AfterRelease::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
+                AfterRelease::Unavailable => Step::Reject(Rejection::StoreUnavailable),
+            },
+
             (Pending::Read(IfAbsent::InProgress), Event::Found(None)) if self.renewals < MAX_RENEWALS => {
                 self.renewals += 1;
                 self.issue(Pending::Renew, Step::Renew)
@@ -230,10 +255,9 @@ impl Acquire {
                 self.on_probe(outcome, record, unknown_for, now)
             }
             (Pending::Resolve, Event::Done)
-            | (
-                Pending::MarkExpired { .. } | Pending::Probe { .. } | Pending::Resolve | Pending::Execute,
-                Event::Conflict,
-            ) => self.retry(now),
+            | (Pending::MarkExpired { .. } | Pending::Probe { .. } | Pending::Resolve, Event::Conflict) => {
+                self.retry(now)
+            }
 
             // Bypass the store only for a key with no sign of an earlier attempt. Another request in this process may
             // have started executing the key while this claim was pending.
@@ -272,6 +296,10 @@ impl Acquire {
 
     fn retry(&mut self, now: &Conditions<'_>) -> Step {
         self.count_conflict().unwrap_or_else(|| self.claim_or_read(now))
+    }
+
+    fn release(&mut self, then: AfterRelease) -> Step {
+        self.issue(Pending::Release(then), Step::Release)
     }
 
     fn take_over(&mut self, expect: Expect, previous: Option<Box<Record>>) -> Step {

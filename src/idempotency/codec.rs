@@ -1,6 +1,6 @@
 //! The binary record format.
 //!
-//! A record starts with a fixed-size header, so that the Redis script can read it by offset:
+//! A record starts with a fixed-size header, so that a backend can evaluate a condition without decoding the rest:
 //!
 //! ```text
 //! 0..1      version
@@ -40,6 +40,7 @@ use super::{
     response::{HeaderList, NotStored, StoredBody, StoredResponse},
     scope::{CallerTag, RecordId},
     summary::{RecordSummary, StateKind},
+    swap::{Header, Phase},
 };
 
 /// Version byte of a record that is neither encrypted nor compressed.
@@ -56,6 +57,8 @@ const WITH_DETAILS: u8 = 3;
 
 /// Length in bytes of the fixed header, which a store may read without decoding the rest.
 pub const HEADER_LEN: usize = 122;
+
+const FINGERPRINT_OFFSET: usize = 50;
 
 /// Number of record ID bytes embedded in a record, to detect a record stored under the wrong ID.
 pub const ID_PREFIX_LEN: usize = 16;
@@ -219,17 +222,13 @@ pub fn summary_len(bytes: &[u8]) -> usize {
 
 /// Decodes a summary from a whole record or its first [`summary_len`] bytes. Does not decrypt references.
 ///
-/// The `idle` callback receives the record's retention and returns the time since its last write.
+/// `idle` is the time since the record's last write.
 ///
 /// # Errors
 /// Fails if the metadata or the [`UnknownReason`] is invalid. The response is not validated.
-pub fn decode_summary(
-    id: &RecordId,
-    bytes: &Bytes,
-    idle: impl FnOnce(Duration) -> Duration,
-) -> Result<RecordSummary, DecodeError> {
+pub fn decode_summary(id: &RecordId, bytes: &Bytes, idle: Duration) -> Result<RecordSummary, DecodeError> {
     let (Record { lease, retention, started_at, route, token, details, .. }, state, _) = decode_metadata(id, bytes)?;
-    Ok(RecordSummary { state, lease, retention, started_at, route, token, details, idle: idle(retention) })
+    Ok(RecordSummary { state, lease, retention, started_at, route, token, details, idle })
 }
 
 fn build_state(kind: StateKind, response: Option<StoredResponse>) -> Result<State, DecodeError> {
@@ -240,21 +239,36 @@ fn build_state(kind: StateKind, response: Option<StoredResponse>) -> Result<Stat
     }
 }
 
-/// Returns the record as it was when claimed, the kind of its current state, and a reader for the remaining bytes.
-fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, Reader), DecodeError> {
+/// Decodes the fields that a backend needs from the first [`HEADER_LEN`] bytes of a record of any version.
+///
+/// # Errors
+/// Fails if those bytes are invalid, or belong to another record ID.
+pub fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, DecodeError> {
     match base_version(bytes) {
         None => return Err(DecodeError::Corrupt("empty value")),
         Some(VERSION | VERSION_ENCRYPTED | VERSION_COMPRESSED) => {}
         Some(other) => return Err(DecodeError::Version(other)),
     }
-    let mut reader = Reader { rest: bytes.slice(1..) };
-    let state = reader.byte()?;
-    let token = ClaimToken(reader.array()?);
-    let lease = reader.duration()?;
-    let retention = reader.duration()?;
-    if reader.array::<ID_PREFIX_LEN>()? != id_prefix(id) {
-        return Err(DecodeError::WrongId);
-    }
+    let mut fields = bytes.get(1..HEADER_LEN).ok_or(TRUNCATED)?;
+    let phase = match fields.get_u8() {
+        STATE_CLAIMED => Phase::Running,
+        STATE_COMPLETED => Phase::Completed,
+        STATE_UNKNOWN => Phase::Unknown,
+        _ => return Err(DecodeError::Corrupt("invalid state")),
+    };
+    let token = ClaimToken(fields.get_u128().to_be_bytes());
+    let mut duration = || match fields.get_u64() {
+        millis @ 1..=MAX_MILLIS => Ok(Duration::from_millis(millis)),
+        _ => Err(DecodeError::Corrupt("duration out of range")),
+    };
+    let header = Header { phase, token, lease: duration()?, retention: duration()? };
+    if fields.starts_with(id_prefix(id)) { Ok(header) } else { Err(DecodeError::WrongId) }
+}
+
+/// Returns the record as it was when claimed, the kind of its current state, and a reader for the remaining bytes.
+fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, Reader), DecodeError> {
+    let Header { phase, token, lease, retention } = decode_header(id, bytes)?;
+    let mut reader = Reader { rest: bytes.slice(FINGERPRINT_OFFSET..) };
     let fingerprint = Fingerprint(reader.array()?);
     let caller = CallerTag(reader.array()?);
     let started_at = WallMillis(u64::from_be_bytes(reader.array()?));
@@ -262,11 +276,10 @@ fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, R
     let route = std::str::from_utf8(&route).map_err(|_| DecodeError::Corrupt("route name is not UTF-8"))?;
     let route = RouteName::from(route);
     let details = if has_details(bytes) { Some(Arc::new(details::read(&mut reader)?)) } else { None };
-    let kind = match state {
-        STATE_CLAIMED => StateKind::Claimed,
-        STATE_COMPLETED => StateKind::Completed,
-        STATE_UNKNOWN => StateKind::Unknown(reader.unknown_reason()?),
-        _ => return Err(DecodeError::Corrupt("invalid state")),
+    let kind = match phase {
+        Phase::Completed => StateKind::Completed,
+        Phase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
+        Phase::Absent | Phase::Released | Phase::Running | Phase::LeaseExpired => StateKind::Claimed,
     };
     let record =
         Record { token, fingerprint, caller, lease, retention, started_at, route, details, state: State::Claimed };
@@ -379,13 +392,6 @@ impl Reader {
         let array = *self.rest.first_chunk::<N>().ok_or(TRUNCATED)?;
         self.rest.advance(N);
         Ok(array)
-    }
-
-    fn duration(&mut self) -> Result<Duration, DecodeError> {
-        match u64::from_be_bytes(self.array()?) {
-            millis @ 1..=MAX_MILLIS => Ok(Duration::from_millis(millis)),
-            _ => Err(DecodeError::Corrupt("duration out of range")),
-        }
     }
 
     /// Reads a LEB128 length or count. Only the shortest encoding is accepted.

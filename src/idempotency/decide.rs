@@ -319,6 +319,8 @@ pub enum StoreFailure {
     /// No claim was created, because the store is overloaded or may have lost records. Bypassing the store could repeat
     /// an earlier execution.
     ClaimsSuspended,
+    /// The claim was written, but the store may have lost an earlier record of the key. It must be released unused.
+    UnsafeClaim,
     /// The claim may or may not have been written.
     Indeterminate,
     /// A record exists but cannot be decoded.
@@ -347,7 +349,7 @@ pub fn on_store_failure(policy: &Policy, failure: StoreFailure) -> Fallback {
         (StoreFailure::Unreadable, _) => Fallback::Reject(Rejection::OutcomeUnknown { since: None }),
         (StoreFailure::NotApplied, OnStoreDown::Bypass) => Fallback::Bypass,
         (StoreFailure::NotApplied, OnStoreDown::Reject)
-        | (StoreFailure::ClaimsSuspended | StoreFailure::Indeterminate, _) => {
+        | (StoreFailure::ClaimsSuspended | StoreFailure::UnsafeClaim | StoreFailure::Indeterminate, _) => {
             Fallback::Reject(Rejection::StoreUnavailable)
         }
     }

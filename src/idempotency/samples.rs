@@ -58,7 +58,7 @@ pub(super) fn claim_request(policy: &Policy) -> ClaimRequest {
 }
 
 /// Returns a claim whose token repeats the byte `owner`.
-pub(super) fn claim(owner: u8, policy: &Policy) -> Claim {
+pub(crate) fn claim(owner: u8, policy: &Policy) -> Claim {
     claim_request(policy).to_claim(ClaimToken([owner; 16]), None)
 }
 

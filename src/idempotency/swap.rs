@@ -1,8 +1,7 @@
-//! The compare-and-swap operation that every store implements.
+//! The compare-and-swap operation, which is the only way to change a record.
 //!
-//! [`RecordSlot::swap`] is the only way to change a record, and is the specification for all stores. The memory and
-//! embedded stores call it directly, and the Redis script is tested against it. Route policy is applied separately, in
-//! [`decide`](super::decide).
+//! [`Transition::new`] is the state transition table. It reduces each swap to a [`Condition`], which is all that a
+//! backend evaluates. Route policy is applied separately, in [`decide`](super::decide).
 
 use std::time::Duration;
 
@@ -25,8 +24,7 @@ pub enum Expect {
     UnknownFor(ClaimToken, Duration),
     /// The record has this token, in any state including completed. Used only for an operator's release.
     AnyState(ClaimToken),
-    /// The stored bytes cannot be decoded, so there is no token. Used only for an operator's release. It never matches
-    /// in a [`RecordSlot`], which holds only decoded records.
+    /// The stored bytes cannot be decoded, so there is no token. Used only for an operator's release.
     Unreadable,
 }
 
@@ -136,147 +134,184 @@ pub enum SwapResult {
     },
 }
 
-/// The storage for one record ID: at most one record, and the time it was last written.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RecordSlot {
-    entry: Option<(Record, StoreTime)>,
+impl SwapResult {
+    /// Returns the result of a swap whose condition held. `was_absent` means that there was no record before.
+    #[must_use]
+    pub fn applied(expect: Expect, was_absent: bool) -> Self {
+        if was_absent && expect != Expect::Absent { Self::Recreated } else { Self::Applied }
+    }
+
+    /// Returns the result of a swap whose condition did not hold for `current`. A repeated completion succeeds, and
+    /// changes neither the stored response nor its expiry.
+    #[must_use]
+    pub fn refused(expect: Expect, write: &Write, current: Option<StoredRecord>) -> Self {
+        let is_repeated = matches!(write, Write::Complete(_))
+            && current.as_ref().is_some_and(|StoredRecord { record, .. }| {
+                expect == Expect::HeldBy(record.token) && matches!(record.state, State::Completed(_))
+            });
+        if is_repeated { Self::Applied } else { Self::Conflict { current } }
+    }
 }
 
-/// The effect that a swap will have.
-enum Transition {
-    Apply,
-    /// Like `Apply`, but the writer's record was unexpectedly missing.
-    Recreate,
-    /// The write was applied before.
-    NoOp,
-    Conflict,
+/// What a record ID holds at one time on the store's clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Phase {
+    /// No record, or an expired one.
+    Absent,
+    /// Like `Absent`, but the condition's token has a [tombstone](Transition::tombstone).
+    Released,
+    /// A claim whose last write is at most one lease old.
+    Running,
+    /// A claim whose last write is more than one lease old.
+    LeaseExpired,
+    /// A record in the state `Unknown`.
+    Unknown,
+    /// A record in the state `Completed`.
+    Completed,
+}
+
+/// The predicate under which a backend applies a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Condition {
+    /// The phases in which the write is allowed.
+    pub phases: &'static [Phase],
+    /// The token that an existing record must have, or `None` for any.
+    pub token: Option<ClaimToken>,
+    /// How long an existing record must have been in the phase `LeaseExpired` or `Unknown`. Zero for most writes.
+    pub min_unknown_for: Duration,
+}
+
+impl Condition {
+    /// Returns whether the write is allowed on an unexpired record that was last written `idle` ago.
+    #[must_use]
+    pub fn matches_record(&self, header: &Header, idle: Duration) -> bool {
+        let (phase, unknown_for) = match header.phase {
+            Phase::Running if idle > header.lease => (Phase::LeaseExpired, idle - header.lease),
+            Phase::Unknown => (Phase::Unknown, idle),
+            phase @ (Phase::Absent | Phase::Released | Phase::Running | Phase::LeaseExpired | Phase::Completed) => {
+                (phase, Duration::ZERO)
+            }
+        };
+        self.phases.contains(&phase)
+            && self.token.is_none_or(|token| token == header.token)
+            && unknown_for >= self.min_unknown_for
+    }
+
+    /// Returns whether the write is allowed if there is no record.
+    #[must_use]
+    pub fn matches_absent(&self, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
+        self.phases.contains(if self.token.is_some_and(has_tombstone) { &Phase::Released } else { &Phase::Absent })
+    }
+}
+
+/// The fields of a record that a [`Condition`] and expiry depend on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Header {
+    /// The phase at the time of the write: `Running`, `Unknown` or `Completed`.
+    pub phase: Phase,
+    /// See [`Record::token`].
+    pub token: ClaimToken,
+    /// See [`Record::lease`].
+    pub lease: Duration,
+    /// See [`Record::retention`].
+    pub retention: Duration,
+}
+
+impl From<&Record> for Header {
+    fn from(record: &Record) -> Self {
+        let phase = match record.state {
+            State::Claimed => Phase::Running,
+            State::Unknown { .. } => Phase::Unknown,
+            State::Completed(_) => Phase::Completed,
+        };
+        Self { phase, token: record.token, lease: record.lease, retention: record.retention }
+    }
+}
+
+/// What a swap requires of a backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Transition {
+    /// When the write is applied.
+    pub when: Condition,
+    /// Whether the write ends someone else's claim. If so, the backend remembers `when.token` for as long as the old
+    /// record would have existed, so that its holder does not mistake a missing record for a lost one.
+    pub tombstone: bool,
+}
+
+impl Transition {
+    /// The state transition table. A combination that it does not list matches nothing.
+    #[must_use]
+    pub fn new(expect: Expect, write: &Write) -> Self {
+        use Phase::{Absent, Completed, LeaseExpired, Released, Running, Unknown};
+        let (phases, tombstone): (&[Phase], _) = match (expect, write) {
+            (Expect::Absent, Write::Claim(_)) => (&[Absent], false),
+
+            // A holder recreates a record that the store has lost. After a release it may only store the response,
+            // since that is the real outcome.
+            (Expect::HeldBy(_), Write::Renew(_)) => (&[Running, Absent], false),
+            (Expect::HeldBy(_), Write::MarkUnknown(_)) => (&[Running, LeaseExpired, Unknown, Absent], false),
+            (Expect::HeldBy(_), Write::Complete(_)) => (&[Running, LeaseExpired, Unknown, Absent, Released], false),
+            (Expect::HeldBy(_), Write::Delete | Write::Restore(_)) => (&[Running, LeaseExpired, Unknown], false),
+
+            // A record that is already marked unknown may contain the upstream's response, which the operator needs.
+            // Another instance must not overwrite it.
+            (Expect::OutcomeUnknown(_), Write::MarkUnknown(_)) => (&[LeaseExpired], false),
+            (Expect::OutcomeUnknown(_), Write::Claim(_) | Write::Complete(_) | Write::Delete)
+            | (Expect::UnknownFor(..), Write::Claim(_)) => (&[LeaseExpired, Unknown], true),
+            (Expect::AnyState(_), Write::Delete) => (&[Running, LeaseExpired, Unknown, Completed], true),
+            (_, _) => (&[], false),
+        };
+        let (token, min_unknown_for) = match expect {
+            Expect::Absent | Expect::Unreadable => (None, Duration::ZERO),
+            Expect::HeldBy(token) | Expect::OutcomeUnknown(token) | Expect::AnyState(token) => {
+                (Some(token), Duration::ZERO)
+            }
+            Expect::UnknownFor(token, min_age) => (Some(token), min_age),
+        };
+        Self { when: Condition { phases, token, min_unknown_for }, tombstone }
+    }
+}
+
+/// An ideal store for one record ID. The model checker runs on it, and every backend is tested against it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecordSlot {
+    /// The record, even if it has expired, and the time of its last write.
+    pub entry: Option<(Record, StoreTime)>,
+    /// The tokens that have a tombstone. A backend may forget them once their records would have expired.
+    pub tombstones: Vec<ClaimToken>,
 }
 
 impl RecordSlot {
-    /// Creates a slot containing `record`, for example after loading it from disk.
+    /// Creates a slot containing `record`.
     #[must_use]
     pub fn new(record: Record, written_at: StoreTime) -> Self {
-        Self { entry: Some((record, written_at)) }
-    }
-
-    /// Copies the response out of shared network buffers, so that a store can retain the slot in memory.
-    #[must_use]
-    pub fn detached(mut self) -> Self {
-        if let Some((record, _)) = &mut self.entry {
-            record.detach_response();
-        }
-        self
+        Self { entry: Some((record, written_at)), tombstones: Vec::new() }
     }
 
     /// Returns the record, unless it has expired by `now`.
     #[must_use]
     pub fn get(&self, now: StoreTime) -> Option<StoredRecord> {
-        self.unexpired(now).map(|(record, idle)| StoredRecord { record: record.clone(), idle })
-    }
-
-    /// Returns the unexpired record and the time since its last write.
-    fn unexpired(&self, now: StoreTime) -> Option<(&Record, Duration)> {
         let (record, written_at) = self.entry.as_ref()?;
         let idle = now.since(*written_at);
-        (idle < record.retention).then_some((record, idle))
-    }
-
-    /// Returns the record and the time of its last write, even if it has expired.
-    #[must_use]
-    pub fn entry(&self) -> Option<(&Record, StoreTime)> {
-        self.entry.as_ref().map(|(record, written_at)| (record, *written_at))
-    }
-
-    /// Returns whether the slot is empty or expired at `now`, so that a store may remove it.
-    #[must_use]
-    pub fn is_vacant(&self, now: StoreTime) -> bool {
-        self.entry.as_ref().is_none_or(|(record, written_at)| now.since(*written_at) >= record.retention)
+        (idle < record.retention).then(|| StoredRecord { record: record.clone(), idle })
     }
 
     /// Applies `write` if `expect` holds at `now`.
     ///
-    /// Every write restarts the record's retention period. `now` must not decrease between calls on the same store.
+    /// Every write restarts the record's retention period. `now` must not decrease between calls.
     pub fn swap(&mut self, expect: Expect, write: &Write, now: StoreTime) -> SwapResult {
-        let (result, next) = self.plan_swap(expect, write, now);
-        if let Some(next) = next {
-            *self = next;
-        }
-        result
-    }
-
-    /// Computes a [`swap`](Self::swap) without applying it. Returns the result and the new slot, or `None` if the slot
-    /// would not change.
-    #[must_use]
-    pub fn plan_swap(&self, expect: Expect, write: &Write, now: StoreTime) -> (SwapResult, Option<Self>) {
-        let written = || Some(Self { entry: write.record().map(|record| (record.clone(), now)) });
-        match transition(expect, write, self.unexpired(now)) {
-            Transition::Apply => (SwapResult::Applied, written()),
-            Transition::Recreate => (SwapResult::Recreated, written()),
-            Transition::NoOp => (SwapResult::Applied, None),
-            Transition::Conflict => (SwapResult::Conflict { current: self.get(now) }, None),
-        }
-    }
-}
-
-/// The state transition table. `current` is the unexpired record and the time since its last write.
-fn transition(expect: Expect, write: &Write, current: Option<(&Record, Duration)>) -> Transition {
-    let Some((record, idle)) = current else {
-        return match (expect, write) {
-            (Expect::Absent, Write::Claim(_)) => Transition::Apply,
-            (Expect::HeldBy(_), Write::Renew(_) | Write::Complete(_) | Write::MarkUnknown(_)) => Transition::Recreate,
-            (
-                Expect::Absent
-                | Expect::HeldBy(_)
-                | Expect::OutcomeUnknown(_)
-                | Expect::UnknownFor(..)
-                | Expect::AnyState(_)
-                | Expect::Unreadable,
-                _,
-            ) => Transition::Conflict,
+        let (Transition { when, tombstone }, current) = (Transition::new(expect, write), self.get(now));
+        let is_allowed = match &current {
+            Some(current) => when.matches_record(&Header::from(&current.record), current.idle),
+            None => when.matches_absent(|token| self.tombstones.contains(&token)),
         };
-    };
-    let held_by = |token: ClaimToken| record.token == token;
-    let outcome_unknown = record.is_outcome_unknown_after(idle);
-    let completed = matches!(record.state, State::Completed(_));
-    let marked_unknown = matches!(record.state, State::Unknown { .. });
-    match (expect, write) {
-        (Expect::HeldBy(token), Write::Renew(_)) if held_by(token) && !completed && !outcome_unknown => {
-            Transition::Apply
+        if !is_allowed {
+            return SwapResult::refused(expect, write, current);
         }
-        // A repeated completion changes neither the stored response nor its expiry.
-        (Expect::HeldBy(token), Write::Complete(_)) if held_by(token) && completed => Transition::NoOp,
-        (Expect::HeldBy(token), Write::Complete(_) | Write::MarkUnknown(_) | Write::Delete | Write::Restore(_))
-            if held_by(token) && !completed =>
-        {
-            Transition::Apply
-        }
-        // A record that is already marked unknown may contain the upstream's response, which the operator needs.
-        // Another instance must not overwrite it.
-        (Expect::OutcomeUnknown(token), Write::MarkUnknown(_))
-            if held_by(token) && outcome_unknown && !marked_unknown =>
-        {
-            Transition::Apply
-        }
-        (Expect::OutcomeUnknown(token), Write::Claim(_) | Write::Complete(_) | Write::Delete)
-            if held_by(token) && outcome_unknown =>
-        {
-            Transition::Apply
-        }
-        (Expect::UnknownFor(token, min_age), Write::Claim(_))
-            if held_by(token) && record.unknown_for(idle).is_some_and(|time| time >= min_age) =>
-        {
-            Transition::Apply
-        }
-        (Expect::AnyState(token), Write::Delete) if held_by(token) => Transition::Apply,
-        (
-            Expect::Absent
-            | Expect::HeldBy(_)
-            | Expect::OutcomeUnknown(_)
-            | Expect::UnknownFor(..)
-            | Expect::AnyState(_)
-            | Expect::Unreadable,
-            _,
-        ) => Transition::Conflict,
+        self.tombstones.extend(when.token.filter(|_| tombstone));
+        self.entry = write.record().map(|record| (record.clone(), now));
+        SwapResult::applied(expect, current.is_none())
     }
 }
 

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Expect, Record, RecordId, Rejection, StoredResponse, SwapResult, UnknownReason, Write,
+        Expect, Record, RecordId, Rejection, StoreFailure, StoredResponse, SwapResult, UnknownReason, Write,
         acquire::{Acquire, Conditions, Event, Step},
         operator::Resolver,
         rejection::Overload,
@@ -90,13 +90,14 @@ impl<'a> Acquirer<'a> {
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
                 Step::Probe => Box::pin(io.probe(access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
-                Step::Execute => match io.admit(&mut self.is_key_counted).await? {
-                    Some(guard) => return Ok(Acquired::Claim(guard)),
-                    None => Event::Conflict,
+                Step::Execute => match io.admit(&mut self.is_key_counted) {
+                    Ok(guard) => return Ok(Acquired::Claim(guard)),
+                    Err(refusal) => refusal,
                 },
+                Step::Release => Box::pin(io.release()).await,
                 Step::Replay(response) => return Ok(Acquired::Stored(response)),
                 Step::Bypass => return Ok(Acquired::Bypass),
-                Step::Reject(rejection) => return Err(io.reject(rejection).await),
+                Step::Reject(rejection) => return Err(io.reject(rejection)),
             };
         }
     }
@@ -152,7 +153,7 @@ struct RecordIo<'a> {
     operation: &'a Operation<'a>,
     /// When the latest claim or read was sent.
     read_started: BootTime,
-    /// A confirmed claim, and the precondition that it was written under.
+    /// A claim that is in the store, and the precondition that it was written under.
     held: Option<(Box<ClaimGuard>, Expect)>,
     waiter: Option<Waiter<'a>>,
     /// Held until the next claim or read, so that requests waiting for the probe find its result in the store.
@@ -181,7 +182,8 @@ impl RecordIo<'_> {
         }
         self.read_started = BootTime::now();
         let event = guard.write(expect).await;
-        self.held = (event == Event::Done).then_some((guard, expect));
+        let is_written = matches!(event, Event::Done | Event::StoreFailed(StoreFailure::UnsafeClaim));
+        self.held = is_written.then_some((guard, expect));
         self.probe_guard = None;
         Ok(event)
     }
@@ -280,16 +282,24 @@ impl RecordIo<'_> {
         }
     }
 
-    /// Returns the confirmed claim, ready to execute. If a limit is exceeded, releases the claim and fails. If this
-    /// process is already executing the key (the store lost its record), releases the claim and returns `None`.
-    async fn admit(&mut self, is_key_counted: &mut bool) -> Result<Option<Box<ClaimGuard>>, Overload> {
-        let Some((mut guard, expect)) = self.held.take() else { return Ok(None) };
-        let registered = self.register(&mut guard, expect, is_key_counted);
-        if registered == Ok(true) {
-            return Ok(Some(guard));
+    /// Returns the claim, ready to execute, or the event that says why it must not be.
+    fn admit(&mut self, is_key_counted: &mut bool) -> Result<Box<ClaimGuard>, Event> {
+        let (mut guard, expect) = self.held.take().ok_or(Event::Conflict)?;
+        let refusal = match self.register(&mut guard, expect, is_key_counted) {
+            Ok(true) => return Ok(guard),
+            // This process is already executing the key, so the store has lost its record.
+            Ok(false) => Event::Conflict,
+            Err(limit) => Event::LimitReached(limit),
+        };
+        self.held = Some((guard, expect));
+        Err(refusal)
+    }
+
+    async fn release(&mut self) -> Event {
+        if let Some((guard, _)) = self.held.take() {
+            guard.release().await;
         }
-        Box::pin(guard.release()).await;
-        registered.map(|_| None)
+        Event::Done
     }
 
     /// Adds the claim to the in-flight table. Checks the execution and new-key limits again first, because other
@@ -311,12 +321,9 @@ impl RecordIo<'_> {
         }
     }
 
-    async fn reject(&mut self, rejection: Rejection) -> ProxyError {
+    fn reject(&mut self, rejection: Rejection) -> ProxyError {
         if let (Rejection::OutcomeUnknown { .. }, Some(probe_guard)) = (&rejection, self.probe_guard.take()) {
             probe_guard.finish_inconclusive();
-        }
-        if let Some((guard, _)) = self.held.take() {
-            Box::pin(guard.release()).await;
         }
         rejection.into()
     }

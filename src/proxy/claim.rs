@@ -98,7 +98,11 @@ impl ClaimGuard {
             }
             Err(error) => {
                 log_failed_claim(&self.claim, &error);
-                self.needs_cleanup = error.failure() == StoreFailure::Indeterminate;
+                self.needs_cleanup = matches!(error.failure(), StoreFailure::Indeterminate | StoreFailure::UnsafeClaim);
+                // The error does not show whether an earlier attempt is still in transit.
+                if self.needs_cleanup {
+                    self.lease.set_delayed_write();
+                }
                 Event::StoreFailed(error.failure())
             }
         }
@@ -253,7 +257,7 @@ fn log_failed_claim(claim: &Claim, error: &StoreError) {
             tracing::debug!(%record_id, "stored response exceeds available `limits.body_memory`");
         }
         // Debug level only: the store logs the cause once, instead of once per request.
-        StoreFailure::NotApplied | StoreFailure::ClaimsSuspended => {
+        StoreFailure::NotApplied | StoreFailure::ClaimsSuspended | StoreFailure::UnsafeClaim => {
             tracing::debug!(%record_id, %error, "store did not accept a claim");
         }
     }

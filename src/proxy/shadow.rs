@@ -39,6 +39,7 @@ use crate::{
         shadow::{self, BodyHasher, ShadowDecision},
     },
     routes::Route,
+    store::StoreError,
     telemetry::{shadow_stats::ShadowRegistry, timestamp},
 };
 
@@ -276,7 +277,8 @@ impl Observer {
         for _ in 0..STORE_ATTEMPTS {
             let result = self.proxy.store.swap(&claim.id, Expect::Absent, &claim.acquire()).await;
             match result.map(|swapped| Event::from_claim(claim, swapped)) {
-                Ok(Event::Done) => return Some((ShadowDecision::Execute, true)),
+                // The request is forwarded in any case, so an unsafe claim is kept and gets its outcome.
+                Ok(Event::Done) | Err(StoreError::UnsafeClaim(_)) => return Some((ShadowDecision::Execute, true)),
                 Ok(Event::Found(Some(current))) => {
                     let decision = decide::on_existing(&self.route.policy, claim.caller, claim.fingerprint, &current);
                     return Some((ShadowDecision::from_decision(&decision), false));

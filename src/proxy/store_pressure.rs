@@ -20,7 +20,7 @@ const OMIT_UNMATCHED_RATIO: f64 = 0.75;
 const MAX_SMALL_RESPONSE_BYTES: usize = 4 << 10;
 
 /// Returns whether new keys on `route` must be refused to leave room for the configured routes.
-pub(super) fn refuses_new_keys(store: &dyn Store, routes: &RouteTable, route: &Route) -> bool {
+pub(super) fn refuses_new_keys(store: &Store, routes: &RouteTable, route: &Route) -> bool {
     if !has_low_priority(routes, route) {
         return false;
     }
@@ -30,12 +30,7 @@ pub(super) fn refuses_new_keys(store: &dyn Store, routes: &RouteTable, route: &R
 }
 
 /// Reduces a large response to its status if the store is short of space. Returns whether it did.
-pub(super) fn omit_response(
-    store: &dyn Store,
-    routes: &RouteTable,
-    route: &Route,
-    settlement: &mut Settlement,
-) -> bool {
+pub(super) fn omit_response(store: &Store, routes: &RouteTable, route: &Route, settlement: &mut Settlement) -> bool {
     let (Settlement::Complete(response) | Settlement::Unknown { response: Some(response), .. }) = settlement else {
         return false;
     };

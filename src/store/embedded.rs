@@ -1,4 +1,4 @@
-//! The embedded store (`file:PATH`): a SQLite database used by one process at a time.
+//! The embedded backend (`file:PATH`): a SQLite database used by one process at a time.
 //!
 //! Operations are queued for one writer thread, which owns the only connection. It commits concurrent changes in one
 //! transaction, and replies once the write-ahead log (`PATH-wal`) is synced.
@@ -8,7 +8,6 @@ mod database;
 mod files;
 mod inspect;
 mod integrity;
-mod row;
 mod space;
 mod tables;
 mod writer;
@@ -17,7 +16,7 @@ use std::{
     io,
     path::Path,
     sync::{
-        Arc, Mutex, PoisonError,
+        Mutex, PoisonError,
         mpsc::{self, RecvTimeoutError, SyncSender, TrySendError},
     },
     thread,
@@ -25,35 +24,25 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::{
-    sync::{Semaphore, oneshot},
-    task::spawn_blocking,
-    time::timeout,
-};
+use tokio::{sync::oneshot, time::timeout};
 
 pub(super) use self::inspect::{inspect, read_settings};
 use self::{
     clock::StartupTime,
     database::Database,
     files::FileError,
-    row::Load,
-    writer::{Command, RecordReply, ReplySender, SwapRequest, Writer},
+    tables::Load,
+    writer::{Command, ReplySender, WriteRequest, Writer},
 };
 use super::{
-    Health, OpenError, RecordEncoder, Store, StoreError, StoreFuture,
-    listing::{Cursor, IndexPage, MAX_PAGE_SIZE, Page, Selection},
-    response_memory::charge_to_budget,
+    Health, OpenError, StoreError,
+    backend::{Backend, BackendFuture, Change, Part, Row, RowPage, Selection, When, Written},
+    listing::{Cursor, Page},
 };
-use crate::{
-    idempotency::{Expect, RecordId, StoredRecord, SwapResult, Write},
-    runtime::memory_budget::MemoryBudget,
-};
+use crate::idempotency::RecordId;
 
 /// Maximum operations queued for the writer. Further ones fail with [`StoreError::Busy`].
 const QUEUE_CAPACITY: usize = 16_384;
-
-/// Limits the CPU used to read large responses, and the memory they hold before it is charged to the budget.
-const MAX_LARGE_READS: usize = 2;
 
 /// A page is listed in steps of this many rows. Each row can cost a disk read, which delays other operations.
 const ROWS_PER_LIST_STEP: usize = 64;
@@ -63,26 +52,18 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to an open embedded store. Dropping it closes the files.
 #[derive(Debug)]
-pub struct EmbeddedStore {
+pub struct EmbeddedBackend {
     /// `None` only during drop.
     queue: Option<SyncSender<Command>>,
-    large_reads: Arc<Semaphore>,
-    encoder: RecordEncoder,
     timeout: Duration,
-    memory: MemoryBudget,
     /// Disconnects once the writer has closed the files.
     closed: Mutex<mpsc::Receiver<()>>,
 }
 
 /// Opens or creates the store at `path`. Blocks on disk I/O and crash recovery.
-pub(super) fn open(
-    path: &Path,
-    timeout: Duration,
-    max_size: u64,
-    encoder: RecordEncoder,
-) -> Result<EmbeddedStore, OpenError> {
+pub(super) fn open(path: &Path, timeout: Duration, max_size: u64) -> Result<EmbeddedBackend, OpenError> {
     Database::open(path, StartupTime::current())
-        .and_then(|database| Ok(EmbeddedStore::start(database, timeout, max_size, encoder)?))
+        .and_then(|database| Ok(EmbeddedBackend::start(database, timeout, max_size)?))
         .map_err(|error| {
             if matches!(error, FileError::InUse) {
                 OpenError::InUse(path.to_owned())
@@ -92,30 +73,17 @@ pub(super) fn open(
         })
 }
 
-impl EmbeddedStore {
+impl EmbeddedBackend {
     /// Starts the writer thread.
-    fn start(database: Database, timeout: Duration, max_size: u64, encoder: RecordEncoder) -> io::Result<Self> {
-        let writer = Writer::new(database, max_size, encoder.clone());
+    fn start(database: Database, timeout: Duration, max_size: u64) -> io::Result<Self> {
+        let writer = Writer::new(database, max_size);
         let (queue, commands) = mpsc::sync_channel(QUEUE_CAPACITY);
         let (running, closed) = mpsc::channel();
         thread::Builder::new().name("oncegate-store".to_owned()).spawn(move || {
             writer.run(&commands);
             drop(running);
         })?;
-        Ok(Self {
-            queue: Some(queue),
-            large_reads: Arc::new(Semaphore::new(MAX_LARGE_READS)),
-            encoder,
-            timeout,
-            memory: MemoryBudget::new(u64::MAX),
-            closed: Mutex::new(closed),
-        })
-    }
-
-    /// Charges the responses this store returns to `memory`.
-    pub(super) fn with_memory_budget(mut self, memory: &MemoryBudget) -> Self {
-        self.memory = memory.clone();
-        self
+        Ok(Self { queue: Some(queue), timeout, closed: Mutex::new(closed) })
     }
 
     /// Queues a command and waits up to `store.timeout` for the reply.
@@ -128,126 +96,65 @@ impl EmbeddedStore {
                 return Err(StoreError::NotSent("the embedded store's writer thread has stopped".into()));
             }
         }
-        self.wait_for(reply).await?
-    }
-
-    /// Submits a read or swap.
-    ///
-    /// If its result includes a large response, the command changes nothing and is repeated once a permit is available.
-    /// The record is then decoded on a blocking thread, and `to_result` converts it to the command's result.
-    async fn submit_for_record<T>(
-        &self,
-        command: impl Fn(Load, ReplySender<RecordReply<T>>) -> Command,
-        to_result: impl FnOnce(Option<StoredRecord>) -> T,
-    ) -> Result<T, StoreError> {
-        if let RecordReply::Ready(result) = self.submit(|reply_to| command(Load::Head, reply_to)).await? {
-            return Ok(result);
-        }
-        let permit = self.wait_for(Arc::clone(&self.large_reads).acquire_owned()).await?;
-        let (row, now) = match self.submit(|reply_to| command(Load::Full, reply_to)).await? {
-            RecordReply::Ready(result) => return Ok(result),
-            RecordReply::Large(row, now) => (row, now),
-        };
-        let encoder = self.encoder.clone();
-        let decoding = spawn_blocking(move || {
-            let _permit = permit;
-            row.decode(&encoder)
-        });
-        let slot = self.wait_for(decoding).await?.map_err(StoreError::Corrupt)?;
-        Ok(to_result(slot.get(now)))
-    }
-
-    /// Returns up to `limit` records with IDs greater than `after`.
-    async fn page(&self, selection: Selection, mut after: Option<RecordId>, limit: usize) -> Result<Page, StoreError> {
-        let mut records = Vec::new();
-        let mut remaining = limit.clamp(1, MAX_PAGE_SIZE);
-        while remaining > 0 {
-            let limit = remaining.min(ROWS_PER_LIST_STEP);
-            let step = self.submit(|reply_to| Command::List { selection, after, limit, reply_to }).await?;
-            records.extend(step.records);
-            let Some(Cursor::After(last)) = step.next else { return Ok(Page { records, next: None }) };
-            after = Some(last);
-            remaining -= limit;
-        }
-        Ok(Page { records, next: after.map(Cursor::After) })
-    }
-
-    /// Waits up to `store.timeout`. Failures are `Indeterminate` even for reads, so that a request whose record may
-    /// exist is never forwarded under `store_down = "bypass"`.
-    async fn wait_for<T, E>(&self, future: impl Future<Output = Result<T, E>>) -> Result<T, StoreError> {
-        match timeout(self.timeout, future).await {
-            Ok(Ok(value)) => Ok(value),
+        // Failures are `Indeterminate` even for reads, so that a request whose record may exist is never forwarded under
+        // `store_down = "bypass"`.
+        match timeout(self.timeout, reply).await {
+            Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(StoreError::Indeterminate("the embedded store failed during the operation".into())),
             Err(_) => Err(StoreError::Indeterminate("the disk operation exceeded store.timeout".into())),
         }
     }
 }
 
-impl Store for EmbeddedStore {
-    fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
+impl Backend for EmbeddedBackend {
+    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
+        // Earlier than the timeout, so that a delayed claim gets a definite rejection.
+        let claim_deadline = change.is_claim.then(|| Instant::now() + self.timeout * 3 / 4);
+        let request = move |reply_to| Box::new(WriteRequest::new(id, when, change, claim_deadline, reply_to));
+        Box::pin(self.submit(move |reply_to| Command::Write(request(reply_to))))
+    }
+
+    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
+        let load = if let Part::Head = part { Load::Head } else { Load::Full };
+        Box::pin(self.submit(move |reply_to| Command::Read { id: *id, load, reply_to }))
+    }
+
+    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
         Box::pin(async move {
-            let command = |load, reply_to| {
-                // Earlier than the timeout, so that a delayed claim gets a definite rejection.
-                let claim_deadline = Instant::now() + self.timeout * 3 / 4;
-                let request = SwapRequest { id: *id, expect, write: write.clone(), load, claim_deadline, reply_to };
-                Command::Swap(Box::new(request))
-            };
-            match self.submit_for_record(command, |current| SwapResult::Conflict { current }).await? {
-                SwapResult::Conflict { current: Some(stored) }
-                    if matches!(write, Write::Claim(_)) && write.needs_response(&stored.record) =>
-                {
-                    Ok(SwapResult::Conflict { current: Some(charge_to_budget(&self.memory, stored)?) })
+            let Some(mut after) = from.in_id_order() else { return Ok(None) };
+            let mut records = Vec::new();
+            for listed in (0..limit).step_by(ROWS_PER_LIST_STEP) {
+                let limit = (limit - listed).min(ROWS_PER_LIST_STEP);
+                let step = self.submit(|reply_to| Command::List { which, after, limit, reply_to }).await?;
+                records.extend(step.records);
+                after = step.next.and_then(|next| next.in_id_order().flatten());
+                if after.is_none() {
+                    break;
                 }
-                swapped @ (SwapResult::Applied | SwapResult::Recreated | SwapResult::Conflict { .. }) => Ok(swapped),
             }
+            Ok(Some(Page { records, next: after.map(Cursor::After), is_complete: true }))
         })
-    }
-
-    fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
-        Box::pin(async move {
-            let command = |load, reply_to| Command::Read { id: *id, load, reply_to };
-            let found = self.submit_for_record(command, |found| found).await?;
-            found.map(|stored| charge_to_budget(&self.memory, stored)).transpose()
-        })
-    }
-
-    fn is_sharded(&self) -> bool {
-        false
     }
 
     fn swap_settings<'a>(
         &'a self,
         expected: Option<&'a [u8]>,
         new: Option<&'a [u8]>,
-    ) -> StoreFuture<'a, Option<Bytes>> {
+    ) -> BackendFuture<'a, Option<Bytes>> {
         let (expected, new) = (expected.map(Bytes::copy_from_slice), new.map(Bytes::copy_from_slice));
         Box::pin(self.submit(move |reply_to| Command::SwapSettings { expected, new, reply_to }))
     }
 
-    fn health(&self) -> StoreFuture<'_, Health> {
+    fn health(&self) -> BackendFuture<'_, Health> {
         Box::pin(self.submit(|reply_to| Command::Health { reply_to }))
     }
 
-    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
-        Box::pin(async move {
-            match from {
-                Cursor::Start => self.page(Selection::All, None, limit).await.map(Some),
-                Cursor::After(id) => self.page(Selection::All, Some(*id), limit).await.map(Some),
-                Cursor::Scan { .. } => Ok(None),
-            }
-        })
-    }
-
-    fn list_unresolved(&self, after: Option<RecordId>, limit: usize) -> StoreFuture<'_, IndexPage> {
-        Box::pin(async move { self.page(Selection::Unresolved, after, limit).await.map(IndexPage::complete) })
-    }
-
-    fn ping(&self) -> StoreFuture<'_, ()> {
+    fn ping(&self) -> BackendFuture<'_, ()> {
         Box::pin(self.submit(|reply_to| Command::Ping { reply_to }))
     }
 }
 
-impl Drop for EmbeddedStore {
+impl Drop for EmbeddedBackend {
     /// Waits for the writer to finish its queue and close the files, so that the next process can open them without
     /// recovery.
     fn drop(&mut self) {

@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 
 use super::suspension::SuspendReason;
-use crate::idempotency::{codec::DecodeError, decide::StoreFailure};
+use crate::{
+    idempotency::{codec::DecodeError, decide::StoreFailure},
+    telemetry::metrics::StoreErrorKind,
+};
 
 /// A type-erased error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -23,6 +26,9 @@ pub enum StoreError {
     /// New claims are suspended. The operation was not applied.
     #[error("new claims suspended: {0}")]
     Suspended(SuspendReason),
+    /// The claim was written, but the store may have lost an earlier record of its key. It must be released unused.
+    #[error("new claims were suspended while this one was being written: {0}")]
+    UnsafeClaim(SuspendReason),
     /// The store is overloaded. The operation was not applied, and a retry may succeed.
     #[error("the store is overloaded")]
     Busy,
@@ -51,14 +57,40 @@ impl StoreError {
             // An overloaded store is not down, so it must not be bypassed.
             Self::Suspended(_) | Self::Busy => StoreFailure::ClaimsSuspended,
             Self::Disappeared => StoreFailure::ClaimsSuspended,
+            Self::UnsafeClaim(_) => StoreFailure::UnsafeClaim,
             Self::Indeterminate(_) => StoreFailure::Indeterminate,
             Self::Corrupt(_) => StoreFailure::Unreadable,
             Self::MemoryLimit => StoreFailure::MemoryLimit,
         }
     }
+
+    /// Returns the metric label.
+    pub(super) fn kind(&self) -> StoreErrorKind {
+        match self {
+            Self::NotSent(_) => StoreErrorKind::NotSent,
+            Self::Refused(_) | Self::Disappeared => StoreErrorKind::Refused,
+            Self::Frozen(_) => StoreErrorKind::Frozen,
+            Self::Suspended(_) | Self::UnsafeClaim(_) => StoreErrorKind::Suspended,
+            Self::Busy => StoreErrorKind::Busy,
+            Self::Indeterminate(_) => StoreErrorKind::Indeterminate,
+            Self::Corrupt(_) => StoreErrorKind::Corrupt,
+            Self::MemoryLimit => StoreErrorKind::MemoryLimit,
+        }
+    }
+
+    /// Converts "not applied" errors to indeterminate ones, for a record that is known to exist. Otherwise a route with
+    /// `store_down = "bypass"` would forward a known duplicate.
+    #[must_use]
+    pub(super) fn for_existing_record(self) -> Self {
+        if matches!(self, Self::NotSent(_) | Self::Refused(_) | Self::Frozen(_) | Self::Busy) {
+            Self::Indeterminate(self.into())
+        } else {
+            self
+        }
+    }
 }
 
-/// A failure to open a store. An unreachable Redis does not cause one, because the store keeps reconnecting.
+/// A failure to open a store. An unreachable server does not cause one, because its backend keeps reconnecting.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process uses the file (exit code 73).

@@ -1,4 +1,4 @@
-//! A store wrapper that adds failpoints around each swap and injects deliberate defects.
+//! A backend wrapper that adds failpoints around each write and injects deliberate defects.
 //!
 //! Compiled only for unit tests and with the `failpoints` feature.
 
@@ -6,147 +6,130 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Cursor, Health, IndexPage, IndexProgress, Page, Store, StoreError, StoreFuture};
+use super::{
+    Cursor, Health, IndexProgress, StoreError,
+    backend::{Backend, BackendFuture, Change, NewRow, Part, Row, RowPage, Selection, When, Written},
+};
 use crate::{
     failpoint::{self, Defect, Operation, Point, Stage},
-    idempotency::{ClaimToken, Expect, Record, RecordId, State, StoredRecord, SwapResult, UnknownReason, Write},
+    idempotency::{
+        Record, RecordId, State, UnknownReason, codec,
+        swap::{Condition, Phase},
+    },
 };
 
 /// How long the `ResponseBeforeRecord` defect delays storing a response. Long enough for the client to receive the
 /// response and retry.
 const COMPLETION_DELAY: Duration = Duration::from_secs(10);
 
-struct FailpointStore {
-    inner: Arc<dyn Store>,
+struct Failpoints(Arc<dyn Backend>);
+
+/// Wraps `backend` with failpoints.
+pub(super) fn wrap(backend: Box<dyn Backend>) -> Box<dyn Backend> {
+    Box::new(Failpoints(backend.into()))
 }
 
-/// Wraps `store` with failpoints.
-pub(super) fn wrap(store: Arc<dyn Store>) -> Arc<dyn Store> {
-    Arc::new(FailpointStore { inner: store })
-}
-
-impl Store for FailpointStore {
-    fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
+impl Backend for Failpoints {
+    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
+        let When::Matches(condition) = when else { return self.0.write(id, when, change) };
         Box::pin(async move {
-            let operation = operation(expect, write);
+            let operation = operation(condition, change);
             failpoint::hit(Point::Store(operation, Stage::Before));
-            let result = self.swap_with_defects(id, expect, write).await;
+            let result = self.write_with_defects(id, operation, *condition, change.clone()).await;
             failpoint::hit(Point::Store(operation, Stage::Sent));
-            if let Ok(SwapResult::Applied | SwapResult::Recreated) = result {
+            if let Ok(Written::Created | Written::Changed) = result {
                 failpoint::hit(Point::Store(operation, Stage::After));
             }
             result
         })
     }
 
-    fn purge<'a>(&'a self, id: &'a RecordId, token: ClaimToken) -> StoreFuture<'a, bool> {
-        self.inner.purge(id, token)
+    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
+        self.0.read(id, part)
     }
 
-    fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
-        self.inner.read(id)
+    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
+        self.0.scan(which, from, limit)
     }
 
     fn swap_settings<'a>(
         &'a self,
         expected: Option<&'a [u8]>,
         new: Option<&'a [u8]>,
-    ) -> StoreFuture<'a, Option<Bytes>> {
-        self.inner.swap_settings(expected, new)
+    ) -> BackendFuture<'a, Option<Bytes>> {
+        self.0.swap_settings(expected, new)
     }
 
-    fn health(&self) -> StoreFuture<'_, Health> {
-        self.inner.health()
+    fn health(&self) -> BackendFuture<'_, Health> {
+        self.0.health()
     }
 
-    fn is_sharded(&self) -> bool {
-        self.inner.is_sharded()
+    fn ping(&self) -> BackendFuture<'_, ()> {
+        self.0.ping()
     }
 
-    fn data_loss_count(&self) -> u64 {
-        self.inner.data_loss_count()
-    }
-
-    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
-        self.inner.list(from, limit)
-    }
-
-    fn list_unresolved(&self, after: Option<RecordId>, limit: usize) -> StoreFuture<'_, IndexPage> {
-        self.inner.list_unresolved(after, limit)
-    }
-
-    fn maintain_index(&self) -> StoreFuture<'_, IndexProgress> {
-        self.inner.maintain_index()
-    }
-
-    fn invalidate_index(&self) -> StoreFuture<'_, bool> {
-        self.inner.invalidate_index()
-    }
-
-    fn ping(&self) -> StoreFuture<'_, ()> {
-        self.inner.ping()
+    fn rebuild_index(&self, restart: bool) -> BackendFuture<'_, IndexProgress> {
+        self.0.rebuild_index(restart)
     }
 }
 
-impl FailpointStore {
-    /// Forwards the swap, altered by any enabled defect.
-    async fn swap_with_defects(&self, id: &RecordId, expect: Expect, write: &Write) -> Result<SwapResult, StoreError> {
-        match (expect, write) {
-            (_, Write::Claim(record)) if failpoint::is_injected(Defect::TtlIsLease) => {
-                let record = Record { retention: record.lease, ..record.clone() };
-                self.inner.swap(id, expect, &Write::Claim(record)).await
-            }
-            (_, Write::Renew(record)) if failpoint::is_injected(Defect::TtlIsLease) => {
-                let record = Record { retention: record.lease, ..record.clone() };
-                self.inner.swap(id, expect, &Write::Renew(record)).await
-            }
-            (Expect::HeldBy(_), Write::MarkUnknown(record))
-                if failpoint::is_injected(Defect::ReleaseOnTimeout)
-                    && matches!(record.state, State::Unknown { reason: UnknownReason::UpstreamTimeout, .. }) =>
+impl Failpoints {
+    /// Forwards the write, altered by any enabled defect.
+    async fn write_with_defects(
+        &self,
+        id: &RecordId,
+        operation: Operation,
+        mut when: Condition,
+        change: Change<'_>,
+    ) -> Result<Written, StoreError> {
+        let (short_lived, mut change) = (change.row.as_ref().map(|row| with_lease_as_ttl(row.record)), change);
+        match (operation, &change.row, &short_lived) {
+            (Operation::Claim | Operation::Takeover | Operation::Renewal, _, Some(record))
+                if failpoint::is_injected(Defect::TtlIsLease) =>
             {
-                self.inner.swap(id, expect, &Write::Delete).await
+                change.row = Some(NewRow { record, bytes: codec::encode(id, record).into() });
             }
-            (Expect::HeldBy(token), Write::Complete(record)) if failpoint::is_injected(Defect::UnfencedCompletion) => {
-                if let Some(stored) = self.inner.read(id).await?
-                    && stored.record.token != token
-                {
-                    // Replace the other holder's claim, as a store that ignored claim tokens would.
-                    self.inner.swap(id, Expect::AnyState(stored.record.token), &Write::Delete).await?;
-                    let claimed = Record { state: State::Claimed, ..record.clone() };
-                    self.inner.swap(id, Expect::Absent, &Write::Claim(claimed)).await?;
-                }
-                self.inner.swap(id, expect, write).await
+            (Operation::MarkUnknown, Some(row), _)
+                if failpoint::is_injected(Defect::ReleaseOnTimeout)
+                    && matches!(row.record.state, State::Unknown { reason: UnknownReason::UpstreamTimeout, .. }) =>
+            {
+                change.row = None;
             }
-            (Expect::HeldBy(_), Write::Complete(_)) if failpoint::is_injected(Defect::ResponseBeforeRecord) => {
-                let (inner, id, write) = (Arc::clone(&self.inner), *id, write.clone());
+            (Operation::Completion, ..) if failpoint::is_injected(Defect::UnfencedCompletion) => {
+                let phases = &[Phase::Absent, Phase::Running, Phase::LeaseExpired, Phase::Unknown, Phase::Completed];
+                when = Condition { phases, token: None, ..when };
+            }
+            (Operation::Completion, Some(row), _) if failpoint::is_injected(Defect::ResponseBeforeRecord) => {
+                let (inner, id, record, bytes) = (Arc::clone(&self.0), *id, row.record.clone(), row.bytes.clone());
                 tokio::spawn(async move {
                     tokio::time::sleep(COMPLETION_DELAY).await;
-                    drop(inner.swap(&id, expect, &write).await);
+                    let change = Change { row: Some(NewRow { record: &record, bytes }), ..Change::default() };
+                    drop(inner.write(&id, When::Matches(&when), &change).await);
                 });
-                Ok(SwapResult::Applied)
+                return Ok(Written::Changed);
             }
-            (expect, write) => self.inner.swap(id, expect, write).await,
+            _ => {}
         }
+        self.0.write(id, When::Matches(&when), &change).await
     }
 }
 
-fn operation(expect: Expect, write: &Write) -> Operation {
-    match (expect, write) {
-        (Expect::OutcomeUnknown(_) | Expect::UnknownFor(..), Write::Claim(_)) => Operation::Takeover,
-        (Expect::Absent | Expect::HeldBy(_) | Expect::AnyState(_) | Expect::Unreadable, Write::Claim(_)) => {
-            Operation::Claim
-        }
-        (_, Write::Renew(_)) => Operation::Renewal,
-        (Expect::OutcomeUnknown(_) | Expect::UnknownFor(..), Write::Complete(_) | Write::Delete)
-        | (Expect::AnyState(_) | Expect::Unreadable, Write::Delete) => Operation::Resolution,
-        (Expect::Absent | Expect::HeldBy(_) | Expect::AnyState(_) | Expect::Unreadable, Write::Complete(_)) => {
-            Operation::Completion
-        }
-        (Expect::OutcomeUnknown(_) | Expect::UnknownFor(..), Write::MarkUnknown(_)) => Operation::MarkExpired,
-        (Expect::Absent | Expect::HeldBy(_) | Expect::AnyState(_) | Expect::Unreadable, Write::MarkUnknown(_)) => {
-            Operation::MarkUnknown
-        }
-        (Expect::Absent | Expect::HeldBy(_), Write::Delete) => Operation::Release,
-        (_, Write::Restore(_)) => Operation::Restore,
+fn with_lease_as_ttl(record: &Record) -> Record {
+    Record { retention: record.lease, ..record.clone() }
+}
+
+fn operation(when: &Condition, change: &Change<'_>) -> Operation {
+    let record = change.row.as_ref().map(|row| row.record);
+    let is_by_holder = record.is_some_and(|record| when.token == Some(record.token));
+    match (record.map(|record| &record.state), change.tombstone) {
+        (Some(State::Claimed), true) => Operation::Takeover,
+        (_, true) => Operation::Resolution,
+        (Some(State::Claimed), false) if change.is_claim => Operation::Claim,
+        (Some(State::Claimed), false) => Operation::Renewal,
+        (Some(State::Completed(_)), false) => Operation::Completion,
+        (Some(State::Unknown { .. }), false) if when.phases == [Phase::LeaseExpired] => Operation::MarkExpired,
+        (Some(State::Unknown { .. }), false) if is_by_holder => Operation::MarkUnknown,
+        (Some(State::Unknown { .. }), false) => Operation::Restore,
+        (None, false) => Operation::Release,
     }
 }

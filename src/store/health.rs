@@ -1,21 +1,17 @@
-//! The periodic store check, which suspends claims on data loss or low capacity.
+//! The reports of the periodic store check, and the suspensions that follow from them.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use tokio::{
-    sync::Notify,
-    time::{Instant, timeout},
-};
+use tokio::time::Instant;
 
 use super::{
-    Store,
-    suspension::{AdmissionStore, SuspendReason, Suspensions},
+    suspension::{SuspendReason, Suspensions},
     usage::Space,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The result of [`Store::health`].
+/// The result of [`Backend::health`](super::Backend::health).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     /// Time until claims may start on a store that was found empty, or zero.
@@ -26,6 +22,11 @@ pub struct Health {
     pub low_capacity: Option<LowCapacity>,
     /// The usage and size limit, or `None` if the store has no limit or frees space by eviction.
     pub space: Option<Space>,
+    /// How many data losses this instance has detected, or learned of from other instances.
+    pub data_losses: u64,
+    /// Whether records are spread over shards that fail independently. If so, a claim that the backend refuses with
+    /// [`StoreError::Suspended`](super::StoreError::Suspended) says nothing about other claims.
+    pub is_sharded: bool,
 }
 
 /// A report that the store lost records before they expired.
@@ -46,86 +47,46 @@ pub struct LowCapacity {
     pub message: String,
 }
 
-/// Wraps `store` so that claims are suspended on data loss or low capacity.
-///
-/// Runs one check before returning, then checks in the background until the returned store is dropped.
-pub async fn with_admission(store: Arc<dyn Store>) -> Arc<AdmissionStore> {
-    let (admission, recheck) = (Arc::new(Suspensions::unverified()), Arc::new(Notify::new()));
-    let mut checker = HealthChecker {
-        store: Arc::clone(&store),
-        admission: Arc::clone(&admission),
-        recheck: Arc::clone(&recheck),
-        grace_until: Instant::now(),
-        quarantine_until: Instant::now(),
-    };
-    checker.check().await;
-    let task = tokio::spawn(checker.run()).abort_handle();
-    Arc::new(AdmissionStore::new(store, admission, recheck).with_checker(task))
-}
-
-/// The background task that polls the store and suspends or resumes claims.
-struct HealthChecker {
-    store: Arc<dyn Store>,
-    admission: Arc<Suspensions>,
-    recheck: Arc<Notify>,
+/// Suspends and resumes claims according to a series of [`Health`] reports.
+#[derive(Debug, Default)]
+pub(super) struct HealthTracker {
     /// When claims may start on a store that was found empty.
-    grace_until: Instant,
-    quarantine_until: Instant,
+    grace_until: Option<Instant>,
+    quarantine_until: Option<Instant>,
 }
 
-impl HealthChecker {
-    async fn run(mut self) {
-        loop {
-            // Wake up early if a timed suspension ends before the next regular check.
-            let next = [self.grace_until, self.quarantine_until].into_iter().filter(|end| *end > Instant::now()).min();
-            let delay = next.map_or(CHECK_INTERVAL, |end| CHECK_INTERVAL.min(end - Instant::now()));
-            let _ = timeout(delay, self.recheck.notified()).await;
-            self.check().await;
-        }
-    }
-
-    async fn check(&mut self) {
-        self.admission.usage.begin_check();
-        // After a failure, claims stay as they are. Each claim checks for data loss itself.
-        if let Ok(status) = self.store.health().await {
-            self.apply(status);
-        }
-    }
-
-    fn apply(&mut self, status: Health) {
-        let Health { grace_period, data_loss, low_capacity, space } = status;
-        self.admission.usage.finish_check(space);
+impl HealthTracker {
+    /// Returns the time until the next check, which is early if a timed suspension ends before the regular one.
+    pub(super) fn next_check(&self) -> Duration {
         let now = Instant::now();
-        self.grace_until = self.grace_until.max(now + grace_period);
+        let ends = [self.grace_until, self.quarantine_until].into_iter().flatten().filter(|end| *end > now);
+        ends.fold(CHECK_INTERVAL, |delay, end| delay.min(end - now))
+    }
 
-        if let Some(data_loss) = &data_loss {
-            self.quarantine_until = self.quarantine_until.max(now + data_loss.quarantine_left);
-        }
-        if self.quarantine_until > now {
-            let message = data_loss.map_or_else(|| "the store lost data".to_owned(), |data_loss| data_loss.message);
-            self.admission.suspend(SuspendReason::DataLoss, &message);
+    pub(super) fn apply(&mut self, health: &Health, suspensions: &Suspensions) {
+        let now = Instant::now();
+        let data_loss = health.data_loss.as_ref();
+        self.quarantine_until = self.quarantine_until.max(data_loss.map(|loss| now + loss.quarantine_left));
+        if self.quarantine_until > Some(now) {
+            suspensions.suspend(SuspendReason::DataLoss, data_loss.map_or("the store lost data", |loss| &loss.message));
         } else {
-            self.admission.resume(SuspendReason::DataLoss);
+            suspensions.resume(SuspendReason::DataLoss);
         }
 
         for reason in [SuspendReason::Full, SuspendReason::LowDisk] {
-            match &low_capacity {
-                Some(low_capacity) if low_capacity.reason == reason => {
-                    self.admission.suspend(reason, &low_capacity.message)
-                }
-                Some(_) | None => self.admission.resume(reason),
+            match &health.low_capacity {
+                Some(low) if low.reason == reason => suspensions.suspend(reason, &low.message),
+                Some(_) | None => suspensions.resume(reason),
             }
         }
 
         // Last, so that claims are not admitted before the other reasons are set.
-        if self.grace_until > now {
+        self.grace_until = self.grace_until.max(Some(now + health.grace_period));
+        if self.grace_until > Some(now) {
             let message = "the store is empty; waiting for other instances to report whether it had records";
-            self.admission.suspend(SuspendReason::DataUnverified, message);
+            suspensions.suspend(SuspendReason::DataUnverified, message);
         } else {
-            self.admission.resume(SuspendReason::DataUnverified);
+            suspensions.resume(SuspendReason::DataUnverified);
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     BoxError, Store, StoreError,
     inspect::{CheckStatus, Finding},
-    suspension::{SuspendReason, Suspensions},
+    suspension::SuspendReason,
 };
 use crate::{routes::id_settings::IdSettings, telemetry::log::with_sources};
 
@@ -112,8 +112,7 @@ enum CheckError {
 
 /// One instance's check. The owner must keep polling [`watch`](Self::watch).
 pub struct IdCheck {
-    store: Arc<dyn Store>,
-    admission: Arc<Suspensions>,
+    store: Arc<Store>,
     own: IdSettings,
     /// Set until the check at startup has passed.
     pending: Option<ConfigChange>,
@@ -128,13 +127,8 @@ impl IdCheck {
     ///
     /// # Errors
     /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts that.
-    pub async fn start(
-        store: Arc<dyn Store>,
-        admission: Arc<Suspensions>,
-        own: IdSettings,
-        change: ConfigChange,
-    ) -> Result<Self, Mismatch> {
-        let mut check = Self { store, admission, own, pending: Some(change), last_seen: None, data_losses: 0 };
+    pub async fn start(store: Arc<Store>, own: IdSettings, change: ConfigChange) -> Result<Self, Mismatch> {
+        let mut check = Self { store, own, pending: Some(change), last_seen: None, data_losses: 0 };
         check.check_pending().await?;
         Ok(check)
     }
@@ -187,12 +181,12 @@ impl IdCheck {
         match self.check(&self.own.clone(), change).await {
             Ok(()) => {
                 self.pending = None;
-                self.admission.resume(SuspendReason::ConfigUnverified);
+                self.store.suspensions().resume(SuspendReason::ConfigUnverified);
             }
             Err(CheckError::Mismatch(mismatch)) => return Err(mismatch),
             Err(CheckError::Store(error)) => {
                 let message = format!("cannot verify the configuration against the store: {}", with_sources(&error));
-                self.admission.suspend(SuspendReason::ConfigUnverified, &message);
+                self.store.suspensions().suspend(SuspendReason::ConfigUnverified, &message);
             }
         }
         Ok(())

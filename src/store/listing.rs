@@ -31,32 +31,27 @@ pub enum Cursor {
     },
 }
 
+impl Cursor {
+    /// For a backend that lists in ID order: returns the ID to continue after, or `None` if it is a foreign cursor.
+    #[must_use]
+    pub fn in_id_order(&self) -> Option<Option<RecordId>> {
+        match self {
+            Self::Start => Some(None),
+            Self::After(id) => Some(Some(*id)),
+            Self::Scan { .. } => None,
+        }
+    }
+}
+
 /// One page of records. An empty page does not imply the end of the listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
+pub struct Page<T = ListedRecord> {
     /// The unexpired records.
-    pub records: Vec<ListedRecord>,
+    pub records: Vec<T>,
     /// The cursor for the next page, or `None` at the end.
     pub next: Option<Cursor>,
-}
-
-/// One page from the index of unresolved records. An empty page does not imply the end of the listing.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct IndexPage {
-    /// The unexpired records that are claimed or unknown, or that were indexed and are now unreadable.
-    pub records: Vec<ListedRecord>,
-    /// The ID to continue after, or `None` at the end.
-    pub next: Option<RecordId>,
-    /// If false, records may be missing, and only a full listing finds them.
+    /// False if the page comes from an index that may lack records. Only a full listing finds those.
     pub is_complete: bool,
-}
-
-impl IndexPage {
-    /// Converts a page of a store that sorts by ID and updates its index atomically with each record.
-    pub(super) fn complete(Page { records, next }: Page) -> Self {
-        let next = if let Some(Cursor::After(id)) = next { Some(id) } else { None };
-        Self { records, next, is_complete: true }
-    }
 }
 
 /// The result of one step of index maintenance.
@@ -66,13 +61,6 @@ pub enum IndexProgress {
     Idle,
     /// A rebuild advanced, and the next step can follow.
     Rebuilding,
-}
-
-/// Which records a local store lists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Selection {
-    All,
-    Unresolved,
 }
 
 /// One entry of a [`Page`].

@@ -1,108 +1,107 @@
-//! The in-memory store (`memory:`), for tests and evaluation. Records are lost when the process exits.
-//!
-//! It is a thin wrapper around [`RecordSlot::swap`] and serves as the reference for the other backends.
+//! The in-memory backend (`memory:`), for tests and evaluation. Records are lost when the process exits.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 
 use super::{
-    Health, Store, StoreFuture,
-    listing::{Cursor, IndexPage, ListedRecord, MAX_PAGE_SIZE, Page, Selection},
+    backend::{Backend, BackendFuture, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written},
+    health::Health,
+    listing::{Cursor, Page},
+    tombstones::Tombstones,
 };
-use crate::idempotency::{
-    Expect, RecordId, RecordSlot, RecordSummary, State, StoreTime, StoredRecord, SwapResult, Write,
-};
+use crate::idempotency::{RecordId, State, StoreTime, codec};
 
 /// Number of independently locked shards, to reduce contention.
 const SHARDS: usize = 16;
 
-/// Expired records removed per swap. A swap adds at most one, so expired records cannot accumulate.
-const SWEPT_PER_SWAP: usize = 2;
+/// Expired rows removed per write. A write adds at most one, so expired rows cannot accumulate.
+const SWEPT_PER_WRITE: usize = 2;
 
-/// A store that holds records in process memory.
+/// A backend that holds rows in process memory.
 #[derive(Debug)]
-pub struct MemoryStore {
+pub struct MemoryBackend {
     start: Instant,
     shards: [Mutex<Shard>; SHARDS],
     settings: Mutex<Option<Bytes>>,
 }
 
-/// The records in one range of IDs.
+/// The rows in one range of IDs.
 #[derive(Debug, Default)]
 struct Shard {
-    slots: BTreeMap<RecordId, RecordSlot>,
-    /// Index by expiry time, with exactly one entry per record.
+    entries: BTreeMap<RecordId, Entry>,
+    /// Index by expiry time, with exactly one item per entry.
     expiries: BTreeSet<(StoreTime, RecordId)>,
     /// The IDs of the claimed and unknown records.
     unresolved: BTreeSet<RecordId>,
+    tombstones: Tombstones,
 }
 
-impl Default for MemoryStore {
+#[derive(Debug)]
+struct Entry {
+    bytes: Bytes,
+    written_at: StoreTime,
+    expires_at: StoreTime,
+}
+
+impl Entry {
+    /// Returns up to `max_len` bytes of the row, or `None` if it has expired.
+    fn row(&self, max_len: usize, now: StoreTime) -> Option<Row> {
+        let length = self.bytes.len();
+        let row =
+            || Row { bytes: self.bytes.slice(..length.min(max_len)), length, idle: Ok(now.since(self.written_at)) };
+        (now < self.expires_at).then(row)
+    }
+}
+
+impl Default for MemoryBackend {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl MemoryStore {
-    /// Creates an empty store.
+impl MemoryBackend {
+    /// Creates an empty backend.
     #[must_use]
     pub fn new() -> Self {
         Self { start: Instant::now(), shards: Default::default(), settings: Mutex::default() }
     }
 
-    /// Returns the number of records, including expired ones that have not been removed yet.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.shards.iter().map(|shard| lock(shard).slots.len()).sum()
-    }
-
-    /// Returns whether the store holds no records.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    /// Locks the record's shard and reads the clock under the lock, so that time is monotonic for each record.
-    fn lock_shard(&self, id: &RecordId) -> (MutexGuard<'_, Shard>, StoreTime) {
-        let shard = lock(&self.shards[shard_of(id)]);
+    /// Locks a shard and reads the clock under the lock, so that time is monotonic for each row.
+    fn lock_shard(&self, index: usize) -> (MutexGuard<'_, Shard>, StoreTime) {
+        let shard = lock(&self.shards[index]);
         (shard, StoreTime(self.start.elapsed()))
     }
 
-    /// Returns up to `limit` records with IDs greater than `after`.
-    fn page(&self, selection: Selection, after: Option<RecordId>, limit: usize) -> Page {
+    /// Returns up to `limit` rows with IDs greater than `after`.
+    fn page(&self, which: Selection, mut after: Option<RecordId>, limit: usize) -> RowPage {
         let mut records = Vec::new();
-        let mut lower_bound = after.map_or(Bound::Unbounded, Bound::Excluded);
-        // Expired records count towards the limit, which bounds the work per page.
-        let mut remaining = limit.clamp(1, MAX_PAGE_SIZE);
-        for shard in &self.shards[after.as_ref().map_or(0, shard_of)..] {
-            let shard = lock(shard);
-            let now = StoreTime(self.start.elapsed());
-            let range = (lower_bound, Bound::Unbounded);
-            let slots: Box<dyn Iterator<Item = (&RecordId, &RecordSlot)>> = match selection {
-                Selection::All => Box::new(shard.slots.range(range)),
+        // Expired rows count towards the limit, which bounds the work per page.
+        let mut remaining = limit;
+        for index in after.as_ref().map_or(0, shard_of)..SHARDS {
+            let (shard, now) = self.lock_shard(index);
+            let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+            let entries: Box<dyn Iterator<Item = (&RecordId, &Entry)>> = match which {
+                Selection::All => Box::new(shard.entries.range(range)),
                 Selection::Unresolved => {
-                    Box::new(shard.unresolved.range(range).filter_map(|id| shard.slots.get_key_value(id)))
+                    Box::new(shard.unresolved.range(range).filter_map(|id| shard.entries.get_key_value(id)))
                 }
             };
-            for (id, slot) in slots {
+            for (id, entry) in entries {
                 if remaining == 0 {
-                    return Page { next: bound_id(lower_bound).map(Cursor::After), records };
+                    return Page { records, next: after.map(Cursor::After), is_complete: true };
                 }
                 remaining -= 1;
-                lower_bound = Bound::Excluded(*id);
-                if let Some((record, written_at)) = slot.entry().filter(|_| !slot.is_vacant(now)) {
-                    records
-                        .push(ListedRecord { id: *id, summary: Ok(RecordSummary::new(record, now.since(written_at))) });
-                }
+                after = Some(*id);
+                records.extend(entry.row(HEAD_LEN, now).map(|row| (*id, row)));
             }
         }
-        Page { records, next: None }
+        Page { records, next: None, is_complete: true }
     }
 }
 
@@ -111,50 +110,45 @@ fn shard_of(id: &RecordId) -> usize {
     usize::from(id.0[0]) * SHARDS / 256
 }
 
-fn bound_id(bound: Bound<RecordId>) -> Option<RecordId> {
-    match bound {
-        Bound::Included(id) | Bound::Excluded(id) => Some(id),
-        Bound::Unbounded => None,
-    }
-}
-
 /// Locks `mutex`, ignoring poisoning: no update can panic halfway through.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shard {
-    fn swap(&mut self, id: &RecordId, expect: Expect, write: &Write, now: StoreTime) -> SwapResult {
+    fn write(&mut self, id: &RecordId, when: When<'_>, change: &Change<'_>, now: StoreTime) -> Written {
         self.sweep(now);
-        let slot = self.slots.get(id);
-        let (swapped, after) = slot.unwrap_or(&RecordSlot::default()).plan_swap(expect, write, now);
-        // A refused swap leaves the shard untouched.
-        if let Some(after) = after {
-            if let Some(expiry) = slot.and_then(expiry_of) {
-                self.expiries.remove(&(expiry, *id));
-            }
-            if after.entry().is_some_and(|(record, _)| !matches!(record.state, State::Completed(_))) {
-                self.unresolved.insert(*id);
-            } else {
-                self.unresolved.remove(id);
-            }
-            match expiry_of(&after) {
-                Some(expiry) => {
-                    self.expiries.insert((expiry, *id));
-                    self.slots.insert(*id, after.detached());
-                }
-                None => drop(self.slots.remove(id)),
-            }
+        let entry = self.entries.get(id);
+        let written = self.tombstones.evaluate(id, when, entry.and_then(|entry| entry.row(HEAD_LEN, now)));
+        if let Written::Conflict(_) = written {
+            return written;
         }
-        swapped
+        if let Some(token) = Tombstones::token_for(when, change) {
+            self.tombstones.add(id, token);
+        }
+        if let Some(entry) = entry {
+            self.expiries.remove(&(entry.expires_at, *id));
+            self.unresolved.remove(id);
+        }
+        let Some(row) = &change.row else {
+            self.entries.remove(id);
+            return written;
+        };
+        let expires_at = StoreTime(now.0.saturating_add(Duration::from_millis(codec::millis(row.record.retention))));
+        self.expiries.insert((expires_at, *id));
+        if !matches!(row.record.state, State::Completed(_)) {
+            self.unresolved.insert(*id);
+        }
+        self.entries.insert(*id, Entry { bytes: Bytes::copy_from_slice(&row.bytes), written_at: now, expires_at });
+        written
     }
 
     fn sweep(&mut self, now: StoreTime) {
-        for _ in 0..SWEPT_PER_SWAP {
+        for _ in 0..SWEPT_PER_WRITE {
             match self.expiries.first() {
                 Some(&(expiry, id)) if expiry <= now => {
                     self.expiries.pop_first();
-                    self.slots.remove(&id);
+                    self.entries.remove(&id);
                     self.unresolved.remove(&id);
                 }
                 Some(_) | None => return,
@@ -163,66 +157,103 @@ impl Shard {
     }
 }
 
-/// Returns the end of the record's retention, or `None` for an empty slot.
-fn expiry_of(slot: &RecordSlot) -> Option<StoreTime> {
-    slot.entry().map(|(record, written_at)| StoreTime(written_at.0.saturating_add(record.retention)))
-}
-
-impl Store for MemoryStore {
-    fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
+impl Backend for MemoryBackend {
+    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
         Box::pin(async move {
-            let (mut shard, now) = self.lock_shard(id);
-            Ok(shard.swap(id, expect, write, now))
+            let (mut shard, now) = self.lock_shard(shard_of(id));
+            Ok(shard.write(id, when, change, now))
         })
     }
 
-    fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
+    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
+        let max_len = if let Part::Head = part { HEAD_LEN } else { usize::MAX };
         Box::pin(async move {
-            let (shard, now) = self.lock_shard(id);
-            Ok(shard.slots.get(id).and_then(|slot| slot.get(now)))
+            let (shard, now) = self.lock_shard(shard_of(id));
+            Ok(shard.entries.get(id).and_then(|entry| entry.row(max_len, now)))
         })
     }
 
-    fn is_sharded(&self) -> bool {
-        false
+    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
+        Box::pin(async move { Ok(from.in_id_order().map(|after| self.page(which, after, limit))) })
     }
 
     fn swap_settings<'a>(
         &'a self,
         expected: Option<&'a [u8]>,
         new: Option<&'a [u8]>,
-    ) -> StoreFuture<'a, Option<Bytes>> {
-        let mut settings = lock(&self.settings);
-        if let Some(new) = new
-            && settings.as_deref() == expected
-        {
-            *settings = Some(Bytes::copy_from_slice(new));
-        }
-        Box::pin(std::future::ready(Ok(settings.clone())))
-    }
-
-    fn health(&self) -> StoreFuture<'_, Health> {
-        Box::pin(async { Ok(Health::default()) })
-    }
-
-    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
+    ) -> BackendFuture<'a, Option<Bytes>> {
         Box::pin(async move {
-            Ok(match from {
-                Cursor::Start => Some(self.page(Selection::All, None, limit)),
-                Cursor::After(id) => Some(self.page(Selection::All, Some(*id), limit)),
-                Cursor::Scan { .. } => None,
-            })
+            let mut settings = lock(&self.settings);
+            if new.is_some() && settings.as_deref() == expected {
+                *settings = new.map(Bytes::copy_from_slice);
+            }
+            Ok(settings.clone())
         })
     }
 
-    fn list_unresolved(&self, after: Option<RecordId>, limit: usize) -> StoreFuture<'_, IndexPage> {
-        Box::pin(async move { Ok(IndexPage::complete(self.page(Selection::Unresolved, after, limit))) })
-    }
-
-    fn ping(&self) -> StoreFuture<'_, ()> {
-        Box::pin(async { Ok(()) })
+    fn health(&self) -> BackendFuture<'_, Health> {
+        Box::pin(async { Ok(Health::default()) })
     }
 }
 
+/// The removal of expired rows is not observable through the trait.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::{
+        idempotency::{
+            CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, WallMillis, Write, swap::Transition,
+        },
+        store::backend::NewRow,
+    };
+
+    const HOLDER: Expect = Expect::HeldBy(ClaimToken([1; 16]));
+
+    fn at(millis: u64) -> StoreTime {
+        StoreTime(Duration::from_millis(millis))
+    }
+
+    fn claim(retention: u64) -> Record {
+        Record {
+            token: ClaimToken([1; 16]),
+            fingerprint: Fingerprint([0; 32]),
+            caller: CallerTag([0; 32]),
+            lease: Duration::from_millis(10),
+            retention: Duration::from_millis(retention),
+            started_at: WallMillis(0),
+            details: None,
+            route: RouteName::from("r"),
+            state: State::Claimed,
+        }
+    }
+
+    fn swap(shard: &mut Shard, number: u8, expect: Expect, write: &Write, millis: u64) -> Written {
+        let id = RecordId([number; 32]);
+        let row = write.record().map(|record| NewRow { record, bytes: codec::encode(&id, record).into() });
+        let when = Transition::new(expect, write).when;
+        shard.write(&id, When::Matches(&when), &Change { row, ..Change::default() }, at(millis))
+    }
+
+    #[test]
+    fn expired_rows_are_removed_faster_than_added() {
+        let mut shard = Shard::default();
+        for number in 0..150 {
+            let now = if number < 100 { 0 } else { 100 };
+            assert_eq!(swap(&mut shard, number, Expect::Absent, &Write::Claim(claim(100)), now), Written::Created);
+        }
+        assert_eq!((shard.entries.len(), shard.expiries.len(), shard.unresolved.len()), (50, 50, 50));
+    }
+
+    #[test]
+    fn row_has_one_expiry_entry_after_rewrites() {
+        let mut shard = Shard::default();
+        assert_eq!(swap(&mut shard, 1, Expect::Absent, &Write::Claim(claim(100)), 0), Written::Created);
+        assert_eq!(swap(&mut shard, 1, HOLDER, &Write::Renew(claim(50)), 5), Written::Changed);
+        let refused = swap(&mut shard, 1, Expect::Absent, &Write::Claim(claim(100)), 6);
+        assert!(matches!(refused, Written::Conflict(Some(_))));
+        assert_eq!(shard.expiries.iter().collect::<Vec<_>>(), [&(at(55), RecordId([1; 32]))]);
+        assert_eq!(swap(&mut shard, 1, HOLDER, &Write::Delete, 7), Written::Changed);
+        assert_eq!(swap(&mut shard, 1, HOLDER, &Write::Delete, 8), Written::Conflict(None));
+        assert!(shard.expiries.is_empty() && shard.entries.is_empty() && shard.unresolved.is_empty());
+    }
+}

@@ -1,8 +1,8 @@
-//! The Redis store, which several instances can share. Supports standalone Redis, Sentinel and Cluster.
+//! The Redis backend, which several instances can share. Supports standalone Redis, Sentinel and Cluster.
 //!
 //! A record is stored under `<namespace>:<hex record ID>`, with its retention as the TTL. The time since the last write
 //! is therefore `retention - PTTL`, so leases depend only on the Redis clock. A new claim is a pipelined `SET NX PX`;
-//! other swaps run a Lua script. Indeterminate writes are never retried here; the caller decides whether to retry.
+//! other writes run a Lua script. Indeterminate writes are never retried here; the caller decides whether to retry.
 //!
 //! - `ops`: commands and scripts that read and write records.
 //! - `index`: the advisory index of unresolved records.
@@ -18,29 +18,24 @@ mod ops;
 mod preflight;
 mod topology;
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::{
     runtime::Handle,
-    sync::OwnedSemaphorePermit,
-    time::{Instant, timeout, timeout_at},
+    time::{Instant, timeout_at},
 };
 
 use self::{
-    conn::node::{MAX_LARGE_WRITE_BYTES, NodeConnections},
-    index::Index,
+    conn::node::NodeConnections,
+    index::{Index, shard::Member},
     monitor::Monitor,
     ops::{
-        chunked_read::SharedReads,
-        claim::SwapFlags,
-        purge,
-        record::SwapOutcome,
-        scripts::{EvalMode, MAX_INLINE_LEN},
-        settings, tombstone,
+        deletions,
+        read::{self, MISSING},
+        scripts::EvalMode,
+        settings,
+        write::{self, ConditionalWrite},
     },
     topology::{Preflight, Topology},
 };
@@ -49,261 +44,173 @@ pub(super) use self::{
     preflight::inspect::{check_credentials, inspect},
 };
 use super::{
-    Health, OpenError, RecordEncoder, Settings, Store, StoreError, StoreFuture,
-    listing::{Cursor, IndexPage, IndexProgress, Page},
+    Health, OpenError, Settings, StoreError,
+    backend::{Backend, BackendFuture, Change, Part, Row, RowPage, Selection, When, Written},
+    listing::{Cursor, IndexProgress, Page},
 };
 use crate::{
-    idempotency::{ClaimToken, Expect, Record, RecordId, State, StoredRecord, SwapResult, UnknownReason, Write},
-    runtime::memory_budget::MemoryBudget,
+    idempotency::{
+        ClaimToken, Record, RecordId, State, codec,
+        swap::{Condition, Phase},
+    },
     telemetry::timestamp,
 };
 
-/// A store backed by standalone Redis, Sentinel or Cluster.
+/// A backend on standalone Redis, Sentinel or Cluster.
 #[derive(Debug)]
-pub struct RedisStore {
+pub struct RedisBackend {
     topology: Arc<Topology>,
-    encoder: RecordEncoder,
     monitor: Monitor,
     index: Index,
-    shared_reads: SharedReads,
-    /// The memory budget for responses read from Redis.
-    budget: MemoryBudget,
     namespace: String,
     timeout: Duration,
 }
 
-impl RedisStore {
-    /// Starts connecting to Redis, with an additional connection for each runtime in `workers`.
-    pub(super) fn start(
-        settings: &Settings,
-        budget: &MemoryBudget,
-        workers: &Arc<[Handle]>,
-    ) -> Result<Self, OpenError> {
+impl RedisBackend {
+    /// Connects to Redis, with an additional connection for each runtime in `workers`.
+    ///
+    /// # Errors
+    /// Returns [`OpenError::Unusable`] if Redis fails the preflight checks. An unreachable server is not an error.
+    pub(super) async fn open(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Self, OpenError> {
         let opened_at = std::time::Instant::now();
         let topology = Arc::new(Topology::start(settings, workers)?);
         let monitor = Monitor::new(Arc::clone(&topology), settings, opened_at)
             .map_err(|error| OpenError::Unusable(format!("the OS random number generator failed: {error}")))?;
-        Ok(Self {
-            index: Index::new(Arc::clone(&topology), settings),
-            topology,
-            encoder: RecordEncoder::new(&settings.keys),
-            monitor,
-            shared_reads: SharedReads::default(),
-            budget: budget.clone(),
-            namespace: settings.namespace.clone(),
-            timeout: settings.timeout,
-        })
-    }
-
-    /// Waits until the first connection attempt has finished.
-    ///
-    /// # Errors
-    /// Returns [`OpenError::Unusable`] if Redis fails the preflight checks. An unreachable server is not an error.
-    pub(super) async fn wait_for_first_connect(&self) -> Result<(), OpenError> {
-        self.topology.wait_for_first_connect().await.map_err(OpenError::Unusable)
-    }
-
-    fn redis_key(&self, id: &RecordId) -> String {
-        redis_key_for(&self.namespace, id)
+        topology.wait_for_first_connect().await.map_err(OpenError::Unusable)?;
+        let index = Index::new(Arc::clone(&topology), settings);
+        Ok(Self { index, topology, monitor, namespace: settings.namespace.clone(), timeout: settings.timeout })
     }
 
     /// Runs `operation` on the node that serves `redis_key`. Routing and execution share one `store.timeout`.
-    async fn run_on_node<T, F>(
+    fn run_on_node<T, F>(
         &self,
         redis_key: &str,
         preflight: Preflight,
         operation: impl Fn(NodeConnections) -> F,
-    ) -> Result<T, StoreError>
+    ) -> impl Future<Output = Result<T, StoreError>>
     where
         F: Future<Output = Result<T, StoreError>>,
     {
-        self.topology.run(redis_key, preflight, Instant::now() + self.timeout, operation).await
+        self.topology.run(redis_key, preflight, Instant::now() + self.timeout, operation)
     }
 
-    /// Waits up to `store.timeout` until a large response of `bytes` may be written to the node that serves
-    /// `redis_key`. The write gets its own timeout afterwards, because a write that times out has to be sent again.
-    async fn acquire_write_permit(&self, redis_key: &str, bytes: usize) -> Result<OwnedSemaphorePermit, StoreError> {
-        let get_permits = |conns: NodeConnections| async move { Ok(conns.write_permits()) };
-        let permits = self.run_on_node(redis_key, Preflight::NotRequired, get_permits).await?;
-        // A response that exceeds the limit is written alone.
-        let count = u32::try_from(bytes).unwrap_or(u32::MAX).min(MAX_LARGE_WRITE_BYTES);
-        timeout(self.timeout, permits.acquire_many_owned(count)).await.ok().and_then(Result::ok).ok_or(StoreError::Busy)
-    }
-
-    async fn purge_record(&self, id: &RecordId, token: ClaimToken) -> Result<bool, StoreError> {
-        let redis_key = &*self.redis_key(id);
-        let marker_key = &*purge::marker_key(&self.namespace, redis_key, self.topology.is_cluster());
-        let delete = |conns| async move { purge::delete(&conns, redis_key, marker_key, token).await };
-        self.run_on_node(redis_key, Preflight::NotRequired, delete).await
-    }
-
-    /// Returns whether `write` may repeat a completion that was applied and then purged.
-    async fn may_be_purged(&self, conns: &NodeConnections, redis_key: &str, write: &Write) -> bool {
-        let Write::Complete(record) = write else { return false };
-        let marker_key = purge::marker_key(&self.namespace, redis_key, self.topology.is_cluster());
-        purge::ran_within(conns, &marker_key, timestamp::now().since(record.started_at)).await
-    }
-
-    /// Performs a swap on one node.
-    ///
-    /// Rare paths are boxed to keep this future small, since it is moved several times per operation.
-    async fn swap_on_node(
+    async fn write_on_node(
         &self,
         conns: &NodeConnections,
         (id, redis_key): (&RecordId, &str),
-        expect: Expect,
-        write: &Write,
-        flags: &SwapFlags,
-    ) -> Result<SwapOutcome, StoreError> {
-        let replica_error = conns.replica_error();
-        if let Write::Complete(record) = write {
-            self.monitor.recent_claims().complete(id, record.retention);
-            // Without a tombstone, the former holder would mistake the end of `key.window` for data loss.
-            let expires_early = self.monitor.recent_claims().shortens_takeover(id, record.retention);
-            if expires_early {
-                Box::pin(tombstone::add(conns, &self.namespace, id, None)).await;
-            }
+        when: &Condition,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError> {
+        // The claim could not be replicated, so skip the write.
+        if let Some(text) = change.is_claim.then(|| conns.replica_error()).flatten() {
+            return Err(StoreError::Refused(text));
         }
-        let outcome = match (expect, write) {
-            (Expect::Absent, Write::Claim(record)) if replica_error.is_none() => {
-                self.claim(conns, (id, redis_key), write, record, flags).await?
+        let written = match &change.row {
+            Some(row) if change.is_claim && when.phases == [Phase::Absent] => {
+                self.claim(conns, id, redis_key, row).await?
             }
-            (Expect::HeldBy(_), Write::Renew(_) | Write::Complete(_)) => {
-                ops::record::swap(conns, &self.encoder, id, redis_key, expect, write, EvalMode::ByHash).await?
-            }
-            _rare => Box::pin(self.swap_slow_path(conns, (id, redis_key), expect, write, replica_error)).await?,
+            Some(_) | None => self.write_by_script(conns, (id, redis_key), when, change).await?,
         };
-        match (&outcome, write) {
-            (SwapOutcome::Done, Write::Complete(_) | Write::Delete) => {
-                if let Some(shard) = self.index.shard_of(conns) {
-                    shard.queue_removal(redis_key);
-                }
-            }
-            // The entry may have been pruned while the record was missing.
-            (SwapOutcome::Recreated, Write::Renew(_) | Write::MarkUnknown(_)) => {
-                flags.is_unindexed.store(true, Relaxed)
-            }
-            _unchanged => {}
-        }
-        let outcome = match (&outcome, write) {
-            (SwapOutcome::Done, _) | (SwapOutcome::Refused(_), Write::Claim(_)) if !conns.waits_for_replicas() => {
-                outcome
-            }
-            _any => Box::pin(self.finish_swap(conns, (id, redis_key), expect, write, outcome)).await?,
-        };
-        if let (Expect::Absent, Write::Claim(record)) = (expect, write)
-            && (matches!(outcome, SwapOutcome::Done) || is_held_by(&outcome, record.token))
+        if change.replicate
+            && conns.waits_for_replicas()
+            && change.row.as_ref().is_some_and(|row| is_held_by(id, &written, row.record.token))
         {
-            self.monitor.recent_claims().add(id, conns.id(), record.retention);
+            // The write is on the primary but could be lost in a failover, so a refused wait is indeterminate.
+            Box::pin(conns.wait_for_replicas()).await.map_err(StoreError::for_existing_record)?;
         }
-        Ok(outcome)
+        Ok(written)
     }
 
-    /// Handles the uncommon swaps: takeovers, releases, unknown outcomes, and claims while replicas are missing.
-    async fn swap_slow_path(
+    /// Runs `write.lua`, and keeps the monitor and the index up to date.
+    async fn write_by_script(
         &self,
         conns: &NodeConnections,
         (id, redis_key): (&RecordId, &str),
-        expect: Expect,
-        write: &Write,
-        replica_error: Option<String>,
-    ) -> Result<SwapOutcome, StoreError> {
-        match (write, replica_error) {
-            // A new claim could not be replicated, so skip the write. An existing record is still returned.
-            (Write::Claim(_), Some(text)) if expect == Expect::Absent => {
-                return self.handle_rejected_claim(conns, id, StoreError::Refused(text)).await;
+        when: &Condition,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError> {
+        let record = change.row.as_ref().map(|row| row.record);
+        // The monitor is told first, because the write may be applied even if its reply is lost.
+        match record {
+            None => self.monitor.recent_claims().release(id),
+            Some(Record { state: State::Completed(_), retention, .. }) => {
+                self.monitor.recent_claims().complete(id, *retention);
             }
-            (Write::Claim(_), Some(text)) => return Err(StoreError::Refused(text)),
-            (Write::Claim(record), None) => {
-                drop(self.monitor.admit_claim(conns, redis_key).await?);
-                // This claim replaces an unknown outcome. Track it before sending, because it may be applied and later
-                // released even if the reply is lost.
-                self.monitor.recent_claims().add_takeover(id, record.retention);
+            Some(_) if change.is_claim => drop(Box::pin(self.monitor.admit_claim(conns, redis_key)).await?),
+            Some(_) => {}
+        }
+        let is_purge = record.is_none() && !change.tombstone && when.phases.contains(&Phase::Completed);
+        let purge_marker = is_purge.then(|| self.purge_marker_key(redis_key));
+        let written =
+            ConditionalWrite { id, redis_key, when, change, purge_marker }.run(conns, EvalMode::ByHash).await?;
+        let is_resolved = record.is_none_or(|record| matches!(record.state, State::Completed(_)));
+        match (&written, record, when.token) {
+            (Written::Changed, _, Some(token)) if is_resolved && !is_purge => {
+                self.index.shard_of(conns).inspect(|shard| shard.queue_removal(Member::new(id, token)));
             }
-            // A tombstone marks the deletion as deliberate. Write it first, or the former claim holder could find the
-            // record missing and report data loss.
-            (Write::Delete, _) => {
-                let was_taken_over = self.monitor.recent_claims().release(id);
-                // Only operators delete with these two preconditions.
-                if let Expect::OutcomeUnknown(token) | Expect::AnyState(token) = expect {
-                    tombstone::add(conns, &self.namespace, id, Some(token)).await;
-                } else if was_taken_over {
-                    tombstone::add(conns, &self.namespace, id, None).await;
+            (Written::Created, Some(record), _) => {
+                Box::pin(self.check_recreated(conns, (id, redis_key), record)).await;
+                // The entry may have been pruned while the record was missing.
+                if !is_resolved {
+                    Box::pin(self.index.add(id, redis_key)).await;
                 }
             }
-            // A forced release marks the record unknown first. A retry could then claim the key before the deletion, so
-            // record the release in a tombstone now.
-            (Write::MarkUnknown(record), _) if is_forced_release(expect, record) => {
-                tombstone::add(conns, &self.namespace, id, Some(record.token)).await;
-            }
-            (Write::Renew(_) | Write::Complete(_) | Write::MarkUnknown(_) | Write::Restore(_), _) => {}
+            (Written::Created | Written::Changed | Written::Conflict(_), ..) => {}
         }
-        ops::record::swap(conns, &self.encoder, id, redis_key, expect, write, EvalMode::ByHash).await
+        Ok(written)
     }
 
-    /// Follows up on a swap: reports data loss if the record was missing, removes the tombstone of a refused release,
-    /// and waits for replicas if required.
-    async fn finish_swap(
-        &self,
-        conns: &NodeConnections,
-        (id, redis_key): (&RecordId, &str),
-        expect: Expect,
-        write: &Write,
-        outcome: SwapOutcome,
-    ) -> Result<SwapOutcome, StoreError> {
-        match (&outcome, expect, write) {
-            (SwapOutcome::Recreated, _, _) if self.monitor.recent_claims().may_have_expired(id) => {}
-            (SwapOutcome::Recreated, Expect::HeldBy(_), _)
-                if !tombstone::exists(conns, &self.namespace, id).await
-                    && !self.may_be_purged(conns, redis_key, write).await =>
-            {
-                self.monitor.report_lost_claim(conns, redis_key).await;
-            }
-            // The release was refused, so undo its tombstone. Do so only if the holder is unchanged, because a
-            // concurrent release may have succeeded.
-            (SwapOutcome::Refused(_), Expect::OutcomeUnknown(token) | Expect::AnyState(token), Write::Delete)
-                if is_held_by(&outcome, token) =>
-            {
-                tombstone::remove(conns, &self.namespace, id, token).await;
-            }
-            (SwapOutcome::Refused(_), _, Write::MarkUnknown(record))
-                if is_forced_release(expect, record) && is_held_by(&outcome, record.token) =>
-            {
-                tombstone::remove(conns, &self.namespace, id, record.token).await;
-            }
-            _ => {}
+    /// Reports data loss after a holder found its record missing, unless that was deleted deliberately or has expired.
+    async fn check_recreated(&self, conns: &NodeConnections, (id, redis_key): (&RecordId, &str), record: &Record) {
+        if self.monitor.recent_claims().may_have_expired(id) {
+            return;
         }
-        if needs_replication(write, &outcome) {
-            // The write is on the primary but could be lost in a failover, so a refused wait is indeterminate.
-            conns.wait_for_replicas().await.map_err(conn::errors::for_existing_record)?;
+        let ttl = async |key: String| {
+            redis::Cmd::pttl(key).query_async(&mut conns.connection(false)).await.unwrap_or(MISSING)
+        };
+        if ttl(deletions::tombstone_key(redis_key)).await != MISSING {
+            return;
         }
-        Ok(outcome)
+        // This may repeat a completion that was applied and then purged.
+        if let State::Completed(_) = record.state {
+            let marker_ms = ttl(self.purge_marker_key(redis_key)).await;
+            if deletions::is_purged_within(marker_ms, timestamp::now().since(record.started_at)) {
+                return;
+            }
+        }
+        self.monitor.report_lost_claim(conns, redis_key).await;
     }
-}
 
-/// Returns whether replicas must acknowledge the write before the caller relies on it.
-///
-/// This applies to outcomes and claims, including a claim won by an earlier attempt. A lost renewal is repeated anyway,
-/// and a lost release only leaves a claim whose lease expires.
-fn needs_replication(write: &Write, outcome: &SwapOutcome) -> bool {
-    match (write, outcome) {
-        (Write::Claim(_) | Write::Complete(_) | Write::MarkUnknown(_), SwapOutcome::Done | SwapOutcome::Recreated) => {
-            true
-        }
-        (Write::Claim(record), SwapOutcome::Refused(_)) => is_held_by(outcome, record.token),
-        (Write::Renew(_) | Write::Delete | Write::Restore(_), _) | (_, SwapOutcome::Refused(_)) => false,
+    fn purge_marker_key(&self, redis_key: &str) -> String {
+        deletions::marker_key(&self.namespace, redis_key, self.topology.is_cluster())
+    }
+
+    /// Lists the records of each primary in turn.
+    async fn scan_all(&self, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
+        let (node, position, pending) = match from {
+            Cursor::Start => (0, 0, Vec::new()),
+            Cursor::Scan { node, position, pending } => (*node, *position, pending.clone()),
+            Cursor::After(_) => return Ok(None),
+        };
+        let deadline = Instant::now() + self.timeout;
+        let Some((conns, is_last_node)) = self.topology.nth_primary(node, deadline).await? else { return Ok(None) };
+        // Bypasses `Topology::run`, so that a missing `SCAN` permission does not hold up claims.
+        let listed = timeout_at(deadline, ops::list::page(&conns, &self.namespace, position, pending, limit, deadline));
+        let timed_out = |_| StoreError::Indeterminate("no reply within store.timeout".into());
+        let (records, rest) = listed.await.map_err(timed_out)??;
+        let next = match rest {
+            Some((position, pending)) => Some(Cursor::Scan { node, position, pending }),
+            None if is_last_node => None,
+            None => Some(Cursor::Scan { node: node.saturating_add(1), position: 0, pending: Vec::new() }),
+        };
+        Ok(Some(Page { records, next, is_complete: true }))
     }
 }
 
-/// Returns whether the swap was refused and the existing record has this claim token.
-fn is_held_by(outcome: &SwapOutcome, token: ClaimToken) -> bool {
-    outcome.existing().is_some_and(|found| found.token == token)
-}
-
-/// Returns whether this is the first step of a forced release. A claim holder never marks its own lease expired, so
-/// such a write comes from an operator.
-fn is_forced_release(expect: Expect, record: &Record) -> bool {
-    matches!((expect, &record.state), (Expect::HeldBy(_), State::Unknown { reason: UnknownReason::LeaseExpired, .. }))
+/// Returns whether a write with `token` was applied, or found a record that has this token.
+fn is_held_by(id: &RecordId, written: &Written, token: ClaimToken) -> bool {
+    let Written::Conflict(current) = written else { return true };
+    current.as_ref().is_some_and(|row| codec::decode_header(id, &row.bytes).is_ok_and(|header| header.token == token))
 }
 
 /// Returns the Redis key of a record.
@@ -311,111 +218,68 @@ fn redis_key_for(namespace: &str, id: &RecordId) -> String {
     format!("{namespace}:{id}")
 }
 
-impl Store for RedisStore {
-    fn swap<'a>(&'a self, id: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
-        let preflight = if matches!(write, Write::Claim(_)) { Preflight::Required } else { Preflight::NotRequired };
+impl Backend for RedisBackend {
+    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
+        let preflight = if change.is_claim { Preflight::Required } else { Preflight::NotRequired };
         Box::pin(async move {
-            if expect == Expect::Unreadable {
-                return Box::pin(self.release_unreadable(id, write)).await;
-            }
-            let flags = &SwapFlags::default();
-            let redis_key = &*self.redis_key(id);
-            let _permit = match write.response_size() {
-                ..=MAX_INLINE_LEN => None,
-                bytes => Some(Box::pin(self.acquire_write_permit(redis_key, bytes)).await?),
-            };
-            let operation =
-                |conns| async move { self.swap_on_node(&conns, (id, redis_key), expect, write, flags).await };
-            let result = self.run_on_node(redis_key, preflight, operation).await;
-            // Outside the swap's timeout, so that a slow index write cannot fail the swap.
-            if flags.is_unindexed.load(Relaxed) {
-                Box::pin(self.index.add(id, redis_key)).await;
-            }
-            match result.map_err(|error| {
-                if flags.record_exists.load(Relaxed) { conn::errors::for_existing_record(error) } else { error }
-            })? {
-                SwapOutcome::Done => Ok(SwapResult::Applied),
-                SwapOutcome::Recreated => Ok(SwapResult::Recreated),
-                SwapOutcome::Refused(Some(found)) if write.needs_response(&found.stored.record) => {
-                    Ok(SwapResult::Conflict { current: Box::pin(self.load_response(id, found)).await? })
+            let redis_key = &*redis_key_for(&self.namespace, id);
+            let operation = |conns| async move {
+                match when {
+                    When::Matches(condition) => self.write_on_node(&conns, (id, redis_key), condition, change).await,
+                    When::HasHead(head) => Box::pin(write::delete_unreadable(&conns, id, redis_key, head)).await,
                 }
-                SwapOutcome::Refused(found) => Ok(SwapResult::Conflict { current: found.map(|found| found.stored) }),
+            };
+            self.run_on_node(redis_key, preflight, operation).await
+        })
+    }
+
+    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
+        Box::pin(async move {
+            let redis_key = &*redis_key_for(&self.namespace, id);
+            let read_head = |conns| async move { read::head(&conns, id, redis_key).await };
+            match part {
+                Part::Head => self.run_on_node(redis_key, Preflight::NotRequired, read_head).await,
+                Part::Full(head) => self.read_full(redis_key, head).await,
             }
         })
     }
 
-    fn purge<'a>(&'a self, id: &'a RecordId, token: ClaimToken) -> StoreFuture<'a, bool> {
-        Box::pin(self.purge_record(id, token))
-    }
-
-    fn read<'a>(&'a self, id: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
-        Box::pin(self.read_record(id))
+    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
+        Box::pin(async move {
+            match (which, from.in_id_order()) {
+                (Selection::All, _) => self.scan_all(from, limit).await,
+                (Selection::Unresolved, Some(after)) => Ok(Some(self.index.page(after, limit).await)),
+                (Selection::Unresolved, None) => Ok(None),
+            }
+        })
     }
 
     fn swap_settings<'a>(
         &'a self,
         expected: Option<&'a [u8]>,
         new: Option<&'a [u8]>,
-    ) -> StoreFuture<'a, Option<Bytes>> {
+    ) -> BackendFuture<'a, Option<Bytes>> {
         Box::pin(settings::swap(&self.topology, &self.namespace, expected, new, Instant::now() + self.timeout))
     }
 
-    fn health(&self) -> StoreFuture<'_, Health> {
+    fn health(&self) -> BackendFuture<'_, Health> {
         Box::pin(self.monitor.check())
     }
 
-    fn is_sharded(&self) -> bool {
-        self.topology.is_cluster()
-    }
-
-    fn data_loss_count(&self) -> u64 {
-        self.monitor.data_loss_count()
-    }
-
-    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
-        let (node, position, pending) = match from {
-            Cursor::Start => (0, 0, Vec::new()),
-            Cursor::Scan { node, position, pending } => (*node, *position, pending.clone()),
-            Cursor::After(_) => return Box::pin(async { Ok(None) }),
-        };
-        let deadline = Instant::now() + self.timeout;
-        Box::pin(async move {
-            let Some((conns, is_last_node)) = self.topology.nth_primary(node, deadline).await? else { return Ok(None) };
-            // Bypasses `Topology::run`, so that a missing `SCAN` permission does not hold up claims.
-            let listed = timeout_at(
-                deadline,
-                ops::list::page(&conns, &self.encoder, &self.namespace, position, pending, limit, deadline),
-            )
-            .await;
-            let timed_out = |_| StoreError::Indeterminate("no reply within store.timeout".into());
-            let Page { records, next } = listed.map_err(timed_out)??;
-            let next = match next {
-                Some(Cursor::Scan { position, pending, .. }) => Some(Cursor::Scan { node, position, pending }),
-                None if !is_last_node => {
-                    Some(Cursor::Scan { node: node.saturating_add(1), position: 0, pending: Vec::new() })
-                }
-                next => next,
-            };
-            Ok(Some(Page { records, next }))
-        })
-    }
-
-    fn list_unresolved(&self, after: Option<RecordId>, limit: usize) -> StoreFuture<'_, IndexPage> {
-        Box::pin(async move { Ok(self.index.page(&self.encoder, after, limit).await) })
-    }
-
-    fn maintain_index(&self) -> StoreFuture<'_, IndexProgress> {
-        Box::pin(self.index.maintain())
-    }
-
-    fn invalidate_index(&self) -> StoreFuture<'_, bool> {
-        Box::pin(async { self.index.invalidate().await.map(|()| true) })
-    }
-
-    fn ping(&self) -> StoreFuture<'_, ()> {
+    fn ping(&self) -> BackendFuture<'_, ()> {
         Box::pin(async {
             self.topology.ping(Instant::now() + self.timeout).await?;
             self.monitor.shard_suspension().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
+        })
+    }
+
+    fn rebuild_index(&self, restart: bool) -> BackendFuture<'_, IndexProgress> {
+        Box::pin(async move {
+            if restart {
+                self.index.invalidate().await.map(|()| IndexProgress::Rebuilding)
+            } else {
+                self.index.maintain().await
+            }
         })
     }
 }

@@ -22,10 +22,10 @@ pub struct RetriedSwap {
 /// Retries an indeterminate or busy swap for up to four times `timeout`. The claim token makes the swap idempotent.
 ///
 /// # Errors
-/// Returns the last error. An earlier [`StoreError::Indeterminate`] takes precedence over all errors except `Corrupt`,
-/// because a later failure does not prove that the earlier write was not applied.
+/// Returns the last error. An earlier [`StoreError::Indeterminate`] takes precedence over all errors except `Corrupt`
+/// and `UnsafeClaim`, because a later failure does not prove that the earlier write was not applied.
 pub async fn swap_with_retry(
-    store: &dyn Store,
+    store: &Store,
     id: &RecordId,
     expect: Expect,
     write: &Write,
@@ -36,7 +36,7 @@ pub async fn swap_with_retry(
     loop {
         let error = match store.swap(id, expect, write).await {
             Ok(swapped) => return Ok(RetriedSwap { swapped, delayed_write: indeterminate.is_some() }),
-            Err(error @ StoreError::Corrupt(_)) => return Err(error),
+            Err(error @ (StoreError::Corrupt(_) | StoreError::UnsafeClaim(_))) => return Err(error),
             // A record was found, so stop. The caller releases any claim that an earlier attempt wrote.
             Err(error @ (StoreError::MemoryLimit | StoreError::Disappeared)) => {
                 return Err(indeterminate.unwrap_or(error));

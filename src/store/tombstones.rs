@@ -1,38 +1,36 @@
-//! In-process tombstones for claims that an operator released through this instance.
-//!
-//! A claim holder normally recreates a missing record, because the store may have lost it. A tombstone stops it from
-//! undoing a deliberate release. The Redis backend stores its own tombstones for claim holders in other processes.
+//! Tombstones for a backend that only one process uses. They need not be durable, because a claim's holder cannot
+//! outlive the process. See [`Change::tombstone`].
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::VecDeque;
 
-use crate::idempotency::{ClaimToken, Expect, Write};
+use super::backend::{Change, Row, When, Written};
+use crate::idempotency::{ClaimToken, RecordId};
 
 /// Far more than the number of executions that are ever released while still running.
-const CAPACITY: usize = 1024;
+const CAPACITY: usize = 4096;
 
 #[derive(Debug, Default)]
-pub(super) struct Tombstones(Mutex<VecDeque<ClaimToken>>);
+pub(super) struct Tombstones(VecDeque<(RecordId, ClaimToken)>);
 
 impl Tombstones {
-    /// Adds a tombstone if this swap is an operator's release. Call it before the swap, because the claim holder may
-    /// write at any time.
-    pub(super) fn record_release(&self, expect: Expect, write: &Write) {
-        if let (Expect::OutcomeUnknown(token) | Expect::AnyState(token), Write::Delete) = (expect, write) {
-            let mut tokens = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            if tokens.len() == CAPACITY {
-                tokens.pop_front();
-            }
-            tokens.push_back(token);
+    /// Returns the result of a write to the row `current`, without applying it.
+    pub(super) fn evaluate(&self, id: &RecordId, when: When<'_>, current: Option<Row>) -> Written {
+        match (when.holds(id, current.as_ref(), |token| self.0.contains(&(*id, token))), current) {
+            (true, None) => Written::Created,
+            (true, Some(_)) => Written::Changed,
+            (false, current) => Written::Conflict(current),
         }
     }
 
-    /// Returns whether the write could recreate a released claim. Storing the response is always allowed, since it is
-    /// the real outcome.
-    pub(super) fn would_recreate(&self, expect: Expect, write: &Write) -> bool {
-        let (Expect::HeldBy(token), Write::Renew(_) | Write::MarkUnknown(_)) = (expect, write) else { return false };
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&token)
+    /// Returns the token that gets a tombstone if the write is applied.
+    pub(super) fn token_for(when: When<'_>, change: &Change<'_>) -> Option<ClaimToken> {
+        when.token().filter(|_| change.tombstone)
+    }
+
+    pub(super) fn add(&mut self, id: &RecordId, token: ClaimToken) {
+        if self.0.len() == CAPACITY {
+            self.0.pop_front();
+        }
+        self.0.push_back((*id, token));
     }
 }

@@ -6,7 +6,7 @@ pub mod watcher;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::Store;
+use super::{Cursor, Store, backend::Selection};
 use crate::{
     idempotency::{RecordId, RecordSummary, RouteName, StateKind, WallMillis},
     telemetry::timestamp,
@@ -74,11 +74,11 @@ struct Snapshot {
 
 impl Snapshot {
     /// Reads the index, and calls `visit` for each unknown record.
-    async fn read(store: &dyn Store, mut visit: impl FnMut(&RecordId, &RecordSummary, &UnknownRecord)) -> Self {
-        let (mut records, mut is_complete, mut after) = (BTreeMap::new(), true, None);
+    async fn read(store: &Store, mut visit: impl FnMut(&RecordId, &RecordSummary, &UnknownRecord)) -> Self {
+        let (mut records, mut is_complete, mut cursor) = (BTreeMap::new(), true, Cursor::Start);
         for _ in 0..MAX_PAGES {
             // The store logs its own outages.
-            let Ok(page) = store.list_unresolved(after, PAGE_SIZE).await else { break };
+            let Ok(Some(page)) = store.list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE).await else { break };
             let now = timestamp::now();
             for listed in &page.records {
                 if let Ok(summary) = &listed.summary
@@ -89,10 +89,8 @@ impl Snapshot {
                 }
             }
             is_complete &= page.is_complete;
-            after = page.next;
-            if after.is_none() {
-                return Self { records, is_complete };
-            }
+            let Some(next) = page.next else { return Self { records, is_complete } };
+            cursor = next;
             // The memory store never yields, and this thread may also serve requests.
             tokio::task::yield_now().await;
         }
@@ -114,7 +112,7 @@ impl Snapshot {
 }
 
 /// Returns the totals over all routes, and whether they include every unknown record.
-pub async fn count(store: &dyn Store) -> (UnknownTotals, bool) {
+pub async fn count(store: &Store) -> (UnknownTotals, bool) {
     let (mut totals, now) = (UnknownTotals::default(), timestamp::now());
     let is_complete = Snapshot::read(store, |_, _, record| totals.add(record, now)).await.is_complete;
     (totals, is_complete)

@@ -6,6 +6,9 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+/// Smaller responses cannot fill a store between two checks, so the estimate ignores them.
+pub(super) const MIN_ESTIMATED_BYTES: usize = 1 << 10;
+
 /// A measurement of a store that has a size limit. In a cluster, it describes the fullest primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {

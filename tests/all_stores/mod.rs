@@ -23,7 +23,6 @@ pub(crate) mod request_hash;
 pub(crate) mod secret_leaks;
 pub(crate) mod shadow;
 pub(crate) mod shutdown;
-pub(crate) mod store;
 mod takeover;
 mod unknown_count;
 pub(crate) mod waiting;

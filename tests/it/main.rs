@@ -16,6 +16,8 @@ macro_rules! tier_stores {
 
 #[path = "../all_stores/mod.rs"]
 mod all_stores;
+#[path = "../conformance/mod.rs"]
+mod conformance;
 
 mod admin;
 mod cli;

@@ -2,14 +2,15 @@
 
 mod embedded;
 
-/// Selects the stores on which this binary runs the conformance tests in `all_stores::store`.
+/// Selects the stores on which this binary runs the conformance tests in `conformance`.
 macro_rules! store_tests {
+    (cluster: $($test:ident),* $(,)?) => {};
     (encrypted: $($test:ident),* $(,)?) => {
-        $crate::all_stores::store::tests_on_store!(embedded_encrypted: $($test),*);
+        $crate::conformance::tests_on_store!(embedded_encrypted: $($test),*);
     };
     ($($test:ident),* $(,)?) => {
-        $crate::all_stores::store::tests_on_store!(memory: $($test),*);
-        $crate::all_stores::store::tests_on_store!(embedded: $($test),*);
+        $crate::conformance::tests_on_store!(memory: $($test),*);
+        $crate::conformance::tests_on_store!(embedded: $($test),*);
     };
 }
 pub(crate) use store_tests;

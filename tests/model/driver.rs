@@ -80,7 +80,7 @@ impl Protocol {
                 Self::send_claim(world, attempt, to_precondition(expect), previous.map(|record| record.token.0[0]));
             }
             acquire::Step::Read => world.set_phase(attempt, Phase::Reading),
-            // The model's store loses no data, so there is no record to recreate.
+            // No scenario has both local executions and data loss, so there is no record to recreate.
             acquire::Step::Renew => self.report(world, attempt, acquire::Event::Done),
             acquire::Step::Wait(_) => world.set_phase(attempt, Phase::Waiting),
             acquire::Step::MarkExpired(record) => {
@@ -105,6 +105,12 @@ impl Protocol {
                 // If the state machine executes without having claimed, proceed so that the properties detect it.
                 let age = if let Phase::Claiming { age } = world.phase(attempt) { age } else { 0 };
                 world.set_phase(attempt, Phase::Claimed { age });
+            }
+            // The release may be delayed, and is then repeated in the background.
+            acquire::Step::Release => {
+                world.send(Command { token, op: StoreOp::Release, awaited: false });
+                self.report(world, attempt, acquire::Event::Done);
+                world.event = Event::UnsafeClaimReleased;
             }
             acquire::Step::Replay(response) => {
                 let response = response_token(&response);
@@ -157,7 +163,12 @@ impl Protocol {
         let is_missing = matches!(result, SwapResult::Conflict { current: None });
         let event = match command.op {
             StoreOp::Claim { .. } if self.mutant == Some(Mutant::LoserRuns) => acquire::Event::Done,
-            StoreOp::Claim { .. } => acquire::Event::from_claim(self.claim(command.token), result),
+            StoreOp::Claim { .. } => match acquire::Event::from_claim(self.claim(command.token), result) {
+                acquire::Event::Done if world.suspension.is_some() && self.mutant != Some(Mutant::RunsUnsafeClaim) => {
+                    acquire::Event::StoreFailed(StoreFailure::UnsafeClaim)
+                }
+                event => event,
+            },
             StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } if is_conflict => acquire::Event::Conflict,
             StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } => acquire::Event::Done,
             StoreOp::Renew { .. } | StoreOp::Complete | StoreOp::MarkUnknown | StoreOp::Release => {

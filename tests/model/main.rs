@@ -5,8 +5,8 @@
 //! commands, crashes, lease expiry, late and lost responses, timeouts, takeovers, operator actions and record expiry.
 //! Process pauses need no step of their own, because any step can be delayed.
 //!
-//! It assumes that the store never loses an acknowledged write, and that the upstream executes each request it receives
-//! at most once.
+//! It assumes that a store which loses an acknowledged write reports every later claim as unsafe, and that the upstream
+//! executes each request it receives at most once.
 //!
 //! Run it with `cargo test --test model`. Add `-- --nocapture` to see state counts and counterexamples.
 
@@ -34,7 +34,7 @@ use self::{
     mutants::Mutant,
     state::{
         Attempt, Budget, Command, EXPIRED, Event, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, Phase, RETENTION, SETTLE,
-        StoreOp, Token, UpstreamState, World,
+        StoreOp, Suspension, Token, UpstreamState, World,
     },
 };
 
@@ -164,6 +164,7 @@ enum Step {
     ProbeFails(u8),
     WaitTimeout(u8),
     Crash(u8),
+    Suspend(Suspension),
     HalfLeaseElapses,
     LeaseExpires,
     RetentionEnds,
@@ -180,6 +181,8 @@ impl Model for Protocol {
     fn init_states(&self) -> Vec<World> {
         vec![World {
             record: None,
+            tombstones: 0,
+            suspension: None,
             attempts: vec![
                 Attempt { claim_index: 0, phase: Phase::Idle, machine: Acquire::default() };
                 self.clients.len()
@@ -268,6 +271,11 @@ impl Model for Protocol {
                 self.report_after(&mut world, attempt, acquire::Event::Done, self.policy.in_flight.wait_timeout())
             }
             Step::Crash(instance) => self.crash(&mut world, instance),
+            Step::Suspend(suspension) => {
+                world.budget.suspensions -= 1;
+                world.suspension = Some(suspension);
+                world.record.take_if(|_| suspension == Suspension::ThisRecordLost);
+            }
             Step::HalfLeaseElapses => {
                 world.budget.half_leases -= 1;
                 world.advance_time(OVER_HALF_LEASE);
@@ -279,7 +287,7 @@ impl Model for Protocol {
             Step::RetentionEnds => {
                 world.budget.retentions -= 1;
                 world.period += 1;
-                world.operator = None;
+                (world.operator, world.tombstones) = (None, 0);
                 world.advance_time(RETENTION);
             }
             Step::OperatorInspects => {
@@ -383,6 +391,9 @@ impl Protocol {
         }
         if world.record.is_some() && world.budget.retentions > 0 {
             steps.push(Step::RetentionEnds);
+        }
+        if world.record.is_some() && world.budget.suspensions > 0 {
+            steps.extend([Suspension::OtherRecordLost, Suspension::ThisRecordLost].map(Step::Suspend));
         }
         if world.budget.crashes > 0 {
             let instances: BTreeSet<u8> = self

@@ -38,11 +38,18 @@ pub(super) enum Mutant {
     NoRestore,
     /// A waiting duplicate never times out.
     WaitsForever,
+    /// A claim that was written after data loss is executed.
+    RunsUnsafeClaim,
+    /// A renewal recreates a claim that an operator released.
+    IgnoresTombstones,
 }
 
 impl Mutant {
     /// Runs `RecordSlot::swap` with this bug.
     pub(super) fn swap(self, slot: &mut RecordSlot, expect: Expect, write: &Write, now: StoreTime) -> SwapResult {
+        if self == Self::IgnoresTombstones {
+            slot.tombstones.clear();
+        }
         let correct = slot.swap(expect, write, now);
         let SwapResult::Conflict { current: Some(current) } = &correct else { return correct };
         let held_by = |expect| match expect {
@@ -74,12 +81,14 @@ impl Mutant {
             | Self::NoFingerprint
             | Self::ProbeWithoutSettle
             | Self::NoRestore
-            | Self::WaitsForever => false,
+            | Self::WaitsForever
+            | Self::RunsUnsafeClaim
+            | Self::IgnoresTombstones => false,
         };
         if !force {
             return correct;
         }
-        *slot = write.record().map_or_else(RecordSlot::default, |record| RecordSlot::new(record.clone(), now));
+        slot.entry = write.record().map(|record| (record.clone(), now));
         SwapResult::Applied
     }
 

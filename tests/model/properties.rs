@@ -7,7 +7,7 @@ use stateright::Property;
 
 use super::{
     Protocol, RequestKind, Step,
-    state::{Event, Invariant, Phase, World},
+    state::{Event, Invariant, Phase, Suspension, World},
 };
 
 pub(super) const AT_MOST_ONCE: &str = "hold, probe: at most one execution per retention period";
@@ -17,7 +17,7 @@ pub(super) const CORRECT_REPLAY: &str = "a replay is the stored response to the 
 pub(super) const FENCED: &str = "a token never changes another token's record";
 pub(super) const NO_DEADLOCK: &str = "every attempt can make progress";
 pub(super) const ALL_ATTEMPTS_FINISH: &str = "every attempt finishes";
-pub(super) const NEVER_REVIVED: &str = "a renewal never revives an unknown outcome";
+pub(super) const NEVER_REVIVED: &str = "a renewal never revives an unknown outcome or a released claim";
 pub(super) const RELEASED_ONLY_UNSENT: &str = "a claim is released only if its request was not executed";
 pub(super) const EXECUTION_HAS_RECORD: &str = "an execution has a record until its retention ends";
 pub(super) const MISMATCH: &str = "a different request or credential is rejected in every state";
@@ -143,6 +143,11 @@ fn reachable_with_faults(protocol: &Protocol) -> Vec<Property<Protocol>> {
 
 fn reachable_with_clients(protocol: &Protocol) -> Vec<Property<Protocol>> {
     let mut all = Vec::new();
+    if protocol.budget.suspensions > 0 {
+        all.push(Property::sometimes("a client's unsafe claim is released", |_, world: &World| {
+            world.event == Event::UnsafeClaimReleased
+        }));
+    }
     if protocol.clients.iter().any(|client| client.kind == RequestKind::OtherRequest) {
         all.push(Property::sometimes("a different request is rejected", |_, world: &World| {
             world.event == Event::MismatchRejected
@@ -169,7 +174,9 @@ fn reachable_with_clients(protocol: &Protocol) -> Vec<Property<Protocol>> {
 }
 
 fn execution_has_record(protocol: &Protocol, world: &World) -> bool {
-    world.executions(world.period) == 0 || protocol.current(world).is_some()
+    world.executions(world.period) == 0
+        || protocol.current(world).is_some()
+        || world.suspension == Some(Suspension::ThisRecordLost)
 }
 
 /// Returns whether every unfinished attempt has an enabled step that advances it.

@@ -49,6 +49,7 @@ const NO_FAULTS: Budget = Budget {
     response_timeouts: 0,
     wakes: 0,
     operators: 0,
+    suspensions: 0,
 };
 
 /// Explores every reachable state and asserts all properties.
@@ -86,6 +87,13 @@ fn assert_violates(protocol: Protocol, property: &'static str) {
 fn hold_with_crash_lost_reply_and_lease_expiry() {
     let budget = Budget { store_faults: 1, crashes: 1, lease_expiries: 1, ..NO_FAULTS };
     assert_holds("hold: crash, lost reply, lease expiry", Protocol::new(OnUnknown::Hold, REJECT, &THREE, budget));
+}
+
+#[test]
+fn unsafe_claims_after_data_loss() {
+    let budget = Budget { suspensions: 1, store_faults: 1, lease_expiries: 1, ..NO_FAULTS };
+    assert_holds("hold: data loss, lost reply, lease expiry", Protocol::new(OnUnknown::Hold, REJECT, &TWO, budget));
+    assert_holds("retry: data loss, lost reply, lease expiry", Protocol::new(OnUnknown::Retry, REJECT, &TWO, budget));
 }
 
 #[test]
@@ -280,6 +288,18 @@ fn detects_unfenced_takeover() {
 fn detects_unfenced_mark_unknown() {
     let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
     assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::UnfencedMarkUnknown), ONE_RESPONSE);
+}
+
+#[test]
+fn detects_execution_of_an_unsafe_claim() {
+    let budget = Budget { suspensions: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::RunsUnsafeClaim), AT_MOST_ONCE);
+}
+
+#[test]
+fn detects_renewal_recreating_a_released_claim() {
+    let budget = Budget { lease_expiries: 1, renewals: 1, operators: 1, ..NO_FAULTS };
+    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::IgnoresTombstones), NEVER_REVIVED);
 }
 
 #[test]

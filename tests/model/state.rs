@@ -36,6 +36,9 @@ fn add_age(age: Age, elapsed: Age, cap: Age) -> Age {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct World {
     pub(super) record: Option<ModelRecord>,
+    /// The tokens that have a tombstone, one bit each.
+    pub(super) tombstones: u16,
+    pub(super) suspension: Option<Suspension>,
     pub(super) attempts: Vec<Attempt>,
     /// Pending store commands, as a sorted multiset. They may be delivered in any order, even after the sender crashes.
     pub(super) network: Vec<Command>,
@@ -54,6 +57,13 @@ pub(super) struct World {
     pub(super) budget: Budget,
     /// The effect of the last step, for properties to check.
     pub(super) event: Event,
+}
+
+/// Why the store reports claims as unsafe. A suspension lasts until the end of the run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Suspension {
+    OtherRecordLost,
+    ThisRecordLost,
 }
 
 /// A record, and the time since it was last written.
@@ -171,6 +181,7 @@ pub(super) struct Budget {
     /// Wake-ups of a waiting duplicate.
     pub(super) wakes: u8,
     pub(super) operators: u8,
+    pub(super) suspensions: u8,
 }
 
 /// The effect of a step, for properties that concern transitions rather than states.
@@ -186,6 +197,7 @@ pub(super) enum Event {
     ResolvedByProbe,
     ClaimRecovered,
     ReleasedInBackground,
+    UnsafeClaimReleased,
     ClaimAppliedAfterRelease,
     DispatchBlocked,
     RecordDisappeared,
@@ -209,7 +221,7 @@ pub(super) enum Invariant {
     OneResponse,
     /// A replay is the stored response to the same request.
     CorrectReplay,
-    /// A renewal never turns an unknown outcome back into a live claim.
+    /// A renewal never turns an unknown outcome or a released claim back into a live claim.
     NeverRevived,
     /// A different request or credential always gets the corresponding rejection.
     Mismatch,

@@ -98,6 +98,10 @@ impl Protocol {
         let result = self.swap(world, expect, write);
         self.record_event(world, command, before.as_ref(), &result);
         self.check_invariants(world, expect, before.as_ref());
+        let is_released = world.tombstones & (1 << command.token) != 0;
+        if is_released && result == SwapResult::Recreated && matches!(command.op, StoreOp::Renew { .. }) {
+            world.event = Event::Violated(Invariant::NeverRevived);
+        }
         result
     }
 
@@ -112,7 +116,9 @@ impl Protocol {
     }
 
     fn swap(&self, world: &mut World, expect: Expect, write: Write) -> SwapResult {
-        let mut slot = self.record_slot(world);
+        let has_tombstone = |claim: &&Claim| world.tombstones & (1 << claim.token.0[0]) != 0;
+        let tombstones = self.claims.iter().filter(has_tombstone).map(|claim| claim.token).collect();
+        let mut slot = RecordSlot { tombstones, ..self.record_slot(world) };
         let write = match write {
             Write::Claim(record) => Write::Claim(self.mutate_record(record)),
             Write::Renew(record) => Write::Renew(self.mutate_record(record)),
@@ -122,14 +128,15 @@ impl Protocol {
             Some(mutant) => mutant.swap(&mut slot, expect, &write, NOW),
             None => slot.swap(expect, &write, NOW),
         };
-        world.record = slot.entry().map(|(record, written_at)| ModelRecord {
+        world.tombstones = slot.tombstones.iter().fold(world.tombstones, |bits, token| bits | 1 << token.0[0]);
+        world.record = slot.entry.as_ref().map(|(record, written_at)| ModelRecord {
             token: record.token.0[0],
             state: match &record.state {
                 State::Claimed => RecordState::Claimed,
                 State::Completed(response) => RecordState::Completed(response_token(response)),
                 State::Unknown { .. } => RecordState::Unknown,
             },
-            idle: u8::try_from(NOW.since(written_at).as_secs()).expect("ages are small"),
+            idle: u8::try_from(NOW.since(*written_at).as_secs()).expect("ages are small"),
         });
         result
     }

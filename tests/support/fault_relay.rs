@@ -48,8 +48,8 @@ pub(crate) struct FaultRelay {
     address: SocketAddr,
 }
 
-/// Matches a call of the swap script by its tombstone argument. `EVAL` would also match claims and periodic checks.
-pub(crate) const SWAP_SCRIPT: &[u8] = b":freed:{";
+/// Matches a call of the write script by its tombstone argument. `EVAL` would also match periodic checks.
+pub(crate) const SWAP_SCRIPT: &[u8] = b":released:{";
 
 impl FaultRelay {
     /// Starts a relay to `target` on a free port.

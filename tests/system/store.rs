@@ -9,13 +9,17 @@ mod redis;
 mod rolling_deploy;
 mod topologies;
 
-/// Selects the stores on which this binary runs the conformance tests in `all_stores::store`.
+/// Selects the stores on which this binary runs the conformance tests in `conformance`.
 macro_rules! store_tests {
+    (cluster: $($test:ident),* $(,)?) => {
+        $crate::conformance::tests_on_store!(redis_cluster_shared: $($test),*);
+    };
     (encrypted: $($test:ident),* $(,)?) => {
-        $crate::all_stores::store::tests_on_store!(redis_encrypted: $($test),*);
+        $crate::conformance::tests_on_store!(redis_encrypted: $($test),*);
     };
     ($($test:ident),* $(,)?) => {
-        $crate::all_stores::store::tests_on_store!(redis: $($test),*);
+        $crate::conformance::tests_on_store!(redis: $($test),*);
+        $crate::conformance::tests_on_store!(redis_shared: $($test),*);
     };
 }
 pub(crate) use store_tests;

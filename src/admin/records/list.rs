@@ -10,7 +10,7 @@ use crate::{
         api::{ListQuery, MAX_PAGE_SIZE, RecordPage, RecordState},
         error::ApiError,
     },
-    store::{Cursor, IndexPage, ListedRecord, Page, Store, StoreError},
+    store::{Cursor, ListedRecord, Page, Store, StoreError, backend::Selection},
     telemetry::timestamp,
 };
 
@@ -21,7 +21,7 @@ const MAX_STORE_PAGES: usize = 8;
 /// A list request fetches no further pages after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
 
-pub(super) async fn page(store: &dyn Store, query: &ListQuery) -> Result<RecordPage, ApiError> {
+pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage, ApiError> {
     let (mut cursor, limit) = cursor_and_limit(query)?;
     let (started, now) = (Instant::now(), timestamp::now());
     let mut records = Vec::new();
@@ -49,22 +49,18 @@ pub(super) async fn page(store: &dyn Store, query: &ListQuery) -> Result<RecordP
 /// Reads from the index if it covers the query. If the index turns out to be incomplete, the listing restarts as a
 /// scan, which may repeat records but omits none.
 async fn read_page(
-    store: &dyn Store,
+    store: &Store,
     query: &ListQuery,
     cursor: &Cursor,
     limit: usize,
 ) -> Result<Option<Page>, StoreError> {
     let is_indexed = matches!(query.state, Some(RecordState::Unknown | RecordState::Claimed));
-    let after = match cursor {
-        Cursor::Start if is_indexed => None,
-        Cursor::After(id) if is_indexed => Some(*id),
-        Cursor::Start | Cursor::After(_) | Cursor::Scan { .. } => return store.list(cursor, limit).await,
-    };
-    let IndexPage { records, next, is_complete } = store.list_unresolved(after, limit).await?;
-    if is_complete {
-        Ok(Some(Page { records, next: next.map(Cursor::After) }))
-    } else {
-        store.list(&Cursor::Start, limit).await
+    if !is_indexed || cursor.in_id_order().is_none() {
+        return store.list(Selection::All, cursor, limit).await;
+    }
+    match store.list(Selection::Unresolved, cursor, limit).await? {
+        Some(Page { is_complete: false, .. }) => store.list(Selection::All, &Cursor::Start, limit).await,
+        page => Ok(page),
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
         error::ApiError,
     },
     idempotency::{RecordSummary, RouteName, State, summary::StateKind},
-    store::{Cursor, ListedRecord, Store, StoreError},
+    store::{Cursor, ListedRecord, Store, StoreError, backend::Selection},
 };
 
 const PAGE_SIZE: usize = 128;
@@ -22,7 +22,7 @@ const CONCURRENT_RECORDS: usize = 16;
 /// A request starts no further page after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
 
-pub(super) async fn page(store: &dyn Store, peer: SocketAddr, request: &PurgeRequest) -> Result<PurgePage, ApiError> {
+pub(super) async fn page(store: &Store, peer: SocketAddr, request: &PurgeRequest) -> Result<PurgePage, ApiError> {
     validate(request).map_err(ApiError::bad_request)?;
     let cursor = request.cursor.as_deref().unwrap_or_default().parse().map_err(|_| invalid_cursor())?;
     let mut progress = PurgePage::default();
@@ -57,14 +57,14 @@ fn validate(request: &PurgeRequest) -> Result<(), String> {
 
 /// Returns the cursor to continue from. `progress` is accurate even after an error.
 async fn scan(
-    store: &dyn Store,
+    store: &Store,
     request: &PurgeRequest,
     mut cursor: Cursor,
     progress: &mut PurgePage,
 ) -> Result<Option<Cursor>, ApiError> {
     let started = Instant::now();
     while started.elapsed() < TIME_BUDGET {
-        let page = store.list(&cursor, PAGE_SIZE).await?.ok_or_else(invalid_cursor)?;
+        let page = store.list(Selection::All, &cursor, PAGE_SIZE).await?.ok_or_else(invalid_cursor)?;
         progress.scanned += page.records.len();
         for entries in page.records.chunks(CONCURRENT_RECORDS) {
             let results = join_all(entries.iter().map(|entry| purge_if_selected(store, request, entry))).await;
@@ -83,7 +83,7 @@ async fn scan(
 
 /// Returns the record's route if it was deleted, or would be.
 async fn purge_if_selected(
-    store: &dyn Store,
+    store: &Store,
     request: &PurgeRequest,
     entry: &ListedRecord,
 ) -> Result<Option<RouteName>, StoreError> {

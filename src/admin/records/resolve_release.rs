@@ -42,7 +42,7 @@ impl Change {
     /// Applies the change to one record and writes the result to the audit log.
     pub(super) async fn apply(
         &self,
-        store: &dyn Store,
+        store: &Store,
         metrics: &Metrics,
         peer: SocketAddr,
         record_id: RecordId,
@@ -119,7 +119,7 @@ impl Change {
 /// Applies `write` with retries. Releasing the record of a running request takes two writes: the record is marked
 /// unknown, then deleted only if it is still unknown. A response stored in between is therefore preserved.
 async fn apply_write(
-    store: &dyn Store,
+    store: &Store,
     record_id: &RecordId,
     expect: Expect,
     write: &Write,

@@ -108,6 +108,21 @@ fn new_key_executes_and_completed_key_replays() {
 }
 
 #[test]
+fn unusable_claim_is_released_before_anything_else() {
+    let mut request = Request::claiming(OnUnknown::Hold);
+    assert_eq!(request.next(Event::StoreFailed(StoreFailure::UnsafeClaim)), Step::Release);
+    assert_eq!(request.next(Event::Done), UNAVAILABLE);
+
+    let overloaded = Step::Reject(Rejection::Overloaded(Overload::Executions));
+    for (refusal, then) in [(Event::Conflict, CLAIM), (Event::LimitReached(Overload::Executions), overloaded)] {
+        let mut request = Request::claiming(OnUnknown::Hold);
+        assert_eq!(request.next(Event::Done), Step::Execute);
+        assert_eq!(request.next(refusal), Step::Release);
+        assert_eq!(request.next(Event::Done), then);
+    }
+}
+
+#[test]
 fn conflict_with_own_token_is_a_success() {
     let conflict =
         || SwapResult::Conflict { current: Some(StoredRecord { record: *record(State::Claimed), idle: SECOND }) };

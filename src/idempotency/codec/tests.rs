@@ -111,19 +111,15 @@ fn summary_needs_only_a_prefix() {
         let bytes = Bytes::from(encode(&ID, &record));
         let prefix = bytes.slice(..bytes.len().min(SUMMARY_LEN));
         let expected = RecordSummary::new(&record, Duration::from_secs(3));
-        assert_eq!(decode_summary(&ID, &prefix, |_| Duration::from_secs(3)), Ok(expected), "{name}");
-        assert_eq!(
-            decode_summary(&RecordId([1; 32]), &prefix, |_| Duration::ZERO),
-            Err(DecodeError::WrongId),
-            "{name}"
-        );
+        assert_eq!(decode_summary(&ID, &prefix, Duration::from_secs(3)), Ok(expected), "{name}");
+        assert_eq!(decode_summary(&RecordId([1; 32]), &prefix, Duration::ZERO), Err(DecodeError::WrongId), "{name}");
     }
     // Worst case: the longest route name and the longest unknown reason.
     let state =
         State::Unknown { reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY), response: Some(response()) };
     let long = Record { route: RouteName::from("r".repeat(100).as_str()), ..record(state) };
     let prefix = Bytes::from(encode(&ID, &long)).slice(..SUMMARY_LEN);
-    assert_eq!(decode_summary(&ID, &prefix, |_| Duration::ZERO), Ok(RecordSummary::new(&long, Duration::ZERO)));
+    assert_eq!(decode_summary(&ID, &prefix, Duration::ZERO), Ok(RecordSummary::new(&long, Duration::ZERO)));
 }
 
 #[test]

@@ -82,11 +82,11 @@ fn unknown(owner: u8) -> RecordSlot {
 }
 
 fn state(slot: &RecordSlot) -> Option<State> {
-    slot.entry().map(|(record, _)| record.state.clone())
+    slot.entry.as_ref().map(|(record, _)| record.state.clone())
 }
 
 fn written_at(slot: &RecordSlot) -> StoreTime {
-    slot.entry().expect("a record").1
+    slot.entry.as_ref().expect("a record").1
 }
 
 // Single transitions
@@ -170,7 +170,7 @@ fn holder_or_operator_deletes_unknown_record() {
     for expect in [Expect::HeldBy(token(MINE)), Expect::OutcomeUnknown(token(MINE)), Expect::AnyState(token(MINE))] {
         let mut slot = unknown(MINE);
         assert_eq!(slot.swap(expect, &Write::Delete, START), SwapResult::Applied, "{expect:?}");
-        assert_eq!(slot, RecordSlot::default(), "{expect:?}");
+        assert_eq!(slot.entry, None, "{expect:?}");
     }
 }
 
@@ -178,7 +178,7 @@ fn holder_or_operator_deletes_unknown_record() {
 fn expired_claim_and_unknown_record_can_be_taken_over() {
     for (mut slot, now) in [(claimed(OTHER), after(LEASE + TICK)), (unknown(OTHER), START)] {
         assert_eq!(slot.swap(Expect::OutcomeUnknown(token(OTHER)), &claim_write(MINE), now), SwapResult::Applied);
-        assert_eq!(slot, RecordSlot::new(claim(MINE).record(State::Claimed), now));
+        assert_eq!(slot.entry, RecordSlot::new(claim(MINE).record(State::Claimed), now).entry);
     }
 }
 
@@ -191,7 +191,7 @@ fn second_takeover_conflicts() {
         slot.swap(Expect::OutcomeUnknown(token(OTHER)), &claim_write(3), START),
         SwapResult::Conflict { current }
     );
-    assert_eq!(slot, claimed(MINE));
+    assert_eq!(slot.entry, claimed(MINE).entry);
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn aborted_takeover_restores_previous_record() {
         assert_eq!(slot.swap(Expect::OutcomeUnknown(token(OTHER)), &mine.acquire(), now), SwapResult::Applied);
         let release = mine.release();
         assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &release.clone(), now), SwapResult::Applied);
-        assert_eq!(slot, RecordSlot::new(restored.unwrap_or_else(|| previous.with_lease_expired()), now));
+        assert_eq!(slot.entry, RecordSlot::new(restored.unwrap_or_else(|| previous.with_lease_expired()), now).entry);
         // Repeating the release conflicts with the restored record.
         let SwapResult::Conflict { current } = slot.swap(Expect::HeldBy(token(MINE)), &release.clone(), now) else {
             panic!("the record was restored twice");
@@ -226,7 +226,7 @@ fn only_operator_deletes_completed_record() {
         assert_eq!(slot.swap(expect, &Write::Delete, START), SwapResult::Conflict { current }, "{expect:?}");
     }
     assert_eq!(slot.swap(Expect::AnyState(token(MINE)), &Write::Delete, START), SwapResult::Applied);
-    assert_eq!(slot, RecordSlot::default());
+    assert_eq!(slot.entry, None);
 }
 
 #[test]
@@ -327,7 +327,12 @@ fn all_transitions_match_table() {
                     '.' => (SwapResult::Conflict { current: before.get(now) }, before.clone()),
                     other => panic!("invalid result code {other} in TABLE"),
                 };
-                assert_eq!((result, slot), (expected_result, expected_slot), "{case}");
+                // A write ends someone else's claim unless it comes from the holder or keeps the record unknown.
+                let ends_claim = code == 'P'
+                    && !matches!(expect, Expect::Absent | Expect::HeldBy(_))
+                    && !matches!(write, Write::MarkUnknown(_));
+                assert_eq!(slot.tombstones, Vec::from_iter(ends_claim.then(|| token(MINE))), "{case}");
+                assert_eq!((result, slot.entry), (expected_result, expected_slot.entry), "{case}");
                 checked += 1;
             }
         }
@@ -342,11 +347,7 @@ fn record_expires_exactly_at_retention() {
     let slot = completed(MINE);
     let last = after(RETENTION - TICK);
     assert_eq!(slot.get(last).map(|current| current.idle), Some(RETENTION - TICK));
-    assert!(!slot.is_vacant(last));
     assert_eq!(slot.get(after(RETENTION)), None);
-    assert!(slot.is_vacant(after(RETENTION)));
-    assert!(slot.entry().is_some(), "an expired record remains until it is swept or overwritten");
-    assert!(RecordSlot::default().is_vacant(START));
 }
 
 #[test]
@@ -579,8 +580,8 @@ proptest! {
                 SwapResult::Recreated => prop_assert!(current.is_none()),
                 SwapResult::Applied if unchanged => {}
                 SwapResult::Applied => {
-                    let written = step.write.record().map(|record| (record, now));
-                    prop_assert_eq!(slot.entry(), written);
+                    let written = step.write.record().map(|record| (record.clone(), now));
+                    prop_assert_eq!(&slot.entry, &written);
                 }
             }
             let Some(current) = current else { continue };

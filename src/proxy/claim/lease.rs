@@ -48,7 +48,7 @@ impl Lease {
 
 /// Renews one lease in the store.
 pub(super) struct Renewer<'a> {
-    pub(super) store: &'a dyn Store,
+    pub(super) store: &'a Store,
     pub(super) claim: &'a Claim,
     pub(super) lease: &'a Lease,
     pub(super) route_metrics: &'a RouteMetrics,

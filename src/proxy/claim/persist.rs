@@ -43,7 +43,7 @@ pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, mut write: W
     }));
 }
 
-async fn retry_write(store: &dyn Store, claim: &Claim, write: Write) {
+async fn retry_write(store: &Store, claim: &Claim, write: Write) {
     let holder = Expect::HeldBy(claim.token);
     // Retry several times per lease. Once it expires, other instances treat the outcome as unknown.
     let max_delay = (claim.lease / 3).min(Duration::from_secs(1));
@@ -84,7 +84,12 @@ async fn retry_write(store: &dyn Store, claim: &Claim, write: Write) {
             }
             // The conflicting record does not currently fit in the memory budget, or was just deleted.
             Err(StoreError::MemoryLimit | StoreError::Disappeared) => {}
-            Err(StoreError::NotSent(_) | StoreError::Indeterminate(_) | StoreError::Corrupt(_)) => {}
+            Err(
+                StoreError::NotSent(_)
+                | StoreError::Indeterminate(_)
+                | StoreError::Corrupt(_)
+                | StoreError::UnsafeClaim(_),
+            ) => {}
         }
     }
 }

@@ -11,6 +11,10 @@ use super::{
     integrity::{self, APPLICATION_ID, Generation, PAGE_SIZE},
     tables,
 };
+use crate::{
+    idempotency::{RecordId, codec},
+    store::backend::Row,
+};
 
 /// About 8 MiB. A longer WAL needs fewer page writes per record, but operations wait for each checkpoint.
 const CHECKPOINT_FRAMES: u32 = 2000;
@@ -51,32 +55,36 @@ impl Database {
         let connection = connect(&files)?;
         let generation = header.check_contents(&connection, &files.wal_path)?;
         let has_tables = connection.prepare("SELECT 1 FROM sqlite_schema")?.exists([])?;
-        let (last_commit, settings, claims) = if has_tables {
-            (Some(tables::clock(&connection)?), tables::settings(&connection)?, tables::open_claims(&connection)?)
+        let last_commit = has_tables.then(|| tables::clock(&connection)).transpose()?;
+        let clock = Clock::new(now, last_commit);
+        let now = clock.now();
+        let (settings, claims) = if has_tables {
+            (tables::settings(&connection)?, tables::open_claims(&connection, now)?)
         } else {
-            (None, None, Vec::new())
+            (None, Vec::new())
         };
 
         connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         connection.pragma_update(None, "journal_mode", "WAL")?;
         // After a change of mode, as for a copy made by `VACUUM INTO`, checkpoints fail until a read opens the WAL.
         connection.pragma_query_one::<i32>(None, "user_version")?;
-        let clock = Clock::new(now, last_commit);
-        let now = clock.now();
         let mut database = Self { connection, files, clock, settings, used_bytes: 0, generation };
         // The database file must say that it needs the WAL before any record is written there.
         database.restart_wal(generation.with_needs_wal(true))?;
         database.checkpoint()?;
         database.files.track_wal()?;
 
-        // An unreadable row stays and blocks its key until it expires.
-        let unknown: Vec<_> = claims.iter().filter_map(|row| Some((row.id, row.expire_claim(now)?))).collect();
+        // An unreadable row stays and blocks its key until it expires. Neither state contains a response, and encrypted
+        // references are copied, so no key is needed.
+        let mark_unknown = |(id, row): (RecordId, Option<Row>)| {
+            Some((id, codec::encode(&id, &codec::decode(&id, &row?.bytes).ok()?.with_lease_expired())))
+        };
+        let unknown: Vec<_> = claims.into_iter().filter_map(mark_unknown).collect();
         database.commit(|transaction| {
             if last_commit.is_none() {
                 transaction.execute_batch(tables::SCHEMA)?;
             }
-            transaction.execute_batch(tables::UNRESOLVED_INDEX)?;
-            unknown.iter().try_for_each(|(id, row)| tables::put(transaction, id, Some(row)))
+            unknown.iter().try_for_each(|(id, row)| tables::put(transaction, id, Some(row), now))
         })?;
         if !unknown.is_empty() {
             tracing::warn!(

@@ -9,9 +9,6 @@ use std::{
 
 use rusqlite::ErrorCode;
 
-const DEFAULT_NAME: &str = "oncegate.db";
-const OLD_DEFAULT_NAME: &str = "oncegate.redb";
-
 /// Why a store cannot be opened. Starting with an empty store instead would execute retries again.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FileError {
@@ -24,12 +21,6 @@ pub(super) enum FileError {
          interrupted"
     )]
     NotAStore,
-    #[error(
-        "{0} is a store in the old redb format, which this version cannot read. Without its records, retries of \
-         earlier requests would execute again. Use the previous version until clients have stopped retrying them, \
-         then move that file away"
-    )]
-    OldFormat(String),
     #[error("this version of oncegate does not support store format {0}; use the version that wrote it")]
     UnknownFormat(u8),
     #[error("the store is damaged ({0}); restore it from a backup, or move it away to discard all keys")]
@@ -90,7 +81,7 @@ pub(super) struct Files {
 impl Files {
     /// Opens and locks the database file, creating an empty one if there is no store at `path`.
     pub(super) fn lock(path: &Path) -> Result<Self, FileError> {
-        check_neighbors(path)?;
+        check_no_orphan_wal(path)?;
         // The file holds stored responses. SQLite gives the WAL the same mode.
         let database = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
         let database_metadata = database.metadata()?;
@@ -103,7 +94,7 @@ impl Files {
             TryLockError::Error(error) => error.into(),
         })?;
         // If `path` was a dangling symlink, the location of the WAL is known only now.
-        check_neighbors(path)?;
+        check_no_orphan_wal(path)?;
         Ok(Self {
             path: path.to_owned(),
             wal_path: wal_path_for(path),
@@ -154,13 +145,8 @@ fn is_at(file: &Metadata, path: &Path) -> bool {
     }
 }
 
-/// Fails if a file next to `path` holds records that opening `path` would ignore or delete.
-pub(super) fn check_neighbors(path: &Path) -> Result<(), FileError> {
-    // Any directory counts: the default depends on the configuration file, the container image or the systemd unit.
-    let old_default = path.with_file_name(OLD_DEFAULT_NAME);
-    if path.ends_with(DEFAULT_NAME) && !is_missing_or_empty(&old_default)? {
-        return Err(FileError::OldFormat(old_default.display().to_string()));
-    }
+/// Fails if the write-ahead log of `path` holds records that creating a new store would delete.
+pub(super) fn check_no_orphan_wal(path: &Path) -> Result<(), FileError> {
     let wal = wal_path_for(path);
     if !is_missing_or_empty(&wal)? && is_missing_or_empty(path)? {
         return Err(FileError::MissingDatabase(wal));

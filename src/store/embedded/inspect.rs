@@ -15,7 +15,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::{
     files::{
-        FileError, check_neighbors, file_system_warning, is_missing_or_empty, network_fs_error, parent_directory,
+        FileError, check_no_orphan_wal, file_system_warning, is_missing_or_empty, network_fs_error, parent_directory,
         wal_path_for, with_hint,
     },
     integrity::check_header,
@@ -91,7 +91,7 @@ pub(in crate::store) fn read_settings(path: &Path) -> Result<Option<Bytes>, BoxE
 
 fn check_file(path: &Path, max_size: u64) -> Result<Finding, FileError> {
     let location = path.display();
-    check_neighbors(path)?;
+    check_no_orphan_wal(path)?;
     if !path.try_exists()? {
         return Ok(Finding::ok("store file", format!("{location} does not exist yet; an empty store will be created")));
     }

@@ -12,8 +12,8 @@ use super::files::{FileError, is_missing_or_empty};
 
 pub(super) const PAGE_SIZE: u64 = 4096;
 
-/// SQLite's `application_id`: a fixed prefix and the store format. Formats 1 and 2 used redb.
-pub(super) const APPLICATION_ID: [u8; 4] = [b'o', b'c', b'g', 3];
+/// SQLite's `application_id`: a fixed prefix and the store format.
+pub(super) const APPLICATION_ID: [u8; 4] = [b'o', b'c', b'g', 4];
 
 /// Larger databases are not scanned for damaged pages, because that would delay startup.
 const MAX_SCANNED_BYTES: u64 = 64 << 20;
@@ -57,9 +57,6 @@ pub(super) fn check_header(file: &File, wal: &Path) -> Result<Header, FileError>
     let bytes = read_at::<100>(file, 0)?.ok_or(FileError::NotAStore)?;
     let field = |at: usize| [bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]];
     let (page_count, user_version, application_id) = (field(28), field(60), field(68));
-    if bytes.starts_with(b"redb") {
-        return Err(FileError::OldFormat("the file".to_owned()));
-    }
     if !bytes.starts_with(b"SQLite format 3\0") || application_id[..3] != APPLICATION_ID[..3] {
         return Err(FileError::NotAStore);
     }

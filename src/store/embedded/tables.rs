@@ -5,13 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension, Result, ffi, params};
 
-use super::{
-    clock::ClockSample,
-    row::{Load, NewRow, Row},
-};
+use super::clock::ClockSample;
 use crate::{
-    idempotency::{RecordId, StoreTime},
-    store::listing::Selection,
+    idempotency::{
+        RecordId, StoreTime, codec,
+        swap::{Header, Phase},
+    },
+    store::backend::{HEAD_LEN, Row, Selection},
 };
 
 /// Record IDs are random, so a table ordered by ID would write a different page for every change. `records` is in
@@ -29,16 +29,11 @@ pub(super) const SCHEMA: &str = "
         tail       BLOB              -- the rest; last, so that reading the other columns skips its pages
     ) STRICT;
     CREATE INDEX records_by_expiry ON records (expires_at);
+    CREATE INDEX unresolved ON records (id) WHERE state != 'completed';
 
     -- One row each.
     CREATE TABLE clock (time INTEGER NOT NULL, boot_id INTEGER, since_boot INTEGER NOT NULL) STRICT;
     CREATE TABLE settings (value BLOB NOT NULL) STRICT;
-";
-
-/// Runs at every start, so that a file without the index gets one. Earlier builds had `open_claims` instead.
-pub(super) const UNRESOLVED_INDEX: &str = "
-    CREATE INDEX IF NOT EXISTS unresolved ON records (id) WHERE state != 'completed';
-    DROP INDEX IF EXISTS open_claims;
 ";
 
 /// SQLite uses a partial index only if the query repeats its condition.
@@ -48,23 +43,35 @@ pub(super) const OPEN_CLAIMS: &str =
 /// Bounds the data deleted in one sweep, because SQLite reads every page of a large record to free it.
 const MAX_SWEPT_BYTES: i64 = 8 << 20;
 
-/// Returns the row for `id`, even if it has expired.
-pub(super) fn get(connection: &Connection, id: &RecordId, load: Load) -> Result<Option<Row>> {
+/// How much of a large row to read. It is split into a head and a tail, so that writes and listings skip its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Load {
+    Head,
+    Full,
+}
+
+/// A record ID and its row, or `None` if that has expired.
+type Entry = (RecordId, Option<Row>);
+
+/// Returns the row for `id`, unless it has expired by `now`.
+pub(super) fn get(connection: &Connection, id: &RecordId, load: Load, now: StoreTime) -> Result<Option<Row>> {
     let sql = match load {
         Load::Head => "SELECT id, updated_at, head, length(tail), NULL FROM records WHERE id = ?",
         Load::Full => "SELECT id, updated_at, head, length(tail), tail FROM records WHERE id = ?",
     };
-    connection.prepare_cached(sql)?.query_row([id.0], to_row).optional()
+    let entry = connection.prepare_cached(sql)?.query_row([id.0], |row| to_entry(row, now)).optional()?;
+    Ok(entry.and_then(|(_, row)| row))
 }
 
 /// Returns the heads of up to `limit` rows in ID order, starting after `after`.
 pub(super) fn list(
     connection: &Connection,
-    selection: Selection,
+    which: Selection,
     after: Option<RecordId>,
     limit: usize,
-) -> Result<Vec<Row>> {
-    let sql = match selection {
+    now: StoreTime,
+) -> Result<Vec<Entry>> {
+    let sql = match which {
         Selection::All => "SELECT id, updated_at, head, length(tail), NULL FROM records WHERE id > ? ORDER BY id",
         Selection::Unresolved => {
             "SELECT id, updated_at, head, length(tail), NULL FROM records INDEXED BY unresolved
@@ -72,22 +79,20 @@ pub(super) fn list(
         }
     };
     let after = after.as_ref().map_or(&[][..], |id| &id.0);
-    connection.prepare_cached(sql)?.query_map([after], to_row)?.take(limit).collect()
+    connection.prepare_cached(sql)?.query_map([after], |row| to_entry(row, now))?.take(limit).collect()
 }
 
-pub(super) fn open_claims(connection: &Connection) -> Result<Vec<Row>> {
-    connection.prepare(OPEN_CLAIMS)?.query_map([], to_row)?.collect()
+pub(super) fn open_claims(connection: &Connection, now: StoreTime) -> Result<Vec<Entry>> {
+    connection.prepare(OPEN_CLAIMS)?.query_map([], |row| to_entry(row, now))?.collect()
 }
 
-fn to_row(row: &rusqlite::Row<'_>) -> Result<Row> {
-    let head = row.get_ref(2)?.as_blob()?;
-    let tail = row.get_ref(4)?.as_blob_or_null()?.unwrap_or_default();
-    Ok(Row {
-        id: RecordId(row.get(0)?),
-        updated_at: StoreTime(from_nanos(row.get(1)?)),
-        bytes: [head, tail].concat().into(),
-        is_large: row.get::<_, Option<i64>>(3)?.is_some(),
-    })
+fn to_entry(row: &rusqlite::Row<'_>, now: StoreTime) -> Result<Entry> {
+    let (id, idle) = (RecordId(row.get(0)?), now.since(StoreTime(from_nanos(row.get(1)?))));
+    let (head, tail) = (row.get_ref(2)?.as_blob()?, row.get_ref(4)?.as_blob_or_null()?.unwrap_or_default());
+    let length = head.len() + row.get::<_, Option<u32>>(3)?.unwrap_or_default() as usize;
+    // An unreadable row blocks its key until it is swept.
+    let is_expired = codec::decode_header(&id, head).is_ok_and(|header| idle >= header.retention);
+    Ok((id, (!is_expired).then(|| Row { bytes: [head, tail].concat().into(), length, idle: Ok(idle) })))
 }
 
 /// Returns the IDs of up to `limit` expired records, including unreadable ones.
@@ -109,24 +114,28 @@ pub(super) fn expired(connection: &Connection, now: StoreTime, limit: usize) -> 
 
 /// Deletes a row that [`expired`] returned. Fails if the ID index lacks it, because sweeping would never finish.
 pub(super) fn delete_expired(connection: &Connection, id: &RecordId) -> Result<()> {
-    put(connection, id, None)?;
+    put(connection, id, None, StoreTime::default())?;
     if connection.changes() == 0 {
         return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), None));
     }
     Ok(())
 }
 
-/// Writes the row for `id`, or deletes it if `row` is `None`.
-pub(super) fn put(connection: &Connection, id: &RecordId, row: Option<&NewRow>) -> Result<()> {
+/// Writes the encoded record `row` as of `now`, or deletes the row if it is `None`.
+pub(super) fn put(connection: &Connection, id: &RecordId, row: Option<&[u8]>, now: StoreTime) -> Result<()> {
     let Some(row) = row else {
         return connection.prepare_cached("DELETE FROM records WHERE id = ?")?.execute([id.0]).map(drop);
     };
     // Unlike REPLACE, an upsert keeps the rowid and so does not write to the ID index.
     let sql = "INSERT INTO records VALUES (?1, ?2, ?3, ?4, ?5, ?6)
                ON CONFLICT (id) DO UPDATE SET state = ?2, updated_at = ?3, expires_at = ?4, head = ?5, tail = ?6";
-    let (head, tail) = row.split();
-    let (updated_at, expires_at) = (to_nanos(row.updated_at.0), to_seconds(row.expires_at).saturating_add(1));
-    connection.prepare_cached(sql)?.execute(params![id.0, row.state.label(), updated_at, expires_at, head, tail])?;
+    let Header { phase, retention, .. } =
+        codec::decode_header(id, row).map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
+    let state = if phase == Phase::Running { "claimed" } else { phase.into() };
+    let (head, tail) = row.split_at(if row.len() > HEAD_LEN { codec::summary_len(row) } else { row.len() });
+    let expires_at = to_seconds(StoreTime(now.0.saturating_add(retention))).saturating_add(1);
+    let tail = Some(tail).filter(|tail| !tail.is_empty());
+    connection.prepare_cached(sql)?.execute(params![id.0, state, to_nanos(now.0), expires_at, head, tail])?;
     Ok(())
 }
 

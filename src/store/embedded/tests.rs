@@ -3,29 +3,25 @@
 mod damaged_files;
 mod io_errors;
 
-use std::{collections::BTreeMap, fs, path::PathBuf};
+use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use http::StatusCode;
 use tempfile::{TempDir, tempdir};
 
-use super::{row::NewRow, *};
+use super::*;
 use crate::{
     idempotency::{
-        CallerTag, ClaimToken, Fingerprint, Keyring, Record, RouteName, State, StoreTime, StoredBody, StoredResponse,
-        UnknownReason, WallMillis,
+        CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, State, StoreTime, StoredBody, StoredResponse,
+        SwapResult, UnknownReason, WallMillis, Write, codec, swap::Transition,
     },
-    store::retry::swap_with_retry,
+    store::{Store, backend::NewRow, listing::MAX_PAGE_SIZE, retry::swap_with_retry, tests::store_over},
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
 const WALL: Duration = Duration::from_secs(1_800_000_000);
 const TIMEOUT: Duration = Duration::from_secs(60);
 const LEASE_EXPIRED: State = State::Unknown { reason: UnknownReason::LeaseExpired, response: None };
-
-fn encoder() -> RecordEncoder {
-    RecordEncoder::new(&Keyring::none())
-}
 
 fn path(dir: &TempDir) -> PathBuf {
     dir.path().join("store.db")
@@ -61,11 +57,11 @@ fn open_database(dir: &TempDir) -> Database {
     try_open(dir, WALL).unwrap()
 }
 
-fn start(database: Database) -> EmbeddedStore {
-    EmbeddedStore::start(database, TIMEOUT, u64::MAX, encoder()).unwrap()
+fn start(database: Database) -> Arc<Store> {
+    store_over(EmbeddedBackend::start(database, TIMEOUT, u64::MAX).unwrap())
 }
 
-fn open_store(dir: &TempDir, wall: Duration) -> EmbeddedStore {
+fn open_store(dir: &TempDir, wall: Duration) -> Arc<Store> {
     start(try_open(dir, wall).unwrap())
 }
 
@@ -111,9 +107,9 @@ fn complete_write(owner: u8, body: &[u8]) -> Write {
 
 /// Commits copies of `record` directly, without a writer thread.
 fn put(database: &mut Database, numbers: impl IntoIterator<Item = u64>, record: &Record) {
-    let row = |id| NewRow::new(record, encoder().encode(&id, record), StoreTime(WALL));
+    let put = |transaction: &_, id| tables::put(transaction, &id, Some(&codec::encode(&id, record)), StoreTime(WALL));
     let mut ids = numbers.into_iter().map(record_id);
-    database.commit(|transaction| ids.try_for_each(|id| tables::put(transaction, &id, Some(&row(id))))).unwrap();
+    database.commit(|transaction| ids.try_for_each(|id| put(transaction, id))).unwrap();
 }
 
 fn paid() -> Record {
@@ -121,18 +117,18 @@ fn paid() -> Record {
 }
 
 fn count_rows(database: &Database) -> usize {
-    tables::list(&database.connection, Selection::All, None, usize::MAX).unwrap().len()
+    tables::list(&database.connection, Selection::All, None, usize::MAX, database.clock.now()).unwrap().len()
 }
 
-async fn claim(store: &EmbeddedStore, number: u64) -> Result<SwapResult, StoreError> {
+async fn claim(store: &Store, number: u64) -> Result<SwapResult, StoreError> {
     store.swap(&record_id(number), Expect::Absent, &claim_write(1)).await
 }
 
-async fn complete(store: &EmbeddedStore, number: u64, body: &[u8]) -> Result<SwapResult, StoreError> {
+async fn complete(store: &Store, number: u64, body: &[u8]) -> Result<SwapResult, StoreError> {
     store.swap(&record_id(number), Expect::HeldBy(token(1)), &complete_write(1, body)).await
 }
 
-async fn state(store: &EmbeddedStore, number: u64) -> Option<State> {
+async fn state(store: &Store, number: u64) -> Option<State> {
     store.read(&record_id(number)).await.unwrap().map(|stored| stored.record.state)
 }
 
@@ -144,15 +140,18 @@ async fn wait_until(condition: impl AsyncFn() -> bool) {
     }
 }
 
-type SwapReceiver = oneshot::Receiver<Result<RecordReply<SwapResult>, StoreError>>;
+type SwapReceiver = oneshot::Receiver<Result<Written, StoreError>>;
 
 /// Queues a swap for a writer that has not started, so that the batches are deterministic.
 fn enqueue(queue: &mpsc::Sender<Command>, number: u64, write: Write, max_delay: Duration) -> SwapReceiver {
     let expect = if matches!(write, Write::Claim(_)) { Expect::Absent } else { Expect::HeldBy(token(1)) };
     let (reply_to, reply) = oneshot::channel();
-    let claim_deadline = Instant::now() + max_delay;
-    let request = SwapRequest { id: record_id(number), expect, write, load: Load::Head, claim_deadline, reply_to };
-    queue.send(Command::Swap(Box::new(request))).unwrap();
+    let (id, when) = (record_id(number), Transition::new(expect, &write).when);
+    let deadline = (expect == Expect::Absent).then(|| Instant::now() + max_delay);
+    let row = write.record().map(|record| NewRow { record, bytes: codec::encode(&id, record).into() });
+    let request =
+        WriteRequest::new(&id, When::Matches(&when), &Change { row, ..Change::default() }, deadline, reply_to);
+    queue.send(Command::Write(Box::new(request))).unwrap();
     reply
 }
 
@@ -161,13 +160,13 @@ fn run_writer<T>(database: Database, fill: impl FnOnce(&mpsc::Sender<Command>) -
     let (queue, commands) = mpsc::channel();
     let replies = fill(&queue);
     drop(queue);
-    Writer::new(database, u64::MAX, encoder()).run(&commands);
+    Writer::new(database, u64::MAX).run(&commands);
     replies
 }
 
-fn swap_result(mut reply: SwapReceiver) -> Result<SwapResult, StoreError> {
-    let RecordReply::Ready(swapped) = reply.try_recv().unwrap()? else { panic!("the record is large") };
-    Ok(swapped)
+/// Returns whether the write was applied.
+fn is_applied(mut reply: SwapReceiver) -> Result<bool, StoreError> {
+    Ok(!matches!(reply.try_recv().unwrap()?, Written::Conflict(_)))
 }
 
 #[test]
@@ -187,10 +186,7 @@ fn queued_swaps_on_one_record_apply_in_order() {
     let dir = tempdir().unwrap();
     let writes = [claim_write(1), claim_write(2), Write::Delete, claim_write(3), claim_write(4)];
     let replies = run_writer(open_database(&dir), |queue| writes.map(|write| enqueue(queue, 1, write, HOUR)));
-    assert_eq!(
-        replies.map(|reply| swap_result(reply).unwrap() == SwapResult::Applied),
-        [true, false, true, true, false]
-    );
+    assert_eq!(replies.map(|reply| is_applied(reply).unwrap()), [true, false, true, true, false]);
 }
 
 #[test]
@@ -208,20 +204,20 @@ fn backlog_rejects_only_new_claims() {
     let swaps = [(2, claim_write(2)), (1, complete_write(1, b"paid")), (1, claim_write(2))];
     let replies =
         run_writer(database, |queue| swaps.map(|(number, write)| enqueue(queue, number, write, Duration::ZERO)));
-    let [new, completion, retry] = replies.map(swap_result);
+    let [new, completion, retry] = replies.map(is_applied);
     assert!(matches!(new, Err(StoreError::Busy)), "{new:?}");
-    assert_eq!(completion.unwrap(), SwapResult::Applied);
-    assert!(matches!(retry, Ok(SwapResult::Conflict { current: Some(_) })), "{retry:?}");
+    assert_eq!((completion.unwrap(), retry.unwrap()), (true, false));
     assert_eq!(count_rows(&open_database(&dir)), 1);
 }
 
 #[tokio::test]
 async fn full_queue_is_busy_until_it_drains() {
     let dir = tempdir().unwrap();
-    let mut store = open_store(&dir, WALL);
+    let mut backend = EmbeddedBackend::start(open_database(&dir), TIMEOUT, u64::MAX).unwrap();
     // A channel without capacity is full until something receives from it.
     let (full, commands) = mpsc::sync_channel(0);
-    let writer = store.queue.replace(full).unwrap();
+    let writer = backend.queue.replace(full).unwrap();
+    let store = store_over(backend);
     assert!(matches!(claim(&store, 1).await, Err(StoreError::Busy)));
     let (id, write) = (record_id(1), claim_write(1));
     let mut retrying = Box::pin(swap_with_retry(&store, &id, Expect::Absent, &write, TIMEOUT));
@@ -250,7 +246,7 @@ async fn kill_keeps_acknowledged_writes() {
         }
         if number % 25 == 24 {
             // This also waits for any checkpoint, so that the files do not change while they are copied.
-            let page = store.list(&Cursor::Start, MAX_PAGE_SIZE).await.unwrap().unwrap();
+            let page = store.list(Selection::All, &Cursor::Start, MAX_PAGE_SIZE).await.unwrap().unwrap();
             assert!(page.records.iter().map(|listed| listed.id).eq(bodies.keys().copied().map(record_id)));
             let copy = from_image(&image(&dir));
             let reopened = open_store(&copy, WALL);
@@ -326,31 +322,33 @@ fn recovery_marks_all_open_claims_unknown() {
     drop(database);
     let database = try_open(&dir, WALL + HOUR).unwrap();
     for number in 0..3000 {
-        let row = tables::get(&database.connection, &record_id(number), Load::Full).unwrap().unwrap();
-        let stored = row.decode(&encoder()).unwrap().get(database.clock.now());
+        let row = tables::get(&database.connection, &record_id(number), Load::Full, database.clock.now()).unwrap();
         let expected = match (number % 2, number % 3) {
             (0, _) => Some(paid().state),
             (_, 0) => None,
             (_, _) => Some(LEASE_EXPIRED),
         };
-        assert_eq!(stored.map(|stored| stored.record.state), expected, "record {number}");
+        assert_eq!(
+            row.map(|row| codec::decode(&record_id(number), &row.bytes).unwrap().state),
+            expected,
+            "record {number}"
+        );
     }
 }
 
 #[test]
-fn file_without_the_unresolved_index_is_upgraded() {
+fn recovery_and_listing_use_the_unresolved_index() {
     let dir = tempdir().unwrap();
     let mut database = open_database(&dir);
-    let downgrade = "DROP INDEX unresolved; CREATE INDEX open_claims ON records (state) WHERE state = 'claimed'";
-    database.commit(|transaction| transaction.execute_batch(downgrade)).unwrap();
     put(&mut database, 0..10, &paid());
     put(&mut database, [3], &record(1, 24 * HOUR, State::Claimed));
     put(&mut database, [7], &record(1, 24 * HOUR, LEASE_EXPIRED));
     drop(database);
     let database = open_database(&dir);
-    let rows = tables::list(&database.connection, Selection::Unresolved, None, usize::MAX).unwrap();
-    assert_eq!(rows.iter().map(|row| row.id).collect::<Vec<_>>(), [record_id(3), record_id(7)]);
-    assert!(tables::open_claims(&database.connection).unwrap().is_empty());
+    let rows =
+        tables::list(&database.connection, Selection::Unresolved, None, usize::MAX, database.clock.now()).unwrap();
+    assert_eq!(rows.iter().map(|(id, _)| *id).collect::<Vec<_>>(), [record_id(3), record_id(7)]);
+    assert!(tables::open_claims(&database.connection, database.clock.now()).unwrap().is_empty());
     // Recovery must not read completed records.
     let explain = format!("EXPLAIN QUERY PLAN {}", tables::OPEN_CLAIMS);
     let plan: String = database.connection.query_row(&explain, [], |row| row.get(3)).unwrap();
@@ -366,7 +364,7 @@ fn sweep_selects_only_expired_records_up_to_limit() {
     }
     // Complete one record and delete another. Their old expiry times must no longer apply.
     put(&mut database, [0], &paid());
-    tables::put(&database.connection, &record_id(1), None).unwrap();
+    tables::put(&database.connection, &record_id(1), None, StoreTime(WALL)).unwrap();
     let expired = |millis, limit| {
         tables::expired(&database.connection, StoreTime(WALL + Duration::from_millis(millis)), limit).unwrap()
     };
@@ -396,7 +394,7 @@ async fn sweep_keeps_a_claim_that_replaces_an_expired_record() {
     drop(database);
     // The first batch always sweeps.
     let reply = run_writer(try_open(&dir, WALL + 25 * HOUR).unwrap(), |queue| enqueue(queue, 5, claim_write(2), HOUR));
-    assert_eq!(swap_result(reply).unwrap(), SwapResult::Applied);
+    assert!(is_applied(reply).unwrap());
     let database = open_database(&dir);
     assert_eq!(count_rows(&database), 1);
     assert_eq!(state(&start(database), 5).await, Some(LEASE_EXPIRED));
@@ -407,11 +405,12 @@ async fn corrupt_record_blocks_its_key_until_released() {
     let dir = tempdir().unwrap();
     let database = open_database(&dir);
     let claimed = record(1, 24 * HOUR, State::Claimed);
-    let valid = encoder().encode(&record_id(0), &claimed);
+    let valid = codec::encode(&record_id(0), &claimed);
     // Three corruptions: an unknown version, a truncated record and another record's bytes.
     for (number, bytes) in (0..).zip([[&[9], &valid[1..]].concat(), vec![1, 2, 3], valid]) {
-        let row = NewRow::new(&claimed, bytes, StoreTime(WALL));
-        tables::put(&database.connection, &record_id(number), Some(&row)).unwrap();
+        let id = record_id(number);
+        tables::put(&database.connection, &id, Some(&codec::encode(&id, &claimed)), StoreTime(WALL)).unwrap();
+        database.connection.execute("UPDATE records SET head = ? WHERE id = ?", (bytes, id.0)).unwrap();
     }
     drop(database);
     let store = open_store(&dir, WALL + HOUR);
@@ -432,7 +431,7 @@ async fn corrupt_record_blocks_its_key_until_released() {
     store.ping().await.unwrap();
 
     // Corrupt records can be listed and released. `Expect::Unreadable` must not delete a valid record.
-    let page = store.list(&Cursor::Start, 10).await.unwrap().unwrap();
+    let page = store.list(Selection::All, &Cursor::Start, 10).await.unwrap().unwrap();
     assert_eq!(page.records.iter().map(|entry| entry.summary.is_err()).collect::<Vec<_>>(), [true, true, true, false]);
     for number in 0..3 {
         let id = record_id(number);

@@ -15,14 +15,17 @@ use tokio::sync::oneshot;
 
 use super::{
     database::Database,
-    row::{Load, NewRow, Row},
     space::SpaceLimits,
-    tables,
+    tables::{self, Load},
 };
 use crate::{
     failpoint::{self, Point},
-    idempotency::{Expect, RecordId, RecordSlot, StoreTime, StoredRecord, SwapResult, Write},
-    store::{Cursor, Health, ListedRecord, Page, RecordEncoder, StoreError, listing::Selection},
+    idempotency::{ClaimToken, RecordId, StoreTime, swap::Condition},
+    store::{
+        Cursor, Health, Page, StoreError,
+        backend::{Change, Row, RowPage, Selection, When, Written},
+        tombstones::Tombstones,
+    },
 };
 
 const MAX_BATCH_COMMANDS: usize = 256;
@@ -36,46 +39,60 @@ pub(super) type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
 
 /// An operation for the writer thread.
 pub(super) enum Command {
-    Swap(Box<SwapRequest>),
-    Read { id: RecordId, load: Load, reply_to: ReplySender<RecordReply<Option<StoredRecord>>> },
-    List { selection: Selection, after: Option<RecordId>, limit: usize, reply_to: ReplySender<Page> },
+    Write(Box<WriteRequest>),
+    Read { id: RecordId, load: Load, reply_to: ReplySender<Option<Row>> },
+    List { which: Selection, after: Option<RecordId>, limit: usize, reply_to: ReplySender<RowPage> },
     SwapSettings { expected: Option<Bytes>, new: Option<Bytes>, reply_to: ReplySender<Option<Bytes>> },
     Health { reply_to: ReplySender<Health> },
     Ping { reply_to: ReplySender<()> },
 }
 
-pub(super) struct SwapRequest {
-    pub(super) id: RecordId,
-    pub(super) expect: Expect,
-    pub(super) write: Write,
-    pub(super) load: Load,
-    /// A new claim that is still queued at this time is rejected, which leaves the disk to the requests in flight.
-    pub(super) claim_deadline: Instant,
-    pub(super) reply_to: ReplySender<RecordReply<SwapResult>>,
+/// The arguments of [`Backend::write`](crate::store::Backend::write), owned so that they can be queued.
+pub(super) struct WriteRequest {
+    id: RecordId,
+    /// `None` for [`When::HasHead`], which compares `head` instead.
+    condition: Option<Condition>,
+    head: Vec<u8>,
+    /// `None` deletes the row.
+    row: Option<Bytes>,
+    tombstone: Option<ClaimToken>,
+    /// Set for a claim. If it is still queued at this time it is rejected, which leaves the disk to the requests in
+    /// flight.
+    claim_deadline: Option<Instant>,
+    reply_to: ReplySender<Written>,
 }
 
-/// The result of a read or swap.
-pub(super) enum RecordReply<T> {
-    Ready(T),
-    /// Nothing changed, and the result is this large record as of this time. The caller decodes it, so that the writer
-    /// is not blocked.
-    Large(Row, StoreTime),
+impl WriteRequest {
+    pub(super) fn new(
+        id: &RecordId,
+        when: When<'_>,
+        change: &Change<'_>,
+        claim_deadline: Option<Instant>,
+        reply_to: ReplySender<Written>,
+    ) -> Self {
+        let (condition, head) = match when {
+            When::Matches(condition) => (Some(*condition), Vec::new()),
+            When::HasHead(head) => (None, head.to_vec()),
+        };
+        let (row, tombstone) = (change.row.as_ref().map(|row| row.bytes.clone()), Tombstones::token_for(when, change));
+        Self { id: *id, condition, head, row, tombstone, claim_deadline, reply_to }
+    }
 }
 
 /// Staged changes, and the replies to send once they are durable.
 #[derive(Default)]
 struct Batch {
-    /// `None` deletes the row.
-    rows: BTreeMap<RecordId, Option<NewRow>>,
+    /// Each new row, or `None` to delete it, and the time at which its condition held.
+    rows: BTreeMap<RecordId, (Option<Bytes>, StoreTime)>,
     bytes: usize,
-    replies: Vec<(ReplySender<RecordReply<SwapResult>>, RecordReply<SwapResult>)>,
-    /// Swaps on records in `rows`. They are evaluated first in the next batch.
+    replies: Vec<(ReplySender<Written>, Written)>,
+    /// Writes to records in `rows`. They are evaluated first in the next batch.
     postponed: Vec<Command>,
 }
 
 pub(super) struct Writer {
     database: Database,
-    encoder: RecordEncoder,
+    tombstones: Tombstones,
     space: SpaceLimits,
     /// Whether there may be expired records to delete.
     is_sweeping: bool,
@@ -85,10 +102,10 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(database: Database, max_size: u64, encoder: RecordEncoder) -> Self {
+    pub(super) fn new(database: Database, max_size: u64) -> Self {
         let mut space = SpaceLimits::new(max_size);
         space.refresh(&database.files.path);
-        Self { database, encoder, space, is_sweeping: true, failure: None }
+        Self { database, tombstones: Tombstones::default(), space, is_sweeping: true, failure: None }
     }
 
     /// Processes commands until the store handle is dropped, then closes the database.
@@ -130,12 +147,10 @@ impl Writer {
         for _ in 0..MAX_BATCH_COMMANDS {
             let Some(command) = next.pop_front().or_else(|| queue.try_recv().ok()) else { break };
             match command {
-                Command::Swap(ref request) if batch.rows.contains_key(&request.id) => batch.postponed.push(command),
-                Command::Swap(request) => self.stage_swap(*request, &mut batch),
+                Command::Write(ref request) if batch.rows.contains_key(&request.id) => batch.postponed.push(command),
+                Command::Write(request) => self.stage_write(*request, &mut batch),
                 Command::Read { id, load, reply_to } => drop(reply_to.send(self.read(&id, load))),
-                Command::List { selection, after, limit, reply_to } => {
-                    drop(reply_to.send(self.list(selection, after, limit)))
-                }
+                Command::List { which, after, limit, reply_to } => drop(reply_to.send(self.list(which, after, limit))),
                 Command::SwapSettings { expected, new, reply_to } => {
                     drop(reply_to.send(self.swap_settings(expected, new)))
                 }
@@ -169,94 +184,68 @@ impl Writer {
         self.database.commit(|transaction| {
             // Delete first, because the batch may contain a new record with an expired record's ID.
             expired.iter().try_for_each(|id| tables::delete_expired(transaction, id))?;
-            rows.iter().try_for_each(|(id, row)| tables::put(transaction, id, row.as_ref()))
+            rows.iter().try_for_each(|(id, (row, now))| tables::put(transaction, id, row.as_deref(), *now))
         })?;
         failpoint::hit(Point::AfterCommit);
         replies.into_iter().for_each(|(reply_to, reply)| drop(reply_to.send(Ok(reply))));
         self.database.checkpoint_if_due()
     }
 
-    /// Adds the swap's change to `batch`, or replies at once if there is none.
-    fn stage_swap(&mut self, request: SwapRequest, batch: &mut Batch) {
+    /// Adds the request's change to `batch`, or replies at once if there is none.
+    fn stage_write(&mut self, request: WriteRequest, batch: &mut Batch) {
         // Skip a claim whose caller has gone, because it would only expire into an unknown outcome. Other writes are
         // still useful.
-        if request.reply_to.is_closed() && matches!(request.write, Write::Claim(_)) {
+        if request.reply_to.is_closed() && request.claim_deadline.is_some() {
             return;
         }
-        match self.evaluate_swap(&request) {
-            Ok((reply, Some(slot))) => {
-                let encode = |(record, now)| NewRow::new(record, self.encoder.encode(&request.id, record), now);
-                let row = slot.entry().map(encode);
-                batch.bytes += row.as_ref().map_or(0, |row| row.bytes.len());
-                batch.rows.insert(request.id, row);
-                batch.replies.push((request.reply_to, reply));
+        let now = self.database.clock.now();
+        match self.evaluate(&request, now) {
+            Ok(written @ (Written::Created | Written::Changed)) => {
+                if let Some(token) = request.tombstone {
+                    self.tombstones.add(&request.id, token);
+                }
+                batch.bytes += request.row.as_ref().map_or(0, Bytes::len);
+                batch.rows.insert(request.id, (request.row, now));
+                batch.replies.push((request.reply_to, written));
             }
-            unchanged => drop(request.reply_to.send(unchanged.map(|(reply, _)| reply))),
+            unchanged => drop(request.reply_to.send(unchanged)),
         }
     }
 
-    /// Returns the result of a swap, and the new contents if they change.
-    fn evaluate_swap(
-        &mut self,
-        request: &SwapRequest,
-    ) -> Result<(RecordReply<SwapResult>, Option<RecordSlot>), StoreError> {
-        let SwapRequest { id, expect, write, .. } = request;
-        let is_claim = matches!(write, Write::Claim(_));
-        // Checking whether a record is unreadable requires all of it.
-        let deletes_unreadable = matches!((expect, write), (Expect::Unreadable, Write::Delete));
-        let load = if deletes_unreadable { Load::Full } else { request.load };
-        let row = tables::get(&self.database.connection, id, load).map_err(|error| {
+    fn evaluate(&mut self, request: &WriteRequest, now: StoreTime) -> Result<Written, StoreError> {
+        let WriteRequest { id, condition, head, claim_deadline, .. } = request;
+        let current = tables::get(&self.database.connection, id, Load::Head, now).map_err(|error| {
             let indeterminate = self.fail("read", &error);
             // Only a claim can lead to a bypass. `Frozen` tells other callers not to retry.
-            if is_claim { indeterminate } else { frozen(&error.to_string()) }
+            if claim_deadline.is_some() { indeterminate } else { frozen(&error.to_string()) }
         })?;
-        let before = match &row {
-            Some(row) if deletes_unreadable && row.decode(&self.encoder).is_err() => {
-                return Ok((RecordReply::Ready(SwapResult::Applied), Some(RecordSlot::default())));
-            }
-            Some(row) => row.decode_head(&self.encoder).map_err(StoreError::Corrupt)?,
-            None => RecordSlot::default(),
-        };
-        let now = self.database.clock.now();
-        let (swapped, after) = before.plan_swap(*expect, write, now);
-        if is_claim && after.is_some() {
+        let written =
+            self.tombstones.evaluate(id, condition.as_ref().map_or(When::HasHead(head), When::Matches), current);
+        if let (Some(deadline), Written::Created | Written::Changed) = (claim_deadline, &written) {
             if let Some(low_capacity) = self.space.low_capacity(self.database.used_bytes) {
                 return Err(StoreError::Suspended(low_capacity.reason));
             }
-            if Instant::now() >= request.claim_deadline {
+            if Instant::now() >= *deadline {
                 return Err(StoreError::Busy);
             }
         }
-        let needs_response =
-            matches!(&swapped, SwapResult::Conflict { current: Some(stored) } if write.needs_response(&stored.record));
-        match row {
-            Some(row) if row.is_large && needs_response => Ok((RecordReply::Large(row, now), None)),
-            Some(_) | None => Ok((RecordReply::Ready(swapped), after)),
-        }
+        Ok(written)
     }
 
-    fn read(&mut self, id: &RecordId, load: Load) -> Result<RecordReply<Option<StoredRecord>>, StoreError> {
-        let now = self.database.clock.now();
-        Ok(match tables::get(&self.database.connection, id, load).map_err(|error| self.fail("read", &error))? {
-            Some(row) if row.is_large => RecordReply::Large(row, now),
-            Some(row) => RecordReply::Ready(row.decode(&self.encoder).map_err(StoreError::Corrupt)?.get(now)),
-            None => RecordReply::Ready(None),
-        })
+    fn read(&mut self, id: &RecordId, load: Load) -> Result<Option<Row>, StoreError> {
+        tables::get(&self.database.connection, id, load, self.database.clock.now())
+            .map_err(|error| self.fail("read", &error))
     }
 
-    /// Expired records count towards `limit`, which bounds the work.
-    fn list(&mut self, selection: Selection, after: Option<RecordId>, limit: usize) -> Result<Page, StoreError> {
-        let now = self.database.clock.now();
-        let mut rows = tables::list(&self.database.connection, selection, after, limit + 1)
+    /// Expired rows count towards `limit`, which bounds the work.
+    fn list(&mut self, which: Selection, after: Option<RecordId>, limit: usize) -> Result<RowPage, StoreError> {
+        let mut rows = tables::list(&self.database.connection, which, after, limit + 1, self.database.clock.now())
             .map_err(|error| self.fail("read", &error))?;
         let has_more = rows.len() > limit;
         rows.truncate(limit);
-        let records = rows
-            .iter()
-            .map(|row| ListedRecord { id: row.id, summary: row.summary(&self.encoder, now) })
-            .filter(|listed| !listed.summary.as_ref().is_ok_and(|summary| summary.idle >= summary.retention))
-            .collect();
-        Ok(Page { records, next: rows.last().filter(|_| has_more).map(|row| Cursor::After(row.id)) })
+        let next = rows.last().filter(|_| has_more).map(|(id, _)| Cursor::After(*id));
+        let records = rows.into_iter().filter_map(|(id, row)| Some((id, row?))).collect();
+        Ok(Page { records, next, is_complete: true })
     }
 
     fn swap_settings(&mut self, expected: Option<Bytes>, new: Option<Bytes>) -> Result<Option<Bytes>, StoreError> {
@@ -271,10 +260,9 @@ impl Writer {
 
     fn health(&mut self) -> Health {
         Health {
-            grace_period: Duration::ZERO,
-            data_loss: None,
             low_capacity: self.space.low_capacity(self.database.used_bytes),
             space: Some(self.space.measure(self.database.used_bytes)),
+            ..Health::default()
         }
     }
 

@@ -90,7 +90,7 @@ impl RecordEncoder {
         &self,
         id: &RecordId,
         bytes: &Bytes,
-        idle: impl FnOnce(Duration) -> Duration,
+        idle: Duration,
     ) -> Result<RecordSummary, DecodeError> {
         let mut summary = codec::decode_summary(id, bytes, idle)?;
         references::decrypt(self, id, &mut summary.details);

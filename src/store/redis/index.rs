@@ -1,11 +1,10 @@
-//! The index of unresolved records: one sorted set of record IDs on each primary.
+//! The index of unresolved records: one sorted set on each primary.
 //!
-//! Only `update_index.lua` changes entries. It reads a record's state and adds or removes its entry atomically, so it
-//! can run at any time without racing with a new claim.
+//! Each claim pipeline adds a member after its `SET`, so the index costs no round trip and contains the claims of an
+//! instance that dies. A member names the record and the attempt. Removing it can therefore wait for a later pipeline,
+//! without racing with a new claim of the same record.
 //!
-//! Each claim pipeline runs the script after its `SET`, and passes it the IDs that this instance has completed or
-//! released since its previous claim. The index therefore costs no round trip, and the commands that write records do
-//! not depend on it. Listings check every entry against its record, and remove the stale entries that remain.
+//! Listings check every member against its record, and remove the stale ones that remain.
 //!
 //! - `shard`: the index of one primary.
 //! - `list`: reads and prunes the entries.
@@ -60,13 +59,14 @@ impl Index {
         self.layout().shards.iter().find(|(primary, _)| is_node(primary)).map(|(_, shard)| Arc::clone(shard))
     }
 
-    /// Adds an entry in a separate round trip, for the rare write that no claim pipeline has indexed. On failure, the
+    /// Adds a member in a separate round trip, for the rare write that no claim pipeline has indexed. On failure, the
     /// shard is rebuilt.
     pub(super) async fn add(&self, id: &RecordId, redis_key: &str) {
         let owner = self.layout().shards.iter().find(|(_, shard)| shard.keyspace.contains(redis_key)).cloned();
         let Some((primary, shard)) = owner else { return };
         let shard = &*shard;
-        let update = |conns: Arc<NodeConnections>| async move { shard.update(&conns, &[*id], Remote::Add).await };
+        let update =
+            |conns: Arc<NodeConnections>| async move { shard.update(&conns, &[id.to_string()], Remote::Add).await };
         // A request is waiting, and its lease is running.
         if on_node(&primary.supervised, Instant::now() + self.timeout / 4, update).await.is_err() {
             shard.report_missed_write();

@@ -236,10 +236,6 @@ impl Monitor {
         StoreError::Suspended(SuspendReason::Full)
     }
 
-    pub(super) fn data_loss_count(&self) -> u64 {
-        lock(&self.shared.losses).count
-    }
-
     pub(super) fn recent_claims(&self) -> MutexGuard<'_, RecentClaims> {
         lock(&self.shared.claims)
     }
@@ -265,7 +261,7 @@ impl Monitor {
         self.is_started.store(true, SeqCst);
         let (primaries, _) = topology.primaries();
         self.remove_other_nodes(&primaries);
-        Ok(Self::status(&self.poll_all(&primaries, Trigger::Check { may_be_new }).await?))
+        Ok(self.status(&self.poll_all(&primaries, Trigger::Check { may_be_new }).await?))
     }
 
     /// Returns the nodes that replied within `store.timeout`, or an error if none did.
@@ -288,12 +284,13 @@ impl Monitor {
     }
 
     /// Returns the conditions that apply to the whole store. Those of a cluster node affect only its own claims.
-    fn status(polled: &[Arc<NodeMonitor>]) -> Health {
+    fn status(&self, polled: &[Arc<NodeMonitor>]) -> Health {
         let now = Instant::now();
         let grace_period = polled.iter().map(|node| node.health().grace_left(now)).min().unwrap_or_default();
         let spaces = polled.iter().filter_map(|node| node.health().space);
         let space = spaces.max_by(|one, other| one.ratio().total_cmp(&other.ratio()));
-        let mut status = Health { grace_period, data_loss: None, low_capacity: None, space };
+        let (data_losses, is_sharded) = (lock(&self.shared.losses).count, self.shared.topology.is_cluster());
+        let mut status = Health { grace_period, space, data_losses, is_sharded, ..Health::default() };
         if let Some(node) = polled.iter().find(|node| node.endpoint.is_none()) {
             let health = node.health();
             status.low_capacity.clone_from(&health.low_capacity);

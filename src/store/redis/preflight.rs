@@ -16,16 +16,17 @@ use super::{
         errors::{self, TopologyKind},
         node::NodeConnections,
     },
-    ops::{
-        record::{read, swap},
-        scripts::EvalMode,
-    },
+    ops::{read, scripts::EvalMode, write::ConditionalWrite},
 };
 use crate::{
     idempotency::{
-        CallerTag, ClaimToken, Expect, Fingerprint, Keyring, Record, RecordId, RouteName, State, WallMillis, Write,
+        CallerTag, ClaimToken, Fingerprint, Record, RecordId, RouteName, State, WallMillis, codec,
+        swap::{Condition, Phase},
     },
-    store::{RecordEncoder, Settings, StoreError},
+    store::{
+        Settings, StoreError,
+        backend::{Change, NewRow},
+    },
     tls,
 };
 
@@ -286,20 +287,31 @@ pub(super) async fn check_commands(
         route: RouteName::from("_rehearsal"),
         state: State::Claimed,
     };
-    let claim = Write::Claim(record);
-    // A claim has no response to encrypt.
-    let encoder = RecordEncoder::new(&Keyring::none());
     // A node that appears to serve no slots will receive no claims.
     let Some(redis_key) = find_test_key(conns, requirements).await? else { return Ok(None) };
     let id = RecordId([0; 32]);
-    let claimed = swap(conns, &encoder, &id, &redis_key, Expect::Absent, &claim, EvalMode::BySource).await;
+    let phases = &[Phase::Absent, Phase::Running, Phase::LeaseExpired];
+    let when = &Condition { phases, token: Some(token), min_unknown_for: Duration::ZERO };
+    let row = Some(NewRow { record: &record, bytes: codec::encode(&id, &record).into() });
+    let (put, delete) = (Change { row, ..Change::default() }, Change::default());
+    let write = |change, when| ConditionalWrite { id: &id, redis_key: &redis_key, when, change, purge_marker: None };
+    let claimed = write(&put, when).run(conns, EvalMode::BySource).await;
     let write_error = match &claimed {
         Err(StoreError::Refused(text)) if errors::is_write_blocked(text) => Some(text.clone()),
         Ok(_) | Err(_) => None,
     };
     check_result(claimed, requirements)?;
-    check_read_and_delete(conns, &encoder, &id, &redis_key, token, requirements).await?;
-    Ok(write_error)
+    check_result(read::head(conns, &id, &redis_key).await, requirements)?;
+    // The claim pipeline also uses `GET`. The script covers the remaining commands.
+    let read = cmd("GET").arg(&redis_key).query_async::<()>(&mut conns.connection(false)).await;
+    check_result(read.map_err(errors::to_store_error), requirements)?;
+    let when = &Condition { phases: &phases[1..], ..*when };
+    check_result(write(&delete, when).run(conns, EvalMode::ByHash).await, requirements)?;
+    match conns.wait_for_replicas().await {
+        // Missing replicas are transient and are logged separately.
+        Err(StoreError::Indeterminate(_)) => Ok(write_error),
+        confirmed => check_result(confirmed, requirements).map(|()| write_error),
+    }
 }
 
 /// Returns a key that the node serves and that is never listed as a record. It is random, to avoid collisions with
@@ -327,29 +339,6 @@ async fn find_test_key(conns: &NodeConnections, requirements: &Requirements) -> 
     Ok(None)
 }
 
-async fn check_read_and_delete(
-    conns: &NodeConnections,
-    encoder: &RecordEncoder,
-    id: &RecordId,
-    redis_key: &str,
-    token: ClaimToken,
-    requirements: &Requirements,
-) -> Result<(), NodeError> {
-    check_result(read(conns, encoder, id, redis_key).await, requirements)?;
-    // The claim pipeline also uses `GET`. The scripts cover the remaining commands.
-    let read = cmd("GET").arg(redis_key).query_async::<()>(&mut conns.connection(false)).await;
-    check_result(read.map_err(errors::to_store_error), requirements)?;
-    check_result(
-        swap(conns, encoder, id, redis_key, Expect::AnyState(token), &Write::Delete, EvalMode::ByHash).await,
-        requirements,
-    )?;
-    match conns.wait_for_replicas().await {
-        // Missing replicas are transient and are logged separately.
-        Err(StoreError::Indeterminate(_)) => Ok(()),
-        confirmed => check_result(confirmed, requirements),
-    }
-}
-
 /// Unwraps the first server error from a pipeline error.
 fn first_error(error: RedisError) -> RedisError {
     let first = error.clone().into_server_errors().and_then(|errors| errors.first().map(|(_, error)| error.clone()));
@@ -359,17 +348,14 @@ fn first_error(error: RedisError) -> RedisError {
 /// Fails if a test command was forbidden or got no reply.
 fn check_result<T>(outcome: Result<T, StoreError>, requirements: &Requirements) -> Result<(), NodeError> {
     match outcome {
-        Ok(_) | Err(StoreError::Corrupt(_) | StoreError::MemoryLimit | StoreError::Disappeared | StoreError::Busy) => {
-            Ok(())
-        }
         Err(StoreError::Refused(text)) if errors::is_permission_error(&text) => {
             Err(NodeError::Unusable(format!("{text}. {}", setuser_hint(requirements))))
         }
-        // A full disk or full memory is transient, and replays still work.
-        Err(StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_)) => Ok(()),
         Err(StoreError::NotSent(error) | StoreError::Indeterminate(error)) => {
             Err(NodeError::Unreachable(error.to_string()))
         }
+        // A full disk or full memory is transient, and replays still work.
+        Ok(_) | Err(_) => Ok(()),
     }
 }
 

@@ -33,7 +33,7 @@ struct Gauges {
 }
 
 struct Watcher {
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     metrics: Arc<Metrics>,
     gauges: Arc<ArcSwap<Gauges>>,
     previous: Snapshot,
@@ -41,7 +41,7 @@ struct Watcher {
 }
 
 /// Registers the gauges and starts the task. It stops, and releases `store`, when the listener closes.
-pub fn spawn(store: Arc<dyn Store>, metrics: &Arc<Metrics>, shutdown: Shutdown) {
+pub fn spawn(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdown) {
     let gauges = Arc::new(ArcSwap::from_pointee(Gauges::default()));
     let (sampled, weak_metrics) = (Arc::clone(&gauges), Arc::downgrade(metrics));
     metrics.register_sampler(move || {
@@ -76,7 +76,7 @@ impl Watcher {
     async fn maintain_until(&mut self, deadline: Instant) -> IndexProgress {
         while Instant::now() < deadline {
             let started = Instant::now();
-            match self.store.maintain_index().await {
+            match self.store.rebuild_index(false).await {
                 Ok(IndexProgress::Rebuilding) => sleep_until(deadline.min(started + started.elapsed() * 4)).await,
                 // The store logs its own outages.
                 Ok(IndexProgress::Idle) | Err(StoreError::NotSent(_)) => return IndexProgress::Idle,

@@ -55,13 +55,13 @@ fn embedded_store_is_checked_while_in_use() {
 }
 
 #[test]
-fn store_at_the_old_default_path_fails_doctor_and_startup() {
+fn unknown_store_format_fails_doctor_and_startup() {
     let upstream = Upstream::payments();
     let config = Proxy::builder(&upstream).store("file:oncegate.db");
     config.write();
-    let (old, new) = (config.dir().join("oncegate.redb"), config.dir().join("oncegate.db"));
-    std::fs::write(&old, "redb records").unwrap();
-    let message = "oncegate.redb is a store in the old redb format";
+    let (file, contents) = (config.dir().join("oncegate.db"), "another format".repeat(20));
+    std::fs::write(&file, &contents).unwrap();
+    let message = "not a valid oncegate store";
 
     let (code, rows) = doctor(&config.file());
     assert_eq!(code, 1, "{rows:?}");
@@ -69,9 +69,8 @@ fn store_at_the_old_default_path_fails_doctor_and_startup() {
     let (code, log) = config.clone().start_expecting_exit();
     assert_eq!(code, 73, "{log}");
     assert!(log.contains(message), "{log}");
-    assert_eq!(std::fs::read(&old).unwrap(), b"redb records");
-    assert!(!new.exists());
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), contents);
 
-    std::fs::remove_file(old).unwrap();
+    std::fs::remove_file(file).unwrap();
     config.start().send(&Req::pay("k1")).expect(201, "", "executed");
 }

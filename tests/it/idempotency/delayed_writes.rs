@@ -10,18 +10,19 @@ use std::{
 use oncegate::{
     app::Workers,
     config,
-    idempotency::{ClaimToken, Expect, RecordId, StoredRecord, SwapResult, Write},
+    idempotency::{ClaimToken, Expect, Record, RecordId, SwapResult, Write},
     proxy::{ConfigSnapshot, ListenAddress, Proxy},
     runtime::{
         memory_budget::MemoryBudget,
         shutdown::{Phase, Shutdown},
     },
     server::{Server, listener::Listener},
-    store::{self, Cursor, Health, Page, Store, StoreError, StoreFuture},
+    store::{Backend, Store, StoreError, memory::MemoryBackend},
     telemetry::{metrics::Metrics, otlp::Tracer},
     upstream::Upstream as Pool,
 };
 
+use crate::conformance::fixtures::intercepted;
 use crate::support::{
     client::Req,
     http1::{Address, DEADLINE},
@@ -29,76 +30,50 @@ use crate::support::{
     upstream::{Script, Upstream},
 };
 
-/// A memory store that reports its first claims as indeterminate and applies them only on [`DelayingStore::deliver`].
-struct DelayingStore {
-    inner: Arc<dyn Store>,
+/// A memory backend that reports its first claims as indeterminate and applies them only on [`Delays::deliver`].
+struct Delays {
+    backend: Arc<MemoryBackend>,
     claims_to_delay: Mutex<usize>,
-    delayed: Mutex<Vec<(RecordId, Expect, Write)>>,
+    delayed: Mutex<Vec<(RecordId, Record)>>,
     /// Opens when the first release has been applied.
     released: Latch,
 }
 
-impl DelayingStore {
-    /// Applies the delayed writes and returns their results.
+impl Delays {
+    /// Applies the delayed claims and returns their results.
     async fn deliver(&self) -> Vec<SwapResult> {
         let late = std::mem::take(&mut *self.delayed.lock().unwrap());
+        let store = intercepted(Arc::clone(&self.backend), |backend, id, when, change| backend.write(id, when, change));
         let mut results = Vec::new();
-        for (key, expect, write) in late {
-            results.push(self.inner.swap(&key, expect, &write).await.unwrap());
+        for (id, record) in late {
+            results.push(store.swap(&id, Expect::Absent, &Write::Claim(record)).await.unwrap());
         }
         results
     }
-}
 
-impl Store for DelayingStore {
-    fn swap<'a>(&'a self, key: &'a RecordId, expect: Expect, write: &'a Write) -> StoreFuture<'a, SwapResult> {
-        let mut claims_to_delay = self.claims_to_delay.lock().unwrap();
-        if *claims_to_delay > 0 && matches!(write, Write::Claim(_)) {
-            *claims_to_delay -= 1;
-            self.delayed.lock().unwrap().push((*key, expect, write.clone()));
-            return Box::pin(async { Err(StoreError::Indeterminate("write delayed by the test".into())) });
-        }
-        Box::pin(async move {
-            let swapped = self.inner.swap(key, expect, write).await;
-            if write.is_release() {
-                self.released.open();
+    fn into_store(self: Arc<Self>) -> Arc<Store> {
+        intercepted(Arc::clone(&self.backend), move |backend, id, when, change| {
+            let mut claims_to_delay = self.claims_to_delay.lock().unwrap();
+            if let Some(row) = change.row.as_ref().filter(|_| change.is_claim && *claims_to_delay > 0) {
+                *claims_to_delay -= 1;
+                self.delayed.lock().unwrap().push((*id, row.record.clone()));
+                return Box::pin(async { Err(StoreError::Indeterminate("write delayed by the test".into())) });
             }
-            swapped
+            let released = self.released.clone();
+            Box::pin(async move {
+                let written = backend.write(id, when, change).await;
+                if change.row.is_none() {
+                    released.open();
+                }
+                written
+            })
         })
-    }
-
-    fn read<'a>(&'a self, key: &'a RecordId) -> StoreFuture<'a, Option<StoredRecord>> {
-        self.inner.read(key)
-    }
-
-    fn is_sharded(&self) -> bool {
-        self.inner.is_sharded()
-    }
-
-    fn swap_settings<'a>(
-        &'a self,
-        expected: Option<&'a [u8]>,
-        new: Option<&'a [u8]>,
-    ) -> StoreFuture<'a, Option<bytes::Bytes>> {
-        self.inner.swap_settings(expected, new)
-    }
-
-    fn health(&self) -> StoreFuture<'_, Health> {
-        self.inner.health()
-    }
-
-    fn list<'a>(&'a self, from: &'a Cursor, limit: usize) -> StoreFuture<'a, Option<Page>> {
-        self.inner.list(from, limit)
-    }
-
-    fn ping(&self) -> StoreFuture<'_, ()> {
-        self.inner.ping()
     }
 }
 
 struct InProcessProxy {
     runtime: tokio::runtime::Runtime,
-    store: Arc<DelayingStore>,
+    store: Arc<Delays>,
     shutdown: Shutdown,
     address: Address,
 }
@@ -112,9 +87,8 @@ impl InProcessProxy {
         let settings = config::parse(&text, "test", Path::new("/"), &|_| None).expect("a valid file").settings;
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let shutdown = Shutdown::new();
-        let inner = runtime.block_on(store::open(&settings.store)).unwrap();
-        let store = Arc::new(DelayingStore {
-            inner,
+        let store = Arc::new(Delays {
+            backend: Arc::default(),
             claims_to_delay: Mutex::new(claims_to_delay),
             delayed: Mutex::default(),
             released: Latch::new(),
@@ -127,10 +101,9 @@ impl InProcessProxy {
         let metrics = Metrics::new();
         let snapshot =
             ConfigSnapshot::new(settings.proxy, settings.routes, upstream, None, Tracer::default(), &metrics);
-        let dyn_store: Arc<dyn Store> = store.clone();
         let proxy = Proxy::new(
             snapshot,
-            dyn_store,
+            Arc::clone(&store).into_store(),
             hash_key,
             Arc::default(),
             shutdown.clone(),
@@ -212,7 +185,7 @@ fn retried_claim_writes_share_one_token() {
     let proxy = InProcessProxy::start(&upstream, 3);
     Req::pay("k1").send(&proxy.address).expect(429, "", "released");
     let attempts = proxy.store.delayed.lock().unwrap();
-    let tokens: Vec<ClaimToken> = attempts.iter().filter_map(|(_, _, write)| Some(write.record()?.token)).collect();
+    let tokens: Vec<ClaimToken> = attempts.iter().map(|(_, record)| record.token).collect();
     assert_eq!(tokens.len(), 3);
     assert!(tokens.iter().all(|token| *token == tokens[0]));
 }

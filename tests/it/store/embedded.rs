@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::PermissionsExt};
 
 use oncegate::idempotency::State;
 
-use crate::all_stores::store::fixtures::*;
+use crate::conformance::fixtures::*;
 
 fn wal_path(dir: &TempDir) -> PathBuf {
     dir.path().join("store.db-wal")

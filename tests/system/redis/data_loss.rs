@@ -245,6 +245,27 @@ fn operator_release_is_not_data_loss() {
     assert_eq!(proxy.admin_get("/readyz").status, 200);
 }
 
+/// An instance expects its latest claim to exist for half of the retention, so a tombstone must last at least as long.
+#[test]
+fn release_through_another_instance_is_not_data_loss_for_the_whole_retention() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = || Proxy::builder(&upstream).store(&redis.url()).defaults("retention = \"7d\"").start();
+    let (one, two) = (proxy(), proxy());
+    one.send(&Req::pay("k1")).expect(201, "", "executed");
+    let record_id = redis.record_keys()[0].rsplit(':').next().unwrap().to_owned();
+    let release =
+        Req::post(&format!("/records/{record_id}/release")).auth(ADMIN_TOKEN).body("{\"reason\": \"a test\"}");
+    assert_eq!(release.send(two.admin()).status, 200);
+    // Let three days pass for the tombstone.
+    let age = "local key = redis.call('KEYS', '*:released:*')[1] \
+               return redis.call('EXPIRE', key, redis.call('TTL', key) - 3 * 86400)";
+    assert_eq!(redis.command(&["EVAL", age, "0"]), ":1\r\n");
+    redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);
+    one.send_until_settled(&Req::pay("k2")).expect(201, "", "executed");
+    assert!(!mentions_data_loss(&one.log_text()), "{}", one.log_text());
+}
+
 #[test]
 fn instance_started_after_a_flush_waits_for_older_instances() {
     let redis = RedisServer::start();

@@ -13,8 +13,7 @@ use crate::support::{
     fault_relay::FaultRelay,
     proxy::{Proxy, ProxyBuilder},
     redis::RedisServer,
-    sync::Latch,
-    upstream::{Script, Upstream},
+    upstream::{Script, Upstream, incompressible_bytes},
 };
 
 fn proxy_via(upstream: &Upstream, relay: &FaultRelay) -> ProxyBuilder {
@@ -79,22 +78,18 @@ fn revoked_permission_stops_executions_until_restored() {
     assert_eq!((upstream.executions("k2"), upstream.executions("k3")), (1, 1));
 }
 
-/// Returns the end of the command that reads a record. The claim pipeline calls another script with the same key.
-fn read_script_call(redis_key: &str) -> String {
-    let script = redis::Script::new(include_str!("../../../src/store/redis/ops/scripts/read.lua"));
-    format!("{}\r\n$1\r\n1\r\n${}\r\n{redis_key}\r\n", script.get_hash(), redis_key.len())
+/// Returns the command that reads a record's length. The claim pipeline does not contain it.
+fn strlen_call(redis_key: &str) -> String {
+    format!("STRLEN\r\n${}\r\n{redis_key}\r\n", redis_key.len())
 }
 
 #[test]
 fn existing_key_is_not_bypassed_when_its_read_is_denied() {
     let redis = RedisServer::start();
     let relay = FaultRelay::start(redis.address());
-    let latch = Latch::new();
-    let held = latch.clone();
-    let upstream = Upstream::start(Script::on_request(move |exchange| {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
-        held.wait();
-        exchange.respond(201, &[], b"once");
+        exchange.respond(201, &[], &incompressible_bytes(100_000, 1));
     }));
     let acl = |permissions: &str| {
         let args: Vec<&str> =
@@ -108,18 +103,15 @@ fn existing_key_is_not_bypassed_when_its_read_is_denied() {
         .set("store", "timeout = \"500ms\"")
         .defaults("store_down = \"bypass\"")
         .start();
-    let mut first = Req::pay("k1").begin(other.address());
-    upstream.wait_executions(1);
-    // Stall the single-key script that reads the record after a conflicting claim.
+    other.send(&Req::pay("k1")).expect(201, "", "executed");
+    // A large record is read in further round trips after the conflicting claim.
     let name = redis.record_keys().remove(0);
-    relay.hold_at(read_script_call(&name).as_bytes());
+    relay.hold_at(strlen_call(&name).as_bytes());
     let mut retry = Req::pay("k1").begin(proxy.address());
     relay.wait_held();
-    acl("-eval -evalsha");
+    acl("-strlen");
     relay.restore();
     retry.response().expect(503, "store-unavailable", "not-executed");
-    latch.open();
-    first.response().expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -134,7 +126,7 @@ fn full_redis_is_not_bypassed_when_the_key_lookup_fails() {
     redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
     // Redis rejects the claim, and the reply to the following read is lost.
     let name = redis.record_keys().remove(0);
-    relay.lose_reply_to(read_script_call(&name).as_bytes());
+    relay.lose_reply_to(strlen_call(&name).as_bytes());
     let retry = proxy.send(&Req::pay("k1"));
     relay.wait_lost_replies(1);
     // The proxy may repeat the read in time to find the record.
@@ -250,8 +242,8 @@ fn completion_with_lost_reply_is_retried() {
     let proxy = proxy_via(&upstream, &relay).start();
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
-    // Match the swap of this record, because the periodic checks also run scripts.
-    relay.lose_reply_to(format!("{}\r\n$1\r\nh\r\n", only_record_key(&redis)).as_bytes());
+    // Match the write to this record, because the periodic checks also run scripts.
+    relay.lose_reply_to(format!(":released:{{{}}}", only_record_key(&redis)).as_bytes());
     latch.open();
     let first = client.response();
     assert_eq!(first.status, 201);

@@ -5,7 +5,7 @@ use oncegate::idempotency::{State, codec};
 
 use super::redis::{REQUIRED_ACL, open_redis, redis_key, set_user};
 use crate::{
-    all_stores::store::fixtures::*,
+    conformance::fixtures::*,
     support::{fault_relay::FaultRelay, upstream::incompressible_bytes},
 };
 
@@ -22,7 +22,7 @@ fn body(length: usize) -> Vec<u8> {
     incompressible_bytes(length, 1)
 }
 
-async fn insert_completed(store: &Arc<dyn Store>, claim: &Claim, body: Vec<u8>) {
+async fn insert_completed(store: &Arc<Store>, claim: &Claim, body: Vec<u8>) {
     expect_applied(store.swap(&claim.id, Expect::Absent, &claim.acquire()).await);
     expect_applied(store.swap(&claim.id, Expect::HeldBy(claim.token), &complete(claim, body)).await);
 }

@@ -2,12 +2,9 @@
 
 use oncegate::store::{Credentials, IndexProgress};
 
-use super::{
-    redis::{open_redis, redis_key},
-    topologies::cluster_location,
-};
+use super::redis::{open_redis, redis_key};
 use crate::{
-    all_stores::store::{
+    conformance::{
         fixtures::*,
         unresolved::{acquire, build_index, execute, indexed},
     },
@@ -16,10 +13,10 @@ use crate::{
 
 const INDEX: &str = "test:{index}:unresolved";
 
-async fn indexed_redis() -> (RedisServer, Arc<dyn Store>) {
+async fn indexed_redis() -> (RedisServer, Arc<Store>) {
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
-    build_index(&*store).await;
+    build_index(&store).await;
     (server, store)
 }
 
@@ -28,38 +25,44 @@ fn entries(server: &RedisServer) -> usize {
 }
 
 #[tokio::test]
-async fn completions_and_replays_leave_no_entries() {
+async fn completions_and_replays_leave_few_entries() {
     let (server, store) = indexed_redis().await;
-    for number in 0..50 {
-        execute(&*store, &claim(number, 1)).await;
+    for number in 0..100 {
+        execute(&store, &claim(number, 1)).await;
     }
-    assert_eq!(entries(&server), 1, "each claim removes the previous entry");
+    assert_eq!(entries(&server), 100 % 32, "a claim removes 32 earlier entries at a time");
     // Another instance prunes what an idle or dead one left.
     assert_eq!(indexed(&*open_redis(&server).await).await, Some(vec![]));
     assert_eq!(entries(&server), 0);
-    for number in 0..50 {
+    for number in 0..100 {
         expect_conflict(store.swap(&record_id(number), Expect::Absent, &claim(number, 2).acquire()).await).unwrap();
     }
+    assert_eq!(entries(&server), 200 % 32);
+    assert_eq!(indexed(&store).await, Some(vec![]));
     assert_eq!(entries(&server), 0);
 }
 
 #[tokio::test]
 async fn late_removal_keeps_a_new_claim_of_the_same_id() {
     let (server, store) = indexed_redis().await;
-    let id = acquire(&*store, &claim(1, 1)).await;
+    let id = acquire(&store, &claim(1, 1)).await;
     expect_applied(store.swap(&id, Expect::HeldBy(token(1)), &Write::Delete).await);
     acquire(&*open_redis(&server).await, &claim(1, 2)).await;
-    let next = acquire(&*store, &claim(2, 1)).await;
-    assert_eq!(indexed(&*store).await, Some(vec![id, next]));
+    for number in 2..40 {
+        execute(&store, &claim(number, 1)).await;
+    }
+    assert!(entries(&server) < 32, "the removals were sent");
+    assert_eq!(indexed(&store).await, Some(vec![id]));
 }
 
 #[tokio::test]
-async fn claim_is_indexed_after_a_script_flush() {
-    let (server, store) = indexed_redis().await;
-    let first = acquire(&*store, &claim(1, 1)).await;
-    server.command(&["SCRIPT", "FLUSH"]);
-    let second = acquire(&*store, &claim(2, 1)).await;
-    assert_eq!(indexed(&*store).await, Some(vec![first, second]));
+async fn duplicates_of_a_running_claim_do_not_hide_it_or_repeat_it() {
+    let (_server, store) = indexed_redis().await;
+    let ids = [acquire(&store, &claim(1, 1)).await, acquire(&store, &claim(2, 1)).await];
+    for owner in 2..60 {
+        expect_conflict(store.swap(&ids[0], Expect::Absent, &claim(1, owner).acquire()).await).unwrap();
+        assert_eq!(indexed(&store).await, Some(ids.to_vec()));
+    }
 }
 
 #[tokio::test]
@@ -78,32 +81,37 @@ async fn index_failure_changes_no_swap_and_is_repaired() {
     ] {
         let (server, store) = indexed_redis().await;
         let observer = open_redis(&server).await;
-        let before = acquire(&*store, &claim(1, 1)).await;
+        let before = acquire(&store, &claim(1, 1)).await;
         assert!(!server.command(fault).starts_with('-'), "{fault:?}");
-        execute(&*store, &claim(2, 1)).await;
+        execute(&store, &claim(2, 1)).await;
         expect_conflict(store.swap(&record_id(2), Expect::Absent, &claim(2, 2).acquire()).await).unwrap();
-        let during = acquire(&*store, &claim(3, 1)).await;
+        let during = acquire(&store, &claim(3, 1)).await;
         expect_applied(store.swap(&during, Expect::HeldBy(token(1)), &mark_unknown(&claim(3, 1))).await);
-        assert_eq!(indexed(&*observer).await, None, "{fault:?}");
-        drop(store.maintain_index().await);
+        // An instance that failed to add an entry tells the others in its next maintenance step.
+        if fault.contains(&"-zadd") {
+            assert_eq!(indexed(&store).await, None);
+            drop(store.rebuild_index(false).await);
+        }
+        assert_eq!(indexed(&observer).await, None, "{fault:?}");
+        drop(store.rebuild_index(false).await);
         store.ping().await.unwrap();
 
         server.command(&["ACL", "SETUSER", "default", "+@all", "allkeys"]);
-        build_index(&*store).await;
-        assert_eq!(indexed(&*observer).await, Some(vec![before, during]), "{fault:?}");
+        build_index(&store).await;
+        assert_eq!(indexed(&observer).await, Some(vec![before, during]), "{fault:?}");
     }
 }
 
 #[tokio::test]
 async fn index_is_rebuilt_on_a_full_redis_and_listed_on_a_read_only_one() {
     let (server, store) = indexed_redis().await;
-    let (open, done) = (acquire(&*store, &claim(1, 1)).await, acquire(&*store, &claim(2, 1)).await);
+    let (open, done) = (acquire(&store, &claim(1, 1)).await, acquire(&store, &claim(2, 1)).await);
     server.command(&["SET", INDEX, "not a sorted set"]);
     server.command(&["CONFIG", "SET", "maxmemory", "1"]);
-    build_index(&*store).await;
+    build_index(&store).await;
     expect_applied(store.swap(&done, Expect::HeldBy(token(1)), &complete(&claim(2, 1), "paid")).await);
     server.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    assert_eq!(indexed(&*store).await, Some(vec![open]));
+    assert_eq!(indexed(&store).await, Some(vec![open]));
 }
 
 #[tokio::test]
@@ -112,38 +120,38 @@ async fn interrupted_rebuild_is_finished_by_another_instance() {
     server.command(&["EVAL", "for i = 1, 3000 do redis.call('SET', 'other:' .. i, '') end", "0"]);
     let mut expected = Vec::new();
     for number in 0..40 {
-        expected.push(acquire(&*store, &claim(number, 1)).await);
+        expected.push(acquire(&store, &claim(number, 1)).await);
     }
     // The second deletion discards the progress of the first rebuild.
     for _ in 0..2 {
         server.command(&["DEL", INDEX]);
         for _ in 0..3 {
-            assert_eq!(store.maintain_index().await.unwrap(), IndexProgress::Rebuilding);
+            assert_eq!(store.rebuild_index(false).await.unwrap(), IndexProgress::Rebuilding);
         }
-        assert_eq!(indexed(&*store).await, None);
+        assert_eq!(indexed(&store).await, None);
     }
     let other = open_redis(&server).await;
-    build_index(&*other).await;
-    assert_eq!(indexed(&*other).await, Some(expected));
+    build_index(&other).await;
+    assert_eq!(indexed(&other).await, Some(expected));
 }
 
 /// Opens a store on `cluster`, and returns it with the IDs of 30 claims.
-async fn claim_on(cluster: &RedisCluster) -> (Arc<dyn Store>, Vec<RecordId>) {
+async fn claim_on(cluster: &RedisCluster) -> (Arc<Store>, Vec<RecordId>) {
     let store = open(cluster_location(cluster, Credentials::default())).await.unwrap();
-    build_index(&*store).await;
+    build_index(&store).await;
     let mut ids = Vec::new();
     for number in 0..30 {
-        execute(&*store, &claim(1000 + number, 1)).await;
-        ids.push(acquire(&*store, &claim(number, 1)).await);
+        execute(&store, &claim(1000 + number, 1)).await;
+        ids.push(acquire(&store, &claim(number, 1)).await);
     }
-    assert_eq!(indexed(&*store).await.as_ref(), Some(&ids));
+    assert_eq!(indexed(&store).await.as_ref(), Some(&ids));
     (store, ids)
 }
 
 /// Asserts that the first complete listing is `expected`.
-async fn expect_rebuilt(store: &dyn Store, expected: &[RecordId]) {
+async fn expect_rebuilt(store: &Store, expected: &[RecordId]) {
     let found = poll_until(async || {
-        drop(store.maintain_index().await);
+        drop(store.rebuild_index(false).await);
         indexed(store).await
     });
     assert_eq!(found.await, expected);
@@ -158,8 +166,8 @@ async fn index_survives_resharding() {
     let migrations = [(30, (cluster.owner(slot_of(30)) + 1) % 3), (31, 3)];
     for (number, to) in migrations {
         cluster.begin_slot_migration(slot_of(number), to);
-        expected.push(acquire(&*store, &claim(number, 1)).await);
-        assert_eq!(indexed(&*store).await.as_ref(), Some(&expected));
+        expected.push(acquire(&store, &claim(number, 1)).await);
+        assert_eq!(indexed(&store).await.as_ref(), Some(&expected));
     }
     for (number, to) in migrations {
         cluster.finish_slot_migration(slot_of(number), to);
@@ -169,12 +177,12 @@ async fn index_survives_resharding() {
         cluster.move_slot(slot, (cluster.owner(slot) + 1) % 3);
     }
     for number in 32..50 {
-        expected.push(acquire(&*store, &claim(number, 1)).await);
+        expected.push(acquire(&store, &claim(number, 1)).await);
     }
-    expect_rebuilt(&*store, &expected).await;
+    expect_rebuilt(&store, &expected).await;
     let moved = expected.remove(0);
     expect_applied(store.swap(&moved, Expect::HeldBy(token(1)), &complete(&claim(0, 1), "paid")).await);
-    expect_rebuilt(&*store, &expected).await;
+    expect_rebuilt(&store, &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -188,5 +196,5 @@ async fn index_survives_a_failover() {
         poll_until(async || store.swap(&mine.id, Expect::Absent, &mine.acquire()).await.ok()).await;
         expected.push(mine.id);
     }
-    expect_rebuilt(&*store, &expected).await;
+    expect_rebuilt(&store, &expected).await;
 }

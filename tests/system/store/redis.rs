@@ -9,13 +9,16 @@ use oncegate::{
 };
 use tokio::{runtime, sync::oneshot};
 
-use crate::{all_stores::store::fixtures::*, support::fault_relay::FaultRelay};
+use crate::{
+    conformance::fixtures::*,
+    support::{fault_relay::FaultRelay, upstream::incompressible_bytes},
+};
 
-pub(super) async fn open_redis(server: &RedisServer) -> Arc<dyn Store> {
+pub(super) async fn open_redis(server: &RedisServer) -> Arc<Store> {
     open(Location::Redis(address_of(server))).await.unwrap()
 }
 
-async fn open_with_timeout(server: &RedisServer, timeout: Duration) -> Arc<dyn Store> {
+async fn open_with_timeout(server: &RedisServer, timeout: Duration) -> Arc<Store> {
     let settings = Settings { timeout, ..settings(Location::Redis(address_of(server))) };
     store::open(&settings).await.unwrap()
 }
@@ -69,21 +72,27 @@ async fn stuck_worker_does_not_block_other_threads() {
 }
 
 #[tokio::test]
-async fn claim_uses_one_set_and_a_replay_writes_no_index_entry() {
+async fn claims_and_replays_run_no_script() {
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
-    server.command(&["CONFIG", "RESETSTAT"]);
-    let mine = claim(1, 1);
-    expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
-    let stats = server.command(&["INFO", "commandstats"]);
-    assert!(stats.contains("cmdstat_set:calls=1,"), "{stats}");
-    assert!(stats.contains("cmdstat_eval:calls=1,") && stats.contains("cmdstat_zadd:calls=1,"), "{stats}");
-    expect_applied(store.swap(&mine.id, Expect::HeldBy(mine.token), &complete(&mine, "paid")).await);
-    server.command(&["CONFIG", "RESETSTAT"]);
-    expect_conflict(store.swap(&mine.id, Expect::Absent, &claim(1, 2).acquire()).await).unwrap();
-    let stats = server.command(&["INFO", "commandstats"]);
-    assert!(stats.contains("cmdstat_set:calls=1,") && !stats.contains("cmdstat_zadd"), "a replay: {stats}");
-    assert!(stats.contains("cmdstat_evalsha:calls=1,") && !stats.contains("cmdstat_eval:"), "a replay: {stats}");
+    let assert_native = |what: &str| {
+        let stats = server.command(&["INFO", "commandstats"]);
+        assert!(stats.contains("cmdstat_set:calls=1,") && !stats.contains("cmdstat_eval"), "{what}: {stats}");
+        server.command(&["CONFIG", "RESETSTAT"]);
+    };
+    for (number, body) in [(1, vec![1; 100]), (2, incompressible_bytes(200_000, 1))] {
+        let (mine, retry) = (claim(number, 1), Claim { token: token(2), ..claim(number, 1) });
+        server.command(&["CONFIG", "RESETSTAT"]);
+        expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+        assert_native("a claim");
+        expect_conflict(store.swap(&mine.id, Expect::Absent, &retry.acquire()).await).unwrap();
+        assert_native("a concurrent duplicate");
+        expect_applied(store.swap(&mine.id, Expect::HeldBy(mine.token), &complete(&mine, body.clone())).await);
+        server.command(&["CONFIG", "RESETSTAT"]);
+        let replayed = expect_conflict(store.swap(&mine.id, Expect::Absent, &retry.acquire()).await).unwrap();
+        assert!(replayed.record.state == State::Completed(stored_response(body)));
+        assert_native("a replay");
+    }
 }
 
 #[test]
@@ -128,29 +137,6 @@ async fn renewal_with_lost_reply_does_not_recreate_a_released_record() {
     // A late response is still stored.
     let late = poll_until(async || store.swap(&mine.id, holder, &complete(&mine, "paid")).await.ok()).await;
     assert_eq!(late, SwapResult::Recreated);
-}
-
-#[tokio::test]
-async fn renewal_undoes_none_of_several_operator_releases() {
-    let server = RedisServer::start_with(&[]);
-    let (store, operator, another) = (open_redis(&server).await, open_redis(&server).await, open_redis(&server).await);
-    let (first, second) = (claim(1, 1), claim(1, 2));
-    let expect = |claim: &Claim| (Expect::HeldBy(claim.token), Expect::OutcomeUnknown(claim.token));
-    for mine in [&first, &second] {
-        let (held, unknown) = expect(mine);
-        expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
-        expect_applied(
-            operator.swap(&mine.id, held, &Write::MarkUnknown(mine.record(State::Claimed).with_lease_expired())).await,
-        );
-        expect_applied(operator.swap(&mine.id, unknown, &Write::Delete).await);
-        // A second operator releases the same record.
-        let late = another.swap(&mine.id, unknown, &Write::Delete).await.unwrap();
-        assert_eq!(late, SwapResult::Conflict { current: None });
-    }
-    for mine in [&first, &second] {
-        let renewed = store.swap(&mine.id, expect(mine).0, &mine.renew()).await.unwrap();
-        assert_eq!(renewed, SwapResult::Conflict { current: None });
-    }
 }
 
 #[tokio::test]
@@ -232,7 +218,7 @@ async fn invalid_value_is_never_treated_as_free() {
     store.ping().await.unwrap();
 
     // Invalid values are listed and can be deleted. That deletion never removes a valid record.
-    let page = store.list(&Cursor::Start, 500).await.unwrap().unwrap();
+    let page = store.list(Selection::All, &Cursor::Start, 500).await.unwrap().unwrap();
     let unreadable = page.records.iter().filter(|entry| entry.summary.is_err()).count();
     assert_eq!((page.records.len(), unreadable, page.next), (8, 8, None));
     for mine in [&list, &text, &empty, &future, &foreign, &truncated, &no_ttl, &bad_state] {
@@ -259,7 +245,7 @@ async fn listing_among_unrelated_keys_is_bounded_and_complete() {
     server.command(&["CONFIG", "RESETSTAT"]);
     let (mut record_ids, mut pages, mut cursor) = (Vec::new(), 0, Some(Cursor::Start));
     while let Some(from) = cursor {
-        let page = store.list(&from, 500).await.unwrap().unwrap();
+        let page = store.list(Selection::All, &from, 500).await.unwrap().unwrap();
         pages += 1;
         assert!(page.records.len() <= 500);
         record_ids.extend(page.records.into_iter().map(|entry| entry.id));
@@ -281,7 +267,7 @@ async fn missing_scan_permission_affects_only_listing() {
     let (username, password) = (Some("oncegate".to_owned()), Some("secret".to_owned()));
     let store = open(Location::Redis(RedisAddress { username, password, ..address_of(&server) })).await.unwrap();
     for number in 0..20 {
-        let Err(StoreError::Refused(text)) = store.list(&Cursor::Start, 10).await else {
+        let Err(StoreError::Refused(text)) = store.list(Selection::All, &Cursor::Start, 10).await else {
             panic!("listing succeeded unexpectedly")
         };
         assert!(text.contains("+scan"), "{text}");

@@ -1,9 +1,9 @@
 //! Store-level tests on replicated Redis and Redis Cluster: replica acknowledgement, slot migration and ACLs.
 
-use oncegate::store::{ClusterAddress, Credentials};
+use oncegate::store::Credentials;
 
 use crate::{
-    all_stores::store::fixtures::*,
+    conformance::fixtures::*,
     support::redis_topology::{RedisCluster, Replicated},
 };
 
@@ -11,11 +11,6 @@ const BASE_ACL: &str = "+ping +info +select +get +getrange +strlen +set +del +pt
 
 fn wait_for_replica_settings(location: Location, timeout: Duration) -> Settings {
     Settings { wait_replicas: 1, timeout, ..settings(location) }
-}
-
-pub(super) fn cluster_location(cluster: &RedisCluster, credentials: Credentials) -> Location {
-    let seeds = cluster.nodes.iter().map(|node| ("127.0.0.1".to_owned(), node.port())).collect();
-    Location::Cluster(ClusterAddress { seeds, tls: false, credentials })
 }
 
 fn set_user(server: &RedisServer, permissions: &str) {
@@ -179,7 +174,7 @@ async fn listing_covers_every_node() {
     let mut cursor = Cursor::Start;
     let mut listed = std::collections::BTreeSet::new();
     loop {
-        let page = store.list(&cursor, 7).await.unwrap().unwrap();
+        let page = store.list(Selection::All, &cursor, 7).await.unwrap().unwrap();
         listed.extend(page.records.iter().map(|entry| entry.id));
         match page.next {
             Some(next) => cursor = next.to_string().parse().unwrap(),
@@ -188,5 +183,5 @@ async fn listing_covers_every_node() {
     }
     assert_eq!(listed, inserted);
     let beyond = Cursor::Scan { node: 3, position: 0, pending: Vec::new() };
-    assert_eq!(store.list(&beyond, 7).await.unwrap(), None);
+    assert_eq!(store.list(Selection::All, &beyond, 7).await.unwrap(), None);
 }

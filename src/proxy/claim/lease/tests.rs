@@ -4,9 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use super::*;
 use crate::{
-    idempotency::{CallerTag, ClaimToken, Fingerprint, Keyring, RecordId, RouteName, WallMillis},
+    idempotency::{CallerTag, ClaimToken, Fingerprint, RecordId, RouteName, WallMillis},
     proxy::inflight::{ClaimKind, InFlightTable},
-    store::{self, Location, Settings},
+    store,
     telemetry::metrics::Metrics,
 };
 
@@ -28,23 +28,8 @@ fn claim() -> Claim {
     }
 }
 
-async fn memory_store() -> Arc<dyn Store> {
-    let settings = Settings {
-        location: Location::Memory,
-        namespace: "test".to_owned(),
-        timeout: Duration::from_secs(5),
-        allow_eviction: false,
-        assume_noeviction: false,
-        keys: Keyring::none(),
-        quarantine: store::QUARANTINE,
-        tls: None,
-        wait_replicas: 0,
-        sentinel_auth: None,
-        rotation: store::Rotation::default(),
-        hash_key: crate::idempotency::HashKey::PLAIN,
-        max_size: 1 << 30,
-    };
-    store::open(&settings).await.unwrap()
+async fn memory_store() -> Arc<Store> {
+    store::open(&store::tests::settings()).await.unwrap()
 }
 
 fn time_ago(ago: Duration) -> BootTime {

@@ -33,7 +33,7 @@ fn after_crash(files: &Image) -> Image {
 
 #[test]
 fn other_formats_are_rejected() {
-    assert_rejected([Some([b"redb\x1A\x0A\xA9\x0D\x0A".as_slice(), &[0; PAGE]].concat()), None], "old redb format");
+    assert_rejected([Some([b"another format".as_slice(), &[0; PAGE]].concat()), None], "not a valid oncegate store");
 
     let mut newer = closed_store();
     newer[71] = 9;

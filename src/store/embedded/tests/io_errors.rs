@@ -50,7 +50,7 @@ fn populated(dir: &TempDir) -> Database {
 }
 
 /// Checks a [`populated`] store after a failure, then restarts it.
-async fn assert_frozen_until_restart(store: EmbeddedStore, dir: &TempDir) -> EmbeddedStore {
+async fn assert_frozen_until_restart(store: Arc<Store>, dir: &TempDir) -> Arc<Store> {
     assert!(matches!(store.ping().await, Err(StoreError::Frozen(_))));
     let files = image(dir);
     // A retry must not report a failed claim or response as stored, because it may not survive a restart.

@@ -6,7 +6,7 @@ use proptest::{collection::vec, prelude::*};
 use super::*;
 use crate::{
     idempotency::{Keyring, Record, State, StoreKey, StoredBody, StoredResponse, samples::record},
-    store::RecordEncoder,
+    store::encoding::encrypt::RecordEncoder,
 };
 
 const ID: RecordId = RecordId([0xA5; 32]);

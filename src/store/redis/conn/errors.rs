@@ -1,6 +1,6 @@
 //! Classifies Redis errors by whether the command may have been applied, and adds remedies for operators.
 //!
-//! Redis validates a command before running it, and the swap script writes last, so a known error code proves that
+//! Redis validates a command before running it, and the write script changes the record last, so a known error code proves that
 //! nothing was written. Timeouts and unrecognized errors are indeterminate.
 
 use redis::{ErrorKind, RedisError, ServerErrorKind};
@@ -73,21 +73,6 @@ pub(crate) fn to_store_error(error: RedisError) -> StoreError {
     match rejection_message(&error) {
         Some(text) => StoreError::Refused(text),
         None => StoreError::Indeterminate(error.into()),
-    }
-}
-
-/// Converts "not applied" errors to indeterminate ones when the record is known to exist. Otherwise a route with
-/// `store_down = "bypass"` would forward a known duplicate.
-pub(crate) fn for_existing_record(error: StoreError) -> StoreError {
-    match error {
-        error @ (StoreError::Corrupt(_)
-        | StoreError::MemoryLimit
-        | StoreError::Disappeared
-        | StoreError::Indeterminate(_)
-        | StoreError::Suspended(_)) => error,
-        error @ (StoreError::NotSent(_) | StoreError::Refused(_) | StoreError::Frozen(_) | StoreError::Busy) => {
-            StoreError::Indeterminate(error.into())
-        }
     }
 }
 

@@ -20,7 +20,6 @@ use futures_util::future::join_all;
 use redis::{RedisError, aio::MultiplexedConnection, cmd};
 use tokio::{
     runtime::Handle,
-    sync::Semaphore,
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -43,13 +42,6 @@ use crate::{
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 
-/// Concurrent chunked reads per node: enough to saturate the connection while each chunk still meets its timeout.
-const MAX_CHUNKED_READS: usize = 4;
-
-/// Bytes of large records that are being written to one node. Each write makes several copies of its record, which are
-/// outside `limits.body_memory`. On an 8 MB/s link, this much arrives within the default `store.timeout`.
-pub(crate) const MAX_LARGE_WRITE_BYTES: u32 = 2 << 20;
-
 /// A handle to a node's connections, with the redirect state of one operation.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeConnections {
@@ -69,8 +61,6 @@ struct Connections {
     large: SharedConnection,
     /// Per-worker replacements for `small`, indexed by worker number minus one. `None` if connecting failed.
     per_worker: Vec<Option<SharedConnection>>,
-    read_permits: Arc<Semaphore>,
-    write_permits: Arc<Semaphore>,
     replicas: Option<ReplicaWaitQueue>,
     write_error: Mutex<Option<String>>,
 }
@@ -178,8 +168,6 @@ impl NodeConnections {
             small,
             large,
             per_worker,
-            read_permits: Arc::new(Semaphore::new(MAX_CHUNKED_READS)),
-            write_permits: Arc::new(Semaphore::new(MAX_LARGE_WRITE_BYTES as usize)),
             replicas,
             write_error: Mutex::default(),
         };
@@ -228,16 +216,6 @@ impl NodeConnections {
 
     fn routed(&self, SharedConnection { connection, batcher }: &SharedConnection) -> RoutedConnection {
         RoutedConnection::new(connection.clone(), batcher.clone(), self.asking, self.redirects.clone())
-    }
-
-    /// Returns the semaphore that limits chunked reads.
-    pub(crate) fn read_permits(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.connections.read_permits)
-    }
-
-    /// Returns the semaphore that limits writes of large records, with one permit per byte.
-    pub(crate) fn write_permits(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.connections.write_permits)
     }
 
     /// Pings the two shared connections. Workers ping their own, so that a busy worker is not mistaken for an outage.

@@ -355,17 +355,7 @@ impl Supervisor {
                     Ok(Err(StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_))) => {
                         needs_preflight = true
                     }
-                    Ok(Err(
-                        StoreError::NotSent(_)
-                        | StoreError::Indeterminate(_)
-                        | StoreError::Corrupt(_)
-                        | StoreError::MemoryLimit
-                        | StoreError::Disappeared
-                        | StoreError::Busy,
-                    ))
-                    | Err(_) => {
-                        alive = false;
-                    }
+                    Ok(Err(_)) | Err(_) => alive = false,
                 }
             }
             if needs_preflight {

@@ -9,16 +9,17 @@ use futures_util::future::join_all;
 
 use super::{
     Index, on_node,
-    shard::{Remote, Shard},
+    shard::{ID_LEN, Remote, Shard},
 };
 use crate::{
-    idempotency::{RecordId, StateKind},
+    idempotency::{RecordId, codec, swap::Phase},
     store::{
-        RecordEncoder, StoreError,
-        listing::{IndexPage, ListedRecord, MAX_PAGE_SIZE},
+        StoreError,
+        backend::{Row, RowPage},
+        listing::{Cursor, Page},
         redis::{
             conn::{errors::to_store_error, node::NodeConnections},
-            ops::list::locate_summaries,
+            ops::list::{Rows, locate_summaries},
             redis_key_for,
             topology::{Preflight, Primary},
         },
@@ -28,18 +29,17 @@ use crate::{
 /// The reply to `ZRANGE`.
 type Members = Vec<Vec<u8>>;
 
-/// IDs read from one shard, in order. The default stands for a shard that could not be read.
+/// Members read from one shard, in order. The default stands for a shard that could not be read.
 #[derive(Default)]
 struct Entries {
-    ids: Vec<RecordId>,
+    members: Vec<(RecordId, String)>,
     is_complete: bool,
 }
 
 impl Index {
-    /// See [`Store::list_unresolved`](crate::store::Store::list_unresolved). A primary that fails makes the page
+    /// See [`Selection::Unresolved`](crate::store::backend::Selection). A primary that fails makes the page
     /// incomplete, so that the records on the others are still counted.
-    pub(crate) async fn page(&self, encoder: &RecordEncoder, after: Option<RecordId>, limit: usize) -> IndexPage {
-        let limit = limit.clamp(1, MAX_PAGE_SIZE);
+    pub(crate) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
         let layout = self.layout().clone();
         let mut reads = Vec::new();
         for (primary, shard) in &layout.shards {
@@ -47,27 +47,31 @@ impl Index {
         }
         let entries = join_all(reads).await;
         let mut is_complete = layout.covers_all_keys && entries.iter().all(|entries| entries.is_complete);
-        let merged: BTreeSet<RecordId> = entries.iter().flat_map(|entries| &entries.ids).copied().collect();
-        let next = merged.iter().nth(limit - 1).copied().filter(|_| merged.len() > limit);
+        // A record can have several members, so a page may hold fewer records than `limit`.
+        let mut merged: Vec<RecordId> =
+            entries.iter().flat_map(|entries| &entries.members).map(|(id, _)| *id).collect();
+        merged.sort_unstable();
+        let next = merged.get(limit - 1).copied().filter(|_| merged.len() > limit);
 
         let mut reads = Vec::new();
-        for ((primary, shard), Entries { mut ids, .. }) in layout.shards.iter().zip(entries) {
-            ids.retain(|id| next.is_none_or(|last| *id <= last));
-            if !ids.is_empty() {
-                reads.push(self.read_and_prune(encoder, primary, shard, ids));
+        for ((primary, shard), Entries { mut members, .. }) in layout.shards.iter().zip(entries) {
+            members.retain(|(id, _)| next.is_none_or(|last| *id <= last));
+            if !members.is_empty() {
+                reads.push(self.read_and_prune(primary, shard, members));
             }
         }
         // A record whose slot has moved can be in two indexes.
         let mut records = BTreeMap::new();
         for read in join_all(reads).await {
             is_complete &= read.is_ok();
-            records.extend(read.unwrap_or_default().into_iter().map(|listed| (listed.id, listed)));
+            records.extend(read.unwrap_or_default());
         }
-        IndexPage { records: records.into_values().collect(), next, is_complete }
+        Page { records: records.into_iter().collect(), next: next.map(Cursor::After), is_complete }
     }
 
     async fn read_entries(&self, primary: &Primary, shard: &Shard, after: Option<RecordId>, limit: usize) -> Entries {
-        let from = after.map_or_else(|| "-".to_owned(), |id| format!("({id}"));
+        // `~` sorts after every suffix.
+        let from = after.map_or_else(|| "-".to_owned(), |id| format!("({id}~"));
         let mut commands = redis::pipe();
         // The marker is read twice, because the index may be deleted or completed between these commands.
         commands.add_command(shard.read_marker());
@@ -81,9 +85,13 @@ impl Index {
             let mut connection = conns.connection(false);
             let reply = commands.query_async::<(Members, Members, Members, Members, Members)>(&mut connection).await;
             let (before, members, marker, negative, positive) = reply.map_err(to_store_error)?;
-            let ids: Vec<RecordId> =
-                members.iter().filter_map(|member| str::from_utf8(member).ok()?.parse().ok()).collect();
-            let is_valid = ids.len() == members.len()
+            let count = members.len();
+            let parse = |member| {
+                let member = String::from_utf8(member).ok()?;
+                Some((member.get(..ID_LEN)?.parse().ok()?, member))
+            };
+            let members: Vec<_> = members.into_iter().filter_map(parse).collect();
+            let is_valid = members.len() == count
                 && marker.iter().all(|marker| marker.is_ascii())
                 && negative.is_empty()
                 && positive.is_empty();
@@ -95,7 +103,7 @@ impl Index {
             let is_marked =
                 before == marker && marker.first().map(Vec::as_slice) == Some(shard.complete_marker.as_bytes());
             Ok::<_, StoreError>(Entries {
-                ids,
+                members,
                 is_complete: is_valid && is_marked && !shard.missed_write.load(Relaxed),
             })
         };
@@ -103,29 +111,31 @@ impl Index {
         on_node(&primary.supervised, self.deadline(), read).await.unwrap_or_default()
     }
 
-    /// Returns the records among `ids` that are unresolved or unreadable, and removes the entries of the others.
+    /// Returns the records of `members` that are unresolved or unreadable, and removes the other members.
     async fn read_and_prune(
         &self,
-        encoder: &RecordEncoder,
         primary: &Primary,
         shard: &Shard,
-        ids: Vec<RecordId>,
-    ) -> Result<Vec<ListedRecord>, StoreError> {
+        members: Vec<(RecordId, String)>,
+    ) -> Result<Rows, StoreError> {
+        let mut ids: Vec<RecordId> = members.iter().map(|(id, _)| *id).collect();
+        ids.dedup();
         let ids = &ids[..];
-        let read =
-            |conns: Arc<NodeConnections>| async move { locate_summaries(&conns, encoder, &self.namespace, ids).await };
+        let read = |conns: Arc<NodeConnections>| async move { locate_summaries(&conns, &self.namespace, ids).await };
         let (mut records, moved) = on_node(&primary.supervised, self.deadline(), read).await?;
         let mut reads = Vec::new();
         for id in moved {
-            reads.push(self.read_moved(encoder, id));
+            reads.push(self.read_moved(id));
         }
         for read in join_all(reads).await {
             records.extend(read?);
         }
-        records.retain(|listed| !listed.summary.as_ref().is_ok_and(|summary| summary.state == StateKind::Completed));
+        records
+            .retain(|(id, row)| !codec::decode_header(id, &row.bytes).is_ok_and(|head| head.phase == Phase::Completed));
 
-        let live: BTreeSet<RecordId> = records.iter().map(|listed| listed.id).collect();
-        let stale: Vec<RecordId> = ids.iter().filter(|id| !live.contains(*id)).copied().collect();
+        let live: BTreeSet<RecordId> = records.iter().map(|(id, _)| *id).collect();
+        let stale: Vec<_> =
+            members.into_iter().filter(|(id, _)| !live.contains(id)).map(|(_, member)| member).collect();
         let prune = |conns: Arc<NodeConnections>| async move { shard.update(&conns, &stale, Remote::Remove).await };
         // Listing must work while Redis rejects writes.
         if let Err(error) = on_node(&primary.supervised, self.deadline(), prune).await {
@@ -135,9 +145,9 @@ impl Index {
     }
 
     /// Reads a record whose slot has moved or is migrating, following redirects.
-    async fn read_moved(&self, encoder: &RecordEncoder, id: RecordId) -> Result<Option<ListedRecord>, StoreError> {
+    async fn read_moved(&self, id: RecordId) -> Result<Option<(RecordId, Row)>, StoreError> {
         let read = |conns: NodeConnections| async move {
-            match locate_summaries(&conns, encoder, &self.namespace, &[id]).await {
+            match locate_summaries(&conns, &self.namespace, &[id]).await {
                 Ok((mut records, moved)) if moved.is_empty() => Ok(records.pop()),
                 Ok(_) => Err(StoreError::Refused("the record is on another cluster node".to_owned())),
                 Err(error) => Err(error),

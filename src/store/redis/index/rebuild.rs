@@ -99,7 +99,7 @@ impl Index {
         let next = match parse_progress(&marker, &prefix) {
             Some((nonce, position)) => {
                 let (position, ids) = scan(conns, &self.namespace, position, KEYS_PER_STEP).await?;
-                shard.update(conns, &ids, Remote::Add).await?;
+                shard.update(conns, &Vec::from_iter(ids.iter().map(ToString::to_string)), Remote::Add).await?;
                 if position == 0 { shard.complete_marker.clone() } else { format!("{prefix}{nonce}:{position}") }
             }
             // The nonce prevents a step from being counted for an index that was deleted and restarted during it.

@@ -1,25 +1,25 @@
 //! The index of one primary, and the commands that update its entries.
 //!
-//! Members are hex record IDs with a score of 0, so they sort by ID. In a cluster, the key is in the primary's highest
-//! slot. One key per slot would move with its records, but every listing would have to read 16,384 keys.
+//! Members start with a hex record ID and have a score of 0, so they sort by ID. In a cluster, the key is in the
+//! primary's highest slot. One key per slot would move with its records, but every listing would read 16,384 keys.
 
 use std::{
     sync::{
         LazyLock, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Instant,
 };
 
-use redis::{Cmd, RedisError, Value};
+use redis::{Cmd, Pipeline};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    idempotency::RecordId,
+    idempotency::{ClaimToken, RecordId},
     store::{
         StoreError,
         redis::{
-            conn::{errors, node::NodeConnections},
+            conn::node::NodeConnections,
             ops::scripts::Script,
             topology::slots::{Keyspace, hash_tag_for},
         },
@@ -29,13 +29,25 @@ use crate::{
 static UPDATE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../ops/scripts/update_index.lua")));
 
 /// The length of a record ID in hex.
-const ID_LEN: usize = 64;
-/// Bounds the time that one claim spends on removals. A claim adds at most one entry, so removals keep up.
-const REMOVALS_PER_CLAIM: usize = 16;
+pub(super) const ID_LEN: usize = 64;
+/// How many members one `ZREM` removes. A claim adds one member, so removals keep up.
+const REMOVALS_PER_COMMAND: usize = 32;
 /// Further removals are left to the next listing.
 const MAX_QUEUED_REMOVALS: usize = 8192;
-/// A value that is not the ID of any connection.
-const NO_CONNECTION: u64 = u64::MAX;
+
+/// The member for one claim attempt: the record ID and the end of the token, in hex.
+#[derive(Debug)]
+pub(crate) struct Member([u8; ID_LEN + 16]);
+
+impl Member {
+    pub(crate) fn new(id: &RecordId, token: ClaimToken) -> Self {
+        let mut digits = [0; ID_LEN + 16];
+        let (id_digits, token_digits) = digits.split_at_mut(ID_LEN);
+        // These fail only for a buffer of the wrong length.
+        let _ = (hex::encode_to_slice(id.0, id_digits), hex::encode_to_slice(&token.0[8..], token_digits));
+        Self(digits)
+    }
+}
 
 /// What to do with the entry of a record that is on another cluster node, where the script cannot read it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,10 +67,8 @@ pub(crate) struct Shard {
     pub(super) resharded_at: Option<Instant>,
     /// Whether the index may lack one of this instance's claims, even though it is marked complete.
     pub(super) missed_write: AtomicBool,
-    /// The concatenated hex IDs of records that were completed or released.
-    removals: Mutex<Vec<u8>>,
-    /// The connection whose server is known to have cached the script.
-    script_cached_on: AtomicU64,
+    /// The members of attempts that lost, or whose record was completed or released.
+    removals: Mutex<Vec<Member>>,
 }
 
 impl Shard {
@@ -73,67 +83,48 @@ impl Shard {
             // Until now, this instance may have indexed claims for these slots under another key.
             missed_write: AtomicBool::new(is_resharded),
             removals: Mutex::default(),
-            script_cached_on: AtomicU64::new(NO_CONNECTION),
         }
     }
 
-    /// Returns the command that follows a claim's `SET`. Pass its reply to [`Self::check_claim_reply`].
-    pub(crate) fn claim_command(&self, conns: &NodeConnections, redis_key: &str) -> Cmd {
-        let is_cached = self.script_cached_on.load(Relaxed) == conns.id();
-        let mut command = if is_cached { UPDATE.by_hash() } else { UPDATE.by_source() };
-        command.arg(1).arg(redis_key).arg(&self.key);
+    /// Appends the `ZADD` that follows a claim's `SET`, and a `ZREM` if enough removals are queued.
+    pub(crate) fn add_commands(&self, member: &Member, commands: &mut Pipeline) {
+        let mut add = Cmd::with_capacity(4, self.key.len() + member.0.len() + 8);
+        add.arg("ZADD").arg(&self.key).arg("0").arg(&member.0[..]);
+        commands.add_command(add);
         let mut removals = self.removals();
-        let kept = removals.len().saturating_sub(REMOVALS_PER_CLAIM * ID_LEN);
-        command.arg(&removals[kept..]);
-        removals.truncate(kept);
-        command
-    }
-
-    /// Returns whether the claim still needs [`Index::add`](super::Index::add), because the script cache was flushed.
-    /// Other failures lead to a rebuild instead, so that a lasting one does not add a round trip to every request.
-    pub(crate) fn check_claim_reply(&self, conns: &NodeConnections, reply: &Result<Value, RedisError>) -> bool {
-        match reply {
-            Ok(Value::Int(_)) => self.script_cached_on.store(conns.id(), Relaxed),
-            Err(error) if errors::is_unknown_script(error) => return true,
-            Ok(_) | Err(_) => self.report_missed_write(),
+        if let Some(kept) = removals.len().checked_sub(REMOVALS_PER_COMMAND) {
+            commands.cmd("ZREM").arg(&self.key);
+            removals.drain(kept..).for_each(|member| _ = commands.arg(&member.0[..]));
         }
-        false
     }
 
-    /// Makes the next claim remove the entry of a record that was completed or released.
-    pub(crate) fn queue_removal(&self, redis_key: &str) {
+    /// Makes a later claim remove `member`.
+    pub(crate) fn queue_removal(&self, member: Member) {
         let mut removals = self.removals();
-        if removals.len() < MAX_QUEUED_REMOVALS * ID_LEN
-            && let Some(id) = redis_key.as_bytes().last_chunk::<ID_LEN>()
-        {
-            removals.extend_from_slice(id);
+        if removals.len() < MAX_QUEUED_REMOVALS {
+            removals.push(member);
         }
     }
 
-    pub(super) fn report_missed_write(&self) {
+    /// Causes a rebuild. Adding the member separately would cost every request a round trip while a failure lasts.
+    pub(crate) fn report_missed_write(&self) {
         self.missed_write.store(true, Relaxed);
     }
 
-    /// Makes the entries for `ids` match their records.
+    /// Adds or removes each of `members` according to the state of its record, atomically.
     pub(super) async fn update(
         &self,
         conns: &NodeConnections,
-        ids: &[RecordId],
+        members: &[String],
         remote: Remote,
     ) -> Result<(), StoreError> {
-        if ids.is_empty() {
+        if members.is_empty() {
             return Ok(());
         }
-        let ids: String = ids.iter().map(RecordId::to_string).collect();
-        let mut arguments = vec![self.key.clone(), ids];
-        arguments.extend((remote == Remote::Add).then(|| "add".to_owned()));
-        let reply: Value =
+        let arguments = (if remote == Remote::Add { "add" } else { "remove" }, members);
+        let failure: Option<String> =
             UPDATE.query(&mut conns.connection(false), std::slice::from_ref(&self.key), arguments).await?;
-        if let Value::Int(_) = reply {
-            return Ok(());
-        }
-        let failure = redis::from_redis_value::<(i64, String)>(reply).map(|(_, text)| text);
-        Err(StoreError::Refused(failure.unwrap_or_else(|_| "unexpected Redis reply to index script".to_owned())))
+        failure.map_or(Ok(()), |text| Err(StoreError::Refused(text)))
     }
 
     /// Returns the command that reads the marker. Markers start with `~`, so they sort after all IDs.
@@ -148,7 +139,7 @@ impl Shard {
         command
     }
 
-    fn removals(&self) -> MutexGuard<'_, Vec<u8>> {
+    fn removals(&self) -> MutexGuard<'_, Vec<Member>> {
         self.removals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,18 +5,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::idempotency::RecordId;
+use crate::{idempotency::RecordId, store::redis::ops::deletions::MARKER_TTL};
 
 /// Enough to include a claim on every primary of a large cluster.
 const MAX_CLAIMS: usize = 512;
-const MAX_TAKEOVERS: usize = 1024;
 
 #[derive(Debug, Default)]
 pub(crate) struct RecentClaims {
     /// Oldest first.
     claims: VecDeque<RecentClaim>,
-    /// Records in which this instance replaced an unknown outcome with a new claim, and the retention of that claim.
-    takeovers: VecDeque<(RecordId, Duration)>,
 }
 
 #[derive(Debug)]
@@ -25,7 +22,7 @@ struct RecentClaim {
     /// The connection on which the claim was written or last verified.
     connection: u64,
     acknowledged_at: Instant,
-    /// The record cannot expire before this time.
+    /// The record cannot expire before this time, and neither can the evidence of its deliberate deletion.
     exists_until: Instant,
     /// Whether a completion with a shorter retention than the claim's has been sent.
     is_shortened: bool,
@@ -38,7 +35,7 @@ impl RecentClaims {
             self.claims.pop_front();
         }
         let now = Instant::now();
-        let exists_until = now.checked_add(retention / 2).unwrap_or(now);
+        let exists_until = now + (retention / 2).min(MARKER_TTL);
         self.claims.push_back(RecentClaim {
             id: *id,
             connection,
@@ -64,26 +61,9 @@ impl RecentClaims {
         claim.is_some_and(|claim| claim.is_shortened && claim.exists_until <= Instant::now())
     }
 
-    /// Notes that this instance is replacing another request's claim. If it later deletes the record, it must write a
-    /// tombstone, or the former holder would report data loss.
-    pub(crate) fn add_takeover(&mut self, id: &RecordId, retention: Duration) {
-        if self.takeovers.len() == MAX_TAKEOVERS {
-            self.takeovers.pop_front();
-        }
-        self.takeovers.push_back((*id, retention));
-    }
-
-    /// Returns whether a completion with `retention` makes a record expire earlier than its former holder expects.
-    pub(crate) fn shortens_takeover(&self, id: &RecordId, retention: Duration) -> bool {
-        self.takeovers.iter().any(|(taken, claimed_for)| retention < *claimed_for && taken == id)
-    }
-
-    /// Stops tracking a record and returns whether this instance had replaced another request's claim on it.
-    pub(crate) fn release(&mut self, id: &RecordId) -> bool {
+    /// Stops tracking a record that this instance is about to delete.
+    pub(crate) fn release(&mut self, id: &RecordId) {
         self.remove(|claimed| claimed == id);
-        let before = self.takeovers.len();
-        self.takeovers.retain(|(taken, _)| taken != id);
-        self.takeovers.len() < before
     }
 
     pub(super) fn remove(&mut self, predicate: impl Fn(&RecordId) -> bool) {

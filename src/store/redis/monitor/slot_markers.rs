@@ -25,6 +25,7 @@ use crate::{
                 errors::{self, to_store_error},
                 node::NodeConnections,
             },
+            ops::read::MISSING,
             topology::{Preflight, Topology, slots::hash_tag_for},
         },
     },
@@ -32,8 +33,6 @@ use crate::{
 
 /// Slots per pipeline, limited so that polls and claims on the same connection are not delayed for long.
 pub(super) const BATCH_SIZE: usize = 128;
-/// The `PTTL` of a key that does not exist.
-pub(super) const MISSING: i64 = -2;
 
 /// The names of the two Redis keys that show whether a cluster slot lost data.
 #[derive(Debug)]

@@ -3,21 +3,21 @@
 //! `SCAN` also visits unrelated keys, and the number of calls per page is bounded, so a page may be short or empty.
 //! Only listing and rebuilding the index need the `+scan` permission.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::LazyLock};
 
-use bytes::Bytes;
 use redis::{RedisError, Value, cmd};
 use tokio::time::Instant;
 
-use super::scripts::READ_SUMMARY;
+use super::{
+    read::{non_string_row, to_row},
+    scripts::Script,
+};
 use crate::{
-    idempotency::{
-        RecordId,
-        codec::{self, DecodeError},
-    },
+    idempotency::{RecordId, codec},
     store::{
-        RecordEncoder, StoreError,
-        listing::{Cursor, ListedRecord, MAX_PAGE_SIZE, MAX_PENDING_IDS, Page},
+        StoreError,
+        backend::Row,
+        listing::MAX_PENDING_IDS,
         redis::{
             conn::{
                 errors::{is_redirect, is_unknown_script, to_store_error},
@@ -28,32 +28,36 @@ use crate::{
     },
 };
 
+static READ_SUMMARY: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/read_summary.lua")));
+
+/// Record IDs with the first bytes of their rows.
+pub(crate) type Rows = Vec<(RecordId, Row)>;
+
 const MAX_SCANS_PER_PAGE: usize = 16;
 
-/// Returns up to `limit` records, starting with `pending` and continuing the scan at `position`.
+/// Returns up to `limit` records, starting with `pending` and continuing the scan at `position`. Also returns
+/// those two for the next page, unless the scan has ended.
 pub(crate) async fn page(
     conns: &NodeConnections,
-    encoder: &RecordEncoder,
     namespace: &str,
     mut position: u64,
     mut pending: Vec<RecordId>,
     limit: usize,
     deadline: Instant,
-) -> Result<Page, StoreError> {
+) -> Result<(Rows, Option<(u64, Vec<RecordId>)>), StoreError> {
     // Stop scanning halfway to the deadline, to leave time to return a partial page.
     let soft_deadline = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
-    let limit = limit.clamp(1, MAX_PAGE_SIZE);
-    let mut records: Vec<ListedRecord> = Vec::new();
+    let mut records: Rows = Vec::new();
     let mut seen: BTreeSet<RecordId> = pending.iter().copied().collect();
     let mut ended = position == 0 && !pending.is_empty();
     for _ in 0..MAX_SCANS_PER_PAGE {
         // Repeat until the page is full, because some scanned records may no longer exist.
         while !pending.is_empty() && records.len() < limit {
             let batch: Vec<RecordId> = pending.drain(..pending.len().min(limit - records.len())).collect();
-            records.extend(read_summaries(conns, encoder, namespace, &batch).await?);
+            records.extend(read_summaries(conns, namespace, &batch).await?);
         }
         if ended && pending.is_empty() {
-            return Ok(Page { records, next: None });
+            return Ok((records, None));
         }
         if records.len() >= limit || ended || Instant::now() >= soft_deadline {
             break;
@@ -65,11 +69,11 @@ pub(crate) async fn page(
     }
     // In the unlikely case that the pending IDs do not fit in a cursor, exceed `limit` instead.
     let surplus = pending.split_off(pending.len().min(MAX_PENDING_IDS));
-    records.extend(read_summaries(conns, encoder, namespace, &surplus).await?);
+    records.extend(read_summaries(conns, namespace, &surplus).await?);
     if ended && pending.is_empty() {
-        return Ok(Page { records, next: None });
+        return Ok((records, None));
     }
-    Ok(Page { records, next: Some(Cursor::Scan { node: 0, position, pending }) })
+    Ok((records, Some((position, pending))))
 }
 
 /// Runs one `SCAN` and returns the next position and the record IDs found.
@@ -97,22 +101,16 @@ pub(crate) async fn scan(
 }
 
 /// Reads record summaries in one round trip, skipping records that no longer exist.
-async fn read_summaries(
-    conns: &NodeConnections,
-    encoder: &RecordEncoder,
-    namespace: &str,
-    ids: &[RecordId],
-) -> Result<Vec<ListedRecord>, StoreError> {
-    Ok(locate_summaries(conns, encoder, namespace, ids).await?.0)
+async fn read_summaries(conns: &NodeConnections, namespace: &str, ids: &[RecordId]) -> Result<Rows, StoreError> {
+    Ok(locate_summaries(conns, namespace, ids).await?.0)
 }
 
 /// Returns the summaries of the records on this node, and the IDs that Redis redirected to another node.
 pub(crate) async fn locate_summaries(
     conns: &NodeConnections,
-    encoder: &RecordEncoder,
     namespace: &str,
     ids: &[RecordId],
-) -> Result<(Vec<ListedRecord>, Vec<RecordId>), StoreError> {
+) -> Result<(Rows, Vec<RecordId>), StoreError> {
     if ids.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
@@ -144,18 +142,13 @@ pub(crate) async fn locate_summaries(
             }
             Err(error) => return Err(to_store_error(error)),
         };
-        let summary = match items.as_slice() {
+        let row = match items.as_slice() {
             [] => continue,
-            [Value::Int(_)] => Err(DecodeError::Corrupt("the Redis key holds a non-string value")),
-            [Value::BulkString(prefix), Value::Int(pttl)] => match u64::try_from(*pttl) {
-                Ok(ttl_ms) => encoder.decode_summary(id, &Bytes::copy_from_slice(prefix), |retention| {
-                    retention.saturating_sub(Duration::from_millis(ttl_ms))
-                }),
-                Err(_) => Err(DecodeError::Corrupt("the Redis key has no expiry")),
-            },
+            [Value::Int(_)] => non_string_row(),
+            [Value::BulkString(head), Value::Int(pttl)] => to_row(id, head.clone(), *pttl, head.len()),
             _ => return Err(unexpected_reply()),
         };
-        records.push(ListedRecord { id: *id, summary });
+        records.push((*id, row));
     }
     Ok((records, moved))
 }

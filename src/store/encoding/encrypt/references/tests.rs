@@ -47,7 +47,7 @@ fn longest_details_fit_in_a_summary_in_every_version() {
         assert_eq!(memchr::memmem::find(&bytes, b"vvvvvvvv").is_none(), seed.is_some());
         assert_eq!(encoder.decode(&ID, &bytes).unwrap(), record);
         let prefix = bytes.slice(..codec::summary_len(&bytes).min(bytes.len()));
-        assert_eq!(encoder.decode_summary(&ID, &prefix, |_| Duration::ZERO).unwrap().details, record.details);
+        assert_eq!(encoder.decode_summary(&ID, &prefix, Duration::ZERO).unwrap().details, record.details);
         if version > 4 {
             assert_eq!(encoder.decode_prefix(&ID, &prefix).unwrap().details, record.details);
         }

@@ -21,9 +21,7 @@ fn expired_and_released_claims_need_not_exist() {
     let mut claims = RecentClaims::default();
     claims.add(&OLD, 1, Duration::ZERO);
     claims.add(&NEW, 1, DAY);
-    claims.add_takeover(&NEW, DAY);
-    assert_eq!([DAY / 2, DAY].map(|retention| claims.shortens_takeover(&NEW, retention)), [true, false]);
-    assert_eq!([claims.release(&NEW), claims.release(&NEW)], [true, false]);
+    claims.release(&NEW);
     assert_eq!(claims.unverified(2), []);
 }
 

@@ -1,19 +1,16 @@
 #!lua flags=allow-oom,allow-cross-slot-keys
--- Makes index entries match the current state of their records. Never writes a record.
+-- Adds each member to the index if its record is unresolved, and removes it otherwise. Never writes a record.
 --
--- KEYS[1]  the record that the same pipeline tried to claim, or the index if there is no claim
--- ARGV[1]  the index, a sorted set on this node
--- ARGV[2]  the IDs of further records, 64 hex digits each
--- ARGV[3]  if present, a record that is on another cluster node gets an entry; otherwise its entry is removed
---
--- Returns the PTTL of KEYS[1], or {pttl, error} if the index could not be updated.
-local key, index, ids = KEYS[1], ARGV[1], ARGV[2]
+-- Returns nothing, or the error if the index could not be updated.
+local index = KEYS[1]
+local remote_records = ARGV[1] -- 'add' or 'remove': what to do if the record is on another cluster node
+local first_member = 2         -- each further argument is a member, which starts with a record ID in hex
 local failure
 
 local function is_unresolved(record)
   local state = redis.pcall('GETRANGE', record, 1, 1)
   if type(state) == 'string' then return state == 'I' or state == 'U' end
-  if string.find(state.err, 'non.local key') then return ARGV[3] ~= nil end
+  if string.find(state.err, 'non.local key') then return remote_records == 'add' end
   if not string.find(state.err, 'WRONGTYPE', 1, true) then failure = state.err end
   return false
 end
@@ -23,15 +20,12 @@ local function write(...)
   if type(reply) == 'table' then failure = reply.err end
 end
 
-if key ~= index and is_unresolved(key) then write('ZADD', index, '0', string.sub(key, -64)) end
-for at = 1, #ids, 64 do
-  local id = string.sub(ids, at, at + 63)
-  local record = string.match(index, '^[^{]*') .. id
-  if is_unresolved(record) then write('ZADD', index, '0', id) else write('ZREM', index, id) end
+for at = first_member, #ARGV do
+  local member = ARGV[at]
+  local record = string.match(index, '^[^{]*') .. string.sub(member, 1, 64)
+  if is_unresolved(record) then write('ZADD', index, '0', member) else write('ZREM', index, member) end
 end
 
-local pttl = redis.call('PTTL', key)
-if not failure then return pttl end
 -- Deleting the index also deletes its marker, so no instance relies on an index that lacks an entry.
-redis.pcall('DEL', index)
-return {pttl, failure}
+if failure then redis.pcall('DEL', index) end
+return failure

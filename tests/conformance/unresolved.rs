@@ -1,6 +1,6 @@
 //! Tests the index of unresolved records on every store.
 
-use oncegate::store::{IndexProgress, unresolved::count};
+use oncegate::store::{IndexProgress, Page, unresolved::count};
 
 use super::*;
 
@@ -10,41 +10,43 @@ store_tests! {
     count_includes_expired_claims_but_not_shadow_records,
 }
 
+async fn unresolved_page(store: &Store, from: &Cursor, limit: usize) -> Page {
+    store.list(Selection::Unresolved, from, limit).await.unwrap().unwrap()
+}
+
 /// Runs maintenance until the index is complete.
-pub(crate) async fn build_index(store: &dyn Store) {
+pub(crate) async fn build_index(store: &Store) {
     poll_until(async || {
-        while matches!(store.maintain_index().await, Ok(IndexProgress::Rebuilding)) {}
-        store.list_unresolved(None, 1).await.unwrap().is_complete.then_some(())
+        while matches!(store.rebuild_index(false).await, Ok(IndexProgress::Rebuilding)) {}
+        unresolved_page(store, &Cursor::Start, 1).await.is_complete.then_some(())
     })
     .await;
 }
 
 /// Returns the indexed IDs from all pages, or `None` if the index is incomplete.
-pub(crate) async fn indexed(store: &dyn Store) -> Option<Vec<RecordId>> {
-    let (mut ids, mut after) = (Vec::new(), None);
+pub(crate) async fn indexed(store: &Store) -> Option<Vec<RecordId>> {
+    let (mut ids, mut cursor) = (Vec::new(), Cursor::Start);
     loop {
-        let page = Some(store.list_unresolved(after, 7).await.unwrap()).filter(|page| page.is_complete)?;
+        let page = Some(unresolved_page(store, &cursor, 7).await).filter(|page| page.is_complete)?;
         assert!(page.records.len() <= 7);
         ids.extend(page.records.iter().map(|listed| listed.id));
-        after = page.next;
-        if after.is_none() {
-            return Some(ids);
-        }
+        let Some(next) = page.next else { return Some(ids) };
+        cursor = next;
     }
 }
 
-pub(crate) async fn acquire(store: &dyn Store, claim: &Claim) -> RecordId {
+pub(crate) async fn acquire(store: &Store, claim: &Claim) -> RecordId {
     expect_applied(store.swap(&claim.id, Expect::Absent, &claim.acquire()).await);
     claim.id
 }
 
-pub(crate) async fn execute(store: &dyn Store, claim: &Claim) {
+pub(crate) async fn execute(store: &Store, claim: &Claim) {
     acquire(store, claim).await;
     expect_applied(store.swap(&claim.id, Expect::HeldBy(claim.token), &complete(claim, "paid")).await);
 }
 
-async fn index_follows_every_transition(store: Arc<dyn Store>) {
-    build_index(&*store).await;
+async fn index_follows_every_transition(store: Instances) {
+    build_index(&store).await;
     let (first, second) = (claim(1, 1), claim(1, 2));
     let restore = Write::Restore(mark_unknown(&first).record().unwrap().clone());
     let (held, unknown) = (Expect::HeldBy(first.token), Expect::OutcomeUnknown(first.token));
@@ -62,34 +64,34 @@ async fn index_follows_every_transition(store: Arc<dyn Store>) {
         ("claim again", Expect::Absent, second.acquire(), true),
     ] {
         store.swap(&first.id, expect, &write).await.unwrap();
-        assert_eq!(indexed(&*store).await, Some(Vec::from_iter(is_indexed.then_some(first.id))), "{step}");
+        assert_eq!(indexed(&store).await, Some(Vec::from_iter(is_indexed.then_some(first.id))), "{step}");
     }
-    acquire(&*store, &Claim { retention: Duration::from_millis(20), ..claim(2, 1) }).await;
-    poll_until(async || (indexed(&*store).await == Some(vec![first.id])).then_some(())).await;
+    acquire(&store, &Claim { retention: Duration::from_millis(20), ..claim(2, 1) }).await;
+    poll_until(async || (indexed(&store).await == Some(vec![first.id])).then_some(())).await;
 }
 
-async fn index_pages_are_in_id_order(store: Arc<dyn Store>) {
-    build_index(&*store).await;
+async fn index_pages_are_in_id_order(store: Instances) {
+    build_index(&store).await;
     let mut expected = Vec::new();
     for number in (0..21).rev() {
-        execute(&*store, &claim((number << 59) + 1, 1)).await;
-        expected.insert(0, acquire(&*store, &claim(number << 59, 1)).await);
+        execute(&store, &claim((number << 59) + 1, 1)).await;
+        expected.insert(0, acquire(&store, &claim(number << 59, 1)).await);
     }
-    assert_eq!(indexed(&*store).await, Some(expected));
+    assert_eq!(indexed(&store).await, Some(expected));
     // Completed records do not use up the page.
-    let page = store.list_unresolved(None, 21).await.unwrap();
+    let page = unresolved_page(&store, &Cursor::Start, 21).await;
     assert_eq!((page.records.len(), page.next), (21, None));
 }
 
-async fn count_includes_expired_claims_but_not_shadow_records(store: Arc<dyn Store>) {
-    build_index(&*store).await;
+async fn count_includes_expired_claims_but_not_shadow_records(store: Instances) {
+    build_index(&store).await;
     let lease = Duration::from_millis(1);
-    acquire(&*store, &claim(1, 1)).await;
-    acquire(&*store, &Claim { lease, route: RouteName::from(RouteName::SHADOW), ..claim(2, 1) }).await;
-    acquire(&*store, &Claim { lease, retention: HOUR, ..claim(3, 1) }).await;
-    let last = acquire(&*store, &Claim { lease, started_at: WallMillis(0), ..claim(4, 1) }).await;
+    acquire(&store, &claim(1, 1)).await;
+    acquire(&store, &Claim { lease, route: RouteName::from(RouteName::SHADOW), ..claim(2, 1) }).await;
+    acquire(&store, &Claim { lease, retention: HOUR, ..claim(3, 1) }).await;
+    let last = acquire(&store, &Claim { lease, started_at: WallMillis(0), ..claim(4, 1) }).await;
     poll_until(async || store.read(&last).await.unwrap().filter(StoredRecord::is_outcome_unknown)).await;
-    let (totals, is_complete) = count(&*store).await;
+    let (totals, is_complete) = count(&store).await;
     assert_eq!((totals.count, totals.expiring, is_complete), (2, 0, true));
     assert!(totals.oldest_age > 50 * 365 * 24 * HOUR, "{totals:?}");
     assert!((HOUR / 2..2 * HOUR).contains(&totals.earliest_expiry), "{totals:?}");

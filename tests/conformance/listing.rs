@@ -14,8 +14,6 @@ store_tests! {
     cursor_from_another_store_is_rejected,
 }
 
-type SharedStore = Arc<dyn Store>;
-
 /// Returns a claim with a uniformly distributed record ID, like a real hash.
 fn hashed_claim(number: u64) -> Claim {
     let mut id = [0; 32];
@@ -29,15 +27,15 @@ fn hashed_claim(number: u64) -> Claim {
     Claim { id: RecordId(id), ..claim(number, 1) }
 }
 
-async fn insert_claim(store: &SharedStore, claim: &Claim) {
+async fn insert_claim(store: &Instances, claim: &Claim) {
     expect_applied(store.swap(&claim.id, Expect::Absent, &claim.acquire()).await);
 }
 
 /// Reads all pages, calling `between` after each.
-async fn list(store: &SharedStore, limit: usize, mut between: impl AsyncFnMut()) -> Vec<ListedRecord> {
+async fn list(store: &Instances, limit: usize, mut between: impl AsyncFnMut()) -> Vec<ListedRecord> {
     let (mut records, mut cursor) = (Vec::new(), Some(Cursor::Start));
     while let Some(from) = cursor {
-        let page = store.list(&from, limit).await.unwrap().expect("a cursor of this store");
+        let page = store.list(Selection::All, &from, limit).await.unwrap().expect("a cursor of this store");
         assert!(page.records.len() <= limit, "{} records on a page of {limit}", page.records.len());
         records.extend(page.records);
         // Round-trip the cursor through text, as the admin API does.
@@ -47,7 +45,7 @@ async fn list(store: &SharedStore, limit: usize, mut between: impl AsyncFnMut())
     records
 }
 
-async fn each_record_is_listed_once_during_inserts(store: SharedStore) {
+async fn each_record_is_listed_once_during_inserts(store: Instances) {
     for number in 0..600 {
         insert_claim(&store, &hashed_claim(number)).await;
     }
@@ -72,7 +70,7 @@ async fn each_record_is_listed_once_during_inserts(store: SharedStore) {
     }
 }
 
-async fn page_size_is_limited(store: SharedStore) {
+async fn page_size_is_limited(store: Instances) {
     assert_eq!(list(&store, 10, async || ()).await, []);
     for number in 0..520 {
         insert_claim(&store, &hashed_claim(number)).await;
@@ -81,17 +79,17 @@ async fn page_size_is_limited(store: SharedStore) {
         assert_eq!(list(&store, limit, async || ()).await.len(), 520, "pages of {limit}");
     }
     for limit in [501, usize::MAX] {
-        let page = store.list(&Cursor::Start, limit).await.unwrap().unwrap();
+        let page = store.list(Selection::All, &Cursor::Start, limit).await.unwrap().unwrap();
         assert!(page.records.len() <= 500 && page.next.is_some());
     }
     assert_eq!(
-        store.list(&Cursor::Start, 0).await.unwrap().unwrap().records.len(),
+        store.list(Selection::All, &Cursor::Start, 0).await.unwrap().unwrap().records.len(),
         1,
         "a limit of 0 must still make progress"
     );
 }
 
-async fn listing_returns_summaries_with_effective_state(store: SharedStore) {
+async fn listing_returns_summaries_with_effective_state(store: Instances) {
     let [live, mut expired, paid, lost, bad_gateway] = [1, 2, 3, 4, 5].map(hashed_claim);
     expired.lease = Duration::from_millis(1);
     for claim in [&live, &expired, &paid, &lost, &bad_gateway] {
@@ -126,7 +124,7 @@ async fn listing_returns_summaries_with_effective_state(store: SharedStore) {
     }
 }
 
-async fn expired_records_are_not_listed(store: SharedStore) {
+async fn expired_records_are_not_listed(store: Instances) {
     let retained = hashed_claim(1);
     insert_claim(&store, &retained).await;
     let brief: Vec<Claim> =
@@ -141,14 +139,14 @@ async fn expired_records_are_not_listed(store: SharedStore) {
     assert_eq!(records.iter().map(|entry| entry.id).collect::<Vec<_>>(), [retained.id]);
 }
 
-async fn cursor_from_another_store_is_rejected(store: SharedStore) {
+async fn cursor_from_another_store_is_rejected(store: Instances) {
     let cursors = [0, 60_000]
         .map(|node| Cursor::Scan { node, position: 0, pending: Vec::new() })
         .into_iter()
         .chain([Cursor::After(record_id(1))]);
     let mut accepted = 0;
     for cursor in cursors {
-        accepted += usize::from(store.list(&cursor, 10).await.unwrap().is_some());
+        accepted += usize::from(store.list(Selection::All, &cursor, 10).await.unwrap().is_some());
     }
     assert_eq!(accepted, 1, "each store accepts exactly one of these cursors");
 }

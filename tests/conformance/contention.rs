@@ -1,7 +1,5 @@
 //! Concurrent swaps on one record: exactly one succeeds.
 
-use std::sync::Arc;
-
 use oncegate::idempotency::State;
 use tokio::{sync::Barrier, task::JoinSet};
 
@@ -14,17 +12,15 @@ store_tests! {
     concurrent_writes_to_many_records_are_all_stored,
 }
 
-type SharedStore = Arc<dyn Store>;
-
 const CONTENDERS: u8 = 50;
 const ROUNDS: u64 = 10;
 
 /// Starts all swaps simultaneously and returns their results in input order.
-async fn race(store: &SharedStore, swaps: Vec<(RecordId, Expect, Write)>) -> Vec<SwapResult> {
+async fn race(store: &Instances, swaps: Vec<(RecordId, Expect, Write)>) -> Vec<SwapResult> {
     let start = Arc::new(Barrier::new(swaps.len()));
     let mut racing = JoinSet::new();
     for (index, (id, expect, write)) in swaps.into_iter().enumerate() {
-        let (store, start) = (Arc::clone(store), Arc::clone(&start));
+        let (store, start) = (store.clone(), Arc::clone(&start));
         racing.spawn(async move {
             start.wait().await;
             (index, store.swap(&id, expect, &write).await.unwrap())
@@ -48,7 +44,7 @@ fn only_winner(number: u64, outcomes: &[SwapResult]) -> Claim {
     winner
 }
 
-async fn one_of_many_concurrent_claims_succeeds(store: SharedStore) {
+async fn one_of_many_concurrent_claims_succeeds(store: Instances) {
     for number in 0..ROUNDS {
         let claims =
             (1..=CONTENDERS).map(|owner| (record_id(number), Expect::Absent, claim(number, owner).acquire())).collect();
@@ -57,7 +53,7 @@ async fn one_of_many_concurrent_claims_succeeds(store: SharedStore) {
     }
 }
 
-async fn one_of_many_concurrent_takeovers_succeeds(store: SharedStore) {
+async fn one_of_many_concurrent_takeovers_succeeds(store: Instances) {
     for number in 0..ROUNDS {
         let old = claim(number, 200);
         expect_applied(store.swap(&old.id, Expect::Absent, &old.acquire()).await);
@@ -69,7 +65,7 @@ async fn one_of_many_concurrent_takeovers_succeeds(store: SharedStore) {
     }
 }
 
-async fn completion_and_takeover_are_mutually_exclusive(store: SharedStore) {
+async fn completion_and_takeover_are_mutually_exclusive(store: Instances) {
     for number in 0..ROUNDS * 2 {
         let (old, new) = (claim(number, 1), claim(number, 2));
         expect_applied(store.swap(&old.id, Expect::Absent, &old.acquire()).await);
@@ -90,7 +86,7 @@ async fn completion_and_takeover_are_mutually_exclusive(store: SharedStore) {
     }
 }
 
-async fn concurrent_writes_to_many_records_are_all_stored(store: SharedStore) {
+async fn concurrent_writes_to_many_records_are_all_stored(store: Instances) {
     const RECORDS: u64 = 600;
     let claims = (0..RECORDS).map(|number| (record_id(number), Expect::Absent, claim(number, 1).acquire())).collect();
     assert!(race(&store, claims).await.iter().all(|swapped| *swapped == SwapResult::Applied));

@@ -1,4 +1,4 @@
-//! Stores, records, assertions and common imports for tests that call the `Store` trait directly.
+//! Stores, records, assertions and common imports for tests that call a `Store` directly.
 
 pub(crate) use std::{any::Any, path::PathBuf, sync::Arc, time::Duration};
 
@@ -11,46 +11,138 @@ pub(crate) use oncegate::{
     },
     store::{
         self, Cursor, ListedRecord, Location, OpenError, RedisAddress, RedisEndpoint, Settings, Store, StoreError,
+        backend::Selection,
     },
 };
 pub(crate) use tempfile::TempDir;
 
-use crate::support::http1::Address;
-pub(crate) use crate::support::redis::RedisServer;
+use std::{
+    ops::Deref,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
-/// A store under test, with the directory or server that must outlive it.
+use oncegate::{
+    runtime::memory_budget::MemoryBudget,
+    store::{
+        Backend, Health,
+        backend::{BackendFuture, Change, Part, Row, RowPage, When, Written},
+        memory::MemoryBackend,
+    },
+};
+
+pub(crate) use crate::support::redis::RedisServer;
+use crate::support::{http1::Address, redis_topology::RedisCluster};
+
+/// Two instances on one backend, which may be the same instance. Each use as a `Store` goes to the other one.
+#[derive(Clone)]
+pub(crate) struct Instances(Arc<([Arc<Store>; 2], AtomicUsize)>);
+
+impl Instances {
+    pub(crate) fn new(first: Arc<Store>, second: Arc<Store>) -> Self {
+        Self(Arc::new(([first, second], AtomicUsize::new(0))))
+    }
+
+    pub(crate) fn both(&self) -> [&Store; 2] {
+        self.0.0.each_ref().map(Arc::as_ref)
+    }
+}
+
+impl Deref for Instances {
+    type Target = Store;
+
+    fn deref(&self) -> &Store {
+        &self.0.0[self.0.1.fetch_add(1, Relaxed) % 2]
+    }
+}
+
+/// The instances under test, with the directory or server that must outlive them.
 pub(crate) struct TestStore {
-    pub(crate) store: Arc<dyn Store>,
+    pub(crate) instances: Instances,
     _resources: Box<dyn Any>,
 }
 
 impl TestStore {
+    async fn one_instance(settings: Settings, resources: impl Any) -> Self {
+        let store = store::open(&settings).await.unwrap();
+        Self { instances: Instances::new(Arc::clone(&store), store), _resources: Box::new(resources) }
+    }
+
+    async fn two_instances(settings: Settings, resources: impl Any) -> Self {
+        let (first, second) = (store::open(&settings).await.unwrap(), store::open(&settings).await.unwrap());
+        Self { instances: Instances::new(first, second), _resources: Box::new(resources) }
+    }
+
     pub(crate) async fn memory() -> Self {
-        Self { store: open(Location::Memory).await.unwrap(), _resources: Box::new(()) }
+        Self::one_instance(settings(Location::Memory), ()).await
     }
 
     pub(crate) async fn embedded() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let store = open(Location::File(dir.path().join("store.db"))).await.unwrap();
-        Self { store, _resources: Box::new(dir) }
-    }
-
-    pub(crate) async fn redis() -> Self {
-        let server = RedisServer::start_with(&[]);
-        let store = open(Location::Redis(address_of(&server))).await.unwrap();
-        Self { store, _resources: Box::new(server) }
+        Self::one_instance(settings(Location::File(store_path(&dir))), dir).await
     }
 
     pub(crate) async fn embedded_encrypted() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let store = store::open(&encrypted_settings(Location::File(dir.path().join("store.db")))).await.unwrap();
-        Self { store, _resources: Box::new(dir) }
+        Self::one_instance(encrypted_settings(Location::File(store_path(&dir))), dir).await
+    }
+
+    pub(crate) async fn redis() -> Self {
+        let server = RedisServer::start_with(&[]);
+        Self::one_instance(settings(Location::Redis(address_of(&server))), server).await
+    }
+
+    pub(crate) async fn redis_shared() -> Self {
+        let server = RedisServer::start_with(&[]);
+        Self::two_instances(settings(Location::Redis(address_of(&server))), server).await
     }
 
     pub(crate) async fn redis_encrypted() -> Self {
         let server = RedisServer::start_with(&[]);
-        let store = store::open(&encrypted_settings(Location::Redis(address_of(&server)))).await.unwrap();
-        Self { store, _resources: Box::new(server) }
+        Self::two_instances(encrypted_settings(Location::Redis(address_of(&server))), server).await
+    }
+
+    pub(crate) async fn redis_cluster_shared() -> Self {
+        let cluster = RedisCluster::start(3, 0);
+        Self::two_instances(settings(cluster_location(&cluster, store::Credentials::default())), cluster).await
+    }
+}
+
+/// A memory backend whose writes go through a function.
+struct Intercepted<W>(Arc<MemoryBackend>, W);
+
+/// Returns a store over `backend` that calls `write` instead of [`Backend::write`].
+pub(crate) fn intercepted<W>(backend: Arc<MemoryBackend>, write: W) -> Arc<Store>
+where
+    W: for<'a> Fn(&'a MemoryBackend, &'a RecordId, When<'a>, &'a Change<'a>) -> BackendFuture<'a, Written>,
+    W: Send + Sync + 'static,
+{
+    let backend = Box::new(Intercepted(backend, write));
+    Arc::new(Store::new(backend, &settings(Location::Memory), &MemoryBudget::new(u64::MAX)))
+}
+
+impl<W> Backend for Intercepted<W>
+where
+    W: for<'a> Fn(&'a MemoryBackend, &'a RecordId, When<'a>, &'a Change<'a>) -> BackendFuture<'a, Written>,
+    W: Send + Sync + 'static,
+{
+    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
+        self.1(&self.0, id, when, change)
+    }
+
+    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
+        self.0.read(id, part)
+    }
+
+    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
+        self.0.scan(which, from, limit)
+    }
+
+    fn swap_settings<'a>(&'a self, old: Option<&'a [u8]>, new: Option<&'a [u8]>) -> BackendFuture<'a, Option<Bytes>> {
+        self.0.swap_settings(old, new)
+    }
+
+    fn health(&self) -> BackendFuture<'_, Health> {
+        self.0.health()
     }
 }
 
@@ -85,7 +177,7 @@ pub(crate) fn encrypted_settings(location: Location) -> Settings {
     Settings { keys: Keyring::new([Some(StoreKey::new([7; 32]))]), ..settings(location) }
 }
 
-pub(crate) async fn open(location: Location) -> Result<Arc<dyn Store>, OpenError> {
+pub(crate) async fn open(location: Location) -> Result<Arc<Store>, OpenError> {
     store::open(&settings(location)).await
 }
 
@@ -97,6 +189,11 @@ pub(crate) fn address_of(server: &RedisServer) -> RedisAddress {
         password: None,
         database: 0,
     }
+}
+
+pub(crate) fn cluster_location(cluster: &RedisCluster, credentials: store::Credentials) -> Location {
+    let seeds = cluster.nodes.iter().map(|node| ("127.0.0.1".to_owned(), node.port())).collect();
+    Location::Cluster(store::ClusterAddress { seeds, tls: false, credentials })
 }
 
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);

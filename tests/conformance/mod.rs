@@ -1,5 +1,7 @@
-//! Conformance tests for the `Store` trait. Each runs on every store implementation, with `RecordSlot::swap` as the
-//! reference model.
+//! The conformance suite, which every backend must pass. `RecordSlot::swap` is the reference model.
+//!
+//! A backend that can be shared runs it twice: with one instance, and with two that take turns. The test binary's
+//! `store_tests!` macro selects the backends.
 //!
 //! Redis cannot use a mock clock, so these tests use real time. Leases and retentions are either much longer than a
 //! test or short enough to wait for.
@@ -10,6 +12,7 @@ mod expiry;
 pub(crate) mod fixtures;
 mod listing;
 mod random_swaps;
+mod releases;
 mod transitions;
 pub(crate) mod unresolved;
 
@@ -22,8 +25,8 @@ macro_rules! tests_on_store {
         mod $store {$(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $test() {
-                let fixture = $crate::all_stores::store::fixtures::TestStore::$store().await;
-                super::$test(std::sync::Arc::clone(&fixture.store)).await;
+                let fixture = $crate::conformance::fixtures::TestStore::$store().await;
+                super::$test(fixture.instances.clone()).await;
             }
         )*}
     };

@@ -1,7 +1,5 @@
 //! Tests every record state transition on every store.
 
-use std::sync::Arc;
-
 use oncegate::idempotency::State;
 
 use super::*;
@@ -33,27 +31,25 @@ store_tests! {
 
 store_tests!(encrypted: all_record_states_round_trip, response_is_stored_exactly);
 
-type SharedStore = Arc<dyn Store>;
-
-async fn swap(store: &SharedStore, claim: &Claim, expect: Expect, write: Write) -> Result<SwapResult, StoreError> {
+async fn swap(store: &Instances, claim: &Claim, expect: Expect, write: Write) -> Result<SwapResult, StoreError> {
     store.swap(&claim.id, expect, &write).await
 }
 
-async fn state(store: &SharedStore, claim: &Claim) -> Option<State> {
+async fn state(store: &Instances, claim: &Claim) -> Option<State> {
     store.read(&claim.id).await.unwrap().map(|stored| stored.record.state)
 }
 
-async fn insert_claim(store: &SharedStore, claim: &Claim) {
+async fn insert_claim(store: &Instances, claim: &Claim) {
     expect_applied(swap(store, claim, Expect::Absent, claim.acquire()).await);
 }
 
 /// Claims the record, then marks its outcome as unknown.
-async fn insert_unknown(store: &SharedStore, claim: &Claim) {
+async fn insert_unknown(store: &Instances, claim: &Claim) {
     insert_claim(store, claim).await;
     expect_applied(swap(store, claim, Expect::HeldBy(claim.token), mark_unknown(claim)).await);
 }
 
-async fn claim_on_absent_record_is_stored(store: SharedStore) {
+async fn claim_on_absent_record_is_stored(store: Instances) {
     let mine = claim(1, 1);
     assert_eq!(store.read(&mine.id).await.unwrap(), None);
     insert_claim(&store, &mine).await;
@@ -63,7 +59,7 @@ async fn claim_on_absent_record_is_stored(store: SharedStore) {
     assert!(!stored.is_outcome_unknown());
 }
 
-async fn second_claim_returns_the_existing_record(store: SharedStore) {
+async fn second_claim_returns_the_existing_record(store: Instances) {
     let (first, second) = (claim(1, 1), claim(1, 2));
     insert_claim(&store, &first).await;
     let stored = expect_conflict(swap(&store, &second, Expect::Absent, second.acquire()).await).unwrap();
@@ -74,7 +70,7 @@ async fn second_claim_returns_the_existing_record(store: SharedStore) {
     assert_eq!(stored.record, first.record(State::Completed(stored_response("paid"))));
 }
 
-async fn claim_on_completed_record_returns_its_age(store: SharedStore) {
+async fn claim_on_completed_record_returns_its_age(store: Instances) {
     let (first, second) = (claim(1, 1), claim(1, 2));
     insert_claim(&store, &first).await;
     expect_applied(swap(&store, &first, Expect::HeldBy(first.token), complete(&first, "paid")).await);
@@ -83,14 +79,14 @@ async fn claim_on_completed_record_returns_its_age(store: SharedStore) {
     assert!((Duration::from_millis(50)..Duration::from_secs(60)).contains(&stored.idle), "{:?}", stored.idle);
 }
 
-async fn repeated_claim_returns_its_own_record(store: SharedStore) {
+async fn repeated_claim_returns_its_own_record(store: Instances) {
     let mine = claim(1, 1);
     insert_claim(&store, &mine).await;
     let stored = expect_conflict(swap(&store, &mine, Expect::Absent, mine.acquire()).await).unwrap();
     assert_eq!(stored.record, mine.record(State::Claimed));
 }
 
-async fn response_is_stored_exactly(store: SharedStore) {
+async fn response_is_stored_exactly(store: Instances) {
     // Cover all byte values, and sizes on both sides of the threshold for Redis's large-record connection.
     for (number, length) in [(1, 0), (2, 1), (3, 4096), (4, 16 << 10), (5, 1 << 20)] {
         let mine = claim(number, 1);
@@ -108,7 +104,7 @@ async fn response_is_stored_exactly(store: SharedStore) {
     }
 }
 
-async fn repeated_completion_changes_nothing(store: SharedStore) {
+async fn repeated_completion_changes_nothing(store: Instances) {
     let mine = claim(1, 1);
     insert_claim(&store, &mine).await;
     expect_applied(swap(&store, &mine, Expect::HeldBy(mine.token), complete(&mine, "first")).await);
@@ -121,7 +117,7 @@ async fn repeated_completion_changes_nothing(store: SharedStore) {
     }
 }
 
-async fn only_the_owner_can_change_an_active_claim(store: SharedStore) {
+async fn only_the_owner_can_change_an_active_claim(store: Instances) {
     let (mine, other) = (claim(1, 1), claim(1, 2));
     insert_claim(&store, &mine).await;
     for expect in [Expect::HeldBy(other.token), Expect::OutcomeUnknown(other.token), Expect::AnyState(other.token)] {
@@ -138,7 +134,7 @@ async fn only_the_owner_can_change_an_active_claim(store: SharedStore) {
     assert_eq!(state(&store, &mine).await, Some(State::Claimed));
 }
 
-async fn release_deletes_the_record(store: SharedStore) {
+async fn release_deletes_the_record(store: Instances) {
     let (mine, next) = (claim(1, 1), claim(1, 2));
     insert_claim(&store, &mine).await;
     expect_applied(swap(&store, &mine, Expect::HeldBy(mine.token), Write::Delete).await);
@@ -150,7 +146,7 @@ async fn release_deletes_the_record(store: SharedStore) {
     assert_eq!(stored.record.token, next.token);
 }
 
-async fn only_an_operator_can_delete_a_completed_record(store: SharedStore) {
+async fn only_an_operator_can_delete_a_completed_record(store: Instances) {
     let mine = claim(1, 1);
     insert_claim(&store, &mine).await;
     expect_applied(swap(&store, &mine, Expect::HeldBy(mine.token), complete(&mine, "paid")).await);
@@ -164,7 +160,7 @@ async fn only_an_operator_can_delete_a_completed_record(store: SharedStore) {
     assert_eq!(state(&store, &mine).await, None);
 }
 
-async fn valid_record_is_not_deleted_as_unreadable(store: SharedStore) {
+async fn valid_record_is_not_deleted_as_unreadable(store: Instances) {
     let (mine, other) = (claim(1, 1), claim(1, 2));
     for write in [Write::Delete, mine.acquire()] {
         assert_eq!(expect_conflict(swap(&store, &mine, Expect::Unreadable, write).await), None);
@@ -178,7 +174,7 @@ async fn valid_record_is_not_deleted_as_unreadable(store: SharedStore) {
     assert_eq!(state(&store, &mine).await, Some(State::Completed(stored_response("paid"))));
 }
 
-async fn unknown_record_stores_the_upstream_response(store: SharedStore) {
+async fn unknown_record_stores_the_upstream_response(store: Instances) {
     let mine = claim(1, 1);
     insert_claim(&store, &mine).await;
     let upstream_response =
@@ -191,7 +187,7 @@ async fn unknown_record_stores_the_upstream_response(store: SharedStore) {
     assert!(stored.is_outcome_unknown());
 }
 
-async fn renewal_does_not_revive_an_unknown_record(store: SharedStore) {
+async fn renewal_does_not_revive_an_unknown_record(store: Instances) {
     let mine = claim(1, 1);
     insert_unknown(&store, &mine).await;
     expect_conflict(swap(&store, &mine, Expect::HeldBy(mine.token), mine.renew()).await).unwrap();
@@ -201,14 +197,14 @@ async fn renewal_does_not_revive_an_unknown_record(store: SharedStore) {
     );
 }
 
-async fn late_response_completes_an_unknown_record(store: SharedStore) {
+async fn late_response_completes_an_unknown_record(store: Instances) {
     let mine = claim(1, 1);
     insert_unknown(&store, &mine).await;
     expect_applied(swap(&store, &mine, Expect::HeldBy(mine.token), complete(&mine, "late")).await);
     assert_eq!(state(&store, &mine).await, Some(State::Completed(stored_response("late"))));
 }
 
-async fn takeover_fences_out_the_previous_owner(store: SharedStore) {
+async fn takeover_fences_out_the_previous_owner(store: Instances) {
     let (old, new) = (claim(1, 1), claim(1, 2));
     insert_unknown(&store, &old).await;
     expect_applied(swap(&store, &new, Expect::OutcomeUnknown(old.token), new.acquire()).await);
@@ -223,7 +219,7 @@ async fn takeover_fences_out_the_previous_owner(store: SharedStore) {
     assert_eq!(state(&store, &new).await, Some(State::Completed(stored_response("second"))));
 }
 
-async fn takeover_waits_for_the_settle_delay(store: SharedStore) {
+async fn takeover_waits_for_the_settle_delay(store: Instances) {
     let (old, new) = (claim(1, 1), claim(1, 2));
     insert_unknown(&store, &old).await;
     expect_conflict(swap(&store, &new, Expect::UnknownFor(old.token, HOUR), new.acquire()).await).unwrap();
@@ -239,7 +235,7 @@ async fn takeover_waits_for_the_settle_delay(store: SharedStore) {
     expect_conflict(swap(&store, &old, Expect::UnknownFor(new.token, Duration::ZERO), old.acquire()).await).unwrap();
 }
 
-async fn released_takeover_restores_the_unknown_record(store: SharedStore) {
+async fn released_takeover_restores_the_unknown_record(store: Instances) {
     let old = claim(1, 1);
     insert_claim(&store, &old).await;
     let upstream_response =
@@ -271,7 +267,7 @@ async fn released_takeover_restores_the_unknown_record(store: SharedStore) {
     assert_eq!(expect_conflict(swap(&store, &new, Expect::HeldBy(new.token), new.release()).await), None);
 }
 
-async fn lease_expiry_does_not_overwrite_an_unknown_reason(store: SharedStore) {
+async fn lease_expiry_does_not_overwrite_an_unknown_reason(store: Instances) {
     let mine = claim(1, 1);
     insert_unknown(&store, &mine).await;
     let expired = Write::MarkUnknown(mine.record(State::Claimed).with_lease_expired());
@@ -279,7 +275,7 @@ async fn lease_expiry_does_not_overwrite_an_unknown_reason(store: SharedStore) {
     assert_eq!(stored.record.state, State::Unknown { reason: UnknownReason::ResponseLost, response: None });
 }
 
-async fn owner_recreates_a_lost_record(store: SharedStore) {
+async fn owner_recreates_a_lost_record(store: Instances) {
     for (number, write, expected) in [
         (1, claim(1, 1).renew(), State::Claimed),
         (2, complete(&claim(2, 1), "paid"), State::Completed(stored_response("paid"))),
@@ -291,7 +287,7 @@ async fn owner_recreates_a_lost_record(store: SharedStore) {
     }
 }
 
-async fn only_a_claim_or_its_owner_creates_a_record(store: SharedStore) {
+async fn only_a_claim_or_its_owner_creates_a_record(store: Instances) {
     let mine = claim(1, 1);
     let writes = || [mine.acquire(), mine.renew(), complete(&mine, "x"), mark_unknown(&mine), Write::Delete];
     for expect in [Expect::OutcomeUnknown(mine.token), Expect::AnyState(mine.token)] {
@@ -306,7 +302,7 @@ async fn only_a_claim_or_its_owner_creates_a_record(store: SharedStore) {
     assert_eq!(state(&store, &mine).await, None);
 }
 
-async fn records_are_independent(store: SharedStore) {
+async fn records_are_independent(store: Instances) {
     for number in 0..40 {
         insert_claim(&store, &claim(number, 1)).await;
     }
@@ -319,7 +315,7 @@ async fn records_are_independent(store: SharedStore) {
     }
 }
 
-async fn all_record_states_round_trip(store: SharedStore) {
+async fn all_record_states_round_trip(store: Instances) {
     use oncegate::idempotency::NotStored;
     let not_stored = |reason| StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(reason) };
     let unknown = |reason| State::Unknown { reason, response: None };
@@ -348,6 +344,6 @@ async fn all_record_states_round_trip(store: SharedStore) {
     }
 }
 
-async fn ping_succeeds(store: SharedStore) {
+async fn ping_succeeds(store: Instances) {
     store.ping().await.unwrap();
 }

@@ -3,7 +3,7 @@
 //! Each step advances real time by a few milliseconds and model time by an hour. Leases and retentions last either one
 //! millisecond or 1,000 hours, so they expire at the same step on both clocks.
 
-use std::{collections::HashMap, sync::Arc};
+use std::collections::HashMap;
 
 use oncegate::idempotency::{Record, RecordSlot, State, StoreTime};
 
@@ -14,6 +14,7 @@ store_tests! {
 }
 
 store_tests!(encrypted: random_swaps_match_the_model);
+store_tests!(cluster: random_swaps_match_the_model);
 
 const MIN_STEPS: u32 = 300;
 /// With an unlucky seed, the test continues up to this many steps until every kind of result has occurred.
@@ -84,15 +85,11 @@ fn comparable(swapped: &SwapResult) -> (&'static str, Option<(&Record, bool)>) {
     }
 }
 
-async fn random_swaps_match_the_model(store: Arc<dyn Store>) {
+async fn random_swaps_match_the_model(store: Instances) {
     let seed = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_nanos() as u64 | 1;
     println!("seed: {seed}");
     let mut random = Random(seed);
     let mut slots: HashMap<RecordId, RecordSlot> = HashMap::new();
-    // The tokens that an operator's release may have left a tombstone for. Redis does not recreate a record when such
-    // an owner renews it or marks it unknown. The model and the single-process stores do, because there the proxy
-    // tracks releases in memory.
-    let mut tombstones: HashMap<RecordId, Vec<ClaimToken>> = HashMap::new();
     let mut coverage = [0u32; 6];
     for step in 0..MAX_STEPS {
         if step >= MIN_STEPS && !coverage.contains(&0) {
@@ -101,26 +98,8 @@ async fn random_swaps_match_the_model(store: Arc<dyn Store>) {
         let now = StoreTime(HOUR * (step + 1));
         let (id, expect, write) = random.swap(step);
         let slot = slots.entry(id).or_default();
-        let before = slot.clone();
-        let mut expected = slot.swap(expect, &write, now);
+        let expected = slot.swap(expect, &write, now);
         let found = store.swap(&id, expect, &write.clone()).await.unwrap();
-        match (expect, &write, &expected) {
-            (Expect::OutcomeUnknown(from) | Expect::AnyState(from), Write::Delete, _)
-                if before
-                    .get(now)
-                    .is_none_or(|stored| expected == SwapResult::Applied || stored.record.token != from) =>
-            {
-                tombstones.entry(id).or_default().push(from);
-            }
-            (Expect::HeldBy(token), Write::Renew(_) | Write::MarkUnknown(_), SwapResult::Recreated)
-                if tombstones.get(&id).is_some_and(|from| from.contains(&token))
-                    && matches!(found, SwapResult::Conflict { current: None }) =>
-            {
-                *slot = before;
-                expected = found.clone();
-            }
-            _ => {}
-        }
         assert_eq!(comparable(&found), comparable(&expected), "step {step} of seed {seed}: {expect:?} {write:?}");
         coverage[match &expected {
             SwapResult::Applied => 0,

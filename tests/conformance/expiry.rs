@@ -1,7 +1,5 @@
 //! Tests lease expiry and retention on every store.
 
-use std::sync::Arc;
-
 use oncegate::idempotency::State;
 
 use super::*;
@@ -19,18 +17,16 @@ store_tests! {
     completion_restarts_retention,
 }
 
-type SharedStore = Arc<dyn Store>;
-
 /// Returns a claim whose lease expires after one millisecond.
 fn short_lease_claim(number: u64, owner: u8) -> Claim {
     Claim { lease: Duration::from_millis(1), ..claim(number, owner) }
 }
 
-async fn wait_for_lease_expiry(store: &SharedStore, claim: &Claim) {
+async fn wait_for_lease_expiry(store: &Instances, claim: &Claim) {
     poll_until(async || store.read(&claim.id).await.unwrap().filter(StoredRecord::is_outcome_unknown)).await;
 }
 
-async fn expired_lease_is_unknown_and_not_free(store: SharedStore) {
+async fn expired_lease_is_unknown_and_not_free(store: Instances) {
     let (old, new) = (short_lease_claim(1, 1), claim(1, 2));
     expect_applied(store.swap(&old.id, Expect::Absent, &old.acquire()).await);
     wait_for_lease_expiry(&store, &old).await;
@@ -41,7 +37,7 @@ async fn expired_lease_is_unknown_and_not_free(store: SharedStore) {
     expect_conflict(store.swap(&old.id, Expect::HeldBy(old.token), &complete(&old, "late")).await).unwrap();
 }
 
-async fn settle_delay_starts_at_lease_expiry(store: SharedStore) {
+async fn settle_delay_starts_at_lease_expiry(store: Instances) {
     let settle = Duration::from_millis(300);
     let (old, new) = (short_lease_claim(1, 1), claim(1, 2));
     expect_applied(store.swap(&old.id, Expect::Absent, &old.acquire()).await);
@@ -62,7 +58,7 @@ async fn settle_delay_starts_at_lease_expiry(store: SharedStore) {
     println!("refused {rejections} times");
 }
 
-async fn owner_can_complete_after_lease_expiry(store: SharedStore) {
+async fn owner_can_complete_after_lease_expiry(store: Instances) {
     let mine = short_lease_claim(1, 1);
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     wait_for_lease_expiry(&store, &mine).await;
@@ -72,7 +68,7 @@ async fn owner_can_complete_after_lease_expiry(store: SharedStore) {
     assert!(!stored.is_outcome_unknown());
 }
 
-async fn expired_lease_cannot_be_renewed(store: SharedStore) {
+async fn expired_lease_cannot_be_renewed(store: Instances) {
     let mine = short_lease_claim(1, 1);
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     wait_for_lease_expiry(&store, &mine).await;
@@ -83,7 +79,7 @@ async fn expired_lease_cannot_be_renewed(store: SharedStore) {
     );
 }
 
-async fn renewed_lease_does_not_expire(store: SharedStore) {
+async fn renewed_lease_does_not_expire(store: Instances) {
     // Renew frequently for longer than the lease, which is long enough to survive a scheduling stall.
     let lease = Duration::from_secs(2);
     let mine = Claim { lease, ..claim(1, 1) };
@@ -96,7 +92,7 @@ async fn renewed_lease_does_not_expire(store: SharedStore) {
     assert!(!store.read(&mine.id).await.unwrap().unwrap().is_outcome_unknown());
 }
 
-async fn lease_expiry_is_recorded_once(store: SharedStore) {
+async fn lease_expiry_is_recorded_once(store: Instances) {
     let mine = short_lease_claim(1, 1);
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     wait_for_lease_expiry(&store, &mine).await;
@@ -107,7 +103,7 @@ async fn lease_expiry_is_recorded_once(store: SharedStore) {
     assert_eq!(stored.record.state, State::Unknown { reason: UnknownReason::LeaseExpired, response: None });
 }
 
-async fn record_is_deleted_after_retention(store: SharedStore) {
+async fn record_is_deleted_after_retention(store: Instances) {
     for number in 1..=3 {
         let mine = Claim { retention: Duration::from_millis(500), ..claim(number, 1) };
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
@@ -130,7 +126,7 @@ async fn record_is_deleted_after_retention(store: SharedStore) {
 ///
 /// `access` returns whether the record still existed. If not, the machine was too slow, and the check restarts with a
 /// longer retention.
-async fn assert_retention_not_extended(store: SharedStore, access: impl AsyncFn(&SharedStore, &Claim) -> bool) {
+async fn assert_retention_not_extended(store: Instances, access: impl AsyncFn(&Instances, &Claim) -> bool) {
     'attempts: for number in 0..8 {
         let retention = Duration::from_millis(150 << number);
         let mine = Claim { retention, ..claim(number, 1) };
@@ -155,7 +151,7 @@ async fn assert_retention_not_extended(store: SharedStore, access: impl AsyncFn(
     panic!("the machine is too slow for this test");
 }
 
-async fn rejected_claim_does_not_extend_retention(store: SharedStore) {
+async fn rejected_claim_does_not_extend_retention(store: Instances) {
     assert_retention_not_extended(store, async |store, mine| {
         let other = Claim { id: mine.id, ..claim(99, 2) };
         matches!(
@@ -166,7 +162,7 @@ async fn rejected_claim_does_not_extend_retention(store: SharedStore) {
     .await;
 }
 
-async fn repeated_completion_does_not_extend_retention(store: SharedStore) {
+async fn repeated_completion_does_not_extend_retention(store: Instances) {
     assert_retention_not_extended(store, async |store, mine| {
         let again = store.swap(&mine.id, Expect::HeldBy(mine.token), &complete(mine, "paid")).await;
         again.unwrap() == SwapResult::Applied
@@ -174,7 +170,7 @@ async fn repeated_completion_does_not_extend_retention(store: SharedStore) {
     .await;
 }
 
-async fn completion_restarts_retention(store: SharedStore) {
+async fn completion_restarts_retention(store: Instances) {
     let short = Claim { retention: Duration::from_millis(200), ..claim(1, 1) };
     let long = claim(1, 1);
     expect_applied(store.swap(&short.id, Expect::Absent, &short.acquire()).await);

@@ -1,0 +1,181 @@
+//! The [`Backend`] trait: what a database must provide to hold records.
+//!
+//! A backend moves opaque bytes and evaluates one predicate. [`Store`](super::Store) does the rest: it chooses the
+//! predicate, encodes, encrypts, charges the memory budget, retries, records metrics and suspends claims.
+//! `tests/conformance` checks the contract.
+
+use std::{pin::Pin, time::Duration};
+
+use bytes::Bytes;
+
+use super::{
+    error::StoreError,
+    health::Health,
+    listing::{Cursor, IndexProgress, Page},
+};
+use crate::idempotency::{
+    ClaimToken, Record, RecordId,
+    codec::{self, DecodeError},
+    swap::Condition,
+};
+
+/// The future of a backend operation, boxed so that [`Backend`] can be a trait object.
+pub type BackendFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + Send + 'a>>;
+
+/// The most bytes of a row that a backend returns, except for [`Part::Full`].
+pub const HEAD_LEN: usize = 16 << 10;
+
+/// Linearizable storage of rows with expiry, timed by the backend's own clock. A row is absent from the moment that its
+/// retention ends.
+///
+/// Each operation makes one attempt, and each of its round trips ends within `store.timeout`. Dropping a future leaves
+/// the result unknown, as with [`StoreError::Indeterminate`].
+///
+/// [`StoreError::NotSent`] and [`StoreError::Refused`] let `store_down = "bypass"` forward a request, so they must
+/// prove that nothing was written and that no row was seen.
+pub trait Backend: Send + Sync + 'static {
+    /// Atomically applies `change` if `when` holds. Otherwise returns the head of the current row.
+    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written>;
+
+    /// Returns the row, if there is one.
+    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>>;
+
+    /// Returns a page of up to `limit` rows (at least 1), or `None` if the cursor is not from this backend. The work
+    /// per call is bounded regardless of the number of rows.
+    ///
+    /// A row needs only its first [`codec::summary_len`] bytes, and its `length` is not used.
+    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>>;
+
+    /// Atomically stores `new`, if given, provided that the stored settings equal `expected`. Returns the settings that
+    /// are stored afterwards, or `None` if there are none. The value is opaque and never expires.
+    fn swap_settings<'a>(
+        &'a self,
+        expected: Option<&'a [u8]>,
+        new: Option<&'a [u8]>,
+    ) -> BackendFuture<'a, Option<Bytes>>;
+
+    /// Reports data loss and low capacity. Called about once per second by a running proxy, and never by `doctor`.
+    fn health(&self) -> BackendFuture<'_, Health>;
+
+    /// Checks that the backend is reachable and accepts writes. Used for readiness.
+    fn ping(&self) -> BackendFuture<'_, ()> {
+        Box::pin(async { self.health().await.map(drop) })
+    }
+
+    /// For a backend whose index of unresolved rows can be incomplete: does a bounded amount of work to complete it.
+    /// With `restart`, only marks it as incomplete, and returns `Rebuilding`.
+    fn rebuild_index(&self, _restart: bool) -> BackendFuture<'_, IndexProgress> {
+        Box::pin(async { Ok(IndexProgress::Idle) })
+    }
+}
+
+/// The precondition of [`Backend::write`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum When<'a> {
+    /// The row, or its absence, matches. A row whose [header](codec::decode_header) is invalid matches nothing.
+    Matches(&'a Condition),
+    /// The row exists, and [`Part::Head`] would return these bytes. Used only to delete an unreadable row.
+    HasHead(&'a [u8]),
+}
+
+impl When<'_> {
+    /// Evaluates the precondition, for a backend that holds a lock on `current`.
+    #[must_use]
+    pub fn holds(self, id: &RecordId, current: Option<&Row>, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
+        match (self, current) {
+            (Self::Matches(condition), None) => condition.matches_absent(has_tombstone),
+            (Self::Matches(condition), Some(row)) => match (codec::decode_header(id, &row.bytes), row.idle) {
+                (Ok(header), Ok(idle)) => condition.matches_record(&header, idle),
+                (Err(_), _) | (_, Err(_)) => false,
+            },
+            (Self::HasHead(head), current) => current.is_some_and(|row| row.bytes == head),
+        }
+    }
+
+    /// Returns the token that an existing row must have.
+    #[must_use]
+    pub fn token(self) -> Option<ClaimToken> {
+        match self {
+            Self::Matches(condition) => condition.token,
+            Self::HasHead(_) => None,
+        }
+    }
+}
+
+/// The effect of [`Backend::write`].
+#[derive(Clone, Debug, Default)]
+pub struct Change<'a> {
+    /// The row to store, which restarts its lease and retention. `None` deletes the row.
+    pub row: Option<NewRow<'a>>,
+    /// Whether the write starts an execution. A backend that is short of space or may have lost rows refuses only these
+    /// writes, and returns [`StoreError::UnsafeClaim`] if it finds the loss after writing.
+    pub is_claim: bool,
+    /// Whether the row must survive a failover before the call returns. This also applies if the write conflicts with a
+    /// row that has the new row's token: an earlier attempt wrote that row, and the caller is about to rely on it.
+    pub replicate: bool,
+    /// Whether to keep a tombstone for [`When::token`], atomically with the write, for at least as long as the old row
+    /// would have existed. See [`Phase::Released`](crate::idempotency::swap::Phase::Released).
+    pub tombstone: bool,
+}
+
+/// A row to store.
+#[derive(Clone, Debug)]
+pub struct NewRow<'a> {
+    /// The source of any columns that the backend wants. It is not encrypted, so its response and request details must
+    /// not be stored.
+    pub record: &'a Record,
+    /// The encoded record. Holding a large one delays other large writes, so copy it to keep it.
+    pub bytes: Bytes,
+}
+
+/// The result of [`Backend::write`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Written {
+    /// The change was applied, and there was no row before.
+    Created,
+    /// The change was applied to an existing row.
+    Changed,
+    /// Nothing was changed. Holds the head of the current row.
+    Conflict(Option<Row>),
+}
+
+/// A stored row, or its first bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The whole row, or its *head*: from [`codec::summary_len`] to [`HEAD_LEN`] bytes, always the same for one row.
+    pub bytes: Bytes,
+    /// The length of the whole row in bytes.
+    pub length: usize,
+    /// The time since the last write, or why the backend cannot tell.
+    pub idle: Result<Duration, DecodeError>,
+}
+
+impl Row {
+    /// Returns whether `bytes` holds the whole row.
+    #[must_use]
+    pub fn is_whole(&self) -> bool {
+        self.bytes.len() == self.length
+    }
+}
+
+/// How much of a row to read.
+#[derive(Clone, Copy, Debug)]
+pub enum Part<'a> {
+    /// The head, which for a small row is all of it.
+    Head,
+    /// The whole row that starts with this head. If the row has been replaced, any part of the new one may be returned.
+    Full(&'a Row),
+}
+
+/// Which rows to scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Selection {
+    /// Every row.
+    All,
+    /// The claimed and unknown rows in ID order, with [`Cursor::After`]. The work does not depend on the number of
+    /// completed rows. They may come from an advisory index, because no decision about a request depends on them.
+    Unresolved,
+}
+
+/// The result of [`Backend::scan`].
+pub type RowPage = Page<(RecordId, Row)>;

@@ -1,0 +1,87 @@
+//! Opens the backend that `store.url` names.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{runtime::Handle, task::spawn_blocking, time::sleep};
+
+use super::{Backend, Location, OpenError, Settings, Store, embedded, memory::MemoryBackend, redis::RedisBackend};
+use crate::runtime::memory_budget::MemoryBudget;
+
+/// The delay between the attempts of [`open_or_retry`], which doubles after each failure.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+
+/// Opens the configured backend. Each runtime in `workers` may get its own connection.
+///
+/// If a server is unreachable, the backend still opens, and its operations fail until it connects.
+///
+/// # Errors
+/// Returns an [`OpenError`] if the store is locked, damaged or misconfigured.
+pub async fn open_backend(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Box<dyn Backend>, OpenError> {
+    let backend: Box<dyn Backend> = match &settings.location {
+        Location::Memory => Box::new(MemoryBackend::new()),
+        Location::File(path) => {
+            let (file, timeout, max_size) = (path.clone(), settings.timeout, settings.max_size);
+            let opened = spawn_blocking(move || embedded::open(&file, timeout, max_size)).await;
+            Box::new(opened.map_err(|error| OpenError::File { path: path.clone(), source: error.into() })??)
+        }
+        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
+            Box::new(RedisBackend::open(settings, workers).await?)
+        }
+    };
+    #[cfg(any(test, feature = "failpoints"))]
+    let backend = super::failpoints::wrap(backend);
+    Ok(backend)
+}
+
+/// Opens the configured store with no memory limit on the responses read from it.
+///
+/// # Errors
+/// See [`open_backend`].
+pub async fn open(settings: &Settings) -> Result<Arc<Store>, OpenError> {
+    open_with_budget(settings, &MemoryBudget::new(u64::MAX), &Arc::default()).await
+}
+
+/// Opens the configured store, counting the responses read from it against the memory `budget`.
+///
+/// # Errors
+/// See [`open_backend`].
+pub async fn open_with_budget(
+    settings: &Settings,
+    budget: &MemoryBudget,
+    workers: &Arc<[Handle]>,
+) -> Result<Arc<Store>, OpenError> {
+    Ok(Arc::new(Store::new(open_backend(settings, workers).await?, settings, budget)))
+}
+
+/// Like [`open_with_budget`], but logs a locked, damaged or misconfigured store and keeps trying in the background
+/// until the store is dropped. Operations fail until it is usable.
+pub async fn open_or_retry(settings: &Settings, budget: &MemoryBudget, workers: &Arc<[Handle]>) -> Arc<Store> {
+    let mut last_error = match open_with_budget(settings, budget, workers).await {
+        Ok(store) => return store,
+        Err(error) => error.to_string(),
+    };
+    tracing::error!("starting without the store, because no route enforces idempotency: {last_error}");
+    let store = Arc::new(Store::without_backend(settings, budget));
+    let (waiting, settings, workers) = (Arc::downgrade(&store), settings.clone(), Arc::clone(workers));
+    tokio::spawn(async move {
+        let mut delay = INITIAL_BACKOFF;
+        loop {
+            sleep(delay).await;
+            delay = (delay * 2).min(MAX_BACKOFF);
+            let Some(store) = waiting.upgrade() else { return };
+            match open_backend(&settings, &workers).await.map_err(|error| error.to_string()) {
+                Ok(backend) => {
+                    store.backend.get_or_init(|| backend);
+                    return tracing::info!("the store is available again");
+                }
+                Err(error) if error == last_error => {}
+                Err(error) => {
+                    tracing::error!("{error}");
+                    last_error = error;
+                }
+            }
+        }
+    });
+    store
+}

@@ -1,0 +1,63 @@
+#!lua flags=allow-oom
+-- Writes or deletes a record if a condition holds by the Redis clock. See Condition in idempotency/swap.rs.
+--
+-- The record is written last, so an error means that it did not change. The allow-oom flag lets running executions store
+-- their outcomes when Redis is full; new claims use a plain SET, which Redis then rejects.
+--
+-- The other keys are in the record's slot. They are not in KEYS because, during slot migration, Redis replies TRYAGAIN
+-- to a multi-key command if one key is missing.
+--
+-- Returns 'created', 'changed', 'absent' or, for a conflict with a record, {head, pttl, length}.
+local key = KEYS[1]
+local phases = ARGV[1]          -- the names of the allowed phases, separated by commas
+local token = ARGV[2]           -- the token that an existing record must have, or '' for any
+local id_prefix = ARGV[3]       -- identifies the record ID in the header
+local row = ARGV[4]             -- the new record, or '' to delete it
+local retention_ms = ARGV[5]
+local tombstone_key = ARGV[6]
+local min_unknown_ms = ARGV[7]  -- this and the following are omitted for most writes
+local leave = ARGV[8]           -- 'tombstone', 'purge_marker' or 'nothing'
+local marker_key, marker_ttl_ms = ARGV[9], ARGV[10]
+
+local pttl = redis.call('PTTL', key)
+if pttl == -2 then
+  local released = redis.pcall('GET', tombstone_key)
+  local is_released = token ~= '' and type(released) == 'string' and string.find(released, token, 1, true)
+  if not string.find(phases, is_released and 'released' or 'absent', 1, true) then return 'absent' end
+  redis.call('SET', key, row, 'PX', retention_ms)
+  return 'created'
+end
+
+-- The header is described in idempotency/codec.rs. An invalid one, or a key without a TTL, has no phase.
+local header, phase, unknown_ms = redis.call('GETRANGE', key, 0, 121), nil, 0
+if pttl >= 0 and #header == 122 then
+  local version, state, holder, lease_ms, kept_ms, found_prefix = struct.unpack('>Bc1c16I8I8c16', header)
+  local idle_ms = kept_ms - pttl
+  if version < 1 or version > 6 or found_prefix ~= id_prefix or (token ~= '' and token ~= holder) then
+    phase = nil
+  elseif state == 'I' and idle_ms <= lease_ms then
+    phase = 'running'
+  elseif state == 'I' then
+    phase, unknown_ms = 'lease_expired', idle_ms - lease_ms
+  elseif state == 'U' then
+    phase, unknown_ms = 'unknown', math.max(idle_ms, 0)
+  elseif state == 'C' then
+    phase = 'completed'
+  end
+end
+if not phase or not string.find(phases, phase, 1, true) or (min_unknown_ms and unknown_ms < tonumber(min_unknown_ms)) then
+  return {redis.call('GETRANGE', key, 0, 16383), pttl, redis.call('STRLEN', key)} -- HEAD_LEN in backend.rs
+end
+
+if leave == 'tombstone' then
+  -- Holds the last 16 tokens. It cannot be written while the slot migrates; its absence then counts as data loss.
+  local earlier = redis.pcall('GET', tombstone_key)
+  if type(earlier) ~= 'table' then
+    local ttl_ms = math.max(pttl, redis.call('PTTL', tombstone_key), 1)
+    redis.call('SET', tombstone_key, string.sub(earlier or '', -15 * 16) .. token, 'PX', string.format('%.0f', ttl_ms))
+  end
+elseif leave == 'purge_marker' then
+  redis.call('SET', marker_key, '', 'PX', marker_ttl_ms)
+end
+if row == '' then redis.call('DEL', key) else redis.call('SET', key, row, 'PX', retention_ms) end
+return 'changed'
