@@ -15,7 +15,7 @@ fn renders_source_line_caret_and_hint() {
 warning: bad value
  --> a.toml:2:5
   |
-2 | é = 1
+2 | é = *
   |     ^
   |
   = help: fix it";
