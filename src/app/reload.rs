@@ -8,6 +8,7 @@ use crate::{
     jwt::Verifier,
     routes::id_settings::IdSettings,
     store::id_settings::IdCheck,
+    store::inspect::check_credentials,
     telemetry::{log::Log, otlp::Tracer},
     upstream::Upstream,
 };
@@ -39,8 +40,14 @@ impl App {
         super::log_diagnostics(&loaded.warnings);
         let jwks_error = |()| unchanged("cannot load signing keys from the new `jwt.jwks`");
         let verifier = self.renew_verifier(&loaded.settings).await.map_err(jwks_error)?;
-        // A reload does not apply the new `[store]`.
+        // A reload applies only the credentials of the new `[store]`. Open connections stay authenticated, so a wrong
+        // password would go unnoticed until a reconnect.
         let store = &self.settings.store;
+        if let Some(changed) = store.with_credentials_of(&loaded.settings.store) {
+            let rejected = |error| unchanged(&format!("cannot log in to the store with the new credentials: {error}"));
+            Box::pin(check_credentials(changed)).await.map_err(rejected)?;
+            tracing::info!("the store accepts the new credentials");
+        }
         let id_settings = IdSettings::new(&loaded.settings.routes, &store.namespace, &store.hash_key);
         id_check.reload(id_settings).await.map_err(|reason| unchanged(&reason))?;
         self.verifier = verifier;
@@ -86,9 +93,7 @@ impl App {
     /// Applies `new`, except for settings that require a restart. Returns the names of the changed settings that were
     /// not applied.
     pub(super) fn apply_settings(&mut self, mut new: Settings) -> Vec<&'static str> {
-        if self.settings.store.reload_credentials(&new.store) {
-            tokio::spawn(report_credentials(self.settings.store.clone()));
-        }
+        self.settings.store.reload_credentials(&new.store);
         let needs_restart = self.settings.needs_restart(&new);
         // Keep the other `[store]` settings, including those copied into `proxy`. A new namespace would change the
         // IDs of existing records.
@@ -111,17 +116,6 @@ impl App {
         self.admin.reload(&self.settings.admin);
         self.admin.configure_readiness(&self.settings.routes, self.verifier.clone());
         needs_restart
-    }
-}
-
-/// Logs whether Redis accepts reloaded credentials. Open connections stay authenticated, so a wrong password would
-/// otherwise go unnoticed until a reconnect. It does not fail the reload, because Redis may be changed afterwards.
-async fn report_credentials(settings: crate::store::Settings) {
-    match crate::store::inspect::check_credentials(settings).await {
-        Ok(()) => tracing::info!("the store accepts the new credentials; new connections will use them"),
-        Err(error) => {
-            tracing::error!("cannot log in to the store with the new credentials; keep the old ones valid: {error}")
-        }
     }
 }
 

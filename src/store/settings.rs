@@ -40,17 +40,26 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Makes stores opened with these settings use the credentials of `new` for new connections. Returns whether the
-    /// credentials changed. Does nothing if `new` has another address, because its credentials are for that server.
-    pub fn reload_credentials(&mut self, new: &Self) -> bool {
+    /// Returns these settings with the credentials of `new`, if those differ and are for the same address.
+    #[must_use]
+    pub fn with_credentials_of(&self, new: &Self) -> Option<Self> {
+        let is_changed = self.location != new.location || self.sentinel_auth != new.sentinel_auth;
+        (is_changed && self.location.has_same_address(&new.location)).then(|| Self {
+            location: new.location.clone(),
+            sentinel_auth: new.sentinel_auth.clone(),
+            ..self.clone()
+        })
+    }
+
+    /// Makes stores opened with these settings use the credentials of `new` for new connections. Does nothing if `new`
+    /// has another address, because its credentials are for that server.
+    pub fn reload_credentials(&mut self, new: &Self) {
         if !self.location.has_same_address(&new.location) {
-            return false;
+            return;
         }
-        let changed = self.location != new.location || self.sentinel_auth != new.sentinel_auth;
         (self.location, self.sentinel_auth) = (new.location.clone(), new.sentinel_auth.clone());
         self.rotation.redis.reload(new.location.credentials(), &new.rotation.redis);
         self.rotation.sentinel.reload(new.sentinel_auth.clone().unwrap_or_default(), &new.rotation.sentinel);
-        changed
     }
 }
 

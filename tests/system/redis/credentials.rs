@@ -73,20 +73,26 @@ fn password_file_is_read_on_reconnect_and_a_bad_file_is_ignored() {
 }
 
 #[test]
-fn reload_applies_credentials_and_reports_whether_they_work() {
+fn reload_succeeds_only_with_credentials_that_work() {
     let (redis, upstream) = (RedisServer::start(), Upstream::payments());
     set_password(&redis, OLD);
     let proxy = config(&redis.url(), &upstream).start();
     let bystander = Bystander::start(&[proxy.address()]);
     write_secret(&proxy.config, "canary-typo");
     proxy.sighup();
-    proxy.wait_log_text("cannot log in to the store with the new credentials");
+    proxy.wait_log_text("not reloaded: cannot log in to the store with the new credentials");
+    let reloads = |result: &str| {
+        let series = format!("oncegate_config_reloads_total{{result=\"{result}\"}} 1");
+        proxy.admin_get("/metrics").text().contains(&series)
+    };
+    assert!(reloads("error") && !reloads("ok"));
     reconnect(&redis, &proxy, &bystander);
 
     set_password(&redis, NEW);
     proxy.config.clone().store(&with_login(&redis.url(), &format!("proxy:{NEW}"))).write();
     proxy.sighup();
     proxy.wait_log_text("the store accepts the new credentials");
+    proxy.wait_until("the reload is counted", || reloads("ok"));
     reconnect(&redis, &proxy, &bystander);
     assert_eq!(proxy.log_count("require a restart"), 0);
     finish(&proxy, bystander, &upstream);
