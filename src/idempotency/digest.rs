@@ -25,9 +25,13 @@ impl Digest {
         self
     }
 
-    /// Adds a count or a variant tag.
-    pub(crate) fn number(&mut self, number: usize) -> &mut Self {
-        self.0.update((number as u64).to_be_bytes());
+    /// Adds a count or a variant tag, in LEB128. With eight bytes each, the numbers would be half of a request's input.
+    pub(crate) fn number(&mut self, mut number: usize) -> &mut Self {
+        while number >= 0x80 {
+            self.0.update([number as u8 | 0x80]);
+            number >>= 7;
+        }
+        self.0.update([number as u8]);
         self
     }
 
@@ -37,11 +41,6 @@ impl Digest {
             Some(bytes) => self.number(1).part(bytes),
             None => self.number(0),
         }
-    }
-
-    /// Adds the hash of `bytes` as a part. This format would allow a large body to be hashed while streaming.
-    pub(crate) fn hashed(&mut self, bytes: &[u8]) -> &mut Self {
-        self.part(&Sha256::digest(bytes))
     }
 
     /// Adds the number of parts, then each part.

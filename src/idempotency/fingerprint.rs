@@ -190,7 +190,7 @@ fn hash_body(
         digest.part(b"raw");
         // Hash the multipart boundary too if it occurs in the body, because it determines how the body is split.
         let boundary = content_type.boundary().filter(|boundary| multipart::contains_delimiter(body, boundary));
-        digest.optional(boundary).hashed(body);
+        digest.optional(boundary).part(body);
     }
 }
 

@@ -16,11 +16,10 @@ fn digest(parts: &[Vec<u8>]) -> [u8; 32] {
 fn parts_are_length_prefixed() {
     use sha2::{Digest as _, Sha256};
     let mut expected = Sha256::new();
-    expected.update(b"\0\0\0\0\0\0\0\x07test/v1");
-    expected.update(b"\0\0\0\0\0\0\0\x02ab");
-    expected.update(b"\0\0\0\0\0\0\0\0");
+    expected.update(b"\x07test/v1\x02ab\0\xAC\x02");
+    expected.update([7; 300]);
     let expected: [u8; 32] = expected.finalize().into();
-    assert_eq!(digest(&[b"ab".to_vec(), Vec::new()]), expected);
+    assert_eq!(digest(&[b"ab".to_vec(), Vec::new(), vec![7; 300]]), expected);
 }
 
 #[test]

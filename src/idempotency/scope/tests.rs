@@ -492,8 +492,8 @@ fn record_id_is_stable_across_versions() {
     assert_eq!(id.to_string(), GOLDEN_JWT);
 }
 
-const GOLDEN_OPAQUE: &str = "96a00cd839a12aacefd031014ec0b67e75dbb6f5bafc94d06f576a7b7778b912";
-const GOLDEN_JWT: &str = "a4b539d58b72872d720af336ca908095a034fb953fc0fd9177e9037e733d5ae2";
+const GOLDEN_OPAQUE: &str = "e4b51b4f12efa5f4f9b3a798648c2c44f35c5813a57bab3acf735934b494e4b5";
+const GOLDEN_JWT: &str = "621d5b90f72a1688cfe9e667e4f06006a2c6aa417876af9ca101f017875ad0c4";
 
 #[test]
 fn record_id_is_displayed_in_hex() {
