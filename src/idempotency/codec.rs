@@ -288,7 +288,7 @@ fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, R
 
 const TRAILING_BYTES: DecodeError = DecodeError::Corrupt("trailing bytes");
 
-const STATE_CLAIMED: u8 = b'I';
+pub(crate) const STATE_CLAIMED: u8 = b'I';
 const STATE_COMPLETED: u8 = b'C';
 const STATE_UNKNOWN: u8 = b'U';
 

@@ -72,7 +72,8 @@ pub trait Backend: Send + Sync + 'static {
 /// The precondition of [`Backend::write`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum When<'a> {
-    /// The row, or its absence, matches. A row whose [header](codec::decode_header) is invalid matches nothing.
+    /// The row, or its absence, matches. A row whose [header](codec::decode_header) is invalid matches nothing, except
+    /// that a backend may let the holder of its token overwrite it.
     Matches(&'a Condition),
     /// The row exists, and [`Part::Head`] would return these bytes. Used only to delete an unreadable row.
     HasHead(&'a [u8]),

@@ -105,18 +105,20 @@ impl RedisBackend {
         if let Some(text) = change.is_claim.then(|| conns.replica_error()).flatten() {
             return Err(StoreError::Refused(text));
         }
-        let written = match &change.row {
-            Some(row) if change.is_claim && when.phases == [Phase::Absent] => {
-                self.claim(conns, id, redis_key, row).await?
-            }
-            Some(_) | None => self.write_by_script(conns, (id, redis_key), when, change).await?,
+        let new_claim = change.row.as_ref().filter(|_| change.is_claim && when.phases == [Phase::Absent]);
+        let written = match new_claim {
+            Some(row) => self.claim(conns, id, redis_key, row).await?,
+            None => self.write_by_script(conns, (id, redis_key), when, change).await?,
         };
-        if change.replicate
-            && conns.waits_for_replicas()
-            && change.row.as_ref().is_some_and(|row| is_held_by(id, &written, row.record.token))
-        {
-            // The write is on the primary but could be lost in a failover, so a refused wait is indeterminate.
-            Box::pin(conns.wait_for_replicas()).await.map_err(StoreError::for_existing_record)?;
+        if change.replicate && change.row.as_ref().is_some_and(|row| is_held_by(id, &written, row.record.token)) {
+            if conns.waits_for_replicas() {
+                // The write is on the primary but could be lost in a failover, so a refused wait is indeterminate.
+                Box::pin(conns.wait_for_replicas()).await.map_err(StoreError::for_existing_record)?;
+            }
+            // Only now is it data loss if a new primary lacks the claim.
+            if let Some(row) = new_claim {
+                self.monitor.recent_claims().add(id, conns.id(), row.record.retention);
+            }
         }
         Ok(written)
     }

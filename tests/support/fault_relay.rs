@@ -48,8 +48,8 @@ pub(crate) struct FaultRelay {
     address: SocketAddr,
 }
 
-/// Matches a call of the write script by its tombstone argument. `EVAL` would also match periodic checks.
-pub(crate) const SWAP_SCRIPT: &[u8] = b":released:{";
+/// Matches a write that ends a claim by its state and token argument. `EVAL` would also match periodic checks.
+pub(crate) const SWAP_SCRIPT: &[u8] = b"\r\n$17\r\nI";
 
 impl FaultRelay {
     /// Starts a relay to `target` on a free port.

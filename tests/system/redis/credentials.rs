@@ -81,18 +81,15 @@ fn reload_succeeds_only_with_credentials_that_work() {
     write_secret(&proxy.config, "canary-typo");
     proxy.sighup();
     proxy.wait_log_text("not reloaded: cannot log in to the store with the new credentials");
-    let reloads = |result: &str| {
-        let series = format!("oncegate_config_reloads_total{{result=\"{result}\"}} 1");
-        proxy.admin_get("/metrics").text().contains(&series)
-    };
-    assert!(reloads("error") && !reloads("ok"));
+    let is_reloaded = || proxy.admin_get("/metrics").text().contains("\noncegate_config_last_reload_successful 1");
+    assert!(!is_reloaded());
     reconnect(&redis, &proxy, &bystander);
 
     set_password(&redis, NEW);
     proxy.config.clone().store(&with_login(&redis.url(), &format!("proxy:{NEW}"))).write();
     proxy.sighup();
     proxy.wait_log_text("the store accepts the new credentials");
-    proxy.wait_until("the reload is counted", || reloads("ok"));
+    proxy.wait_until("the reload is counted", is_reloaded);
     reconnect(&redis, &proxy, &bystander);
     assert_eq!(proxy.log_count("require a restart"), 0);
     finish(&proxy, bystander, &upstream);

@@ -243,7 +243,7 @@ fn completion_with_lost_reply_is_retried() {
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     // Match the write to this record, because the periodic checks also run scripts.
-    relay.lose_reply_to(format!(":released:{{{}}}", only_record_key(&redis)).as_bytes());
+    relay.lose_reply_to(format!("{}\r\n$17\r\nI", only_record_key(&redis)).as_bytes());
     latch.open();
     let first = client.response();
     assert_eq!(first.status, 201);

@@ -118,7 +118,7 @@ fn operator_can_request_a_rebuild() {
     wait_index_complete(&proxy, 1.0);
     proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
-    redis.command(&["ZREM", INDEX, &id]);
+    redis.command(&["ZREMRANGEBYLEX", INDEX, &format!("[{id}"), &format!("({id}~")]);
     assert!(list_all(&proxy, "state=unknown").is_empty());
 
     assert_eq!(Req::new("POST", "/records/reindex").send(proxy.admin()).status, 401);

@@ -48,9 +48,9 @@ fn requests_cannot_inject_redis_commands() {
     let count = |command: &str| {
         commands.iter().filter(is_direct).filter(|line| line.contains(&format!("] \"{command}\" "))).count()
     };
-    // Two protected requests: a claim, an index update and a completion each.
+    // Two protected requests: a claim and a completion each. The first completion also sends its script.
     assert_eq!(count("set"), 2, "{commands:#?}");
-    assert_eq!(count("eval") + count("evalsha"), 4, "{commands:#?}");
+    assert_eq!((count("evalsha"), count("eval")), (2, 1), "{commands:#?}");
     assert!(commands.iter().all(|line| !line.contains("flushall")), "{commands:#?}");
     assert_eq!(redis.command(&["EXISTS", "bystander"]), ":1\r\n");
 }

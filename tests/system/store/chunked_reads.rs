@@ -98,7 +98,7 @@ async fn large_unknown_record_is_read_in_full() {
     server.command(&["CONFIG", "RESETSTAT"]);
     let stored = expect_conflict(store.swap(&mine.id, Expect::Absent, &claim(1, 2).acquire()).await).unwrap();
     assert!(stored.is_outcome_unknown() && stored.record.token == mine.token);
-    assert_eq!(calls(&server, "getrange"), 3, "expected one read each for the claim, the index and the age");
+    assert_eq!(calls(&server, "getrange"), 1, "only the head should be read");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -107,15 +107,13 @@ async fn response_is_not_read_unless_needed() {
     let store = open_redis(&server).await;
     let mine = claim(1, 1);
     insert_completed(&store, &mine, body(1 << 20)).await;
-    // This claim also removes the index entry. Later ones read the first chunk, and one byte for the index.
-    expect_conflict(store.swap(&mine.id, Expect::Absent, &claim(1, 2).acquire()).await);
     let other_request = claim(1, 2);
     let other_caller = Claim { caller: CallerTag([8; 32]), ..retry(&mine) };
     for other in [&other_request, &other_caller] {
         server.command(&["CONFIG", "RESETSTAT"]);
         let stored = expect_conflict(store.swap(&mine.id, Expect::Absent, &other.acquire()).await).unwrap().record;
         assert_eq!((stored.token, stored.fingerprint, stored.caller), (mine.token, mine.fingerprint, mine.caller));
-        assert_eq!((calls(&server, "set"), calls(&server, "getrange")), (1, 2));
+        assert_eq!((calls(&server, "set"), calls(&server, "getrange")), (1, 1));
     }
     server.command(&["CONFIG", "RESETSTAT"]);
     let other_token = token(9);

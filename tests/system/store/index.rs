@@ -92,6 +92,10 @@ async fn index_failure_changes_no_swap_and_is_repaired() {
             assert_eq!(indexed(&store).await, None);
             drop(store.rebuild_index(false).await);
         }
+        // The entries are all there, but a listing that cannot prune them gives up the index.
+        if fault.contains(&"-zrem") {
+            assert_eq!(indexed(&observer).await, Some(vec![before, during]));
+        }
         assert_eq!(indexed(&observer).await, None, "{fault:?}");
         drop(store.rebuild_index(false).await);
         store.ping().await.unwrap();

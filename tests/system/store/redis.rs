@@ -204,10 +204,9 @@ async fn invalid_value_is_never_treated_as_free() {
         corrupt(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
         corrupt(store.read(&mine.id).await.map(|_| SwapResult::Applied));
         for write in [mine.acquire(), mine.renew(), complete(mine, "x"), mark_unknown(mine), Write::Delete] {
-            // Even the right token cannot change the value. The exception is a truncated payload, which only a full
-            // decode detects: its owner can still overwrite it.
-            let known = if mine.id == truncated.id { token(9) } else { mine.token };
-            for token in [token(9), known] {
+            // The owner of a claim can overwrite it, even if other parts of it are damaged.
+            let is_claim = [&future, &foreign, &truncated, &no_ttl].iter().any(|other| other.id == mine.id);
+            for token in [token(9), if is_claim { token(9) } else { mine.token }] {
                 for expect in [Expect::HeldBy(token), Expect::OutcomeUnknown(token), Expect::AnyState(token)] {
                     corrupt(store.swap(&mine.id, expect, &write.clone()).await);
                 }
@@ -315,8 +314,9 @@ async fn revoked_permission_stops_claims_until_restored() {
         let (running, new) = (claim(1, 1), claim(2, 1));
         expect_applied(store.swap(&running.id, Expect::Absent, &running.acquire()).await);
         set_user(&server, "oncegate", &format!("{REQUIRED_ACL} {lost}"));
-        // `SET` is still allowed, so new claims would succeed but could never be completed.
-        let swapped = store.swap(&running.id, Expect::HeldBy(running.token), &complete(&running, "paid")).await;
+        // `SET` is still allowed, so new claims would succeed but could not be renewed, and in most cases not completed.
+        let write = if lost == "-pttl" { running.renew() } else { complete(&running, "paid") };
+        let swapped = store.swap(&running.id, Expect::HeldBy(running.token), &write).await;
         assert!(matches!(swapped, Err(StoreError::Refused(_))), "{lost}: {swapped:?}");
         for _ in 0..3 {
             let swapped = store.swap(&new.id, Expect::Absent, &new.acquire()).await;

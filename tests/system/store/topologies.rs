@@ -37,8 +37,10 @@ async fn repeated_claim_waits_for_replicas() {
     let repeated = with_wait.swap(&mine.id, Expect::Absent, &mine.acquire()).await;
     assert!(matches!(repeated, Err(StoreError::Indeterminate(_))), "{repeated:?}");
     // A conflict with another owner's record does not wait for replicas.
-    let other =
-        poll_until(async || with_wait.swap(&mine.id, Expect::HeldBy(token(9)), &complete(&mine, "x")).await.ok()).await;
+    let other = poll_until(async || {
+        with_wait.swap(&mine.id, Expect::HeldBy(token(9)), &complete(&claim(1, 9), "x")).await.ok()
+    })
+    .await;
     assert_eq!(expect_conflict(Ok(other)).unwrap().record.token, mine.token);
     redis.replicas[0].resume();
     let stored = poll_until(async || with_wait.swap(&mine.id, Expect::Absent, &mine.acquire()).await.ok()).await;

@@ -91,7 +91,6 @@ impl RedisBackend {
                 Err(error) => return Err(error.for_existing_record()),
             }
         }
-        self.monitor.recent_claims().add(id, conns.id(), record.retention);
         if shard.is_none() {
             Box::pin(self.index.add(id, redis_key)).await;
         }

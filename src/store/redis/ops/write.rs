@@ -10,7 +10,10 @@ use super::{
     scripts::{EvalMode, Script},
 };
 use crate::{
-    idempotency::{RecordId, codec, swap::Condition},
+    idempotency::{
+        RecordId, codec,
+        swap::{Condition, Phase},
+    },
     store::{
         StoreError,
         backend::{Change, HEAD_LEN, Written},
@@ -19,6 +22,7 @@ use crate::{
 };
 
 static WRITE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/write.lua")));
+static REPLACE_CLAIM: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/replace_claim.lua")));
 static DELETE_UNREADABLE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/delete_unreadable.lua")));
 
@@ -35,8 +39,24 @@ pub(crate) struct ConditionalWrite<'a> {
 impl ConditionalWrite<'_> {
     pub(crate) async fn run(&self, conns: &NodeConnections, mode: EvalMode) -> Result<Written, StoreError> {
         let is_large = self.change.row.as_ref().is_some_and(|row| row.bytes.len() > HEAD_LEN);
-        let reply = WRITE.call(&mut conns.connection(is_large), mode, 1, |command| self.add_to(command)).await?;
-        parse(self.id, reply)
+        let mut connection = conns.connection(is_large);
+        if let (Some(row), Some(token), EvalMode::ByHash) = (&self.change.row, self.when.token, mode)
+            && [Phase::Running, Phase::LeaseExpired].iter().all(|phase| self.when.phases.contains(phase))
+            && self.when.min_unknown_for.is_zero()
+            && !self.change.tombstone
+        {
+            let mut state_and_token = [codec::STATE_CLAIMED; 17];
+            state_and_token[1..].copy_from_slice(&token.0);
+            let arguments = |command: &mut Cmd| {
+                let retention_ms = codec::millis(row.record.retention);
+                command.arg(self.redis_key).arg(&state_and_token[..]).arg(&row.bytes[..]).arg(retention_ms);
+            };
+            if REPLACE_CLAIM.call(&mut connection, mode, 1, arguments).await? == Value::Int(1) {
+                return Ok(Written::Changed);
+            }
+        }
+        // Boxed because it is rare.
+        parse(self.id, Box::pin(WRITE.call(&mut connection, mode, 1, |command| self.add_to(command))).await?)
     }
 
     fn add_to(&self, command: &mut Cmd) {
