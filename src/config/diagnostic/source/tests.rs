@@ -20,11 +20,11 @@ fn positions_are_one_based_and_count_characters() {
 
 #[test]
 fn span_is_clipped_to_its_first_line() {
-    let source = Source::new("a", "first\r\nignore = [\n  1,\n]\n");
+    let source = Source::new("a", "[log]\r\nignore = [\n  1,\n]\n");
     assert_eq!(source.line(&(7..13)), ("ignore = [", 0..6));
     assert_eq!(source.line(&(16..24)), ("ignore = [", 9..10));
-    assert_eq!(source.line(&(5..7)), ("first", 5..5));
-    assert_eq!(source.line(&(24..24)), ("]", 1..1));
+    assert_eq!(source.line(&(5..7)), ("[log]", 5..5));
+    assert_eq!(source.line(&(24..24)), ("*", 1..1));
     assert_eq!(source.line(&(25..25)), ("", 0..0));
 }
 
