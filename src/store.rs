@@ -1,4 +1,4 @@
-//! Record storage: one [`Store`] over a memory, embedded or Redis [`Backend`].
+//! Record storage: one [`Store`] over a memory, embedded, PostgreSQL or Redis [`Backend`].
 //!
 //! A store provides compare-and-swap on records with expiry. It contains no policy: [`crate::idempotency`] decides what
 //! to write and how to respond when the store fails.
@@ -44,6 +44,7 @@ pub mod inspect;
 pub mod listing;
 pub mod memory;
 mod open;
+mod postgres;
 pub mod redis;
 pub mod retry;
 mod rows;
@@ -60,7 +61,10 @@ pub use self::{
     health::Health,
     listing::{Cursor, IndexProgress, ListedRecord, Page},
     open::{open, open_backend, open_or_retry, open_with_budget},
-    settings::{ClusterAddress, Location, QUARANTINE, RedisAddress, RedisEndpoint, SentinelAddress, Settings},
+    settings::{
+        ClusterAddress, Location, PostgresAddress, PostgresTls, QUARANTINE, RedisAddress, RedisEndpoint,
+        SentinelAddress, Settings,
+    },
 };
 
 /// How many times a read starts over because its large record was replaced.

@@ -162,6 +162,11 @@ impl Client {
         Arc::clone(&self.config)
     }
 
+    /// Returns [`ClientSettings::server_name`].
+    pub(crate) fn server_name(&self) -> Option<&str> {
+        self.settings.server_name.as_deref()
+    }
+
     /// Performs a TLS handshake with `host` over `stream`.
     ///
     /// # Errors

@@ -9,12 +9,14 @@ use crate::store::{
     unresolved,
 };
 
-/// Reads the index in Redis, which works even if no instance is running. Returns `None` if Redis is unusable, and for
-/// the stores that only the running instance can open.
+/// Reads the index on the server, which works even if no instance is running. Returns `None` if the server is unusable,
+/// and for the stores that only the running instance can open.
 pub async fn check_store(settings: &store::Settings) -> Option<Finding> {
     match settings.location {
         Location::Memory | Location::File(_) => None,
-        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
+        // Opening it would create the schema. Without stored settings, no instance has enforced a key.
+        Location::Postgres(_) if !matches!(store::inspect::read_settings(settings).await, Ok(Some(_))) => None,
+        Location::Postgres(_) | Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
             // Nothing needs to be replicated, and waiting for replicas would leave a key behind.
             let store = store::open(&store::Settings { wait_replicas: 0, ..settings.clone() }).await.ok()?;
             let (totals, is_complete) = unresolved::count(&*store).await;

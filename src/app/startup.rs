@@ -258,6 +258,9 @@ fn store_address(location: &Location) -> String {
     match location {
         Location::Memory => String::new(),
         Location::File(path) => path.display().to_string(),
+        Location::Postgres(postgres) => {
+            format!("{}/{}", format_addresses(&postgres.hosts), postgres.database.as_deref().unwrap_or_default())
+        }
         Location::Redis(redis) => match &redis.endpoint {
             RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => {
                 format!("{}/{}", format_host_port(host, *port), redis.database)

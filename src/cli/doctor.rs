@@ -27,9 +27,10 @@ const LIMITS: Limits = Limits { timeout: Duration::from_secs(3), max_body_bytes:
 /// Prints one line per check and suggests a fix for each problem. Run it as the same user as oncegate.
 ///
 /// Connects to the upstream without sending a request. For Redis, checks the version, role, eviction policy,
-/// persistence, replicas, clock, memory, ACL and latency, including on failover candidates. For the embedded store,
-/// checks the file, free space and sync time. Test writes are removed afterwards. Also checks certificates, unknown
-/// outcomes and the readiness of a running instance.
+/// persistence, replicas, clock, memory, ACL and latency, including on failover candidates. For PostgreSQL, checks the
+/// version, role, fsync, schema, privileges and standbys. For the embedded store, checks the file, free space and sync
+/// time. Test writes are removed afterwards. Also checks certificates, unknown outcomes and the readiness of a running
+/// instance.
 ///
 /// Exits with 0 if no check fails, 1 if one does, 69 if the store or upstream is unreachable, and 78 if the
 /// configuration is invalid.
@@ -78,7 +79,7 @@ fn check_config(name: &str, warnings: &[Diagnostic]) -> Vec<Finding> {
     results
 }
 
-/// Counts unknown records in Redis, or else through the running instance. Returns `None` if neither is available.
+/// Counts unknown records in a shared store, or else through the running instance. Returns `None` if neither works.
 async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
     if let Some(finding) = doctor_unknown::check_store(&settings.store).await {
         return Some(finding);

@@ -42,7 +42,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "ADDR|off", requires = "upstream", conflicts_with = "config")]
     admin: Option<String>,
 
-    /// Record store: file:PATH, memory: or redis://HOST:PORT/DB (store.url) [default: file:oncegate.db]
+    /// Record store: file:PATH, memory:, postgres://USER:PASS@HOST/DB or redis://HOST:PORT/DB (store.url)
+    /// [default: file:oncegate.db]
     ///
     /// For Sentinel and Cluster URLs, also set ONCEGATE_WAIT_REPLICAS (store.wait_replicas).
     #[arg(long, value_name = "URL", requires = "upstream", conflicts_with = "config")]
@@ -60,7 +61,8 @@ pub(super) struct Args {
     ///
     /// A retry of a request whose record ID changes can execute again. Running instances keep their settings.
     ///
-    /// On Redis, a change of `store.namespace` is not detected: the new namespace is empty, so retries execute again.
+    /// On PostgreSQL and Redis, a change of `store.namespace` is not detected: the new namespace is empty, so retries
+    /// execute again.
     #[arg(long)]
     accept_config_change: bool,
 }

@@ -147,9 +147,10 @@ pub(super) struct Upstream {
 /// The `[store]` section: storage for idempotency records.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Store {
-    /// Store location: `file:PATH` (embedded, durable), `memory:` (lost on exit), or a `redis://`, `redis+unix:`,
-    /// `redis+sentinel://` or `redis+cluster://` URL. For TLS, use `rediss://`, `rediss+sentinel://` or
-    /// `rediss+cluster://`. Credentials from `${file:PATH}` are read again for each new connection.
+    /// Store location: `file:PATH` (embedded, durable), `memory:` (lost on exit), or a `postgres://`, `redis://`,
+    /// `redis+unix:`, `redis+sentinel://` or `redis+cluster://` URL. For Redis with TLS, use `rediss://`,
+    /// `rediss+sentinel://` or `rediss+cluster://`. Credentials from `${file:PATH}` are read again for each new
+    /// connection.
     #[schemars(extend("default" = "file:oncegate.db"))]
     pub(super) url: Located<Location>,
     /// Separates deployments in one store. Instances with the same store and namespace share their records. 1 to 64
@@ -191,7 +192,8 @@ pub(super) struct Store {
     /// Sentinel credentials: `USER:PASS` or `:PASS`. The credentials in `url` are used for Redis itself.
     #[schemars(extend("default" = ""))]
     pub(super) sentinel_auth: Located<Option<Credentials>>,
-    /// TLS settings for the `rediss` schemes. For Sentinel and Cluster, setting any key here also enables TLS.
+    /// TLS settings for PostgreSQL and the `rediss` schemes. For PostgreSQL, Sentinel and Cluster, setting any key here
+    /// also enables TLS.
     pub(super) tls: ClientTls,
 }
 

@@ -26,7 +26,7 @@ impl CredentialTemplates {
 
     pub(super) fn into_rotation(self, store: &file::Store) -> Rotation {
         let loaded = store.url.value.clone();
-        let redis = source("store.url", self.url, move |location: Location| {
+        let url = source("store.url", self.url, move |location: Location| {
             // Credentials for another server must not be sent to this one.
             if location.has_same_address(&loaded) {
                 Ok(location.credentials())
@@ -37,7 +37,7 @@ impl CredentialTemplates {
         let sentinel = source("store.sentinel_auth", self.sentinel_auth, |credentials: Option<Credentials>| {
             Ok(credentials.unwrap_or_default())
         });
-        Rotation { redis, sentinel }
+        Rotation { url, sentinel }
     }
 }
 

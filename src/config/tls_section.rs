@@ -17,7 +17,7 @@ use crate::tls::{
     server::{self, ClientAuth, Server, ServerSettings},
 };
 
-/// The `store.tls` table: TLS for connections to Redis.
+/// The `store.tls` table: TLS for connections to PostgreSQL or Redis.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct ClientTls {
     /// PEM file with the CAs that verify the server. Empty uses the system CAs.

@@ -3,6 +3,7 @@
 
 pub(super) mod encryption_key;
 pub(super) mod outcome;
+mod postgres_url;
 pub(super) mod store_url;
 pub(super) mod strings;
 pub(super) mod units;

@@ -99,8 +99,9 @@ listen = "127.0.0.1:8080"
 url = "http://127.0.0.1:9000"
 
 [store]
-# The embedded store keeps records in a local file and supports one instance. Several instances need Redis 7.0 or later
-# with `appendonly yes` and `maxmemory-policy noeviction`: "redis://HOST:6379/0".
+# The embedded store keeps records in a local file and supports one instance. Several instances need PostgreSQL 14 or
+# later ("postgres://USER:PASS@HOST/DB"), or Redis 7.0 or later with `appendonly yes` and `maxmemory-policy noeviction`
+# ("redis://HOST:6379/0").
 url = "file:oncegate.db"
 
 # Rules for requests that match no route. Routes inherit them.

@@ -1,4 +1,4 @@
-//! Redis credentials, and their rotation while oncegate is running.
+//! Store credentials, and their rotation while oncegate is running.
 //!
 //! A secret file and the server never change at the same moment, and the file may be read while it is being written. A
 //! new connection therefore tries the newest credentials first, and then those that worked before.
@@ -12,10 +12,10 @@ use std::{
 /// During a rotation, the nodes of one deployment may accept either the old or the new credentials.
 const MAX_ACCEPTED: usize = 2;
 
-/// A Redis username and password.
+/// A username and password.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// ACL user; `None` is `default`.
+    /// The user. For Redis, `None` is `default`.
     pub username: Option<String>,
     /// Password.
     pub password: Option<String>,
@@ -36,7 +36,7 @@ pub type CredentialReader = Arc<dyn Fn() -> Result<Credentials, String> + Send +
 #[derive(Clone, Debug, Default)]
 pub struct Rotation {
     /// For `store.url`.
-    pub redis: CredentialSource,
+    pub url: CredentialSource,
     /// For `store.sentinel_auth`.
     pub sentinel: CredentialSource,
 }

@@ -96,7 +96,7 @@ pub enum OpenError {
     /// Another process uses the file (exit code 73).
     #[error(
         "the store {} is in use by another process. Only one oncegate may use an embedded store: stop the other \
-         process, or use Redis (store.url = \"redis://…\") to run several instances", .0.display()
+         process, or set store.url to PostgreSQL or Redis to run several instances", .0.display()
     )]
     InUse(PathBuf),
     /// The file cannot be opened or created, or is not a store (exit code 73).
@@ -108,7 +108,7 @@ pub enum OpenError {
         #[source]
         source: BoxError,
     },
-    /// Redis is reachable but has the wrong version, role, eviction policy or credentials (exit code 69).
+    /// The server is reachable but has the wrong version, role, settings, schema or credentials (exit code 69).
     #[error("{0}")]
     Unusable(String),
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{BoxError, Location, Rotation, Settings, embedded, redis};
+use super::{BoxError, Location, Rotation, Settings, embedded, postgres, redis};
 
 /// The result of one diagnostic check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,16 +59,21 @@ pub async fn inspect(settings: &Settings) -> Vec<Finding> {
             "set store.url = \"file:oncegate.db\" for a durable store",
         )],
         Location::File(path) => embedded::inspect(path, settings.max_size),
+        Location::Postgres(address) => postgres::inspect(settings, address).await,
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => redis::inspect(settings).await,
     }
 }
 
-/// Logs in to each Redis primary with exactly the credentials in `settings`. Does nothing for other stores.
+/// Logs in to each primary with exactly the credentials in `settings`. Does nothing for a store without a server.
 ///
 /// # Errors
 /// Returns a message without secrets if a server rejects the credentials or cannot be reached.
 pub async fn check_credentials(settings: Settings) -> Result<(), String> {
-    redis::check_credentials(&Settings { rotation: Rotation::default(), ..settings }).await
+    let settings = Settings { rotation: Rotation::default(), ..settings };
+    if let Location::Postgres(address) = &settings.location {
+        return postgres::check_credentials(&settings, address).await;
+    }
+    redis::check_credentials(&settings).await
 }
 
 /// Returns the value of [`Store::swap_settings`](super::Store::swap_settings) without opening the store.
@@ -79,6 +84,7 @@ pub async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxErro
     match &settings.location {
         Location::Memory => Ok(None),
         Location::File(path) => embedded::read_settings(path),
+        Location::Postgres(address) => postgres::read_settings(settings, address).await,
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
             Box::pin(redis::read_settings(settings)).await
         }

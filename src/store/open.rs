@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::{runtime::Handle, task::spawn_blocking, time::sleep};
 
-use super::{Backend, Location, OpenError, Settings, Store, embedded, memory::MemoryBackend, redis::RedisBackend};
+use super::{
+    Backend, Location, OpenError, Settings, Store, embedded, memory::MemoryBackend, postgres::PostgresBackend,
+    redis::RedisBackend,
+};
 use crate::runtime::memory_budget::MemoryBudget;
 
 /// The delay between the attempts of [`open_or_retry`], which doubles after each failure.
@@ -25,6 +28,7 @@ pub async fn open_backend(settings: &Settings, workers: &Arc<[Handle]>) -> Resul
             let opened = spawn_blocking(move || embedded::open(&file, timeout, max_size)).await;
             Box::new(opened.map_err(|error| OpenError::File { path: path.clone(), source: error.into() })??)
         }
+        Location::Postgres(address) => Box::new(Box::pin(PostgresBackend::open(settings, address)).await?),
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
             Box::new(RedisBackend::open(settings, workers).await?)
         }

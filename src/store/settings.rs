@@ -13,7 +13,7 @@ use crate::{
 pub struct Settings {
     /// The backend and its address.
     pub location: Location,
-    /// The prefix of every Redis key. Also an input to record IDs.
+    /// The prefix of every Redis key, or a column in PostgreSQL. Also an input to record IDs.
     pub namespace: String,
     /// The timeout for one operation.
     pub timeout: Duration,
@@ -29,7 +29,7 @@ pub struct Settings {
     pub max_size: u64,
     /// How long claims are suspended after data loss.
     pub quarantine: Duration,
-    /// The TLS client configuration for Redis, if enabled.
+    /// The TLS client configuration, if the server's certificate is to be verified.
     pub tls: Option<tls::Client>,
     /// The number of Redis replicas that must acknowledge each claim and outcome.
     pub wait_replicas: u32,
@@ -58,7 +58,7 @@ impl Settings {
             return;
         }
         (self.location, self.sentinel_auth) = (new.location.clone(), new.sentinel_auth.clone());
-        self.rotation.redis.reload(new.location.credentials(), &new.rotation.redis);
+        self.rotation.url.reload(new.location.credentials(), &new.rotation.url);
         self.rotation.sentinel.reload(new.sentinel_auth.clone().unwrap_or_default(), &new.rotation.sentinel);
     }
 }
@@ -73,6 +73,8 @@ pub enum Location {
     Memory,
     /// `file:PATH`, already resolved against the configuration file's folder.
     File(PathBuf),
+    /// `postgres://…` or `postgresql://…`
+    Postgres(PostgresAddress),
     /// `redis://…`, `rediss://…` or `redis+unix:PATH`
     Redis(RedisAddress),
     /// `redis+sentinel://…` or `rediss+sentinel://…`
@@ -88,6 +90,7 @@ impl Location {
         match self {
             Self::Memory => "memory",
             Self::File(_) => "file",
+            Self::Postgres(_) => "postgres",
             Self::Redis(_) => "redis",
             Self::Sentinel(_) => "redis+sentinel",
             Self::Cluster(_) => "redis+cluster",
@@ -112,11 +115,46 @@ impl Location {
             Self::Redis(address) => {
                 Credentials { username: address.username.take(), password: address.password.take() }
             }
+            Self::Postgres(address) => std::mem::take(&mut address.credentials),
             Self::Sentinel(address) => std::mem::take(&mut address.credentials),
             Self::Cluster(address) => std::mem::take(&mut address.credentials),
         };
         (self, credentials)
     }
+}
+
+/// The address of a PostgreSQL database, and the options in its URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PostgresAddress {
+    /// The hosts and ports among which to find the primary. A host that starts with `/` is a socket's directory.
+    pub hosts: Vec<(String, u16)>,
+    /// The database. `None` is the one named after the user.
+    pub database: Option<String>,
+    /// The role and its password. Without a role, the operating system's user name is sent.
+    pub credentials: Credentials,
+    /// `sslmode`, which does not apply to Unix sockets.
+    pub tls: PostgresTls,
+    /// `channel_binding=require`
+    pub requires_channel_binding: bool,
+    /// `target_session_attrs=read-write`
+    pub requires_writes: bool,
+    /// `application_name`
+    pub application_name: String,
+    /// `connect_timeout`: the time allowed for each host.
+    pub connect_timeout: Option<Duration>,
+    /// `pool_max_conns`: the most connections that one instance opens.
+    pub max_connections: usize,
+}
+
+/// Whether connections to PostgreSQL use TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PostgresTls {
+    /// Never.
+    Disable,
+    /// If the server offers it, without verification. Like `Verify` if `[store.tls]` is set.
+    Prefer,
+    /// Always, with the certificate and the host name verified.
+    Verify,
 }
 
 /// The address of a Redis primary managed by Sentinel.

@@ -84,7 +84,7 @@ impl Metrics {
             certificates: register(
                 &mut registry,
                 "oncegate_tls_certificate_expiry_timestamp_seconds",
-                "Unix time at which a certificate presented to clients, the upstream or Redis expires",
+                "Unix time at which a certificate presented to clients, the upstream or the store expires",
             ),
             pending_writes: register(
                 &mut registry,

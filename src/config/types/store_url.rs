@@ -2,7 +2,10 @@
 //!
 //! Error messages never quote the input, because any part of a malformed URL may be a password.
 
-use super::strings::{parse_host_port, parse_socket_path};
+use super::{
+    postgres_url,
+    strings::{parse_host_port, parse_socket_path},
+};
 use crate::{
     config::{
         suggest::closest_match,
@@ -11,9 +14,11 @@ use crate::{
     store::{ClusterAddress, Credentials, Location, RedisAddress, RedisEndpoint, SentinelAddress},
 };
 
-const SCHEMES: [&str; 9] = [
+const SCHEMES: [&str; 11] = [
     "file",
     "memory",
+    "postgres",
+    "postgresql",
     "redis",
     "rediss",
     "redis+unix",
@@ -24,12 +29,12 @@ const SCHEMES: [&str; 9] = [
 ];
 
 impl FromText for Location {
-    const EXPECTED: &'static str = "a URL like \"file:oncegate.db\", \"memory:\" or \"redis://127.0.0.1:6379/0\"";
+    const EXPECTED: &'static str = "a URL like \"file:oncegate.db\", \"postgres://HOST/DB\" or \"redis://HOST:6379/0\"";
     const ERRORS_OMIT_INPUT: bool = true;
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         let Some((scheme, rest)) = text.split_once(':') else {
-            let hint = "use `file:PATH`, `memory:`, `redis://HOST:PORT/DB` or `redis+unix:PATH`";
+            let hint = "use `file:PATH`, `memory:`, `postgres://USER:PASSWORD@HOST/DB` or `redis://HOST:PORT/DB`";
             return Err(ParseError::new("the URL has no scheme").hint(hint));
         };
         match scheme {
@@ -42,6 +47,7 @@ impl FromText for Location {
                 }
                 Ok(Self::File(path.into()))
             }
+            "postgres" | "postgresql" => postgres_url::parse(rest).map(Self::Postgres),
             "redis" | "rediss" => parse_redis_tcp(scheme, rest).map(Self::Redis),
             "redis+unix" => parse_redis_unix(rest).map(Self::Redis),
             "redis+sentinel" | "rediss+sentinel" => parse_sentinel(scheme, rest).map(Self::Sentinel),
@@ -217,8 +223,8 @@ fn parse_database(text: &str) -> Result<u32, ParseError> {
     number.ok_or_else(|| ParseError::new("invalid database number").hint("use a number, such as 0"))
 }
 
-fn percent_decode(text: &str) -> Result<String, ParseError> {
-    let invalid = || ParseError::new("invalid percent-encoding in the user or password").hint("write a `%` as `%25`");
+pub(super) fn percent_decode(text: &str) -> Result<String, ParseError> {
+    let invalid = || ParseError::new("invalid percent-encoding in the URL").hint("write a `%` as `%25`");
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&byte, after)) = rest.split_first() {

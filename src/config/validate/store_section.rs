@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::{
     config::{file, report::Report, value::Span},
     idempotency::{HashKey, StoreKey},
-    store::{Location, QUARANTINE, RedisEndpoint, Rotation, Settings},
+    store::{Location, PostgresTls, QUARANTINE, RedisEndpoint, Rotation, Settings},
     tls,
 };
 
@@ -56,7 +56,7 @@ fn resolve_location(location: &Location, base_dir: &Path) -> Location {
     match location {
         Location::Memory => Location::Memory,
         Location::File(path) => Location::File(base_dir.join(path)),
-        Location::Sentinel(_) | Location::Cluster(_) => location.clone(),
+        Location::Postgres(_) | Location::Sentinel(_) | Location::Cluster(_) => location.clone(),
         Location::Redis(address) => {
             let mut address = address.clone();
             if let RedisEndpoint::Unix(path) = &address.endpoint {
@@ -75,6 +75,12 @@ fn resolve_store_tls(store: &file::Store, base_dir: &Path, report: &mut Report) 
     let tls_span = store.tls.first_set_span();
     let (is_redis, is_sentinel, uses_tls) = match &store.url.value {
         Location::Memory | Location::File(_) => (false, false, false),
+        Location::Postgres(address) => {
+            let has_tcp = address.hosts.iter().any(|(host, _)| !host.starts_with('/'));
+            let is_wanted =
+                address.tls == PostgresTls::Verify || address.tls == PostgresTls::Prefer && tls_span.is_some();
+            (false, false, has_tcp && is_wanted)
+        }
         Location::Redis(address) => (true, false, matches!(address.endpoint, RedisEndpoint::Tls(..))),
         Location::Sentinel(address) => (true, true, address.tls || tls_span.is_some()),
         Location::Cluster(address) => (true, false, address.tls || tls_span.is_some()),
@@ -103,7 +109,11 @@ fn resolve_store_tls(store: &file::Store, base_dir: &Path, report: &mut Report) 
         return store.tls.build_client("store.tls", base_dir, report);
     }
     if let Some(span) = tls_span {
-        report_unused(span, "tls", "remove it, or connect with TLS: `rediss://HOST:PORT/DB`");
+        report_unused(
+            span,
+            "tls",
+            "remove it, or connect with TLS: `rediss://HOST:PORT/DB` or `postgres://HOST/DB?sslmode=verify-full`",
+        );
     }
     None
 }

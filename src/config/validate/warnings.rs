@@ -165,7 +165,7 @@ fn check_certificates(file: &ConfigFile, settings: &Settings, report: &mut Repor
             "store.tls.cert",
             store,
             &file.store.tls.cert,
-            "Redis rejects an invalid certificate and new keys get 503; replace the file and restart",
+            "the store rejects an invalid certificate and new keys get 503; replace the file and restart",
         ),
     ] {
         let Some(validity) = validity else { continue };
@@ -194,7 +194,7 @@ fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, report: &mu
             report.warning(span(), "the `memory:` store is for development and tests only").hint(hint);
         }
         Location::File(_) if env("KUBERNETES_SERVICE_HOST").is_some() => {
-            let hint = "use a persistent volume with one replica and `strategy: Recreate`, or use Redis";
+            let hint = "use a persistent volume with one replica and `strategy: Recreate`, or use PostgreSQL or Redis";
             let message = "the embedded store cannot be shared between Kubernetes pods";
             report.warning(span(), message).hint(hint);
         }
@@ -204,12 +204,16 @@ fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, report: &mu
             let message = "a Redis failover can lose unreplicated records, and their retries would execute again";
             report.warning(span(), message).hint(hint);
         }
-        Location::File(_) | Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {}
+        Location::File(_)
+        | Location::Postgres(_)
+        | Location::Redis(_)
+        | Location::Sentinel(_)
+        | Location::Cluster(_) => {}
     }
     if is_remote(&settings.store.location) && settings.store.keys.primary().is_none() {
         let hint = "generate two keys with `openssl rand -base64 32`, and set `hash_key` and `encryption_key = \
              \"${file:/run/secrets/oncegate.key}\"`";
-        let message = "responses are stored unencrypted in a remote Redis";
+        let message = "responses are stored unencrypted in a remote store";
         report.warning(span(), message).hint(hint);
     }
 }
@@ -222,6 +226,9 @@ fn is_remote(location: &Location) -> bool {
             RedisEndpoint::Tcp(host, _) | RedisEndpoint::Tls(host, _) => !is_loopback(host),
             RedisEndpoint::Unix(_) => false,
         },
+        Location::Postgres(address) => {
+            !address.hosts.iter().all(|(host, _)| host.starts_with('/') || is_loopback(host))
+        }
         Location::Sentinel(address) => !address.sentinels.iter().all(|(host, _)| is_loopback(host)),
         Location::Cluster(address) => !address.seeds.iter().all(|(host, _)| is_loopback(host)),
     }

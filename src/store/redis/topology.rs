@@ -92,7 +92,7 @@ impl Topology {
                 let cluster = Cluster::start(&address.seeds, options, requirements, store_timeout);
                 return Ok(Self::Cluster(Box::new(cluster)));
             }
-            Location::Memory | Location::File(_) => {
+            Location::Memory | Location::File(_) | Location::Postgres(_) => {
                 return Err(OpenError::Unusable("store.url is not a Redis URL".to_owned()));
             }
         };

@@ -230,7 +230,7 @@ pub enum CertificateRole {
     /// The client certificate presented to the upstream.
     #[strum(serialize = "upstream.tls")]
     Upstream,
-    /// The client certificate presented to Redis.
+    /// The client certificate presented to the store.
     #[strum(serialize = "store.tls")]
     Store,
 }

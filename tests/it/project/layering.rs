@@ -69,7 +69,7 @@ fn impurities(text: &str) -> BTreeSet<String> {
     let code = code(text);
     let paths = paths(&code);
     let words = WORDS.into_iter().filter(|word| has_word(&code, word)).map(str::to_owned);
-    let roots = ["redis", "rusqlite"]
+    let roots = ["redis", "rusqlite", "tokio_postgres"]
         .into_iter()
         .filter(|root| paths.iter().any(|path| path.split("::").next() == Some(*root)));
     // IP address types perform no I/O.

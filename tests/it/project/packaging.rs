@@ -287,7 +287,7 @@ fn compose_exposes_only_the_proxy() {
     // The example cannot include an encryption key, so this one warning is expected.
     let warnings = loaded.warnings.iter().filter(|diagnostic| diagnostic.severity != Severity::Note);
     let warnings: Vec<_> = warnings.map(|diagnostic| diagnostic.message.as_str()).collect();
-    assert_eq!(warnings, ["responses are stored unencrypted in a remote Redis"]);
+    assert_eq!(warnings, ["responses are stored unencrypted in a remote store"]);
     // The admin port is published on loopback only.
     let listen = listen_port(&loaded);
     assert_eq!(

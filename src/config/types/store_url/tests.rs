@@ -79,8 +79,8 @@ fn invalid_url_errors_omit_password() {
         ("redis://:hun@ter2@a", "the password contains an unencoded `@` or `:`"),
         ("redis://:hun/ter2@a", "the user or password contains an unencoded `/`"),
         ("redis://:hun?ter2@a", "the URL must not have a query or fragment"),
-        ("redis://:hunter%2@a", "invalid percent-encoding in the user or password"),
-        ("redis://:%FF@a", "invalid percent-encoding in the user or password"),
+        ("redis://:hunter%2@a", "invalid percent-encoding in the URL"),
+        ("redis://:%FF@a", "invalid percent-encoding in the URL"),
         ("redis://a/x", "invalid database number"),
         ("redis://a/99999999999", "invalid database number"),
         ("redis://a/-1", "invalid database number"),
@@ -103,7 +103,7 @@ fn invalid_url_errors_omit_password() {
         ("redis+cluster://", "the URL has no valid HOST:PORT"),
         ("redis+cluster://a/1", "Redis Cluster supports only database 0"),
         ("redis+cluster://:hun@ter2@a", "the password contains an unencoded `@` or `:`"),
-        ("postgres://a", "unsupported URL scheme"),
+        ("mysql://a", "unsupported URL scheme"),
         ("hunter2:x", "unsupported URL scheme"),
     ] {
         assert_eq!(parse(text), Err(message.to_owned()), "{text}");

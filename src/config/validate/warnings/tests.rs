@@ -34,7 +34,7 @@ fn ordinary_configs_have_no_warnings() {
 
 #[test]
 fn warns_about_unencrypted_remote_redis() {
-    let expected = ["6:7: responses are stored unencrypted in a remote Redis"];
+    let expected = ["6:7: responses are stored unencrypted in a remote store"];
     assert_eq!(warnings_for("[store]\nurl = \"redis://redis\""), expected);
     assert_eq!(warnings_for("[store]\nurl = \"redis://10.0.0.1\"\nencryption_key = [\"\"]"), expected);
     for remote in

@@ -54,11 +54,11 @@ impl ConnectOptions {
             Location::Redis(address) => (TopologyKind::Standalone, address.database),
             Location::Sentinel(address) => (TopologyKind::Sentinel, address.database),
             Location::Cluster(_) => (TopologyKind::Cluster, 0),
-            Location::Memory | Location::File(_) => (TopologyKind::Standalone, 0),
+            Location::Memory | Location::File(_) | Location::Postgres(_) => (TopologyKind::Standalone, 0),
         };
         Self {
             credentials: settings.location.credentials(),
-            credential_source: settings.rotation.redis.clone(),
+            credential_source: settings.rotation.url.clone(),
             database,
             tls: settings.tls.clone(),
             wait_replicas: settings.wait_replicas,

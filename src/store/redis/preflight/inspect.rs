@@ -96,7 +96,7 @@ async fn discover(settings: &Settings) -> Result<Discovered, Vec<Finding>> {
                 Ok((primaries, vec![finding], node_options, requirements))
             }
         }
-        Location::Memory | Location::File(_) => Err(Vec::new()),
+        Location::Memory | Location::File(_) | Location::Postgres(_) => Err(Vec::new()),
     }
 }
 

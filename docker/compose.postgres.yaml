@@ -1,0 +1,66 @@
+# An example payments API with oncegate as its sidecar and PostgreSQL as the store. From this directory:
+#
+#   echo "POSTGRES_PASSWORD=$(openssl rand -hex 32)" >>.env
+#   docker compose -f compose.postgres.yaml up --build
+#
+# Apart from the store, this is the same as compose.yaml, which explains the services and how to try them.
+name: oncegate-postgres
+
+services:
+  pod:
+    extends: { file: compose.yaml, service: pod }
+
+  api:
+    extends: { file: compose.yaml, service: api }
+
+  oncegate:
+    image: oncegate
+    build:
+      context: ..
+    network_mode: "service:pod"
+    environment:
+      ONCEGATE_LISTEN: 0.0.0.0:8080
+      ONCEGATE_UPSTREAM: http://127.0.0.1:9000
+      ONCEGATE_STORE: "postgres://oncegate:${POSTGRES_PASSWORD:?set it in docker/.env}@postgres/oncegate"
+      ONCEGATE_ADMIN_TOKEN_FILE: /var/lib/oncegate/oncegate.token
+      ONCEGATE_ADMIN_TOKEN: "${ONCEGATE_ADMIN_TOKEN:-}"
+    volumes:
+      - state:/var/lib/oncegate
+    depends_on:
+      api:
+        condition: service_healthy
+      postgres:
+        condition: service_healthy
+    healthcheck:
+      test: ["CMD", "/oncegate", "healthcheck", "--ready"]
+      interval: 5s
+      timeout: 3s
+      retries: 3
+      start_period: 5s
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    # Must exceed server.shutdown_grace (25s).
+    stop_grace_period: 30s
+    restart: unless-stopped
+
+  # The default settings are durable. oncegate creates its schema on its first start.
+  postgres:
+    image: postgres:18-bookworm
+    environment:
+      POSTGRES_USER: oncegate
+      POSTGRES_PASSWORD: "${POSTGRES_PASSWORD:?set it in docker/.env}"
+    volumes:
+      - postgres:/var/lib/postgresql
+    healthcheck:
+      # Over TCP, because the temporary server that initializes the database listens only on its socket.
+      test: ["CMD", "pg_isready", "--host=127.0.0.1", "--username=oncegate"]
+      interval: 5s
+      timeout: 3s
+      retries: 5
+    restart: unless-stopped
+
+volumes:
+  ledger: {}
+  postgres: {}
+  state: {}

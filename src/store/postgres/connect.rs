@@ -1,0 +1,272 @@
+//! Opens a connection to the primary: tries each host and each known password, and checks the server.
+
+use std::{
+    io,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::time::timeout;
+use tokio_postgres::{
+    AsyncMessage, Client, Config, Error, Socket,
+    config::{ChannelBinding, SslMode},
+    error::Severity,
+    tls::MakeTlsConnect,
+};
+use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::server::{self, GUIDE, Server};
+use crate::{
+    store::{CredentialSource, Credentials, PostgresAddress, PostgresTls, Settings},
+    telemetry::log::with_sources,
+    tls,
+};
+
+/// The least default for `connect_timeout`. A login takes many round trips and starts a server process.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why no connection was opened. The messages contain no secrets.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConnectError {
+    /// The failure may end without a change of configuration.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The server rejected the login or the TLS handshake.
+    #[error("{0}")]
+    Rejected(String),
+    /// The server or its schema failed a check.
+    #[error("{0}")]
+    Unusable(String),
+}
+
+/// How a new connection treats the schema.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Schema {
+    /// Create it if it is missing, and check it.
+    Create,
+    /// Leave it to the caller.
+    Ignore,
+}
+
+/// An open connection. Dropping it closes the socket, even if a statement is running.
+pub(super) struct Connection {
+    pub(super) client: Client,
+    /// The state of the server when the connection was opened.
+    pub(super) server: Server,
+    warning: Warning,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// The latest warning from the server.
+type Warning = Arc<Mutex<Option<String>>>;
+
+impl Connection {
+    /// Returns the latest warning since the previous call. A statement's warnings arrive before its result.
+    pub(super) fn take_warning(&self) -> Option<String> {
+        self.warning.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+pub(super) struct Connector {
+    pub(super) address: PostgresAddress,
+    pub(super) tls: Tls,
+    /// `store.timeout`.
+    pub(super) timeout: Duration,
+    ssl_mode: SslMode,
+    credentials: CredentialSource,
+    schema: Schema,
+    /// Once set, a missing schema means that records were lost, so it is not created again.
+    has_seen_schema: AtomicBool,
+    /// The index of the host that worked last. It is tried first, so a dead host does not delay every connection.
+    primary: AtomicUsize,
+}
+
+impl Connector {
+    pub(super) fn new(settings: &Settings, address: &PostgresAddress, schema: Schema) -> Result<Self, ConnectError> {
+        let (client, ssl_mode) = match &settings.tls {
+            Some(client) => (client.clone(), SslMode::Require),
+            // Like libpq, `prefer` does not verify: an attacker could simply decline TLS.
+            None => (
+                tls::Client::new(tls::ClientSettings { unverified: true, ..Default::default() })
+                    .map_err(|error| ConnectError::Unusable(error.reason))?,
+                if address.tls == PostgresTls::Disable { SslMode::Disable } else { SslMode::Prefer },
+            ),
+        };
+        Ok(Self {
+            address: address.clone(),
+            tls: Tls {
+                inner: MakeRustlsConnect::new(Arc::unwrap_or_clone(client.config())),
+                server_name: client.server_name().map(str::to_owned),
+            },
+            timeout: settings.timeout,
+            ssl_mode,
+            credentials: settings.rotation.url.clone(),
+            schema,
+            has_seen_schema: AtomicBool::new(false),
+            primary: AtomicUsize::new(0),
+        })
+    }
+
+    /// Connects to the first host that passes the checks.
+    pub(super) async fn connect(&self) -> Result<Connection, ConnectError> {
+        let candidates = self.credentials.candidates(&self.address.credentials, self.timeout).await;
+        let limit = self.address.connect_timeout.unwrap_or(CONNECT_TIMEOUT.max(self.timeout));
+        let (hosts, first) = (&self.address.hosts, self.primary.load(Relaxed));
+        let (mut messages, mut is_unreachable, mut is_rejected) = (Vec::new(), false, false);
+        for (index, (host, port)) in hosts.iter().enumerate().cycle().skip(first).take(hosts.len()) {
+            let timed_out = |_| ConnectError::Unreachable(format!("no reply within {limit:?}"));
+            match timeout(limit, self.connect_to(host, *port, &candidates)).await.map_err(timed_out).flatten() {
+                Ok(connection) => {
+                    self.primary.store(index, Relaxed);
+                    return Ok(connection);
+                }
+                Err(error) => {
+                    is_unreachable |= matches!(error, ConnectError::Unreachable(_));
+                    is_rejected |= matches!(error, ConnectError::Rejected(_));
+                    messages.push(format!("PostgreSQL at {host} port {port}: {error}"));
+                }
+            }
+        }
+        let message = messages.join(". ");
+        Err(match (is_rejected, is_unreachable) {
+            (true, _) => ConnectError::Rejected(message),
+            // The host that is down may be the primary.
+            (false, true) => ConnectError::Unreachable(message),
+            (false, false) => ConnectError::Unusable(message),
+        })
+    }
+
+    async fn connect_to(&self, host: &str, port: u16, candidates: &[Credentials]) -> Result<Connection, ConnectError> {
+        let warning = Warning::default();
+        let mut login = Err(ConnectError::Rejected("no credentials".to_owned()));
+        for credentials in candidates {
+            login = self.log_in(host, port, credentials, Arc::clone(&warning)).await.map_err(|error| classify(&error));
+            match login {
+                Ok(_) => self.credentials.record_accepted(credentials, &candidates[0]),
+                Err(ConnectError::Rejected(_)) => continue,
+                Err(_) => {}
+            }
+            break;
+        }
+        let (client, task) = login?;
+        let server = self.check(&client).await?;
+        Ok(Connection { client, server, warning, _task: task })
+    }
+
+    async fn log_in(
+        &self,
+        host: &str,
+        port: u16,
+        credentials: &Credentials,
+        warning: Warning,
+    ) -> Result<(Client, AbortOnDropHandle<()>), Error> {
+        let mut config = Config::new();
+        config.host(host).port(port).application_name(&self.address.application_name);
+        config.ssl_mode(if host.starts_with('/') { SslMode::Disable } else { self.ssl_mode });
+        // Keeps firewalls from forgetting an idle connection.
+        config.keepalives_idle(Duration::from_secs(60));
+        if self.address.requires_channel_binding {
+            config.channel_binding(ChannelBinding::Require);
+        }
+        if let Some(database) = &self.address.database {
+            config.dbname(database);
+        }
+        if let Some(user) = &credentials.username {
+            config.user(user);
+        }
+        if let Some(password) = &credentials.password {
+            config.password(password);
+        }
+        let (client, mut connection) = config.connect(self.tls.clone()).await?;
+        let task = tokio::spawn(async move {
+            while let Some(Ok(message)) = std::future::poll_fn(|context| connection.poll_message(context)).await {
+                if let AsyncMessage::Notice(notice) = message
+                    && notice.parsed_severity() == Some(Severity::Warning)
+                {
+                    *warning.lock().unwrap_or_else(PoisonError::into_inner) = Some(notice.message().to_owned());
+                }
+            }
+        });
+        Ok((client, AbortOnDropHandle::new(task)))
+    }
+
+    async fn check(&self, client: &Client) -> Result<Server, ConnectError> {
+        let describe = async || {
+            let row = client.query_typed_one(server::QUERY, &[]).await.map_err(|error| classify(&error))?;
+            Server::decode(&row).map_err(|error| ConnectError::Unusable(with_sources(&error)))
+        };
+        let mut server = describe().await?;
+        if let Some(refusal) = server.refusal() {
+            return Err(ConnectError::Unusable(refusal));
+        }
+        // A read-only primary can serve replays, unless another host may have replaced it.
+        let needs_writes = self.address.requires_writes || self.address.hosts.len() > 1 || !server.has_tables();
+        if server.is_read_only && needs_writes {
+            return Err(ConnectError::Unreachable(server.write_obstacle().unwrap_or_default()));
+        }
+        if self.schema == Schema::Ignore {
+            return Ok(server);
+        }
+        if !server.has_tables() && !self.has_seen_schema.load(Relaxed) {
+            // If instances start together, the catalog's unique indexes let one succeed. The others find its schema.
+            let created = client.batch_execute(&server.create_schema()).await;
+            server = describe().await?;
+            if let (Err(error), false) = (created, server.has_tables()) {
+                let message = format!("cannot create the schema oncegate: {}; see {GUIDE}", describe_error(&error));
+                return Err(ConnectError::Unusable(message));
+            }
+        }
+        if let Some(refusal) = server.schema_refusal() {
+            return Err(ConnectError::Unusable(refusal));
+        }
+        self.has_seen_schema.store(true, Relaxed);
+        Ok(server)
+    }
+}
+
+fn classify(error: &Error) -> ConnectError {
+    if let Some(advice) = tls::explain_error(error, "store.tls") {
+        return ConnectError::Rejected(advice);
+    }
+    let is_rejected = match error.as_db_error() {
+        // Authorization, an unknown database and missing privileges. PgBouncer uses one code for all of its errors.
+        Some(error) => {
+            matches!(error.code().code().get(..2), Some("28" | "3D" | "42"))
+                || error.message().contains("authentication failed")
+        }
+        // For example, the server wants a password and there is none, or it does not offer TLS.
+        None => !error.is_closed() && !std::error::Error::source(error).is_some_and(|source| source.is::<io::Error>()),
+    };
+    let message = describe_error(error);
+    if is_rejected {
+        ConnectError::Rejected(format!("{message}; check store.url"))
+    } else {
+        ConnectError::Unreachable(message)
+    }
+}
+
+/// Formats an error without the server's `DETAIL`, which can quote a row.
+pub(super) fn describe_error(error: &Error) -> String {
+    error.as_db_error().map_or_else(|| with_sources(error), |error| error.message().to_owned())
+}
+
+/// Applies `store.tls.server_name`, for which tokio-postgres has no option.
+#[derive(Clone)]
+pub(super) struct Tls {
+    inner: MakeRustlsConnect,
+    server_name: Option<String>,
+}
+
+impl MakeTlsConnect<Socket> for Tls {
+    type Stream = <MakeRustlsConnect as MakeTlsConnect<Socket>>::Stream;
+    type TlsConnect = <MakeRustlsConnect as MakeTlsConnect<Socket>>::TlsConnect;
+    type Error = <MakeRustlsConnect as MakeTlsConnect<Socket>>::Error;
+
+    fn make_tls_connect(&mut self, host: &str) -> Result<Self::TlsConnect, Self::Error> {
+        MakeTlsConnect::<Socket>::make_tls_connect(&mut self.inner, self.server_name.as_deref().unwrap_or(host))
+    }
+}

@@ -1,0 +1,82 @@
+//! The checks of `oncegate doctor` and of a reload. They write nothing, and do not create the schema.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+use tokio_postgres::types::Type;
+
+use super::{
+    READ_SETTINGS, column,
+    connect::{ConnectError, Connection, Connector, Schema},
+    server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE, SCHEMA_VERSION},
+};
+use crate::store::{
+    BoxError, PostgresAddress, Settings,
+    inspect::{CheckStatus, Finding},
+};
+
+async fn connect(settings: &Settings, address: &PostgresAddress) -> Result<Connection, ConnectError> {
+    Box::pin(Connector::new(settings, address, Schema::Ignore)?.connect()).await
+}
+
+/// Checks the server, the schema and replication.
+pub(in crate::store) async fn inspect(settings: &Settings, address: &PostgresAddress) -> Vec<Finding> {
+    let started = Instant::now();
+    let server = match connect(settings, address).await {
+        Ok(connection) => connection.server,
+        Err(ConnectError::Unreachable(message)) => {
+            let remedy = "check store.url and that PostgreSQL is running; requests with a key get 503 until then";
+            return vec![Finding::problem(CheckStatus::Unreachable, "store", message, remedy)];
+        }
+        Err(error) => return vec![Finding::problem(CheckStatus::Error, "store", error.to_string(), "")],
+    };
+    let millis = started.elapsed().as_secs_f64() * 1000.0;
+    let store = match server.write_obstacle() {
+        Some(obstacle) => Finding::problem(CheckStatus::Error, "store", obstacle, "new keys get 503 until this ends"),
+        None => Finding::ok("store", format!("PostgreSQL {}, a primary; connected in {millis:.1} ms", server.version)),
+    };
+    let check = "store schema";
+    let schema = match server.schema_refusal() {
+        None => Finding::ok(check, format!("version {SCHEMA_VERSION}")),
+        Some(_) if !server.has_tables() && server.may_create => {
+            Finding::ok(check, "will be created on the first start")
+        }
+        Some(_) if !server.has_tables() => Finding::problem(
+            CheckStatus::Error,
+            check,
+            "missing, and the role cannot create it",
+            format!("see {GUIDE}"),
+        ),
+        Some(refusal) => Finding::problem(CheckStatus::Error, check, refusal, ""),
+    };
+    let check = "store replication";
+    let replication = if server.has_failover_risk(address.hosts.len()) {
+        Finding::problem(CheckStatus::Warning, check, FAILOVER_RISK, FAILOVER_REMEDY)
+    } else {
+        Finding::ok(check, if server.is_synchronous { "commits wait for a synchronous standby" } else { "no standby" })
+    };
+    vec![store, schema, replication]
+}
+
+/// Logs in to the primary with the credentials in `settings`.
+pub(in crate::store) async fn check_credentials(settings: &Settings, address: &PostgresAddress) -> Result<(), String> {
+    connect(settings, address).await.map(drop).map_err(|error| error.to_string())
+}
+
+/// Returns the stored settings of the namespace, or `None` if there are none or the schema does not exist yet.
+pub(in crate::store) async fn read_settings(
+    settings: &Settings,
+    address: &PostgresAddress,
+) -> Result<Option<Bytes>, BoxError> {
+    let connection = connect(settings, address).await?;
+    if !connection.server.has_tables() {
+        return Ok(None);
+    }
+    if let Some(refusal) = connection.server.schema_refusal() {
+        return Err(refusal.into());
+    }
+    let params = [(&settings.namespace as _, Type::TEXT)];
+    let row = timeout(settings.timeout, connection.client.query_typed_opt(READ_SETTINGS, &params)).await??;
+    Ok(row.map(|row| column(&row, "value").map(Bytes::copy_from_slice)).transpose()?)
+}
