@@ -60,6 +60,7 @@ fn crash(backend: &Backend) {
     assert_eq!(upstream.last_request().headers("idempotency-record-id"), [id]);
     proxy.kill_9();
     let stored = match backend {
+        Backend::Postgres(server) => server.sql("SELECT r, encode(record, 'escape') FROM oncegate.records r"),
         Backend::Redis(server) => server.command(&["GET", &server.record_keys()[0]]),
         Backend::Embedded | Backend::Memory => {
             let read = |name: &str| std::fs::read(proxy.config.dir().join(name)).unwrap();

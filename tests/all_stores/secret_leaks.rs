@@ -119,6 +119,8 @@ fn scan_for_leaks(backend: &Backend, key: &str) -> (Vec<&'static str>, bool) {
         assert!(!format!("{head:?}").contains("canary"), "{path}: {head:?}");
     }
     let files = match backend {
+        // The write-ahead log has every version of every row.
+        Backend::Postgres(postgres) => read_files(&postgres.dir().join("data/pg_wal"), "none"),
         Backend::Redis(redis) => {
             // Compression would hide canaries from a byte search.
             redis.command(&["CONFIG", "SET", "rdbcompression", "no"]);

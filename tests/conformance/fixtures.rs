@@ -31,7 +31,7 @@ use oncegate::{
 };
 
 pub(crate) use crate::support::redis::RedisServer;
-use crate::support::{http1::Address, redis_topology::RedisCluster};
+use crate::support::{http1::Address, postgres::PostgresServer, redis_topology::RedisCluster};
 
 /// Two instances on one backend, which may be the same instance. Each use as a `Store` goes to the other one.
 #[derive(Clone)]
@@ -84,6 +84,21 @@ impl TestStore {
     pub(crate) async fn embedded_encrypted() -> Self {
         let dir = tempfile::tempdir().unwrap();
         Self::one_instance(encrypted_settings(Location::File(store_path(&dir))), dir).await
+    }
+
+    pub(crate) async fn postgres() -> Self {
+        let server = PostgresServer::start();
+        Self::one_instance(settings(postgres_location(&server)), server).await
+    }
+
+    pub(crate) async fn postgres_shared() -> Self {
+        let server = PostgresServer::start();
+        Self::two_instances(settings(postgres_location(&server)), server).await
+    }
+
+    pub(crate) async fn postgres_encrypted() -> Self {
+        let server = PostgresServer::start();
+        Self::two_instances(encrypted_settings(postgres_location(&server)), server).await
     }
 
     pub(crate) async fn redis() -> Self {
@@ -189,6 +204,11 @@ pub(crate) fn address_of(server: &RedisServer) -> RedisAddress {
         password: None,
         database: 0,
     }
+}
+
+fn postgres_location(server: &PostgresServer) -> Location {
+    let text = format!("[upstream]\nurl = \"http://127.0.0.1:9\"\n[store]\nurl = {:?}\n", server.url());
+    oncegate::config::parse(&text, "test.toml", ".".as_ref(), &|_| None).unwrap().settings.store.location
 }
 
 pub(crate) fn cluster_location(cluster: &RedisCluster, credentials: store::Credentials) -> Location {

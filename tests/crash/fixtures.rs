@@ -83,7 +83,7 @@ pub(crate) fn upstream_with_probe_endpoint(executed: bool) -> Upstream {
 /// one, because a restart ends all leases immediately.
 pub(crate) fn builder(backend: &Backend, upstream: &Upstream) -> ProxyBuilder {
     let (lease, timeout) = match backend {
-        Backend::Memory | Backend::Redis(_) => ("2s", "500ms"),
+        Backend::Memory | Backend::Postgres(_) | Backend::Redis(_) => ("2s", "500ms"),
         Backend::Embedded => ("4s", "1s"),
     };
     let proxy = backend.proxy(upstream).defaults(&format!("lease = {lease:?}"));

@@ -1,15 +1,17 @@
 //! Runs the same test against each store backend.
 
 use super::{
+    postgres::PostgresServer,
     proxy::{Proxy, ProxyBuilder},
     redis::RedisServer,
     upstream::Upstream,
 };
 
-/// A store backend. The Redis variant owns its server.
+/// A store backend. The PostgreSQL and Redis variants own their servers.
 pub(crate) enum Backend {
     Memory,
     Embedded,
+    Postgres(PostgresServer),
     Redis(RedisServer),
 }
 
@@ -22,6 +24,10 @@ impl Backend {
         Self::Embedded
     }
 
+    pub(crate) fn postgres() -> Self {
+        Self::Postgres(PostgresServer::start())
+    }
+
     pub(crate) fn redis() -> Self {
         Self::Redis(RedisServer::start())
     }
@@ -31,6 +37,7 @@ impl Backend {
         match self {
             Self::Memory => "memory:".to_owned(),
             Self::Embedded => "file:records.db".to_owned(),
+            Self::Postgres(server) => server.url(),
             Self::Redis(server) => server.url(),
         }
     }
@@ -40,12 +47,12 @@ impl Backend {
         Proxy::builder(upstream).store(&self.url())
     }
 
-    /// Like `proxy`, but the claims of a killed process end soon. Only Redis needs a short lease for that, and with it
-    /// a short store timeout. On the other stores, a restart ends all claims.
+    /// Like `proxy`, but the claims of a killed process end soon. Only a server needs a short lease for that, and with
+    /// it a short store timeout. On the other stores, a restart ends all claims.
     pub(crate) fn proxy_to_kill(&self, upstream: &Upstream) -> ProxyBuilder {
         match self {
             Self::Memory | Self::Embedded => self.proxy(upstream),
-            Self::Redis(_) => self.proxy(upstream).defaults("lease = \"3s\""),
+            Self::Postgres(_) | Self::Redis(_) => self.proxy(upstream).defaults("lease = \"3s\""),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Shared test harness: the oncegate process, scripted upstreams, raw HTTP clients, Redis servers and network fault
-//! injection.
+//! Shared test harness: the oncegate process, scripted upstreams, raw HTTP clients, database servers and network
+//! fault injection.
 
 pub(crate) mod backend;
 pub(crate) mod bystander;
@@ -12,6 +12,7 @@ pub(crate) mod http1;
 pub(crate) mod jwt;
 pub(crate) mod metrics;
 pub(crate) mod port;
+pub(crate) mod postgres;
 pub(crate) mod proxy;
 pub(crate) mod redis;
 pub(crate) mod redis_topology;

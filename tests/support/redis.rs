@@ -52,7 +52,7 @@ impl RedisServer {
 
     fn start_as(role: Role, args: &[&str]) -> Self {
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-        let dir = data_dir();
+        let dir = data_dir("oncegate-redis-");
         let port = ReservedPort::new();
         if role == Role::Sentinel {
             let lines = format!("port {}\nbind 127.0.0.1\n{}\n", port.address.port(), args.join("\n"));
@@ -235,11 +235,10 @@ fn spawn(role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
 
 /// Creates a server's directory, in memory if there is space. Redis stops replying while it writes its append-only file
 /// or its Sentinel or cluster state, so a busy disk causes timeouts and unplanned failovers.
-fn data_dir() -> TempDir {
-    const PREFIX: &str = "oncegate-redis-";
+pub(super) fn data_dir(prefix: &str) -> TempDir {
     let has_space = rustix::fs::statvfs("/dev/shm").is_ok_and(|stats| stats.f_bavail * stats.f_frsize >= 2 << 30);
-    if has_space && let Ok(dir) = TempDir::with_prefix_in(PREFIX, "/dev/shm") {
+    if has_space && let Ok(dir) = TempDir::with_prefix_in(prefix, "/dev/shm") {
         return dir;
     }
-    TempDir::with_prefix(PREFIX).unwrap()
+    TempDir::with_prefix(prefix).unwrap()
 }

@@ -1,4 +1,5 @@
-//! Tests that need external programs (Redis, Prometheus, Python), or are too slow or heavy for plain `cargo test`.
+//! Tests that need external programs (PostgreSQL, Redis, Prometheus, Python), or are too slow or heavy for plain
+//! `cargo test`.
 //!
 //! `tests/run` installs the dependencies and runs these tests.
 
@@ -10,8 +11,8 @@ mod support;
 
 /// Selects the stores on which this binary runs `each_store!` and `each_durable_store!` tests.
 macro_rules! tier_stores {
-    (all, $name:ident => $body:ident) => { $crate::support::backend::on_stores!([redis], $name => $body); };
-    (durable, $name:ident => $body:ident) => { $crate::support::backend::on_stores!([redis], $name => $body); };
+    (all, $name:ident => $body:ident) => { $crate::support::backend::on_stores!([postgres, redis], $name => $body); };
+    (durable, $name:ident => $body:ident) => { tier_stores!(all, $name => $body); };
 }
 
 #[path = "../all_stores/mod.rs"]
@@ -24,6 +25,7 @@ mod load;
 mod log_overflow;
 mod monitoring;
 mod openapi_validation;
+mod postgres;
 mod quick_start;
 mod redis;
 mod security;

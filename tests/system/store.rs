@@ -16,10 +16,13 @@ macro_rules! store_tests {
     };
     (encrypted: $($test:ident),* $(,)?) => {
         $crate::conformance::tests_on_store!(redis_encrypted: $($test),*);
+        $crate::conformance::tests_on_store!(postgres_encrypted: $($test),*);
     };
     ($($test:ident),* $(,)?) => {
         $crate::conformance::tests_on_store!(redis: $($test),*);
         $crate::conformance::tests_on_store!(redis_shared: $($test),*);
+        $crate::conformance::tests_on_store!(postgres: $($test),*);
+        $crate::conformance::tests_on_store!(postgres_shared: $($test),*);
     };
 }
 pub(crate) use store_tests;

@@ -14,7 +14,7 @@ use crate::support::{
 fn redis_of(backend: &Backend) -> &RedisServer {
     match backend {
         Backend::Redis(server) => server,
-        Backend::Memory | Backend::Embedded => panic!("this test requires Redis"),
+        Backend::Memory | Backend::Embedded | Backend::Postgres(_) => panic!("this test requires Redis"),
     }
 }
 

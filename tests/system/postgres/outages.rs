@@ -1,0 +1,117 @@
+//! While PostgreSQL cannot store a claim, new keys get 503. Afterwards, running executions store their outcomes and
+//! service resumes.
+
+use super::{expect_service, expect_unavailable, proxy};
+use crate::support::{
+    client::{Req, parallel},
+    fault_relay::FaultRelay,
+    postgres::{self, PostgresServer},
+    upstream::Upstream,
+};
+
+/// Starts an outage while a request is executing, and ends it after that request has been answered.
+fn survives(start: impl FnOnce(&mut PostgresServer), end: impl FnOnce(&mut PostgresServer)) {
+    let (mut postgres, (upstream, latch)) = (PostgresServer::start(), Upstream::with_latch());
+    let proxy = proxy(&upstream, &postgres.url()).set("store", "timeout = \"500ms\"").start();
+    latch.release_one();
+    expect_service(&proxy, &upstream, "before");
+    let mut running = Req::pay("running").begin(proxy.address());
+    upstream.wait_requests(2);
+    start(&mut postgres);
+    latch.open();
+    running.response().expect(201, "", "unrecorded");
+    expect_unavailable(&proxy, &upstream, "during");
+    end(&mut postgres);
+    for key in ["before", "running", "during", "after"] {
+        expect_service(&proxy, &upstream, key);
+    }
+    proxy.wait_ready();
+}
+
+#[test]
+fn crash_and_restart() {
+    survives(PostgresServer::kill, PostgresServer::restart);
+}
+
+#[test]
+fn hanging_server() {
+    survives(|postgres| postgres.pause(), |postgres| postgres.resume());
+}
+
+#[test]
+fn read_only_database() {
+    // A session keeps this setting after it is reset, so oncegate has to reconnect.
+    let set = |postgres: &mut PostgresServer| {
+        postgres.sql("ALTER DATABASE app SET default_transaction_read_only = on");
+        postgres.terminate_sessions();
+    };
+    survives(set, |postgres| drop(postgres.sql("ALTER DATABASE app RESET ALL")));
+}
+
+#[test]
+fn no_free_connections() {
+    let limit = |postgres: &mut PostgresServer| {
+        postgres.sql("ALTER ROLE app CONNECTION LIMIT 0");
+        postgres.terminate_sessions();
+    };
+    survives(limit, |postgres| drop(postgres.sql("ALTER ROLE app CONNECTION LIMIT -1")));
+}
+
+/// Makes every write fail with the error of a full disk, which only root could arrange.
+const FILL_DISK: &str = "
+    CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
+    CREATE TRIGGER fail BEFORE INSERT OR UPDATE ON oncegate.records FOR EACH ROW EXECUTE FUNCTION fail()";
+
+#[test]
+fn full_disk() {
+    survives(|postgres| drop(postgres.sql(FILL_DISK)), |postgres| drop(postgres.sql("DROP FUNCTION fail CASCADE")));
+}
+
+#[test]
+fn cause_of_a_refused_claim_is_logged() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    let proxy = proxy(&upstream, &postgres.url()).set("store", "timeout = \"5s\"").defaults("lease = \"60s\"").start();
+    postgres.sql(FILL_DISK);
+    expect_unavailable(&proxy, &upstream, "k1");
+    proxy.wait_log_text("disk_full");
+}
+
+#[test]
+fn known_key_is_replayed_and_not_bypassed_while_writes_fail() {
+    for fault in [FILL_DISK, "ALTER DATABASE app SET default_transaction_read_only = on"] {
+        let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+        let proxy = proxy(&upstream, &postgres.url()).defaults("store_down = \"bypass\"").start();
+        expect_service(&proxy, &upstream, "k1");
+        postgres.sql(fault);
+        postgres.terminate_sessions();
+        proxy.wait_until("a new key is bypassed", || proxy.send(&Req::pay("k2")).status == 201);
+        proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        assert_eq!((upstream.executions("k1"), postgres.sql("SELECT count(*) FROM oncegate.records")), (1, "1".into()));
+    }
+}
+
+#[test]
+fn exhausted_connections_do_not_cause_a_bypass_while_one_is_open() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    postgres.sql("ALTER ROLE app CONNECTION LIMIT 1");
+    let proxy = proxy(&upstream, &postgres.url()).defaults("store_down = \"bypass\"").start();
+    expect_service(&proxy, &upstream, "k1");
+    for response in parallel(24, |_| proxy.send(&Req::pay("k1"))) {
+        assert!(response.is_replay() || response.status == 503, "{:?}", response.summary());
+    }
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn lost_replies_are_recovered_with_the_same_token() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    let relay = FaultRelay::start(postgres.address());
+    let proxy = proxy(&upstream, &postgres::url(&[relay.address().port()])).start();
+    for (lost, (key, write)) in [("k1", postgres::CLAIM), ("k2", postgres::OUTCOME)].into_iter().enumerate() {
+        relay.lose_reply_to(write);
+        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        relay.wait_lost_replies(lost + 1);
+        proxy.send(&Req::pay(key)).expect(201, "", "replayed");
+        assert_eq!(upstream.executions(key), 1);
+    }
+}

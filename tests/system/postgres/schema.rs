@@ -1,0 +1,179 @@
+//! Creating and checking the schema, the requirements on the server, and expiry.
+
+use super::{expect_refusal, expect_service, expect_unavailable, proxy};
+use crate::all_stores::admin_records::{list_all, release};
+use crate::support::{
+    client::{Req, parallel},
+    doctor::{check_status, doctor, row},
+    postgres::PostgresServer,
+    repo::{code_blocks, read_repo_file},
+    upstream::Upstream,
+};
+
+const GUIDE: &str = "docs/guides/postgresql.md";
+
+#[test]
+fn instances_that_start_together_share_one_schema() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    // Holds the first instance in its transaction until the others are waiting for it.
+    postgres.sql(
+        "CREATE FUNCTION hold() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+             WHILE (SELECT count(*) FROM pg_locks WHERE NOT granted) < 3 LOOP PERFORM pg_sleep(0.01); END LOOP;
+         END $$;
+         CREATE EVENT TRIGGER hold ON ddl_command_end WHEN TAG IN ('CREATE SCHEMA') EXECUTE FUNCTION hold()",
+    );
+    let url = postgres.url() + "?connect_timeout=30";
+    let proxies = parallel(4, |_| proxy(&upstream, &url).start());
+    proxies[0].send(&Req::pay("k1")).expect(201, "", "executed");
+    for proxy in &proxies {
+        proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        assert_eq!(proxy.log_count("cannot connect"), 0);
+    }
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn schema_is_created_when_the_server_comes_up_after_oncegate() {
+    let (mut postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    postgres.kill();
+    let proxy = proxy(&upstream, &postgres.url()).skip_ready_wait().start();
+    expect_unavailable(&proxy, &upstream, "k1");
+    assert_eq!(doctor(&proxy.config.file()).0, 69);
+    postgres.restart();
+    expect_service(&proxy, &upstream, "k1");
+}
+
+#[test]
+fn doctor_creates_nothing_and_counts_unknown_records_without_an_instance() {
+    let (postgres, (upstream, _latch)) = (PostgresServer::start(), Upstream::with_latch());
+    let config = proxy(&upstream, &postgres.url()).defaults("lease = \"2s\"");
+    config.write();
+    let (code, rows) = doctor(&config.file());
+    assert!(code == 0 && row(&rows, "store schema").contains("will be created"), "{rows:?}");
+    assert_eq!(postgres.sql("SELECT to_regnamespace('oncegate')"), "");
+
+    let mut proxy = config.start();
+    let _client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    proxy.kill_9();
+    postgres.wait_for("SELECT state, route, lease_ends_at < now() FROM oncegate.records", "claimed|_defaults|t");
+    let (_, rows) = doctor(&config.file());
+    for check in ["store", "store schema", "store replication", "store configuration"] {
+        assert_eq!(check_status(&rows, check), "ok", "{rows:?}");
+    }
+    assert!(row(&rows, "unknown outcomes").contains("1 unresolved"), "{rows:?}");
+    // The guide's query finds the same record.
+    assert!(postgres.sql(code_blocks(GUIDE, "sql").last().unwrap()).contains("_defaults"));
+}
+
+#[test]
+fn role_without_ddl_rights_works_with_the_documented_grants() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    postgres.sql("CREATE ROLE oncegate LOGIN");
+    let config = proxy(&upstream, &postgres.url().replace("app@", "oncegate@")).defaults("retention = \"1h\"");
+    expect_refusal(&config, "cannot create");
+
+    let blocks = code_blocks(GUIDE, "sql");
+    let script = blocks.iter().find(|block| block.contains("GRANT")).unwrap();
+    let (create, grants) = script.split_once("\\i schema.sql").unwrap();
+    postgres.sql(&format!("{create}{}", read_repo_file("src/store/postgres/schema.sql")));
+    expect_refusal(&config, "lacks privileges");
+    postgres.sql(grants);
+    let proxy = config.start();
+    expect_service(&proxy, &upstream, "k1");
+    postgres.sql("UPDATE oncegate.records SET expires_at = now()");
+    postgres.wait_for("SELECT count(*) FROM oncegate.records", "0");
+}
+
+#[test]
+fn foreign_tables_and_other_versions_are_refused_and_left_untouched() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    let config = proxy(&upstream, &postgres.url());
+    let relations = "SELECT string_agg(relname, ',') FROM pg_class WHERE relnamespace = 'oncegate'::regnamespace";
+    postgres.sql("SET ROLE app; CREATE SCHEMA oncegate; CREATE TABLE oncegate.settings AS SELECT 'theirs' AS note");
+    let (code, log) = config.start_expecting_exit();
+    assert!(code == 69 && log.contains("already exists"), "{log}");
+    assert_eq!(postgres.sql(relations), "settings");
+
+    postgres.sql("ALTER TABLE oncegate.settings RENAME TO records");
+    expect_refusal(&config, "was not created by oncegate");
+    postgres.sql("COMMENT ON TABLE oncegate.records IS 'oncegate schema version 2'");
+    expect_refusal(&config, "the schema has version 2");
+    assert_eq!((postgres.sql(relations), postgres.sql("TABLE oncegate.records")), ("records".into(), "theirs".into()));
+
+    // An empty schema is used as it is.
+    postgres.sql("DROP TABLE oncegate.records");
+    expect_service(&config.start(), &upstream, "k1");
+}
+
+#[test]
+fn fsync_off_and_unlogged_tables_are_refused_at_startup_and_later() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    let (running, config) = (proxy(&upstream, &postgres.url()).start(), proxy(&upstream, &postgres.url()));
+    for (key, damage, repair, message) in [
+        ("k1", "ALTER SYSTEM SET fsync = off", "ALTER SYSTEM RESET fsync", "`fsync` is off"),
+        ("k2", "ALTER TABLE oncegate.records SET UNLOGGED", "ALTER TABLE oncegate.records SET LOGGED", "is unlogged"),
+    ] {
+        postgres.sql(&format!("{damage}; SELECT pg_reload_conf()"));
+        running.wait_log_text(message);
+        expect_unavailable(&running, &upstream, key);
+        expect_refusal(&config, message);
+        postgres.sql(&format!("{repair}; SELECT pg_reload_conf()"));
+        expect_service(&running, &upstream, key);
+    }
+}
+
+#[test]
+fn running_instance_does_not_recreate_a_dropped_schema() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    let proxy = proxy(&upstream, &postgres.url()).start();
+    expect_service(&proxy, &upstream, "k1");
+    postgres.sql("DROP SCHEMA oncegate CASCADE");
+    proxy.wait_log_text("no longer exists");
+    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn expired_rows_are_deleted_in_batches_but_tombstones_are_kept() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    let proxy = proxy(&upstream, &postgres.url()).start();
+    expect_service(&proxy, &upstream, "k1");
+    postgres.sql(
+        "INSERT INTO oncegate.records (namespace, id, state, written_at, expires_at, tombstones_expire_at)
+         SELECT 'abandoned', sha256(n::text::bytea), 'released', now(), now(), CASE n WHEN 1 THEN now() + '1h' END
+         FROM generate_series(1, 20000) n",
+    );
+    postgres.wait_for("SELECT string_agg(state, ',' ORDER BY state) FROM oncegate.records", "completed,released");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+}
+
+#[test]
+fn namespaces_have_their_own_records_and_settings() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    let first = proxy(&upstream, &postgres.url()).start();
+    let changed = proxy(&upstream, &postgres.url()).defaults("key = { uniqueness = \"global\" }");
+    assert_eq!(changed.start_expecting_exit().0, 78);
+    let second = changed.set("store", "namespace = \"other\"").start();
+    for proxy in [&first, &second] {
+        proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    }
+    for proxy in [&first, &second] {
+        assert_eq!(list_all(proxy, "").len(), 1);
+    }
+}
+
+#[test]
+fn unreadable_record_blocks_its_key_until_it_is_released() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    let proxy = proxy(&upstream, &postgres.url()).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let id = postgres.sql("SELECT encode(id, 'hex') FROM oncegate.records");
+    for (released, damage) in ["'no record'", "NULL", "repeat('long', 9999)::bytea"].into_iter().enumerate() {
+        postgres.sql(&format!("UPDATE oncegate.records SET record = {damage}"));
+        proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+        assert_eq!(upstream.executions("k1"), 1 + released);
+        assert_eq!(release(&proxy, &id, true).status, 200);
+        proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    }
+}
