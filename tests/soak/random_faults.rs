@@ -47,6 +47,22 @@ fn guarantee_holds_on_embedded_store() {
 }
 
 #[test]
+fn guarantee_holds_on_postgres() {
+    expect_recovery(&run_with_faults(Plan::postgres()));
+}
+
+#[test]
+fn guarantee_holds_across_postgres_promotions() {
+    expect_recovery(&run_with_faults(Plan { operations: 1_500, ..Plan::postgres_pair() }.seed(6)));
+}
+
+/// New keys are executed within a second of the database's return on an idle machine. The limit allows for a busy one.
+fn expect_recovery(report: &Report) {
+    let gaps = [Fault::KillStore, Fault::SuspendStore, Fault::Failover].map(|fault| report.recovery_times(fault));
+    assert!(gaps.iter().flatten().all(|gap| *gap < Duration::from_secs(15)), "time without service: {gaps:?}");
+}
+
+#[test]
 fn guarantee_holds_across_sentinel_failovers() {
     // With this seed, the planned operations usually trigger every upstream behaviour, which keeps the run short.
     let report = run_with_faults(Plan { operations: 1_500, ..Plan::sentinel() }.seed(6));

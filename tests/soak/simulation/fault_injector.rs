@@ -6,10 +6,11 @@ use std::{thread, time::Duration};
 use super::{
     deployment::Deployment,
     pacer::Pacer,
-    plan::Plan,
+    plan::{Plan, StoreKind},
     random::Random,
     upstream_behavior::{Behavior, BehaviorMix},
 };
+use crate::support::postgres;
 
 /// A kind of fault. Each is cleared after a random duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -20,12 +21,14 @@ pub(crate) enum Fault {
     SuspendProxy,
     /// Stops an instance with SIGTERM and restarts it.
     RestartProxy,
-    /// Kills a Redis primary and restarts it after any failover.
+    /// Kills a primary and restarts it after any failover.
     KillStore,
-    /// Suspends a Redis primary and resumes it after any failover.
+    /// Suspends a primary and resumes it after any failover.
     SuspendStore,
     /// Runs `SCRIPT FLUSH`.
     FlushScripts,
+    /// Terminates the PostgreSQL sessions of all instances.
+    TerminateSessions,
     /// Closes one instance's store connections and blocks new ones.
     DisconnectStore,
     /// Delays the store's replies to one instance.
@@ -78,6 +81,31 @@ impl Fault {
         Self::DegradeUpstream,
     ];
 
+    pub(crate) const FOR_POSTGRES: [Self; 13] = [
+        Self::KillProxy,
+        Self::SuspendProxy,
+        Self::RestartProxy,
+        Self::KillStore,
+        Self::SuspendStore,
+        Self::TerminateSessions,
+        Self::DisconnectStore,
+        Self::DelayReplies,
+        Self::DelayRequests,
+        Self::DropDelayed,
+        Self::LoseClaimReply,
+        Self::LoseScriptReply,
+        Self::DegradeUpstream,
+    ];
+
+    pub(crate) const FOR_POSTGRES_PAIR: [Self; 6] = [
+        Self::Failover,
+        Self::KillStore,
+        Self::SuspendStore,
+        Self::TerminateSessions,
+        Self::KillProxy,
+        Self::DegradeUpstream,
+    ];
+
     pub(crate) const FOR_SENTINEL: [Self; 7] = [
         Self::Failover,
         Self::KillStore,
@@ -107,9 +135,12 @@ impl Fault {
             | Self::DropDelayed
             | Self::LoseClaimReply
             | Self::LoseScriptReply => Component::Network,
-            Self::KillStore | Self::SuspendStore | Self::FlushScripts | Self::Failover | Self::MoveSlots => {
-                Component::Store
-            }
+            Self::KillStore
+            | Self::SuspendStore
+            | Self::FlushScripts
+            | Self::TerminateSessions
+            | Self::Failover
+            | Self::MoveSlots => Component::Store,
             Self::RefuseUpstream | Self::DisconnectUpstream | Self::DegradeUpstream => Component::Upstream,
         }
     }
@@ -249,6 +280,7 @@ fn inject(plan: &Plan, deployment: &Deployment, planned: PlannedFault) -> Option
         Fault::Failover => return Some(deployment.store().fail_over(proxy, || deployment.now())),
         Fault::MoveSlots => deployment.store().move_slots(proxy, duration),
         Fault::FlushScripts => deployment.store().flush_scripts(),
+        Fault::TerminateSessions => deployment.store().terminate_sessions(),
         Fault::DisconnectStore => {
             deployment.network(proxy).cut();
             thread::sleep(duration);
@@ -265,6 +297,10 @@ fn inject(plan: &Plan, deployment: &Deployment, planned: PlannedFault) -> Option
             deployment.network(proxy).stall_replies();
             thread::sleep(duration / 2);
             deployment.network(proxy).cut();
+        }
+        Fault::LoseClaimReply | Fault::LoseScriptReply if plan.store == StoreKind::Postgres => {
+            let write = if fault == Fault::LoseClaimReply { postgres::CLAIM } else { postgres::OUTCOME };
+            deployment.network(proxy).lose_next_reply_to(write, duration);
         }
         Fault::LoseClaimReply => {
             deployment.network(proxy).lose_next_reply_to(b"SET", duration);

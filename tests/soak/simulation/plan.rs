@@ -10,6 +10,10 @@ use crate::support::proxy::BINARY;
 pub(crate) enum StoreKind {
     /// The embedded store, which supports only one instance.
     Embedded,
+    /// One PostgreSQL server.
+    Postgres,
+    /// A PostgreSQL primary and its synchronous standby.
+    PostgresPair,
     /// Standalone Redis with `appendfsync always`.
     Redis,
     /// A primary, a replica and three Sentinels. Claims wait for the replica.
@@ -22,8 +26,8 @@ impl StoreKind {
     /// Returns whether every record that can be read will survive a fault.
     pub(crate) fn reads_are_durable(self) -> bool {
         match self {
-            Self::Embedded | Self::Redis => true,
-            Self::Sentinel | Self::Cluster => false,
+            Self::Embedded | Self::Postgres | Self::Redis => true,
+            Self::PostgresPair | Self::Sentinel | Self::Cluster => false,
         }
     }
 }
@@ -90,6 +94,28 @@ impl Plan {
             proxies: 1,
             faults: Fault::FOR_EMBEDDED.to_vec(),
             fault_count: 4 * Fault::FOR_EMBEDDED.len(),
+            ..Self::redis()
+        }
+    }
+
+    /// Three instances on one PostgreSQL server, with all applicable faults.
+    pub(crate) fn postgres() -> Self {
+        Self {
+            name: "PostgreSQL, 3 instances".to_owned(),
+            store: StoreKind::Postgres,
+            faults: Fault::FOR_POSTGRES.to_vec(),
+            fault_count: 2 * Fault::FOR_POSTGRES.len(),
+            ..Self::redis()
+        }
+    }
+
+    /// Three instances on PostgreSQL, with repeated promotions of a synchronous standby.
+    pub(crate) fn postgres_pair() -> Self {
+        Self {
+            name: "PostgreSQL, synchronous standby, 3 instances".to_owned(),
+            store: StoreKind::PostgresPair,
+            faults: Fault::FOR_POSTGRES_PAIR.to_vec(),
+            fault_count: 2 * Fault::FOR_POSTGRES_PAIR.len(),
             ..Self::redis()
         }
     }

@@ -1,10 +1,11 @@
-//! Starts the Redis servers for a run, and kills, suspends or fails over their primaries.
+//! Starts the database servers for a run, and kills, suspends or fails over their primaries.
 
 use std::{thread, time::Duration};
 
 use super::plan::StoreKind;
 use crate::support::{
     fault_relay::FaultRelay,
+    postgres::{self, PostgresServer},
     redis::RedisServer,
     redis_topology::{RedisCluster, Sentinels},
 };
@@ -12,6 +13,9 @@ use crate::support::{
 /// The servers behind the store. The embedded store has none.
 pub(crate) enum StoreServers {
     Embedded,
+    Postgres(PostgresServer),
+    /// The primary, then its synchronous standby.
+    PostgresPair([PostgresServer; 2]),
     Redis(RedisServer),
     Sentinels(Sentinels),
     Cluster(RedisCluster),
@@ -21,6 +25,12 @@ impl StoreServers {
     pub(crate) fn start(kind: StoreKind) -> Self {
         match kind {
             StoreKind::Embedded => Self::Embedded,
+            StoreKind::Postgres => Self::Postgres(PostgresServer::start()),
+            StoreKind::PostgresPair => {
+                let primary = PostgresServer::start_with(&["synchronous_standby_names = '*'"]);
+                let standby = primary.start_standby();
+                Self::PostgresPair([primary, standby])
+            }
             StoreKind::Redis => {
                 Self::Redis(RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "always"]))
             }
@@ -29,12 +39,13 @@ impl StoreServers {
         }
     }
 
-    /// Starts a fault-injecting TCP relay between each instance and standalone Redis.
+    /// Starts a fault-injecting TCP relay between each instance and a single server.
     pub(crate) fn networks(&self, proxies: usize) -> Vec<FaultRelay> {
         match self {
             Self::Redis(server) => (0..proxies).map(|_| FaultRelay::start(server.address())).collect(),
+            Self::Postgres(server) => (0..proxies).map(|_| FaultRelay::start(server.address())).collect(),
             // Sentinel and Cluster nodes advertise their own addresses, which would bypass a relay.
-            Self::Embedded | Self::Sentinels(_) | Self::Cluster(_) => Vec::new(),
+            Self::Embedded | Self::PostgresPair(_) | Self::Sentinels(_) | Self::Cluster(_) => Vec::new(),
         }
     }
 
@@ -42,6 +53,9 @@ impl StoreServers {
     pub(crate) fn url(&self, network: Option<&FaultRelay>) -> String {
         match (self, network) {
             (Self::Embedded, _) => "file:records.db".to_owned(),
+            (Self::Postgres(_), Some(network)) => postgres::url(&[network.address().port()]),
+            (Self::Postgres(server), None) => server.url(),
+            (Self::PostgresPair(servers), _) => postgres::url(&servers.each_ref().map(PostgresServer::port)),
             (Self::Redis(_), Some(network)) => format!("redis://{}/0", network.address()),
             (Self::Redis(server), None) => server.url(),
             (Self::Sentinels(sentinels), _) => sentinels.url(),
@@ -51,7 +65,7 @@ impl StoreServers {
 
     fn primaries(&mut self) -> Vec<&mut RedisServer> {
         match self {
-            Self::Embedded => Vec::new(),
+            Self::Embedded | Self::Postgres(_) | Self::PostgresPair(_) => Vec::new(),
             Self::Redis(server) => vec![server],
             Self::Sentinels(sentinels) => {
                 let primary = sentinels.primary();
@@ -72,14 +86,36 @@ impl StoreServers {
         }
     }
 
+    /// Terminates the sessions of all instances on the PostgreSQL primary.
+    pub(crate) fn terminate_sessions(&self) {
+        if let Self::Postgres(primary) | Self::PostgresPair([primary, _]) = self {
+            primary.terminate_sessions();
+        }
+    }
+
     /// Kills a primary, waits for failover if it has a replica, and restarts it after `duration`. Returns the time at
     /// which a primary was available again.
     pub(crate) fn kill(&mut self, choice: usize, duration: Duration, now: impl Fn() -> Duration) -> Duration {
+        if let Self::Postgres(primary) | Self::PostgresPair([primary, _]) = self {
+            primary.kill();
+            thread::sleep(duration);
+            if let Self::Postgres(server) = self {
+                server.restart();
+                return now();
+            }
+            return self.fail_over(choice, now);
+        }
         self.interrupt_primary(choice, duration, now, RedisServer::kill, RedisServer::restart)
     }
 
     /// Like `kill`, but with SIGSTOP and SIGCONT, so the server resumes still acting as a primary.
     pub(crate) fn suspend(&mut self, choice: usize, duration: Duration, now: impl Fn() -> Duration) -> Duration {
+        if let Self::Postgres(primary) | Self::PostgresPair([primary, _]) = self {
+            primary.pause();
+            thread::sleep(duration);
+            primary.resume();
+            return now();
+        }
         self.interrupt_primary(choice, duration, now, |server| server.pause(), |server| server.resume())
     }
 
@@ -92,7 +128,7 @@ impl StoreServers {
         resume: impl Fn(&mut RedisServer),
     ) -> Duration {
         match self {
-            Self::Embedded => now(),
+            Self::Embedded | Self::Postgres(_) | Self::PostgresPair(_) => now(),
             Self::Redis(server) => {
                 stop(server);
                 thread::sleep(duration);
@@ -126,7 +162,16 @@ impl StoreServers {
     /// Promotes a replica while its primary is running. Returns the time of the promotion.
     pub(crate) fn fail_over(&mut self, choice: usize, now: impl Fn() -> Duration) -> Duration {
         match self {
-            Self::Embedded | Self::Redis(_) => now(),
+            Self::Embedded | Self::Postgres(_) | Self::Redis(_) => now(),
+            Self::PostgresPair(servers) => {
+                // The old primary cannot commit without its standby, even if it is still running.
+                servers.swap(0, 1);
+                let [promoted, old] = servers;
+                promoted.promote();
+                old.follow(promoted);
+                // Only now can the new primary commit.
+                now()
+            }
             Self::Sentinels(sentinels) => {
                 sentinels.failover();
                 let switched = now();
