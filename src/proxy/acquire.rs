@@ -139,7 +139,7 @@ impl<'a> Acquirer<'a> {
         if proxy.executions.is_full(&route.name, route.policy.max_executions) {
             return Some(Overload::Executions);
         }
-        if store_pressure::refuses_new_keys(&*proxy.store, &config.routes, route) {
+        if store_pressure::refuses_new_keys(&proxy.store, &config.routes, route) {
             return Some(Overload::StoreSpace);
         }
         let limit = config.settings.new_keys_per_caller;
@@ -272,7 +272,7 @@ impl RecordIo<'_> {
     async fn replace_unknown(&self, record: &Record, write: Write) -> Event {
         let RequestContext { proxy, config, .. } = self.operation.context;
         let expect = Expect::OutcomeUnknown(record.token);
-        match swap_with_retry(&*proxy.store, self.id(), expect, &write, config.settings.store_timeout).await {
+        match swap_with_retry(&proxy.store, self.id(), expect, &write, config.settings.store_timeout).await {
             Ok(reply) if matches!(reply.swapped, SwapResult::Conflict { .. }) => Event::Conflict,
             Ok(_) => Event::Done,
             Err(error) => {

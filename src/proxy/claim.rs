@@ -133,7 +133,7 @@ impl ClaimGuard {
         // An unregistered claim cannot be dispatched, so it needs no renewal.
         let Some(in_flight) = &self.in_flight else { return work.await };
         let Self { proxy, claim, lease, route_metrics, .. } = self;
-        Renewer { store: &*proxy.store, claim, lease, route_metrics, in_flight }.renew_during(work).await
+        Renewer { store: &proxy.store, claim, lease, route_metrics, in_flight }.renew_during(work).await
     }
 
     /// Returns whether enough of the lease remains to send the request. If so, marks the request as possibly executed.
@@ -225,7 +225,7 @@ impl ClaimGuard {
     }
 
     async fn swap(&self, expect: Expect, write: &Write) -> Result<RetriedSwap, StoreError> {
-        swap_with_retry(&*self.proxy.store, &self.claim.id, expect, write, self.store_timeout).await
+        swap_with_retry(&self.proxy.store, &self.claim.id, expect, write, self.store_timeout).await
     }
 }
 

@@ -114,7 +114,7 @@ impl Execution {
 
         let running = (guard.take_permit(), gauge);
         let mut settlement = decide::settle(&self.route.policy, self.outcome(&result));
-        if store_pressure::omit_response(&*self.proxy.store, &self.config.routes, &self.route, &mut settlement) {
+        if store_pressure::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement) {
             self.proxy.metrics.record_limit_reached(metrics::Limit::StoredResponse);
         }
         let started = Instant::now();

@@ -105,7 +105,7 @@ fn start_observer(
     forward_outcome: oneshot::Receiver<ForwardOutcome>,
 ) -> Body {
     let proxy = &context.proxy;
-    if store_pressure::refuses_new_keys(&*proxy.store, &context.config.routes, &route) {
+    if store_pressure::refuses_new_keys(&proxy.store, &context.config.routes, &route) {
         proxy.shadow.report.record_not_observed(&route.name, "the rest of the store is reserved for enforcing routes");
         return upload.boxed_unsync();
     }

@@ -30,7 +30,7 @@ pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, mut write: W
     let pending_gauge = proxy.metrics.track_pending_write();
     runtime.spawn(tracker.track_future(async move {
         tokio::select! {
-            () = retry_write(&*proxy.store, &claim, write) => {}
+            () = retry_write(&proxy.store, &claim, write) => {}
             () = proxy.shutdown.reached(Phase::GraceExpired) => {
                 tracing::error!(
                     record_id = %claim.id, route = %claim.route,

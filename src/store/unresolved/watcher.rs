@@ -102,7 +102,7 @@ impl Watcher {
 
     async fn count(&mut self) {
         let (previous, mut events) = (std::mem::take(&mut self.previous), 0);
-        let mut snapshot = Snapshot::read(&*self.store, |id, summary, record| {
+        let mut snapshot = Snapshot::read(&self.store, |id, summary, record| {
             let known = previous.records.get(id).filter(|known| known.started_at == record.started_at);
             // An instance that stores any other reason also logs it.
             let is_new =
