@@ -12,6 +12,7 @@ mod scrape_metrics;
 mod signals;
 mod startup;
 mod systemd;
+pub(crate) mod trial_probe;
 
 use std::{
     fmt,

@@ -51,7 +51,7 @@ mod key_forwarding;
 mod limits;
 mod operation;
 mod passthrough;
-mod probe;
+pub(crate) mod probe;
 mod problem;
 mod protect;
 mod replay;

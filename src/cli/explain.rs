@@ -1,13 +1,13 @@
-//! `oncegate explain`: shows how a request would be handled, without contacting the upstream or the store.
+//! `oncegate explain`: shows how a request would be handled, without executing it or contacting the store.
 
 mod parse_request;
 mod report;
 
 use std::path::PathBuf;
 
-use self::parse_request::ExplainRequest;
-use super::{Exit, config_lookup, derive_id, error::CliError, output};
-use crate::idempotency::scope::UpstreamIdentity;
+use self::{parse_request::ExplainRequest, report::Protected};
+use super::{Exit, admin_client, config_lookup, derive_id, error::CliError, output};
+use crate::{app::trial_probe::TrialProbe, config::Settings, idempotency::scope::UpstreamIdentity};
 
 /// Show how oncegate would handle a request
 ///
@@ -42,6 +42,11 @@ pub(super) struct Args {
     /// Request body, or @FILE to read it from a file (@- for standard input)
     #[arg(short, long, value_name = "BODY|@FILE")]
     data: Option<String>,
+
+    /// Also send the route's probe for this request to the upstream, and print what a retry would get. Sends only GET
+    /// requests and stores nothing. Exits with 1 if the probe is inconclusive
+    #[arg(long)]
+    probe: bool,
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
@@ -49,5 +54,18 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let identity = args.identity.as_deref().map(UpstreamIdentity::new);
     let request = ExplainRequest::parse(&args.method, &args.target, &args.headers, args.data.as_deref())?;
     let (_, loaded) = config_lookup::load(args.config.as_deref(), "explain the request with")?;
-    Ok(output::print(&report::explain(&loaded.settings, &ExplainRequest { certificate, identity, ..request })))
+    let request = ExplainRequest { certificate, identity, ..request };
+    let (text, protected) = report::explain(&loaded.settings, &request);
+    let printed = output::print(&text);
+    if args.probe { Ok(printed.or(try_probe(&loaded.settings, &request, protected)?)) } else { Ok(printed) }
+}
+
+/// Sends the probe for `request` and prints its result.
+fn try_probe(settings: &Settings, request: &ExplainRequest, found: Option<Protected<'_>>) -> Result<Exit, CliError> {
+    let (route, ref key, record_id) =
+        found.ok_or_else(|| CliError::failed("cannot probe: the request has no record ID; see the lines above"))?;
+    let ExplainRequest { authority, target, headers, body, .. } = request;
+    let probe = TrialProbe { route, authority, target, headers, body, key, record_id };
+    let result = admin_client::block_on(Box::pin(probe.run(settings)))?.map_err(CliError::failed)?;
+    Ok(output::print(&format!("probe        {result}\n")))
 }

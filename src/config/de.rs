@@ -132,6 +132,8 @@ fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, lists: InvalidLists, repor
                 Some(DeValue::Array(list.iter().filter(|element| !is_rejected(element)).cloned().collect()))
             }
             (DeValue::Table(table), Some(DeValue::Table(base))) => {
+                // The keys of `probe.match` are data, so a route replaces that table like a list.
+                let base = if key.get_ref() == "match" { &DeTable::new() } else { base };
                 Some(DeValue::Table(merge(table, base, lists, report)))
             }
             (value, _) => Some(value.clone()),

@@ -1,5 +1,7 @@
 //! The keys of `[defaults]` and `[[route]]`, declared like those in `file`.
 
+use std::collections::BTreeMap;
+
 use http::{HeaderName, Method};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -14,11 +16,12 @@ use super::{
 };
 use crate::{
     idempotency::{
+        extract::JsonPointer,
         policy::{
             Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, KeySource, Mode, OnStoreDown, ScopeSource,
             StatusPattern, Uniqueness,
         },
-        probe::ProbePath,
+        probe::{ProbePath, Template},
         reference::ReferenceSource,
     },
     routes::{HostPattern, PathTemplate},
@@ -176,14 +179,34 @@ pub(super) struct Fingerprint {
 /// A route's `probe` table: how to query the upstream when it is unknown whether a request was executed.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Probe {
-    /// Path to `GET` with the caller's credentials, such as `/payments/{key}`. The key is percent-encoded, and may also
-    /// be in the query.
+    /// Path and query to `GET` with the caller's credentials, such as `/payments/{key}`. The placeholders are `{key}`,
+    /// `{record_id}`, the route's parameters, `{json:/POINTER}`, `{form:NAME}`, `{query:NAME}` and `{header:NAME}`.
     #[schemars(extend("default" = ""))]
     pub(super) path: Located<Option<ProbePath>>,
-    /// Statuses that mean the operation was executed. The probe response is stored and replayed.
+    /// If `path` is a search, the array in its response: `json:/POINTER`, or `json:` for the whole body. An empty array
+    /// means not executed, and exactly one element that satisfies `match` means executed.
+    #[schemars(extend("default" = ""))]
+    pub(super) results: Located<Option<JsonPointer>>,
+    /// The members that identify the operation's element, such as `{ "/order_id" = "{json:/order_id}" }`. Required with
+    /// `results`.
+    #[serde(rename = "match")]
+    #[schemars(extend("default" = {}, "x-type" = "table"))]
+    pub(super) conditions: BTreeMap<String, Located<Template>>,
+    /// Path whose response is replayed instead of the element, such as `/payments/{result:/id}`.
+    #[schemars(extend("default" = ""))]
+    pub(super) fetch: Located<Option<ProbePath>>,
+    /// Status to replay, from 200 to 203, or `0` to keep the status of the probe's response.
+    #[schemars(extend("default" = 0))]
+    pub(super) status: Located<BoundedInt<0, 599>>,
+    /// Allow a placeholder in the query without `results`. The endpoint must return a `not_executed` status, not an
+    /// empty list, if it finds nothing.
+    #[schemars(extend("default" = false))]
+    pub(super) trust_status: Located<bool>,
+    /// Statuses that mean the operation was executed, or with `results` that the search succeeded.
     #[schemars(extend("default" = [200]))]
     pub(super) executed: List<StatusPattern>,
-    /// Statuses that mean the operation was not executed. A retry executes it once `settle` has passed.
+    /// Statuses that mean the operation was not executed. A retry executes it once `settle` has passed. Not used with
+    /// `results`.
     #[schemars(extend("default" = [404]))]
     pub(super) not_executed: List<StatusPattern>,
     /// Longest time the upstream may keep processing a request after its connection is lost.

@@ -49,7 +49,7 @@ fn adapt_for_editors(schema: &mut Schema) {
     if value["type"] == "object" {
         let required: Value = keys(value).filter(|(_, key)| is_required(key)).map(|(name, _)| name).collect();
         schema.insert("required".to_owned(), required);
-        schema.insert("additionalProperties".to_owned(), json!(false));
+        schema.ensure_object().entry("additionalProperties").or_insert(json!(false));
     } else if is_integer_or_boolean(value) || value.get("enum").is_some() || value.get("pattern").is_some() {
         let annotations = ["description", "default"].map(|name| Some((name.to_owned(), schema.remove(name)?)));
         *schema = json_schema!({ "anyOf": [schema, { "type": "string", "pattern": r"\$\{.*\}" }] });
@@ -118,7 +118,7 @@ pub(super) fn check_structure(value: &Spanned<DeValue<'_>>, schema: &Value, path
     }
     for (key, value) in value.get_ref().as_table().into_iter().flatten() {
         let name: &str = key.get_ref();
-        if let Some(schema) = schema["properties"].get(name) {
+        if let Some(schema) = schema["properties"].get(name).or(schema.get("additionalProperties")) {
             check_structure(value, schema, format!("{path}.{name}").trim_start_matches('.'), report);
         } else {
             let in_table = if path.is_empty() { String::new() } else { format!(" in `{path}`") };

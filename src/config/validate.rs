@@ -1,6 +1,7 @@
 //! Checks constraints between configuration keys, resolves relative paths and builds [`Settings`].
 
 mod key_sources;
+mod probe;
 mod reference;
 pub(super) mod route_rules;
 mod scope_rules;
@@ -17,19 +18,19 @@ use super::{
     interpolate::Env,
     jwt_section,
     report::Report,
-    route_section::{Probe, Rules},
+    route_section::Rules,
     settings::{LoadedConfig, Settings},
-    types::{WhenInFlight, WhenUnknown, units::format_duration},
-    value::{List, Located, later_span},
+    types::{WhenInFlight, units::format_duration},
+    value::{List, Located},
 };
 use crate::{
     admin,
     idempotency::{
-        Policy, ProbePlan, RouteName,
-        policy::{FingerprintRules, InFlight, KeyRules, OnUnknown, ReplayRules, ScopeSource, StatusPattern},
+        Policy, RouteName,
+        policy::{FingerprintRules, InFlight, KeyRules, ReplayRules, ScopeSource},
     },
     proxy::{self, ListenAddress},
-    routes::{Matcher, Route, RouteTable},
+    routes::{Matcher, PathTemplate, Route, RouteTable},
     telemetry::{log, otlp},
     upstream::{self, Target},
 };
@@ -54,7 +55,7 @@ pub(super) fn validate(
 fn build_settings(file: &ConfigFile, base_dir: &Path, report: &mut Report) -> Option<Settings> {
     let ConfigFile { server, upstream, store, defaults, jwt, cors, admin, limits, log, telemetry, routes: _ } = file;
     let upstream = resolve_upstream(upstream, base_dir, report);
-    let defaults_policy = resolve_policy(defaults, file, report);
+    let defaults_policy = resolve_policy(defaults, None, file, report);
     let defaults_route = Route {
         name: RouteName::from(RouteName::DEFAULTS),
         matcher: Matcher::any(),
@@ -229,8 +230,8 @@ fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> 
     let mut routes = Vec::with_capacity(file.routes.len());
     let mut complete = true;
     for route in &file.routes {
-        let policy = resolve_policy(&route.rules, file, report);
         let (name, path) = (route.selector.name.as_ref(), route.selector.path.as_ref());
+        let policy = resolve_policy(&route.rules, path.map(|path| &path.value), file, report);
         if let Some(Located { value, span }) = name
             && !names.insert(&value.0)
         {
@@ -252,7 +253,7 @@ fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> 
 
 /// Validates `rules` and builds their policy. Inherited rules are checked once per route; duplicate diagnostics are
 /// removed later.
-fn resolve_policy(rules: &Rules, file: &ConfigFile, report: &mut Report) -> Policy {
+fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile, report: &mut Report) -> Policy {
     key_sources::check(rules, file, report);
     route_rules::check(rules, file, report);
     let key_sources = distinct_values(&key_sources::effective(rules, file));
@@ -279,7 +280,7 @@ fn resolve_policy(rules: &Rules, file: &ConfigFile, report: &mut Report) -> Poli
         },
         lease: rules.lease.value.0,
         retention: rules.retention.value.0,
-        unknown: resolve_on_unknown(rules, report),
+        unknown: probe::resolve(rules, path, file, report),
         outcome: rules.outcome.classes(report),
         mismatch_status: rules.mismatch_status.value.0,
         max_request_body: rules.max_request_body.value.0,
@@ -292,44 +293,6 @@ fn resolve_policy(rules: &Rules, file: &ConfigFile, report: &mut Report) -> Poli
         reference: reference::resolve(rules, file, report),
         max_executions: rules.max_executions.value.as_usize(),
         store_down: rules.store_down.value,
-    }
-}
-
-fn resolve_on_unknown(rules: &Rules, report: &mut Report) -> OnUnknown {
-    let Probe { path, executed, not_executed, settle } = &rules.probe;
-    let in_both_lists = |status: &u16| {
-        let in_list = |list: &List<StatusPattern>| list.value.iter().any(|pattern| pattern.value.covers(*status));
-        in_list(executed) && in_list(not_executed)
-    };
-    if let Some(status) = (200..=999).find(in_both_lists) {
-        let span = later_span(executed.span.as_ref(), not_executed.span.as_ref());
-        let message = format!("{status} is in both `executed` and `not_executed`");
-        report.error(span, message).hint("remove it from one list");
-    }
-    match rules.unknown.value {
-        WhenUnknown::Hold => OnUnknown::Hold,
-        WhenUnknown::Retry => OnUnknown::Retry,
-        WhenUnknown::Probe => {
-            let Some(path) = path.value.clone() else {
-                if !report.is_invalid(path) {
-                    let span = later_span(rules.unknown.span.as_ref(), path.span.as_ref());
-                    let hint = "set the lookup path, for example `probe = { path = \"/payments/{key}\" }`";
-                    report.error(span, "`unknown = \"probe\"` requires `probe.path`").hint(hint);
-                }
-                return OnUnknown::Hold;
-            };
-            if executed.value.is_empty() && not_executed.value.is_empty() {
-                let span = later_span(executed.span.as_ref(), not_executed.span.as_ref());
-                let hint = "list at least one status, or use `unknown = \"hold\"`";
-                report.error(span, "`executed` and `not_executed` are both empty").hint(hint);
-            }
-            OnUnknown::Probe(ProbePlan {
-                path,
-                executed: distinct_values(executed),
-                not_executed: distinct_values(not_executed),
-                settle: settle.value.0,
-            })
-        }
     }
 }
 

@@ -80,7 +80,8 @@ impl FromStr for FieldSource {
         };
         match text.split_once(':') {
             Some(("header", name)) => name.parse().map(Self::Header).map_err(|_| ParseSourceError::HeaderName),
-            Some(("json", pointer)) => JsonPointer::new(pointer).map(Self::Json).ok_or(ParseSourceError::Pointer),
+            Some(("json", "")) => Err(ParseSourceError::Pointer),
+            Some(("json", pointer)) => JsonPointer::parse(pointer).map(Self::Json),
             Some(("form", name)) => field_name(name).map(Self::Form),
             Some(("query", name)) => field_name(name).map(Self::Query),
             Some(_) | None => Err(ParseSourceError::UnknownKind),

@@ -1,152 +1,96 @@
 //! Probe settings: how to query the upstream about an unknown outcome, and how to interpret the response.
 //!
-//! `proxy::probe` sends the request.
+//! A probe is answered either by its status or, with `probe.results`, by a list of search results. `proxy::probe` sends
+//! the requests.
 
-use std::{fmt::Write as _, time::Duration};
+mod template;
+
+use std::time::Duration;
 
 use http::StatusCode;
+use serde_json::value::RawValue;
 
-use super::{key::IdempotencyKey, status::StatusPattern};
+pub use self::template::{Placeholder, ProbePath, Template, Values};
+use super::{extract::JsonPointer, status::StatusPattern};
 
 /// A route's `probe` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbePlan {
     /// The target of the `GET` request.
     pub path: ProbePath,
-    /// Statuses meaning that the operation was executed. The probe's response is stored for replay.
+    /// Statuses meaning that the operation was executed or, for a search, that the body has the results.
     pub executed: Vec<StatusPattern>,
     /// Statuses meaning that the operation was not executed. They are trusted only after the outcome has been unknown
-    /// for `settle`.
+    /// for `settle`. Empty for a search.
     pub not_executed: Vec<StatusPattern>,
+    /// How to read the response if `path` is a search.
+    pub search: Option<Box<Search>>,
+    /// The status to replay in place of the probe's own.
+    pub status: Option<StatusCode>,
     /// The longest time for which the upstream may keep processing a request after its connection closes.
     pub settle: Duration,
 }
 
-/// The meaning of a probe's response status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProbeResult {
-    /// The operation was executed.
-    Executed,
-    /// The operation has not been executed so far.
-    NotExecuted,
-    /// The status is in neither list.
-    Inconclusive,
-}
-
-impl ProbePlan {
-    /// Returns the meaning of a probe response with `status`.
-    #[must_use]
-    pub fn classify(&self, status: StatusCode) -> ProbeResult {
-        let is_listed = |list: &[StatusPattern]| list.iter().any(|pattern| pattern.covers(status.as_u16()));
-        if is_listed(&self.executed) {
-            ProbeResult::Executed
-        } else if is_listed(&self.not_executed) {
-            ProbeResult::NotExecuted
-        } else {
-            ProbeResult::Inconclusive
-        }
-    }
-}
-
-/// A path and optional query containing one or more `{key}` placeholders.
+/// How to find an operation in the JSON response of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ProbePath {
-    /// The template, split at each `{key}`.
-    pieces: Vec<String>,
+pub struct Search {
+    /// `probe.results`: the location of the array.
+    pub results: JsonPointer,
+    /// `probe.match`: the members that the operation's element has, and their values.
+    pub conditions: Vec<(JsonPointer, Template)>,
+    /// `probe.fetch`: the target whose response is replayed instead of the element.
+    pub fetch: Option<ProbePath>,
 }
 
-/// An error from parsing a [`ProbePath`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ProbePathError {
-    /// The path is not absolute.
-    #[error("the path must start with `/`")]
-    Relative,
-    /// The path has no placeholder, so every key would get the same probe.
-    #[error("the path must contain `{{key}}`")]
-    NoKey,
-    /// The path has braces other than `{key}`.
-    #[error("`{{key}}` is the only supported placeholder")]
-    Braces,
-    /// A character that must be percent-encoded, or a fragment.
-    #[error("`{0}` is not allowed in a path; percent-encode it")]
-    Character(char),
-    /// The path has a `.` or `..` segment, which the upstream would resolve to a different path.
-    #[error("the path must not contain a `.` or `..` segment")]
-    DotSegment,
-}
-
-const KEY_PLACEHOLDER: &str = "{key}";
-
-impl ProbePath {
-    /// Parses a template such as `/payments/{key}` or `/payments?reference={key}`.
+impl Search {
+    /// Returns the JSON text of the only element in `body` that matches, or `None` if the array is empty.
     ///
     /// # Errors
-    /// Fails if `text` is not a valid absolute path containing `{key}`.
-    pub fn parse(text: &str) -> Result<Self, ProbePathError> {
-        if !text.starts_with('/') {
-            return Err(ProbePathError::Relative);
-        }
-        let pieces: Vec<String> = text.split(KEY_PLACEHOLDER).map(str::to_owned).collect();
-        for piece in &pieces {
-            match piece.chars().find(|&c| !is_allowed_in_target(c)) {
-                Some('{' | '}') => return Err(ProbePathError::Braces),
-                Some(other) => return Err(ProbePathError::Character(other)),
-                None => {}
-            }
-        }
-        if pieces.len() < 2 {
-            return Err(ProbePathError::NoKey);
-        }
-        if has_dot_segment(text) {
-            return Err(ProbePathError::DotSegment);
-        }
-        Ok(Self { pieces })
-    }
-
-    /// Returns the request target for `key`, which is percent-encoded as a single segment.
-    ///
-    /// Returns `None` if the key would form a `.` or `..` segment. Encoding does not neutralize those (RFC 3986
-    /// §6.2.2.2), so the probe would reach a different resource.
-    #[must_use]
-    pub fn target(&self, key: &IdempotencyKey) -> Option<String> {
-        let target = self.pieces.join(&percent_encode(key.as_str()));
-        (!has_dot_segment(&target)).then_some(target)
-    }
-}
-
-impl std::fmt::Display for ProbePath {
-    /// Uses the configuration syntax.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.pieces.join(KEY_PLACEHOLDER))
-    }
-}
-
-/// Returns whether `c` may appear unescaped in a path or query (RFC 3986 §3.3, §3.4).
-fn is_allowed_in_target(c: char) -> bool {
-    c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(c)
-}
-
-fn has_dot_segment(target: &str) -> bool {
-    let path = target.split_once('?').map_or(target, |(path, _)| path);
-    path.split('/').any(|segment| {
-        let decoded = segment.replace("%2e", ".").replace("%2E", ".");
-        decoded == "." || decoded == ".."
-    })
-}
-
-/// Encodes all but the unreserved characters (RFC 3986 §2.3). That includes `/`, so the key stays one segment.
-fn percent_encode(key: &str) -> String {
-    let mut text = String::with_capacity(key.len());
-    for byte in key.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            text.push(char::from(byte));
-        } else {
-            // Writing to a `String` cannot fail.
-            let _ = write!(text, "%{byte:02X}");
+    /// Returns the reason, without any value, if the response proves nothing. In particular, an array without a match
+    /// may be one page of a list whose filter the API ignored.
+    pub fn find<'b>(&self, body: &'b [u8], values: Values<'_>) -> Result<Option<&'b RawValue>, String> {
+        let expected = self.conditions.iter().map(|(pointer, value)| Ok((pointer, value.fill(values, |text| text)?)));
+        let expected: Vec<_> = expected.collect::<Result<_, String>>()?;
+        let document = serde_json::from_slice(body).map_err(|_| "the response is not JSON")?;
+        let array = self.results.select(document).ok().flatten();
+        let elements: Vec<&RawValue> = array
+            .and_then(|array| serde_json::from_str(array.get()).ok())
+            .ok_or("the response has no array at probe.results")?;
+        let is_match = |element: &&RawValue| expected.iter().all(|(pointer, text)| pointer.has_text(element, text));
+        match elements.iter().copied().filter(is_match).collect::<Vec<_>>()[..] {
+            [] if elements.is_empty() => Ok(None),
+            [element] => Ok(Some(element)),
+            ref matches => Err(format!("{} of {} results satisfy probe.match", matches.len(), elements.len())),
         }
     }
-    text
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    fn find(results: &str, body: &str) -> Result<Option<String>, String> {
+        let condition = |at, text| (JsonPointer::parse(at).unwrap(), Template::parse(text).unwrap());
+        let conditions = vec![condition("/order", "{key}"), condition("/paid", "true")];
+        let search = Search { results: JsonPointer::parse(results).unwrap(), conditions, fetch: None };
+        let found = search.find(body.as_bytes(), &|_| Some("12345678901234567890123".to_owned()))?;
+        Ok(found.map(|element| element.get().to_owned()))
+    }
+
+    #[test]
+    fn element_is_compared_exactly_and_returned_unchanged() {
+        let element = r#"{ "order": 12345678901234567890123, "paid": true, "amount": 1.10 }"#;
+        let others =
+            r#"{"order": 12345678901234567890124, "paid": true}, {"order": "12345678901234567890123"}, 1, null"#;
+        assert_eq!(find("", &format!("[{others}, {element}]")), Ok(Some(element.to_owned())));
+        assert_eq!(find("", &format!("[{others}]")).unwrap_err(), "0 of 4 results satisfy probe.match");
+    }
+
+    #[test]
+    fn only_an_unambiguous_empty_array_is_a_miss() {
+        assert_eq!(find("/a/b", r#" {"a": {"b": [ ]}} "#), Ok(None));
+        for body in ["", "[]", "{}", r#"{"a": null}"#, r#"{"a": {}}"#, r#"{"a": "[]"}"#, r#"{"a": [1], "a": []}"#] {
+            assert!(find("/a", body).is_err(), "{body}");
+        }
+    }
+}

@@ -21,6 +21,7 @@ use crate::{
         Expect, Record, RecordId, Rejection, StoreFailure, StoredResponse, SwapResult, UnknownReason, Write,
         acquire::{Acquire, Conditions, Event, Step},
         operator::Resolver,
+        policy::OnUnknown,
         rejection::Overload,
     },
     runtime::boot_time::BootTime,
@@ -78,8 +79,10 @@ impl<'a> Acquirer<'a> {
         let (operation, mut event) = (self.operation, Event::Start);
         let read_started = self.last_transition;
         let mut io = RecordIo { operation, read_started, held: None, waiter: None, probe_guard: None };
+        let mut unknown_for = None;
         loop {
             if let Event::Found(current) = &event {
+                unknown_for = current.as_ref().and_then(|current| current.unknown_for());
                 access.age = current.as_ref().map(|current| current.idle);
             }
             event = match self.next(event) {
@@ -97,7 +100,7 @@ impl<'a> Acquirer<'a> {
                 Step::Release => Box::pin(io.release()).await,
                 Step::Replay(response) => return Ok(Acquired::Stored(response)),
                 Step::Bypass => return Ok(Acquired::Bypass),
-                Step::Reject(rejection) => return Err(io.reject(rejection)),
+                Step::Reject(rejection) => return Err(io.reject(rejection, unknown_for)),
             };
         }
     }
@@ -321,10 +324,16 @@ impl RecordIo<'_> {
         }
     }
 
-    fn reject(&mut self, rejection: Rejection) -> ProxyError {
+    /// `unknown_for` is how long the outcome had been unknown at the latest read.
+    fn reject(&mut self, rejection: Rejection, unknown_for: Option<Duration>) -> ProxyError {
         if let (Rejection::OutcomeUnknown { .. }, Some(probe_guard)) = (&rejection, self.probe_guard.take()) {
             probe_guard.finish_inconclusive();
         }
-        rejection.into()
+        match (&rejection, &self.operation.route.policy.unknown, unknown_for) {
+            (Rejection::OutcomeUnknown { .. }, OnUnknown::Probe(plan), Some(time)) if time < plan.settle => {
+                ProxyError::Settling(rejection, plan.settle.saturating_sub(time + self.read_started.elapsed()))
+            }
+            _ => rejection.into(),
+        }
     }
 }

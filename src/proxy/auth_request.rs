@@ -1,5 +1,5 @@
 //! Sends a bodiless request to the upstream to check a client's credentials. `replay.authorize` and `forward-auth`
-//! share this mechanism.
+//! share this mechanism, and probes use the same credentials.
 
 use std::time::Duration;
 
@@ -62,22 +62,31 @@ impl AuthResponse {
     }
 }
 
-/// Builds the request head. Copies only credentials, tenant headers, `Host` and forwarding headers from the client.
+/// Builds the request head for the upstream. See [`with_credentials`].
 pub(super) fn build(
     context: &RequestContext,
     policy: &Policy,
     endpoint: &AuthorizeRequest,
 ) -> Result<request::Parts, AuthError> {
-    let mut head = context.inbound.parts.clone();
+    context
+        .outbound_head_from(with_credentials(&context.inbound.parts, policy, endpoint), headers::RequestKind::Protected)
+        .map_err(|_| AuthError::failed("the client's headers cannot be forwarded"))
+}
+
+/// Returns a request for `endpoint` with only the credentials, cookies, tenant headers and forwarding headers of `client`.
+pub(super) fn with_credentials(
+    client: &request::Parts,
+    policy: &Policy,
+    endpoint: &AuthorizeRequest,
+) -> request::Parts {
+    let mut head = client.clone();
     head.method = endpoint.method.clone();
     head.uri = Uri::from(endpoint.target.clone());
     let credentials = scope::credential_headers(policy, &head.headers);
     let is_included =
         |name: &HeaderName| *name == header::COOKIE || credentials.contains_key(name) || headers::is_forwarding(name);
     head.headers = filter_headers(&head.headers, is_included);
-    context
-        .outbound_head_from(head, headers::RequestKind::Protected)
-        .map_err(|_| AuthError::failed("the client's headers cannot be forwarded"))
+    head
 }
 
 /// Sends the request and waits up to `response_timeout`. Buffers up to `limit` bytes of the response body if

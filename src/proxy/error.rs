@@ -1,5 +1,7 @@
 //! The errors of request handling, and their conversion into a response, metrics and log fields.
 
+use std::time::Duration;
+
 use http::{HeaderMap, HeaderValue, StatusCode, Version, header, request::Parts};
 
 use super::{
@@ -32,6 +34,8 @@ pub(super) enum ProxyError {
     ClientDisconnected {
         started_at: WallMillis,
     },
+    /// The outcome is unknown, and a probe's miss counts only after the rest of `probe.settle`.
+    Settling(Rejection, Duration),
     /// The request provably was not sent.
     UpstreamUnreachable,
     /// `response_timeout` has passed. The execution continues in the background.
@@ -78,6 +82,10 @@ impl ProxyError {
                     limits::log_overload(limit, &route.name);
                 }
                 (Problem::rejection(&rejection, policy, now), Outcome::from_rejection(&rejection))
+            }
+            Self::Settling(rejection, left) => {
+                let problem = Problem::rejection(&rejection, policy, now).with_retry_after(left.as_secs() + 1);
+                (problem, Outcome::from_rejection(&rejection))
             }
             Self::Protocol(error) => (Problem::protocol_error(error), Outcome::Invalid),
             // A client that only half-closed its connection still receives this.

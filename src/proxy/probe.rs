@@ -1,8 +1,10 @@
 //! Resolves an unknown outcome by querying the upstream (`unknown = "probe"`).
 //!
-//! A probe is a GET request whose status shows whether the operation was executed. If it was, the probe's response is
-//! stored and replayed. If not, the retry claims the key and is executed, provided that `probe.settle` has passed. A
-//! probe holds no claim, so a crash during it leaves the record unchanged.
+//! A probe is a GET request whose response shows whether the operation was executed. If it was, that response is stored
+//! and replayed. If not, the retry claims the key and is executed, provided that `probe.settle` has passed. A probe
+//! holds no claim, so a crash during it leaves the record unchanged.
+
+mod lookup;
 
 use std::{
     collections::HashMap,
@@ -10,31 +12,19 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use http::{HeaderName, Method, Request, Response, Uri};
-use tokio::{sync::watch, time::timeout};
+use tokio::sync::watch;
 
-use super::{
-    body::{self, BoxError, Buffered},
-    context::RequestContext,
-    operation::Operation,
-    passthrough, response,
-};
+use self::lookup::Failure;
+pub(crate) use self::lookup::Lookup;
+use super::operation::Operation;
 use crate::{
-    failpoint::{self, Point},
     idempotency::{
-        IdempotencyKey, NotStored, ProbePlan, RecordId, StoredBody, StoredResponse,
+        ProbePlan, RecordId,
         acquire::{Event, ProbeOutcome},
-        decide,
         policy::OnUnknown,
-        probe::ProbeResult,
-        rejection::Overload,
-        response::{is_replayable, replayable_headers},
-        scope,
     },
-    routes::Route,
     runtime::{boot_time::BootTime, shutdown::Phase},
-    upstream::{RequestBody, UpstreamBody, headers},
+    upstream::headers::RequestKind,
 };
 
 /// Ensures that this process runs at most one probe per record at a time.
@@ -101,15 +91,11 @@ pub(super) async fn probe<'a>(
     record_id: RecordId,
     read_started: BootTime,
 ) -> (Event, Option<ProbeGuard<'a>>) {
-    let Operation { context, route, key, .. } = *operation;
+    let Operation { context, route, .. } = *operation;
     let inconclusive = Event::Probed(ProbeOutcome::Inconclusive);
     let OnUnknown::Probe(plan) = &route.policy.unknown else { return (inconclusive, None) };
-    // The upstream has never seen a request hash, so it would report every such operation as not executed.
-    if key.is_request_hash() {
-        return (inconclusive, None);
-    }
     match context.proxy.probes.try_begin(record_id, read_started) {
-        Ok(guard) => (Event::Probed(send_probe(context, route, plan, key, record_id).await), Some(guard)),
+        Ok(guard) => (Event::Probed(send_probe(operation, plan, record_id).await), Some(guard)),
         Err(mut other) => {
             // If the channel closes without `true`, the other probe may have changed the record.
             let is_unchanged = other.wait_for(|inconclusive| *inconclusive).await.is_ok();
@@ -118,114 +104,21 @@ pub(super) async fn probe<'a>(
     }
 }
 
-/// Sends the probe and waits up to `response_timeout`. Logs the cause of a failure.
-async fn send_probe(
-    context: &RequestContext,
-    route: &Route,
-    plan: &ProbePlan,
-    key: &IdempotencyKey,
-    record_id: RecordId,
-) -> ProbeOutcome {
-    let Some(request) = build_request(context, route, plan, key) else {
-        tracing::warn!(
-            %record_id, route = %route.name,
-            "cannot probe the upstream: the key does not form a valid path in probe.path"
-        );
-        return ProbeOutcome::Inconclusive;
-    };
-    let upstream = &context.config.upstream;
-    let call = async {
-        let Some(permit) = upstream.acquire_permit().await else {
-            return Ok(ProbeOutcome::Overloaded(Overload::UpstreamConnections));
-        };
-        failpoint::hit(Point::ProbeRequest);
-        let response = passthrough::send(upstream, &permit, Box::new(request)).await?;
-        let result = interpret_response(context, route, plan, response).await;
-        failpoint::hit(Point::ProbeResponse);
-        result
-    };
+/// Sends the probe, and logs why it is inconclusive.
+async fn send_probe(operation: &Operation<'_>, plan: &ProbePlan, record_id: RecordId) -> ProbeOutcome {
+    let Operation { context, route, key, ref body, .. } = *operation;
+    let (upstream, memory, head) = (&context.config.upstream, &context.proxy.memory, &context.inbound.parts);
+    let lookup = Lookup { upstream, memory, route, plan, head, body, key, record_id };
+    let rewrite = |head| context.outbound_head_from(head, RequestKind::Protected).ok();
     let result = tokio::select! {
-        result = timeout(upstream.settings().response_timeout, call) => result,
+        result = lookup.run(&rewrite) => result,
         () = context.proxy.shutdown.reached(Phase::GraceExpired) => return ProbeOutcome::Inconclusive,
     };
-    let error = match result {
-        Ok(Ok(result)) => return result,
-        Ok(Err(error)) => error,
-        Err(_) => "no complete response within upstream.response_timeout".into(),
-    };
-    tracing::warn!(%record_id, route = %route.name, %error, "probe was inconclusive; the outcome remains unknown");
-    ProbeOutcome::Inconclusive
-}
-
-/// Builds `GET probe.path` for `key`. Copies only credentials, tenant headers, `Host` and forwarding headers from
-/// the client's request.
-fn build_request(
-    context: &RequestContext,
-    route: &Route,
-    plan: &ProbePlan,
-    key: &IdempotencyKey,
-) -> Option<Request<RequestBody>> {
-    let mut head = context.inbound.parts.clone();
-    head.method = Method::GET;
-    head.uri = plan.path.target(key)?.parse::<Uri>().ok()?;
-    head.headers = scope::credential_headers(&route.policy, &context.inbound.parts.headers);
-    for (name, value) in &context.inbound.parts.headers {
-        if headers::is_forwarding(name) && !scope::is_caller_header(&route.policy.scope, name) {
-            head.headers.try_append(name.clone(), value.clone()).ok()?;
+    result.unwrap_or_else(|error| {
+        if let Failure::Overloaded(limit) = error {
+            return ProbeOutcome::Overloaded(limit);
         }
-    }
-    let head = context.outbound_head_from(head, headers::RequestKind::Protected).ok()?;
-    Some(Request::from_parts(head, body::full(Bytes::new())))
-}
-
-/// Classifies the probe's response by status. A body too large to store does not change the classification.
-///
-/// # Errors
-/// Fails if the status is in neither configured list, or the body is truncated.
-async fn interpret_response(
-    context: &RequestContext,
-    route: &Route,
-    plan: &ProbePlan,
-    response: Response<UpstreamBody>,
-) -> Result<ProbeOutcome, BoxError> {
-    let (mut head, body) = response.into_parts();
-    match plan.classify(head.status) {
-        ProbeResult::NotExecuted => return Ok(ProbeOutcome::NotExecuted),
-        ProbeResult::Inconclusive => {
-            return Err(
-                format!("status {} is in neither probe.executed nor probe.not_executed", head.status.as_u16()).into()
-            );
-        }
-        ProbeResult::Executed => {}
-    }
-    head.headers = response::strip_idempotency_headers(head.headers);
-    let not_stored = |reason| StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(reason) };
-    if let Some(reason) = decide::streaming_reason(&head.headers) {
-        return Ok(ProbeOutcome::Executed(not_stored(reason)));
-    }
-    let limit = route.policy.max_response_body;
-    let stall_timeout = context.config.upstream.settings().response_timeout;
-    match body::buffer_response(body, limit, stall_timeout, &context.proxy.memory).await {
-        Buffered::Complete { bytes, trailers, .. } => {
-            let rules = &route.policy.replay;
-            let headers = replayable_headers(&head.headers, rules);
-            let is_stored =
-                |name: &HeaderName| is_replayable(name, rules) && !response::is_idempotency_header(name.as_str());
-            let trailers = trailers.into_iter().filter(|(name, _)| is_stored(name)).collect();
-            let body = StoredBody::Full { bytes, trailers };
-            Ok(ProbeOutcome::Executed(StoredResponse { status: Some(head.status), headers, body }))
-        }
-        Buffered::TooLarge { prefix, .. } => {
-            // An empty prefix means that `Content-Length` exceeded the limit. Any other prefix within the limit means
-            // that the memory budget ran out.
-            let length = prefix.len() as u64;
-            let too_large = prefix.is_empty() || length > limit;
-            Ok(if too_large {
-                ProbeOutcome::Executed(not_stored(NotStored::TooLarge))
-            } else {
-                ProbeOutcome::Overloaded(Overload::BodyMemory)
-            })
-        }
-        Buffered::Truncated => Err("response body was truncated".into()),
-    }
+        tracing::warn!(%record_id, route = %route.name, %error, "probe was inconclusive; the outcome remains unknown");
+        ProbeOutcome::Inconclusive
+    })
 }

@@ -84,7 +84,7 @@ impl Problem {
         self
     }
 
-    fn with_retry_after(mut self, seconds: u64) -> Self {
+    pub(super) fn with_retry_after(mut self, seconds: u64) -> Self {
         self.retry_after = Some(seconds);
         self
     }

@@ -6,6 +6,7 @@
 use std::{borrow::Cow, fmt};
 
 use hex::FromHex;
+use percent_encoding::percent_decode_str;
 
 /// Returns the canonical form of `path`, without its query.
 ///
@@ -234,6 +235,27 @@ impl PathTemplate {
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.source
+    }
+
+    /// Returns whether the template has the one-segment parameter `{name}`.
+    #[must_use]
+    pub fn has_parameter(&self, name: &str) -> bool {
+        self.position(name).is_some()
+    }
+
+    fn position(&self, name: &str) -> Option<usize> {
+        segments(&canonical(&self.source)).position(|text| parameter(text) == Ok(Some(name)) && !name.starts_with('*'))
+    }
+
+    /// Returns the decoded value of `{name}` in `path`, a request path as sent. Returns `None` if it is not UTF-8, or if
+    /// upstreams could disagree about it because the path matches only after canonicalization changed its segments.
+    #[must_use]
+    pub fn parameter(&self, name: &str, path: &str) -> Option<String> {
+        let decoded = decode(path, false);
+        if normalize_segments(&decoded) != decoded.trim_end_matches('/') || !self.matches_folded(&fold_case(&decoded)) {
+            return None;
+        }
+        percent_decode_str(segments(path).nth(self.position(name)?)?).decode_utf8().ok().map(Cow::into_owned)
     }
 
     /// Returns whether a canonical path matches.

@@ -9,6 +9,7 @@ mod key_sources;
 mod key_validation;
 mod outcome_classes;
 mod probe;
+mod probe_search;
 mod record_identity;
 mod replay;
 mod shadow;

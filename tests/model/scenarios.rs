@@ -33,6 +33,8 @@ const WITH_OTHER_CREDENTIAL: [Client; 3] =
 fn probe() -> OnUnknown {
     OnUnknown::Probe(ProbePlan {
         path: ProbePath::parse("/payments/{key}").expect("a path"),
+        search: None,
+        status: None,
         executed: Vec::new(),
         not_executed: Vec::new(),
         settle: Duration::from_secs(SETTLE.into()),

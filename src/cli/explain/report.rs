@@ -7,7 +7,7 @@ use crate::{
     cli::{derive_id, output::pluralize},
     config::{Settings, format_duration, format_size},
     idempotency::{
-        Admission, BypassReason, Caller, Fingerprint, IdempotencyKey, Policy, RouteName,
+        Admission, BypassReason, Caller, Fingerprint, IdempotencyKey, Policy, RecordId, RouteName,
         extract::FieldSource,
         fingerprint,
         key::{KeyError, KeySource},
@@ -25,8 +25,11 @@ use crate::{
 
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";
 
-/// Returns the report for `request` as text.
-pub(super) fn explain(settings: &Settings, request: &ExplainRequest) -> String {
+/// The route, key and record ID of a protected request.
+pub(super) type Protected<'s> = (&'s Route, IdempotencyKey, RecordId);
+
+/// Returns the report for `request` as text, and the request's operation if it has one.
+pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> (String, Option<Protected<'s>>) {
     let (mut route, mut admission) = settings.routes.admit(&request.head(), None);
     if admission == Admission::NeedsBody && request.body.len() as u64 <= route.policy.max_request_body {
         (route, admission) = settings.routes.admit(&request.head(), Some(&request.body[..]));
@@ -60,7 +63,7 @@ pub(super) fn explain(settings: &Settings, request: &ExplainRequest) -> String {
         }
         Admission::Protect(key) => report.protected(settings, request, policy, &key),
     }
-    report.0
+    (report.text, report.operation.map(|(key, record_id)| (&**route, key, record_id)))
 }
 
 /// Returns whether a method-override header would select a different route that requires a key.
@@ -110,13 +113,16 @@ fn describe_route(route: &Route) -> String {
 }
 
 #[derive(Default)]
-struct Report(String);
+struct Report {
+    text: String,
+    operation: Option<(IdempotencyKey, RecordId)>,
+}
 
 impl Report {
     fn line(&mut self, label: &str, text: impl AsRef<str>) {
         // Paths and hosts are untrusted. Replace control characters to prevent terminal escape injection.
         let text: String = text.as_ref().chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect();
-        let _ = writeln!(self.0, "{label:<12} {text}");
+        let _ = writeln!(self.text, "{label:<12} {text}");
     }
 
     fn policy(&mut self, policy: &Policy) {
@@ -143,8 +149,10 @@ impl Report {
         self.line("", format!("in_flight {in_flight}, unknown {unknown}, store_down {store_down}"));
         if let Some(plan) = probe {
             let (executed, not_executed) = (statuses(&plan.executed), statuses(&plan.not_executed));
-            self.line("", format!("probe GET {}, executed {executed}", plan.path));
-            self.line("", format!("not_executed {not_executed}, settle {}", format_duration(plan.settle)));
+            self.line("", format!("probe GET {}, executed {executed}", plan.path.0));
+            let results = plan.search.as_ref().map(|search| format!("results json:{}", search.results.as_str()));
+            let miss = results.unwrap_or_else(|| format!("not_executed {not_executed}"));
+            self.line("", format!("{miss}, settle {}", format_duration(plan.settle)));
         }
         self.line(
             "",
@@ -223,6 +231,7 @@ impl Report {
         self.line("fingerprint", hex::encode(fingerprint.keyed(&settings.store.hash_key).0));
         self.line("", format!("covers {}", fingerprint_inputs(policy, request)));
         self.line("record ID", record_id.to_string());
+        self.operation = Some((key.clone(), record_id));
     }
 
     fn rejected(&mut self, rejection: &Rejection) {

@@ -11,7 +11,6 @@ use crate::{
     idempotency::{
         RouteName,
         policy::{AuthorizeRequest, HeaderNameOrd, KeyPattern, ScopeSource},
-        probe::{ProbePath, ProbePathError},
     },
     proxy::ListenAddress,
     routes::{HostPattern, PathTemplate},
@@ -207,27 +206,6 @@ impl FromText for HostPattern {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         Self::parse(text).map_err(|error| ParseError::new(error.to_string()))
-    }
-}
-
-impl FromText for ProbePath {
-    const EXPECTED: &'static str = "a path like \"/payments/{key}\"";
-    const PATTERN: &'static str = "^(/.*\\{key\\}.*)?$";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        Self::parse(text).map_err(|error| {
-            let hint = match error {
-                ProbePathError::Relative if Self::parse(&format!("/{text}")).is_ok() => {
-                    format!("did you mean `/{text}`?")
-                }
-                ProbePathError::Character(_) => "percent-encode it".to_owned(),
-                ProbePathError::DotSegment => "remove the `.` and `..` segments".to_owned(),
-                ProbePathError::Relative | ProbePathError::NoKey | ProbePathError::Braces => {
-                    "for example `/payments/{key}` or `/payments?reference={key}`".to_owned()
-                }
-            };
-            ParseError::new(error.to_string()).hint(hint)
-        })
     }
 }
 

@@ -116,6 +116,11 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
             "the record expires before a `not_executed` result can be used; shorten `settle` or increase `retention`";
         report.warning(span, message).hint(hint);
     }
+    let span = probe.not_executed.span_if_overridden(&base.probe.not_executed);
+    if span.is_some() && probe.results.value.is_some() && !probe.not_executed.value.is_empty() {
+        let message = "`not_executed` has no effect with `results`: only an empty array means not executed";
+        report.warning(span, message).hint("remove `not_executed`");
+    }
     // These statuses come from authentication, rate limiting or a failure, not from a lookup of the operation.
     let is_inconclusive = |status: &u16| matches!(status, 401 | 403 | 407 | 408 | 425 | 429 | 500..);
     for (name, list) in [("executed", &probe.executed), ("not_executed", &probe.not_executed)] {

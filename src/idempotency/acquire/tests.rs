@@ -46,7 +46,14 @@ impl Request {
     /// Returns a request that is probing an outcome that has been unknown for `age`.
     fn probing(age: Duration) -> Self {
         let path = ProbePath::parse("/payments/{key}").unwrap();
-        let plan = ProbePlan { path, executed: Vec::new(), not_executed: Vec::new(), settle: SETTLE };
+        let plan = ProbePlan {
+            path,
+            executed: Vec::new(),
+            not_executed: Vec::new(),
+            search: None,
+            status: None,
+            settle: SETTLE,
+        };
         let mut request = Self::claiming(OnUnknown::Probe(plan));
         assert_eq!(request.next(found(UNKNOWN, age)), Step::Probe);
         request

@@ -351,6 +351,8 @@ fn stored_record(owner: u8, policy: &Policy, state: State, idle: Duration) -> St
 fn probe() -> OnUnknown {
     OnUnknown::Probe(ProbePlan {
         path: ProbePath::parse("/payments/{key}").expect("a path"),
+        search: None,
+        status: None,
         executed: vec![StatusPattern::Exact(200)],
         not_executed: vec![StatusPattern::Exact(404)],
         settle: samples::policy().lease * 2,

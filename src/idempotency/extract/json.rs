@@ -6,9 +6,12 @@ use std::fmt;
 use serde::de::{Deserializer as _, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::message::{Body, ExtractError};
+use super::{
+    ParseSourceError,
+    message::{Body, ExtractError},
+};
 
-/// A JSON Pointer (RFC 6901) to a value inside an object or array.
+/// A JSON Pointer (RFC 6901).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct JsonPointer {
     text: String,
@@ -16,18 +19,51 @@ pub struct JsonPointer {
 }
 
 impl JsonPointer {
-    /// Parses `text`. Returns `None` if it does not start with `/` or has an invalid `~` escape.
-    #[must_use]
-    pub fn new(text: &str) -> Option<Self> {
-        let segments = text.strip_prefix('/')?.split('/').map(|name| name.replace("~1", "/").replace("~0", "~"));
-        let is_valid = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
-        is_valid.then(|| Self { text: text.to_owned(), segments: segments.collect() })
+    /// Parses `text`. The empty pointer selects the whole document.
+    ///
+    /// # Errors
+    /// Fails if `text` does not start with `/` or has an invalid `~` escape.
+    pub fn parse(text: &str) -> Result<Self, ParseSourceError> {
+        let mut segments = text.split('/').map(|name| name.replace("~1", "/").replace("~0", "~"));
+        let has_valid_escapes = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
+        let is_valid = has_valid_escapes && segments.next().is_some_and(|first| first.is_empty());
+        is_valid.then(|| Self { text: text.to_owned(), segments: segments.collect() }).ok_or(ParseSourceError::Pointer)
     }
 
     /// Returns the pointer as configured.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
+    }
+
+    /// Returns the value that the pointer selects in `value`.
+    pub(crate) fn select<'a>(&self, mut value: &'a RawValue) -> Result<Option<&'a RawValue>, ExtractError> {
+        for segment in &self.segments {
+            if !value.get().starts_with(['{', '[']) {
+                return Ok(None);
+            }
+            let mut parser = serde_json::Deserializer::from_str(value.get());
+            let child = parser.deserialize_any(Child(segment)).map_err(|_| ExtractError::Malformed)??;
+            let Some(child) = child else { return Ok(None) };
+            value = child;
+        }
+        Ok(Some(value))
+    }
+
+    /// Returns the string or integer that the pointer selects in `document`. `null` counts as absent.
+    pub(crate) fn text(&self, document: &RawValue) -> Result<Option<String>, ExtractError> {
+        let Some(value) = self.select(document)?.map(RawValue::get) else { return Ok(None) };
+        if value.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit()) {
+            return Ok(Some(value.to_owned()));
+        }
+        serde_json::from_str::<Option<String>>(value).map_err(|_| ExtractError::NotText)
+    }
+
+    /// Returns whether the pointer selects the string `expected`, or a number or boolean that is written that way.
+    pub(crate) fn has_text(&self, document: &RawValue, expected: &str) -> bool {
+        let Ok(Some(value)) = self.select(document) else { return false };
+        let is_literal = || value.get() == expected && !expected.starts_with(['{', '[', 'n']);
+        serde_json::from_str::<String>(value.get()).map_or_else(|_| is_literal(), |text| text == expected)
     }
 }
 
@@ -37,20 +73,7 @@ pub(super) fn find(body: &Body<'_>, pointer: &JsonPointer) -> Result<Option<Stri
         let is_json = body.media_type.ends_with(b"json") || body.resembles_json();
         return Err(if is_json { ExtractError::Malformed } else { ExtractError::OtherFormat });
     };
-    let mut value = document.get();
-    for segment in &pointer.segments {
-        if !value.starts_with(['{', '[']) {
-            return Ok(None);
-        }
-        let mut parser = serde_json::Deserializer::from_str(value);
-        let child = parser.deserialize_any(Child(segment)).map_err(|_| ExtractError::Malformed)??;
-        let Some(child) = child else { return Ok(None) };
-        value = child.get();
-    }
-    if value.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit()) {
-        return Ok(Some(value.to_owned()));
-    }
-    serde_json::from_str::<Option<String>>(value).map_err(|_| ExtractError::NotText)
+    pointer.text(document)
 }
 
 /// Selects the member or element that one pointer segment names.

@@ -66,7 +66,7 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
         let via = headers.iter().position(|(name, _)| name == "via").expect("the probe should have a Via header");
         assert!(headers.remove(via).1.starts_with("1.1 oncegate-"), "Via should list only oncegate");
         headers.sort();
-        let mut expected: Vec<(String, String)> = [("Host", "api.test")]
+        let mut expected: Vec<(String, String)> = [("Host", "api.test"), ("Cache-Control", "no-cache")]
             .iter()
             .chain(credentials)
             .chain(&forwarding)
@@ -83,11 +83,11 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
         request.header_names().contains(&"Authorization") && request.header_names().contains(&"x-api-key"),
         "header case should be preserved"
     );
-    check(request, &[("Authorization", "Bearer a"), ("x-api-key", "k")]);
+    check(request, &[("Authorization", "Bearer a"), ("x-api-key", "k"), ("Cookie", "sid=1; other=2")]);
     let cookies = Req::post("/session").key("k2").auth("not a source").header("Cookie", "other=2; sid=s3cret; x=y");
     check(
         probe_for(with_extra_headers(cookies.header("X-Tenant", "t"))),
-        &[("Authorization", "Bearer not a source"), ("Cookie", "sid=s3cret"), ("X-Tenant", "t")],
+        &[("Authorization", "Bearer not a source"), ("Cookie", "other=2; sid=s3cret; x=y"), ("X-Tenant", "t")],
     );
     check(probe_for(with_extra_headers(Req::post("/all").key("k3").auth("a"))), &[("Authorization", "Bearer a")]);
 }
@@ -96,7 +96,7 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
 fn key_is_percent_encoded_in_probe_path() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
     let proxy = with_probe(Proxy::builder(&upstream), "0s")
-        .route("name = \"query\"\npath = \"/query\"\nprobe = { path = \"/payments?by=key&key={key}\" }")
+        .route("name = \"query\"\npath = \"/query\"\nprobe = { path = \"/payments?by=key&key={key}\", trust_status = true }")
         .start();
     for (key, target) in [
         ("a/b", "/payments/a%2Fb"),

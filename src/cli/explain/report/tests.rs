@@ -33,7 +33,7 @@ fn report_for(method: &str, target: &str, headers: &[&str], data: Option<&str>) 
     let loaded = config::parse(CONFIG, "oncegate.toml", Path::new(""), &|_| None).expect("a valid file");
     let headers: Vec<String> = headers.iter().map(ToString::to_string).collect();
     let request = ExplainRequest::parse(method, target, &headers, data).expect("a request");
-    explain(&loaded.settings, &request)
+    explain(&loaded.settings, &request).0
 }
 
 #[test]
