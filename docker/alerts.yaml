@@ -43,6 +43,14 @@ groups:
           summary: "Retries on route {{ $labels.route }} are blocked by an unknown outcome"
           description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then run `oncegate keys resolve`."
 
+      - alert: OncegateServerErrorReplayed
+        expr: sum by (job, route) (increase(oncegate_replayed_server_errors_total[10m])) > 0
+        labels:
+          severity: page
+        annotations:
+          summary: "Retries on route {{ $labels.route }} get a stored server error"
+          description: "The API returned a 5xx, which retries get until the record expires. If the failed requests had no effect, run `oncegate keys purge --route {{ $labels.route }} --status 5xx` so that retries execute (docs/guides/unknown-outcomes.md#stored-server-errors)."
+
       - alert: OncegateMayHaveRunTwice
         expr: sum by (job, instance, route) (increase(oncegate_fence_rejections_total[10m])) > 0
         labels:

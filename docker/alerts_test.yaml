@@ -125,6 +125,28 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'oncegate_replayed_server_errors_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0 0 1+0x18'
+    alert_rule_test:
+      - eval_time: 0m
+        alertname: OncegateServerErrorReplayed
+        exp_alerts: []
+      - eval_time: 5m
+        alertname: OncegateServerErrorReplayed
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              route: pay
+              severity: page
+            exp_annotations:
+              summary: "Retries on route pay get a stored server error"
+              description: "The API returned a 5xx, which retries get until the record expires. If the failed requests had no effect, run `oncegate keys purge --route pay --status 5xx` so that retries execute (docs/guides/unknown-outcomes.md#stored-server-errors)."
+      - eval_time: 20m
+        alertname: OncegateServerErrorReplayed
+        exp_alerts: []
+
+  - interval: 1m
+    input_series:
       - series: 'oncegate_fence_rejections_total{job="oncegate",instance="proxy-1",route="pay"}'
         values: '0 0 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1'
     alert_rule_test:

@@ -47,6 +47,9 @@ pub(super) async fn replay(
     if let Some(body) = decoded {
         response = body.attach_to(response);
     }
+    if response.status().is_server_error() {
+        operation.context.config.route_metrics(operation.route).record_replayed_server_error();
+    }
     let outcome = if access.timings.waited.is_zero() { Outcome::Replayed } else { Outcome::Waited };
     Ok(Reply { response, status: IdempotencyStatus::Replayed, outcome })
 }

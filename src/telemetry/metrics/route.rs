@@ -22,6 +22,7 @@ use crate::idempotency::{UnknownReason, record::UnknownReasonKind};
 pub(super) struct RouteFamilies {
     requests: Family<Labels, Counter>,
     prevented: Family<Labels, Counter>,
+    replayed_errors: Family<Labels, Counter>,
     durations: Family<Labels, Histogram>,
     overheads: Family<Labels, Histogram>,
     upstream: Family<Labels, Histogram>,
@@ -43,6 +44,7 @@ impl RouteFamilies {
                 "oncegate_duplicates_prevented",
                 "Duplicate requests that were replayed or blocked instead of forwarded",
             ),
+            replayed_errors: register(registry, "oncegate_replayed_server_errors", "Replays of a stored 5xx response"),
             durations: register_histogram(
                 registry,
                 "oncegate_request_duration_seconds",
@@ -110,6 +112,7 @@ pub struct RouteTotals {
 pub struct RouteMetrics {
     requests: PerLabel<Outcome, Counter>,
     prevented: Counter,
+    replayed_errors: Counter,
     durations: PerLabel<Outcome, LazyHistogram>,
     overheads: PerLabel<Outcome, LazyHistogram>,
     upstream: PerLabel<CodeClass, LazyHistogram>,
@@ -131,6 +134,7 @@ impl RouteMetrics {
                 series(&families.requests, &[route, ("mode", mode), ("outcome", outcome)])
             }),
             prevented: series(&families.prevented, &[route]),
+            replayed_errors: series(&families.replayed_errors, &[route]),
             durations: PerLabel::new(|outcome| LazyHistogram::new(&families.durations, &[route, ("outcome", outcome)])),
             overheads: PerLabel::new(|outcome| LazyHistogram::new(&families.overheads, &[route, ("outcome", outcome)])),
             upstream: PerLabel::new(|class| LazyHistogram::new(&families.upstream, &[route, ("code_class", class)])),
@@ -165,6 +169,11 @@ impl RouteMetrics {
             self.prevented.inc();
         }
         self.overheads.get(outcome).observe(overhead);
+    }
+
+    /// Counts a replay of a stored 5xx response.
+    pub fn record_replayed_server_error(&self) {
+        self.replayed_errors.inc();
     }
 
     /// Records the time until the last response byte was sent.

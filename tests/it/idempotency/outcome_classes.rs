@@ -1,10 +1,17 @@
 //! The `outcome` setting, which maps each upstream status to storing the response, releasing the key, or marking the
 //! outcome unknown.
 
-use crate::support::{
-    client::Req,
-    proxy::{Proxy, ProxyBuilder},
-    upstream::{Script, Upstream},
+use crate::{
+    all_stores::{
+        keys_command::{expect_success, keys},
+        probe::{by_method, not_found, pay, with_probe},
+    },
+    support::{
+        client::Req,
+        metrics::Scrape,
+        proxy::{Proxy, ProxyBuilder},
+        upstream::{Script, Upstream},
+    },
 };
 
 /// Starts an upstream that responds with the status given in the request path.
@@ -130,4 +137,33 @@ fn route_overrides_individual_outcome_lists() {
     let request = |path: &str| Req::post(path).auth("a").key(path);
     proxy.send(&request("/410?")).expect(410, "", "executed");
     proxy.send(&request("/500?")).expect(500, "", "unknown");
+}
+
+fn database_outage() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| exchange.respond(500, &[], b"database is down")))
+}
+
+#[test]
+fn replayed_500_is_counted_until_it_is_purged() {
+    let upstream = database_outage();
+    let proxy = Proxy::builder(&upstream).start();
+    proxy.send(&Req::pay("k1")).expect(500, "", "executed");
+    upstream.set_script(Script::pay());
+    proxy.send(&Req::pay("k1")).expect(500, "", "replayed");
+    expect_success(keys(&proxy, &["purge", "--route", "_defaults", "--status", "5xx", "--reason", "outage"]));
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    assert_eq!(Scrape::fetch(&proxy).get("oncegate_replayed_server_errors_total{route=\"_defaults\"}"), 1.0);
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn unknown_500_is_executed_after_a_probe() {
+    let upstream = database_outage();
+    let proxy = with_probe(Proxy::builder(&upstream), "0s").defaults("outcome.unknown = [500]").start();
+    proxy.send(&Req::pay("k1")).expect(500, "", "unknown");
+    proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+    upstream.set_script(by_method(pay, not_found));
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 1);
 }
