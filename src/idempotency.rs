@@ -50,6 +50,7 @@ pub mod probe;
 pub mod record;
 pub mod reference;
 pub mod rejection;
+pub mod release_rule;
 mod request_head;
 pub mod response;
 pub mod scope;

@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
 
 use super::reference::ReferenceSource;
-use super::{extract::FieldSource, probe::ProbePlan};
+use super::{extract::FieldSource, probe::ProbePlan, release_rule::ReleaseRule};
 pub use super::{
     key::{KeyPattern, KeyRules, KeySource},
     status::{StatusClass, StatusClasses, StatusConflict, StatusPattern},
@@ -36,6 +36,8 @@ pub struct Policy {
     pub reference: Vec<ReferenceSource>,
     /// Which response statuses store the response, release the key or leave the outcome unknown.
     pub outcome: StatusClasses,
+    /// Responses that release the key although their status is stored.
+    pub release_if: Vec<ReleaseRule>,
     /// The status of a `key-reused` response: 422 or 409.
     pub mismatch_status: StatusCode,
     /// The largest protected request body, in bytes.

@@ -49,6 +49,18 @@ pub(super) fn unaccepted(stored: &StoredResponse, request: &HeaderMap) -> Option
     (may_transform && !accepts(request, coding)).then_some(coding)
 }
 
+/// Returns the content of a response without its coding, or `None` if it cannot be decoded. Decoding runs on the calling
+/// thread, so it fails beyond 64 KiB.
+pub(super) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
+    const LIMIT: u64 = 64 << 10;
+    let mut codings = headers.get_all(header::CONTENT_ENCODING).iter().flat_map(list_members);
+    let Some(name) = codings.next() else { return Some(body.clone()) };
+    let coding = Coding::from_name(name).filter(|_| codings.next().is_none() && body.len() as u64 <= LIMIT)?;
+    let mut decoded = Vec::new();
+    let length = coding.decoder(body.clone()).take(LIMIT + 1).read_to_end(&mut decoded).ok()?;
+    (length as u64 <= LIMIT).then(|| decoded.into())
+}
+
 /// RFC 9110 permits any coding if `Accept-Encoding` is absent, but such clients, including curl, decode none.
 fn accepts(request: &HeaderMap, coding: Coding) -> bool {
     let mut by_wildcard = false;

@@ -20,6 +20,7 @@ use super::{
     ConfigSnapshot, Proxy,
     access_log::{AccessLog, Timings},
     claim::ClaimGuard,
+    content_coding,
     error::ProxyError,
     key_forwarding,
     operation::Operation,
@@ -29,7 +30,7 @@ use super::{
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        NotStored, Outcome, RecordId, Rejection, StoredBody, StoredResponse, UnknownReason, decide,
+        NotStored, Outcome, RecordId, Rejection, Settlement, StoredBody, StoredResponse, UnknownReason, decide,
         rejection::Overload,
         response::{is_replayable, replayable_headers, set_trace_link},
     },
@@ -114,6 +115,9 @@ impl Execution {
 
         let running = (guard.take_permit(), gauge);
         let mut settlement = decide::settle(&self.route.policy, self.outcome(&result));
+        if matches!(settlement, Settlement::Complete(_)) && self.matches_release_rule(&result) {
+            settlement = Settlement::Release;
+        }
         if store_pressure::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement) {
             self.proxy.metrics.record_limit_reached(metrics::Limit::StoredResponse);
         }
@@ -209,6 +213,20 @@ impl Execution {
             retry_after: head.headers.contains_key(header::RETRY_AFTER),
             response: StoredResponse { status: Some(head.status), headers, body },
         }
+    }
+
+    /// Returns whether the response matches a rule in `outcome.release_if`.
+    fn matches_release_rule(&self, result: &UpstreamResult) -> bool {
+        let rules = &self.route.policy.release_if;
+        let (head, body) = match result {
+            UpstreamResult::NotSent(_) | UpstreamResult::Lost(_) => return false,
+            UpstreamResult::Complete { head, bytes, .. } => (head, Some(bytes)),
+            UpstreamResult::Streaming { head, .. } | UpstreamResult::Truncated { head } => (head, None),
+        };
+        let body = body.filter(|_| rules.iter().any(|rule| rule.source.reads_body()));
+        let body = body.and_then(|body| content_coding::decode_small(&head.headers, body));
+        let json = body.as_deref().and_then(|body| serde_json::from_slice(body).ok());
+        rules.iter().any(|rule| rule.matches(&head.headers, json))
     }
 
     /// Builds the client's reply. The `max_executions` permit in `running` is released here, before the client can send

@@ -13,9 +13,12 @@ use crate::{
     config::{
         report::Report,
         suggest::quoted_list,
-        value::{FromText, List, Located, Span, ValueError, parse_value},
+        value::{FromText, List, Located, ParseError, Span, ValueError, parse_value},
     },
-    idempotency::policy::{StatusClass, StatusClasses, StatusPattern},
+    idempotency::{
+        policy::{StatusClass, StatusClasses, StatusPattern},
+        release_rule::ReleaseRule,
+    },
 };
 
 /// The table form of `outcome`.
@@ -30,6 +33,18 @@ pub(in crate::config) struct StatusLists {
     /// Statuses that leave it unknown whether the request was executed.
     #[schemars(extend("default" = []))]
     unknown: List<StatusPattern>,
+    /// Values that mean the request was not executed although its status is stored: `json:/POINTER=VALUE` or
+    /// `header:NAME=VALUE`. Any match releases the key.
+    #[schemars(extend("default" = []))]
+    release_if: List<ReleaseRule>,
+}
+
+impl FromText for ReleaseRule {
+    const EXPECTED: &'static str = "a rule like \"json:/error/code=THROTTLED\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        text.parse().map_err(|hint: String| ParseError::new("invalid rule in `release_if`").hint(hint))
+    }
 }
 
 /// The value of the `outcome` key.
@@ -68,6 +83,12 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
 }
 
 impl Outcome {
+    /// Returns the `release_if` rules. A preset has none.
+    pub(in crate::config) fn release_rules(&self) -> Vec<ReleaseRule> {
+        let Self::Lists(lists) = self else { return Vec::new() };
+        lists.release_if.value.iter().map(|rule| rule.value.clone()).collect()
+    }
+
     /// Builds the status classification, reporting every status that appears in two lists.
     pub(in crate::config) fn classes(&self, report: &mut Report) -> StatusClasses {
         match self {

@@ -1,6 +1,10 @@
 //! The `outcome` setting, which maps each upstream status to storing the response, releasing the key, or marking the
 //! outcome unknown.
 
+use std::io::Write;
+
+use flate2::{Compression, write::GzEncoder};
+
 use crate::{
     all_stores::{
         keys_command::{expect_success, keys},
@@ -166,4 +170,57 @@ fn unknown_500_is_executed_after_a_probe() {
     upstream.set_script(by_method(pay, not_found));
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 1);
+}
+
+const MISS: &str = r#"{"errors": [{"extensions": {"code": "PERSISTED_QUERY_NOT_FOUND"}}]}"#;
+const RELEASE_IF: &str = "outcome.release_if = ['json:/errors/0/extensions/code=PERSISTED_QUERY_NOT_FOUND', 'header:X-RateLimit-State=over']";
+
+#[test]
+fn persisted_query_is_resent_with_the_same_key() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.body.bytes == b"hash" {
+            exchange.respond(200, &[], MISS.as_bytes())
+        } else {
+            exchange.pay()
+        }
+    }));
+    let proxy = Proxy::builder(&upstream).defaults(RELEASE_IF).start();
+    assert_eq!(proxy.send(&Req::pay("k1").body("hash")).expect(200, "", "released").text(), MISS);
+    proxy.send(&Req::pay("k1").body("hash and query")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1").body("hash and query")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn release_rule_needs_a_stored_status_and_a_readable_value() {
+    let gzip = |text: &str| {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(text.as_bytes()).unwrap();
+        encoder.finish().unwrap()
+    };
+    let (over, compressed, other) = (("X-RateLimit-State", "over"), ("Content-Encoding", "gzip"), ("X-Other", "over"));
+    let padded = format!("{MISS}{}", " ".repeat(70_000));
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).defaults(RELEASE_IF).defaults("max_response_body = '1KiB'").start();
+    let cases = [
+        (200, over, b"<html>".to_vec(), "released"),
+        (500, other, MISS.into(), "released"),
+        (200, compressed, gzip(MISS), "released"),
+        (502, over, MISS.into(), "unknown"),
+        (200, ("X-RateLimit-State", "overall"), MISS.replace("NOT_", "").into(), "executed"),
+        (200, other, MISS[..MISS.len() - 1].into(), "executed"),
+        (200, compressed, MISS.into(), "executed"),
+        (200, compressed, gzip(&padded), "executed"),
+        (200, other, padded.into(), "executed"),
+    ];
+    for (index, (status, header, body, expected)) in cases.into_iter().enumerate() {
+        upstream.set_script(Script::on_request(move |exchange| {
+            exchange.execute();
+            exchange.respond(status, &[header], &body);
+        }));
+        let key = format!("k{index}");
+        assert_eq!(proxy.send(&Req::pay(&key)).idempotency_status(), expected, "case {index}");
+        proxy.send(&Req::pay(&key));
+        assert_eq!(upstream.executions(&key), if expected == "released" { 2 } else { 1 }, "case {index}");
+    }
 }
