@@ -108,6 +108,10 @@ pub(super) struct Rules {
     /// `form:NAME`, `query:NAME`, `path` and `key`. Each value is limited to 255 bytes. Credentials are not allowed.
     #[schemars(extend("default" = []))]
     pub(super) reference: List<ReferenceSource>,
+    /// Store the request path, without the query, until the record is completed. It is encrypted like a reference, and
+    /// omitted if `reference` has 8 entries. Set to `false` if paths contain secrets.
+    #[schemars(extend("default" = true))]
+    pub(super) keep_path: Located<bool>,
     /// Which upstream statuses mean that the request was executed, was not executed, or has an unknown outcome: a table
     /// of status lists, or the preset `stripe`, `success-only` or `webhook`.
     pub(super) outcome: Outcome,

@@ -27,6 +27,7 @@ use crate::{
     admin,
     idempotency::{
         Policy, RouteName,
+        details::MAX_REFERENCES,
         policy::{FingerprintRules, InFlight, KeyRules, ReplayRules, ScopeSource},
     },
     proxy::{self, ListenAddress},
@@ -292,6 +293,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
             authorize: rules.replay.authorize.value.clone(),
         },
         reference: reference::resolve(rules, file, report),
+        keep_path: rules.keep_path.value && rules.reference.value.len() < MAX_REFERENCES,
         max_executions: rules.max_executions.value.as_usize(),
         store_down: rules.store_down.value,
     }

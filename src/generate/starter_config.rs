@@ -119,6 +119,9 @@ retention = "24h"
 # If it is unknown whether a request was executed, its retries get 409 and are not executed until the outcome is
 # resolved or the record expires.
 unknown = "hold"
+# Values stored with each record, so that you can find an unknown operation in your API. Add one that your API stores
+# too, such as an order ID: ["key", "json:/order_id"].
+reference = ["key"]
 
 [admin]
 # Health checks, metrics and the admin API, reachable from this machine only.

@@ -15,6 +15,9 @@ pub const MAX_SOURCE_LEN: usize = 128;
 /// The maximum length in bytes of [`Reference::value`].
 pub const MAX_VALUE_LEN: usize = 255;
 
+/// The [`Reference::source`] of the path that `keep_path` stores until the record is completed. No setting has this name.
+pub const KEPT_PATH: &str = "";
+
 /// Describes the request that claimed a record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RequestDetails {
@@ -24,7 +27,7 @@ pub struct RequestDetails {
     pub request_id: Option<String>,
     /// The W3C trace ID, as in the access log.
     pub trace_id: Option<[u8; 16]>,
-    /// The values selected by the route's `reference` setting.
+    /// The values selected by the route's `reference` and `keep_path` settings.
     pub references: References,
 }
 
@@ -48,10 +51,14 @@ pub struct Reference {
 
 impl RequestDetails {
     /// Returns the details that a completed record keeps. Almost all records are completed, so they keep only the
-    /// references, which are opt-in.
+    /// configured references, which are opt-in.
     #[must_use]
     pub fn after_completion(&self) -> Option<Arc<Self>> {
-        (!self.references.is_empty()).then(|| Arc::new(Self { references: self.references.clone(), ..Self::default() }))
+        let mut references = self.references.clone();
+        if let References::Plain(list) = &mut references {
+            list.retain(|reference| reference.source != KEPT_PATH);
+        }
+        (!references.is_empty()).then(|| Arc::new(Self { references, ..Self::default() }))
     }
 
     /// Fills in missing values from the record that a retry takes over. A retry need not repeat every header.

@@ -34,6 +34,8 @@ pub struct Policy {
     pub unknown: OnUnknown,
     /// The parts of a request that are stored to identify its record.
     pub reference: Vec<ReferenceSource>,
+    /// Whether the path is stored until the record is completed. It takes the place of one reference.
+    pub keep_path: bool,
     /// Which response statuses store the response, release the key or leave the outcome unknown.
     pub outcome: StatusClasses,
     /// Responses that release the key although their status is stored.

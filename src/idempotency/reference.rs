@@ -3,7 +3,7 @@
 use std::{fmt, str::FromStr};
 
 use super::{
-    details::{MAX_VALUE_LEN, Reference},
+    details::{KEPT_PATH, MAX_VALUE_LEN, Reference},
     extract::{FieldSource, Message, ParseSourceError},
     key::IdempotencyKey,
     request_head::RequestHead,
@@ -39,6 +39,12 @@ pub fn collect(
         (!value.is_empty()).then(|| Reference { source: source.to_string(), value: shorten(value) })
     };
     sources.iter().filter_map(read).collect()
+}
+
+/// Returns the entry that `keep_path` adds to the references. `path` must not include the query.
+#[must_use]
+pub fn kept_path(path: &str) -> Reference {
+    Reference { source: KEPT_PATH.to_owned(), value: shorten(path.to_owned()) }
 }
 
 /// Ends a shortened value with an ellipsis, so that it is not mistaken for another complete value.

@@ -33,6 +33,7 @@ pub(crate) fn policy() -> Policy {
         retention: Duration::from_secs(24 * 3600),
         unknown: OnUnknown::Hold,
         outcome: StatusClasses::default(),
+        keep_path: false,
         release_if: Vec::new(),
         mismatch_status: StatusCode::UNPROCESSABLE_ENTITY,
         max_request_body: 1 << 20,

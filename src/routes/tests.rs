@@ -25,6 +25,7 @@ fn policy(methods: &[Method], required: bool) -> Policy {
         retention: Duration::from_secs(60),
         unknown: OnUnknown::Hold,
         outcome: StatusClasses::default(),
+        keep_path: false,
         release_if: Vec::new(),
         mismatch_status: StatusCode::UNPROCESSABLE_ENTITY,
         max_request_body: 1024,

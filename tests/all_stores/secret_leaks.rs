@@ -16,19 +16,20 @@ pub(crate) const KEY: &str = "c2VhbC1rZXktb2YtdGhlLWNhbmFyeS10ZXN0cy0hISE=";
 const REQUESTS: usize = 100;
 
 /// One marker for each sensitive part of a request or response.
-const CANARIES: [&str; 8] = [
+const CANARIES: [&str; 9] = [
     "canary-credential",
     "canary-api-key",
     "canary-cookie",
     "canary-key",
     "canary-path",
+    "canary-query",
     "canary-body",
     "canary-set-cookie",
     "canary-response",
 ];
 
 fn request(number: usize) -> Req {
-    Req::post(&format!("/pay/canary-path?canary-path={number}"))
+    Req::post(&format!("/pay/canary-path?canary-query={number}"))
         .auth("canary-credential")
         .header("X-API-Key", "canary-api-key")
         .header("Cookie", "sid=canary-cookie")
@@ -78,7 +79,7 @@ fn unkeyed_hashes(builder: &ProxyBuilder) -> [Vec<u8>; 2] {
     let builder = builder.clone().set("store", "encryption_key = \"\"").set("store", "hash_key = \"\"");
     let file = builder.dir().join("guess.toml");
     fs::write(&file, builder.toml()).unwrap();
-    let arguments = ["explain", "--config", file.to_str().unwrap(), "POST", "/pay/canary-path?canary-path=0"];
+    let arguments = ["explain", "--config", file.to_str().unwrap(), "POST", "/pay/canary-path?canary-query=0"];
     let headers = [
         format!("Host: {HOST}"),
         "Content-Type: application/json".to_owned(),
@@ -101,9 +102,10 @@ fn unkeyed_hashes(builder: &ProxyBuilder) -> [Vec<u8>; 2] {
 
 /// Sends the requests and asserts that neither the log nor the admin API leaks a canary. Returns the canaries in the
 /// store's files, and whether those files contain the unkeyed hashes.
-fn scan_for_leaks(backend: &Backend, key: &str) -> (Vec<&'static str>, bool) {
+fn scan_for_leaks(backend: &Backend, key: &str, keep_path: bool) -> (Vec<&'static str>, bool) {
     let upstream = upstream();
-    let builder = backend.proxy(&upstream).set("log", "level = \"debug\"");
+    let builder =
+        backend.proxy(&upstream).set("log", "level = \"debug\"").defaults(&format!("keep_path = {keep_path}"));
     let builder =
         builder.set("store", &format!("encryption_key = {key:?}")).set("store", &format!("hash_key = {key:?}"));
     let mut proxy = builder.start();
@@ -115,7 +117,8 @@ fn scan_for_leaks(backend: &Backend, key: &str) -> (Vec<&'static str>, bool) {
     for path in ["/livez", "/readyz", "/metrics", "/records?state=unknown", "/records?limit=500", "/"] {
         let admin_request = Req::get(path).auth(ADMIN_TOKEN);
         let Response { body, head, .. } = admin_request.send(proxy.admin());
-        assert_eq!(canaries_in(&body), Vec::<&str>::new(), "{path}: {}", String::from_utf8_lossy(&body));
+        let shown = Vec::from_iter((keep_path && path.starts_with("/records")).then_some("canary-path"));
+        assert_eq!(canaries_in(&body), shown, "{path}: {}", String::from_utf8_lossy(&body));
         assert!(!format!("{head:?}").contains("canary"), "{path}: {head:?}");
     }
     let files = match backend {
@@ -156,11 +159,11 @@ fn scan_for_leaks(backend: &Backend, key: &str) -> (Vec<&'static str>, bool) {
 }
 
 fn with_encryption(backend: &Backend) {
-    assert_eq!(scan_for_leaks(backend, KEY), (Vec::new(), false));
+    assert_eq!(scan_for_leaks(backend, KEY, true), (Vec::new(), false));
 }
 
 fn without_encryption(backend: &Backend) {
-    assert_eq!(scan_for_leaks(backend, ""), (vec!["canary-response"], true));
+    assert_eq!(scan_for_leaks(backend, "", false), (vec!["canary-response"], true));
 }
 
 each_durable_store! {

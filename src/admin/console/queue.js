@@ -30,7 +30,7 @@ export async function loadQueue(delayMs = 0) {
 }
 
 const identifiers = (record) =>
-  [record.id, record.request_id, record.trace_id, ...Object.values(record.references ?? {})];
+  [record.id, record.path, record.request_id, record.trace_id, ...Object.values(record.references ?? {})];
 
 /** Quotes a value as in CSV. Otherwise the reference `x,order-2` would select another client's `order-2`. */
 const quote = (value) => (/[,"]/.test(value) ? `"${value.replaceAll('"', '""')}"` : value);
@@ -101,7 +101,8 @@ function tableRow({ record, checkbox }) {
   const lines = references(record).map(([source, value]) => element("div", { title: source }, untrusted(value)));
   if (!lines.length) {
     const title = record.problem ?? "Set `reference` on the route to store an order ID";
-    lines.push(element("span", { class: "muted", title }, record.problem ? "Cannot be decrypted" : "None"));
+    const text = record.problem ? "Cannot be decrypted" : untrusted(record.path ?? "None");
+    lines.push(element("span", { class: "muted", title }, text));
   }
   const expiresSoon = Date.parse(record.expires_at) - Date.now() < EXPIRY_WARNING_MS;
   return element(

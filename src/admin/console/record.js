@@ -28,6 +28,7 @@ export function showDetails(record) {
     ["Problem", record.problem],
     ["Route", record.route],
     ["Method", record.method],
+    ["Path", record.path],
     ["Cause", `${cause(record)} (${record.unknown_reason})`],
     ["Received", record.since],
     ["Expires", `${record.expires_at}; a later retry executes`],

@@ -1,6 +1,6 @@
 //! Converts records to admin API responses. Includes only metadata, never the stored response's headers or body.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::Serialize;
 
@@ -8,7 +8,10 @@ use crate::{
     admin::api::{RecordInfo, RecordState},
     idempotency::{
         RecordId, RecordSummary, State, StateKind, StoredBody, StoredRecord, StoredResponse, UnknownReason, WallMillis,
-        attempt::Attempt, codec::DecodeError, details::References, operator::Resolver,
+        attempt::Attempt,
+        codec::DecodeError,
+        details::{KEPT_PATH, References},
+        operator::Resolver,
     },
     telemetry::timestamp::rfc3339,
 };
@@ -60,6 +63,8 @@ pub(super) fn info(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> R
     let reason = if let StateKind::Unknown(reason) = summary.effective_state() { Some(reason) } else { None };
     let details = summary.details.as_deref();
     let references = details.into_iter().flat_map(|details| details.references.readable());
+    let mut references: BTreeMap<_, _> =
+        references.map(|entry| (printable(&entry.source), printable(&entry.value))).collect();
     let is_encrypted = details.is_some_and(|details| matches!(details.references, References::Encrypted(_)));
     RecordInfo {
         id: id.to_string(),
@@ -68,9 +73,10 @@ pub(super) fn info(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> R
         since: Some(rfc3339(summary.started_at)),
         attempt: Some(Attempt::new(summary.token, summary.started_at).to_string()),
         method: details.and_then(|details| details.method.as_ref()).map(ToString::to_string),
+        path: references.remove(KEPT_PATH),
         request_id: details.and_then(|details| details.request_id.as_deref()).map(printable),
         trace_id: details.and_then(|details| details.trace_id).map(hex::encode),
-        references: references.map(|entry| (printable(&entry.source), printable(&entry.value))).collect(),
+        references,
         unknown_reason: reason.map(|reason| reason.label().to_owned()),
         upstream_status: if let Some(UnknownReason::UpstreamStatus(code)) = reason { Some(code.into()) } else { None },
         changed_at: Some(after_change(Duration::ZERO)),

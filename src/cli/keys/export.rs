@@ -10,10 +10,11 @@ use crate::admin::api::{RecordInfo, RecordState};
 const FIRST_COLUMNS: [&str; 3] = ["id", "attempt", "verdict"];
 
 /// The columns after the references.
-const LAST_COLUMNS: [&str; 12] = [
+const LAST_COLUMNS: [&str; 13] = [
     "state",
     "route",
     "method",
+    "path",
     "since",
     "expires_at",
     "unknown_reason",

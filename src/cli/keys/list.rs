@@ -28,7 +28,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAME")]
     route: Option<String>,
 
-    /// Only list records with this text in a reference, request ID, trace ID or record ID, ignoring case
+    /// Only list records with this text in a reference, path, request ID, trace ID or record ID, ignoring case
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
 
@@ -116,10 +116,11 @@ fn table(records: &[RecordInfo], with_header: bool) -> String {
     lines
 }
 
-/// Formats the method, references, request ID and trace ID. Values are quoted, so that one cannot imitate another.
+/// Formats the method, path, references, request ID and trace ID. Values are quoted, so that one cannot imitate another.
 fn describe_request(record: &RecordInfo) -> String {
     let references = record.references.iter().map(|(source, value)| format!("{source}={value:?}"));
     let request_id = record.request_id.iter().map(|id| format!("request_id={id:?}"));
     let trace_id = record.trace_id.iter().map(|id| format!("trace_id={id}"));
-    record.method.iter().cloned().chain(references).chain(request_id).chain(trace_id).collect::<Vec<_>>().join(" ")
+    let line = record.method.iter().cloned().chain(record.path.iter().map(|path| format!("{path:?}")));
+    line.chain(references).chain(request_id).chain(trace_id).collect::<Vec<_>>().join(" ")
 }

@@ -29,7 +29,7 @@ pub(super) async fn collect(
     body: &Bytes,
     access: &AccessLog,
 ) -> Arc<RequestDetails> {
-    let references = if route.policy.reference.is_empty() {
+    let mut references = if route.policy.reference.is_empty() {
         Vec::new()
     } else {
         let is_large = body.len() > MAX_INLINE_BYTES;
@@ -37,6 +37,7 @@ pub(super) async fn collect(
         let read = move || reference::collect(&route.policy.reference, &request_head(&inbound), &body, &key);
         if is_large { blocking::run(read).await.unwrap_or_default() } else { read() }
     };
+    references.extend(route.policy.keep_path.then(|| reference::kept_path(context.inbound.parts.uri.path())));
     let method = &context.inbound.parts.method;
     Arc::new(RequestDetails {
         method: (method.as_str().len() <= MAX_METHOD_LEN).then(|| method.clone()),

@@ -132,3 +132,34 @@ fn references_are_inert_in_spreadsheets_and_terminals() {
         }
     }
 }
+
+#[test]
+fn path_is_kept_until_the_record_is_completed() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let eight: Vec<_> = (0..8).map(|index| format!("query:q{index}")).collect();
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'off'\npath = '/reset/{secret}'\nkeep_path = false")
+        .route(&format!("name = 'full'\npath = '/full'\nreference = {eight:?}"))
+        .start();
+    let show = |id: &str| expect_success(keys(&proxy, &["show", id, "--format", "json"])).parse::<Value>().unwrap();
+    let lose = |target: &str| {
+        let problem = proxy.send(&Req::post(target).auth("a").key(target)).json();
+        show(problem["record_id"].as_str().unwrap())
+    };
+    let record = lose("/orders/7/capture?secret=1");
+    assert_eq!((&record["path"], record.get("references")), (&json!("/orders/7/capture"), None));
+    assert_eq!(lose("/reset/abc").get("path"), None);
+    let full = lose("/full?q0=a&q1=a&q2=a&q3=a&q4=a&q5=a&q6=a&q7=a");
+    assert_eq!((full.get("path"), full["references"].as_object().unwrap().len()), (None, 8));
+    for format in ["text", "csv"] {
+        let listed = expect_success(keys(&proxy, &["list", "--search", "orders/7", "--format", format]));
+        assert!(listed.lines().count() == 2 && listed.contains("/orders/7/capture"), "{listed}");
+    }
+
+    let id = record["id"].as_str().unwrap();
+    expect_success(keys(&proxy, &["resolve", id, "--executed", "--reason", "r"]));
+    upstream.set_script(Script::pay());
+    proxy.send(&Req::post("/orders/8/capture").auth("a").key("k")).expect(201, "", "executed");
+    assert_eq!(records(&proxy, &["--state", "completed"]).len(), 2);
+    assert_eq!(records(&proxy, &["--search", "orders"]), [] as [Value; 0]);
+}

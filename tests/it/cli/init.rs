@@ -119,3 +119,12 @@ fn invalid_openapi_is_reported_with_its_location() {
     assert_eq!(missing.code, 1, "{missing:?}");
     assert!(missing.stderr.contains("missing.yaml"));
 }
+
+#[test]
+fn starter_config_stores_the_key_as_a_reference() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(run_cli_in(dir.path(), &["init", "--out", "oncegate.toml"]).code, 0);
+    let request = ["explain", "POST", "/pay", "-H", "Authorization: a", "-H", "Idempotency-Key: order-1"];
+    let output = run_cli_in(dir.path(), &request);
+    assert!(output.stdout.contains("key = order-1"), "{output:?}");
+}
