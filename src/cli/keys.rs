@@ -7,6 +7,7 @@ mod purge;
 mod record_commands;
 mod record_selector;
 mod reindex;
+mod shared_reference;
 mod verdict_file;
 
 use clap::Subcommand;

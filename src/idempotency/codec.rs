@@ -227,8 +227,9 @@ pub fn summary_len(bytes: &[u8]) -> usize {
 /// # Errors
 /// Fails if the metadata or the [`UnknownReason`] is invalid. The response is not validated.
 pub fn decode_summary(id: &RecordId, bytes: &Bytes, idle: Duration) -> Result<RecordSummary, DecodeError> {
-    let (Record { lease, retention, started_at, route, token, details, .. }, state, _) = decode_metadata(id, bytes)?;
-    Ok(RecordSummary { state, lease, retention, started_at, route, token, details, idle })
+    let (Record { lease, retention, started_at, route, token, caller, details, .. }, state, _) =
+        decode_metadata(id, bytes)?;
+    Ok(RecordSummary { state, lease, retention, started_at, route, token, caller, details, idle })
 }
 
 fn build_state(kind: StateKind, response: Option<StoredResponse>) -> Result<State, DecodeError> {

@@ -8,6 +8,7 @@ use std::{sync::Arc, time::Duration};
 use super::{
     details::RequestDetails,
     record::{ClaimToken, Record, RouteName, State, StoredRecord, UnknownReason, WallMillis},
+    scope::CallerTag,
 };
 
 /// The metadata shown when listing records.
@@ -25,6 +26,8 @@ pub struct RecordSummary {
     pub route: RouteName,
     /// See [`Record::token`].
     pub token: ClaimToken,
+    /// See [`Record::caller`].
+    pub caller: CallerTag,
     /// See [`Record::details`].
     pub details: Option<Arc<RequestDetails>>,
     /// Time since the last write or renewal, by the store's clock.
@@ -72,6 +75,7 @@ impl RecordSummary {
             started_at: record.started_at,
             route: record.route.clone(),
             token: record.token,
+            caller: record.caller,
             details: record.details.clone(),
             idle,
         }

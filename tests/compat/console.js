@@ -140,6 +140,19 @@ const scenarios = {
     await screenshot(second, "conflict");
   },
 
+  async sharedReference(browser) {
+    const page = await openQueue(browser, 1);
+    await prepareVerdict(page, "executed");
+    await page.getByLabel("Status to replay").fill("201");
+    await button(page, "Mark 1 record as executed").click();
+    await waitForText(page, "Another caller has a record with the same reference");
+    await screenshot(page, "shared-reference");
+    await page.getByLabel("Status to replay").fill("202");
+    await page.getByLabel("Attach the response anyway").check();
+    await button(page, "Mark 1 record as executed").click();
+    await waitForText(page, "Marked 1 record as executed.");
+  },
+
   async overview(browser) {
     const page = await open(browser);
     await signIn(page);

@@ -123,6 +123,19 @@ fn second_operator_cannot_overwrite_a_verdict() {
 }
 
 #[test]
+fn response_for_a_shared_reference_must_be_forced() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = builder(&upstream, &redis).start();
+    proxy.send(&payment("k", "order-1").auth("other")).expect(201, "", "executed");
+    let request = payment("k", "order-1");
+    make_unknown(&proxy, &upstream, &request);
+
+    browse("sharedReference", &proxy, "");
+
+    proxy.send(&request).expect(202, "", "replayed");
+}
+
+#[test]
 fn overview_shows_traffic_and_shadow_findings() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     let proxy =

@@ -35,9 +35,9 @@ export async function request(path, { body, token = storedToken() } = {}) {
   throw new ApiError(response.status, json?.detail ?? `Unexpected response with status ${response.status}.`);
 }
 
-/** Yields pages of unknown records. The last page has no `cursor`. */
-export async function* unknownPages(search) {
-  const query = new URLSearchParams({ state: "unknown", limit: PAGE_SIZE, ...(search && { search }) });
+/** Yields pages of the records that match the query parameters in `filter`. The last page has no `cursor`. */
+export async function* recordPages(filter) {
+  const query = new URLSearchParams({ ...filter, limit: PAGE_SIZE });
   for (;;) {
     const page = await request(`records?${query}`);
     yield page;

@@ -1,6 +1,6 @@
 // The overview page. The server keeps only totals, so the timelines are built from successive polls.
 
-import { request, unknownPages } from "./api.js";
+import { recordPages, request } from "./api.js";
 import { byId, element, relativeTime, svgElement } from "./dom.js";
 
 export const POLL_SECONDS = 5;
@@ -32,7 +32,7 @@ export async function refreshOverview() {
 export async function refreshUnknownCount() {
   let count = "?";
   try {
-    const { records, cursor } = (await unknownPages().next()).value;
+    const { records, cursor } = (await recordPages({ state: "unknown" }).next()).value;
     count = `${records.length}${cursor ? "+" : ""}`;
     byId("unknown-detail").textContent = cursor
       ? "This count is incomplete. Open the list to load more records."

@@ -1,6 +1,6 @@
 // The list of unknown records. It never refreshes by itself, so rows do not move while the operator selects them.
 
-import { unknownPages } from "./api.js";
+import { recordPages } from "./api.js";
 import { byId, countRecords, element, relativeTime, untrusted } from "./dom.js";
 import { cause, displayName, references, shortId, showDetails } from "./record.js";
 import { confirmResolution } from "./resolve.js";
@@ -45,7 +45,7 @@ async function findRecords(query, isCurrent) {
   const list = query.includes(",") && parseList(query);
   const found = new Map();
   let isPartial = false;
-  for await (const page of unknownPages(list ? "" : query)) {
+  for await (const page of recordPages({ state: "unknown", ...(query && !list && { search: query }) })) {
     for (const record of page.records) {
       if (!list || identifiers(record).some((value) => list.has(value))) found.set(record.id, record);
     }

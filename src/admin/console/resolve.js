@@ -1,8 +1,8 @@
 // The confirmation dialog that resolves records. It fires `resolved` on the window when it has finished.
 
-import { request } from "./api.js";
+import { recordPages, request } from "./api.js";
 import { byId, countRecords, element, untrusted } from "./dom.js";
-import { displayName } from "./record.js";
+import { displayName, references } from "./record.js";
 
 const dialog = byId("resolve");
 const fields = byId("resolve-fields");
@@ -23,6 +23,8 @@ export function confirmResolution(records, executed) {
     .replaceChildren(...records.flatMap((record) => [", ", untrusted(displayName(record))]).slice(1));
   Object.assign(byId("confirm"), { textContent: action, className: executed ? "primary" : "primary danger" });
   byId("status-field").hidden = !executed;
+  byId("force-field").hidden = true;
+  byId("resolve-error").textContent = "";
   // A body describes one operation and must not be replayed to other callers.
   byId("body-field").hidden = !executed || records.length > 1;
   updateForm();
@@ -68,6 +70,27 @@ async function resolveAll({ records, executed }, change) {
   byId("failures").replaceChildren(...failures);
 }
 
+/**
+ * Returns those of `records` that share a reference with a record of another caller, who may have sent their order ID.
+ * Lists the whole store, because the other record may be completed.
+ */
+async function sharingReference(records) {
+  const values = (record) => references(record).map(([, value]) => value.trim().toLowerCase());
+  const callers = new Map(records.flatMap(values).map((value) => [value, new Set()]));
+  for await (const page of callers.size ? recordPages({}) : []) {
+    for (const other of page.records) values(other).forEach((value) => callers.get(value)?.add(other.caller));
+  }
+  return records.filter((record) => values(record).some((value) => callers.get(value).add(record.caller).size > 1));
+}
+
+/** Returns why `records` must not get a response, or an empty string. */
+async function refusal(records) {
+  const shared = await sharingReference(records);
+  byId("force-field").hidden = !shared.length;
+  const names = shared.map(displayName).join(", ");
+  return names && `Another caller has a record with the same reference. Check whose operation this is: ${names}`;
+}
+
 function setBusy(isBusy) {
   fields.disabled = isBusy;
   byId("progress").hidden = !isBusy;
@@ -77,6 +100,9 @@ dialog.addEventListener("submit", async (event) => {
   event.preventDefault();
   const [status, body] = [byId("status").value, byId("body").value];
   setBusy(true);
+  const error = status && !byId("force").checked ? await refusal(pending.records).catch(({ message }) => message) : "";
+  byId("resolve-error").textContent = error;
+  if (error) return setBusy(false);
   await resolveAll(pending, {
     reason: byId("reason").value,
     ...(status && { status: Number(status) }),

@@ -72,6 +72,7 @@ pub(super) fn info(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> R
         route: Some(summary.route.0.to_string()),
         since: Some(rfc3339(summary.started_at)),
         attempt: Some(Attempt::new(summary.token, summary.started_at).to_string()),
+        caller: Some(hex::encode(&summary.caller.0[..16])),
         method: details.and_then(|details| details.method.as_ref()).map(ToString::to_string),
         path: references.remove(KEPT_PATH),
         request_id: details.and_then(|details| details.request_id.as_deref()).map(printable),

@@ -7,7 +7,10 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::verdict_file::{self, Row, Verdict};
+use super::{
+    shared_reference,
+    verdict_file::{self, Row, Verdict},
+};
 use crate::{
     admin::api::{RecordState, Transition},
     cli::{
@@ -63,18 +66,26 @@ pub(super) fn execute(
     file: &Path,
     reason: Option<&str>,
     dry_run: bool,
+    force: bool,
     connection: &AdminArgs,
 ) -> Result<Exit, CliError> {
     let rows = read_rows(file, reason)?;
     let client = connection.client(false)?;
+    let has_response = |row: &&Row| row.verdict.as_ref().is_some_and(|verdict| verdict.request.status.is_some());
+    let shared =
+        shared_reference::find(&client, rows.iter().filter(|row| !force && has_response(row)).map(|row| row.id))?;
     let (mut results, mut exit) = (Vec::new(), Exit::Ok);
     for Row { line, id, verdict } in &rows {
         let (result, note) = match verdict {
             None => (RowResult::Skipped, "no verdict"),
-            Some(verdict) => apply(&client, *id, verdict, dry_run).map_err(|CliError { exit, text }| CliError {
-                exit,
-                text: format!("{text}stopped at line {line}; it is safe to run the same command again\n"),
-            })?,
+            Some(verdict) => {
+                apply(&client, *id, verdict, dry_run, shared.contains(id)).map_err(|CliError { exit, text }| {
+                    CliError {
+                        exit,
+                        text: format!("{text}stopped at line {line}; it is safe to run the same command again\n"),
+                    }
+                })?
+            }
         };
         results.push(result);
         let (done, total, label) = (results.len(), rows.len(), result.label(dry_run));
@@ -103,9 +114,13 @@ fn apply(
     id: RecordId,
     verdict: &Verdict,
     dry_run: bool,
+    is_shared: bool,
 ) -> Result<(RowResult, &'static str), CliError> {
     let check = || client.find_record::<Current>(id).map(|current| compare(verdict, current.as_ref()));
     let expected = check()?;
+    if is_shared && expected.0 == RowResult::Resolved {
+        return Ok((RowResult::Failed, shared_reference::REFUSAL));
+    }
     if dry_run || expected.0 != RowResult::Resolved {
         return Ok(expected);
     }

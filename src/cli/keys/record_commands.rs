@@ -4,10 +4,14 @@ use std::{fmt::Write, path::PathBuf};
 
 use serde_json::{Value, json};
 
-use super::{AdminArgs, CliError, Exit, Format, batch, record_selector::RecordSelector};
+use super::{AdminArgs, CliError, Exit, Format, batch, record_selector::RecordSelector, shared_reference};
 use crate::{
     admin::api::{ReleaseRequest, ResolveRequest, Transition},
-    cli::output::{self, text_or_file},
+    cli::{
+        admin_client::AdminClient,
+        output::{self, text_or_file},
+    },
+    idempotency::RecordId,
 };
 
 /// Show one record
@@ -70,6 +74,11 @@ pub(super) struct Resolve {
     #[arg(long, conflicts_with_all = ["executed", "not_executed"])]
     dry_run: bool,
 
+    /// Attach a response even if a record of another caller has the same reference. Skips that check, which lists the
+    /// whole store
+    #[arg(long, conflicts_with = "not_executed")]
+    force: bool,
+
     /// Fail if the operation was attempted again since `keys show` printed this attempt
     #[arg(long, value_name = "ATTEMPT")]
     attempt: Option<String>,
@@ -97,7 +106,7 @@ pub(super) struct Resolve {
 impl Resolve {
     pub(super) fn execute(&self) -> Result<Exit, CliError> {
         if let Some(file) = &self.from {
-            return batch::execute(file, self.reason.as_deref(), self.dry_run, &self.connection);
+            return batch::execute(file, self.reason.as_deref(), self.dry_run, self.force, &self.connection);
         }
         let request = ResolveRequest {
             executed: self.executed,
@@ -107,7 +116,11 @@ impl Resolve {
             content_type: self.content_type.clone(),
             reason: self.reason.clone(),
         };
-        post_action(&self.selector, &self.connection, "resolve", json!(request))
+        let (client, record_id) = self.selector.resolve(&self.connection)?;
+        if self.status.is_some() && !self.force && !shared_reference::find(&client, [record_id])?.is_empty() {
+            return Err(CliError::failed(shared_reference::REFUSAL));
+        }
+        post_action(&client, record_id, "resolve", json!(request))
     }
 }
 
@@ -141,12 +154,12 @@ pub(super) struct Release {
 impl Release {
     pub(super) fn execute(&self) -> Result<Exit, CliError> {
         let request = ReleaseRequest { force: Some(self.force), reason: Some(self.reason.clone()) };
-        post_action(&self.selector, &self.connection, "release", json!(request))
+        let (client, record_id) = self.selector.resolve(&self.connection)?;
+        post_action(&client, record_id, "release", json!(request))
     }
 }
 
-fn post_action(selector: &RecordSelector, connection: &AdminArgs, verb: &str, body: Value) -> Result<Exit, CliError> {
-    let (client, record_id) = selector.resolve(connection)?;
+fn post_action(client: &AdminClient, record_id: RecordId, verb: &str, body: Value) -> Result<Exit, CliError> {
     let Transition { id, before, after } = client.post(&format!("/records/{record_id}/{verb}"), Some(&body))?;
     Ok(output::print(&format!("{id}  {before} -> {after}\n")))
 }

@@ -163,3 +163,40 @@ fn path_is_kept_until_the_record_is_completed() {
     assert_eq!(records(&proxy, &["--state", "completed"]).len(), 2);
     assert_eq!(records(&proxy, &["--search", "orders"]), [] as [Value; 0]);
 }
+
+#[test]
+fn response_is_not_attached_if_another_caller_has_the_reference() {
+    let (upstream, proxy, _) = start(&[]);
+    let order = |caller: &str, key: &str, id: &str| Req::pay(key).auth(caller).body(json!({ "order": id }).to_string());
+    let requests = [
+        order("victim", "k0", "A-1"),
+        order("stranger", "k1", "a-1 "),
+        order("stranger", "k2", "B-2"),
+        order("victim", "k3", "C-3"),
+        order("victim", "k4", "C-3"),
+    ];
+    let mut rows = Vec::new();
+    for (index, request) in requests.iter().enumerate() {
+        proxy.send(request).expect(502, "outcome-unknown", "unknown");
+        rows.extend(records(&proxy, &["--search", &format!("k{index}")]));
+        (rows[index]["verdict"], rows[index]["status"]) = (json!("executed"), json!(201));
+    }
+    // The other caller's record need not be unknown, or in the file.
+    upstream.set_script(Script::pay());
+    proxy.send(&order("victim", "k5", "B-2")).expect(201, "", "executed");
+
+    expect_summary(&apply(&proxy, &rows, &["--dry-run"]), 1, "2 to resolve, 0 already applied, 0 skipped, 3 failed");
+    expect_summary(&apply(&proxy, &rows, &[]), 1, "2 resolved, 0 already applied, 0 skipped, 3 failed");
+    let [victim, stranger] = [0, 1].map(|index| rows[index]["id"].as_str().unwrap());
+    let attach = |id, flags: &[&str]| keys(&proxy, &[&["resolve", id, "--executed", "--reason", "r"], flags].concat());
+    expect_failure(&attach(stranger, &["--status", "201"]), 1, "another caller has the same reference");
+    for request in &requests[..3] {
+        proxy.send(request).expect(409, "outcome-unknown", "unknown");
+    }
+
+    expect_success(attach(victim, &["--status", "201", "--force"]));
+    expect_success(attach(stranger, &[]));
+    expect_summary(&apply(&proxy, &rows[2..], &["--force"]), 0, "1 resolved, 2 already applied");
+    proxy.send(&requests[0]).expect(201, "", "replayed");
+    proxy.send(&requests[1]).expect(409, "answer-not-kept", "executed");
+}

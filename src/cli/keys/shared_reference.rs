@@ -1,0 +1,45 @@
+//! Finds records that share a reference with a record of another caller.
+//!
+//! Clients choose references, so a stranger can send someone else's order ID. An operator who looks that ID up and
+//! attaches the result would hand the stranger the other caller's response.
+
+use std::collections::{HashMap, HashSet};
+
+use crate::{
+    admin::api::{MAX_PAGE_SIZE, RecordInfo, RecordPage},
+    cli::{admin_client::AdminClient, error::CliError},
+    idempotency::RecordId,
+};
+
+/// Why a record that [`find`] returns gets no response.
+pub(super) const REFUSAL: &str = "a record of another caller has the same reference; check whose operation the \
+                                  response describes, then use --force";
+
+/// Returns those of `ids` that share a reference value with a record of another caller.
+///
+/// Lists the whole store, because the other caller's record may be completed.
+pub(super) fn find(
+    client: &AdminClient,
+    ids: impl IntoIterator<Item = RecordId>,
+) -> Result<HashSet<RecordId>, CliError> {
+    // The operator's database may ignore case and padding.
+    let normalize = |value: &String| value.trim().to_lowercase();
+    let mut holders: HashMap<String, Vec<(RecordId, Option<String>)>> = HashMap::new();
+    for id in ids {
+        let record: RecordInfo = client.find_record(id)?.unwrap_or_default();
+        for value in record.references.values() {
+            holders.entry(normalize(value)).or_default().push((id, record.caller.clone()));
+        }
+    }
+    let (mut shared, mut cursor) = (HashSet::new(), Some(String::new()));
+    while let Some(position) = cursor.filter(|_| !holders.is_empty()) {
+        let position: String = form_urlencoded::byte_serialize(position.as_bytes()).collect();
+        let page: RecordPage = client.get(&format!("/records?limit={MAX_PAGE_SIZE}&cursor={position}"))?;
+        for other in &page.records {
+            let same_value = other.references.values().filter_map(|value| holders.get(&normalize(value))).flatten();
+            shared.extend(same_value.filter(|(_, caller)| *caller != other.caller).map(|(id, _)| *id));
+        }
+        cursor = page.cursor;
+    }
+    Ok(shared)
+}
