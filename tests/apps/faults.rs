@@ -1,0 +1,137 @@
+//! A relay in front of Redmine that injects one fault for certain operations. Other requests that are running at that
+//! time suffer from it too.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    thread,
+    time::Duration,
+};
+
+use crate::{
+    redmine::Redmine,
+    support::{
+        client::{Client, Response},
+        http1::Address,
+        proxy::Proxy,
+        upstream::{Exchange, Script, Upstream},
+    },
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fault {
+    AppKilledBeforeCommit,
+    AppKilledAfterCommit,
+    DatabaseLocked,
+    ResponseDropped,
+    /// Without oncegate, this and the next fault only close the connection.
+    ProxyKilledBeforeCommit,
+    ProxyKilledAfterCommit,
+}
+
+fn planned_fault(operation: usize) -> Option<Fault> {
+    match operation % 50 {
+        0 => Some(Fault::ProxyKilledBeforeCommit),
+        10 => Some(Fault::AppKilledBeforeCommit),
+        20 => Some(Fault::ProxyKilledAfterCommit),
+        30 => Some(Fault::DatabaseLocked),
+        40 => Some(Fault::AppKilledAfterCommit),
+        5 | 15 | 25 | 35 | 45 => Some(Fault::ResponseDropped),
+        _ => None,
+    }
+}
+
+/// Sends a request on a new connection. Returns `None` unless a complete response arrives.
+pub(crate) fn try_send(address: &Address, request: &[u8]) -> Option<Response> {
+    let mut client = Client::from_socket(address.connect().ok()?);
+    client.send(request);
+    client.try_response_to("POST").filter(|response| response.complete)
+}
+
+pub(crate) struct Faults {
+    pub(crate) redmine: Redmine,
+    pub(crate) proxy: Mutex<Option<Proxy>>,
+    /// The fault that each operation has had.
+    injected: Mutex<BTreeMap<usize, Fault>>,
+    /// Held during a fault, so that one does not prevent the effect of another.
+    exclusive: Mutex<()>,
+}
+
+impl Faults {
+    pub(crate) fn new(redmine: Redmine) -> Self {
+        Self { redmine, proxy: Mutex::default(), injected: Mutex::default(), exclusive: Mutex::default() }
+    }
+
+    pub(crate) fn start_relay(self: &Arc<Self>) -> Upstream {
+        // The relay's threads can outlive the test, and must not keep Redmine running.
+        let faults = Arc::downgrade(self);
+        Upstream::start(Script::on_request(move |exchange| faults.upgrade().unwrap().relay(exchange)))
+    }
+
+    /// Checks that every planned fault has occurred, and returns the number of each kind.
+    pub(crate) fn assert_all_injected(&self, operations: usize) -> BTreeMap<Fault, usize> {
+        let (_finished, injected) = (self.exclusive.lock().unwrap(), self.injected.lock().unwrap());
+        let mut counts = BTreeMap::new();
+        for (operation, fault) in (0..operations).filter_map(|operation| Some((operation, planned_fault(operation)?))) {
+            assert_eq!(injected.get(&operation), Some(&fault), "operation {operation}");
+            *counts.entry(fault).or_default() += 1;
+        }
+        counts
+    }
+
+    fn relay(&self, exchange: &mut Exchange) {
+        let request = [&exchange.request.head.raw[..], &exchange.request.body.bytes].concat();
+        let forward = || try_send(&self.redmine.address(), &request);
+        let operation = exchange.request.header("idempotency-key").map(|key| key.trim_matches('"').parse().unwrap());
+        let pending = operation.filter(|operation| !self.injected.lock().unwrap().contains_key(operation));
+        let Some((operation, fault)) = pending.and_then(|operation| Some((operation, planned_fault(operation)?)))
+        else {
+            return respond(exchange, forward());
+        };
+        // Refuse rather than delay the request, so that nothing can take effect after `probe.settle`.
+        let Ok(_exclusive) = self.exclusive.try_lock() else { return respond(exchange, None) };
+        if matches!(fault, Fault::AppKilledAfterCommit | Fault::ResponseDropped | Fault::ProxyKilledAfterCommit) {
+            let response = forward();
+            if response.as_ref().is_none_or(|response| response.status != 201) {
+                return respond(exchange, response);
+            }
+        }
+        self.injected.lock().unwrap().insert(operation, fault);
+        match fault {
+            Fault::AppKilledBeforeCommit => {
+                // The write lock keeps Redmine from committing, however far it gets.
+                let (lock, mut client) = (self.redmine.begin("IMMEDIATE"), Client::connect(&self.redmine.address()));
+                client.send(&request);
+                thread::sleep(Duration::from_millis(30));
+                self.redmine.restart(|| {
+                    drop(lock);
+                    exchange.close();
+                });
+            }
+            Fault::AppKilledAfterCommit => self.redmine.restart(|| exchange.close()),
+            Fault::DatabaseLocked => {
+                let _lock = self.redmine.begin("EXCLUSIVE");
+                respond(exchange, forward());
+                thread::sleep(Duration::from_secs(2));
+            }
+            Fault::ResponseDropped => exchange.close(),
+            Fault::ProxyKilledBeforeCommit | Fault::ProxyKilledAfterCommit => {
+                if let Some(proxy) = &mut *self.proxy.lock().unwrap() {
+                    proxy.kill_9();
+                    proxy.restart();
+                }
+                exchange.close();
+            }
+        }
+    }
+}
+
+/// Passes on Redmine's response, or a 502 like that of a load balancer.
+fn respond(exchange: &mut Exchange, response: Option<Response>) {
+    let Some(response) = response else { return exchange.respond(502, &[], b"") };
+    exchange.respond(
+        response.status,
+        &[("Content-Type", response.header("Content-Type").unwrap_or("text/plain"))],
+        &response.body,
+    );
+}

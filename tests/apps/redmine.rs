@@ -1,0 +1,130 @@
+//! Runs Debian's Redmine package under Puma, as a separate instance in a temporary directory.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    process::{Child, Command},
+    sync::Mutex,
+    thread,
+    time::{Duration, Instant},
+};
+
+use rusqlite::Connection;
+use tempfile::TempDir;
+
+use crate::{
+    faults::try_send,
+    support::{client::Req, http1::Address, port::ReservedPort},
+};
+
+const HOME: &str = "/usr/share/redmine";
+/// The database that the package creates, with the schema and the default roles and trackers. It is only copied.
+const TEMPLATE: &str = "/var/lib/dbconfig-common/sqlite3/redmine/instances/default/redmine_default";
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(crate) const API_KEY_HEADER: &str = "X-Redmine-API-Key";
+pub(crate) const USERS: usize = 4;
+
+/// Enables the REST API, and creates a private project with one member for each API key in the arguments.
+const SETUP: &str = "
+Setting.rest_api_enabled = '1'
+Setting.notified_events = []
+project = Project.create!(name: 'Shop', identifier: 'shop', is_public: false)
+ARGV.each_with_index do |key, n|
+  user = User.create!(login: %(client#{n}), firstname: 'Client', lastname: n.to_s, mail: %(client#{n}@example.com))
+  Member.create!(project: project, principal: user, roles: [Role.givable.first])
+  Token.create!(user: user, action: 'api').update_column(:value, key)
+end
+";
+
+pub(crate) fn api_key(user: usize) -> String {
+    format!("{user:040}")
+}
+
+/// A running Redmine, killed on drop.
+pub(crate) struct Redmine {
+    dir: TempDir,
+    port: ReservedPort,
+    process: Mutex<Option<Child>>,
+}
+
+impl Redmine {
+    pub(crate) fn start() -> Self {
+        let dir = tempfile::Builder::new().prefix("oncegate-redmine-").tempdir().unwrap();
+        for name in ["config", "files", "log", "tmp"] {
+            fs::create_dir(dir.path().join(name)).unwrap();
+        }
+        let database = dir.path().join("redmine.db");
+        fs::copy(TEMPLATE, &database).unwrap_or_else(|error| panic!("{TEMPLATE}: {error}; use `tests/run apps`"));
+        let config = format!("production:\n  adapter: sqlite3\n  database: {}\n  timeout: 200\n", database.display());
+        fs::write(dir.path().join("config/database.yml"), config).unwrap();
+        fs::write(dir.path().join("config/secret_key.txt"), "0".repeat(32)).unwrap();
+        let redmine = Self { dir, port: ReservedPort::new(), process: Mutex::new(None) };
+        let mut setup = redmine.command("ruby");
+        let status = setup.args(["bin/rails", "runner", SETUP]).args((0..USERS).map(api_key)).status().unwrap();
+        assert!(status.success(), "{}", redmine.output());
+        redmine.restart(|| ());
+        redmine
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let log = File::options().create(true).append(true).open(self.dir.path().join("output")).unwrap();
+        let mut command = Command::new(program);
+        // The package looks for an instance's files in `instances/$REDMINE_INSTANCE`.
+        command.env("REDMINE_INSTANCE", format!("../../../..{}", self.dir.path().display()));
+        command.env("RAILS_ENV", "production").current_dir(HOME).stdout(log.try_clone().unwrap()).stderr(log);
+        command
+    }
+
+    fn output(&self) -> String {
+        fs::read_to_string(self.dir.path().join("output")).unwrap()
+    }
+
+    pub(crate) fn address(&self) -> Address {
+        Address::Tcp(self.port.address)
+    }
+
+    /// Kills Redmine with SIGKILL, calls `while_down`, and starts it again. Returns when it responds.
+    pub(crate) fn restart(&self, while_down: impl FnOnce()) {
+        let mut process = self.process.lock().unwrap();
+        kill(&mut process);
+        while_down();
+        let bind = format!("tcp://{}", self.port.address);
+        *process = Some(self.command("puma").args(["--threads", "1", "--bind", &bind]).spawn().unwrap());
+        let started = Instant::now();
+        while try_send(&self.address(), &Req::get("/issues.json").bytes()).is_none() {
+            assert!(started.elapsed() < START_TIMEOUT, "{}", self.output());
+            thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    /// Starts a transaction of the given kind, which holds its lock until the connection is dropped.
+    pub(crate) fn begin(&self, kind: &str) -> Connection {
+        let database = Connection::open(self.dir.path().join("redmine.db")).unwrap();
+        database.busy_timeout(START_TIMEOUT).unwrap();
+        database.execute_batch(&format!("BEGIN {kind}")).unwrap();
+        database
+    }
+
+    /// Returns the subject of each issue by its ID, directly from the database.
+    pub(crate) fn issues(&self) -> BTreeMap<i64, String> {
+        let database = self.begin("DEFERRED");
+        let sql =
+            "SELECT id, subject FROM issues WHERE project_id = (SELECT id FROM projects WHERE identifier = 'shop')";
+        let mut query = database.prepare(sql).unwrap();
+        query.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap().map(Result::unwrap).collect()
+    }
+}
+
+impl Drop for Redmine {
+    fn drop(&mut self) {
+        kill(self.process.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner));
+    }
+}
+
+fn kill(process: &mut Option<Child>) {
+    if let Some(mut child) = process.take() {
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+}
