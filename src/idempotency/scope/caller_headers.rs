@@ -3,7 +3,7 @@
 //! Such a header can change whom the upstream acts for even if `scope` does not list it. It is hashed into the caller
 //! tag but not into the record ID, so a retry in which it differs is refused: neither replayed nor executed again.
 //!
-//! The word lists are documented in `docs/guides/caller-scope.md`.
+//! The word lists are documented in `docs/reference/callers.md`.
 
 use http::{HeaderMap, HeaderName, header};
 
@@ -12,8 +12,11 @@ use crate::idempotency::policy::{ScopeRules, ScopeSource};
 #[rustfmt::skip]
 const CREDENTIAL_ENDINGS: &[&str] = &[
     "assertion", "auth", "authentication", "authorization", "credential", "credentials", "jwt", "key",
-    "password", "secret", "session", "ticket", "token",
+    "password", "secret", "session", "sig", "sign", "ticket", "token",
 ];
+
+/// Words that mark a credential anywhere in a name, as in `X-Hub-Signature-256`.
+const CREDENTIAL_WORDS: &[&str] = &["hmac", "signature", "wsse"];
 
 #[rustfmt::skip]
 const TENANT_ENDINGS: &[&str] = &[
@@ -31,7 +34,7 @@ const QUALIFIERS: &[&str] =
 #[rustfmt::skip]
 const PER_REQUEST_WORDS: &[&str] = &[
     "antiforgery", "captcha", "correlation", "csrf", "idempoten", "nonce", "proxyauthorization", "requestkey",
-    "requesttoken", "requestverification", "secfetch", "signature", "trace", "turnstile", "xsrf",
+    "requesttoken", "requestverification", "secfetch", "trace", "turnstile", "xsrf",
 ];
 
 /// Only this many characters at the end of a name are examined, which avoids an allocation.
@@ -63,7 +66,7 @@ fn classify(name: &HeaderName) -> Option<Kind> {
     };
     let kind = if has_ending(TENANT_ENDINGS) {
         Kind::Tenant
-    } else if has_ending(CREDENTIAL_ENDINGS) {
+    } else if has_ending(CREDENTIAL_ENDINGS) || CREDENTIAL_WORDS.iter().any(|word| name.contains(*word)) {
         Kind::Credential
     } else {
         return None;

@@ -48,11 +48,26 @@ fn common_headers_are_compared() {
 }
 
 #[test]
+fn retry_with_a_missing_or_new_signature_gets_no_replay() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route("name = 'hook'\npath = '/hook'\nscope = []").start();
+    for name in ["X-Signature", "X-Hub-Signature-256", "API-Sign", "X-WSSE"] {
+        assert_compared(&proxy, &Req::post("/pay").key(name).header("X-API-Key", "pk"), name);
+        assert_eq!(upstream.executions(name), 1);
+    }
+    // `scope = []` ignores credentials, so that a webhook can be signed anew for each delivery.
+    for (signature, status) in [("one", "executed"), ("two", "replayed")] {
+        proxy.send(&Req::post("/hook").key("event").header("X-Signature", signature)).expect(201, "", status);
+    }
+    assert_eq!(upstream.executions("event"), 1);
+}
+
+#[test]
 fn order_and_per_request_headers_are_ignored() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).defaults("key = { header = \"X-Client-Token\" }").start();
     let attempt = |value: &str| {
-        let names = ["X-Client-Token", "X-Request-Id", "X-CSRF-Token", "Stripe-Signature"];
+        let names = ["X-Client-Token", "X-Request-Id", "X-CSRF-Token", "X-Signature-Nonce"];
         names.iter().fold(Req::post("/pay").auth("a"), |request, name| request.header(name, value))
     };
     proxy.send(&attempt("k").header("X-Org", "o").header("X-Team", "t")).expect(201, "", "executed");

@@ -21,14 +21,15 @@ fn tenant_headers_are_recognized() {
 #[test]
 fn credential_headers_are_recognized() {
     let names = "Authorization Private-Token Job-Token X-Auth-Token Api-Key apikey X_API_Key X-Goog-Api-Key \
-        X-Shopify-Access-Token X-Amz-Security-Token X-Session-Id X-Client-Secret PayPal-Auth-Assertion X-Auth-Email";
+        X-Shopify-Access-Token X-Amz-Security-Token X-Session-Id X-Client-Secret PayPal-Auth-Assertion X-Auth-Email \
+        X-Signature Stripe-Signature X-Hub-Signature-256 X-Shopify-Hmac-Sha256 API-Sign X-Sig X-WSSE";
     assert_kind(names, Some(Kind::Credential));
 }
 
 #[test]
 fn per_request_headers_are_not_recognized() {
     let names = "X-Request-Id X-Request-UUID X-Correlation-Id X-Amzn-Trace-Id X-Cloud-Trace-Context X-CSRFToken \
-        X-XSRF-TOKEN RequestVerificationToken X-Idempotency-Key Stripe-Signature X-Hub-Signature-256 webhook-id \
+        X-XSRF-TOKEN RequestVerificationToken X-Idempotency-Key X-Signature-Nonce webhook-id \
         webhook-timestamp X-GitHub-Delivery X-Stripe-Client-User-Agent X-Stripe-Client-Telemetry X-Goog-Api-Client \
         amz-sdk-request amz-sdk-invocation-id X-Amz-Date x-ms-client-request-id X-Stainless-Retry-Count DPoP \
         Sec-Fetch-User Sec-Fetch-Site X-Forwarded-For Proxy-Authorization X-Recaptcha-Token id -";
@@ -36,9 +37,9 @@ fn per_request_headers_are_not_recognized() {
 }
 
 #[test]
-fn guide_lists_every_word() {
-    let guide = include_str!("../../../../docs/guides/caller-scope.md");
-    for word in [CREDENTIAL_ENDINGS, TENANT_ENDINGS, QUALIFIERS, PER_REQUEST_WORDS].concat() {
-        assert!(guide.contains(&format!("`{word}`")), "{word}");
+fn reference_lists_every_word() {
+    let page = include_str!("../../../../docs/reference/callers.md");
+    for word in [CREDENTIAL_ENDINGS, CREDENTIAL_WORDS, TENANT_ENDINGS, QUALIFIERS, PER_REQUEST_WORDS].concat() {
+        assert!(page.contains(&format!("`{word}`")), "{word}");
     }
 }
