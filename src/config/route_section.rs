@@ -140,8 +140,8 @@ pub(super) struct Key {
     /// Name of the request header that carries the key. Shorthand for `sources = ["header:NAME"]`.
     #[schemars(extend("default" = "Idempotency-Key"))]
     pub(super) header: Located<HeaderName>,
-    /// Places to look for the key: `header:NAME`, `json:/POINTER`, `form:NAME`, `query:NAME` or, as the last entry,
-    /// `request-hash`. The first one present is used. Set either this or `header`.
+    /// Places to look for the key: `header:NAME`, `json:/POINTER`, `form:NAME`, `query:NAME` or, as the last entry
+    /// on a `[[route]]`, `request-hash`. The first one present is used. Set either this or `header`.
     #[schemars(extend("default" = ["header:Idempotency-Key"]))]
     pub(super) sources: List<KeySource>,
     /// With `request-hash`, how long after a request ends an identical one is a duplicate, even if it is intentional.

@@ -145,6 +145,8 @@ pub struct CallerHeaders {
     /// Headers that are not compared as part of the caller: `caller_headers.exclude`, `fingerprint.headers` and the
     /// headers that carry the key.
     pub exclude: Vec<HeaderName>,
+    /// Whether requests that are identified by `request-hash` must have the same cookies.
+    pub compares_cookies: bool,
 }
 
 /// An entry of the `scope` setting: a part of a request that identifies the caller.

@@ -211,6 +211,17 @@ impl Caller {
         self.tag
     }
 
+    /// Returns the tag for the record of `key`. It includes the cookies if `key` is a request hash and `rules` say so.
+    #[must_use]
+    pub fn tag_for(&self, key: &IdempotencyKey, rules: &ScopeRules, headers: &HeaderMap) -> CallerTag {
+        if !rules.caller_headers.compares_cookies || !key.is_request_hash() {
+            return self.tag;
+        }
+        let mut tag = Digest::new(CREDENTIAL_DOMAIN);
+        tag.part(b"with cookies").part(&self.tag.0).optional(all_cookies(headers).as_deref());
+        CallerTag(tag.finish())
+    }
+
     /// Returns whether the caller was identified by an unverified JWT. The proxy warns about this once per process.
     #[must_use]
     pub fn uses_unverified_jwt(&self) -> bool {
@@ -367,8 +378,7 @@ fn single_cookie<'a>(headers: &'a HeaderMap, name: &[u8]) -> Result<Option<&'a [
     Ok(found)
 }
 
-/// Joins all `Cookie` headers into one value, because HTTP/2 clients may split them. Used when `scope` lists
-/// `header:Cookie`.
+/// Joins all `Cookie` headers into one value, because HTTP/2 clients may split them.
 fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
     let mut values = headers.get_all(header::COOKIE).iter().map(|line| trim_ows(line.as_bytes()));
     let first = values.next()?;

@@ -56,7 +56,7 @@ impl<'a> Operation<'a> {
         let claim_request = ClaimRequest {
             id,
             fingerprint: fingerprint::compute(context, route, &body).await.keyed(&proxy.hash_key),
-            caller: caller.tag().keyed(&proxy.hash_key),
+            caller: caller.tag_for(key, &policy.scope, &context.inbound.parts.headers).keyed(&proxy.hash_key),
             route: route.name.clone(),
             started_at: timestamp::now(),
             details: Some(details::collect(context, route, key, &body, access).await),

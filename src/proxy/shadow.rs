@@ -259,7 +259,7 @@ impl Observer {
         let claim_request = ClaimRequest {
             id: shadow::record_id(&self.config.settings.namespace, &caller, &key),
             fingerprint,
-            caller: caller.tag(),
+            caller: caller.tag_for(&key, &policy.scope, head.headers),
             route: self.route.name.clone(),
             started_at: timestamp::now(),
             details: None,

@@ -14,7 +14,8 @@ each_store! {
 }
 
 pub(crate) fn with_window(builder: ProxyBuilder, window: &str) -> ProxyBuilder {
-    builder.defaults(&format!("key = {{ sources = ['header:Idempotency-Key', 'request-hash'], window = '{window}' }}"))
+    let key = format!("key = {{ sources = ['header:Idempotency-Key', 'request-hash'], window = '{window}' }}");
+    builder.route(&format!("name = 'all'\npath = '/{{*rest}}'\nmethods = ['POST']\n{key}"))
 }
 
 /// Waits until a whole window has passed on the store's clock.

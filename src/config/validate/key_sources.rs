@@ -1,5 +1,7 @@
 //! Resolves `key.sources` and its shorthand `key.header`, and checks them against the other rules of a route.
 
+use http::Method;
+
 use crate::{
     config::{
         file::ConfigFile,
@@ -57,6 +59,10 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     for (index, source) in sources.value.iter().enumerate() {
         match source.value {
             KeySource::Field(_) => check_header(source, rules, report),
+            KeySource::RequestHash if level(&key.sources, &defaults.sources) != Level::Route => {
+                let hint = "it merges intentional repeats, so list it on each `[[route]]` where that is harmless";
+                report.error(source.span.clone(), "`request-hash` is not allowed in `[defaults]`").hint(hint);
+            }
             KeySource::RequestHash if index + 1 < sources.value.len() => {
                 let hint = "move it to the end: every request has a hash, so later sources would never be used";
                 report.error(source.span.clone(), "`request-hash` must be the last key source").hint(hint);
@@ -99,6 +105,13 @@ fn check_request_hash(span: Option<&Span>, is_only_source: bool, rules: &Rules, 
         let message = "`unknown = \"probe\"` requires a key that the client sends";
         let hint = "the upstream cannot look up a request hash; use `unknown = \"hold\"`";
         report.error(later_span(span, rules.unknown.span.as_ref()), message).hint(hint);
+    }
+    if let Some(method) = rules.methods.value.iter().find(|method| matches!(method.value, Method::PATCH | Method::PUT))
+    {
+        let message = format!("`request-hash` covers {}, where an identical request is often intended", method.value);
+        let hint = "after setting A, B and A again within `key.window`, the third request is replayed and B stays; set \
+             `methods = [\"POST\"]`";
+        report.warning(span.cloned(), message).hint(hint);
     }
     if window.value.0 > retention.value.0 {
         let span = later_span(window.span.as_ref(), retention.span.as_ref());

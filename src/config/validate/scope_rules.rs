@@ -6,7 +6,7 @@ use crate::{
     config::{
         report::Report,
         route_section::Rules,
-        value::{List, later_span},
+        value::{List, Located, later_span},
     },
     idempotency::policy::{CallerHeaders, ForwardAuth, KeySource, ScopeRules, ScopeSource},
 };
@@ -74,7 +74,12 @@ fn resolve_caller_headers(rules: &Rules, key_sources: &[KeySource], report: &mut
     // These are already compared as part of the request.
     exclude.extend(values(&rules.fingerprint.headers));
     exclude.extend(key_sources.iter().filter_map(KeySource::as_header).cloned());
-    CallerHeaders { include: values(&table.include), exclude }
+    // A hash is not secret like a key, so a cookie may be all that distinguishes two users of one API key.
+    let identifies_user = |source: &Located<ScopeSource>| !matches!(source.value, ScopeSource::Header(_));
+    let compares_cookies = key_sources.contains(&KeySource::RequestHash)
+        && !rules.scope.value.iter().any(identifies_user)
+        && !exclude.contains(&header::COOKIE);
+    CallerHeaders { include: values(&table.include), exclude, compares_cookies }
 }
 
 fn values<T: Clone>(list: &List<T>) -> Vec<T> {

@@ -90,6 +90,8 @@ pub(super) fn caller_changed(policy: &Policy, compared: &[&HeaderName]) -> Strin
     } else {
         format!("different tenant or credential headers (this request has {})", names.join(", "))
     };
+    let cookies =
+        if policy.scope.caller_headers.compares_cookies { "different cookies (if it has no key), " } else { "" };
     let separation = match policy.scope.uniqueness {
         Uniqueness::Caller => "add a header to `scope` to keep separate keys for each value",
         Uniqueness::Global => "remove `key.uniqueness = \"global\"` to keep separate keys for each caller",
@@ -97,7 +99,7 @@ pub(super) fn caller_changed(policy: &Policy, compared: &[&HeaderName]) -> Strin
     let is_verified = policy.scope.requires_jwt() || policy.scope.forward_auth.is_some();
     let refresh = if is_verified { "" } else { " The scopes `jwt:sub` and `forward-auth` accept refreshed tokens." };
     format!(
-        "This idempotency key was first used with a different credential, or with {cause}. This request was not \
+        "This idempotency key was first used with {cookies}a different credential, or with {cause}. This request was not \
          executed, but the first one may have been; retry with the original headers to get its result. The API \
          operator can {separation}, or list a header in `caller_headers.exclude` to ignore it.{refresh}"
     )

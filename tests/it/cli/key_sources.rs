@@ -15,7 +15,8 @@ const CALLER: &str = "Authorization: Bearer a";
 const SOURCES: [&str; 5] = ["header:x-once", "query:requestId", "json:/id", "form:token", "request-hash"];
 
 fn builder(upstream: &Upstream) -> ProxyBuilder {
-    let builder = Proxy::builder(upstream).defaults(&format!("key = {{ sources = {SOURCES:?}, window = '1h' }}"));
+    let route = format!("name = 'pay'\npath = '/pay'\nkey = {{ sources = {SOURCES:?}, window = '1h' }}");
+    let builder = Proxy::builder(upstream).route(&route);
     builder.write();
     builder
 }
@@ -40,7 +41,7 @@ fn explain_and_keys_find_the_record_of_each_source() {
         assert!(text.contains(description) && text.contains(&id) && !text.contains("s3cret"), "{text}");
         if description.contains("carries") {
             let admin = proxy.admin_address();
-            let args = ["keys", "show", "--key", "s3cret, 1", "--caller", CALLER, "--admin", &admin];
+            let args = ["keys", "show", "--key", "s3cret, 1", "--caller", CALLER, "--route", "pay", "--admin", &admin];
             assert!(run(&proxy.config, &args).contains(&id));
         }
     }
@@ -73,5 +74,23 @@ fn openapi_describes_each_source() {
         let text = operation["x-idempotency-key"]["description"].as_str().unwrap();
         assert!(text.contains("the JSON member `/id` or the form field `token`"), "{text}");
         assert!(text.contains("1 hour after it ends, even if the repeat is intentional"), "{text}");
+    }
+}
+
+#[test]
+fn check_refuses_request_hash_in_the_defaults_and_warns_about_updates() {
+    const HASH: &str = "key.sources = ['request-hash']";
+    let check = |builder: ProxyBuilder| {
+        builder.write();
+        let output = run_cli(&["check", builder.file().to_str().unwrap()]);
+        (output.code, output.stdout + &output.stderr)
+    };
+    let builder = || ProxyBuilder::new("http://127.0.0.1:9000");
+    let (code, text) = check(builder().defaults(HASH).route("name = 'r'\npath = '/r'"));
+    assert!(code == 78 && text.matches("`request-hash` is not allowed in `[defaults]`").count() == 1, "{text}");
+    for (methods, warning) in [("", Some("PATCH")), ("methods = ['PUT']", Some("PUT")), ("methods = ['POST']", None)] {
+        let (code, text) = check(builder().route(&format!("name = 'r'\npath = '/r'\n{HASH}\n{methods}")));
+        let method = text.split_once("`request-hash` covers ").and_then(|(_, rest)| rest.split(',').next());
+        assert_eq!((code, method), (0, warning), "{text}");
     }
 }

@@ -156,7 +156,7 @@ fn shadow_mode_predicts_every_source_and_forwards_everything() {
 #[test]
 fn shadow_mode_applies_the_request_hash_window() {
     let upstream = Upstream::payments();
-    let start = |window: &str| Proxy::builder(&upstream).defaults(WITH_HASH).defaults(window).route(PAY).start();
+    let start = |window: &str| Proxy::builder(&upstream).defaults(window).route(&format!("{PAY}\n{WITH_HASH}")).start();
     let proxy = start("key.window = '1h'");
     send_and_count(&proxy, &json("{}"));
     assert_eq!(send_and_count(&proxy, &json("{}")).1["would_replay"], 1);
@@ -168,7 +168,8 @@ fn shadow_mode_applies_the_request_hash_window() {
 #[test]
 fn probe_uses_a_key_from_the_body_but_never_a_request_hash() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
-    let proxy = with_probe(Proxy::builder(&upstream), "0s").defaults(WITH_HASH).start();
+    let proxy =
+        with_probe(Proxy::builder(&upstream), "0s").route(&format!("name = 'pay'\npath = '/pay'\n{WITH_HASH}")).start();
     let keyed = json(r#"{"id":"é/1"}"#);
     proxy.send(&keyed).expect(502, "outcome-unknown", "unknown");
     proxy.send(&keyed).expect(200, "", "replayed");
@@ -190,5 +191,38 @@ fn keys_are_not_logged_even_as_request_ids() {
         proxy.send(&json(r#"{"id":"other"}"#).header("X-Request-Id", "harmless"));
         proxy.wait_until("all requests are logged", || proxy.log_count("\"oncegate::access\"") == 4);
         assert_eq!((proxy.log_count("s3cret"), proxy.log_count("harmless")), (0, harmless_ids));
+    }
+}
+
+#[test]
+fn request_hash_is_not_replayed_to_other_cookies() {
+    let request = |cookie: &str| Req::post("/pay").header("X-API-Key", "shared").header("Cookie", cookie).body("{}");
+    let start = |scope: &str| {
+        let upstream = Upstream::payments();
+        let sources = "key = { sources = ['header:Idempotency-Key', 'request-hash'], window = '1h' }";
+        let route = format!("name = 'pay'\npath = '/pay'\n{sources}\nscope = ['header:X-API-Key', {scope}]");
+        let proxy = Proxy::builder(&upstream).set("server", "trusted_proxies = ['127.0.0.1/32']").route(&route).start();
+        (upstream, proxy)
+    };
+
+    let (upstream, proxy) = start("");
+    proxy.send(&request("session=alice")).expect(201, "", "executed");
+    for other in [request("session=bob"), request("").without("Cookie")] {
+        assert!(proxy.send(&other).expect(409, "caller-changed", "not-executed").text().contains("cookies"));
+    }
+    proxy.send(&request("session=alice")).expect(201, "", "replayed");
+    // A key from the client identifies the operation by itself.
+    proxy.send(&request("seen=1").key("k")).expect(201, "", "executed");
+    proxy.send(&request("seen=2").key("k")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions_total(), 2);
+
+    for scope in ["'cookie:session'", "'trusted-header:X-User'"] {
+        let (upstream, proxy) = start(scope);
+        for (user, seen, status) in [("alice", 1, "executed"), ("alice", 2, "replayed"), ("bob", 2, "executed")] {
+            proxy
+                .send(&request(&format!("session={user}; seen={seen}")).header("X-User", user))
+                .expect(201, "", status);
+        }
+        assert_eq!(upstream.executions_total(), 2);
     }
 }

@@ -171,7 +171,6 @@ fn conflicting_settings_are_reported() {
         ("scope = [\"forward-auth\", \"header:Authorization\"]", "cannot be combined with `forward-auth`"),
         ("caller_headers = { include = [\"A\"], exclude = [\"a\"] }", "is in both"),
         ("caller_headers = { exclude = [\"X-*\"] }", "wildcards are not supported"),
-        ("key = { uniqueness = \"global\", sources = [\"request-hash\"] }", "cannot be combined with `request-hash`"),
     ] {
         let builder = proxy_builder(&upstream, JSON_ID).route(&format!("name = \"a\"\npath = \"/a\"\n{lines}"));
         builder.write();

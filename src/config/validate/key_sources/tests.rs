@@ -38,7 +38,7 @@ fn conflicts_are_reported_once() {
         ("key.sources = ['request-hash']\nkey.window = '2d'", "longer than `retention`"),
         ("key.sources = ['request-hash']\nunknown = 'probe'\nprobe.path = '/{key}'", "a key that the client sends"),
     ] {
-        let Err(errors) = load("", route) else { panic!("accepted: {route}") };
+        let Err(errors) = load("methods = ['POST']", route) else { panic!("accepted: {route}") };
         assert!(errors.0.len() == 1 && errors.0[0].message.contains(message), "{errors}");
     }
 }
