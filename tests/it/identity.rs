@@ -3,6 +3,7 @@
 mod caller_headers;
 mod changing_credentials;
 mod digest_challenge;
+mod forged_subject;
 mod forward_auth;
 mod jwks;
 mod jwt;
