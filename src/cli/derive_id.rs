@@ -47,10 +47,11 @@ pub(super) fn caller_and_id(
     settings: &Settings,
     policy: &Policy,
     headers: &HeaderMap,
+    query: &str,
     credentials: &VerifiedIdentity,
     key: &IdempotencyKey,
 ) -> Result<(Caller, RecordId), CallerError> {
-    let caller = Caller::identify(&policy.scope, headers, credentials)?;
+    let caller = Caller::identify(&policy.scope, headers, query, credentials)?;
     let record_id = RecordId::derive(&settings.proxy.namespace, &caller, key).keyed(&settings.store.hash_key);
     Ok((caller, record_id))
 }

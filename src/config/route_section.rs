@@ -68,10 +68,10 @@ pub(super) struct Rules {
     pub(super) methods: List<Method>,
     /// Location and format of the idempotency key.
     pub(super) key: Key,
-    /// Credentials that identify the caller: `header:NAME`, `cookie:NAME`, `jwt:CLAIM` (needs `[jwt]`), `client-cert`
-    /// (needs `server.tls`), `trusted-header:NAME` (needs `server.trusted_proxies`) or `forward-auth` (needs
-    /// `forward_auth`). If a request has several of them, they identify the caller together. With an empty list, all
-    /// callers share their keys.
+    /// Credentials that identify the caller: `header:NAME`, `cookie:NAME`, `query:NAME`, `jwt:CLAIM` (needs `[jwt]`),
+    /// `client-cert` (needs `server.tls`), `trusted-header:NAME` (needs `server.trusted_proxies`) or `forward-auth`
+    /// (needs `forward_auth`). If a request has several of them, they identify the caller together. With an empty list,
+    /// all callers share their keys.
     #[schemars(extend("default" = ["header:Authorization", "header:X-API-Key"]))]
     pub(super) scope: List<ScopeSource>,
     /// Handling of a request that has an idempotency key but none of the credentials listed in `scope`: `reject` (400)

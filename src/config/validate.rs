@@ -121,6 +121,7 @@ fn trusted_headers<'r>(routes: impl Iterator<Item = &'r Route>) -> Vec<HeaderNam
         ScopeSource::TrustedHeader(name) => Some(&name.0),
         ScopeSource::Header(_)
         | ScopeSource::Cookie(_)
+        | ScopeSource::Query(_)
         | ScopeSource::Jwt(_)
         | ScopeSource::ClientCert
         | ScopeSource::ForwardAuth => None,
@@ -132,7 +133,11 @@ fn key_and_scope_headers<'r>(routes: impl Iterator<Item = &'r Route>) -> Vec<Hea
     distinct(routes.flat_map(|route| {
         let scope_headers = route.policy.scope.sources.iter().filter_map(|source| match source {
             ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => Some(&name.0),
-            ScopeSource::Cookie(_) | ScopeSource::Jwt(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => None,
+            ScopeSource::Cookie(_)
+            | ScopeSource::Query(_)
+            | ScopeSource::Jwt(_)
+            | ScopeSource::ClientCert
+            | ScopeSource::ForwardAuth => None,
         });
         scope_headers.chain(route.policy.key.headers())
     }))

@@ -153,7 +153,7 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
             ScopeSource::Header(header) | ScopeSource::TrustedHeader(header) => header.0.as_str() == name,
             ScopeSource::Cookie(_) => name == "cookie",
             ScopeSource::Jwt(_) => name == "authorization",
-            ScopeSource::ClientCert | ScopeSource::ForwardAuth => false,
+            ScopeSource::Query(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => false,
         })
 }
 

@@ -111,6 +111,11 @@ impl ScopeRules {
     pub fn requires_jwt(&self) -> bool {
         self.sources.iter().any(|source| matches!(source, ScopeSource::Jwt(_)))
     }
+
+    /// Returns the names of the query parameters listed in `scope`.
+    pub fn query_names(&self) -> impl Iterator<Item = &str> {
+        self.sources.iter().filter(|source| matches!(source, ScopeSource::Query(_))).map(ScopeSource::name)
+    }
 }
 
 /// The set of requests within which an idempotency key is unique.
@@ -156,6 +161,8 @@ pub enum ScopeSource {
     Header(HeaderNameOrd),
     /// `cookie:NAME`; cookie names are case-sensitive (RFC 6265).
     Cookie(String),
+    /// `query:NAME`: a credential in a query parameter.
+    Query(String),
     /// `trusted-header:NAME`: a user ID set by a trusted proxy. The header is removed if any other peer sends it.
     TrustedHeader(HeaderNameOrd),
     /// `jwt:CLAIM`: a claim of the verified Bearer token.
@@ -189,6 +196,7 @@ impl ScopeSource {
         match self {
             Self::Header(_) => "header",
             Self::Cookie(_) => "cookie",
+            Self::Query(_) => "query",
             Self::TrustedHeader(_) => "trusted-header",
             Self::Jwt(_) => "jwt",
             Self::ClientCert => "client-cert",
@@ -196,12 +204,12 @@ impl ScopeSource {
         }
     }
 
-    /// Returns the header, cookie or JWT claim name. Header names are lowercase.
+    /// Returns the header, cookie, parameter or JWT claim name. Header names are lowercase.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
             Self::Header(name) | Self::TrustedHeader(name) => name.0.as_str(),
-            Self::Cookie(name) | Self::Jwt(name) => name,
+            Self::Cookie(name) | Self::Query(name) | Self::Jwt(name) => name,
             Self::ClientCert | Self::ForwardAuth => "",
         }
     }
@@ -212,7 +220,7 @@ impl fmt::Display for ScopeSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ClientCert | Self::ForwardAuth => f.write_str(self.kind()),
-            Self::Header(_) | Self::Cookie(_) | Self::TrustedHeader(_) | Self::Jwt(_) => {
+            Self::Header(_) | Self::Cookie(_) | Self::Query(_) | Self::TrustedHeader(_) | Self::Jwt(_) => {
                 write!(f, "{}:{}", self.kind(), self.name())
             }
         }

@@ -28,6 +28,7 @@ use self::{
 };
 use super::{
     digest::Digest,
+    extract::{FieldSource, Message},
     header_value::{filter_headers, trim_ows},
     key::IdempotencyKey,
     policy::{Anonymous, Policy, ScopeRules, ScopeSource, Uniqueness},
@@ -51,14 +52,14 @@ pub struct Caller {
 pub enum CallerError {
     /// The request has none of the credentials listed in `scope`.
     Unknown,
-    /// A header or cookie listed in `scope` appears more than once.
+    /// A credential listed in `scope` appears more than once, or is in the query and is not UTF-8.
     DuplicateCredential,
     /// `scope` lists `jwt:CLAIM`, but the request has no verified JWT that contains that claim.
     Unverified,
 }
 
 impl Caller {
-    /// Identifies the caller of a request.
+    /// Identifies the caller of a request. `query` is as sent, without the `?`.
     ///
     /// The order of the `scope` list and whitespace around values (RFC 9110 §5.5) are ignored. An empty value, or
     /// `Bearer` or `Basic` without credentials, is treated as absent, but still counts when checking for duplicates.
@@ -66,8 +67,13 @@ impl Caller {
     ///
     /// # Errors
     /// Fails if the credentials listed in `scope` are missing, repeated or unverified.
-    pub fn identify(rules: &ScopeRules, headers: &HeaderMap, verified: &VerifiedIdentity) -> Result<Self, CallerError> {
-        let mut caller = Self { uniqueness: rules.uniqueness, ..Self::from_sources(rules, headers, verified)? };
+    pub fn identify(
+        rules: &ScopeRules,
+        headers: &HeaderMap,
+        query: &str,
+        verified: &VerifiedIdentity,
+    ) -> Result<Self, CallerError> {
+        let mut caller = Self { uniqueness: rules.uniqueness, ..Self::from_sources(rules, headers, query, verified)? };
         // The same ID from another endpoint or field can belong to another user.
         if let (Some(auth), Some(_)) = (&rules.forward_auth, &verified.upstream) {
             let mut tag = Digest::new(CREDENTIAL_DOMAIN);
@@ -89,7 +95,12 @@ impl Caller {
         Ok(caller)
     }
 
-    fn from_sources(rules: &ScopeRules, headers: &HeaderMap, verified: &VerifiedIdentity) -> Result<Self, CallerError> {
+    fn from_sources(
+        rules: &ScopeRules,
+        headers: &HeaderMap,
+        query: &str,
+        verified: &VerifiedIdentity,
+    ) -> Result<Self, CallerError> {
         if rules.sources.is_empty() {
             return Ok(Self::shared("everyone"));
         }
@@ -98,7 +109,7 @@ impl Caller {
         sources.dedup();
         let mut present = Vec::with_capacity(sources.len());
         for source in sources {
-            if let Some(credential) = credential(source, headers, verified)? {
+            if let Some(credential) = credential(source, headers, query, verified)? {
                 present.push((source, credential));
             }
         }
@@ -254,6 +265,17 @@ pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
     selected
 }
 
+/// Returns `target` with the parameters of `query` that `scope` lists, for sending a request on the caller's behalf.
+#[must_use]
+pub fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> String {
+    let is_credential = |pair: &&str| {
+        form_urlencoded::parse(pair.as_bytes()).any(|(name, _)| rules.query_names().any(|listed| listed == name))
+    };
+    query.split('&').filter(is_credential).fold(target.to_owned(), |target, pair| {
+        format!("{target}{}{pair}", if target.contains('?') { '&' } else { '?' })
+    })
+}
+
 /// A hash of the caller's full credentials. Two unverified JWTs for the same subject produce the same record ID but
 /// different tags.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -295,6 +317,7 @@ enum Credential<'a> {
 fn credential<'a>(
     source: &ScopeSource,
     headers: &'a HeaderMap,
+    query: &str,
     verified: &'a VerifiedIdentity,
 ) -> Result<Option<Credential<'a>>, CallerError> {
     let value = match source {
@@ -315,6 +338,10 @@ fn credential<'a>(
             single_header(headers, &name.0)?.map(Cow::Borrowed)
         }
         ScopeSource::Cookie(name) => single_cookie(headers, name.as_bytes())?.map(Cow::Borrowed),
+        ScopeSource::Query(name) => {
+            let value = FieldSource::Query(name.clone()).extract(&Message { headers, query, body: &[] });
+            value.map_err(|_| CallerError::DuplicateCredential)?.map(|value| Cow::Owned(value.into_bytes()))
+        }
     };
     let is_blank = |value: &[u8]| value.is_empty() || is_authorization(source) && is_lone_scheme(value);
     Ok(value.filter(|value| !is_blank(value)).map(|value| match signed::signer(&value) {
@@ -335,6 +362,7 @@ fn is_authorization(source: &ScopeSource) -> bool {
     match source {
         ScopeSource::Header(name) => name.0 == header::AUTHORIZATION,
         ScopeSource::Cookie(_)
+        | ScopeSource::Query(_)
         | ScopeSource::TrustedHeader(_)
         | ScopeSource::Jwt(_)
         | ScopeSource::ClientCert

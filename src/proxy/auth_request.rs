@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderName, Request, Response, StatusCode, Uri, header, request};
+use http::{HeaderName, Request, Response, StatusCode, header, request};
 use tokio::time::timeout;
 
 use super::{
@@ -68,25 +68,27 @@ pub(super) fn build(
     policy: &Policy,
     endpoint: &AuthorizeRequest,
 ) -> Result<request::Parts, AuthError> {
-    context
-        .outbound_head_from(with_credentials(&context.inbound.parts, policy, endpoint), headers::RequestKind::Protected)
-        .map_err(|_| AuthError::failed("the client's headers cannot be forwarded"))
+    with_credentials(&context.inbound.parts, policy, endpoint)
+        .and_then(|head| context.outbound_head_from(head, headers::RequestKind::Protected).ok())
+        .ok_or_else(|| AuthError::failed("the client's credentials cannot be forwarded"))
 }
 
 /// Returns a request for `endpoint` with only the credentials, cookies, tenant headers and forwarding headers of `client`.
+/// Returns `None` if the credentials make the target too long.
 pub(super) fn with_credentials(
     client: &request::Parts,
     policy: &Policy,
     endpoint: &AuthorizeRequest,
-) -> request::Parts {
+) -> Option<request::Parts> {
     let mut head = client.clone();
     head.method = endpoint.method.clone();
-    head.uri = Uri::from(endpoint.target.clone());
+    let query = client.uri.query().unwrap_or_default();
+    head.uri = scope::with_query_credentials(&policy.scope, endpoint.target.as_str(), query).parse().ok()?;
     let credentials = scope::credential_headers(policy, &head.headers);
     let is_included =
         |name: &HeaderName| *name == header::COOKIE || credentials.contains_key(name) || headers::is_forwarding(name);
     head.headers = filter_headers(&head.headers, is_included);
-    head
+    Some(head)
 }
 
 /// Sends the request and waits up to `response_timeout`. Buffers up to `limit` bytes of the response body if

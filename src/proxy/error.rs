@@ -18,7 +18,7 @@ use crate::{
     idempotency::{
         Rejection, UnknownReason, WallMillis,
         rejection::{Overload, retry_after},
-        scope::compared_headers,
+        scope::{compared_headers, is_credential_header},
     },
     routes::Route,
     telemetry::{metrics::Outcome, timestamp},
@@ -75,6 +75,11 @@ impl ProxyError {
             Self::Rejected(Rejection::CallerChanged) => {
                 let compared = compared_headers(&policy.scope, &context.inbound.parts.headers);
                 (Problem::caller_changed(policy, &compared), Outcome::CallerChanged)
+            }
+            Self::Rejected(ref rejection @ Rejection::CallerUnknown) => {
+                let mut seen = compared_headers(&policy.scope, &context.inbound.parts.headers);
+                seen.retain(|name| is_credential_header(name));
+                (Problem::caller_unknown(policy, &seen), Outcome::from_rejection(rejection))
             }
             Self::Rejected(rejection) => {
                 if let Rejection::Overloaded(limit) = rejection {

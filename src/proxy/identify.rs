@@ -35,8 +35,7 @@ pub(super) async fn identify(
         access.timings.upstream += started.elapsed();
         return result;
     }
-    let caller = Caller::identify(&policy.scope, &context.inbound.parts.headers, &verified)
-        .map_err(authenticate::to_rejection)?;
+    let caller = from_request(context, policy, &verified)?;
     authenticate::warn_if_unverified_jwt(&caller);
     Ok(Identified::Caller(caller))
 }
@@ -56,5 +55,16 @@ pub(super) async fn with_forward_auth(
             Lookup::Denied(response) => return Ok(Identified::Denied(response)),
         }
     }
-    Caller::identify(&policy.scope, headers, &verified).map(Identified::Caller).map_err(authenticate::to_rejection)
+    from_request(context, policy, &verified).map(Identified::Caller)
+}
+
+/// Identifies the caller from `verified` and the credentials in the request itself.
+pub(super) fn from_request(
+    context: &RequestContext,
+    policy: &Policy,
+    verified: &VerifiedIdentity,
+) -> Result<Caller, Rejection> {
+    let parts = &context.inbound.parts;
+    Caller::identify(&policy.scope, &parts.headers, parts.uri.query().unwrap_or_default(), verified)
+        .map_err(authenticate::to_rejection)
 }

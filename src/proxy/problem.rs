@@ -177,9 +177,7 @@ impl Problem {
                 "Idempotency key invalid",
                 format!("The {} is invalid: {}.", detail::key_location(policy), detail::key_error(*error)),
             ),
-            Rejection::CallerUnknown => {
-                Self::new(StatusCode::BAD_REQUEST, "caller-unknown", "Caller unknown", detail::caller_unknown(policy))
-            }
+            Rejection::CallerUnknown => Self::caller_unknown(policy, &[]),
             Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason),
             Rejection::IdentityUnavailable => Self::identity_unavailable(policy),
             Rejection::CallerChanged => Self::caller_changed(policy, &[]),
@@ -243,6 +241,11 @@ impl Problem {
             },
             Rejection::Draining => Self::draining(),
         }
+    }
+
+    /// Returns a 400 for a request without a credential in `scope`. `seen` lists its other credential headers.
+    pub(super) fn caller_unknown(policy: &Policy, seen: &[&HeaderName]) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "caller-unknown", "Caller unknown", detail::caller_unknown(policy, seen))
     }
 
     /// Returns a 409 for a key that belongs to other credentials. `compared` lists this request's tenant and credential

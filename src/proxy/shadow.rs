@@ -22,7 +22,7 @@ use super::{
     body::{Body, BoxError, MemoryBudget, Reservation, Upload},
     claim,
     context::{InboundHead, RequestContext},
-    identify::{Identified, authenticate, with_forward_auth},
+    identify::{Identified, authenticate, from_request, with_forward_auth},
     key_forwarding,
     operation::fingerprint,
     passthrough::{self, ForwardOutcome, Upgrade},
@@ -145,8 +145,7 @@ fn identify(context: &RequestContext, route: &Route) -> Result<PendingCaller, Re
     if policy.scope.forward_auth.is_some() {
         return Ok(PendingCaller::ForwardAuth(context.clone(), credentials));
     }
-    let caller = Caller::identify(&policy.scope, &context.inbound.parts.headers, &credentials);
-    caller.map(PendingCaller::Known).map_err(authenticate::to_rejection)
+    from_request(context, policy, &credentials).map(PendingCaller::Known)
 }
 
 enum PendingCaller {

@@ -27,6 +27,11 @@ pub(super) struct ExplainRequest {
 }
 
 impl ExplainRequest {
+    /// Returns the query without the `?`, or an empty string.
+    pub(super) fn query(&self) -> &str {
+        self.target.split_once('?').map_or("", |(_, query)| query)
+    }
+
     pub(super) fn parse(method: &str, target: &str, lines: &[String], data: Option<&str>) -> Result<Self, CliError> {
         let wrong_target =
             || CliError::usage(format!("invalid target `{target}`: expected a URL or a path such as /payments?x=1"));

@@ -73,9 +73,10 @@ fn override_evades_required_key(settings: &Settings, request: &ExplainRequest) -
     })
 }
 
-/// Returns the path and query. Omits a query that may contain the key.
+/// Returns the path and query. Omits a query that may contain the key or a credential.
 fn printable_target(request: &ExplainRequest, policy: &Policy) -> String {
-    if request.target.contains('?') && policy.key.fields().any(|field| matches!(field, FieldSource::Query(_))) {
+    let has_key = policy.key.fields().any(|field| matches!(field, FieldSource::Query(_)));
+    if request.target.contains('?') && (has_key || policy.scope.query_names().next().is_some()) {
         format!("{}?…", request.path())
     } else {
         request.target.clone()
@@ -205,17 +206,17 @@ impl Report {
             self.compared_headers(&policy.scope, request);
             return self.line("record ID", "pass the ID that the upstream reports with --identity ID");
         }
-        let (caller, record_id) = match derive_id::caller_and_id(settings, policy, &request.headers, &credentials, key)
-        {
-            Ok(derived) => derived,
-            Err(CallerError::Unverified) => {
-                return self.rejected(&Rejection::CallerUnverified(TokenRejection::MissingClaim));
-            }
-            Err(CallerError::Unknown) => return self.rejected(&Rejection::CallerUnknown),
-            Err(CallerError::DuplicateCredential) => {
-                return self.rejected(&Rejection::RequestInvalid(InvalidRequest::DuplicateCredential));
-            }
-        };
+        let (caller, record_id) =
+            match derive_id::caller_and_id(settings, policy, &request.headers, request.query(), &credentials, key) {
+                Ok(derived) => derived,
+                Err(CallerError::Unverified) => {
+                    return self.rejected(&Rejection::CallerUnverified(TokenRejection::MissingClaim));
+                }
+                Err(CallerError::Unknown) => return self.rejected(&Rejection::CallerUnknown),
+                Err(CallerError::DuplicateCredential) => {
+                    return self.rejected(&Rejection::RequestInvalid(InvalidRequest::DuplicateCredential));
+                }
+            };
         let length = u64::try_from(request.body.len()).unwrap_or(u64::MAX);
         if length > policy.max_request_body {
             return self.rejected(&Rejection::RequestTooLarge { limit: policy.max_request_body });
@@ -368,7 +369,7 @@ fn describe_caller(
         .iter()
         .filter(|source| {
             let alone = ScopeRules { sources: vec![(*source).clone()], ..ScopeRules::default() };
-            Caller::identify(&alone, &request.headers, credentials).is_ok()
+            Caller::identify(&alone, &request.headers, request.query(), credentials).is_ok()
         })
         .map(ToString::to_string)
         .collect();

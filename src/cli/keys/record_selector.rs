@@ -32,6 +32,10 @@ pub(super) struct RecordSelector {
     #[arg(long, value_name = "HEADER", requires = "key")]
     caller: Vec<String>,
 
+    /// Query string that identifies the caller if `scope` lists query:NAME, such as 'token=…'
+    #[arg(long, value_name = "QUERY", requires = "key")]
+    query: Option<String>,
+
     /// Client certificate (PEM) that identifies the caller if `scope` lists client-cert. It is not verified
     #[arg(long, value_name = "FILE", requires = "key")]
     client_cert: Option<PathBuf>,
@@ -50,10 +54,12 @@ impl RecordSelector {
     pub(super) fn resolve(&self, connection: &AdminArgs) -> Result<(AdminClient, RecordId), CliError> {
         if let Some(record_id) = &self.record_id {
             // clap does not enforce `requires = "key"` when --key would conflict with RECORD_ID.
-            if !self.caller.is_empty() || self.client_cert.is_some() || self.identity.is_some() || self.route.is_some()
+            if !self.caller.is_empty()
+                || self.client_cert.is_some()
+                || [&self.identity, &self.query, &self.route].iter().any(|text| text.is_some())
             {
                 return Err(CliError::usage(
-                    "--identity, --caller, --client-cert and --route require --key and cannot be used with RECORD_ID",
+                    "--query, --identity, --caller, --client-cert and --route require --key and cannot be used with RECORD_ID",
                 ));
             }
             let record_id = record_id.parse::<RecordId>().map_err(CliError::usage)?;
@@ -91,8 +97,12 @@ impl RecordSelector {
             None => active_routes().collect(),
             Some(name) => active_routes().filter(|route| *route.name.0 == **name).collect(),
         };
-        let record_ids: Vec<_> =
-            routes.iter().map(|route| id_for_route(settings, route, &headers, &credentials, key)).collect();
+        let record_ids: Vec<_> = routes
+            .iter()
+            .map(|route| {
+                id_for_route(settings, route, &headers, self.query.as_deref().unwrap_or_default(), &credentials, key)
+            })
+            .collect();
         let distinct: BTreeSet<RecordId> = record_ids.iter().flatten().copied().collect();
         match (distinct.len(), distinct.first(), record_ids.into_iter().last()) {
             (1, Some(record_id), _) => Ok(*record_id),
@@ -118,6 +128,7 @@ fn id_for_route(
     settings: &Settings,
     route: &Route,
     headers: &HeaderMap,
+    query: &str,
     credentials: &VerifiedIdentity,
     key: &str,
 ) -> Result<RecordId, String> {
@@ -129,15 +140,16 @@ fn id_for_route(
     if policy.scope.forward_auth.is_some() && credentials.upstream.is_none() {
         return Err("`scope` lists forward-auth; pass the ID that the upstream reports with --identity ID".to_owned());
     }
-    match derive_id::caller_and_id(settings, policy, headers, credentials, &key) {
+    match derive_id::caller_and_id(settings, policy, headers, query, credentials, &key) {
         Ok((_, record_id)) => Ok(record_id),
         Err(CallerError::Unknown) => {
             let sources: Vec<String> = policy.scope.sources.iter().map(ToString::to_string).collect();
             let more_flags =
                 if policy.scope.sources.contains(&ScopeSource::ClientCert) { " and --client-cert" } else { "" };
+            let query_flag = if policy.scope.query_names().next().is_some() { " or --query" } else { "" };
             Err(format!(
                 "cannot identify the caller without the client's credential; pass it with \
-                 --caller 'NAME: VALUE'{more_flags} (`scope` lists {})",
+                 --caller 'NAME: VALUE'{query_flag}{more_flags} (`scope` lists {})",
                 sources.join(", ")
             ))
         }

@@ -224,12 +224,12 @@ impl FromText for PathTemplate {
 
 impl FromText for ScopeSource {
     const EXPECTED: &'static str = "a source like \"header:Authorization\" or \"cookie:session\"";
-    const PATTERN: &'static str = "^(client-cert|forward-auth|(header|cookie|trusted-header|jwt):.+)$";
+    const PATTERN: &'static str = "^(client-cert|forward-auth|(header|cookie|query|trusted-header|jwt):.+)$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         let (kind, name) = text.split_once(':').unwrap_or((text, ""));
         match kind {
-            "header" | "cookie" | "trusted-header" | "jwt" if name.is_empty() => {
+            "header" | "cookie" | "query" | "trusted-header" | "jwt" if name.is_empty() => {
                 Err(ParseError::new(format!("`{text}` is missing a name")).hint(format!("for example `{kind}:NAME`")))
             }
             "header" => {
@@ -246,6 +246,10 @@ impl FromText for ScopeSource {
             // Cookie names have the same syntax as header names (RFC 6265 §4.1.1), but are case-sensitive.
             "cookie" if HeaderName::from_bytes(name.as_bytes()).is_ok() => Ok(Self::Cookie(name.to_owned())),
             "cookie" => Err(ParseError::new(format!("`{name}` is not a valid cookie name"))),
+            "query" => match text.parse::<crate::idempotency::extract::FieldSource>() {
+                Ok(_) => Ok(Self::Query(name.to_owned())),
+                Err(error) => Err(ParseError::new(error.to_string())),
+            },
             "trusted-header" => {
                 let name = parse_header_name(name)?;
                 if is_reserved_header(&name) {
@@ -278,7 +282,7 @@ impl FromText for ScopeSource {
                 let hint = if HeaderName::from_bytes(text.as_bytes()).is_ok() {
                     format!("did you mean `header:{text}`?")
                 } else {
-                    "use `header:NAME`, `cookie:NAME`, `jwt:CLAIM`, `forward-auth`, `client-cert` or \
+                    "use `header:NAME`, `cookie:NAME`, `query:NAME`, `jwt:CLAIM`, `forward-auth`, `client-cert` or \
                      `trusted-header:NAME`"
                         .to_owned()
                 };

@@ -10,7 +10,8 @@ use crate::{
         types::{WhenUnknown, units::format_duration},
         value::{List, Located, Span, later_span},
     },
-    idempotency::policy::{BodyFormat, HeaderNameOrd, KeyRules, KeySource, ScopeSource, Uniqueness},
+    idempotency::extract::FieldSource,
+    idempotency::policy::{BodyFormat, KeyRules, KeySource, Uniqueness},
 };
 
 /// Where a value is set. A later variant overrides an earlier one.
@@ -58,7 +59,7 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     }
     for (index, source) in sources.value.iter().enumerate() {
         match source.value {
-            KeySource::Field(_) => check_header(source, rules, report),
+            KeySource::Field(ref field) => check_field(field, source.span.as_ref(), rules, report),
             KeySource::RequestHash if level(&key.sources, &defaults.sources) != Level::Route => {
                 let hint = "it merges intentional repeats, so list it on each `[[route]]` where that is harmless";
                 report.error(source.span.clone(), "`request-hash` is not allowed in `[defaults]`").hint(hint);
@@ -74,18 +75,20 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
 }
 
 /// A credential cannot be the key, and the key cannot be in `scope`: it is not secret and does not identify a caller.
-fn check_header(source: &Located<KeySource>, rules: &Rules, report: &mut Report) {
-    let Some(header) = source.value.as_header() else { return };
-    let name = HeaderNameOrd(header.clone());
-    let as_credentials = [ScopeSource::Header(name.clone()), ScopeSource::TrustedHeader(name)];
-    if let Some(entry) = rules.scope.value.iter().find(|entry| as_credentials.contains(&entry.value)) {
-        let span = later_span(entry.span.as_ref(), source.span.as_ref());
-        let message = format!("`{header}` cannot be both the key header and an entry in `scope`");
-        report.error(span, message).hint("in `scope`, list a credential that identifies the caller");
+fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: &mut Report) {
+    let text = field.to_string();
+    if let Some(entry) =
+        rules.scope.value.iter().find(|entry| entry.value.to_string().trim_start_matches("trusted-") == text)
+    {
+        let place = if matches!(field, FieldSource::Header(_)) { "key header" } else { "key" };
+        let message = format!("`{}` cannot be both the {place} and an entry in `scope`", entry.value.name());
+        let hint = "in `scope`, list a credential that identifies the caller";
+        report.error(later_span(entry.span.as_ref(), span), message).hint(hint);
     }
+    let FieldSource::Header(header) = field else { return };
     if matches!(header.as_str(), "authorization" | "cookie" | "set-cookie") {
         let message = format!("`{header}` cannot be the key header");
-        report.error(source.span.clone(), message).hint("use a dedicated header such as `Idempotency-Key`");
+        report.error(span.cloned(), message).hint("use a dedicated header such as `Idempotency-Key`");
     }
 }
 

@@ -86,10 +86,8 @@ fn credential_cause(field: &FieldSource, file: &ConfigFile) -> Option<&'static s
             return Some(CREDENTIAL_NAME);
         }
     }
-    let all_rules = file.routes.iter().map(|route| &route.rules).chain([&file.defaults]);
-    let mut auth_headers = all_rules.flat_map(|rules| &rules.forward_auth.headers.value);
-    if matches!(field, FieldSource::Header(_)) && auth_headers.any(|header| is_same_name(header.value.as_str(), name)) {
-        return Some("`forward_auth.headers` lists it as a credential");
+    if file.scope_sources().any(|source| source.value.to_string() == field.to_string()) {
+        return Some("`scope` lists it as a credential");
     }
     is_credential_name(name).then_some(CREDENTIAL_NAME)
 }

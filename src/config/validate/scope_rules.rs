@@ -75,7 +75,8 @@ fn resolve_caller_headers(rules: &Rules, key_sources: &[KeySource], report: &mut
     exclude.extend(values(&rules.fingerprint.headers));
     exclude.extend(key_sources.iter().filter_map(KeySource::as_header).cloned());
     // A hash is not secret like a key, so a cookie may be all that distinguishes two users of one API key.
-    let identifies_user = |source: &Located<ScopeSource>| !matches!(source.value, ScopeSource::Header(_));
+    let identifies_user =
+        |source: &Located<ScopeSource>| !matches!(source.value, ScopeSource::Header(_) | ScopeSource::Query(_));
     let compares_cookies = key_sources.contains(&KeySource::RequestHash)
         && !rules.scope.value.iter().any(identifies_user)
         && !exclude.contains(&header::COOKIE);

@@ -139,7 +139,7 @@ fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: 
         ScopeSource::TrustedHeader(trusted) => {
             headers.get(&trusted.0).is_some_and(|value| !value.as_bytes().trim_ascii().is_empty())
         }
-        ScopeSource::Header(_) | ScopeSource::Cookie(_) | ScopeSource::ClientCert => false,
+        ScopeSource::Header(_) | ScopeSource::Cookie(_) | ScopeSource::Query(_) | ScopeSource::ClientCert => false,
     };
     kind == Kind::Credential && (rules.sources.is_empty() || rules.sources.iter().any(is_verified_by))
 }

@@ -42,11 +42,11 @@ fn headers<V: AsRef<[u8]>>(lines: impl IntoIterator<Item = (&'static str, V)>) -
 }
 
 fn caller(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> Caller {
-    Caller::identify(rules, &headers(lines.iter().copied()), &VerifiedIdentity::default()).unwrap()
+    Caller::identify(rules, &headers(lines.iter().copied()), "", &VerifiedIdentity::default()).unwrap()
 }
 
 fn caller_error(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> CallerError {
-    Caller::identify(rules, &headers(lines.iter().copied()), &VerifiedIdentity::default()).unwrap_err()
+    Caller::identify(rules, &headers(lines.iter().copied()), "", &VerifiedIdentity::default()).unwrap_err()
 }
 
 /// Returns the record ID for the key `k`.
@@ -130,7 +130,7 @@ fn absent_source_is_ignored() {
 #[test]
 fn credentials_are_compared_as_bytes() {
     let identify = |value: &[u8]| {
-        Caller::identify(&default_rules(), &headers([("x-api-key", value)]), &VerifiedIdentity::default()).unwrap()
+        Caller::identify(&default_rules(), &headers([("x-api-key", value)]), "", &VerifiedIdentity::default()).unwrap()
     };
     assert_ne!(record_id(&identify(b"a\xFF")), record_id(&identify(b"a\xFE")));
     assert_ne!(record_id(&identify(b"a\xFF")), record_id(&identify("a\u{FFFD}".as_bytes())));
@@ -519,7 +519,7 @@ fn text_claim(text: &str) -> ClaimValue {
 fn verified_claim_identifies_caller_across_tokens() {
     let rules = rules([claim("sub")]);
     let identify = |token: &str, verified: &VerifiedIdentity| {
-        Caller::identify(&rules, &headers([("authorization", format!("Bearer {token}"))]), verified)
+        Caller::identify(&rules, &headers([("authorization", format!("Bearer {token}"))]), "", verified)
     };
     let alice = identify("a.b.c", &verified("x", &[("sub", text_claim("alice"))])).unwrap();
     assert_eq!(
@@ -560,6 +560,7 @@ fn claims_and_credentials_are_combined() {
             &Caller::identify(
                 &rules,
                 &headers(lines),
+                "",
                 &verified("x", &[("sub", text_claim(sub)), ("tenant", text_claim(tenant))]),
             )
             .unwrap(),
@@ -611,7 +612,7 @@ impl IdInputs {
         let rules = share_anonymous(rules([header("authorization"), header("x-api-key"), cookie("s")]));
         RecordId::derive(
             &self.namespace,
-            &Caller::identify(&rules, &headers, &VerifiedIdentity::default()).unwrap(),
+            &Caller::identify(&rules, &headers, "", &VerifiedIdentity::default()).unwrap(),
             &key(&self.key),
         )
     }
@@ -666,7 +667,7 @@ proptest! {
         for line in cookies {
             headers.append("cookie", line.parse().unwrap());
         }
-        let _ = Caller::identify(&share_anonymous(rules([header("authorization"), header("cookie"), cookie("s")])), &headers, &VerifiedIdentity::default());
+        let _ = Caller::identify(&share_anonymous(rules([header("authorization"), header("cookie"), cookie("s")])), &headers, "", &VerifiedIdentity::default());
     }
 
     #[test]
@@ -693,7 +694,7 @@ fn certificate_is_combined_with_other_sources() {
     };
     let identify = |sources: &[ScopeSource], headers: &HeaderMap, verified: &VerifiedIdentity| {
         let rules = ScopeRules { sources: sources.to_vec(), ..ScopeRules::default() };
-        Caller::identify(&rules, headers, verified)
+        Caller::identify(&rules, headers, "", verified)
     };
     let none = HeaderMap::new();
     let alone = [ScopeSource::ClientCert];

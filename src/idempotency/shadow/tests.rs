@@ -83,6 +83,6 @@ fn body_hash_ignores_chunk_boundaries() {
 fn shadow_records_have_separate_ids() {
     let key = IdempotencyKey::parse(b"k", &samples::policy().key).unwrap();
     let headers = HeaderMap::from_iter([(http::header::AUTHORIZATION, "Bearer a".parse().unwrap())]);
-    let caller = Caller::identify(&samples::policy().scope, &headers, &VerifiedIdentity::default()).unwrap();
+    let caller = Caller::identify(&samples::policy().scope, &headers, "", &VerifiedIdentity::default()).unwrap();
     assert_ne!(record_id("oncegate", &caller, &key), RecordId::derive("oncegate", &caller, &key));
 }

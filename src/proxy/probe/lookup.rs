@@ -123,7 +123,7 @@ impl Lookup<'_> {
         let fail = |cause: &str| Failure::Inconclusive(format!("{setting}: {cause}"));
         let (policy, limit) = (&self.route.policy, self.upstream.settings().response_timeout);
         let endpoint = AuthorizeRequest { method: Method::GET, target: target.parse().map_err(|_| fail("too long"))? };
-        let head = rewrite(auth_request::with_credentials(self.head, policy, &endpoint));
+        let head = auth_request::with_credentials(self.head, policy, &endpoint).and_then(rewrite);
         let mut head = head.ok_or_else(|| fail("the client's headers cannot be forwarded"))?;
         // A cached miss would execute the operation again.
         head.headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));

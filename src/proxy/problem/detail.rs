@@ -63,12 +63,18 @@ pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'s
     }
 }
 
-pub(super) fn caller_unknown(policy: &Policy) -> String {
+/// `seen` lists the request's credential headers that are not in `scope`.
+pub(super) fn caller_unknown(policy: &Policy, seen: &[&HeaderName]) -> String {
     let sources: Vec<String> = policy.scope.sources.iter().map(ToString::to_string).collect();
+    let seen: Vec<String> = seen.iter().map(|name| format!("`header:{name}`")).collect();
     let remedy = match policy.scope.anonymous {
+        _ if !seen.is_empty() => {
+            &format!("It has another credential header: the API operator must add {} to `scope`.", seen.join(" or "))
+        }
         Anonymous::Reject => {
-            "Send credentials with the request. If the API has no authentication or uses Digest, its operator can \
-             set `anonymous = \"share\"` or `scope = []`."
+            "Send credentials with the request. If they are in another place, the API operator must add it to `scope` \
+             as `header:NAME`, `cookie:NAME` or `query:NAME`. If the API has no authentication or uses Digest, its \
+             operator can set `anonymous = \"share\"` or `scope = []`."
         }
         Anonymous::Share => {
             "The request has a Cookie header and may belong to a logged-in user, so `anonymous = \"share\"` does not \
@@ -119,7 +125,9 @@ pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
         InvalidRequest::HopByHopAbuse => {
             "Connection must not list an end-to-end header such as Host, Content-Type, credentials or the key"
         }
-        InvalidRequest::DuplicateCredential => "a header or cookie that identifies the caller appears more than once",
+        InvalidRequest::DuplicateCredential => {
+            "a credential that identifies the caller appears more than once or is not text"
+        }
         InvalidRequest::MethodOverride => {
             "a method override cannot be used for an operation that requires an idempotency key"
         }
