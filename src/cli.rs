@@ -75,7 +75,7 @@ enum Command {
     Explain(explain::Args),
     Demo(demo::Args),
     Healthcheck(healthcheck::Args),
-    Keys(keys::Args),
+    Keys(Box<keys::Args>),
     Token(token::Args),
     Drain(drain::Args),
     Doctor(doctor::Args),

@@ -16,7 +16,10 @@ pub use host::{HostError, HostPattern};
 use http::Method;
 pub use path::{PathTemplate, TemplateError, canonical};
 
-use crate::idempotency::{Admission, Policy, RequestHead, RouteName, decide, policy::Mode};
+use crate::idempotency::{
+    Admission, BypassReason, IdempotencyKey, Policy, Rejection, RequestHead, RouteName, decide, policy::Mode,
+    rejection::InvalidRequest,
+};
 
 /// One `[[route]]`, or the `[defaults]`.
 #[derive(Clone, Debug)]
@@ -72,6 +75,34 @@ impl Route {
     #[must_use]
     pub fn is_enforcing(&self) -> bool {
         self.policy.mode == Mode::Enforce && !self.policy.methods.is_empty()
+    }
+
+    /// Decides whether a request on this route is protected, like [`decide::admit`], and applies `key.per_path`.
+    #[must_use]
+    pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+        const AMBIGUOUS: Rejection =
+            Rejection::RequestInvalid(InvalidRequest::Http("the path must not contain a dot segment or %2F"));
+        match decide::admit(&self.policy, head, body) {
+            admission if !self.policy.key.per_path => admission,
+            Admission::Bypass(reason) if reason != BypassReason::NoKey => Admission::Bypass(reason),
+            // Another handler's response would occupy the key of the real path.
+            _ if path::is_ambiguous(head.target) && self.policy.mode == Mode::Shadow => {
+                Admission::Shadow(Err(AMBIGUOUS))
+            }
+            _ if path::is_ambiguous(head.target) => Admission::Reject(AMBIGUOUS),
+            Admission::Protect(key) => Admission::Protect(self.key_on_path(key, head.target)),
+            Admission::Shadow(Ok(key)) => Admission::Shadow(Ok(self.key_on_path(key, head.target))),
+            admission @ (Admission::Bypass(_) | Admission::Reject(_) | Admission::Shadow(_) | Admission::NeedsBody) => {
+                admission
+            }
+        }
+    }
+
+    /// Ties `key` to the canonical form of `path`, for a route with `key.per_path`.
+    #[must_use]
+    pub fn key_on_path(&self, key: IdempotencyKey, path: &str) -> IdempotencyKey {
+        let path = canonical(path);
+        key.on_path(if self.matcher.ignore_case { path::fold_case(&path) } else { path.into_owned() })
     }
 
     /// Returns whether this route is selected for some requests that also match `other`.
@@ -143,10 +174,10 @@ impl RouteTable {
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> (&Arc<Route>, Admission) {
         let RequestHead { method, authority, target: path, .. } = *head;
         let route = self.find_canonical(method, authority, &canonical(path));
-        let admission = decide::admit(&route.policy, head, body);
+        let admission = route.admit(head, body);
         let is_unprotected = route.policy.mode != Mode::Enforce || matches!(admission, Admission::Bypass(_));
         if is_unprotected && let Some(other) = self.alternate_requiring_key(method, authority, path) {
-            return (other, decide::admit(&other.policy, head, body));
+            return (other, other.admit(head, body));
         }
         (route, admission)
     }

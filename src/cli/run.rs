@@ -55,8 +55,10 @@ pub(super) struct Args {
 
     /// Accept a configuration change that alters record IDs
     ///
-    /// Record IDs depend on `scope`, `forward_auth`, `key.sources`, `key.uniqueness`, the matchers of routes that
-    /// override them, and `store.hash_key`. Without this flag, oncegate exits with 78 if they differ from the settings
+    /// Record IDs depend on `scope`, `forward_auth`, `key.sources`, `key.uniqueness`, `key.per_path`, the matchers of
+    /// routes that override them, and `store.hash_key`.
+    ///
+    /// Without this flag, oncegate exits with 78 if they differ from the settings
     /// that the store last accepted. The settings accepted before those also start without it (a rollback).
     ///
     /// A retry of a request whose record ID changes can execute again. Running instances keep their settings.

@@ -9,8 +9,8 @@ use serde::Deserialize;
 use super::{
     caller_section::{CallerHeaders, ForwardAuth},
     types::{
-        BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, WhenInFlight, WhenUnknown, outcome::Outcome,
-        strings::ValidRouteName,
+        AutoBool, BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, WhenInFlight, WhenUnknown,
+        outcome::Outcome, strings::ValidRouteName,
     },
     value::{List, Located},
 };
@@ -164,6 +164,10 @@ pub(super) struct Key {
     /// gets 409 `caller-changed`; keys must then be random.
     #[schemars(extend("default" = "caller"))]
     pub(super) uniqueness: Located<Uniqueness>,
+    /// Put the request path into the record ID, so that one key can be used on several paths. A path with a dot segment
+    /// or `%2F` then gets 400. `"auto"` is `true` only with `outcome = "webhook"`.
+    #[schemars(extend("default" = "auto"))]
+    pub(super) per_path: Located<AutoBool>,
 }
 
 /// A route's `fingerprint` table: the parts of a retry that must match the original request.

@@ -86,6 +86,23 @@ impl FromText for ReplicaCount {
     }
 }
 
+/// `true`, `false`, or `auto` for a default that depends on other settings.
+#[derive(Clone, Copy)]
+pub(super) struct AutoBool(pub(super) Option<bool>);
+
+impl FromText for AutoBool {
+    const EXPECTED: &'static str = "true, false or \"auto\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let error = |_| ParseError::new(format!("expected {}", Self::EXPECTED));
+        if text == "auto" { Ok(Self(None)) } else { text.parse().map(|value| Self(Some(value))).map_err(error) }
+    }
+
+    fn schema() -> Schema {
+        json_schema!({ "anyOf": [bool::schema(), { "type": "string", "enum": ["auto"] }] })
+    }
+}
+
 fn parse_integer(text: &str, range: RangeInclusive<u64>) -> Result<u64, ParseError> {
     text.parse().ok().filter(|number| range.contains(number)).ok_or_else(|| {
         let hint = format!("use a value from {} to {}", range.start(), range.end());

@@ -263,6 +263,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
     key_sources::check(rules, file, report);
     route_rules::check(rules, file, report);
     let key_sources = distinct_values(&key_sources::effective(rules, file));
+    let outcome = rules.outcome.classes(report);
     Policy {
         mode: rules.mode.value,
         methods: distinct_values(&rules.methods),
@@ -270,6 +271,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
             sources: key_sources.clone(),
             window: rules.key.window.value.0,
             required: rules.key.required.value,
+            per_path: rules.key.per_path.value.0.unwrap_or(outcome.is_webhook()),
             forward: rules.key.forward.value,
             max_length: rules.key.max_length.value.as_usize(),
             pattern: rules.key.pattern.value.clone(),
@@ -287,7 +289,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
         lease: rules.lease.value.0,
         retention: rules.retention.value.0,
         unknown: probe::resolve(rules, path, file, report),
-        outcome: rules.outcome.classes(report),
+        outcome,
         release_if: rules.outcome.release_rules(),
         mismatch_status: rules.mismatch_status.value.0,
         max_request_body: rules.max_request_body.value.0,

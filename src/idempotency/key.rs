@@ -18,7 +18,11 @@ const REQUEST_HASH_PREFIX: &str = "request-hash\n";
 
 /// A validated, unquoted idempotency key. Keys are treated as secrets, so `Debug` omits the value.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub struct IdempotencyKey(String);
+pub struct IdempotencyKey {
+    text: String,
+    /// With `key.per_path`, the canonical path within which the key is unique.
+    path: Option<String>,
+}
 
 /// The reason a key is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -92,13 +96,13 @@ impl IdempotencyKey {
     /// Returns the `request-hash` key of a request with this fingerprint.
     #[must_use]
     pub fn request_hash(fingerprint: &[u8; 32]) -> Self {
-        Self(format!("{REQUEST_HASH_PREFIX}{}", hex::encode(fingerprint)))
+        Self { text: format!("{REQUEST_HASH_PREFIX}{}", hex::encode(fingerprint)), path: None }
     }
 
     /// Returns whether this is a `request-hash` key, which neither the client nor the upstream knows.
     #[must_use]
     pub fn is_request_hash(&self) -> bool {
-        self.0.starts_with(REQUEST_HASH_PREFIX)
+        self.text.starts_with(REQUEST_HASH_PREFIX)
     }
 
     fn validate(key: String, rules: &KeyRules) -> Result<Self, KeyError> {
@@ -112,13 +116,23 @@ impl IdempotencyKey {
         if rules.pattern.as_ref().is_some_and(|pattern| !pattern.matches(&key)) {
             return Err(KeyError::Pattern);
         }
-        Ok(Self(key))
+        Ok(Self { text: key, path: None })
     }
 
     /// Returns the key, for hashing and for the probe path. Do not log it.
     #[must_use]
     pub fn as_str(&self) -> &str {
-        &self.0
+        &self.text
+    }
+
+    /// Makes this a different key from the same text on any other canonical `path`.
+    #[must_use]
+    pub fn on_path(self, path: String) -> Self {
+        Self { path: Some(path), ..self }
+    }
+
+    pub(super) fn path(&self) -> Option<&str> {
+        self.path.as_deref()
     }
 }
 
@@ -137,6 +151,8 @@ pub struct KeyRules {
     pub window: Duration,
     /// Whether a request without a key is rejected.
     pub required: bool,
+    /// Whether the request path is part of the record ID.
+    pub per_path: bool,
     /// Whether the upstream receives the key headers.
     pub forward: bool,
     /// The longest key, in bytes after unquoting.
@@ -152,6 +168,7 @@ impl Default for KeyRules {
             sources: vec![KeySource::header(HeaderName::from_static("idempotency-key"))],
             window: Duration::from_secs(10),
             required: false,
+            per_path: false,
             forward: true,
             max_length: 255,
             pattern: None,

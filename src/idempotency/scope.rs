@@ -436,6 +436,9 @@ impl RecordId {
     fn hash_of(namespace: &str, owner: &[u8], key: &IdempotencyKey) -> Self {
         let mut digest = Digest::new(RECORD_ID_DOMAIN);
         digest.part(namespace.as_bytes()).part(owner).part(key.as_str().as_bytes());
+        if let Some(path) = key.path() {
+            digest.part(path.as_bytes());
+        }
         Self(digest.finish())
     }
 }

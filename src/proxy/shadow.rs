@@ -237,7 +237,7 @@ impl Observer {
             ObservedBody::Hashed(hasher) => hasher.fingerprint(rules, &head),
             ObservedBody::Buffered(bytes, _reservation) => {
                 if key.is_none()
-                    && let Admission::Shadow(found) = decide::admit(policy, &head, Some(&bytes[..]))
+                    && let Admission::Shadow(found) = self.route.admit(&head, Some(&bytes[..]))
                 {
                     key = Some(found.map_err(NoClaim::Rejected)?);
                 }

@@ -115,6 +115,7 @@ fn rules(Policy { key, scope, fingerprint, .. }: &Policy) -> Values {
     let mut rules = vec![
         ("scope", sorted(&scope.sources)),
         ("key.sources", texts(&key.sources)),
+        ("key.per_path", texts([key.per_path])),
         ("key.uniqueness", texts([scope.uniqueness])),
     ];
     if let Some(auth) = &scope.forward_auth {

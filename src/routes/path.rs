@@ -30,6 +30,13 @@ pub(super) fn canonical_with_encoded_slashes(path: &str) -> Option<String> {
     has_slash.then(|| normalize_segments(&decode(path, false)))
 }
 
+/// Returns whether `path` has a dot segment or `%2F` in any spelling. An upstream that does not resolve them may give
+/// the request to another handler than that of the canonical path.
+pub(super) fn is_ambiguous(path: &str) -> bool {
+    let decoded = decode(without_query(path), false);
+    decoded.contains("%2F") || decoded.split('/').any(|segment| matches!(segment.split(';').next(), Some("." | "..")))
+}
+
 fn without_query(path: &str) -> &str {
     // A fragment is invalid in a request target, but most upstreams would strip it.
     path.find(['?', '#']).map_or(path, |end| &path[..end])

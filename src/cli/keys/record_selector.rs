@@ -44,6 +44,10 @@ pub(super) struct RecordSelector {
     #[arg(long, value_name = "ID", requires = "key")]
     identity: Option<String>,
 
+    /// Request path, if the route has `key.per_path` [default: the route's path, unless it has parameters]
+    #[arg(long, value_name = "PATH", requires = "key")]
+    path: Option<String>,
+
     /// Route of the request, needed if routes have different scopes. Use _defaults if no route matches
     #[arg(long, value_name = "NAME", requires = "key")]
     route: Option<String>,
@@ -56,10 +60,10 @@ impl RecordSelector {
             // clap does not enforce `requires = "key"` when --key would conflict with RECORD_ID.
             if !self.caller.is_empty()
                 || self.client_cert.is_some()
-                || [&self.identity, &self.query, &self.route].iter().any(|text| text.is_some())
+                || [&self.identity, &self.path, &self.query, &self.route].iter().any(|text| text.is_some())
             {
                 return Err(CliError::usage(
-                    "--query, --identity, --caller, --client-cert and --route require --key and cannot be used with RECORD_ID",
+                    "--path, --query, --identity, --caller, --client-cert and --route require --key and cannot be used with RECORD_ID",
                 ));
             }
             let record_id = record_id.parse::<RecordId>().map_err(CliError::usage)?;
@@ -89,7 +93,6 @@ impl RecordSelector {
         // Decode the token without verifying it. It has usually expired by the time an operator investigates.
         let mut credentials = derive_id::unverified_credentials(&headers, certificate);
         credentials.upstream = self.identity.as_deref().map(UpstreamIdentity::new);
-        let key = self.key.as_deref().unwrap_or_default();
         let table = &settings.routes;
         let active_routes =
             || table.routes.iter().chain([&table.defaults]).filter(|route| route.policy.mode != Mode::Off);
@@ -97,12 +100,8 @@ impl RecordSelector {
             None => active_routes().collect(),
             Some(name) => active_routes().filter(|route| *route.name.0 == **name).collect(),
         };
-        let record_ids: Vec<_> = routes
-            .iter()
-            .map(|route| {
-                id_for_route(settings, route, &headers, self.query.as_deref().unwrap_or_default(), &credentials, key)
-            })
-            .collect();
+        let record_ids: Vec<_> =
+            routes.iter().map(|route| id_for_route(self, settings, route, &headers, &credentials)).collect();
         let distinct: BTreeSet<RecordId> = record_ids.iter().flatten().copied().collect();
         match (distinct.len(), distinct.first(), record_ids.into_iter().last()) {
             (1, Some(record_id), _) => Ok(*record_id),
@@ -125,15 +124,20 @@ fn parse_key(text: &str, rules: &KeyRules) -> Result<IdempotencyKey, String> {
 }
 
 fn id_for_route(
+    selector: &RecordSelector,
     settings: &Settings,
     route: &Route,
     headers: &HeaderMap,
-    query: &str,
     credentials: &VerifiedIdentity,
-    key: &str,
 ) -> Result<RecordId, String> {
     let policy = &route.policy;
-    let key = parse_key(key, &policy.key)?;
+    let mut key = parse_key(selector.key.as_deref().unwrap_or_default(), &policy.key)?;
+    if policy.key.per_path {
+        let path = selector.path.as_deref().or(route.template().filter(|template| !template.contains('{')));
+        key =
+            route.key_on_path(key, path.ok_or("the route has `key.per_path`; pass the request path with --path PATH")?);
+    }
+    let query = selector.query.as_deref().unwrap_or_default();
     if policy.scope.uniqueness == Uniqueness::Global {
         return Ok(RecordId::global(&settings.proxy.namespace, &key).keyed(&settings.store.hash_key));
     }

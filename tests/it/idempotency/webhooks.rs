@@ -5,10 +5,10 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
 use crate::{
-    all_stores::keys_command::execute_and_disconnect,
+    all_stores::keys_command::{execute_and_disconnect, expect_success},
     support::{
         client::Req,
-        proxy::Proxy,
+        proxy::{Proxy, run_cli},
         repo::code_blocks,
         sync::Latch,
         upstream::{Exchange, Request, Script, Upstream},
@@ -171,7 +171,7 @@ fn forgery_that_crashes_the_handler_does_not_block_a_retrying_route() {
 fn retrying_route_does_not_replace_an_unknown_outcome_of_another_route() {
     let upstream = Upstream::start(execute_and_disconnect());
     let proxy = Proxy::builder(&upstream)
-        .defaults("scope = []\noutcome = 'webhook'")
+        .defaults("scope = []\noutcome = 'webhook'\nkey.per_path = false")
         .route("name = 'builds'\npath = '/builds'\nunknown = 'retry'")
         .start();
     let held = Req::post("/orders").key("evt_1");
@@ -179,4 +179,51 @@ fn retrying_route_does_not_replace_an_unknown_outcome_of_another_route() {
     proxy.send(&Req::post("/builds").key("evt_1")).expect(422, "key-reused", "mismatch");
     proxy.send(&held).expect(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions_total(), 1);
+}
+
+/// Starts a proxy with the Stripe recipe on `/a` and on `/b/{id}`.
+fn with_two_endpoints(upstream: &Upstream) -> Proxy {
+    let recipes = code_blocks("docs/guides/webhooks.md", "toml");
+    let recipe = recipes[0].split_once("[[route]]\n").unwrap().1;
+    let route = |name, path| recipe.replace("stripe-webhooks", name).replace("/webhooks/stripe", path);
+    Proxy::builder(upstream).route(&route("a", "/a")).route(&route("b", "/b/{id}")).start()
+}
+
+fn event(path: &str) -> Req {
+    Req::post(path).body(r#"{"id": "evt_1"}"#)
+}
+
+#[test]
+fn each_path_gets_the_same_event_once() {
+    let upstream = Upstream::payments();
+    let proxy = with_two_endpoints(&upstream);
+    let (file, admin) = (proxy.config.file(), proxy.admin_address());
+    for (path, selector) in
+        [("/a", &["a"][..]), ("/b/1", &["b", "--path", "/b/1"]), ("/b/2", &["b", "--path", "/b/2/"])]
+    {
+        proxy.send(&event(path)).expect(201, "", "executed");
+        proxy.send(&event(path)).expect(201, "", "replayed");
+        let show = ["keys", "show", "--config", file.to_str().unwrap(), "--admin", &admin, "--key", "evt_1", "--route"];
+        let shown = expect_success(run_cli(&[&show, selector].concat()));
+        assert!(shown.contains(upstream.last_request().header("idempotency-record-id").unwrap()), "{shown}");
+    }
+    // A captured delivery cannot be repeated under another spelling of its path.
+    for path in ["/a/", "//a", "/%61", "/a?x"] {
+        proxy.send(&event(path)).expect(422, "key-reused", "mismatch");
+    }
+    assert_eq!(upstream.executions_total(), 3);
+}
+
+#[test]
+fn stranger_cannot_use_up_an_event_id_through_another_handler() {
+    let upstream = Upstream::payments();
+    let proxy = with_two_endpoints(&upstream);
+    for path in ["/news/..%2Fa", "/news/../a", "/news/%2e%2E/a", "/news/..;x/a", "/./a", "/b%2f1"] {
+        proxy.send(&event(path)).expect(400, "request-invalid", "not-executed");
+    }
+    assert!(upstream.requests().is_empty());
+    for path in ["/a", "/b/1", "/b/..1?next=..%2F"] {
+        proxy.send(&event(path)).expect(201, "", "executed");
+    }
+    assert_eq!(upstream.executions_total(), 3);
 }

@@ -39,11 +39,13 @@ fn expect_refused(builder: &ProxyBuilder, change: &str) -> String {
 fn each_setting_is_refused_by_a_reload_and_at_startup() {
     let hash = "key = { sources = [\"request-hash\"], window = \"10m\" }";
     let (other_field, other_path) = (FORWARD_AUTH.replace("/id", "/name"), FORWARD_AUTH.replace("/me", "/you"));
-    let cases: [(&[&str], &[&str], &str); 10] = [
+    let cases: [(&[&str], &[&str], &str); 12] = [
         (&[], &[PARTNER], "scope"),
         (&[PARTNER], &[], "scope"),
         (&[], &["key.header = \"X-Request-Key\""], "key.sources"),
         (&[], &["key.uniqueness = \"global\""], "key.uniqueness"),
+        (&[], &["key.per_path = true"], "key.per_path"),
+        (&[], &["outcome = 'webhook'"], "key.per_path"),
         (&[hash], &[hash, "fingerprint.body = \"json\""], "fingerprint.body"),
         (&[FORWARD_AUTH], &[&other_field], "forward_auth.identity"),
         (&[FORWARD_AUTH], &[&other_path], "forward_auth.request"),
