@@ -141,7 +141,8 @@ pub(super) struct Key {
     #[schemars(extend("default" = "Idempotency-Key"))]
     pub(super) header: Located<HeaderName>,
     /// Places to look for the key: `header:NAME`, `json:/POINTER`, `form:NAME`, `query:NAME` or, as the last entry
-    /// on a `[[route]]`, `request-hash`. The first one present is used. Set either this or `header`.
+    /// on a `[[route]]`, `request-hash`. The first one present is used. A nested list combines several fields into one
+    /// key. Set either this or `header`.
     #[schemars(extend("default" = ["header:Idempotency-Key"]))]
     pub(super) sources: List<KeySource>,
     /// With `request-hash`, how long after a request ends an identical one is a duplicate, even if it is intentional.

@@ -294,6 +294,14 @@ impl FromText for KeySource {
     const PATTERN: &'static str = "^(request-hash|(header|json|form|query):.+)$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
+        if let Some(list) = text.strip_prefix(super::value::LIST_MARK) {
+            // The message omits the text, because an element may come from `${…}`.
+            let error = ParseError::new("a combined key must list two or more fields")
+                .hint("use `header:NAME`, `json:/POINTER`, `form:NAME` or `query:NAME` for each");
+            let field = |text| Self::parse(text).ok()?.fields().first().cloned();
+            let fields: Option<Vec<_>> = list.split(super::value::LIST_MARK).map(field).collect();
+            return fields.filter(|fields| fields.len() > 1).map(Self::Combined).ok_or(error);
+        }
         let source = text.parse::<Self>().map_err(|error| {
             let alternative = if text.contains(':') { "" } else { ", or `request-hash`" };
             ParseError::new(format!("`{text}` is not a key source")).hint(format!("{error}{alternative}"))
@@ -302,6 +310,11 @@ impl FromText for KeySource {
             parse_header_name(name.as_str())?;
         }
         Ok(source)
+    }
+
+    fn schema() -> Schema {
+        let combined = json_schema!({ "type": "array", "items": { "type": "string", "title": Self::EXPECTED } });
+        json_schema!({ "anyOf": [{ "type": "string" }, combined], "x-type": "source" })
     }
 }
 

@@ -7,7 +7,7 @@ use std::{borrow::Cow, fmt, ops::Range};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{
     Deserialize, Deserializer, Serialize,
-    de::{Error, Visitor},
+    de::{Error, SeqAccess, Visitor},
 };
 use toml::Spanned;
 
@@ -182,7 +182,10 @@ impl<T: FromText> JsonSchema for List<T> {
     }
 }
 
-/// The text of a string, integer or boolean.
+/// Precedes each element in the text of a list. Only a type whose schema allows a list is given one.
+pub(super) const LIST_MARK: &str = "\n";
+
+/// The text of a string, integer, boolean or list.
 struct Text(String);
 
 impl<'de> Deserialize<'de> for Text {
@@ -193,7 +196,7 @@ impl<'de> Deserialize<'de> for Text {
 
 struct TextVisitor;
 
-impl Visitor<'_> for TextVisitor {
+impl<'de> Visitor<'de> for TextVisitor {
     type Value = String;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -202,6 +205,14 @@ impl Visitor<'_> for TextVisitor {
 
     fn visit_str<E>(self, value: &str) -> Result<String, E> {
         Ok(value.to_owned())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<String, A::Error> {
+        let mut text = String::new();
+        while let Some(Text(element)) = list.next_element()? {
+            text.extend([LIST_MARK, &element]);
+        }
+        Ok(text)
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<String, E> {

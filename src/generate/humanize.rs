@@ -36,7 +36,7 @@ pub(super) fn key_fields(policy: &Policy) -> String {
         FieldSource::Form(name) => format!("the form field `{name}`"),
         FieldSource::Query(name) => format!("the query parameter `{name}`"),
     };
-    policy.key.fields().map(describe).collect::<Vec<_>>().join(" or ")
+    policy.key.describe(describe)
 }
 
 /// Describes `request-hash` in one sentence.

@@ -16,6 +16,9 @@ use super::{
 /// Starts every `request-hash` key. A client cannot send such a key, because it contains a control character.
 const REQUEST_HASH_PREFIX: &str = "request-hash\n";
 
+/// Separates the parts of a combined key. No part can contain it, because it is a control character.
+const PART_SEPARATOR: char = '\t';
+
 /// A validated, unquoted idempotency key. Keys are treated as secrets, so `Debug` omits the value.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct IdempotencyKey {
@@ -105,6 +108,17 @@ impl IdempotencyKey {
         self.text.starts_with(REQUEST_HASH_PREFIX)
     }
 
+    /// Returns the key that combines this one with a further `part`.
+    #[must_use]
+    pub fn combine(self, part: Self) -> Self {
+        Self { text: format!("{}{PART_SEPARATOR}{}", self.text, part.text), ..self }
+    }
+
+    /// Returns the values that the key consists of: one, unless it is combined.
+    pub fn parts(&self) -> impl Iterator<Item = &str> {
+        self.text.split(PART_SEPARATOR)
+    }
+
     fn validate(key: String, rules: &KeyRules) -> Result<Self, KeyError> {
         // A blank key usually comes from an unfilled template, and would be shared by unrelated requests.
         if key.trim_ascii().is_empty() {
@@ -179,15 +193,19 @@ impl Default for KeyRules {
 impl KeyRules {
     /// Returns the headers that may contain the key.
     pub fn headers(&self) -> impl Iterator<Item = &HeaderName> {
-        self.sources.iter().filter_map(KeySource::as_header)
+        self.fields().filter_map(|field| if let FieldSource::Header(name) = field { Some(name) } else { None })
     }
 
-    /// Returns the sources in which a client can send a key.
+    /// Returns the places in which a client can send a key or a part of one.
     pub fn fields(&self) -> impl Iterator<Item = &FieldSource> {
-        self.sources.iter().filter_map(|source| match source {
-            KeySource::Field(field) => Some(field),
-            KeySource::RequestHash => None,
-        })
+        self.sources.iter().flat_map(KeySource::fields)
+    }
+
+    /// Lists the sources for a reader, as in `a or b and c`.
+    pub fn describe(&self, describe: impl Fn(&FieldSource) -> String) -> String {
+        let sources = self.sources.iter().map(KeySource::fields).filter(|fields| !fields.is_empty());
+        let sources = sources.map(|fields| fields.iter().map(&describe).collect::<Vec<_>>().join(" and "));
+        sources.collect::<Vec<_>>().join(" or ")
     }
 
     /// Returns whether a client can send the key in the body.

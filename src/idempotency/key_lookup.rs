@@ -30,27 +30,35 @@ pub fn find_key<'r>(
     body: Option<&[u8]>,
 ) -> Result<KeyLookup<'r>, KeyError> {
     let (mut parsed_body, mut skipped_body) = (false, false);
-    for source in &rules.sources {
-        let key = match (source, body) {
-            (KeySource::Field(FieldSource::Header(name)), _) => IdempotencyKey::from_header(head.headers, name, rules)?,
-            (KeySource::Field(FieldSource::Json(_) | FieldSource::Form(_)) | KeySource::RequestHash, None) => {
-                return Ok(KeyLookup::NeedsBody);
-            }
+    'sources: for source in &rules.sources {
+        let mut key = match (source, body) {
+            (KeySource::RequestHash, None) => return Ok(KeyLookup::NeedsBody),
             (KeySource::RequestHash, Some(body)) => {
                 Some(IdempotencyKey::request_hash(&Fingerprint::compute(fingerprint, head, body).0))
             }
-            (KeySource::Field(field), _) => match field.extract(&Message::request(head, body.unwrap_or_default())) {
-                Ok(value) => {
-                    parsed_body |= field.reads_body();
-                    value.map(|value| IdempotencyKey::from_field(value, rules)).transpose()?
-                }
-                Err(ExtractError::OtherFormat) => {
-                    skipped_body = true;
-                    None
-                }
-                Err(error) => return Err(KeyError::Unreadable(error)),
-            },
+            (KeySource::Field(_) | KeySource::Combined(_), _) => None,
         };
+        for field in source.fields() {
+            let part = match field {
+                FieldSource::Header(name) => IdempotencyKey::from_header(head.headers, name, rules)?,
+                FieldSource::Json(_) | FieldSource::Form(_) if body.is_none() => return Ok(KeyLookup::NeedsBody),
+                FieldSource::Json(_) | FieldSource::Form(_) | FieldSource::Query(_) => {
+                    match field.extract(&Message::request(head, body.unwrap_or_default())) {
+                        Ok(value) => {
+                            parsed_body |= field.reads_body();
+                            value.map(|value| IdempotencyKey::from_field(value, rules)).transpose()?
+                        }
+                        Err(ExtractError::OtherFormat) => {
+                            skipped_body = true;
+                            None
+                        }
+                        Err(error) => return Err(KeyError::Unreadable(error)),
+                    }
+                }
+            };
+            let Some(part) = part else { continue 'sources };
+            key = key.into_iter().chain([part]).reduce(IdempotencyKey::combine);
+        }
         if let Some(key) = key {
             return Ok(KeyLookup::Found(key, source));
         }

@@ -34,7 +34,7 @@ pub fn collect(
             ReferenceSource::Field(field) => field.extract(&Message::request(head, body)).ok()??,
             ReferenceSource::Path => head.target.split('?').next()?.to_owned(),
             ReferenceSource::Key if key.is_request_hash() => return None,
-            ReferenceSource::Key => key.as_str().to_owned(),
+            ReferenceSource::Key => key.parts().collect::<Vec<_>>().join(" "),
         };
         (!value.is_empty()).then(|| Reference { source: source.to_string(), value: shorten(value) })
     };

@@ -32,7 +32,7 @@ use crate::{
     idempotency::{
         NotStored, Outcome, RecordId, Rejection, Settlement, StoredBody, StoredResponse, UnknownReason, decide,
         rejection::Overload,
-        response::{is_replayable, replayable_headers, set_trace_link},
+        response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
     },
     routes::Route,
     runtime::memory_budget::with_guard,
@@ -73,6 +73,7 @@ pub(super) async fn execute(
         parent_span: access.span.as_parent(),
         wants_trailers: operation.wants_trailers(),
         method: context.inbound.parts.method.clone(),
+        body_hash: operation.body_hash.clone(),
     };
     let (sender, receiver) = oneshot::channel();
     // Boxed because spawning moves the future several times.
@@ -103,6 +104,7 @@ struct Execution {
     parent_span: SpanParent,
     wants_trailers: bool,
     method: Method,
+    body_hash: Option<HeaderValue>,
 }
 
 impl Execution {
@@ -203,6 +205,7 @@ impl Execution {
         {
             headers.push((header::CONTENT_LENGTH, length.clone()));
         }
+        headers.extend(self.body_hash.clone().map(|hash| (header::HeaderName::from_static(BODY_HASH_HEADER), hash)));
         if let Some(Ok(origin)) =
             self.parent_span.link_context().map(|origin| HeaderValue::from_str(&origin.to_string()))
         {

@@ -6,7 +6,7 @@ pub(super) mod fingerprint;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::Version;
+use http::{HeaderValue, Version};
 use tokio::time::Instant;
 
 use super::{
@@ -16,7 +16,7 @@ use super::{
     response,
 };
 use crate::{
-    idempotency::{Caller, ClaimRequest, IdempotencyKey, RecordId, Rejection},
+    idempotency::{Caller, ClaimRequest, IdempotencyKey, RecordId, Rejection, policy::BodyFormat},
     routes::Route,
     telemetry::timestamp,
     upstream::HeaderFlags,
@@ -29,6 +29,8 @@ pub(super) struct Operation<'a> {
     pub(super) key: &'a IdempotencyKey,
     pub(super) claim_request: ClaimRequest,
     pub(super) body: Bytes,
+    /// Set if the fingerprint ignores the body. Only a metric uses it.
+    pub(super) body_hash: Option<HeaderValue>,
 }
 
 impl<'a> Operation<'a> {
@@ -55,7 +57,7 @@ impl<'a> Operation<'a> {
 
         let claim_request = ClaimRequest {
             id,
-            fingerprint: fingerprint::compute(context, route, &body).await.keyed(&proxy.hash_key),
+            fingerprint: fingerprint::compute(context, &policy.fingerprint, &body).await.keyed(&proxy.hash_key),
             caller: caller.tag_for(key, &policy.scope, &context.inbound.parts.headers).keyed(&proxy.hash_key),
             route: route.name.clone(),
             started_at: timestamp::now(),
@@ -64,7 +66,10 @@ impl<'a> Operation<'a> {
             retention: policy.retention,
             window: policy.key.window_for(key),
         };
-        Ok(Self { context, route, key, claim_request, body })
+        let ignores_body = policy.fingerprint.body == BodyFormat::None;
+        let body_hash =
+            if ignores_body { Box::pin(fingerprint::ignored_body_hash(context, &body)).await } else { None };
+        Ok(Self { context, route, key, claim_request, body, body_hash })
     }
 
     /// Returns whether the client accepts response trailers.

@@ -16,7 +16,9 @@ use super::{
     response::{self, IdempotencyStatus, Reply},
 };
 use crate::{
-    idempotency::{Policy, Rejection, StoredResponse, policy::AuthorizeRequest, rejection::Overload},
+    idempotency::{
+        Policy, Rejection, StoredResponse, policy::AuthorizeRequest, rejection::Overload, response::BODY_HASH_HEADER,
+    },
     telemetry::metrics::Outcome,
 };
 
@@ -37,6 +39,11 @@ pub(super) async fn replay(
     }
     if let Some(trace) = response::original_trace(&stored) {
         access.span.link_to(&trace);
+    }
+    if let Some(own) = &operation.body_hash
+        && stored.headers.iter().any(|(name, first)| name == BODY_HASH_HEADER && first != own)
+    {
+        operation.context.config.route_metrics(operation.route).record_replayed_other_body();
     }
     let decoded = match content_coding::unaccepted(&stored, &operation.context.inbound.parts.headers) {
         Some(coding) => Box::pin(DecodedBody::take(&mut stored, coding, &operation.context.proxy.memory)).await?,

@@ -95,7 +95,7 @@ fn key_sources(policy: &Policy) -> String {
 /// Describes the source of a protected request's key, without revealing the key.
 fn describe_key(policy: &Policy, request: &ExplainRequest) -> String {
     match find_key(&policy.key, &policy.fingerprint, &request.head(), Some(&request.body[..])) {
-        Ok(KeyLookup::Found(key, source @ KeySource::Field(_))) => {
+        Ok(KeyLookup::Found(key, source @ (KeySource::Field(_) | KeySource::Combined(_)))) => {
             format!("{} carries a key of {}", key_source(source), pluralize(key.as_str().len(), "byte"))
         }
         Ok(_) | Err(_) => format!(

@@ -24,9 +24,10 @@ pub(super) struct RecordSelector {
     #[arg(value_name = "RECORD_ID", group = "record")]
     record_id: Option<String>,
 
-    /// Find the record by idempotency key instead. The ID is computed locally from the configuration
+    /// Find the record by idempotency key instead. The ID is computed locally from the configuration. Repeat
+    /// it for each part of a combined key
     #[arg(long, value_name = "KEY", group = "record")]
-    key: Option<String>,
+    key: Vec<String>,
 
     /// Header that identifies the caller, such as 'Authorization: Bearer …' (repeatable)
     #[arg(long, value_name = "HEADER", requires = "key")]
@@ -131,7 +132,8 @@ fn id_for_route(
     credentials: &VerifiedIdentity,
 ) -> Result<RecordId, String> {
     let policy = &route.policy;
-    let mut key = parse_key(selector.key.as_deref().unwrap_or_default(), &policy.key)?;
+    let parts = selector.key.iter().map(|part| parse_key(part, &policy.key)).collect::<Result<Vec<_>, _>>()?;
+    let mut key = parts.into_iter().reduce(IdempotencyKey::combine).ok_or("pass RECORD_ID or --key")?;
     if policy.key.per_path {
         let path = selector.path.as_deref().or(route.template().filter(|template| !template.contains('{')));
         key =

@@ -59,7 +59,9 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     }
     for (index, source) in sources.value.iter().enumerate() {
         match source.value {
-            KeySource::Field(ref field) => check_field(field, source.span.as_ref(), rules, report),
+            KeySource::Field(_) | KeySource::Combined(_) => {
+                source.value.fields().iter().for_each(|field| check_field(field, source.span.as_ref(), rules, report));
+            }
             KeySource::RequestHash if level(&key.sources, &defaults.sources) != Level::Route => {
                 let hint = "it merges intentional repeats, so list it on each `[[route]]` where that is harmless";
                 report.error(source.span.clone(), "`request-hash` is not allowed in `[defaults]`").hint(hint);

@@ -134,18 +134,22 @@ fn resolve_search(probe: &Probe, target: &ProbePath, report: &mut Report) -> Opt
 fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile, report: &mut Report) {
     let Probe { path: target, conditions, fetch, .. } = &rules.probe;
     let sources = key_sources::effective(rules, file).value;
-    let withheld = || sources.iter().filter_map(|source| source.value.as_header()).filter(|_| !rules.key.forward.value);
+    let withheld = || {
+        sources
+            .iter()
+            .flat_map(|source| source.value.fields())
+            .filter(|field| matches!(field, FieldSource::Header(_)) && !rules.key.forward.value)
+    };
     let is_parameter = |name| path.is_some_and(|path| path.has_parameter(name));
+    let is_in_key = |field| matches!(&sources[..], [only] if only.value.fields().contains(field));
     let mut templates: Vec<(&Template, &Option<Span>)> = conditions.values().map(|at| (&at.value, &at.span)).collect();
     templates.extend([target, fetch].into_iter().filter_map(|at| Some((&at.value.as_ref()?.0, &at.span))));
     for (template, span) in templates {
         for (name, placeholder) in template.placeholders() {
             let is_withheld = match placeholder {
                 Placeholder::Key => withheld().next().is_some(),
-                Placeholder::Field(FieldSource::Header(name)) => withheld().any(|header| header == name),
-                Placeholder::Field(_) | Placeholder::RecordId | Placeholder::Parameter(_) | Placeholder::Result(_) => {
-                    false
-                }
+                Placeholder::Field(field) => withheld().any(|header| header == field),
+                Placeholder::RecordId | Placeholder::Parameter(_) | Placeholder::Result(_) => false,
             };
             let (problem, hint) = match placeholder {
                 _ if is_withheld => (
@@ -155,6 +159,9 @@ fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
                 Placeholder::Key | Placeholder::RecordId if is_parameter(name) => {
                     ("is also a parameter of the route", "rename the parameter in the route's `path`")
                 }
+                Placeholder::Key if sources.iter().any(|source| source.value.fields().len() > 1) => {
+                    ("cannot stand for a combined key", "use its fields, such as `{form:txn_id}`")
+                }
                 Placeholder::Parameter(_) if !is_parameter(name) => (
                     "is not a parameter of the route",
                     "use `{key}`, `{record_id}`, a one-segment parameter of `path`, or a source like `{json:/order_id}`",
@@ -162,7 +169,7 @@ fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
                 Placeholder::Result(_) if *span != fetch.span => {
                     ("is allowed only in `probe.fetch`", "use a value in the request, such as `{json:/order_id}`")
                 }
-                Placeholder::Field(field) if !is_fingerprinted(field, rules) => (
+                Placeholder::Field(field) if !is_fingerprinted(field, rules) && !is_in_key(field) => (
                     "is not covered by the fingerprint",
                     "a retry could change it and probe for another operation; include it in `fingerprint`",
                 ),

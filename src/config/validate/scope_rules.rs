@@ -8,7 +8,7 @@ use crate::{
         route_section::Rules,
         value::{List, Located, later_span},
     },
-    idempotency::policy::{CallerHeaders, ForwardAuth, KeySource, ScopeRules, ScopeSource},
+    idempotency::policy::{CallerHeaders, ForwardAuth, KeyRules, KeySource, ScopeRules, ScopeSource},
 };
 
 /// Builds the scope rules. `sources` is the `scope` list without duplicates.
@@ -73,7 +73,7 @@ fn resolve_caller_headers(rules: &Rules, key_sources: &[KeySource], report: &mut
     }
     // These are already compared as part of the request.
     exclude.extend(values(&rules.fingerprint.headers));
-    exclude.extend(key_sources.iter().filter_map(KeySource::as_header).cloned());
+    exclude.extend(KeyRules { sources: key_sources.to_vec(), ..KeyRules::default() }.headers().cloned());
     // A hash is not secret like a key, so a cookie may be all that distinguishes two users of one API key.
     let identifies_user =
         |source: &Located<ScopeSource>| !matches!(source.value, ScopeSource::Header(_) | ScopeSource::Query(_));

@@ -11,6 +11,8 @@ use crate::idempotency::extract::{FieldSource, ParseSourceError};
 pub enum KeySource {
     /// A value that the client sends.
     Field(FieldSource),
+    /// Several values that together are the key. It is present only if all of them are.
+    Combined(Vec<FieldSource>),
     /// `request-hash`: the request's fingerprint. Every request has one.
     RequestHash,
 }
@@ -27,7 +29,17 @@ impl KeySource {
     pub fn as_header(&self) -> Option<&HeaderName> {
         match self {
             Self::Field(FieldSource::Header(name)) => Some(name),
-            Self::Field(_) | Self::RequestHash => None,
+            Self::Field(_) | Self::Combined(_) | Self::RequestHash => None,
+        }
+    }
+
+    /// Returns the values that the client must send for this source.
+    #[must_use]
+    pub fn fields(&self) -> &[FieldSource] {
+        match self {
+            Self::Field(field) => std::slice::from_ref(field),
+            Self::Combined(fields) => fields,
+            Self::RequestHash => &[],
         }
     }
 }
@@ -44,6 +56,7 @@ impl fmt::Display for KeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Field(field) => write!(f, "{field}"),
+            Self::Combined(fields) => write!(f, "{:?}", fields.iter().map(ToString::to_string).collect::<Vec<_>>()),
             Self::RequestHash => f.write_str("request-hash"),
         }
     }

@@ -6,29 +6,38 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use http::HeaderValue;
 
 use crate::{
-    idempotency::{Fingerprint, RequestHead},
+    idempotency::{
+        Fingerprint, RequestHead,
+        policy::{BodyFormat, FingerprintRules},
+    },
     proxy::context::{InboundHead, RequestContext},
-    routes::Route,
     runtime::blocking,
 };
 
 /// The largest body that is hashed on the worker thread.
 pub(crate) const MAX_INLINE_BYTES: usize = 1 << 20;
 
-/// Returns the request's fingerprint under the route's rules.
-pub(crate) async fn compute(context: &RequestContext, route: &Arc<Route>, body: &Bytes) -> Fingerprint {
+/// Returns a short hash of the request that includes its body, for a route whose fingerprint does not.
+pub(super) async fn ignored_body_hash(context: &RequestContext, body: &Bytes) -> Option<HeaderValue> {
+    let rules = FingerprintRules { body: BodyFormat::Auto, ignore: Vec::new(), headers: Vec::new() };
+    let hash = compute(context, &rules, body).await.keyed(&context.proxy.hash_key);
+    hex::encode(&hash.0[..4]).parse().ok()
+}
+
+/// Returns the request's fingerprint under `rules`.
+pub(super) async fn compute(context: &RequestContext, rules: &FingerprintRules, body: &Bytes) -> Fingerprint {
     if body.len() > MAX_INLINE_BYTES {
-        let (inbound, route, body) = (Arc::clone(&context.inbound), Arc::clone(route), body.clone());
-        let task =
-            blocking::run(move || Fingerprint::compute(&route.policy.fingerprint, &request_head(&inbound), &body));
+        let (inbound, rules, body) = (Arc::clone(&context.inbound), rules.clone(), body.clone());
+        let task = blocking::run(move || Fingerprint::compute(&rules, &request_head(&inbound), &body));
         // The blocking pool is unavailable during runtime shutdown. Fall back to hashing inline.
         if let Ok(fingerprint) = task.await {
             return fingerprint;
         }
     }
-    Fingerprint::compute(&route.policy.fingerprint, &request_head(&context.inbound), body)
+    Fingerprint::compute(rules, &request_head(&context.inbound), body)
 }
 
 /// Returns the parts of the request head that are fingerprinted. The path and query are not normalized.

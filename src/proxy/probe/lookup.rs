@@ -107,7 +107,8 @@ impl Lookup<'_> {
     fn value(&self, placeholder: &Placeholder) -> Option<String> {
         let Parts { headers, uri, .. } = self.head;
         match placeholder {
-            Placeholder::Key => Some(self.key.as_str().to_owned()),
+            // The upstream has never seen the text of a combined key, so it would report a miss.
+            Placeholder::Key => (self.key.parts().count() == 1).then(|| self.key.as_str().to_owned()),
             Placeholder::RecordId => Some(self.record_id.to_string()),
             Placeholder::Parameter(name) => self.route.matcher.path.parameter(name, uri.path()),
             Placeholder::Field(field) => {

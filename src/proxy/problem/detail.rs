@@ -20,7 +20,7 @@ pub(super) fn key_location(policy: &Policy) -> String {
         FieldSource::Form(name) => format!("form field {name}"),
         FieldSource::Query(name) => format!("query parameter {name}"),
     };
-    policy.key.fields().map(describe).collect::<Vec<_>>().join(" or ")
+    policy.key.describe(describe)
 }
 
 pub(super) fn key_error(error: KeyError) -> Cow<'static, str> {

@@ -23,6 +23,7 @@ pub(super) struct RouteFamilies {
     requests: Family<Labels, Counter>,
     prevented: Family<Labels, Counter>,
     replayed_errors: Family<Labels, Counter>,
+    replayed_other_bodies: Family<Labels, Counter>,
     durations: Family<Labels, Histogram>,
     overheads: Family<Labels, Histogram>,
     upstream: Family<Labels, Histogram>,
@@ -45,6 +46,11 @@ impl RouteFamilies {
                 "Duplicate requests that were replayed or blocked instead of forwarded",
             ),
             replayed_errors: register(registry, "oncegate_replayed_server_errors", "Replays of a stored 5xx response"),
+            replayed_other_bodies: register(
+                registry,
+                "oncegate_replayed_other_bodies",
+                "Replays to a request whose ignored body differed from the first request's",
+            ),
             durations: register_histogram(
                 registry,
                 "oncegate_request_duration_seconds",
@@ -113,6 +119,7 @@ pub struct RouteMetrics {
     requests: PerLabel<Outcome, Counter>,
     prevented: Counter,
     replayed_errors: Counter,
+    replayed_other_bodies: Counter,
     durations: PerLabel<Outcome, LazyHistogram>,
     overheads: PerLabel<Outcome, LazyHistogram>,
     upstream: PerLabel<CodeClass, LazyHistogram>,
@@ -135,6 +142,7 @@ impl RouteMetrics {
             }),
             prevented: series(&families.prevented, &[route]),
             replayed_errors: series(&families.replayed_errors, &[route]),
+            replayed_other_bodies: series(&families.replayed_other_bodies, &[route]),
             durations: PerLabel::new(|outcome| LazyHistogram::new(&families.durations, &[route, ("outcome", outcome)])),
             overheads: PerLabel::new(|outcome| LazyHistogram::new(&families.overheads, &[route, ("outcome", outcome)])),
             upstream: PerLabel::new(|class| LazyHistogram::new(&families.upstream, &[route, ("code_class", class)])),
@@ -174,6 +182,11 @@ impl RouteMetrics {
     /// Counts a replay of a stored 5xx response.
     pub fn record_replayed_server_error(&self) {
         self.replayed_errors.inc();
+    }
+
+    /// Counts a replay to a request whose body differed, on a route with `fingerprint.body = "none"`.
+    pub fn record_replayed_other_body(&self) {
+        self.replayed_other_bodies.inc();
     }
 
     /// Records the time until the last response byte was sent.

@@ -8,6 +8,7 @@ use crate::{
     all_stores::keys_command::{execute_and_disconnect, expect_success},
     support::{
         client::Req,
+        metrics::Scrape,
         proxy::{Proxy, run_cli},
         repo::code_blocks,
         sync::Latch,
@@ -183,8 +184,7 @@ fn retrying_route_does_not_replace_an_unknown_outcome_of_another_route() {
 
 /// Starts a proxy with the Stripe recipe on `/a` and on `/b/{id}`.
 fn with_two_endpoints(upstream: &Upstream) -> Proxy {
-    let recipes = code_blocks("docs/guides/webhooks.md", "toml");
-    let recipe = recipes[0].split_once("[[route]]\n").unwrap().1;
+    let recipe = recipe("stripe");
     let route = |name, path| recipe.replace("stripe-webhooks", name).replace("/webhooks/stripe", path);
     Proxy::builder(upstream).route(&route("a", "/a")).route(&route("b", "/b/{id}")).start()
 }
@@ -226,4 +226,82 @@ fn stranger_cannot_use_up_an_event_id_through_another_handler() {
         proxy.send(&event(path)).expect(201, "", "executed");
     }
     assert_eq!(upstream.executions_total(), 3);
+}
+
+/// Returns the route of `sender` from the guide.
+fn recipe(sender: &str) -> String {
+    let recipes = code_blocks("docs/guides/webhooks.md", "toml");
+    let recipe = recipes.iter().find(|recipe| recipe.contains(&format!("/webhooks/{sender}"))).unwrap();
+    recipe.split_once("[[route]]\n").unwrap().1.to_owned()
+}
+
+fn form(sender: &str, body: &str) -> Req {
+    let request = Req::new("POST", &format!("/webhooks/{sender}"));
+    request.header("Content-Type", "application/x-www-form-urlencoded").body(body)
+}
+
+fn other_bodies(proxy: &Proxy, sender: &str) -> f64 {
+    Scrape::fetch(proxy).get(&format!("oncegate_replayed_other_bodies_total{{route=\"{sender}-webhooks\"}}"))
+}
+
+#[test]
+fn every_event_about_one_object_is_handled_once() {
+    let paypal = |status: &str| form("paypal", &format!("txn_id=61E&first_name=Ren%E9&payment_status={status}"));
+    let twilio = |status: &str| form("twilio", &format!("MessageSid=SM1&MessageStatus={status}"));
+    let shopify = |id: &str| {
+        let request = Req::post("/webhooks/shopify").header("X-Shopify-Shop-Domain", "a.myshopify.com");
+        request.header("X-Shopify-Webhook-Id", id).header("X-Shopify-Hmac-Sha256", id).body(r#"{"id":1}"#)
+    };
+    let slack = |id: &str| Req::post("/webhooks/slack").body(format!(r#"{{"event":{{"ts":"1"}},"event_id":"{id}"}}"#));
+    for (sender, events) in [
+        ("paypal", ["Pending", "Completed"].map(paypal)),
+        ("twilio", ["sent", "delivered"].map(twilio)),
+        ("shopify", ["w1", "w2"].map(shopify)),
+        ("slack", ["Ev1", "Ev2"].map(slack)),
+    ] {
+        let upstream = Upstream::payments();
+        let proxy = Proxy::builder(&upstream).route(&recipe(sender)).start();
+        for status in ["executed", "replayed"] {
+            for event in &events {
+                proxy.send(&event.clone().header("X-Slack-Signature", status)).expect(201, "", status);
+            }
+        }
+        assert_eq!((upstream.executions_total(), other_bodies(&proxy, sender)), (2, 0.0), "{sender}");
+    }
+}
+
+#[test]
+fn combined_key_needs_every_field_and_keeps_them_apart() {
+    let upstream = Upstream::payments();
+    let proxy =
+        Proxy::builder(&upstream).route(&recipe("paypal")).route(&recipe("twilio")).route(&recipe("slack")).start();
+    for body in ["txn_id=a&payment_status=bc", "txn_id=ab&payment_status=c"] {
+        proxy.send(&form("paypal", body)).expect(201, "", "executed");
+    }
+    let (file, admin) = (proxy.config.file(), proxy.admin_address());
+    let show = ["keys", "show", "--config", file.to_str().unwrap(), "--admin", &admin, "--route", "paypal-webhooks"];
+    let shown = expect_success(run_cli(&[&show[..], &["--key", "ab", "--key", "c"]].concat()));
+    assert!(shown.contains(upstream.last_request().header("idempotency-record-id").unwrap()), "{shown}");
+
+    proxy.send(&form("paypal", "txn_id=a%09b&payment_status=c")).expect(400, "key-invalid", "not-executed");
+    let text = proxy.send(&form("twilio", "MessageSid=SM1")).expect(400, "key-missing", "not-executed").text();
+    assert!(text.contains("form field MessageSid and form field MessageStatus"), "{text}");
+    for keyless in [form("paypal", "txn_id=a"), Req::post("/webhooks/slack").body(r#"{"type":"url_verification"}"#)] {
+        proxy.send(&keyless).expect(201, "", "");
+    }
+    assert_eq!(upstream.executions_total(), 4);
+}
+
+#[test]
+fn event_that_is_dropped_by_an_ambiguous_key_is_counted() {
+    let upstream = Upstream::payments();
+    let route = recipe("paypal").replace(r#"["form:txn_id", "form:payment_status"]"#, "'form:txn_id'");
+    let proxy = Proxy::builder(&upstream).route(&route).start();
+    for (payment, status, count) in
+        [("Pending", "executed", 0.0), ("Pending", "replayed", 0.0), ("Completed", "replayed", 1.0)]
+    {
+        let response = proxy.send(&form("paypal", &format!("txn_id=61E&payment_status={payment}")));
+        assert_eq!((response.headers("idempotency-status"), other_bodies(&proxy, "paypal")), (vec![status], count));
+    }
+    assert_eq!(upstream.executions_total(), 1);
 }

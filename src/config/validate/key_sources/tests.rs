@@ -29,6 +29,11 @@ fn conflicts_are_reported_once() {
         ("key = { header = 'A', sources = ['json:/id'] }", "are both set"),
         ("key.sources = []", "is empty"),
         ("key.sources = ['json:id']", "is not a key source"),
+        ("key.sources = [[]]", "is not a key source"),
+        ("key.sources = [['form:a']]", "two or more fields"),
+        ("key.sources = [['form:a', 'request-hash']]", "two or more fields"),
+        ("key.sources = [['form:a', 'header:X-API-Key']]", "an entry in `scope`"),
+        ("key.sources = [['form:a', 'form:b']]\nunknown = 'probe'\nprobe.path = '/{key}'", "combined key"),
         ("key.sources = ['header:Host']", "cannot be used here"),
         ("key.sources = ['query:k', 'header:Cookie']", "cannot be the key header"),
         ("key.sources = ['query:k', 'header:X-API-Key']", "an entry in `scope`"),
@@ -50,4 +55,11 @@ fn unused_window_is_a_warning() {
     };
     assert!(warns(""));
     assert!(!warns("key.sources = ['request-hash']"));
+}
+
+#[test]
+fn probe_may_use_the_fields_of_a_combined_key_although_the_body_is_ignored() {
+    let route = "fingerprint.body = 'none'\nunknown = 'probe'\nprobe.path = '/{form:a}/{form:b}'\nkey.sources";
+    assert!(load("", &format!("{route} = [['form:a', 'form:b']]")).is_ok());
+    assert!(load("", &format!("{route} = [['form:a', 'form:b'], 'form:c']")).is_err());
 }
