@@ -178,6 +178,8 @@ pub struct Proxy {
     in_flight: Arc<inflight::InFlightTable>,
     probes: probe::ProbeTable,
     executions: Arc<limits::ExecutionLimiter>,
+    /// Counts the waiting duplicates of each route.
+    waiting: Arc<limits::ExecutionLimiter>,
     new_keys: limits::NewKeyLimiter,
     pub(crate) memory: MemoryBudget,
     shadow: shadow::ShadowState,
@@ -214,6 +216,7 @@ impl Proxy {
             in_flight: Arc::default(),
             probes: probe::ProbeTable::default(),
             executions: Arc::default(),
+            waiting: Arc::default(),
             new_keys: limits::NewKeyLimiter::default(),
             memory,
             shadow,

@@ -126,7 +126,8 @@ pub(super) struct Rules {
     pub(super) max_response_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
     /// Header filtering and authorization for replayed responses.
     pub(super) replay: Replay,
-    /// Maximum concurrent executions per route, or `0` for no limit. Further requests get 503.
+    /// Maximum concurrent executions per route, or `0` for no limit. Further requests get 503. Probes, `forward-auth`
+    /// lookups, `replay.authorize` requests and bypassed requests count too.
     #[schemars(extend("default" = 0))]
     pub(super) max_executions: Located<BoundedInt<0, 1_000_000>>,
     /// Handling of requests while the store is unavailable: `reject` (503) or `bypass` (forward unprotected).

@@ -12,6 +12,7 @@ use super::{
     context::RequestContext,
     error::ProxyError,
     inflight::{ClaimKind, Waiter},
+    limits::ExecutionPermit,
     operation::Operation,
     probe::{self, ProbeGuard},
     store_pressure,
@@ -19,7 +20,7 @@ use super::{
 use crate::{
     idempotency::{
         Expect, Record, RecordId, Rejection, StoreFailure, StoredResponse, SwapResult, UnknownReason, Write,
-        acquire::{Acquire, Conditions, Event, Step},
+        acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
         operator::Resolver,
         policy::OnUnknown,
         rejection::Overload,
@@ -158,7 +159,7 @@ struct RecordIo<'a> {
     read_started: BootTime,
     /// A claim that is in the store, and the precondition that it was written under.
     held: Option<(Box<ClaimGuard>, Expect)>,
-    waiter: Option<Waiter<'a>>,
+    waiter: Option<(Waiter<'a>, ExecutionPermit)>,
     /// Held until the next claim or read, so that requests waiting for the probe find its result in the store.
     probe_guard: Option<ProbeGuard<'a>>,
 }
@@ -214,9 +215,15 @@ impl RecordIo<'_> {
 
     async fn wait(&mut self, timeout: Duration, access: &mut AccessLog) -> Result<Event, ProxyError> {
         let RequestContext { proxy, config, client, .. } = self.operation.context;
-        let Some(waiter) = &mut self.waiter else {
+        let route = self.operation.route;
+        let Some((waiter, _)) = &mut self.waiter else {
             let settings = &config.settings;
-            self.waiter = proxy.in_flight.add_waiter(*self.id(), settings.waiters_per_key, settings.waiters);
+            // Once half of `limits.waiters` is in use, the rest is for routes with fewer waiters than `max_executions`.
+            let route_limit =
+                if proxy.in_flight.waiters() < settings.waiters / 2 { 0 } else { route.policy.max_executions };
+            self.waiter = proxy.waiting.try_acquire(&route.name, route_limit).and_then(|permit| {
+                Some((proxy.in_flight.add_waiter(*self.id(), settings.waiters_per_key, settings.waiters)?, permit))
+            });
             if self.waiter.is_none() {
                 proxy.metrics.record_limit_reached(Limit::Waiters);
                 return Ok(Event::WaitRefused);
@@ -224,10 +231,14 @@ impl RecordIo<'_> {
             // The execution may have finished before this waiter was registered, so check once more before waiting.
             return Ok(Event::Done);
         };
-        let _gauge = config.route_metrics(self.operation.route).track_waiter();
+        let _gauge = config.route_metrics(route).track_waiter();
         let wait_started = Instant::now();
         tokio::select! {
             () = waiter.changed(timeout) => {}
+            () = proxy.memory.pressure() => {
+                proxy.metrics.record_limit_reached(Limit::Waiters);
+                return Ok(Event::WaitRefused);
+            }
             () = client.disconnected() => {
                 return Err(ProxyError::ClientDisconnected { started_at: self.operation.claim_request.started_at });
             }
@@ -250,6 +261,10 @@ impl RecordIo<'_> {
     }
 
     async fn probe(&mut self, access: &mut AccessLog) -> Event {
+        let _permit = match self.operation.context.route_permit(self.operation.route) {
+            Ok(permit) => permit,
+            Err(limit) => return Event::Probed(ProbeOutcome::Overloaded(limit)),
+        };
         let started = Instant::now();
         let (event, guard) = probe::probe(self.operation, *self.id(), self.read_started).await;
         self.probe_guard = guard;

@@ -12,9 +12,11 @@ use super::{
     body::Body,
     client::{AbortOnDisconnect, ClientConnection},
     key_forwarding,
+    limits::ExecutionPermit,
     validate::{ProtocolError, ValidatedHead},
 };
 use crate::{
+    idempotency::rejection::Overload,
     routes::Route,
     upstream::{
         HeaderFlags,
@@ -86,6 +88,12 @@ impl RequestContext {
     pub(super) fn outbound_head_from(&self, head: Parts, kind: RequestKind) -> Result<Parts, ProtocolError> {
         let header_flags = HeaderFlags::scan(&head.headers);
         self.inbound.rewrite_for_upstream(&self.proxy, &self.config, head, header_flags, kind)
+    }
+
+    /// Counts a lookup, probe or bypassed request towards the `max_executions` of `route`, so that it cannot use up the
+    /// upstream connections or memory of other routes.
+    pub(super) fn route_permit(&self, route: &Route) -> Result<ExecutionPermit, Overload> {
+        self.proxy.executions.try_acquire(&route.name, route.policy.max_executions).ok_or(Overload::Executions)
     }
 }
 

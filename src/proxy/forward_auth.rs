@@ -8,12 +8,13 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Policy, Rejection,
+        Rejection,
         digest::Digest,
         extract::Message,
         policy::ForwardAuth,
         scope::{self, UpstreamIdentity},
     },
+    routes::Route,
     runtime::boot_time::BootTime,
 };
 
@@ -31,21 +32,21 @@ pub(super) enum Lookup {
 /// Returns the cached ID, or sends `forward_auth.request`. Logs the cause of a failure.
 pub(super) async fn look_up(
     context: &RequestContext,
-    policy: &Policy,
+    route: &Route,
     settings: &ForwardAuth,
 ) -> Result<Lookup, Rejection> {
-    try_look_up(context, policy, settings).await.map_err(|error| {
+    let unavailable = |error: AuthError| {
         tracing::warn!(endpoint = %settings.request, %error, "forward_auth.request did not identify the caller");
         Rejection::IdentityUnavailable
-    })
-}
-
-async fn try_look_up(context: &RequestContext, policy: &Policy, settings: &ForwardAuth) -> Result<Lookup, AuthError> {
-    let mut head = auth_request::build(context, policy, &settings.request)?;
+    };
+    let policy = &route.policy;
+    let mut head = auth_request::build(context, policy, &settings.request).map_err(unavailable)?;
     let reads_body = settings.identity.reads_body();
     if reads_body {
         for (name, value) in [(header::ACCEPT, "application/json, */*;q=0.1"), (header::ACCEPT_ENCODING, "identity")] {
-            head.headers.try_insert(name, HeaderValue::from_static(value)).map_err(AuthError::failed)?;
+            head.headers
+                .try_insert(name, HeaderValue::from_static(value))
+                .map_err(|error| unavailable(AuthError::failed(error)))?;
         }
     }
     let (cache, cache_key) = (&context.config.identities, cache_key(&head, settings));
@@ -53,13 +54,14 @@ async fn try_look_up(context: &RequestContext, policy: &Policy, settings: &Forwa
         return Ok(Lookup::Accepted(Some(identity)));
     }
 
+    let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
     let sent_at = BootTime::now();
     let needs_body = move |status: StatusCode| is_denial(status) || status.is_success() && reads_body;
-    let response = auth_request::send(context, head, MAX_BODY_BYTES, needs_body).await?;
+    let response = auth_request::send(context, head, MAX_BODY_BYTES, needs_body).await.map_err(unavailable)?;
     if is_denial(response.head.status) {
         return Ok(Lookup::Denied(Box::new(response)));
     }
-    let identity = read_identity(&response, settings)?;
+    let identity = read_identity(&response, settings).map_err(unavailable)?;
     // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
     if scope::credential_headers(policy, &context.inbound.parts.headers).is_empty() {
         return Ok(Lookup::Accepted(None));

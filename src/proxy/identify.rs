@@ -10,9 +10,12 @@ use super::{
     context::RequestContext,
     forward_auth::{self, Lookup},
 };
-use crate::idempotency::{
-    Caller, Policy, Rejection,
-    scope::{self, VerifiedIdentity},
+use crate::{
+    idempotency::{
+        Caller, Policy, Rejection,
+        scope::{self, VerifiedIdentity},
+    },
+    routes::Route,
 };
 
 /// The result of identifying a caller.
@@ -25,13 +28,14 @@ pub(super) enum Identified {
 /// Identifies the caller on an enforcing route. Does not access the store.
 pub(super) async fn identify(
     context: &RequestContext,
-    policy: &Policy,
+    route: &Route,
     access: &mut AccessLog,
 ) -> Result<Identified, Rejection> {
+    let policy = &route.policy;
     let verified = authenticate::verify(context, policy).await?;
     if policy.scope.forward_auth.is_some() {
         let started = Instant::now();
-        let result = Box::pin(with_forward_auth(context, policy, verified)).await;
+        let result = Box::pin(with_forward_auth(context, route, verified)).await;
         access.timings.upstream += started.elapsed();
         return result;
     }
@@ -43,14 +47,14 @@ pub(super) async fn identify(
 /// Identifies the caller from `verified` and, if `scope` lists `forward-auth`, from the upstream's answer.
 pub(super) async fn with_forward_auth(
     context: &RequestContext,
-    policy: &Policy,
+    route: &Route,
     mut verified: VerifiedIdentity,
 ) -> Result<Identified, Rejection> {
-    let headers = &context.inbound.parts.headers;
+    let (policy, headers) = (&route.policy, &context.inbound.parts.headers);
     if let Some(settings) = &policy.scope.forward_auth {
         // Reject a repeated `Authorization`: the lookup and the operation might use different values.
         scope::bearer_token(headers).map_err(authenticate::to_rejection)?;
-        match forward_auth::look_up(context, policy, settings).await? {
+        match forward_auth::look_up(context, route, settings).await? {
             Lookup::Accepted(identity) => verified.upstream = identity,
             Lookup::Denied(response) => return Ok(Identified::Denied(response)),
         }

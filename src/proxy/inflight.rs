@@ -97,6 +97,11 @@ impl InFlightTable {
         Some(Waiter { table: self, record_id, finished, polls: 0 })
     }
 
+    /// Returns the number of waiters on all keys.
+    pub(super) fn waiters(&self) -> usize {
+        self.waiting.load(Relaxed)
+    }
+
     /// Registers an execution. Returns `None` for a new claim if another local execution still holds one.
     pub(super) fn register(self: &Arc<Self>, record_id: RecordId, kind: ClaimKind) -> Option<InFlightGuard> {
         let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);

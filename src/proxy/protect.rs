@@ -29,7 +29,7 @@ pub(super) async fn protect(
     buffered: Option<Bytes>,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
-    let caller = match identify(context, &route.policy, access).await? {
+    let caller = match identify(context, route, access).await? {
         Identified::Caller(caller) => caller,
         Identified::Denied(response) => return Ok(Box::pin(deny(context, *response, upload)).await),
     };
@@ -57,6 +57,7 @@ async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut imp
 
 /// Forwards the request without a claim, because the store is down and the route has `store_down = "bypass"`.
 async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Reply, ProxyError> {
+    let _permit = operation.context.route_permit(operation.route)?;
     let head = operation.context.outbound_head(RequestKind::Protected)?;
     let body = body::full(operation.body.clone());
     let (mut response, _) = passthrough::call_upstream(operation.context, head, body, true, access).await;

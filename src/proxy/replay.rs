@@ -30,6 +30,7 @@ pub(super) async fn replay(
 ) -> Result<Reply, ProxyError> {
     let policy = &operation.route.policy;
     if let Some(endpoint) = &policy.replay.authorize {
+        let _permit = operation.context.route_permit(operation.route)?;
         let started = Instant::now();
         let authorization = Box::pin(authorize(operation.context, policy, endpoint)).await;
         access.timings.upstream += started.elapsed();

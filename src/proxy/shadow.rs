@@ -160,7 +160,7 @@ impl PendingCaller {
             Self::Known(caller) => return Ok(caller),
             Self::ForwardAuth(context, credentials) => (context, credentials),
         };
-        match Box::pin(with_forward_auth(&context, &route.policy, credentials)).await? {
+        match Box::pin(with_forward_auth(&context, route, credentials)).await? {
             Identified::Caller(caller) => Ok(caller),
             Identified::Denied(_) => Err(Rejection::CallerUnknown),
         }

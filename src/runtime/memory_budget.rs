@@ -16,7 +16,7 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 pub(crate) use self::responses::UnreadResponse;
 use self::{responses::WaitingResponses, uploads::WaitingUploads};
@@ -57,9 +57,15 @@ struct Counters {
     used: AtomicU64,
     uploads: WaitingUploads<PartialUpload>,
     responses: WaitingResponses,
+    /// Notified when a reservation grows under [pressure](MemoryBudget::pressure).
+    pressure: Notify,
 }
 
 impl Counters {
+    fn is_under_pressure(&self) -> bool {
+        self.used.load(Relaxed) > self.limit.load(Relaxed) / 2
+    }
+
     fn shed_excess_responses(&self) {
         let (used, limit) = (self.used.load(Relaxed), self.limit.load(Relaxed));
         let headroom = limit / HEADROOM_DIVISOR;
@@ -108,6 +114,7 @@ impl MemoryBudget {
                 used: AtomicU64::new(0),
                 uploads: WaitingUploads::new(),
                 responses: WaitingResponses::default(),
+                pressure: Notify::new(),
             }),
         }
     }
@@ -122,6 +129,18 @@ impl MemoryBudget {
     #[must_use]
     pub fn usage(&self) -> (u64, u64) {
         (self.counters.used.load(Relaxed), self.counters.limit.load(Relaxed))
+    }
+
+    /// Completes once more than half of the budget is in use. A request that only waits must then give up its body.
+    /// The other half leaves time for that, since only the request's own task can free it.
+    pub(crate) async fn pressure(&self) {
+        loop {
+            let notified = self.counters.pressure.notified();
+            if self.counters.is_under_pressure() {
+                return;
+            }
+            notified.await;
+        }
     }
 
     /// Waits for more `input` after `length` bytes. Returns `None` if the upload is refused or shed. Uploads are shed
@@ -238,6 +257,9 @@ impl Reservation {
             .fetch_update(Relaxed, Relaxed, |used| used.checked_add(additional).filter(|&sum| sum <= limit));
         if reserved.is_ok() {
             self.bytes += additional;
+        }
+        if self.counters.is_under_pressure() {
+            self.counters.pressure.notify_waiters();
         }
         reserved.is_ok()
     }

@@ -12,6 +12,7 @@ mod probe;
 mod probe_search;
 mod record_identity;
 mod replay;
+mod route_isolation;
 mod shadow;
 mod unknown_outcomes;
 mod unprotected;

@@ -10,3 +10,4 @@ mod stalled_uploads;
 mod store_flood;
 mod unread_responses;
 mod unread_uploads;
+mod waiting_duplicates;

@@ -1,0 +1,94 @@
+//! What one route waits for or sends upstream cannot use up the resources of another route.
+
+use crate::support::{
+    client::Req,
+    proxy::{Proxy, ProxyBuilder},
+    sync::Latch,
+    upstream::{Script, Upstream},
+};
+
+/// Starts an API that holds every request whose target contains `slow`, and loses the response to `/lost`.
+fn api() -> (Upstream, Latch) {
+    let latch = Latch::new();
+    let held = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        if exchange.request.target.contains("slow") {
+            held.wait();
+        }
+        match (exchange.request.method.as_str(), exchange.request.target.as_str()) {
+            ("GET", _) => exchange.respond(200, &[("X-User", "alice")], b""),
+            (_, "/lost") => {
+                exchange.execute();
+                exchange.close();
+            }
+            _ => exchange.pay(),
+        }
+    }));
+    (upstream, latch)
+}
+
+fn with_route(upstream: &Upstream, path: &str, lines: &str) -> ProxyBuilder {
+    let builder = Proxy::builder(upstream).defaults("in_flight = 'wait'").defaults("wait_timeout = '60s'");
+    builder.route(&format!("name = 'busy'\npath = '{path}'\nmax_executions = 2\n{lines}"))
+}
+
+#[test]
+fn waiting_duplicates_give_up_their_memory_first() {
+    let (upstream, latch) = api();
+    let proxy = with_route(&upstream, "/slow", "").set("limits", "body_memory = '4MiB'").start();
+    let slow = Req::post("/slow").auth("a").key("k").body(vec![b'x'; 512 << 10]);
+    let mut first = slow.begin(proxy.address());
+    latch.wait_for_waiters(1);
+    let mut waiting = slow.begin(proxy.address());
+    proxy.wait_for_waiters(1);
+
+    proxy.send(&Req::pay("large").body(vec![b'x'; 1 << 20])).expect(201, "", "executed");
+    waiting.response().expect(409, "in-progress", "in-progress");
+    latch.open();
+    first.response().expect(201, "", "executed");
+    proxy.send(&slow).expect(201, "", "replayed");
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn one_route_cannot_take_every_waiter() {
+    let (upstream, latch) = api();
+    let proxy = with_route(&upstream, "/slow", "").set("limits", "waiters = 6").start();
+    let [busy, other] = ["/slow", "/slow-too"].map(|path| Req::post(path).auth("a").key(path));
+    let mut clients = vec![busy.begin(proxy.address()), other.begin(proxy.address())];
+    latch.wait_for_waiters(2);
+    clients.extend((0..3).map(|_| busy.begin(proxy.address())));
+    proxy.wait_for_waiters(3);
+    proxy.send(&busy).expect(409, "in-progress", "in-progress");
+    clients.extend((0..3).map(|_| other.begin(proxy.address())));
+    proxy.wait_for_waiters(6);
+    latch.open();
+    assert!(clients.iter_mut().all(|client| client.response().status == 201));
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn lookups_and_probes_count_towards_max_executions() {
+    let forward_auth = "scope = ['forward-auth']\nforward_auth = { request = 'GET /slow', identity = 'header:X-User' }";
+    for (path, lines, first_status, status) in [
+        ("/new", forward_auth, None, 201),
+        ("/done", "replay.authorize = 'GET /slow'", Some(201), 201),
+        ("/lost", "unknown = 'probe'\nprobe.path = '/slow/{key}'", Some(502), 200),
+    ] {
+        let (upstream, latch) = api();
+        let proxy = with_route(&upstream, path, lines).set("upstream", "max_connections = 3").start();
+        let requests = ["k1", "k2", "k3"].map(|key| Req::post(path).auth("a").key(key));
+        if let Some(status) = first_status {
+            assert_eq!(requests.each_ref().map(|request| proxy.send(request).status), [status; 3]);
+        }
+        let held = [0, 1].map(|index| requests[index].begin(proxy.address()));
+        latch.wait_for_waiters(2);
+        let text = proxy.send(&requests[2]).expect(503, "overloaded", "not-executed").text();
+        assert!(text.contains("requests to this endpoint"), "{text}");
+        proxy.send(&Req::pay("bystander")).expect(201, "", "executed");
+        latch.open();
+        assert_eq!(held.map(|mut client| client.response().status), [status; 2], "{path}");
+        assert_eq!(proxy.send(&requests[2]).status, status);
+        assert_eq!(["k1", "k2", "k3", "bystander"].map(|key| upstream.executions(key)), [1; 4]);
+    }
+}
