@@ -1,5 +1,6 @@
 //! Store tests that do not need Redis.
 
+mod deleted_records;
 mod embedded;
 
 /// Selects the stores on which this binary runs the conformance tests in `conformance`.

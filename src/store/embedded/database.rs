@@ -26,6 +26,7 @@ const CONNECTION_SETTINGS: &str = "
     PRAGMA wal_autocheckpoint = 0;        -- automatic checkpoints ignore I/O errors
     PRAGMA journal_size_limit = 33554432; -- shrinks the WAL to 32 MiB after a very large commit
     PRAGMA cache_size = -4096;            -- 4 MiB; more is slower, because a commit that splits a page scans the cache
+    PRAGMA secure_delete = ON;            -- overwrites deleted records, including their freed pages
     PRAGMA temp_store = MEMORY;           -- there may be no writable temporary directory
 ";
 
