@@ -172,8 +172,8 @@ pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
     headers.first().filter(|(name, _)| name == TRACE_LINK_HEADER).map(|(_, value)| value)
 }
 
-/// Stores a short hash of the request body, on a route that does not compare bodies. Like [`TRACE_LINK_HEADER`], it reuses
-/// a name that is never replayed.
+/// Stores a short hash of the request body, on a route that does not compare bodies. Like [`TRACE_LINK_HEADER`], it
+/// reuses a name that is never replayed.
 pub const BODY_HASH_HEADER: &str = STATUS_HEADER;
 
 /// The response header that reports how a request with an idempotency key was handled.

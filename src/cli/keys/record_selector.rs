@@ -64,7 +64,8 @@ impl RecordSelector {
                 || [&self.identity, &self.path, &self.query, &self.route].iter().any(|text| text.is_some())
             {
                 return Err(CliError::usage(
-                    "--path, --query, --identity, --caller, --client-cert and --route require --key and cannot be used with RECORD_ID",
+                    "--path, --query, --identity, --caller, --client-cert and --route require --key and cannot be \
+                     used with RECORD_ID",
                 ));
             }
             let record_id = record_id.parse::<RecordId>().map_err(CliError::usage)?;

@@ -105,8 +105,8 @@ pub(super) fn caller_changed(policy: &Policy, compared: &[&HeaderName]) -> Strin
     let is_verified = policy.scope.requires_jwt() || policy.scope.forward_auth.is_some();
     let refresh = if is_verified { "" } else { " The scopes `jwt:sub` and `forward-auth` accept refreshed tokens." };
     format!(
-        "This idempotency key was first used with {cookies}a different credential, or with {cause}. This request was not \
-         executed, but the first one may have been; retry with the original headers to get its result. The API \
+        "This idempotency key was first used with {cookies}a different credential, or with {cause}. This request was \
+         not executed, but the first one may have been; retry with the original headers to get its result. The API \
          operator can {separation}, or list a header in `caller_headers.exclude` to ignore it.{refresh}"
     )
 }
