@@ -66,10 +66,10 @@ async fn seed(url: &str, completed: u64) -> Result<()> {
     // The embedded store fills several times faster in ID order.
     ids.sort_unstable();
     for batch in ids.chunks(SEED_CONCURRENCY) {
-        try_join_all(batch.iter().map(|id| execute(&*store, *id))).await?;
+        try_join_all(batch.iter().map(|id| execute(&store, *id))).await?;
     }
     for id in (completed..completed + UNKNOWN).map(workload::record_id) {
-        apply(&*store, id, Expect::Absent, claim(id, Duration::from_millis(1)).acquire()).await?;
+        apply(&store, id, Expect::Absent, claim(id, Duration::from_millis(1)).acquire()).await?;
     }
     Ok(())
 }

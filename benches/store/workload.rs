@@ -132,7 +132,7 @@ async fn run_pairs(
             loop {
                 let next = numbers.lock().unwrap_or_else(PoisonError::into_inner).next();
                 let Some(number) = next else { return Ok::<_, StoreError>(stats) };
-                stats.rejected += run_pair(&*store, number, retention, &mut stats.claims).await?;
+                stats.rejected += run_pair(&store, number, retention, &mut stats.claims).await?;
                 stats.pairs += 1;
             }
         });

@@ -54,7 +54,7 @@ async fn list(
     query: Result<Query<ListQuery>, QueryRejection>,
 ) -> Result<Json<RecordPage>, ApiError> {
     let Query(query) = query?;
-    list::page(&*records.store, &query).await.map(Json)
+    list::page(&records.store, &query).await.map(Json)
 }
 
 async fn reindex(
@@ -87,7 +87,7 @@ async fn purge(
         return Err(ApiError::bad_request("This endpoint takes no query parameters. Put them in the JSON body."));
     }
     // A separate task, so that a client disconnect cannot cancel the audit entry.
-    let task = tokio::spawn(async move { purge::page(&*records.store, peer, &request).await });
+    let task = tokio::spawn(async move { purge::page(&records.store, peer, &request).await });
     task.await.map_err(|error| ApiError::internal(format!("The purge failed: {error}.")))?.map(Json)
 }
 
@@ -98,7 +98,7 @@ async fn change<R: TryInto<Change, Error = String>>(
     Json(request): Json<R>,
 ) -> Result<Json<Transition>, ApiError> {
     let change = request.try_into().map_err(ApiError::bad_request)?;
-    change.apply(&*records.store, &records.metrics, peer, id).await.map(Json)
+    change.apply(&records.store, &records.metrics, peer, id).await.map(Json)
 }
 
 #[cfg(test)]

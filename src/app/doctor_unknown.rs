@@ -19,7 +19,7 @@ pub async fn check_store(settings: &store::Settings) -> Option<Finding> {
         Location::Postgres(_) | Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
             // Nothing needs to be replicated, and waiting for replicas would leave a key behind.
             let store = store::open(&store::Settings { wait_replicas: 0, ..settings.clone() }).await.ok()?;
-            let (totals, is_complete) = unresolved::count(&*store).await;
+            let (totals, is_complete) = unresolved::count(&store).await;
             Some(finding(totals, is_complete))
         }
     }

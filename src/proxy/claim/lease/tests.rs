@@ -42,7 +42,7 @@ async fn renew(lease: &Lease, token: ClaimToken) -> Renewal {
     store.swap(&claim().id, Expect::Absent, &claim().acquire()).await.unwrap();
     let claim = &Claim { token, ..claim() };
     let in_flight = &Arc::new(InFlightTable::default()).register(claim.id, ClaimKind::New).unwrap();
-    Renewer { store: &*store, claim, lease, route_metrics: &Metrics::new().no_route(), in_flight }.renew().await
+    Renewer { store: &store, claim, lease, route_metrics: &Metrics::new().no_route(), in_flight }.renew().await
 }
 
 #[test]

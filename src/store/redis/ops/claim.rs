@@ -67,10 +67,11 @@ impl RedisBackend {
                 existing.map(Written::Conflict).map_err(StoreError::for_existing_record)
             }
             Ok(_) => Err(unexpected_reply()),
-            Err(error) => Err(match to_store_error(error.clone()) {
-                StoreError::Refused(text) if errors::is_out_of_memory(&text) => self.monitor.report_full(conns),
-                error => error,
-            }),
+            Err(error) => {
+                let error = to_store_error(error.clone());
+                let is_full = matches!(&error, StoreError::Refused(text) if errors::is_out_of_memory(text));
+                Err(if is_full { self.monitor.report_full(conns) } else { error })
+            }
         };
         // If the token is ours, an earlier attempt succeeded but its reply was lost. It still needs the checks below.
         if !written.as_ref().is_ok_and(|written| is_held_by(id, written, record.token)) {
