@@ -82,8 +82,11 @@ impl Route {
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
         const AMBIGUOUS: Rejection =
             Rejection::RequestInvalid(InvalidRequest::Http("the path must not contain a dot segment or %2F"));
-        match decide::admit(&self.policy, head, body) {
-            admission if !self.policy.key.per_path => admission,
+        let admission = decide::admit(&self.policy, head, body);
+        if !self.policy.key.per_path {
+            return admission;
+        }
+        match admission {
             Admission::Bypass(reason) if reason != BypassReason::NoKey => Admission::Bypass(reason),
             // Another handler's response would occupy the key of the real path.
             _ if path::is_ambiguous(head.target) && self.policy.mode == Mode::Shadow => {
