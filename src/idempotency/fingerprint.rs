@@ -44,18 +44,9 @@ impl Fingerprint {
     /// than `identity`, a syntax error, a duplicate JSON member or, for `form`, a different content type.
     #[must_use]
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
-        let aliases = override_aliases(head.headers);
-        let mut digest = Digest::new(if aliases.is_empty() { DOMAIN } else { DOMAIN_WITH_ALIASES });
+        let mut digest = Digest::new(DOMAIN);
         digest.part(head.method.as_str().as_bytes());
-        for name in &METHOD_OVERRIDES {
-            hash_header(&mut digest, head.headers, name);
-        }
-        if !aliases.is_empty() {
-            digest.number(aliases.len());
-        }
-        for name in aliases {
-            hash_header(&mut digest, head.headers, name);
-        }
+        hash_headers(&mut digest, head.headers, head.headers.keys().filter(|name| is_method_override(name.as_str())));
         digest.part(normalize_authority(head.authority).as_bytes());
         let (path, query) = match head.target.split_once('?') {
             Some((path, query)) => (path, Some(query.as_bytes())),
@@ -64,17 +55,14 @@ impl Fingerprint {
         digest.part(path.as_bytes()).optional(query);
         let content_type = ContentType::from_headers(head.headers);
         content_type.hash_into(&mut digest);
-        hash_header(&mut digest, head.headers, &header::CONTENT_ENCODING);
-        hash_extra_headers(&mut digest, head.headers, &rules.headers);
+        hash_values(&mut digest, head.headers, &header::CONTENT_ENCODING);
+        hash_headers(&mut digest, head.headers, rules.headers.iter());
         hash_body(&mut digest, rules, head.headers, &content_type, body);
         Self(digest.finish())
     }
 }
 
 const DOMAIN: &str = "oncegate/fingerprint/v1";
-
-/// Replaces `DOMAIN` as the hash prefix if the request has a method override header spelled with underscores.
-const DOMAIN_WITH_ALIASES: &str = "oncegate/fingerprint/v1/twins";
 
 impl fmt::Debug for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -106,14 +94,6 @@ pub fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> +
         .filter_map(|member| Method::from_bytes(&member.trim_ascii().to_ascii_uppercase()).ok())
 }
 
-/// Returns the sorted names of the method override headers that are spelled with underscores.
-fn override_aliases(headers: &HeaderMap) -> Vec<&HeaderName> {
-    let is_alias = |name: &&HeaderName| name.as_str().contains('_') && is_method_override(name.as_str());
-    let mut aliases: Vec<&HeaderName> = headers.keys().filter(is_alias).collect();
-    aliases.sort_unstable_by_key(|name| name.as_str());
-    aliases
-}
-
 /// Lowercases `authority` and removes an empty port or a default HTTP or HTTPS port.
 fn normalize_authority(authority: &str) -> Cow<'_, str> {
     let authority = match authority.rsplit_once(':') {
@@ -127,22 +107,22 @@ fn normalize_authority(authority: &str) -> Cow<'_, str> {
     }
 }
 
-fn hash_header(digest: &mut Digest, headers: &HeaderMap, name: &HeaderName) {
+fn hash_values(digest: &mut Digest, headers: &HeaderMap, name: &HeaderName) {
     let values = headers.get_all(name);
-    digest.part(name.as_str().as_bytes()).number(values.iter().count());
+    digest.number(values.iter().count());
     for line in values {
         digest.part(trim_ows(line.as_bytes()));
     }
 }
 
-/// Hashes the headers listed in `fingerprint.headers`, independently of their order in the configuration.
-fn hash_extra_headers(digest: &mut Digest, headers: &HeaderMap, names: &[HeaderName]) {
-    let mut names: Vec<&HeaderName> = names.iter().collect();
+/// Hashes the headers in `names`, independently of their order.
+fn hash_headers<'a>(digest: &mut Digest, headers: &HeaderMap, names: impl Iterator<Item = &'a HeaderName>) {
+    let mut names: Vec<&HeaderName> = names.collect();
     names.sort_unstable_by_key(|name| name.as_str());
     names.dedup();
     digest.number(names.len());
     for name in names {
-        hash_header(digest, headers, name);
+        hash_values(digest.part(name.as_str().as_bytes()), headers, name);
     }
 }
 
