@@ -274,7 +274,10 @@ impl Model for Protocol {
             Step::Suspend(suspension) => {
                 world.budget.suspensions -= 1;
                 world.suspension = Some(suspension);
-                world.record.take_if(|_| suspension == Suspension::ThisRecordLost);
+                if suspension == Suspension::ThisRecordLost {
+                    // After a takeover, the other execution's response may then be stored in place of the lost one.
+                    (world.record, world.responses[usize::from(world.period)]) = (None, None);
+                }
             }
             Step::HalfLeaseElapses => {
                 world.budget.half_leases -= 1;
