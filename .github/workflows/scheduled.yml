@@ -1,0 +1,61 @@
+# Checks that are too slow for every change. They are also on the release checklist in CONTRIBUTING.md.
+name: Scheduled
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  slow:
+    name: ${{ matrix.command }}
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - benches/count
+          - tests/run apps
+          - tests/run soak && tests/soak/run
+          - tests/docker --full
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # The apps tier uses Debian 12's Redmine package. See ci.yml for the options.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --cgroupns=host
+      volumes:
+        - /tmp
+    steps:
+      - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ strategy.job-index }}
+      - run: ${{ matrix.command }}
+
+  fuzz:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install nightly --profile minimal
+      - run: cargo install cargo-fuzz --locked
+      - run: tests/fuzz/run
+        env:
+          RUSTUP_TOOLCHAIN: nightly
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: failing-inputs
+          path: tests/fuzz/artifacts
+
+  # An advisory can appear without any change to this repository.
+  advisories:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          command: check advisories
