@@ -11,6 +11,7 @@
 //! Each step continues after an error, so one run reports many [`Diagnostic`]s, each with its line and column.
 
 mod caller_section;
+mod comma_list;
 mod cors_section;
 mod de;
 mod diagnostic;
@@ -91,6 +92,7 @@ pub fn parse(text: &str, name: &str, base_dir: &Path, env: Env<'_>) -> Result<Lo
     let credentials = CredentialTemplates::find(root.get_ref(), &context);
     interpolate::interpolate(&mut root, &context, &mut report);
     schema::check_structure(&root, &schema::SCHEMA, "", &mut report);
+    comma_list::expand(root.get_mut());
     // Skip validation after a syntax error, because it would report unparsed keys as missing.
     if let Some(file) = de::deserialize_file(root.get_ref(), &mut report)
         && syntax_errors.is_empty()

@@ -8,6 +8,8 @@
 //! [`headers`] rewrites messages for forwarding. The caller is responsible for retries and for all timeouts except
 //! `connect_timeout`.
 
+mod backend;
+mod backends;
 mod body;
 mod connect;
 pub mod headers;
@@ -17,33 +19,31 @@ mod pool;
 mod socket;
 
 use std::{
-    io,
+    fmt, io,
     path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{Request, Response, header};
 use http_body_util::combinators::UnsyncBoxBody;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
-    time::timeout,
+    time::{timeout, timeout_at},
 };
 
 pub use self::{
+    backend::Backend,
     body::{UpstreamBody, check_complete},
     headers::{forwarded::ViaPseudonym, presence::HeaderFlags},
     http1::tracked_io::WriteProgress,
     socket::limit_unsent_bytes,
 };
 use self::{
-    connect::ConnectedSocket,
-    http1::Http1Checkout,
-    http2::{Http2Connection, Http2Pool, Http2Stream},
+    backends::Backends,
+    http1::{Http1Checkout, Uploads},
+    http2::Http2Stream,
 };
 use crate::tls;
 
@@ -56,13 +56,13 @@ pub type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
 /// The validated `[upstream]` configuration section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The upstream address.
-    pub target: Target,
+    /// The entries of `upstream.url`: at least one, without duplicates.
+    pub targets: Vec<Target>,
     /// The HTTP version to use.
     pub http: HttpVersion,
-    /// The TLS client configuration. Always set for [`Target::Tls`].
+    /// The TLS client configuration. Always set if there is a [`Target::Tls`].
     pub tls: Option<tls::Client>,
-    /// Timeout for opening a connection, including the DNS lookup. Also limits the wait for an [`UpstreamPermit`].
+    /// Timeout for opening a connection, over all addresses. Also limits the wait for an [`UpstreamPermit`].
     pub connect_timeout: Duration,
     /// How long to wait for the response headers, and then for each chunk of a response body that is being buffered.
     pub response_timeout: Duration,
@@ -79,10 +79,10 @@ pub struct Settings {
     pub forwarded: ForwardedStyle,
 }
 
-/// The upstream address (`upstream.url`).
+/// One entry of `upstream.url`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// `http://host:port`. The host is resolved for each new connection.
+    /// `http://host:port`.
     Tcp {
         /// Host name or IP address, without brackets.
         host: String,
@@ -100,13 +100,30 @@ pub enum Target {
     Unix(PathBuf),
 }
 
-impl Target {
-    /// Returns the host (or socket path) and port, for trace attributes.
+impl Settings {
+    /// Returns the `Host` for a request that has none, or with [`HostPolicy::Upstream`]: that of the first URL.
+    #[must_use]
+    pub fn authority(&self) -> String {
+        self.targets.first().map(Target::authority).unwrap_or_default()
+    }
+
+    /// Returns the host (or socket path) and port for trace attributes, or the list if there are several URLs.
     #[must_use]
     pub fn address(&self) -> (String, Option<u16>) {
+        match self.targets.as_slice() {
+            [Target::Tcp { host, port } | Target::Tls { host, port }] => (host.clone(), Some(*port)),
+            [Target::Unix(path)] => (path.display().to_string(), None),
+            targets => (targets.iter().map(Target::to_string).collect::<Vec<_>>().join(","), None),
+        }
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Tcp { host, port } | Self::Tls { host, port } => (host.clone(), Some(*port)),
-            Self::Unix(path) => (path.display().to_string(), None),
+            Self::Tcp { .. } => write!(f, "http://{}", self.authority()),
+            Self::Tls { .. } => write!(f, "https://{}", self.authority()),
+            Self::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
 }
@@ -153,14 +170,8 @@ pub enum ForwardedStyle {
 #[derive(Debug)]
 pub struct Upstream {
     settings: Settings,
-    /// Idle HTTP/1.1 connections.
-    pool: Arc<pool::Pool>,
-    /// Protected requests get separate HTTP/2 connections. An upstream may close a connection after too many stream
-    /// resets, so on a shared connection a client could break protected requests by cancelling unprotected ones.
-    http2_protected: Http2Pool,
-    http2_streamed: Http2Pool,
-    /// Whether the upstream chose HTTP/1.1 when it was last offered both versions.
-    prefers_http1: AtomicBool,
+    backends: Backends,
+    uploads: Arc<Uploads>,
     permits: Arc<Semaphore>,
     /// See [`Self::try_acquire_drain_permit`].
     event_stream_drain_permits: Arc<Semaphore>,
@@ -200,6 +211,7 @@ pub enum Purpose {
 pub struct Connection {
     inner: ConnectionKind,
     reused: bool,
+    backend: Arc<Backend>,
 }
 
 #[derive(Debug)]
@@ -240,7 +252,7 @@ pub struct SendError {
 pub enum ConnectError {
     /// The DNS lookup failed.
     #[error("cannot resolve the upstream (upstream.url): {0}")]
-    Resolve(#[source] io::Error),
+    Resolve(String),
     /// The connection was refused, the host was unreachable, or no socket could be created.
     #[error("cannot connect to the upstream (upstream.url): {0}")]
     Connect(#[source] io::Error),
@@ -272,16 +284,14 @@ impl SendState {
 }
 
 impl Upstream {
-    /// Creates a client. Connections are opened on demand.
+    /// Creates a client. Connections are opened on demand. Host names are looked up in tasks on the current runtime.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
         let limit = settings.max_connections.min(Semaphore::MAX_PERMITS);
         Self {
+            backends: Backends::new(&settings),
             settings,
-            pool: Arc::default(),
-            http2_protected: Http2Pool::default(),
-            http2_streamed: Http2Pool::default(),
-            prefers_http1: AtomicBool::new(false),
+            uploads: Arc::default(),
             permits: Arc::new(Semaphore::new(limit)),
             event_stream_drain_permits: Arc::new(Semaphore::new(limit)),
             drain_permits: Arc::new(Semaphore::new(limit)),
@@ -313,11 +323,12 @@ impl Upstream {
 
     /// Waits for unfinished uploads, which occur when the upstream responds before it has read the whole request body.
     pub async fn wait_for_uploads(&self) {
-        self.pool.pending_uploads.close();
-        self.pool.pending_uploads.wait().await;
+        self.uploads.pending.close();
+        self.uploads.pending.wait().await;
     }
 
-    /// Returns a connection for one request, reusing a pooled one or connecting within `connect_timeout`.
+    /// Returns a connection to the next address in turn, reusing a pooled one or connecting within `connect_timeout`.
+    /// If that address is unreachable, tries the others.
     pub async fn checkout(&self, freshness: Freshness, purpose: Purpose) -> Result<Connection, ConnectError> {
         let started = Instant::now();
         let max_idle = match freshness {
@@ -325,86 +336,65 @@ impl Upstream {
             Freshness::Recent => Some(self.settings.idle_reuse),
             Freshness::New => None,
         };
-        if let Some(connection) = max_idle.and_then(|max_idle| self.take_idle(purpose, started, max_idle)) {
-            return Ok(connection);
+        let first = self.backends.next(started);
+        if let (Some(backend), Some(max_idle)) = (&first, max_idle)
+            && !backend.is_down()
+            && let Some(inner) = backend.take_idle(purpose, started, max_idle)
+        {
+            return Ok(Connection { inner, reused: true, backend: Arc::clone(backend) });
         }
-        let deadline = tokio::time::Instant::from_std(started) + self.settings.connect_timeout;
         // Boxed to keep this future small: most requests reuse a connection.
-        let connecting = Box::pin(self.connect(purpose, started, max_idle, deadline));
-        tokio::time::timeout_at(deadline, connecting).await.unwrap_or(Err(ConnectError::ConnectTimeout))
+        Box::pin(self.connect(first, purpose, started, max_idle)).await
     }
 
-    /// Returns a pooled connection that has been idle for at most `max_idle`.
-    fn take_idle(&self, purpose: Purpose, now: Instant, max_idle: Duration) -> Option<Connection> {
-        let (http1, http2) = self.allowed_versions(purpose);
-        let stream = if http2 { self.http2_pool(purpose).take(now, max_idle, None) } else { None };
-        let inner = match stream {
-            Some(stream) => ConnectionKind::Http2(stream),
-            None if http1 => {
-                ConnectionKind::Http1(Box::new(Http1Checkout::new(self.pool.take(now, max_idle)?, &self.pool)))
-            }
-            None => return None,
-        };
-        Some(Connection { inner, reused: true })
+    /// Opens a new connection to `backend` only, for a request that may already have reached it.
+    pub async fn reconnect(&self, backend: &Arc<Backend>, purpose: Purpose) -> Result<Connection, ConnectError> {
+        let connecting = backend.connect(&self.settings, &self.uploads, purpose, Instant::now(), None);
+        let inner =
+            timeout(self.settings.connect_timeout, connecting).await.or(Err(ConnectError::ConnectTimeout))??;
+        Ok(Connection { inner, reused: false, backend: Arc::clone(backend) })
     }
 
-    fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
-        if purpose == Purpose::Protected { &self.http2_protected } else { &self.http2_streamed }
-    }
-
-    /// Opens a connection, or shares an HTTP/2 connection that another task is opening. `max_idle` is `None` if the
-    /// connection must be new.
+    /// Tries each address until one provides a connection, starting with `first`. Connecting sends no request bytes.
     async fn connect(
         &self,
+        first: Option<Arc<Backend>>,
         purpose: Purpose,
         started: Instant,
         max_idle: Option<Duration>,
-        deadline: tokio::time::Instant,
     ) -> Result<Connection, ConnectError> {
-        let http2_pool = self.http2_pool(purpose);
-        let (http1, http2) = self.allowed_versions(purpose);
-        // When HTTP/2 is expected, connect one at a time so that concurrent requests share a connection.
-        let _connect_guard = if http2 && !(http1 && self.prefers_http1.load(Relaxed)) {
-            let guard = http2_pool.connect_lock.lock().await;
-            // A connection opened while this task waited for the lock counts as new.
-            let created_after = max_idle.is_none().then_some(started);
-            if let Some(stream) = http2_pool.take(Instant::now(), max_idle.unwrap_or(pool::IDLE_TIMEOUT), created_after)
-            {
-                return Ok(Connection { inner: ConnectionKind::Http2(stream), reused: false });
+        let deadline = tokio::time::Instant::from_std(started) + self.settings.connect_timeout;
+        let candidates = timeout_at(deadline, self.backends.candidates(first.as_ref())).await;
+        let candidates = candidates.unwrap_or(Err(ConnectError::ConnectTimeout))?;
+        let mut failure = None;
+        for (index, backend) in candidates.iter().enumerate() {
+            let left = deadline.saturating_duration_since(tokio::time::Instant::now());
+            if left.is_zero() {
+                break;
             }
-            // If the previous lock holder negotiated HTTP/1.1, unlock so that the other tasks connect in parallel.
-            Some(guard).filter(|_| !(http1 && self.prefers_http1.load(Relaxed)))
-        } else {
-            None
-        };
-        let alpn: &[&[u8]] = match (http1, http2) {
-            (true, true) => &[tls::ALPN_H2, tls::ALPN_H1],
-            (false, true) => &[tls::ALPN_H2],
-            (_, false) => &[tls::ALPN_H1],
-        };
-        let ConnectedSocket { socket, negotiated_http2 } = connect::dial(&self.settings, alpn, deadline).await?;
-        let encrypted = matches!(self.settings.target, Target::Tls { .. });
-        let inner = if negotiated_http2 || (http2 && !encrypted) {
-            self.prefers_http1.store(false, Relaxed);
-            ConnectionKind::Http2(http2_pool.put(Http2Connection::handshake(socket).await?))
-        } else if http1 {
-            self.prefers_http1.fetch_or(http2, Relaxed);
-            let connection = connect::handshake_http1(socket).await?;
-            ConnectionKind::Http1(Box::new(Http1Checkout::new(connection, &self.pool)))
-        } else {
-            return Err(ConnectError::NotHttp2);
-        };
-        Ok(Connection { inner, reused: false })
-    }
-
-    /// Returns whether HTTP/1.1 and HTTP/2, in that order, are allowed for `purpose`.
-    fn allowed_versions(&self, purpose: Purpose) -> (bool, bool) {
-        let encrypted = matches!(self.settings.target, Target::Tls { .. });
-        match self.settings.http {
-            HttpVersion::Http1 => (true, false),
-            HttpVersion::Http2 => (false, true),
-            HttpVersion::Auto => (true, encrypted && purpose != Purpose::Upgrade),
+            // Only a new connection shows that an address has recovered.
+            let is_retry = index == 0 && first.is_some() && backend.is_down();
+            let max_idle = max_idle.filter(|_| !is_retry);
+            if let Some(inner) = max_idle.and_then(|max_idle| backend.take_idle(purpose, Instant::now(), max_idle)) {
+                return Ok(Connection { inner, reused: true, backend: Arc::clone(backend) });
+            }
+            // An unresponsive address must leave time for the next one, unless that is less likely to work.
+            let is_last_hope = candidates.get(index + 1).is_none_or(|next| next.is_down() && !backend.is_down());
+            let connecting = backend.connect(&self.settings, &self.uploads, purpose, started, max_idle);
+            let result = timeout(if is_last_hope { left } else { left / 2 }, connecting).await;
+            let result = result.unwrap_or(Err(ConnectError::ConnectTimeout));
+            // A sole address is never skipped.
+            if candidates.len() > 1 || backend.is_down() {
+                backend.record_attempt(result.as_ref().err(), Instant::now());
+            }
+            match result {
+                Ok(inner) => return Ok(Connection { inner, reused: false, backend: Arc::clone(backend) }),
+                // Any other error says more than a refusal, such as that of an unused IPv6 address.
+                Err(ConnectError::Connect(_)) if failure.is_some() => {}
+                Err(error) => failure = Some(error),
+            }
         }
+        Err(failure.unwrap_or(ConnectError::ConnectTimeout))
     }
 }
 
@@ -413,6 +403,12 @@ impl Connection {
     #[must_use]
     pub fn is_reused(&self) -> bool {
         self.reused
+    }
+
+    /// Returns the address that the connection leads to, for [`Upstream::reconnect`].
+    #[must_use]
+    pub fn backend(&self) -> &Arc<Backend> {
+        &self.backend
     }
 
     /// Attaches `permit`, which is held until the connection is available for reuse or closed.
@@ -445,9 +441,14 @@ impl Connection {
         self,
         request: impl Into<Box<Request<RequestBody>>>,
     ) -> impl Future<Output = Result<Response<UpstreamBody>, SendError>> {
-        let request = request.into();
+        let (Self { inner, backend, .. }, mut request) = (self, request.into());
+        if let Some(host) = &backend.host
+            && let Some(value) = request.headers_mut().get_mut(header::HOST)
+        {
+            value.clone_from(host);
+        }
         async move {
-            match self.inner {
+            match inner {
                 ConnectionKind::Http1(checkout) => checkout.send(request).await,
                 ConnectionKind::Http2(stream) => stream.send(request).await,
             }

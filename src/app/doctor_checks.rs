@@ -35,18 +35,18 @@ pub async fn run_checks(settings: &Settings) -> Vec<Finding> {
     results
 }
 
+/// Connects to each URL, and reports the first that is unreachable.
 async fn check_upstream(settings: &Settings) -> Finding {
-    let started = Instant::now();
-    match upstream::check_connectivity(&settings.upstream).await {
-        Ok(()) => {
-            let message = format!("connected in {:.1} ms", started.elapsed().as_secs_f64() * 1000.0);
-            Finding::ok("upstream", message)
-        }
-        Err(error) => {
+    let (started, targets) = (Instant::now(), &settings.upstream.targets);
+    for target in targets {
+        let one = upstream::Settings { targets: vec![target.clone()], ..settings.upstream.clone() };
+        if let Err(error) = upstream::check_connectivity(&one).await {
+            let message = if targets.len() > 1 { format!("{target}: {error}") } else { error.to_string() };
             let remedy = "check upstream.url and that your API is running; clients get 502 while it is unreachable";
-            Finding::problem(CheckStatus::Unreachable, "upstream", error.to_string(), remedy)
+            return Finding::problem(CheckStatus::Unreachable, "upstream", message, remedy);
         }
     }
+    Finding::ok("upstream", format!("connected in {:.1} ms", started.elapsed().as_secs_f64() * 1000.0))
 }
 
 fn check_certificate(role: CertificateRole, validity: Validity, now: i64) -> Finding {

@@ -28,6 +28,8 @@ pub(super) struct Args {
 
     /// Proxy to this API without a configuration file: http://HOST:PORT, https://HOST:PORT or unix:PATH (upstream.url)
     ///
+    /// To spread requests over several instances, separate their URLs with commas.
+    ///
     /// In this mode, requests without credentials count as one caller (anonymous = "share"). With a configuration file,
     /// they are rejected by default if they have a key.
     #[arg(long, value_name = "URL")]

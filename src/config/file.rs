@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::{
+    comma_list::allow_string,
     cors_section::Cors,
     jwt_section::Jwt,
     route_section::{Route, Rules},
@@ -77,7 +78,7 @@ pub(super) struct Server {
     pub(super) tls: ServerTls,
     /// Networks allowed to set `Forwarded`, `X-Forwarded-*` and `trusted-header:NAME` headers. These headers are
     /// removed from all other requests. Example: `"10.0.0.0/8"`. Peers on a Unix socket are always trusted.
-    #[schemars(extend("default" = []))]
+    #[schemars(extend("default" = []), transform = allow_string)]
     pub(super) trusted_proxies: List<IpNet>,
     /// Maximum concurrent client connections. Further connections wait to be accepted.
     #[schemars(extend("default" = 10000))]
@@ -110,9 +111,10 @@ pub(super) struct Server {
 /// The `[upstream]` section: the API that requests are forwarded to.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Upstream {
-    /// Address of the API: `http://HOST:PORT`, `https://HOST:PORT` or `unix:PATH`. Paths are not rewritten.
-    #[schemars(required)]
-    pub(super) url: Option<Located<Target>>,
+    /// Address of the API: `http://HOST:PORT`, `https://HOST:PORT` or `unix:PATH`. Paths are not rewritten. With a list,
+    /// requests are spread over all URLs and their DNS addresses.
+    #[schemars(required, transform = allow_string)]
+    pub(super) url: Option<List<Target>>,
     /// HTTP version: `auto` (negotiated over TLS, otherwise 1.1), `1.1`, or `2` (with or without TLS).
     #[schemars(extend("default" = "auto"))]
     pub(super) http: Located<HttpVersion>,

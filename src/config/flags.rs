@@ -5,6 +5,7 @@ use std::path::Path;
 use http::Method;
 
 use super::{
+    comma_list,
     de::default_file,
     diagnostic::Diagnostics,
     interpolate::Env,
@@ -13,7 +14,7 @@ use super::{
     settings::LoadedConfig,
     types::strings::ValidRouteName,
     validate::validate,
-    value::{FromText, Located, NO_SPAN, ParseError, Span, parse_value},
+    value::{FromText, List, Located, NO_SPAN, ParseError, Span, parse_value},
 };
 use crate::{admin::token_file, idempotency::policy::Anonymous, routes::PathTemplate};
 
@@ -46,7 +47,7 @@ pub fn from_flags(
 
     let mut report = Report::new("command line", &flags.text);
     let mut file = default_file();
-    file.upstream.url = flags.parse(upstream, &mut report);
+    file.upstream.url = flags.parse_list(upstream, &mut report);
     flags.parse_into(listen, &mut file.server.listen, &mut report);
     flags.parse_into(admin, &mut file.admin.listen, &mut report);
     flags.parse_into(store, &mut file.store.url, &mut report);
@@ -100,6 +101,12 @@ impl FlagText {
     fn parse<T: FromText>(&self, span: Span, report: &mut Report) -> Option<Located<T>> {
         let value = parse_value(&self.text[span.clone()], Some(span.clone()));
         value.map(|value| Located::new(value, span)).map_err(|error| report.value_error(error)).ok()
+    }
+
+    fn parse_list<T: FromText>(&self, span: Span, report: &mut Report) -> Option<List<T>> {
+        let parse = |text| parse_value(text, Some(span.clone())).map(|value| Located::new(value, span.clone()));
+        let list = comma_list::split(&self.text[span.clone()]).map(parse).collect::<Result<_, _>>();
+        list.map(|list| Located::new(list, span)).map_err(|error| report.value_error(error)).ok()
     }
 
     fn parse_into<T: FromText>(&self, span: Option<Span>, into: &mut Located<T>, report: &mut Report) {

@@ -93,7 +93,7 @@ fn minimal_config_has_documented_defaults() {
     assert_eq!(proxy.store_timeout, Duration::from_millis(250));
 
     let upstream = &settings.upstream;
-    assert_eq!(upstream.target, upstream::Target::Tcp { host: "127.0.0.1".to_owned(), port: 9000 });
+    assert_eq!(upstream.targets, [upstream::Target::Tcp { host: "127.0.0.1".to_owned(), port: 9000 }]);
     assert_eq!(
         [upstream.connect_timeout, upstream.response_timeout, upstream.max_execution, upstream.idle_reuse],
         [seconds(2), seconds(60), seconds(900), seconds(2)]
@@ -241,7 +241,7 @@ outcome = { store = ["${S:-404}"] }
 "#;
     let settings = parse(text, "a", Path::new(""), &env).unwrap().settings;
     assert_eq!(settings.proxy.max_connections, 7);
-    assert_eq!(settings.upstream.target, upstream::Target::Tcp { host: "localhost".to_owned(), port: 9001 });
+    assert_eq!(settings.upstream.targets, [upstream::Target::Tcp { host: "localhost".to_owned(), port: 9001 }]);
     assert!(settings.store.allow_eviction);
     let policy = &settings.routes.defaults.policy;
     assert_eq!(policy.key.pattern.as_ref().unwrap().source(), "^[a-z]+$");
@@ -265,7 +265,7 @@ url = "redis+unix:redis.sock"
 "#;
     let settings = settings(text);
     assert_eq!(settings.proxy.listen, ListenAddress::Unix("/etc/oncegate/proxy.sock".into()));
-    assert_eq!(settings.upstream.target, upstream::Target::Unix("/etc/oncegate/../app.sock".into()));
+    assert_eq!(settings.upstream.targets, [upstream::Target::Unix("/etc/oncegate/../app.sock".into())]);
     let Location::Redis(address) = settings.store.location else { panic!("Redis") };
     assert_eq!(address.endpoint, RedisEndpoint::Unix("/etc/oncegate/redis.sock".into()));
     let absolute = self::settings(&with_upstream("[store]\nurl = \"file:/var/lib/a.db\""));

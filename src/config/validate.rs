@@ -64,9 +64,9 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, report: &mut Report) -> Op
         index: file.routes.len(),
     };
     let routes = resolve_routes(file, report);
-    let authority = upstream.as_ref().map(|upstream| upstream.target.authority()).unwrap_or_default();
+    let authority = upstream.as_ref().map(upstream::Settings::authority).unwrap_or_default();
     let listen = resolve_listen(&server.listen.value, base_dir);
-    check_addresses(&listen, upstream.as_ref().map(|upstream| &upstream.target), file, report);
+    check_addresses(&listen, upstream.as_ref().map_or(&[], |upstream| &upstream.targets), file, report);
     let store_settings = store_section::resolve(store, base_dir, report);
     let jwt_source = file.scope_sources().find(|source| matches!(source.value, ScopeSource::Jwt(_)));
     let jwt = jwt_source.and_then(|source| jwt_section::resolve(jwt, source, base_dir, report));
@@ -173,11 +173,17 @@ fn resolve_upstream(section: &file::Upstream, base_dir: &Path, report: &mut Repo
         let hint = "`max_execution` limits the whole request; increase it or shorten `response_timeout`";
         report.error(span, message).hint(hint);
     }
-    let target = match &section.url.as_ref()?.value {
+    let urls = section.url.as_ref()?;
+    if urls.value.is_empty() {
+        report.error(urls.span.clone(), "`upstream.url` is empty").hint("for example `http://127.0.0.1:9000`");
+        return None;
+    }
+    let resolve_path = |url: &Located<Target>| match &url.value {
         target @ (Target::Tcp { .. } | Target::Tls { .. }) => target.clone(),
         Target::Unix(path) => Target::Unix(base_dir.join(path)),
     };
-    let tls = if matches!(target, Target::Tls { .. }) {
+    let targets = distinct(urls.value.iter().map(resolve_path).collect::<Vec<_>>().iter());
+    let tls = if targets.iter().any(|target| matches!(target, Target::Tls { .. })) {
         Some(section.tls.build_client("upstream.tls", base_dir, report)?)
     } else {
         if let Some(span) = section.tls.first_set_span() {
@@ -187,7 +193,7 @@ fn resolve_upstream(section: &file::Upstream, base_dir: &Path, report: &mut Repo
         None
     };
     Some(upstream::Settings {
-        target,
+        targets,
         http: section.http.value,
         tls,
         connect_timeout: section.connect_timeout.value.0,
@@ -201,34 +207,30 @@ fn resolve_upstream(section: &file::Upstream, base_dir: &Path, report: &mut Repo
 }
 
 /// Reports an admin or upstream address that equals `server.listen`.
-fn check_addresses(listen: &ListenAddress, target: Option<&Target>, file: &ConfigFile, report: &mut Report) {
+fn check_addresses(listen: &ListenAddress, targets: &[Target], file: &ConfigFile, report: &mut Report) {
     let ConfigFile { server, upstream, admin, .. } = file;
     if report.is_invalid(&server.listen) || report.is_invalid(&admin.listen) {
         return;
     }
-    let ListenAddress::Tcp(listen_address) = listen else {
-        if let (ListenAddress::Unix(listen_address), Some(Target::Unix(upstream_address))) = (listen, target)
-            && listen_address == upstream_address
-        {
-            report_loop(upstream, report);
-        }
-        return;
-    };
-    if admin.listen.value.0.as_ref() == Some(listen_address) && !listen_address.ends_with(":0") {
+    if let ListenAddress::Tcp(listen_address) = listen
+        && admin.listen.value.0.as_ref() == Some(listen_address)
+        && !listen_address.ends_with(":0")
+    {
         let span = admin.listen.span.clone().or_else(|| server.listen.span.clone());
         report.error(span, format!("`server.listen` and `admin.listen` are both {listen_address}"));
     }
-    if let Some(Target::Tcp { host, port } | Target::Tls { host, port }) = target {
-        let upstream_address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-        if upstream_address.eq_ignore_ascii_case(listen_address) {
-            report_loop(upstream, report);
+    let is_listener = |target: &Target| match (listen, target) {
+        (ListenAddress::Unix(listen), Target::Unix(path)) => listen == path,
+        (ListenAddress::Tcp(listen), Target::Tcp { host, port } | Target::Tls { host, port }) => {
+            let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+            address.eq_ignore_ascii_case(listen)
         }
+        (ListenAddress::Unix(_) | ListenAddress::Tcp(_), _) => false,
+    };
+    if targets.iter().any(is_listener) {
+        let span = upstream.url.as_ref().and_then(|url| url.span.clone());
+        report.error(span, "`upstream.url` equals `server.listen`: oncegate would forward requests to itself");
     }
-}
-
-fn report_loop(upstream: &file::Upstream, report: &mut Report) {
-    let span = upstream.url.as_ref().and_then(|url| url.span.clone());
-    report.error(span, "`upstream.url` equals `server.listen`: oncegate would forward requests to itself");
 }
 
 fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> {

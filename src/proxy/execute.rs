@@ -157,7 +157,7 @@ impl Execution {
             guard,
             outgoing,
             max_response_body: self.route.policy.max_response_body,
-            span: self.parent_span.start_upstream(&self.method, || self.config.upstream.settings().target.address()),
+            span: self.parent_span.start_upstream(&self.method, || self.config.upstream.settings().address()),
             execution_deadline: None,
             permit: None,
         };

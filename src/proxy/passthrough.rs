@@ -115,8 +115,7 @@ pub(super) fn call_upstream<'a>(
     is_bypass: bool,
     access: &'a mut AccessLog,
 ) -> impl Future<Output = (Response<Body>, ForwardOutcome)> + Send + 'a {
-    let span =
-        access.span.as_parent().start_upstream(&head.method, || context.config.upstream.settings().target.address());
+    let span = access.span.as_parent().start_upstream(&head.method, || context.config.upstream.settings().address());
     span.inject_headers(&mut head.headers);
     let upload = Arc::new(UploadProgress::now());
     let body = TrackedUpload { body, upload: Arc::clone(&upload) }.boxed_unsync();
@@ -226,7 +225,7 @@ async fn send_tracked(
             return Err(ForwardError::connect_failed(error));
         }
     };
-    let reused = connection.is_reused();
+    let (reused, backend) = (connection.is_reused(), Arc::clone(connection.backend()));
     if !request.body().is_end_stream() {
         upload.track_connection(&connection);
     }
@@ -249,9 +248,12 @@ async fn send_tracked(
     let state = error.state;
     // Boxed to keep this rare path out of the request future.
     Box::pin(async {
-        let connection = upstream
-            .checkout(Freshness::New, purpose)
-            .await
+        // Only a request that the upstream has not processed moves to another address.
+        let connection = match state {
+            SendState::NeverWritten | SendState::Refused => upstream.checkout(Freshness::New, purpose).await,
+            SendState::HeadIncomplete | SendState::ResponseLost => upstream.reconnect(&backend, purpose).await,
+        };
+        let connection = connection
             .map(attach_permit)
             .map_err(|error| ForwardError { state, ..ForwardError::connect_failed(error) })?;
         upload.track_connection(&connection);

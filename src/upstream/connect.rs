@@ -1,20 +1,20 @@
-//! Opens upstream connections: DNS lookup, TCP or Unix socket connect, and the TLS and HTTP/1.1 handshakes.
+//! Opens upstream connections: TCP or Unix socket connect, and the TLS and HTTP/1.1 handshakes.
 //!
 //! None of these steps sends request bytes (TCP Fast Open and TLS early data are not used), so a failure here proves
 //! that the request was not executed.
 
-use std::{io, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::{
-    net::{TcpStream, UnixStream, lookup_host},
-    time::{Instant, sleep, timeout_at},
+    net::{TcpStream, UnixStream},
+    time::sleep,
 };
 
 use super::{
-    ConnectError, Settings, Target,
-    http1::{Http1Connection, tracked_io::WriteTracker},
+    Backend, ConnectError, Settings, Target,
+    http1::{Http1Connection, Uploads, tracked_io::WriteTracker},
     socket::{Socket, limit_unsent_bytes},
 };
 use crate::tls;
@@ -39,21 +39,23 @@ pub(super) struct ConnectedSocket {
     pub(super) negotiated_http2: bool,
 }
 
-/// Connects to the upstream. For a TLS target, also performs the handshake, offering the `alpn` protocols.
+/// Connects to `backend`. For a TLS target, also performs the handshake, offering the `alpn` protocols.
 pub(super) async fn dial(
+    backend: &Backend,
     settings: &Settings,
     alpn: &[&[u8]],
-    deadline: Instant,
 ) -> Result<ConnectedSocket, ConnectError> {
-    let Target::Tls { host, port } = &settings.target else {
-        let socket = connect_plaintext(&settings.target, deadline).await?;
-        return Ok(ConnectedSocket { socket, negotiated_http2: false });
+    let plaintext = |socket| ConnectedSocket { socket, negotiated_http2: false };
+    let stream = match (&backend.target, backend.address) {
+        (Target::Unix(path), _) => return connect_unix(path).await.map(plaintext),
+        (_, address) => TcpStream::connect(address.as_slice()).await.map_err(ConnectError::Connect)?,
     };
+    set_socket_options(&stream);
+    let Target::Tls { host, .. } = &backend.target else { return Ok(plaintext(Socket::Tcp(stream))) };
     // Configuration validation always sets `tls` for an https URL.
     let Some(client) = &settings.tls else {
         return Err(ConnectError::Tls("upstream.tls is not configured".to_owned()));
     };
-    let stream = connect_tcp(host, *port, deadline).await?;
     let stream = client.connect_with(host, stream, alpn).await.map_err(|error| {
         ConnectError::Tls(tls::explain_error(&error, "upstream.tls").unwrap_or_else(|| error.to_string()))
     })?;
@@ -62,7 +64,7 @@ pub(super) async fn dial(
 }
 
 /// Starts an HTTP/1.1 client on `socket` and spawns the task that drives it.
-pub(super) async fn handshake_http1(socket: Socket) -> Result<Http1Connection, ConnectError> {
+pub(super) async fn handshake_http1(socket: Socket, uploads: &Arc<Uploads>) -> Result<Http1Connection, ConnectError> {
     let (tracker, tracked_io) = WriteTracker::new(socket);
     let (sender, connection) = http1::Builder::new()
         .preserve_header_case(true)
@@ -79,42 +81,17 @@ pub(super) async fn handshake_http1(socket: Socket) -> Result<Http1Connection, C
             tracing::debug!(%error, "upstream HTTP/1.1 connection failed");
         }
     });
-    Ok(Http1Connection::new(sender, task, tracker))
+    Ok(Http1Connection::new(sender, task, tracker, Arc::clone(uploads)))
 }
 
-async fn connect_plaintext(target: &Target, deadline: Instant) -> Result<Socket, ConnectError> {
-    match target {
-        Target::Tcp { host, port } | Target::Tls { host, port } => {
-            connect_tcp(host, *port, deadline).await.map(Socket::Tcp)
-        }
-        Target::Unix(path) => loop {
-            match UnixStream::connect(path).await {
-                Ok(stream) => return Ok(Socket::Unix(stream)),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_RETRY_DELAY).await,
-                Err(error) => return Err(ConnectError::Connect(error)),
-            }
-        },
-    }
-}
-
-async fn connect_tcp(host: &str, port: u16, deadline: Instant) -> Result<TcpStream, ConnectError> {
-    let addresses: Vec<_> = lookup_host((host, port)).await.map_err(ConnectError::Resolve)?.collect();
-    let mut failure =
-        ConnectError::Resolve(io::Error::new(io::ErrorKind::NotFound, "the DNS lookup returned no addresses"));
-    for (tried, address) in addresses.iter().enumerate() {
-        // Split the remaining time, so that one unresponsive address cannot use all of it.
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let attempt_timeout = remaining / u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
-        match timeout_at(Instant::now() + attempt_timeout, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => {
-                set_socket_options(&stream);
-                return Ok(stream);
-            }
-            Ok(Err(error)) => failure = ConnectError::Connect(error),
-            Err(_elapsed) => failure = ConnectError::ConnectTimeout,
+async fn connect_unix(path: &Path) -> Result<Socket, ConnectError> {
+    loop {
+        match UnixStream::connect(path).await {
+            Ok(stream) => return Ok(Socket::Unix(stream)),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_RETRY_DELAY).await,
+            Err(error) => return Err(ConnectError::Connect(error)),
         }
     }
-    Err(failure)
 }
 
 /// Sets the TCP latency, buffering and keepalive options. Errors are ignored because the connection works without these

@@ -389,7 +389,7 @@ fn connection_header(trailers: bool, upgrade: bool) -> Option<HeaderValue> {
 fn host_header(hop: &ClientHop<'_>, settings: &Settings) -> Result<HeaderValue, RewriteError> {
     let authority = match settings.host {
         HostPolicy::Preserve if !hop.authority.is_empty() => hop.authority.to_owned(),
-        HostPolicy::Preserve | HostPolicy::Upstream => settings.target.authority(),
+        HostPolicy::Preserve | HostPolicy::Upstream => settings.authority(),
     };
     header_value(authority.into_bytes())
 }

@@ -47,6 +47,16 @@ const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to check the progress of a request body that is still being sent after the upstream has responded.
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Uploads that outlast their response, over all addresses of the upstream.
+#[derive(Debug, Default)]
+pub(super) struct Uploads {
+    /// Request bodies still being sent after the upstream has already responded.
+    pub(super) pending: TaskTracker,
+    /// Connections whose request body was finished after the response. They stay open because the upstream may still be
+    /// processing the body.
+    lingering: TaskTracker,
+}
+
 /// An open HTTP/1.1 connection and the task that drives it.
 #[derive(Debug)]
 pub(super) struct Http1Connection {
@@ -59,6 +69,7 @@ pub(super) struct Http1Connection {
     after_response: AfterResponse,
     /// Index of the worker thread that runs `task`.
     worker: usize,
+    uploads: Arc<Uploads>,
 }
 
 /// The action to take on a connection when the response ends.
@@ -278,7 +289,12 @@ fn parse_keep_alive(headers: &HeaderMap) -> Option<Duration> {
 }
 
 impl Http1Connection {
-    pub(super) fn new(sender: SendRequest<TrackedBody>, task: JoinHandle<()>, tracker: Arc<WriteTracker>) -> Self {
+    pub(super) fn new(
+        sender: SendRequest<TrackedBody>,
+        task: JoinHandle<()>,
+        tracker: Arc<WriteTracker>,
+        uploads: Arc<Uploads>,
+    ) -> Self {
         Self {
             sender,
             task: Some(AbortOnDropHandle::new(task)),
@@ -286,6 +302,7 @@ impl Http1Connection {
             keep_alive: IDLE_TIMEOUT,
             after_response: AfterResponse::Close,
             worker: workers::current_index(),
+            uploads,
         }
     }
 
@@ -312,23 +329,22 @@ impl Http1Connection {
     /// Returns the connection to `pool` after a response. Closes it instead if it is not reusable, does not become
     /// ready in time, or the pool no longer exists.
     pub(super) fn recycle(mut self, pool: Weak<Pool>) {
-        let Some(live_pool) = pool.upgrade().filter(|_| !self.sender.is_closed()) else { return };
         match self.after_response {
+            _ if self.sender.is_closed() => {}
             AfterResponse::Close => {}
-            AfterResponse::Reuse if self.sender.is_ready() => self.return_to_pool(&live_pool),
+            AfterResponse::Reuse if self.sender.is_ready() => self.return_to_pool(&pool),
             // The body can end slightly before the connection task becomes ready.
             AfterResponse::Reuse => {
                 tokio::spawn(async move {
-                    if let (Ok(Ok(())), Some(pool)) =
-                        (timeout(READY_TIMEOUT, self.sender.ready()).await, pool.upgrade())
-                    {
+                    if let Ok(Ok(())) = timeout(READY_TIMEOUT, self.sender.ready()).await {
                         self.return_to_pool(&pool);
                     }
                 });
             }
             AfterResponse::FinishUpload => {
                 self.release_permit();
-                tokio::spawn(self.finish_upload(live_pool.pending_uploads.token(), live_pool.lingering.clone()));
+                let token = self.uploads.pending.token();
+                tokio::spawn(self.finish_upload(token));
             }
         }
     }
@@ -336,24 +352,25 @@ impl Http1Connection {
     /// Sends the rest of a request body after the upstream has already responded, for as long as the upstream keeps
     /// reading. Drops `upload_token` once everything is written. The connection is never reused, because the upstream
     /// may leave part of the body unread.
-    async fn finish_upload(self, upload_token: TaskTrackerToken, lingering: TaskTracker) {
+    async fn finish_upload(self, upload_token: TaskTrackerToken) {
         let (responded_at, progress) = (tokio::time::Instant::now(), WriteProgress::new(&self.tracker));
         let (mut upload_token, mut linger_token) = (Some(upload_token), None);
         // hyper has no notification for a fully written request, so poll. Stay connected afterwards: the upstream may
         // still be processing the request and could abort it on disconnect.
         while !self.sender.is_closed() && progress.last_write().max(responded_at).elapsed() < UPLOAD_STALL_TIMEOUT {
             if self.tracker.is_sent() && upload_token.take().is_some() {
-                if lingering.len() >= MAX_IDLE_CONNECTIONS {
+                if self.uploads.lingering.len() >= MAX_IDLE_CONNECTIONS {
                     return;
                 }
-                linger_token = Some(lingering.token());
+                linger_token = Some(self.uploads.lingering.token());
             }
             sleep(UPLOAD_POLL_INTERVAL).await;
         }
         drop((upload_token, linger_token));
     }
 
-    fn return_to_pool(self, pool: &Arc<Pool>) {
+    fn return_to_pool(self, pool: &Weak<Pool>) {
+        let Some(pool) = pool.upgrade() else { return };
         // Release the permit last, so that the request waiting for it finds this connection in the pool.
         let permit = self.tracker.take_permit();
         pool.put(self, Instant::now());

@@ -14,8 +14,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio_util::task::TaskTracker;
-
 use super::http1::Http1Connection;
 use crate::runtime::workers;
 
@@ -35,11 +33,6 @@ pub(super) struct Pool {
     idle: Mutex<VecDeque<IdleConnection>>,
     /// Only modified while `idle` is locked.
     sweeper_running: AtomicBool,
-    /// Request bodies still being sent after the upstream has already responded.
-    pub(super) pending_uploads: TaskTracker,
-    /// Connections whose request body was finished after the response. They stay open because the upstream may still be
-    /// processing the body.
-    pub(super) lingering: TaskTracker,
 }
 
 #[derive(Debug)]

@@ -19,7 +19,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn settings(target: Target) -> Settings {
     Settings {
-        target,
+        targets: vec![target],
         http: HttpVersion::Auto,
         tls: None,
         connect_timeout: TEST_TIMEOUT,
@@ -198,10 +198,14 @@ async fn body_text(response: Response<UpstreamBody>) -> String {
     latin1(&with_timeout(response.into_body().collect()).await.unwrap().to_bytes())
 }
 
+fn idle_count(upstream: &Upstream) -> usize {
+    upstream.backends.next(Instant::now()).unwrap().pool.len()
+}
+
 /// Waits until the pool holds at least `count` connections.
 async fn wait_for_idle(upstream: &Upstream, count: usize) {
     with_timeout(async {
-        while upstream.pool.len() < count {
+        while idle_count(upstream) < count {
             tokio::task::yield_now().await;
         }
     })

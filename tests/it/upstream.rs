@@ -1,5 +1,6 @@
 //! Upstream connections: HTTP/2, TLS, timeouts and failures.
 
+mod addresses;
 mod http2;
 mod outcomes;
 mod tls;

@@ -11,7 +11,7 @@ fn load(upstream: &str, require: &[&str]) -> Result<LoadedConfig, Diagnostics> {
 #[test]
 fn upstream_flag_alone_protects_post_and_patch() {
     let LoadedConfig { settings, warnings } = load("http://127.0.0.1:9000", &[]).unwrap();
-    assert_eq!(settings.upstream.target, Target::Tcp { host: "127.0.0.1".to_owned(), port: 9000 });
+    assert_eq!(settings.upstream.targets, [Target::Tcp { host: "127.0.0.1".to_owned(), port: 9000 }]);
     assert_eq!(settings.store.location, Location::File("oncegate.db".into()));
     assert_eq!(settings.proxy.listen, ListenAddress::Tcp("127.0.0.1:8080".to_owned()));
     let policy = &settings.routes.defaults.policy;
@@ -24,7 +24,7 @@ fn upstream_flag_alone_protects_post_and_patch() {
 fn flags_override_defaults() {
     let LoadedConfig { settings, .. } =
         from_flags("unix:/app.sock", Some("0.0.0.0:1"), Some("off"), Some("redis://redis/2"), &[], &|_| None).unwrap();
-    assert_eq!(settings.upstream.target, Target::Unix("/app.sock".into()));
+    assert_eq!(settings.upstream.targets, [Target::Unix("/app.sock".into())]);
     assert_eq!(settings.proxy.listen, ListenAddress::Tcp("0.0.0.0:1".to_owned()));
     assert_eq!(settings.admin.listen, None);
     assert!(matches!(settings.store.location, Location::Redis(address) if address.database == 2));

@@ -76,7 +76,7 @@ fn json_schema_matches_declarations() {
     assert_eq!(server["description"], "The listener for client requests.");
     assert_eq!(server["properties"]["max_connections"]["default"], 10000);
     assert_eq!(server["properties"]["max_connections"]["anyOf"][0]["maximum"], 1_000_000);
-    assert_eq!(server["properties"]["trusted_proxies"]["type"], "array");
+    assert_eq!(server["properties"]["trusted_proxies"]["anyOf"][1]["type"], "array");
     assert_eq!(schema["properties"]["upstream"]["required"], json!(["url"]));
     let defaults = &schema["properties"]["defaults"]["properties"];
     assert_eq!(defaults["mode"]["anyOf"][0]["enum"], json!(["enforce", "shadow", "off"]));

@@ -157,7 +157,7 @@ fn upstream_host_is_used_by_policy_or_as_fallback() {
         (Target::Unix(PathBuf::from("/run/app.sock")), "localhost"),
     ] {
         let mut case = Case::new();
-        case.settings.target = target;
+        case.settings.targets = vec![target];
         case.settings.host = HostPolicy::Upstream;
         assert_eq!(case.rewrite(&["host: api.test"]).headers["host"], expected);
         case.settings.host = HostPolicy::Preserve;

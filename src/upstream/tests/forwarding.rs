@@ -240,7 +240,7 @@ async fn accepted_upgrade_opens_tunnel() {
     assert_eq!(peer.read_until("ping").await, "ping");
     drop(tunnel);
     peer.wait_closed().await;
-    assert_eq!(fixture.upstream.pool.len(), 0);
+    assert_eq!(idle_count(&fixture.upstream), 0);
 }
 
 #[tokio::test]

@@ -155,7 +155,7 @@ async fn close_delimited_body_ends_at_eof() {
     });
     drop(peer);
     assert_eq!(body_text(response.unwrap()).await, "all of it");
-    assert_eq!(fixture.upstream.pool.len(), 0);
+    assert_eq!(idle_count(&fixture.upstream), 0);
 }
 
 #[tokio::test]
@@ -171,7 +171,7 @@ async fn truncated_body_is_an_error() {
         let mut body = response.unwrap().into_body();
         assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "half");
         assert!(body.frame().await.unwrap().is_err(), "{head}");
-        assert_eq!(fixture.upstream.pool.len(), 0);
+        assert_eq!(idle_count(&fixture.upstream), 0);
     }
 }
 
@@ -185,7 +185,7 @@ async fn dropping_unread_body_closes_connection() {
     });
     drop(response);
     peer.wait_closed().await;
-    assert_eq!(fixture.upstream.pool.len(), 0);
+    assert_eq!(idle_count(&fixture.upstream), 0);
 }
 
 #[tokio::test]
@@ -200,7 +200,7 @@ async fn early_response_closes_connection() {
     });
     assert_eq!(body_text(response.unwrap()).await, "ok");
     peer.wait_closed().await;
-    assert_eq!(fixture.upstream.pool.len(), 0);
+    assert_eq!(idle_count(&fixture.upstream), 0);
     drop(body);
 }
 
@@ -267,7 +267,7 @@ async fn sweeper_closes_idle_connections() {
     tokio::time::advance(pool::IDLE_TIMEOUT + Duration::from_secs(1)).await;
     tokio::time::resume();
     peer.wait_closed().await;
-    assert_eq!(fixture.upstream.pool.len(), 0);
+    assert_eq!(idle_count(&fixture.upstream), 0);
 }
 
 #[tokio::test]
@@ -276,7 +276,7 @@ async fn new_checkout_bypasses_pool() {
     let _peer = fixture.add_pooled_connection().await;
     let connection = fixture.upstream.checkout(Freshness::New, Purpose::Streamed).await.unwrap();
     assert!(!connection.is_reused());
-    assert_eq!(fixture.upstream.pool.len(), 1);
+    assert_eq!(idle_count(&fixture.upstream), 1);
 }
 
 #[tokio::test]

@@ -216,11 +216,11 @@ async fn early_response_is_returned_despite_write_error() {
     let fixture = UnixFixture::new();
     let (connection, peer) = fixture.connect().await;
     assert_upload_rejected(connection, peer).await;
-    assert_eq!(fixture.upstream.pool.len(), 0);
+    assert_eq!(idle_count(&fixture.upstream), 0);
     let fixture = TcpFixture::new().await;
     let (connection, peer) = fixture.connect().await;
     assert_upload_rejected(connection, peer).await;
-    assert_eq!(fixture.upstream.pool.len(), 0);
+    assert_eq!(idle_count(&fixture.upstream), 0);
 }
 
 #[tokio::test]

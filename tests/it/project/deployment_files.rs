@@ -104,7 +104,7 @@ fn sidecar_environment_matches_sidecar_config() {
     // The API listens on the configured upstream address, which is loopback only.
     let api = &list(&pod(&deployment)["containers"])[0];
     let api_listens = api_address(api);
-    match &loaded.settings.upstream.target {
+    match &loaded.settings.upstream.targets[0] {
         Target::Tcp { host, port } | Target::Tls { host, port } => {
             assert_eq!((host.clone(), port.to_string()), api_listens)
         }

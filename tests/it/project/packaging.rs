@@ -296,7 +296,7 @@ fn compose_exposes_only_the_proxy() {
     );
     let api_environment = environment(api);
     assert_eq!(api_environment["HOST"], "127.0.0.1", "the API is reachable from outside its pod");
-    match &loaded.settings.upstream.target {
+    match &loaded.settings.upstream.targets[0] {
         Target::Tcp { host, port } | Target::Tls { host, port } => {
             assert_eq!((host, port.to_string()), (&api_environment["HOST"], api_environment["PORT"].clone()));
         }

@@ -1,0 +1,209 @@
+//! The current addresses of `upstream.url`, and the order in which requests use them.
+//!
+//! A background task looks up each host name. Connections belong to an address, so one that disappears from DNS gets no
+//! further request, however busy its connections are.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use arc_swap::ArcSwap;
+use tokio::{net::lookup_host, sync::watch};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Backend, ConnectError, Settings, Target};
+
+/// The time between DNS lookups. The system resolver does not report a record's TTL.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time before a failed lookup is repeated.
+const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How long addresses outlive failing lookups. A DNS outage and a deleted name cannot be told apart.
+const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(super) struct Backends {
+    table: Arc<Table>,
+    turn: AtomicUsize,
+    lookups: Vec<AbortOnDropHandle<()>>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    backends: ArcSwap<Vec<Arc<Backend>>>,
+    /// For each name that has been looked up, the error of its last lookup.
+    errors: watch::Sender<Vec<(Target, Option<String>)>>,
+}
+
+impl Backends {
+    /// Starts a lookup task for each host name, which requires a runtime.
+    pub(super) fn new(settings: &Settings) -> Self {
+        let (mut fixed, mut names) = (Vec::new(), Vec::new());
+        for target in &settings.targets {
+            match target {
+                Target::Unix(_) => fixed.push(Backend::new(target, None, settings)),
+                Target::Tcp { host, port } | Target::Tls { host, port } => match host.parse::<IpAddr>() {
+                    Ok(ip) => fixed.push(Backend::new(target, Some((ip, *port).into()), settings)),
+                    Err(_) => names.push((target.clone(), (host.clone(), *port))),
+                },
+            }
+        }
+        let table = Arc::new(Table { backends: ArcSwap::from_pointee(fixed), ..Table::default() });
+        let lookups = names.into_iter().map(|(target, name)| {
+            let lookup = move || lookup_host(name.clone());
+            AbortOnDropHandle::new(tokio::spawn(Arc::clone(&table).follow(target, settings.clone(), lookup)))
+        });
+        Self { lookups: lookups.collect(), table, turn: AtomicUsize::new(0) }
+    }
+
+    /// Returns the next address in turn that is reachable or due for a retry.
+    pub(super) fn next(&self, now: Instant) -> Option<Arc<Backend>> {
+        let backends = self.table.backends.load();
+        if let [only] = backends.as_slice() {
+            return Some(Arc::clone(only));
+        }
+        let mut turns = (0..backends.len()).map(|_| &backends[self.turn.fetch_add(1, Relaxed) % backends.len()]);
+        turns.find(|backend| !backend.is_down() || backend.claim_retry(now)).cloned()
+    }
+
+    /// Returns all addresses in the order to try them: `first`, the reachable ones, then the others. If there is none
+    /// yet, waits for the first lookups.
+    pub(super) async fn candidates(&self, first: Option<&Arc<Backend>>) -> Result<Vec<Arc<Backend>>, ConnectError> {
+        let (Table { backends, errors }, names) = (&*self.table, self.lookups.len());
+        // The sender is alive, so waiting cannot fail.
+        let _ = errors.subscribe().wait_for(|errors| errors.len() == names || !backends.load().is_empty()).await;
+        let mut all = Vec::clone(&backends.load());
+        let Some(start) = self.turn.load(Relaxed).checked_rem(all.len()) else {
+            let error = errors.borrow().iter().find_map(|(_, error)| error.clone());
+            return Err(ConnectError::Resolve(error.unwrap_or_else(|| "no addresses".to_owned())));
+        };
+        all.rotate_left(start);
+        // The flags can change during the sort, so each is read once.
+        all.sort_by_cached_key(|backend| (first.is_none_or(|first| !Arc::ptr_eq(first, backend)), backend.is_down()));
+        Ok(all)
+    }
+}
+
+impl Table {
+    /// Keeps the addresses of `target` up to date.
+    async fn follow<F, A>(self: Arc<Self>, target: Target, settings: Settings, lookup: impl Fn() -> F)
+    where
+        F: Future<Output = io::Result<A>>,
+        A: Iterator<Item = SocketAddr>,
+    {
+        let (mut resolved_at, mut was_failing) = (tokio::time::Instant::now(), false);
+        loop {
+            let error = match lookup().await {
+                Ok(addresses) => {
+                    resolved_at = tokio::time::Instant::now();
+                    self.replace(&target, addresses.collect(), &settings);
+                    None
+                }
+                Err(error) => {
+                    if !was_failing {
+                        tracing::warn!(url = %target, %error, "cannot resolve a host in upstream.url");
+                    }
+                    if resolved_at.elapsed() >= MAX_ADDRESS_AGE {
+                        self.replace(&target, Vec::new(), &settings);
+                    }
+                    Some(error.to_string())
+                }
+            };
+            was_failing = error.is_some();
+            self.errors.send_modify(|errors| {
+                errors.retain(|(other, _)| *other != target);
+                errors.push((target.clone(), error));
+            });
+            tokio::time::sleep(if was_failing { LOOKUP_RETRY_DELAY } else { LOOKUP_INTERVAL }).await;
+        }
+    }
+
+    /// Sets the addresses of `target`. One that it already had keeps its connections.
+    fn replace(&self, target: &Target, addresses: Vec<SocketAddr>, settings: &Settings) {
+        self.backends.rcu(|backends| {
+            let mut backends = Vec::clone(backends);
+            backends.retain(|old| old.target != *target || addresses.iter().any(|&new| old.address == Some(new)));
+            for &address in &addresses {
+                if !backends.iter().any(|old| old.target == *target && old.address == Some(address)) {
+                    backends.push(Backend::new(target, Some(address), settings));
+                }
+            }
+            backends
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::upstream::tests::settings;
+
+    fn target(host: &str) -> Target {
+        Target::Tcp { host: host.to_owned(), port: 80 }
+    }
+
+    fn fixed(hosts: &[&str]) -> Backends {
+        Backends::new(&Settings { targets: hosts.iter().map(|host| target(host)).collect(), ..settings(target("")) })
+    }
+
+    /// Returns the last octet of the next `count` addresses.
+    fn turns(backends: &Backends, now: Instant, count: usize) -> String {
+        let next = || backends.next(now).map_or('-', |backend| backend.target.authority().pop().unwrap());
+        std::iter::repeat_with(next).take(count).collect()
+    }
+
+    #[test]
+    fn unreachable_address_is_skipped_with_growing_delays() {
+        let (backends, start) = (fixed(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]), Instant::now());
+        let first = backends.next(start).unwrap();
+        first.record_attempt(Some(&ConnectError::ConnectTimeout), start);
+        assert_eq!(turns(&backends, start, 6), "232323");
+        let retries = |second: &u64| turns(&backends, start + Duration::from_secs(*second), 6).matches('1').count();
+        let seconds: Vec<_> = (0..100).flat_map(|second| vec![second; retries(&second)]).collect();
+        assert_eq!(seconds, [1, 2, 4, 8, 16, 32, 62, 92]);
+        first.record_attempt(None, start);
+        assert_eq!(turns(&backends, start, 6).matches('1').count(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn addresses_follow_dns_and_outlive_a_short_outage() {
+        let (table, answer) = (Arc::new(Table::default()), Arc::new(Mutex::new(Some(vec![1, 2, 2]))));
+        let source = Arc::clone(&answer);
+        let lookup = move || {
+            let octets = source.lock().unwrap().clone().ok_or_else(|| io::Error::other("DNS is down"));
+            let addresses = |octets: Vec<u8>| octets.into_iter().map(|octet| SocketAddr::from(([10, 0, 0, octet], 80)));
+            std::future::ready(octets.map(addresses))
+        };
+        let task = tokio::spawn(Arc::clone(&table).follow(target("api"), settings(target("api")), lookup));
+        let backends = Backends { table, turn: AtomicUsize::new(0), lookups: vec![AbortOnDropHandle::new(task)] };
+        let names = |all: &[Arc<Backend>]| all.iter().map(ToString::to_string).collect::<Vec<_>>();
+
+        let before = backends.candidates(None).await.unwrap();
+        assert_eq!(names(&before), ["10.0.0.1:80", "10.0.0.2:80"]);
+        *answer.lock().unwrap() = Some(vec![3, 2]);
+        sleep(Duration::from_secs(6)).await;
+        let after = backends.candidates(None).await.unwrap();
+        assert_eq!(names(&after), ["10.0.0.2:80", "10.0.0.3:80"]);
+        assert!(Arc::ptr_eq(&before[1], &after[0]), "an unchanged address keeps its connections");
+
+        *answer.lock().unwrap() = None;
+        sleep(Duration::from_secs(25)).await;
+        assert_eq!(backends.candidates(None).await.unwrap().len(), 2);
+        sleep(Duration::from_secs(6)).await;
+        assert!(backends.candidates(None).await.unwrap_err().to_string().ends_with("DNS is down"));
+        *answer.lock().unwrap() = Some(vec![4]);
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(names(&backends.candidates(None).await.unwrap()), ["10.0.0.4:80"]);
+    }
+}

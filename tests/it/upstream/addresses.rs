@@ -1,0 +1,129 @@
+//! Several entries in `upstream.url`: spreading, failover, and which requests may move to another address.
+
+use crate::support::{
+    client::Req,
+    h2_upstream::FrameUpstream,
+    proxy::{Proxy, ProxyBuilder, run_cli},
+    tls::TestCa,
+    upstream::{BlackHole, Script, Upstream},
+};
+
+const SKIPPED: &str = "skipping an unreachable upstream address";
+
+fn builder(urls: &[String]) -> ProxyBuilder {
+    ProxyBuilder::new("").set("upstream", &format!("url = {urls:?}")).set("upstream", "idle_reuse = \"30s\"")
+}
+
+fn pay(proxy: &Proxy, prefix: &str, count: usize) {
+    for number in 0..count {
+        proxy.send(&Req::pay(&format!("{prefix}{number}"))).expect(201, "", "executed");
+    }
+}
+
+#[test]
+fn requests_are_spread_over_pooled_connections() {
+    let dir = tempfile::tempdir().unwrap();
+    let upstreams = [Upstream::payments(), Upstream::start_unix(dir.path().join("api.sock"), Script::pay())];
+    let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
+    pay(&proxy, "k", 26);
+    assert_eq!(upstreams.each_ref().map(Upstream::executions_total), [13, 13]);
+    assert!(upstreams.iter().all(|upstream| upstream.connections() < 13));
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    for _ in 0..4 {
+        proxy.send(&Req::get("/"));
+    }
+    assert_eq!(upstreams.each_ref().map(|upstream| upstream.requests().len()), [15, 15]);
+}
+
+#[test]
+fn http2_requests_are_spread_past_a_dead_address() {
+    let upstreams = [(); 2].map(|()| FrameUpstream::start(|writer, stream| writer.pay(stream)));
+    let dead = Upstream::payments();
+    dead.stop();
+    let proxy = builder(&[upstreams[0].url(), upstreams[1].url()]).set("upstream", "http = \"2\"").start();
+    pay(&proxy, "k", 10);
+    assert_eq!(upstreams.each_ref().map(|upstream| (upstream.executions(), upstream.connections())), [(5, 1); 2]);
+
+    let proxy = builder(&[dead.url(), upstreams[0].url()]).set("upstream", "http = \"2\"").start();
+    pay(&proxy, "k", 4);
+    assert_eq!(upstreams[0].executions(), 9);
+}
+
+#[test]
+fn stopped_instance_is_skipped_and_later_retried() {
+    let (first, second) = (Upstream::payments(), Upstream::payments());
+    let proxy = builder(&[first.url(), second.url()]).start();
+    pay(&proxy, "before", 2);
+    first.stop();
+    pay(&proxy, "during", 6);
+    assert_eq!((first.executions_total(), second.executions_total()), (1, 7));
+    assert!(proxy.wait_event(SKIPPED).to_string().contains(&first.address().to_string()));
+
+    first.restart();
+    let mut sent = 0;
+    proxy.wait_until("the first instance is used again", || {
+        sent += 1;
+        pay(&proxy, &format!("retry{sent}-"), 1);
+        first.executions_total() == 2
+    });
+    pay(&proxy, "after", 4);
+    assert_eq!((first.executions_total(), second.executions_total()), (4, 8 + sent));
+    proxy.wait_event("an upstream address is reachable again");
+    assert_eq!(proxy.log_count(SKIPPED), 1);
+}
+
+#[test]
+fn key_is_released_if_all_instances_are_down() {
+    let (first, second) = (Upstream::payments(), Upstream::payments());
+    let proxy = builder(&[first.url(), second.url()]).start();
+    first.stop();
+    second.stop();
+    proxy.send(&Req::pay("k")).expect(502, "upstream-unreachable", "not-executed");
+    // No delay applies, because there is no reachable address to prefer.
+    second.restart();
+    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    assert_eq!((first.executions_total(), second.executions_total()), (0, 1));
+
+    let doctor = run_cli(&["doctor", "--config", proxy.config.file().to_str().unwrap()]);
+    assert!(doctor.stdout.contains(&format!("{}: cannot connect", first.url())), "{doctor:?}");
+}
+
+#[test]
+fn connect_timeout_and_failed_handshake_move_the_request() {
+    let (ca, silent, working) = (TestCa::new(), BlackHole::open(), Upstream::payments());
+    ca.issue("other", "other.test");
+    let untrusted = Upstream::start_tls(ca.server_config("other", &[], false), Script::pay());
+    let tls = format!("tls = {{ ca = {:?} }}", ca.path("ca.crt"));
+    let proxy = builder(&[silent.url(), untrusted.https_url(), working.url()]).set("upstream", &tls);
+    pay(&proxy.set("upstream", "connect_timeout = \"4s\"").start(), "k", 1);
+    assert_eq!((untrusted.requests().len(), working.executions_total()), (0, 1));
+}
+
+#[test]
+fn sent_request_never_moves() {
+    let script = || {
+        Script::on_request(|exchange| match exchange.request.target.as_str() {
+            "/drop" => exchange.close(),
+            _ => exchange.pay(),
+        })
+    };
+    // A safe request that fails on a reused connection is sent once more, but to the same address.
+    for (request, attempts) in
+        [(Req::post("/drop").auth("a").key("k"), 1), (Req::post("/drop"), 1), (Req::get("/drop"), 2)]
+    {
+        let upstreams = [Upstream::start(script()), Upstream::start(script())];
+        let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
+        pay(&proxy, "warm", 2);
+        assert_eq!(proxy.send(&request).status, 502);
+        assert_eq!(upstreams.each_ref().map(|upstream| upstream.requests().len() - 1), [attempts, 0]);
+    }
+}
+
+#[test]
+fn upstream_host_is_that_of_the_chosen_url() {
+    let upstreams = [Upstream::payments(), Upstream::payments()];
+    pay(&builder(&upstreams.each_ref().map(Upstream::url)).set("upstream", "host = \"upstream\"").start(), "k", 2);
+    for upstream in &upstreams {
+        assert_eq!(upstream.last_request().headers("host"), [upstream.address().to_string()]);
+    }
+}
