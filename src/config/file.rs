@@ -131,8 +131,9 @@ pub(super) struct Upstream {
     #[schemars(extend("default" = "15m"))]
     pub(super) max_execution: Located<BoundedDuration<1>>,
     /// A pooled connection that has been idle for longer than this is not reused for a protected request. Keep it below
-    /// the upstream's keep-alive timeout.
-    #[schemars(extend("default" = "2s"))]
+    /// the upstream's keep-alive timeout. A `Keep-Alive: timeout=N` response header shortens it to N - 1 seconds, or to
+    /// half a second if N is 1.
+    #[schemars(extend("default" = "1s"))]
     pub(super) idle_reuse: Located<BoundedDuration<0>>,
     /// Maximum concurrent protected upstream requests, including those whose outcome is being written to the store.
     /// Further requests wait up to `connect_timeout`, then get 503.

@@ -96,7 +96,7 @@ fn minimal_config_has_documented_defaults() {
     assert_eq!(upstream.targets, [upstream::Target::Tcp { host: "127.0.0.1".to_owned(), port: 9000 }]);
     assert_eq!(
         [upstream.connect_timeout, upstream.response_timeout, upstream.max_execution, upstream.idle_reuse],
-        [seconds(2), seconds(60), seconds(900), seconds(2)]
+        [seconds(2), seconds(60), seconds(900), seconds(1)]
     );
     assert_eq!(upstream.max_connections, 256);
     assert_eq!(upstream.host, upstream::HostPolicy::Preserve);
