@@ -20,6 +20,8 @@ services:
     network_mode: "service:pod"
     environment:
       ONCEGATE_LISTEN: 0.0.0.0:8080
+      # Load balancers whose X-Forwarded-* headers are kept, separated by commas.
+      ONCEGATE_TRUSTED_PROXIES: ""
       ONCEGATE_UPSTREAM: http://127.0.0.1:9000
       ONCEGATE_STORE: "postgres://oncegate:${POSTGRES_PASSWORD:?set it in docker/.env}@postgres/oncegate"
       ONCEGATE_ADMIN_TOKEN_FILE: /var/lib/oncegate/oncegate.token

@@ -59,6 +59,8 @@ services:
     network_mode: "service:pod"
     environment:
       ONCEGATE_LISTEN: 0.0.0.0:8080
+      # Load balancers whose X-Forwarded-* headers are kept, separated by commas.
+      ONCEGATE_TRUSTED_PROXIES: ""
       ONCEGATE_UPSTREAM: http://127.0.0.1:9000
       ONCEGATE_STORE: redis://redis:6379/0
       # Unless you set a token, oncegate generates one in this file on its first start.

@@ -37,6 +37,10 @@ spec:
           env:
             - name: ONCEGATE_LISTEN
               value: 0.0.0.0:8080
+            # The networks of your ingress controller or load balancer, such as 10.0.8.0/24, separated by commas.
+            # X-Forwarded-* headers from other peers are dropped, so the API would see plain HTTP.
+            - name: ONCEGATE_TRUSTED_PROXIES
+              value: ""
             - name: ONCEGATE_UPSTREAM
               value: http://127.0.0.1:9000
             # On shutdown, fail readiness but keep serving until load balancers have removed this pod.

@@ -9,7 +9,11 @@
 //!
 //! `replay`, `response`, `error` and `problem` build the response for the client.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    path::PathBuf,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
 use tokio_util::task::TaskTracker;
@@ -133,6 +137,8 @@ pub struct ConfigSnapshot {
     route_metrics: Vec<Arc<RouteMetrics>>,
     /// The `forward-auth` cache. A reload discards it, because the upstream may have changed.
     identities: identity_cache::IdentityCache,
+    /// The warning about forwarding headers from an untrusted peer. It is logged again after a reload.
+    untrusted_peer_warning: Once,
 }
 
 impl ConfigSnapshot {
@@ -156,6 +162,7 @@ impl ConfigSnapshot {
             verifier,
             tracer,
             identities: identity_cache::IdentityCache::default(),
+            untrusted_peer_warning: Once::new(),
             route_metrics,
         }
     }

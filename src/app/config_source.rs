@@ -24,6 +24,8 @@ pub struct ConfigFlags {
     pub admin: Option<String>,
     /// `store.url`
     pub store: Option<String>,
+    /// `server.trusted_proxies`, separated by commas.
+    pub trusted_proxies: Option<String>,
     /// Routes that require a key, each written as `POST /path`.
     pub require: Vec<String>,
 }
@@ -42,6 +44,7 @@ impl ConfigSource {
                 flags.listen.as_deref(),
                 flags.admin.as_deref(),
                 flags.store.as_deref(),
+                flags.trusted_proxies.as_deref(),
                 &flags.require,
                 &env,
             ),

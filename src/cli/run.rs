@@ -51,6 +51,10 @@ pub(super) struct Args {
     #[arg(long, value_name = "URL", requires = "upstream", conflicts_with = "config")]
     store: Option<String>,
 
+    /// Load balancers whose X-Forwarded-* headers are kept, such as 10.0.0.0/8,192.0.2.7 (server.trusted_proxies)
+    #[arg(long, value_name = "NETWORKS", requires = "upstream", conflicts_with = "config")]
+    trusted_proxies: Option<String>,
+
     /// Require a key for a method and path, such as 'POST /payments' (key.required; repeatable)
     #[arg(long, value_name = "METHOD PATH", requires = "upstream", conflicts_with = "config")]
     require: Vec<String>,
@@ -116,6 +120,7 @@ fn source(args: &Args) -> Result<ConfigSource, CliError> {
             listen: args.listen.clone(),
             admin: args.admin.clone(),
             store: args.store.clone(),
+            trusted_proxies: args.trusted_proxies.clone(),
             require: args.require.clone(),
         }));
     }

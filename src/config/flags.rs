@@ -19,7 +19,7 @@ use super::{
 use crate::{admin::token_file, idempotency::policy::Anonymous, routes::PathTemplate};
 
 /// Builds the settings for `run --upstream URL [--listen ADDR] [--admin ADDR|off] [--store URL] [--require 'POST
-/// /path']…`.
+/// /path']… [--trusted-proxies NETWORKS]`.
 ///
 /// The defaults are those of a configuration file, except that `anonymous` is `"share"` and the admin token comes from
 /// `ONCEGATE_ADMIN_TOKEN` or `./oncegate.token`. Each entry of `require` adds a route that requires an idempotency key.
@@ -32,6 +32,7 @@ pub fn from_flags(
     listen: Option<&str>,
     admin: Option<&str>,
     store: Option<&str>,
+    trusted_proxies: Option<&str>,
     require: &[String],
     env: Env<'_>,
 ) -> Result<LoadedConfig, Diagnostics> {
@@ -40,6 +41,7 @@ pub fn from_flags(
     let listen = listen.map(|value| flags.push("--listen", value));
     let admin = admin.map(|value| flags.push("--admin", value));
     let store = store.map(|value| flags.push("--store", value));
+    let trusted_proxies = trusted_proxies.map(|value| flags.push("--trusted-proxies", value));
     let replicas = env("ONCEGATE_WAIT_REPLICAS").map(|value| flags.push("ONCEGATE_WAIT_REPLICAS", &value));
     let require: Vec<_> = require.iter().map(|value| flags.push("--require", value)).collect();
     // Add the variable's name instead of its value, so that diagnostics cannot reveal the token.
@@ -48,6 +50,9 @@ pub fn from_flags(
     let mut report = Report::new("command line", &flags.text);
     let mut file = default_file();
     file.upstream.url = flags.parse_list(upstream, &mut report);
+    if let Some(networks) = trusted_proxies.and_then(|span| flags.parse_list(span, &mut report)) {
+        file.server.trusted_proxies = networks;
+    }
     flags.parse_into(listen, &mut file.server.listen, &mut report);
     flags.parse_into(admin, &mut file.admin.listen, &mut report);
     flags.parse_into(store, &mut file.store.url, &mut report);

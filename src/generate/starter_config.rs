@@ -93,6 +93,9 @@ const PREAMBLE: &str = r##"#:schema ./oncegate.schema.json
 [server]
 # Address for client requests. Use "0.0.0.0:8080" to accept connections from other machines.
 listen = "127.0.0.1:8080"
+# Load balancers in front of oncegate, such as ["10.0.0.0/8"]. X-Forwarded-* headers from other peers are dropped, so
+# your API would see plain HTTP and the load balancer's address.
+trusted_proxies = []
 
 [upstream]
 # Address of your API. Requests that reach it without passing through oncegate are not protected.

@@ -132,6 +132,9 @@ impl InboundHead {
             pseudonym: &proxy.pseudonym,
             version: self.parts.version,
         };
+        if let (Some(peer), false, true) = (self.peer, hop.trusted, header_flags.has_any(HeaderFlags::FORWARDING)) {
+            warn_about_untrusted_peer(config, peer, &head);
+        }
         let outbound = headers::rewrite_request(head, header_flags, &hop, kind, config.upstream.settings());
         let mut outbound = outbound.map_err(|error| match error {
             RewriteError::TooManyHeaders => ProtocolError::Invalid("it has too many headers"),
@@ -155,4 +158,22 @@ impl InboundHead {
 /// Returns whether the peer is in `server.trusted_proxies`. Unix socket peers are always trusted.
 pub(super) fn is_trusted(config: &ConfigSnapshot, peer: Option<IpAddr>) -> bool {
     peer.is_none_or(|peer| config.settings.trusted_proxies.iter().any(|network| network.contains(&peer)))
+}
+
+/// Warns once that a forwarding header is dropped. Behind a load balancer, this typically causes a redirect loop.
+#[cold]
+fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, head: &Parts) {
+    // Trusting the peer would not preserve a spelling with underscores.
+    let mut names = head.headers.keys().filter(|name| headers::is_forwarding(name) && !name.as_str().contains('_'));
+    let Some(header) = names.next() else { return };
+    config.untrusted_peer_warning.call_once(|| {
+        // Single quotes, so that the line can be copied from a JSON log.
+        let networks = config.settings.trusted_proxies.iter().copied().chain([peer.into()]);
+        let list = networks.map(|network| format!("'{network}'")).collect::<Vec<_>>().join(", ");
+        tracing::warn!(
+            %peer, %header,
+            "dropped a forwarding header from an untrusted peer; only if this peer is your load balancer, set \
+             `trusted_proxies = [{list}]` in [server] (or --trusted-proxies, or ONCEGATE_TRUSTED_PROXIES in the image)"
+        );
+    });
 }

@@ -12,7 +12,7 @@ use crate::config::schema::is_public_setting;
 
 /// The start of a line that is a table header, an assignment, or a flag of `oncegate run`.
 static START: LazyLock<Regex> =
-    LazyLock::new(|| regex(r"^\s*(\[+[\w.]+\]*\s*(#|$)|[\w.-]+\s*=\s*[^=\s]|--[a-z]+ |ONCEGATE_WAIT_REPLICAS )"));
+    LazyLock::new(|| regex(r"^\s*(\[+[\w.]+\]*\s*(#|$)|[\w.-]+\s*=\s*[^=\s]|--[a-z-]+ |ONCEGATE_WAIT_REPLICAS )"));
 /// An assignment, or what precedes a comment, a variable's default, or the credentials or query of a URL.
 static BOUNDARY: LazyLock<Regex> = LazyLock::new(|| regex(r#"(?<key>[\w-]*)["']?\s*=\s*|#|\?|:-|(?<url>://)"#));
 static REFERENCE: LazyLock<Regex> = LazyLock::new(|| regex(r"\$+\{(\w+|file:[^}]*)\}"));

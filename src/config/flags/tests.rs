@@ -5,7 +5,7 @@ use crate::{config::Severity, idempotency::policy::Mode, proxy::ListenAddress, s
 
 fn load(upstream: &str, require: &[&str]) -> Result<LoadedConfig, Diagnostics> {
     let require: Vec<_> = require.iter().map(|&text| text.to_owned()).collect();
-    from_flags(upstream, None, None, None, &require, &|_| None)
+    from_flags(upstream, None, None, None, None, &require, &|_| None)
 }
 
 #[test]
@@ -23,11 +23,22 @@ fn upstream_flag_alone_protects_post_and_patch() {
 #[test]
 fn flags_override_defaults() {
     let LoadedConfig { settings, .. } =
-        from_flags("unix:/app.sock", Some("0.0.0.0:1"), Some("off"), Some("redis://redis/2"), &[], &|_| None).unwrap();
+        from_flags("unix:/app.sock", Some("0.0.0.0:1"), Some("off"), Some("redis://redis/2"), None, &[], &|_| None)
+            .unwrap();
     assert_eq!(settings.upstream.targets, [Target::Unix("/app.sock".into())]);
     assert_eq!(settings.proxy.listen, ListenAddress::Tcp("0.0.0.0:1".to_owned()));
     assert_eq!(settings.admin.listen, None);
     assert!(matches!(settings.store.location, Location::Redis(address) if address.database == 2));
+}
+
+#[test]
+fn list_flags_are_comma_separated() {
+    let load = |networks| from_flags("http://a,http://b", None, None, None, Some(networks), &[], &|_| None);
+    let LoadedConfig { settings, .. } = load("10.0.0.0/8, ::1").unwrap();
+    assert_eq!(settings.upstream.targets.len(), 2);
+    assert_eq!(settings.proxy.trusted_proxies, ["10.0.0.0/8", "::1/128"].map(|text| text.parse().unwrap()));
+    let error = load("10.0.0.0/8,balancer").unwrap_err().to_string();
+    assert!(error.starts_with("command line:2:19: `balancer` is not a network"), "{error}");
 }
 
 #[test]
@@ -50,6 +61,7 @@ fn diagnostics_quote_invalid_flags() {
         Some("8080"),
         None,
         Some("redis://:hunter2@"),
+        None,
         &["/a".to_owned(), "post /b".to_owned()],
         &|_| None,
     )
@@ -112,7 +124,7 @@ fn rejects_duplicate_require_flags() {
 fn admin_token_comes_from_environment() {
     let load = |token: Option<&str>| {
         let env = |name: &str| token.filter(|_| name == "ONCEGATE_ADMIN_TOKEN").map(str::to_owned);
-        from_flags("http://a", None, None, None, &[], &env).map(|loaded| loaded.settings.admin.token)
+        from_flags("http://a", None, None, None, None, &[], &env).map(|loaded| loaded.settings.admin.token)
     };
     assert_eq!(load(Some("secret")).unwrap().as_deref(), Some("secret"));
     assert_eq!((load(Some("")).unwrap(), load(None).unwrap()), (None, None));

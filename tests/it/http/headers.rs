@@ -214,6 +214,50 @@ fn forwarding_headers_from_trusted_peer_are_extended() {
 }
 
 #[test]
+fn first_dropped_forwarding_header_logs_the_setting_that_keeps_it() {
+    const WARNING: &str = "dropped a forwarding header";
+    let upstream = Upstream::payments();
+    let builder = Proxy::builder(&upstream).defaults("mode = \"shadow\"");
+    let proxy = builder.clone().set("server", "trusted_proxies = [\"10.0.0.0/8\"]").start();
+    proxy.send(&Req::get("/").header("X_Forwarded_For", "6.6.6.6"));
+    let request = Req::pay("k").header("X-Forwarded-Proto", "https");
+    for _ in 0..2 {
+        proxy.send(&request);
+        assert_eq!(upstream.last_request().headers("x-forwarded-proto"), ["http"]);
+    }
+    let warning = proxy.wait_log("the warning", |event| event.to_string().contains(WARNING)).to_string();
+    assert!(warning.contains(r#""peer":"127.0.0.1""#) && warning.contains("x-forwarded-proto"), "{warning}");
+    let line = warning.split('`').nth(1).unwrap();
+    assert_eq!(line, "trusted_proxies = ['10.0.0.0/8', '127.0.0.1/32']");
+
+    proxy.reload(&builder.set("server", line)).unwrap();
+    proxy.send(&request);
+    assert_eq!(upstream.last_request().headers("x-forwarded-proto"), ["https"]);
+    assert_eq!(proxy.log_count(WARNING), 1);
+}
+
+#[test]
+fn trusted_proxies_can_be_set_by_flag_and_image_variable() {
+    let upstream = Upstream::payments();
+    let (url, networks) = (upstream.url(), "10.0.0.0/8,127.0.0.1");
+    let builder = Proxy::builder(&upstream)
+        .env("ONCEGATE_LISTEN", "127.0.0.1:0")
+        .env("ONCEGATE_UPSTREAM", &url)
+        .env("ONCEGATE_STORE", "memory:");
+    let image = crate::support::repo::read_repo_file("config/sidecar.toml").replace("0.0.0.0:9180", "127.0.0.1:0");
+    std::fs::write(builder.file(), image).unwrap();
+    let flags = ["run", "--upstream", &url, "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--store", "memory:"];
+    for (proxy, expected) in [
+        (Proxy::spawn_with(&builder, &[&flags[..], &["--trusted-proxies", networks]].concat()), "https"),
+        (Proxy::spawn_with(&builder.clone().env("ONCEGATE_TRUSTED_PROXIES", networks), &["run"]), "https"),
+        (Proxy::spawn_with(&builder, &["run"]), "http"),
+    ] {
+        proxy.send(&Req::get("/").header("X-Forwarded-Proto", "https"));
+        assert_eq!(upstream.last_request().headers("x-forwarded-proto"), [expected]);
+    }
+}
+
+#[test]
 fn forwarding_header_style_is_configurable() {
     let upstream = Upstream::start(Script::on_request(|exchange| exchange.respond(200, &[], b"ok")));
     for (style, forwarded, x_forwarded) in

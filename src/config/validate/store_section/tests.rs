@@ -29,7 +29,7 @@ fn sentinel_and_cluster_require_wait_replicas() {
 
         let from_flags = |value: Option<&str>| {
             let env = |name: &str| value.filter(|_| name == "ONCEGATE_WAIT_REPLICAS").map(str::to_owned);
-            let loaded = config::from_flags("http://127.0.0.1:9", None, None, Some(url), &[], &env);
+            let loaded = config::from_flags("http://127.0.0.1:9", None, None, Some(url), None, &[], &env);
             loaded.ok().map(|loaded| loaded.settings.store.wait_replicas)
         };
         assert_eq!((from_flags(None), from_flags(Some("1"))), (None, Some(1)));
