@@ -64,7 +64,7 @@ pub struct Settings {
     pub tls: Option<tls::Client>,
     /// Timeout for opening a connection, over all addresses. Also limits the wait for an [`UpstreamPermit`].
     pub connect_timeout: Duration,
-    /// How long to wait for the response headers, and then for each chunk of a response body that is being buffered.
+    /// The time limit for probes and authorization requests, and the default `response_timeout` of routes.
     pub response_timeout: Duration,
     /// Total time limit for a protected request. The request keeps running after `response_timeout`, up to this limit,
     /// so that a slow response can still be stored for retries.

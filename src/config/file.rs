@@ -124,7 +124,7 @@ pub(super) struct Upstream {
     #[schemars(extend("default" = "2s"))]
     pub(super) connect_timeout: Located<BoundedDuration<1>>,
     /// Time to wait for response headers before the client gets 504. A protected request continues in the background.
-    /// At most `max_execution`.
+    /// At most `max_execution`. A route can override it.
     #[schemars(extend("default" = "60s"))]
     pub(super) response_timeout: Located<BoundedDuration<1>>,
     /// Total time allowed for a protected upstream request. Must be shorter than every `retention`.

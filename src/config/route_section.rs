@@ -90,6 +90,9 @@ pub(super) struct Rules {
     /// Maximum wait with `in_flight = "wait"`.
     #[schemars(extend("default" = "10s"))]
     pub(super) wait_timeout: Located<BoundedDuration<1>>,
+    /// Replaces `upstream.response_timeout` for the requests of this route, with or without a key. Empty keeps it.
+    #[schemars(extend("default" = ""))]
+    pub(super) response_timeout: Located<Option<BoundedDuration<1>>>,
     /// Time a running request's idempotency key stays reserved unless its instance renews the reservation. A crashed
     /// instance is detected after this time. At least 1s and four times `store.timeout`.
     #[schemars(extend("default" = "30s"))]

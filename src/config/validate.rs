@@ -20,7 +20,7 @@ use super::{
     report::Report,
     route_section::Rules,
     settings::{LoadedConfig, Settings},
-    types::{WhenInFlight, units::format_duration},
+    types::WhenInFlight,
     value::{List, Located},
 };
 use crate::{
@@ -163,16 +163,8 @@ fn resolve_listen(listen: &ListenAddress, base_dir: &Path) -> ListenAddress {
 }
 
 fn resolve_upstream(section: &file::Upstream, base_dir: &Path, report: &mut Report) -> Option<upstream::Settings> {
-    if section.response_timeout.value.0 > section.max_execution.value.0 {
-        let message = format!(
-            "`response_timeout` ({}) is longer than `max_execution` ({})",
-            format_duration(section.response_timeout.value.0),
-            format_duration(section.max_execution.value.0)
-        );
-        let span = section.response_timeout.span.clone().or_else(|| section.max_execution.span.clone());
-        let hint = "`max_execution` limits the whole request; increase it or shorten `response_timeout`";
-        report.error(span, message).hint(hint);
-    }
+    let span = section.response_timeout.span.clone().or_else(|| section.max_execution.span.clone());
+    route_rules::check_response_timeout(section.response_timeout.value.0, span, section, report);
     let urls = section.url.as_ref()?;
     if urls.value.is_empty() {
         report.error(urls.span.clone(), "`upstream.url` is empty").hint("for example `http://127.0.0.1:9000`");
@@ -288,6 +280,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
             WhenInFlight::Reject => InFlight::Reject,
             WhenInFlight::Wait => InFlight::Wait { timeout: rules.wait_timeout.value.0 },
         },
+        response_timeout: rules.response_timeout.value.unwrap_or(file.upstream.response_timeout.value).0,
         lease: rules.lease.value.0,
         retention: rules.retention.value.0,
         unknown: probe::resolve(rules, path, file, report),

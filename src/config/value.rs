@@ -90,10 +90,16 @@ pub(super) trait FromText: Sized {
 impl<T: FromText> FromText for Option<T> {
     const EXPECTED: &'static str = T::EXPECTED;
     const ERRORS_OMIT_INPUT: bool = T::ERRORS_OMIT_INPUT;
-    const PATTERN: &'static str = T::PATTERN;
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         if text.is_empty() { Ok(None) } else { T::parse(text).map(Some) }
+    }
+
+    fn schema() -> Schema {
+        let mut schema = T::schema();
+        let pattern = (!T::PATTERN.is_empty()).then(|| ("pattern".to_owned(), format!("^$|{}", T::PATTERN).into()));
+        schema.ensure_object().extend(pattern);
+        schema
     }
 }
 

@@ -48,6 +48,8 @@ pub struct Policy {
     pub max_response_body: u64,
     /// Header filtering and authorization for replays.
     pub replay: ReplayRules,
+    /// How long a client waits for the response head, and then for each chunk of a body that is being buffered.
+    pub response_timeout: Duration,
     /// The maximum number of concurrent executions, or 0 for no limit.
     pub max_executions: usize,
     /// How to handle requests while the store is unavailable.

@@ -40,6 +40,7 @@ pub(crate) fn policy() -> Policy {
         max_response_body: 1 << 20,
         replay: ReplayRules::default(),
         reference: Vec::new(),
+        response_timeout: Duration::from_secs(60),
         max_executions: 0,
         store_down: OnStoreDown::Reject,
     }

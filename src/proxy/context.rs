@@ -3,6 +3,7 @@
 use std::{
     net::IpAddr,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use http::{Request, Version, request::Parts};
@@ -31,6 +32,8 @@ pub(crate) struct RequestContext {
     pub(super) config: Arc<ConfigSnapshot>,
     pub(super) client: Arc<dyn ClientConnection>,
     pub(super) inbound: Arc<InboundHead>,
+    /// The `response_timeout` of the request's route, once that is known.
+    pub(super) response_timeout: Duration,
 }
 
 /// A validated request head as received. It is shared with tasks that may outlive the client connection.
@@ -55,7 +58,7 @@ impl RequestContext {
         let (peer, is_encrypted) = (client.peer(), client.is_encrypted());
         let inbound =
             Arc::new(InboundHead { parts, validated, peer, is_encrypted, withholding_route: OnceLock::new() });
-        Self { proxy, config, client, inbound }
+        Self { response_timeout: config.upstream.settings().response_timeout, proxy, config, client, inbound }
     }
 
     /// Makes a streaming response body fail when the client disconnects, which also drops the upstream's response.
@@ -65,8 +68,7 @@ impl RequestContext {
         if self.inbound.parts.version == Version::HTTP_2 {
             return body;
         }
-        let timeout = self.config.upstream.settings().response_timeout;
-        AbortOnDisconnect::boxed(body, Arc::clone(&self.client), is_unrepeatable, timeout)
+        AbortOnDisconnect::boxed(body, Arc::clone(&self.client), is_unrepeatable, self.response_timeout)
     }
 
     /// Returns a copy of the request head, rewritten for the upstream.

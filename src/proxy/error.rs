@@ -99,7 +99,7 @@ impl ProxyError {
             }
             Self::UpstreamUnreachable => (Problem::upstream_unreachable(true), Outcome::Unreachable),
             Self::StillRunning => {
-                let seconds = retry_after(context.config.upstream.settings().response_timeout);
+                let seconds = retry_after(policy.response_timeout);
                 (Problem::still_running(seconds), Outcome::Executed)
             }
             Self::NoResponse(UnknownReason::UpstreamTimeout | UnknownReason::Shutdown) => {

@@ -157,6 +157,7 @@ impl Execution {
             guard,
             outgoing,
             max_response_body: self.route.policy.max_response_body,
+            response_timeout: self.route.policy.response_timeout,
             span: self.parent_span.start_upstream(&self.method, || self.config.upstream.settings().address()),
             execution_deadline: None,
             permit: None,

@@ -135,7 +135,7 @@ async fn await_response(
     let started = Instant::now();
     let sending =
         async { send_tracked(&context.config.upstream, None, request, &upload).await.map_err(NoResponse::Failed) };
-    let timed_out = upload.idle_for(context.config.upstream.settings().response_timeout);
+    let timed_out = upload.idle_for(context.response_timeout);
     let sent = tokio::select! {
         // A response that has arrived is sent even if the client has half-closed.
         biased;

@@ -98,6 +98,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
         (route, admission, buffered) = Box::pin(body_key::admit(&context, route, &mut upload, access)).await;
     }
     context.inbound.apply_key_forwarding(&route);
+    context.response_timeout = route.policy.response_timeout;
     let mut has_status = is_enforced(&route, &admission);
     if has_status {
         access.start_span(&route, &config, parts, context.client.is_encrypted());

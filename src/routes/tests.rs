@@ -32,6 +32,7 @@ fn policy(methods: &[Method], required: bool) -> Policy {
         max_response_body: 1024,
         replay: ReplayRules::default(),
         reference: Vec::new(),
+        response_timeout: Duration::from_secs(60),
         max_executions: 0,
         store_down: OnStoreDown::Reject,
     }

@@ -6,13 +6,13 @@ use http::{HeaderName, header::AUTHORIZATION};
 
 use crate::{
     config::{
-        file::ConfigFile,
+        file::{ConfigFile, Upstream},
         report::Report,
         route_section::{Fingerprint, Replay, Rules},
         types::units::format_duration,
-        value::{Located, later_span},
+        value::{Located, Span, later_span},
     },
-    idempotency::policy::{BodyFormat, ScopeSource},
+    idempotency::policy::{BodyFormat, Mode, ScopeSource},
     proxy::ListenAddress,
     tls::server::ClientAuth,
 };
@@ -52,6 +52,19 @@ fn check_durations(rules: &Rules, file: &ConfigFile, report: &mut Report) {
         );
         let hint = "if a record expires while its request is running, a retry executes again; increase `retention`";
         let span = retention.span.clone().or_else(|| execution.span.clone());
+        report.error(span, message).hint(hint);
+    }
+    if let Some(timeout) = rules.response_timeout.value.filter(|_| rules.mode.value != Mode::Off) {
+        check_response_timeout(timeout.0, rules.response_timeout.span.clone(), &file.upstream, report);
+    }
+}
+
+/// Checks the `response_timeout` of a route or of `[upstream]`.
+pub(super) fn check_response_timeout(timeout: Duration, span: Option<Span>, upstream: &Upstream, report: &mut Report) {
+    if timeout > upstream.max_execution.value.0 {
+        let (timeout, limit) = (format_duration(timeout), format_duration(upstream.max_execution.value.0));
+        let message = format!("`response_timeout` ({timeout}) is longer than `upstream.max_execution` ({limit})");
+        let hint = "`max_execution` limits the whole request; increase it or shorten `response_timeout`";
         report.error(span, message).hint(hint);
     }
 }

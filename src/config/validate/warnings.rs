@@ -13,7 +13,7 @@ use crate::{
         route_section::Rules,
         settings::Settings,
         types::{
-            WhenUnknown,
+            BoundedDuration, WhenUnknown,
             units::{format_duration, format_size},
         },
     },
@@ -68,6 +68,18 @@ fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
         let message = "`unknown = \"retry\"` can execute a POST twice when its outcome is unknown";
         report.warning(span, message).hint("use `hold` or `probe` unless the upstream tolerates duplicate requests");
     }
+    let span = rules.response_timeout.span_if_overridden(&base.response_timeout);
+    let span = span.or_else(|| rules.mode.span_if_overridden(&base.mode));
+    if let Some(BoundedDuration(timeout)) = rules.response_timeout.value
+        && timeout > settings.proxy.shutdown_grace
+        && rules.mode.value == Mode::Enforce
+        && span.is_some()
+    {
+        let (timeout, grace) = (format_duration(timeout), format_duration(settings.proxy.shutdown_grace));
+        let message = format!("`response_timeout` ({timeout}) is longer than `server.shutdown_grace` ({grace})");
+        let hint = "a request that outlasts the grace period at shutdown gets an unknown outcome; increase it";
+        report.warning(span, message).hint(hint);
+    }
     check_probe(rules, base, settings, report);
     let largest = rules.max_request_body.value.0.max(rules.max_response_body.value.0);
     if largest > settings.proxy.body_memory {
@@ -93,11 +105,12 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
     }
     let unknown_span = || rules.unknown.span_if_overridden(&base.unknown);
     let (settle, probe) = (&rules.probe.settle, &rules.probe);
-    let response_timeout = settings.upstream.response_timeout;
+    let response_timeout = rules.response_timeout.value.map_or(settings.upstream.response_timeout, |route| route.0);
     let span = settle.span_if_overridden(&base.probe.settle).or_else(unknown_span);
+    let span = span.or_else(|| rules.response_timeout.span_if_overridden(&base.response_timeout));
     if span.is_some() && settle.value.0 < response_timeout {
         let message = format!(
-            "`settle` ({}) is shorter than `upstream.response_timeout` ({})",
+            "`settle` ({}) is shorter than `response_timeout` ({})",
             format_duration(settle.value.0),
             format_duration(response_timeout)
         );

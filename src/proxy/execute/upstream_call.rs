@@ -106,6 +106,7 @@ pub(crate) struct UpstreamCall<'a> {
     pub(crate) guard: &'a ClaimGuard,
     pub(crate) outgoing: BufferedRequest,
     pub(crate) max_response_body: u64,
+    pub(crate) response_timeout: Duration,
     pub(crate) span: UpstreamSpan,
     /// When to stop waiting for the upstream: the time of the first send attempt plus `max_execution`.
     pub(crate) execution_deadline: Option<Instant>,
@@ -219,7 +220,7 @@ impl UpstreamCall<'_> {
         let settings = self.config.upstream.settings();
         let started = Instant::now();
         let execution_deadline = *self.execution_deadline.get_or_insert(started + settings.max_execution);
-        let response_deadline = started + settings.response_timeout;
+        let response_deadline = started + self.response_timeout;
         let progress = connection.progress();
         let waited = {
             let sending = std::pin::pin!(connection.send(request));
@@ -246,7 +247,7 @@ impl UpstreamCall<'_> {
             let (rest, reservation) = (body.release_permit(), self.proxy.memory.reserve());
             return UpstreamResult::Streaming { head, prefix: Bytes::new(), rest, reason, reservation };
         }
-        let stall_timeout: Duration = self.config.upstream.settings().response_timeout;
+        let stall_timeout = self.response_timeout;
         let buffering = body::buffer_response(body, self.max_response_body, stall_timeout, &self.proxy.memory);
         let execution_deadline = self.execution_deadline.unwrap_or_else(Instant::now);
         let buffered = tokio::select! {

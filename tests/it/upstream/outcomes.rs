@@ -43,6 +43,39 @@ fn unprotected_request_errors_have_no_idempotency_status() {
 }
 
 #[test]
+fn route_can_lengthen_the_response_timeout() {
+    let (upstream, latch) = Upstream::with_latch();
+    let route = "name = 'report'\npath = '/report'\nmethods = ['GET', 'POST']\nresponse_timeout = '50s'";
+    let builder = Proxy::builder(&upstream).set("upstream", "response_timeout = \"200ms\"");
+    let proxy = builder.set("server", "idle_timeout = \"1s\"").route(route).start();
+    let keyed = Req::post("/report").auth("a").key("k");
+    let mut clients =
+        [&keyed, &Req::post("/report"), &Req::get("/report")].map(|request| request.begin(proxy.address()));
+    upstream.wait_requests(3);
+    proxy.send(&Req::get("/other")).expect(504, "upstream-timeout", "");
+    proxy.send(&Req::pay("other")).expect(504, "outcome-unknown", "in-progress");
+    assert!(clients[0].is_silent_for(Duration::from_millis(1200)), "`idle_timeout` must not end the wait");
+    latch.open();
+    for (client, status) in clients.iter_mut().zip(["executed", "", ""]) {
+        client.response().expect(201, "", status);
+    }
+    proxy.send(&keyed).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
+fn route_can_shorten_the_response_timeout() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream).route("name = 'all'\npath = '/{*rest}'\nresponse_timeout = '1s'").start();
+    proxy.send(&Req::post("/unkeyed")).expect(504, "upstream-timeout", "");
+    let response = proxy.send(&Req::pay("k"));
+    assert_eq!(response.expect(504, "outcome-unknown", "in-progress").header("retry-after"), Some("1"));
+    latch.open();
+    proxy.send_until_settled(&Req::pay("k")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
 fn stalled_response_body_counts_as_truncated() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();

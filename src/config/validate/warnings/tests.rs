@@ -163,3 +163,25 @@ fn warns_about_unsupported_wildcard_syntax() {
         assert_eq!(route(path), NO_WARNINGS, "{path}");
     }
 }
+
+#[test]
+fn route_response_timeout_is_checked_against_related_limits() {
+    let diagnostics = |route: &str| {
+        let text = format!("upstream.url = 'http://a'\n[[route]]\nname = 'r'\npath = '/r'\n{route}");
+        let loaded = parse(&text, "a.toml", Path::new(""), &|_| None);
+        let all = loaded.map_or_else(|errors| errors.0, |loaded| loaded.warnings).into_iter();
+        all.filter(|one| one.severity != Severity::Note).map(|one| one.message).collect::<Vec<_>>()
+    };
+    let grace = "`response_timeout` (2m) is longer than `server.shutdown_grace` (1m)";
+    assert_eq!(diagnostics("response_timeout = '1m'"), [""; 0]);
+    assert_eq!(diagnostics("response_timeout = '1h'\nmode = 'off'"), [""; 0]);
+    assert_eq!(diagnostics("response_timeout = '2m'"), [grace]);
+    assert_eq!(
+        diagnostics("response_timeout = '2m'\nunknown = 'probe'\nprobe.path = '/r/{key}'"),
+        [grace, "`settle` (1m) is shorter than `response_timeout` (2m)"]
+    );
+    assert_eq!(
+        diagnostics("response_timeout = '1h'\nmode = 'shadow'"),
+        ["`response_timeout` (1h) is longer than `upstream.max_execution` (15m)"]
+    );
+}
