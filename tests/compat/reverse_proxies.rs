@@ -1,4 +1,4 @@
-//! Caddy and nginx between oncegate and the application.
+//! Caddy, HAProxy and nginx between oncegate and the application.
 
 use std::{fs, net::SocketAddr, path::Path, process::Command};
 
@@ -50,13 +50,32 @@ impl ReverseProxy {
             let site = read_repo_file("config/nginx.conf")
                 .replace("127.0.0.1:9000", &address.to_string())
                 .replace("server 127.0.0.1:8000", &servers.join("; "));
-            let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path t;"));
-            let main = "daemon off; pid nginx.pid; error_log stderr crit; events {}";
-            fs::write(dir.join("nginx.conf"), format!("{main} http {{ access_log off; {}\n{site} }}", paths.join(" ")))
-                .unwrap();
-            let mut nginx = tools::command("nginx");
-            nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir);
-            nginx
+            tools::nginx(dir, &site)
+        })
+    }
+
+    /// Runs the shipped configuration with the PHP scripts in `root` and the FastCGI server at `application`.
+    fn nginx_fastcgi(root: &Path, application: SocketAddr) -> Self {
+        Self::start(|dir, address| {
+            let site = read_repo_file("config/nginx-fastcgi.conf")
+                .replace("127.0.0.1:9000", &address.to_string())
+                .replace("/var/www/html", root.to_str().unwrap())
+                .replace("unix:/run/php/php-fpm.sock", &application.to_string());
+            tools::nginx(dir, &site)
+        })
+    }
+
+    /// Runs the shipped configuration with the servers at `urls`.
+    fn haproxy(urls: &[String]) -> Self {
+        Self::start(|dir, address| {
+            let servers = urls.iter().enumerate().map(|(n, url)| url.replace("http://", &format!("server app{n} ")));
+            let config = read_repo_file("config/haproxy.cfg")
+                .replace("127.0.0.1:9000", &address.to_string())
+                .replace("server app1 127.0.0.1:8000", &servers.collect::<Vec<_>>().join("\n"));
+            fs::write(dir.join("haproxy.cfg"), config).unwrap();
+            let mut haproxy = tools::command("haproxy");
+            haproxy.args(["-db", "-q", "-n", "100", "-f", "haproxy.cfg"]);
+            haproxy
         })
     }
 
@@ -72,6 +91,11 @@ fn application() -> Upstream {
             exchange.execute();
             exchange.close();
         }
+        "/reset" => {
+            exchange.execute();
+            exchange.reset();
+        }
+        "/unavailable" => exchange.respond(503, &[], b""),
         // Go returns a connection to its pool before it delivers a response without a body.
         "/connect" => exchange.respond(204, &[], b""),
         "/bad-gateway" => exchange.respond(502, &[], b""),
@@ -135,4 +159,49 @@ fn nginx_recipe_holds_the_key_once_the_application_was_reached() {
         assert_eq!(proxy.send(&request).idempotency_status(), "unknown");
         assert_eq!(application.requests().len(), 1, "{method} {path}");
     }
+}
+
+#[test]
+fn haproxy_recipe_releases_the_key_if_it_cannot_connect() {
+    let (application, silent) = (application(), BlackHole::open());
+    application.stop();
+    let haproxy = ReverseProxy::haproxy(&[application.url(), silent.url()]);
+    let proxy = haproxy.oncegate().start();
+    assert_eq!(proxy.send(&Req::pay("k")).expect(503, "", "released").header("retry-after"), Some("1"));
+    application.restart();
+    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    assert_eq!(application.executions_total(), 1);
+}
+
+#[test]
+fn haproxy_recipe_holds_the_key_once_the_application_was_reached() {
+    let application = application();
+    let haproxy = ReverseProxy::haproxy(&[application.url(), application.url()]);
+    let proxy = haproxy.oncegate().defaults("methods = [\"POST\", \"PUT\"]").start();
+    let cases = [("POST", "/drop", 502), ("PUT", "/drop", 502), ("POST", "/reset", 502), ("POST", "/unavailable", 503)];
+    for (number, (method, path, status)) in cases.into_iter().enumerate() {
+        let request = Req::new(method, path).auth("a").key(&number.to_string());
+        let response = proxy.send(&request);
+        assert_eq!((response.status, response.idempotency_status()), (status, "unknown"), "{method} {path}");
+        proxy.send(&request).expect(409, "outcome-unknown", "unknown");
+        assert_eq!(application.requests().len(), number + 1, "{method} {path}");
+    }
+}
+
+#[test]
+fn fastcgi_recipe_releases_the_key_only_while_php_is_stopped() {
+    const SCRIPT: &str = "<?php file_put_contents(__DIR__ . '/executions', 'x', FILE_APPEND);
+        if ($_SERVER['REQUEST_URI'] == '/crash') exec('kill -9 ' . getmypid());";
+    let (root, port) = (tempfile::tempdir().unwrap(), ReservedPort::new());
+    fs::write(root.path().join("index.php"), SCRIPT).unwrap();
+    let nginx = ReverseProxy::nginx_fastcgi(root.path(), port.address);
+    let proxy = nginx.oncegate().start();
+    assert_eq!(proxy.send(&Req::pay("k")).expect(503, "", "released").header("retry-after"), Some("1"));
+
+    let _php = Server::start(tools::command("php-cgi").args(["-b", &port.address.to_string()]), port.address);
+    proxy.send(&Req::pay("k")).expect(200, "", "executed");
+    let crash = Req::post("/crash").auth("a").key("crash");
+    assert!(!proxy.send(&crash).expect(502, "", "unknown").has_header("retry-after"));
+    proxy.send(&crash).expect(409, "outcome-unknown", "unknown");
+    assert_eq!(fs::read_to_string(root.path().join("executions")).unwrap(), "xx");
 }

@@ -2,6 +2,7 @@
 
 use std::{
     ffi::OsStr,
+    fs,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -23,6 +24,18 @@ pub(crate) fn node(script: &str) -> Command {
     let mut node = command("node");
     node.env("NODE_PATH", installed("node/node_modules")).arg(script);
     node
+}
+
+/// Returns a command that runs nginx in `dir`, with `site` in its `http` block.
+pub(crate) fn nginx(dir: &Path, site: &str) -> Command {
+    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path t;"));
+    // A worker process would switch to a user who cannot read `dir`.
+    let main = "daemon off; master_process off; pid nginx.pid; error_log stderr crit; events {}";
+    fs::write(dir.join("nginx.conf"), format!("{main} http {{ access_log off; {}\n{site} }}", paths.join(" ")))
+        .unwrap();
+    let mut nginx = command("nginx");
+    nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir);
+    nginx
 }
 
 /// Returns a Python interpreter that has the packages in `requirements.txt`.
