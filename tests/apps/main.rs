@@ -1,6 +1,7 @@
 //! oncegate in front of an unmodified application: Debian's Redmine. Run these tests with `tests/run apps`.
 //!
 //! Clients retry issue creations until they succeed, while the faults in [`faults`] occur. Nobody resolves a record.
+//! [`browser`] uses the web interface instead.
 
 #![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
@@ -8,6 +9,13 @@
 #[allow(dead_code, unused_imports, unused_macros, reason = "each test binary uses only part of the harness")]
 mod support;
 
+#[path = "../compat/server.rs"]
+mod server;
+#[path = "../compat/tools.rs"]
+#[expect(dead_code, reason = "these tests do not use Python")]
+mod tools;
+
+mod browser;
 mod faults;
 mod redmine;
 

@@ -3,8 +3,9 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
+    path::PathBuf,
     process::{Child, Command},
-    sync::Mutex,
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, Instant},
 };
@@ -25,13 +26,16 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const API_KEY_HEADER: &str = "X-Redmine-API-Key";
 pub(crate) const USERS: usize = 4;
 
-/// Enables the REST API, and creates a private project with one member for each API key in the arguments.
+/// Enables the REST API, and creates a private project with one member for each API key in the arguments. The key is
+/// also the member's password.
 const SETUP: &str = "
 Setting.rest_api_enabled = '1'
 Setting.notified_events = []
+Setting.attachment_max_size = '30000'
 project = Project.create!(name: 'Shop', identifier: 'shop', is_public: false)
 ARGV.each_with_index do |key, n|
   user = User.create!(login: %(client#{n}), firstname: 'Client', lastname: n.to_s, mail: %(client#{n}@example.com))
+  user.update!(password: key)
   Member.create!(project: project, principal: user, roles: [Role.givable.first])
   Token.create!(user: user, action: 'api').update_column(:value, key)
 end
@@ -43,23 +47,37 @@ pub(crate) fn api_key(user: usize) -> String {
 
 /// A running Redmine, killed on drop.
 pub(crate) struct Redmine {
-    dir: TempDir,
+    dir: Arc<TempDir>,
     port: ReservedPort,
     process: Mutex<Option<Child>>,
 }
 
 impl Redmine {
+    /// Starts an instance that responds with 500 if its database stays locked for 200 ms.
     pub(crate) fn start() -> Self {
+        Self::start_with(200)
+    }
+
+    /// Starts two instances that share their database, files and session key.
+    pub(crate) fn start_pair() -> [Self; 2] {
+        let first = Self::start_with(20_000);
+        let second = Self { dir: Arc::clone(&first.dir), port: ReservedPort::new(), process: Mutex::new(None) };
+        second.restart(|| ());
+        [first, second]
+    }
+
+    fn start_with(lock_timeout: u32) -> Self {
         let dir = tempfile::Builder::new().prefix("oncegate-redmine-").tempdir().unwrap();
         for name in ["config", "files", "log", "tmp"] {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
         let database = dir.path().join("redmine.db");
         fs::copy(TEMPLATE, &database).unwrap_or_else(|error| panic!("{TEMPLATE}: {error}; use `tests/run apps`"));
-        let config = format!("production:\n  adapter: sqlite3\n  database: {}\n  timeout: 200\n", database.display());
+        let config =
+            format!("production:\n  adapter: sqlite3\n  database: {}\n  timeout: {lock_timeout}\n", database.display());
         fs::write(dir.path().join("config/database.yml"), config).unwrap();
         fs::write(dir.path().join("config/secret_key.txt"), "0".repeat(32)).unwrap();
-        let redmine = Self { dir, port: ReservedPort::new(), process: Mutex::new(None) };
+        let redmine = Self { dir: Arc::new(dir), port: ReservedPort::new(), process: Mutex::new(None) };
         let mut setup = redmine.command("ruby");
         let status = setup.args(["bin/rails", "runner", SETUP]).args((0..USERS).map(api_key)).status().unwrap();
         assert!(status.success(), "{}", redmine.output());
@@ -68,7 +86,7 @@ impl Redmine {
     }
 
     fn command(&self, program: &str) -> Command {
-        let log = File::options().create(true).append(true).open(self.dir.path().join("output")).unwrap();
+        let log = File::options().create(true).append(true).open(self.output_path()).unwrap();
         let mut command = Command::new(program);
         // The package looks for an instance's files in `instances/$REDMINE_INSTANCE`.
         command.env("REDMINE_INSTANCE", format!("../../../..{}", self.dir.path().display()));
@@ -76,8 +94,21 @@ impl Redmine {
         command
     }
 
-    fn output(&self) -> String {
-        fs::read_to_string(self.dir.path().join("output")).unwrap()
+    fn output_path(&self) -> PathBuf {
+        self.dir.path().join(format!("output-{}", self.port.address.port()))
+    }
+
+    /// Returns what this instance has printed, which includes a line for each request.
+    pub(crate) fn output(&self) -> String {
+        fs::read_to_string(self.output_path()).unwrap()
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("http://{}", self.port.address)
+    }
+
+    pub(crate) fn stop(&self) {
+        kill(&mut self.process.lock().unwrap());
     }
 
     pub(crate) fn address(&self) -> Address {
@@ -90,7 +121,8 @@ impl Redmine {
         kill(&mut process);
         while_down();
         let bind = format!("tcp://{}", self.port.address);
-        *process = Some(self.command("puma").args(["--threads", "1", "--bind", &bind]).spawn().unwrap());
+        *process =
+            Some(self.command("puma").args(["--log-requests", "--threads", "1", "--bind", &bind]).spawn().unwrap());
         let started = Instant::now();
         while try_send(&self.address(), &Req::get("/issues.json").bytes()).is_none() {
             assert!(started.elapsed() < START_TIMEOUT, "{}", self.output());
