@@ -111,8 +111,8 @@ pub(super) struct Server {
 /// The `[upstream]` section: the API that requests are forwarded to.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Upstream {
-    /// Address of the API: `http://HOST:PORT`, `https://HOST:PORT` or `unix:PATH`. Paths are not rewritten. With a list,
-    /// requests are spread over all URLs and their DNS addresses.
+    /// Address of the API: `http://HOST:PORT`, `https://HOST:PORT` or `unix:PATH`. Paths are not rewritten. With a
+    /// list, requests are spread over all URLs and their DNS addresses.
     #[schemars(required, transform = allow_string)]
     pub(super) url: Option<List<Target>>,
     /// HTTP version: `auto` (negotiated over TLS, otherwise 1.1), `1.1`, or `2` (with or without TLS).
