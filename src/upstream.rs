@@ -174,7 +174,7 @@ pub struct Upstream {
     uploads: Arc<Uploads>,
     permits: Arc<Semaphore>,
     /// See [`Self::try_acquire_drain_permit`].
-    event_stream_drain_permits: Arc<Semaphore>,
+    slow_drain_permits: Arc<Semaphore>,
     drain_permits: Arc<Semaphore>,
 }
 
@@ -293,7 +293,7 @@ impl Upstream {
             settings,
             uploads: Arc::default(),
             permits: Arc::new(Semaphore::new(limit)),
-            event_stream_drain_permits: Arc::new(Semaphore::new(limit)),
+            slow_drain_permits: Arc::new(Semaphore::new(limit)),
             drain_permits: Arc::new(Semaphore::new(limit)),
         }
     }
@@ -313,10 +313,10 @@ impl Upstream {
 
     /// Acquires a permit to keep reading a response after its client has disconnected, or returns `None` at the limit.
     ///
-    /// These permits are separate from request permits, so abandoned responses cannot starve protected requests. Event
-    /// streams may never end, so they have their own limit. Each limit equals `max_connections`.
-    pub fn try_acquire_drain_permit(&self, is_event_stream: bool) -> Option<UpstreamPermit> {
-        let semaphore = if is_event_stream { &self.event_stream_drain_permits } else { &self.drain_permits };
+    /// These permits are separate from request permits, so abandoned responses cannot starve protected requests. Slow
+    /// responses may never end, so they have their own limit. Each limit equals `max_connections`.
+    pub fn try_acquire_drain_permit(&self, is_slow: bool) -> Option<UpstreamPermit> {
+        let semaphore = if is_slow { &self.slow_drain_permits } else { &self.drain_permits };
         let permit = Arc::clone(semaphore).try_acquire_owned();
         permit.ok().map(|permit| UpstreamPermit { _permit: Arc::new(permit) })
     }

@@ -18,7 +18,7 @@ use super::{
     policy::{InFlight, Mode, OnStoreDown, OnUnknown, Policy, ScopeSource, StatusClass},
     record::{State, StoredRecord, UnknownReason, WallMillis},
     rejection::{InvalidRequest, Overload, Rejection},
-    response::{NotStored, StoredBody, StoredResponse},
+    response::{StoredBody, StoredResponse},
     scope::{CallerTag, is_caller_header},
     swap::Expect,
 };
@@ -300,15 +300,6 @@ pub fn settle(policy: &Policy, outcome: Outcome) -> Settlement {
             }
         },
     }
-}
-
-/// Returns [`NotStored::Streamed`] if the response is an event stream, which may never end and must not be buffered.
-#[must_use]
-pub fn streaming_reason(headers: &HeaderMap) -> Option<NotStored> {
-    const EVENT_STREAM: &[u8] = b"text/event-stream";
-    let value = headers.get(header::CONTENT_TYPE)?.as_bytes();
-    let media_type = value.split(|&byte| byte == b';').next()?.trim_ascii();
-    media_type.eq_ignore_ascii_case(EVENT_STREAM).then_some(NotStored::Streamed)
 }
 
 /// A store failure, classified by its effect on a claim attempt.

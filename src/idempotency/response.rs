@@ -46,7 +46,7 @@ pub enum StoredBody {
 pub enum NotStored {
     /// The body exceeded `max_response_body` or the available memory budget, or the store was short of space.
     TooLarge,
-    /// The response was a `text/event-stream`.
+    /// The body was still arriving when the outcome was stored, for example after `max_execution`.
     Streamed,
     /// The body ended prematurely.
     Broken,

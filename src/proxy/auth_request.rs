@@ -133,7 +133,7 @@ async fn read(
     let stall_timeout = context.config.upstream.settings().response_timeout;
     match body::buffer_response(body, limit, stall_timeout, memory).await {
         Buffered::Complete { bytes, reservation, .. } => Ok(AuthResponse { head, body: bytes, reservation }),
-        Buffered::TooLarge { .. } => {
+        Buffered::Partial { .. } => {
             Err(AuthError::failed(format!("response body exceeds {limit} bytes or limits.body_memory")))
         }
         Buffered::Truncated => Err(AuthError::failed("response body was truncated")),

@@ -1,6 +1,7 @@
 //! HTTP body types, and functions that buffer a body within size, time and memory limits.
 
 mod request_buffer;
+mod response_buffer;
 
 use std::{
     pin::Pin,
@@ -16,6 +17,7 @@ use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use tokio::time::{Instant, timeout_at};
 
 use self::request_buffer::RequestBuffer;
+pub(super) use self::response_buffer::{Buffered, ResponseBuffer, buffer_response};
 pub(super) use crate::runtime::memory_budget::{MemoryBudget, Reservation};
 use crate::{
     idempotency::{
@@ -209,75 +211,6 @@ pub(super) async fn buffer_request(
             return Err(NO_MEMORY);
         }
     }
-}
-
-/// The result of [`buffer_response`].
-pub(super) enum Buffered<B> {
-    Complete {
-        bytes: Bytes,
-        trailers: HeaderList,
-        reservation: Reservation,
-    },
-    /// The body exceeds the size limit or the memory budget. `prefix` has been read and `rest` has not.
-    TooLarge {
-        prefix: Bytes,
-        rest: B,
-        reservation: Reservation,
-    },
-    /// The body failed or stalled before its end.
-    Truncated,
-}
-
-/// Buffers a response body of up to `limit` bytes. A gap of `stall_timeout` between frames counts as truncation.
-pub(super) async fn buffer_response<B>(
-    mut body: B,
-    limit: u64,
-    stall_timeout: Duration,
-    memory: &MemoryBudget,
-) -> Buffered<B>
-where
-    B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin,
-{
-    let mut reservation = memory.reserve();
-    let mut trailers = HeaderList::new();
-    if body.size_hint().lower() > limit {
-        return Buffered::TooLarge { prefix: Bytes::new(), rest: body, reservation };
-    }
-    // Even a single chunk is copied, because it would keep the upstream connection's whole read buffer allocated.
-    let mut buffer = Vec::new();
-    loop {
-        let frame = match tokio::time::timeout(stall_timeout, body.frame()).await {
-            Err(_) | Ok(Some(Err(_))) => return Buffered::Truncated,
-            Ok(None) => return Buffered::Complete { bytes: without_spare_capacity(buffer), trailers, reservation },
-            Ok(Some(Ok(frame))) => frame,
-        };
-        match frame.into_data() {
-            Ok(data) => {
-                // An announced length is allocated at once, so it is also counted at once.
-                let remaining = body.size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-                let length = (buffer.len() + data.len()).saturating_add(remaining.unwrap_or(0));
-                let fits = length as u64 <= limit && reservation.ensure_for_response(length);
-                if fits && remaining.is_some() {
-                    // If the allocation fails, the buffer grows as the data arrives.
-                    let _ = buffer.try_reserve_exact(length - buffer.len());
-                }
-                buffer.extend_from_slice(&data);
-                if !fits {
-                    return Buffered::TooLarge { prefix: without_spare_capacity(buffer), rest: body, reservation };
-                }
-            }
-            Err(frame) => {
-                if let Ok(map) = frame.into_trailers() {
-                    trailers.extend(map.iter().map(|(name, value)| (name.clone(), value.clone())));
-                }
-            }
-        }
-    }
-}
-
-/// The budget counts only a buffer's length. This copies because `shrink_to_fit` lets the allocator keep the excess.
-fn without_spare_capacity(buffer: Vec<u8>) -> Bytes {
-    if buffer.len() == buffer.capacity() { buffer.into() } else { Bytes::copy_from_slice(&buffer) }
 }
 
 /// Returns whether the client sent `Expect: 100-continue` (RFC 9110 §10.1.1). Reading such a body makes hyper send `100

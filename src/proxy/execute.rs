@@ -3,16 +3,19 @@
 //! Each execution runs in its own task. A client disconnect, response timeout or reload therefore cannot cancel it
 //! between sending the request and storing the outcome.
 
+mod recording;
 mod streaming;
 pub(super) mod upstream_call;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
+use bytes::Buf as _;
 use http::{HeaderValue, Method, Response, header};
 use http_body::Body as _;
 use tokio::{sync::oneshot, time::Instant};
 
 use self::{
+    recording::Recipient,
     streaming::{RunningGuard, StreamingBody},
     upstream_call::{BufferedRequest, NotSent, UpstreamCall, UpstreamResult},
 };
@@ -110,16 +113,12 @@ struct Execution {
 impl Execution {
     async fn run(self, mut guard: Box<ClaimGuard>, request: BufferedRequest, sender: ReplySender) {
         let gauge = self.config.route_metrics(&self.route).track_execution();
-        let mut sender = Some(sender);
+        let mut recipient = Recipient { reply: Some(sender), tail: None, running: Some((guard.take_permit(), gauge)) };
         let (result, upstream, upstream_permit) =
-            guard.renew_during(pin!(self.call_upstream(&guard, request, &mut sender))).await;
+            guard.renew_during(pin!(self.call_upstream(&guard, request, &mut recipient))).await;
         failpoint::hit(Point::ResponseRead);
 
-        let running = (guard.take_permit(), gauge);
-        let mut settlement = decide::settle(&self.route.policy, self.outcome(&result));
-        if matches!(settlement, Settlement::Complete(_)) && self.matches_release_rule(&result) {
-            settlement = Settlement::Release;
-        }
+        let mut settlement = self.settlement(&result);
         if store_pressure::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement) {
             self.proxy.metrics.record_limit_reached(metrics::Limit::StoredResponse);
         }
@@ -130,10 +129,20 @@ impl Execution {
         self.parent_span.record_step("settle", started, status.as_str());
         let timings = Timings { upstream, store: started.elapsed(), ..Timings::default() };
 
-        let reply = self.build_reply(result, status, running);
+        let Recipient { reply: sender, tail, running } = recipient;
+        let is_complete = matches!(result, UpstreamResult::Complete { .. });
+        let reply = self.build_reply(result, tail.as_ref().map_or(0, |tail| tail.offset), status, running);
+        // Sending fails only if the client has disconnected.
         if let Some(sender) = sender {
-            // This fails only if the client has disconnected.
             let _ = sender.send((reply, timings));
+        } else if let Some(tail) = tail {
+            // The head said `executed`, so the response may end only if a retry would get it again. One that is too
+            // large or slow for that continues anyway, because this is the only copy.
+            if let Ok(Executed::Reply(reply)) = reply
+                && (status == IdempotencyStatus::Executed || !is_complete)
+            {
+                let _ = tail.sender.send(reply.response.into_body());
+            }
         } else if status == IdempotencyStatus::Executed {
             tracing::info!(
                 record_id = %self.record_id, route = %self.route.name,
@@ -143,12 +152,12 @@ impl Execution {
     }
 
     /// Returns the upstream's result, the time it took, and the call's permit. If `response_timeout` passes first,
-    /// sends the client a 504 through `sender` and keeps waiting.
+    /// sends the client a 504 and keeps waiting. Sends it a slow response as that arrives.
     async fn call_upstream(
         &self,
         guard: &ClaimGuard,
         outgoing: BufferedRequest,
-        sender: &mut Option<ReplySender>,
+        recipient: &mut Recipient,
     ) -> (UpstreamResult, Duration, Option<UpstreamPermit>) {
         let started = Instant::now();
         let mut call = UpstreamCall {
@@ -156,14 +165,13 @@ impl Execution {
             config: &self.config,
             guard,
             outgoing,
-            max_response_body: self.route.policy.max_response_body,
-            response_timeout: self.route.policy.response_timeout,
+            policy: &self.route.policy,
             span: self.parent_span.start_upstream(&self.method, || self.config.upstream.settings().address()),
             execution_deadline: None,
             permit: None,
         };
         let on_timeout = || {
-            if let Some(sender) = sender.take() {
+            if let Some(sender) = recipient.reply.take() {
                 let timings = Timings { upstream: started.elapsed(), ..Timings::default() };
                 let _ = sender.send((Err(ProxyError::StillRunning), timings));
             }
@@ -172,7 +180,23 @@ impl Execution {
         let elapsed = started.elapsed();
         result.record_on_span(&mut call.span);
         self.record_upstream_metrics(&result, elapsed);
-        (result, elapsed, call.permit)
+        // Any other settlement is written before the head is sent, since the client may act on it at once.
+        let is_recorded = matches!(result, UpstreamResult::Streaming { reason: NotStored::Streamed, .. })
+            && matches!(self.settlement(&result), Settlement::Complete(_));
+        if !is_recorded {
+            return (result, elapsed, call.permit);
+        }
+        let deadline = call.execution_deadline.unwrap_or(started);
+        // A long stream must not hold the request's body or a connection permit.
+        drop(call);
+        let timings = Timings { upstream: elapsed, ..Timings::default() };
+        (Box::pin(self.record(result, deadline, recipient, timings)).await, elapsed, None)
+    }
+
+    fn settlement(&self, result: &UpstreamResult) -> Settlement {
+        let settlement = decide::settle(&self.route.policy, self.outcome(result));
+        let is_released = matches!(settlement, Settlement::Complete(_)) && self.matches_release_rule(result);
+        if is_released { Settlement::Release } else { settlement }
     }
 
     fn record_upstream_metrics(&self, result: &UpstreamResult, elapsed: Duration) {
@@ -233,23 +257,27 @@ impl Execution {
         rules.iter().any(|rule| rule.matches(&head.headers, json))
     }
 
-    /// Builds the client's reply. The `max_executions` permit in `running` is released here, before the client can send
-    /// its next request. A streaming response instead holds the permit until its body ends.
+    /// Builds the client's reply, without the first `offset` bytes of its body. The `max_executions` permit in `running`
+    /// is released here, before the client can send its next request. A streaming response instead holds the permit
+    /// until its body ends.
     fn build_reply(
         &self,
         result: UpstreamResult,
+        offset: usize,
         status: IdempotencyStatus,
-        running: RunningGuard,
+        running: Option<RunningGuard>,
     ) -> Result<Executed, ProxyError> {
         let (record_id, route) = (&self.record_id, &self.route.name);
         let response = match result {
-            UpstreamResult::Complete { head, bytes, trailers, reservation } => {
+            UpstreamResult::Complete { head, mut bytes, trailers, reservation } => {
+                bytes.advance(offset);
                 response::buffered(head, with_guard(bytes, reservation), &trailers, self.wants_trailers, &self.method)
             }
             UpstreamResult::Streaming { mut head, prefix, rest, reason, reservation } => {
                 head.extensions.clear();
-                head.extensions.insert(StreamingBody::memory(reason));
-                let body = StreamingBody::boxed(self, reservation.attach_to(prefix), rest, reason, running);
+                head.extensions.insert(StreamingBody::memory(0));
+                let body =
+                    StreamingBody::boxed(self, reservation.attach_to(prefix.slice(offset..)), rest, reason, running);
                 Response::from_parts(head, body)
             }
             UpstreamResult::NotSent(NotSent::StaleLease) => return Ok(Executed::StaleLease),

@@ -17,6 +17,7 @@ each_store! {
     execution_continues_after_response_timeout => response_timeout;
     truncated_body_is_classified_by_status => truncated_body;
     large_or_streamed_response_is_not_stored => not_stored;
+    slow_response_is_streamed_and_replayed => slow_response;
     response_is_stored_after_client_disconnect => client_disconnected;
     crash_during_execution_is_unknown => proxy_killed;
 }
@@ -328,26 +329,37 @@ fn not_stored(backend: &Backend) {
         assert_eq!(retry.json()["original_status"], 201);
         assert_eq!(upstream.executions(key), 1);
     }
+}
 
-    // An event stream is recorded as executed when its headers arrive, and is not buffered.
+fn slow_response(backend: &Backend) {
     let latch = Latch::new();
     let script_latch = latch.clone();
-    upstream.set_script(Script::on_request(move |exchange| {
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
         exchange.execute();
-        exchange.chunked(200, &[("Content-Type", "text/event-stream; charset=utf-8")]);
-        exchange.chunk(b"data: 1\n\n");
-        script_latch.wait();
-        exchange.chunk(b"data: 2\n\n");
+        let content_type = exchange.request.operation();
+        exchange.chunked(200, &[("Content-Type", &content_type)]);
+        for index in 0..10 {
+            exchange.chunk(format!("line {index}\n").as_bytes());
+            script_latch.wait();
+        }
         exchange.last_chunk(&[]);
     }));
-    let request = Req::pay("events");
-    let mut client = request.begin(proxy.address());
-    client.read_until(b"data: 1\n\n");
-    proxy.send(&request).expect(409, "answer-not-kept", "executed");
-    latch.open();
-    client.read_until(b"data: 2\n\n");
-    proxy.send(&request).expect(409, "answer-not-kept", "executed");
-    assert_eq!(upstream.executions("events"), 1);
+    let proxy = backend.proxy(&upstream).start();
+    for content_type in ["application/x-ndjson", "text/event-stream"] {
+        let request = Req::pay(content_type);
+        let mut client = request.begin(proxy.address());
+        assert_eq!(client.next_head().unwrap().value("idempotency-status"), Some("executed"));
+        for index in 0..10 {
+            client.read_until(format!("line {index}\n").as_bytes());
+            proxy.send(&request).expect(409, "in-progress", "in-progress");
+            latch.release_one();
+        }
+        client.read_until(b"0\r\n\r\n");
+        let replay = proxy.send(&request);
+        assert_eq!(replay.expect(200, "", "replayed").header("content-type"), Some(content_type));
+        assert_eq!(replay.text(), (0..10).map(|index| format!("line {index}\n")).collect::<String>());
+        assert_eq!(upstream.executions(content_type), 1);
+    }
 }
 
 fn client_disconnected(backend: &Backend) {

@@ -14,6 +14,7 @@ mod record_identity;
 mod replay;
 mod route_isolation;
 mod shadow;
+mod slow_responses;
 mod unknown_outcomes;
 mod unprotected;
 mod waiting;

@@ -25,5 +25,6 @@ mod readiness;
 mod request_hash;
 mod shadow;
 mod shutdown;
+mod slow_responses;
 mod unknown_count;
 mod waiting;

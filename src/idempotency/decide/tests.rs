@@ -7,7 +7,7 @@ use http::{HeaderName, HeaderValue};
 
 use super::*;
 use crate::idempotency::{
-    CallerTag, Claim, Fingerprint, ProbePlan, Record, SwapResult, WallMillis,
+    CallerTag, Claim, Fingerprint, NotStored, ProbePlan, Record, SwapResult, WallMillis,
     acquire::Event,
     key::KeySource,
     policy::{HeaderNameOrd, KeyRules, ScopeRules, StatusClasses, StatusPattern},
@@ -623,7 +623,7 @@ fn presets_and_route_lists_override_defaults() {
     }
 }
 
-// on_store_failure and streaming_reason
+// on_store_failure
 
 #[test]
 fn bypass_requires_opt_in_and_unapplied_write() {
@@ -647,24 +647,6 @@ fn bypass_requires_opt_in_and_unapplied_write() {
             assert_eq!(on_store_failure(&policy, failure), expected, "{failure:?}, {store_down:?}, {name}");
         }
     }
-}
-
-#[test]
-fn event_stream_is_not_buffered() {
-    for (content_type, streamed) in [
-        (&b"text/event-stream"[..], true),
-        (b"Text/Event-Stream; charset=utf-8", true),
-        (b" text/event-stream ;x=y", true),
-        (b"text/event-streams", false),
-        (b"application/json", false),
-        (b"application/json; a=text/event-stream", false),
-        (b"", false),
-    ] {
-        let lines = headers(&[("content-type", content_type)]);
-        let expected = streamed.then_some(NotStored::Streamed);
-        assert_eq!(streaming_reason(&lines), expected, "{:?}", content_type.escape_ascii().to_string());
-    }
-    assert_eq!(streaming_reason(&HeaderMap::new()), None);
 }
 
 // Rejections

@@ -180,7 +180,7 @@ async fn describe_buffered(body: ScriptedBody, limit: u64, memory: u64) -> Strin
         Buffered::Complete { bytes, trailers, .. } => {
             format!("whole {} {}", String::from_utf8_lossy(&bytes), trailers.len())
         }
-        Buffered::TooLarge { prefix: start, rest, .. } => {
+        Buffered::Partial { prefix: start, rest, .. } => {
             let rest = rest.collect().await.unwrap().to_bytes();
             format!("too large {} + {}", String::from_utf8_lossy(&start), String::from_utf8_lossy(&rest))
         }
@@ -218,7 +218,7 @@ async fn only_small_responses_may_exceed_budget() {
     assert!(!memory.reserve().grow(1), "an exceeded budget must reject new bodies");
     let chunk: &'static str = "x".repeat(SMALL_RESPONSE_BYTES as usize / 2 + 1).leak();
     let large = buffer_response(script(&[chunk, chunk]), 1 << 20, SECOND, &memory).await;
-    assert!(matches!(large, Buffered::TooLarge { .. }));
+    assert!(matches!(large, Buffered::Partial { .. }));
     drop((small, large, upload));
     assert!(memory.reserve().grow(100), "all reservations must be released");
 }
@@ -243,7 +243,7 @@ async fn announced_response_length_is_counted_when_it_is_allocated() {
     let mut first = std::pin::pin!(buffer_response(body(), 1 << 20, SECOND, &memory));
     assert!(poll_immediate(&mut first).await.is_none());
     assert_eq!(memory.usage().0, 900_002);
-    assert!(matches!(buffer_response(body(), 1 << 20, SECOND, &memory).await, Buffered::TooLarge { .. }));
+    assert!(matches!(buffer_response(body(), 1 << 20, SECOND, &memory).await, Buffered::Partial { .. }));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,9 +1,9 @@
-//! Streams a protected response whose body is not stored, because it is too large or is an event stream.
+//! Streams the rest of a protected response whose body is not stored.
 //!
-//! The outcome is written before streaming starts, and the upstream is read only as fast as the client reads. If the
-//! client disconnects, the rest is read and discarded for up to `max_execution`, so that an upstream that is still
-//! working is not interrupted. At most `upstream.max_connections` large responses, and as many event streams, are
-//! drained at once. Further ones are aborted.
+//! The outcome has already been written, and the upstream is read only as fast as the client reads. If the client
+//! disconnects, the rest is read and discarded for up to `max_execution`, so that an upstream that is still working is
+//! not interrupted. At most `upstream.max_connections` large responses, and as many slow ones, are drained at once.
+//! Further ones are aborted.
 
 use std::{
     pin::Pin,
@@ -35,11 +35,11 @@ pub(super) type RunningGuard = (Option<ExecutionPermit>, metrics::GaugeGuard);
 
 /// A response body that is forwarded as it arrives, and drained in the background if dropped early.
 pub(super) struct StreamingBody {
-    /// Bytes that were buffered before the response turned out to be too large.
+    /// Bytes that were buffered and have not been sent.
     prefix: Bytes,
     /// `None` once the body has ended or failed.
     rest: Option<UpstreamBody>,
-    is_event_stream: bool,
+    is_slow: bool,
     /// Released when the body ends or the client disconnects, so that an abandoned endless stream does not hold a
     /// permit.
     running: Option<RunningGuard>,
@@ -52,12 +52,11 @@ pub(super) struct StreamingBody {
 }
 
 impl StreamingBody {
-    /// Estimates the memory of a response that waits for its client.
-    pub(super) fn memory(reason: NotStored) -> StreamingMemory {
-        /// A download fills three upstream read buffers. Events rarely arrive fast enough to make them grow.
+    /// Estimates the memory of a response that waits for its client, and has `reserved` bytes besides its frames.
+    pub(super) fn memory(reserved: usize) -> StreamingMemory {
+        /// A download fills three upstream read buffers.
         const READ_AHEAD_BYTES: usize = 192 << 10;
-        let read_ahead = if reason == NotStored::Streamed { 0 } else { READ_AHEAD_BYTES };
-        StreamingMemory { reserved: 0, buffers: SEND_BUFFER_BYTES + read_ahead }
+        StreamingMemory { reserved, buffers: SEND_BUFFER_BYTES + READ_AHEAD_BYTES }
     }
 
     /// Returns a body that yields `prefix` and then `rest`.
@@ -66,15 +65,15 @@ impl StreamingBody {
         prefix: Bytes,
         rest: UpstreamBody,
         reason: NotStored,
-        running: RunningGuard,
+        running: Option<RunningGuard>,
     ) -> Body {
         let Execution { proxy, config, route, record_id, .. } = execution;
         let shutdown = proxy.shutdown.clone();
         let body = Self {
             prefix,
             rest: Some(rest),
-            is_event_stream: reason == NotStored::Streamed,
-            running: Some(running),
+            is_slow: reason == NotStored::Streamed,
+            running,
             record_id: *record_id,
             route: route.name.clone(),
             proxy: Arc::clone(proxy),
@@ -85,8 +84,10 @@ impl StreamingBody {
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        if !self.prefix.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.prefix)))));
+        // Even an empty prefix is taken, because it holds a reservation.
+        let prefix = std::mem::take(&mut self.prefix);
+        if !prefix.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(prefix))));
         }
         let Some(rest) = &mut self.rest else { return Poll::Ready(None) };
         match Pin::new(rest).poll_frame(cx) {
@@ -129,7 +130,7 @@ impl http_body::Body for StreamingBody {
 impl Drop for StreamingBody {
     fn drop(&mut self) {
         let (Some(mut rest), Ok(runtime)) = (self.rest.take(), Handle::try_current()) else { return };
-        let Some(permit) = self.config.upstream.try_acquire_drain_permit(self.is_event_stream) else {
+        let Some(permit) = self.config.upstream.try_acquire_drain_permit(self.is_slow) else {
             return tracing::info!(
                 record_id = %self.record_id, route = %self.route,
                 "aborted an upstream response after its client disconnected; too many responses are being drained"

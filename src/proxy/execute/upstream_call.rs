@@ -5,15 +5,16 @@
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{Request, Response, request};
+use http::{Method, Request, Response, request};
+use http_body::Body as _;
 use tokio::time::Instant;
 
 use crate::{
     failpoint::{self, Point},
-    idempotency::{HeaderList, NotStored, UnknownReason, decide},
+    idempotency::{HeaderList, NotStored, Policy, UnknownReason},
     proxy::{
         ConfigSnapshot, Proxy,
-        body::{self, Buffered, Reservation},
+        body::{self, Buffered, Reservation, ResponseBuffer},
         claim::ClaimGuard,
         context::InboundHead,
         response,
@@ -24,6 +25,9 @@ use crate::{
         Connection, Freshness, Purpose, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit, headers,
     },
 };
+
+/// A response that is not complete this long after its head is streamed.
+const STREAM_AFTER: Duration = Duration::from_millis(100);
 
 /// A complete request that can be rebuilt if the first attempt provably did not reach the upstream.
 pub(crate) struct BufferedRequest {
@@ -53,7 +57,7 @@ pub(crate) enum UpstreamResult {
     Lost(UnknownReason),
     /// A fully buffered response.
     Complete { head: http::response::Parts, bytes: Bytes, trailers: HeaderList, reservation: Arc<Reservation> },
-    /// An event stream, or a response too large to buffer. `prefix` has been read and `rest` has not.
+    /// A response too slow or too large to buffer. `prefix` has been read and `rest` has not.
     Streaming {
         head: http::response::Parts,
         prefix: Bytes,
@@ -66,6 +70,19 @@ pub(crate) enum UpstreamResult {
 }
 
 impl UpstreamResult {
+    pub(super) fn from_buffered(head: http::response::Parts, buffered: Buffered<UpstreamBody>) -> Self {
+        match buffered {
+            Buffered::Complete { bytes, mut trailers, reservation } => {
+                trailers.retain(|(name, _)| !response::is_idempotency_header(name.as_str()));
+                Self::Complete { head, bytes, trailers, reservation: Arc::new(reservation) }
+            }
+            Buffered::Partial { prefix, rest, reason, reservation } => {
+                Self::Streaming { head, prefix, rest: rest.release_permit(), reason, reservation }
+            }
+            Buffered::Truncated => Self::Truncated { head },
+        }
+    }
+
     pub(crate) fn record_on_span(&self, span: &mut UpstreamSpan) {
         match self {
             Self::NotSent(reason) => span.end_with_error(reason.into()),
@@ -105,8 +122,7 @@ pub(crate) struct UpstreamCall<'a> {
     pub(crate) config: &'a Arc<ConfigSnapshot>,
     pub(crate) guard: &'a ClaimGuard,
     pub(crate) outgoing: BufferedRequest,
-    pub(crate) max_response_body: u64,
-    pub(crate) response_timeout: Duration,
+    pub(crate) policy: &'a Policy,
     pub(crate) span: UpstreamSpan,
     /// When to stop waiting for the upstream: the time of the first send attempt plus `max_execution`.
     pub(crate) execution_deadline: Option<Instant>,
@@ -220,7 +236,7 @@ impl UpstreamCall<'_> {
         let settings = self.config.upstream.settings();
         let started = Instant::now();
         let execution_deadline = *self.execution_deadline.get_or_insert(started + settings.max_execution);
-        let response_deadline = started + self.response_timeout;
+        let response_deadline = started + self.policy.response_timeout;
         let progress = connection.progress();
         let waited = {
             let sending = std::pin::pin!(connection.send(request));
@@ -238,41 +254,34 @@ impl UpstreamCall<'_> {
         }
     }
 
-    /// Buffers the response body, unless it is an event stream or too large.
+    /// Buffers the response body, unless it is too slow or too large.
     async fn read_body(&mut self, response: Response<UpstreamBody>) -> UpstreamResult {
         failpoint::hit(Point::ResponseHead);
         let (mut head, body) = response.into_parts();
         head.headers = response::strip_idempotency_headers(head.headers);
-        if let Some(reason) = decide::streaming_reason(&head.headers) {
-            let (rest, reservation) = (body.release_permit(), self.proxy.memory.reserve());
-            return UpstreamResult::Streaming { head, prefix: Bytes::new(), rest, reason, reservation };
-        }
-        let stall_timeout = self.response_timeout;
-        let buffering = body::buffer_response(body, self.max_response_body, stall_timeout, &self.proxy.memory);
-        let execution_deadline = self.execution_deadline.unwrap_or_else(Instant::now);
-        let buffered = tokio::select! {
-            biased;
-            buffered = buffering => buffered,
-            () = tokio::time::sleep_until(execution_deadline) => Buffered::Truncated,
-            () = self.proxy.shutdown.reached(Phase::GraceExpired) => Buffered::Truncated,
+        // The head of a response without content is also its end, which must not be sent before it is stored.
+        let has_content = body.size_hint().exact() != Some(0)
+            && !matches!(head.status.as_u16(), 204 | 304)
+            && self.outgoing.inbound.parts.method != Method::HEAD;
+        let may_stream = has_content && !self.policy.release_if.iter().any(|rule| rule.source.reads_body());
+        let (deadline, at_deadline) = if may_stream {
+            (Instant::now() + STREAM_AFTER, NotStored::Streamed)
+        } else {
+            (self.execution_deadline.unwrap_or_else(Instant::now), NotStored::Broken)
         };
-        match buffered {
-            Buffered::Complete { bytes, mut trailers, reservation } => {
-                trailers.retain(|(name, _)| !response::is_idempotency_header(name.as_str()));
-                UpstreamResult::Complete { head, bytes, trailers, reservation: Arc::new(reservation) }
-            }
-            Buffered::TooLarge { prefix, rest, reservation } => UpstreamResult::Streaming {
-                head,
-                prefix,
-                rest: rest.release_permit(),
-                reason: NotStored::TooLarge,
-                reservation,
-            },
-            Buffered::Truncated => {
-                self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Body);
-                UpstreamResult::Truncated { head }
-            }
+        let stall_timeout = self.policy.response_timeout;
+        let mut buffer =
+            ResponseBuffer::new(Vec::new(), body, self.policy.max_response_body, self.proxy.memory.reserve());
+        let end = tokio::select! {
+            biased;
+            end = buffer.read_to_end(stall_timeout) => end,
+            () = tokio::time::sleep_until(deadline) => Err(at_deadline),
+            () = self.proxy.shutdown.reached(Phase::GraceExpired) => Err(NotStored::Broken),
+        };
+        if end == Err(NotStored::Broken) {
+            self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Body);
         }
+        UpstreamResult::from_buffered(head, buffer.finish(end))
     }
 }
 

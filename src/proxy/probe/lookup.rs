@@ -7,9 +7,8 @@ use tokio::time::timeout;
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        IdempotencyKey, NotStored, ProbePlan, RecordId, StoredBody, StoredResponse,
+        IdempotencyKey, ProbePlan, RecordId, StoredBody, StoredResponse,
         acquire::ProbeOutcome,
-        decide,
         extract::Message,
         policy::{AuthorizeRequest, StatusPattern},
         probe::Placeholder,
@@ -84,7 +83,7 @@ impl Lookup<'_> {
         };
         if let Some(search) = &plan.search {
             let StoredBody::Full { bytes, .. } = &found.body else {
-                return Err("the search results exceed max_response_body or are an event stream".to_owned().into());
+                return Err("the search results exceed max_response_body".to_owned().into());
             };
             let Some(element) = search.find(bytes, &values)? else { return Ok(ProbeOutcome::NotExecuted) };
             found = if let Some(fetch) = &search.fetch {
@@ -144,11 +143,6 @@ impl Lookup<'_> {
             } else if !is_listed(&self.plan.executed) {
                 return Err(fail(&format!("status {} is not in probe.executed", head.status.as_u16())));
             }
-            let not_stored =
-                |why| StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(why) };
-            if let Some(reason) = decide::streaming_reason(&head.headers) {
-                return Ok(Some(not_stored(reason)));
-            }
             match body::buffer_response(body, policy.max_response_body, limit, self.memory).await {
                 Buffered::Complete { bytes, mut trailers, .. } => {
                     let headers =
@@ -161,12 +155,12 @@ impl Lookup<'_> {
                 }
                 // An empty prefix means that `Content-Length` exceeded the limit. Any other prefix within the limit
                 // means that the memory budget ran out.
-                Buffered::TooLarge { prefix, .. }
-                    if (1..=policy.max_response_body).contains(&(prefix.len() as u64)) =>
-                {
+                Buffered::Partial { prefix, .. } if (1..=policy.max_response_body).contains(&(prefix.len() as u64)) => {
                     Err(Failure::Overloaded(Overload::BodyMemory))
                 }
-                Buffered::TooLarge { .. } => Ok(Some(not_stored(NotStored::TooLarge))),
+                Buffered::Partial { reason, .. } => {
+                    Ok(Some(StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(reason) }))
+                }
                 Buffered::Truncated => Err(fail("the response body was truncated")),
             }
         };

@@ -4,6 +4,7 @@ use crate::support::{
     client::{Req, in_background, parallel},
     metrics::Scrape,
     proxy::Proxy,
+    sync::Latch,
     upstream::{Script, Upstream, refused_port},
 };
 
@@ -106,7 +107,9 @@ fn unreachable_upstream_is_counted_as_connect_failure() {
 
 #[test]
 fn truncated_stream_is_counted_unless_caused_by_the_client() {
-    let upstream = Upstream::start(Script::on_head(|exchange| {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_head(move |exchange| {
         let endless = exchange.request.method == "PUT";
         if !endless {
             exchange.read_body();
@@ -115,6 +118,8 @@ fn truncated_stream_is_counted_unless_caused_by_the_client() {
         exchange.chunk(b"data: 1\n\n");
         if endless {
             exchange.read_to_end();
+        } else if exchange.request.method == "POST" {
+            script_latch.wait();
         }
         exchange.close();
     }));
@@ -138,10 +143,12 @@ fn truncated_stream_is_counted_unless_caused_by_the_client() {
     assert!(!proxy.send(&Req::get("/events")).complete);
     proxy.wait_until("the first failure is counted", || body_failures() == 1.0);
     proxy.wait_log_text("upstream response body was truncated on an unprotected request");
-    assert!(!proxy.send(&Req::pay("k1")).complete);
+    let mut client = Req::pay("k1").begin(proxy.address());
+    client.read_until(b"data: 1\n\n\r\n");
+    latch.open();
+    client.expect_closed();
     proxy.wait_until("the second failure is counted", || body_failures() == 2.0);
-    proxy.wait_log_text("upstream response body was truncated while streaming");
-    assert_eq!(proxy.log_count("was truncated"), 2);
+    proxy.wait_until("both failures are logged", || proxy.log_count("was truncated") == 2);
 }
 
 #[test]

@@ -299,11 +299,11 @@ fn streaming_response_releases_request_body_memory() {
         exchange.read_to_end();
     }));
     let proxy = Proxy::builder(&upstream).set("limits", "body_memory = \"1MiB\"").start();
-    let clients: Vec<_> = (0..4)
+    let clients: Vec<_> = (1..=4)
         .map(|index| {
             let mut client = Req::pay(&format!("k{index}")).body(vec![b'x'; 700 << 10]).begin(proxy.address());
             client.read_until(b"hello");
-            proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
+            proxy.wait_until("only the recordings use memory", || body_memory(&proxy) == f64::from(index << 16));
             client
         })
         .collect();

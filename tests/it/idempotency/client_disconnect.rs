@@ -150,7 +150,7 @@ fn pipelined_requests_execute_once_despite_disconnect() {
 }
 
 #[test]
-fn half_closed_client_receives_rest_of_unstored_stream() {
+fn half_closed_client_receives_rest_of_stream() {
     let latch = Latch::new();
     let script_latch = latch.clone();
     let upstream = Upstream::start(Script::on_request(move |exchange| {
@@ -164,11 +164,11 @@ fn half_closed_client_receives_rest_of_unstored_stream() {
     let mut client = Req::pay("k1").begin(proxy.address());
     client.read_until(b"first");
     client.half_close();
-    // A half-close resembles a disconnect, but this stream cannot be replayed, so the proxy must keep it open.
+    // A half-close resembles a disconnect, but a stream may not be replayable, so the proxy must keep it open.
     assert!(client.is_silent_for(Duration::from_millis(2500)));
     latch.open();
     client.read_until(b"second\r\n0\r\n\r\n");
-    proxy.send(&Req::pay("k1")).expect(409, "answer-not-kept", "executed");
+    assert_eq!(proxy.send(&Req::pay("k1")).expect(200, "", "replayed").text(), "firstsecond");
 }
 
 #[test]
@@ -190,8 +190,10 @@ fn number_of_abandoned_streams_is_bounded() {
         let in_flight = || Scrape::fetch(&proxy).get("oncegate_executions_in_flight{route=\"_defaults\"}");
         proxy.wait_until("the disconnect is detected", || in_flight() == 0.0);
         if number >= 2 {
-            // Only the first `max_connections` abandoned streams keep being drained.
+            // Only the first `max_connections` abandoned streams keep being recorded.
             upstream.wait_closed(number);
+            let retry = Req::post("/events").key(&format!("k{number}")).auth("alice").body("{}");
+            proxy.send_until_not(&retry, "in-progress").expect(409, "answer-not-kept", "executed");
         }
     }
     assert!(!upstream.is_closed(0) && !upstream.is_closed(1));

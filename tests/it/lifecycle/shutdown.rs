@@ -191,7 +191,6 @@ fn shutdown_waits_for_stream_that_starts_after_504() {
     proxy.sigterm();
     wait_listener_closed(&proxy);
     start_stream.open();
-    proxy.wait_log_text("stored a late response");
     end_stream.wait_for_waiters(1);
     std::thread::sleep(Duration::from_millis(300));
     assert!(proxy.is_running() && !upstream.is_closed(0), "shutdown should wait for the stream to end");

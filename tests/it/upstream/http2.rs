@@ -624,3 +624,23 @@ fn duplicates_execute_once_over_h2_and_tls() {
     assert_eq!(statuses.iter().filter(|status| *status == "replayed").count(), 11, "{statuses:?}");
     assert_eq!(count.load(SeqCst), 1);
 }
+
+#[test]
+fn message_does_not_end_before_the_stream_does() {
+    // Each message would be complete for an HTTP/1.1 client, but trailers or a reset may still follow.
+    for (status, length, data, visible) in [("201", "4", "paid", "pai"), ("201", "0", "", ""), ("204", "", "", "")] {
+        let upstream = FrameUpstream::start(move |peer, stream| {
+            let headers = [("content-length", length)];
+            peer.head_with(stream, status, &headers[..length.len()], false);
+            peer.data(stream, data.as_bytes(), false);
+        });
+        let proxy = proxy_builder(&upstream).start();
+        let mut client = Req::pay("k1").begin(proxy.address());
+        if !visible.is_empty() {
+            client.next_head().unwrap();
+            assert_eq!(client.read_exactly(3), visible.as_bytes());
+        }
+        assert!(client.is_silent_for(Duration::from_millis(300)), "{status} {length}");
+        assert!(client.raw_socket().0.is_empty());
+    }
+}

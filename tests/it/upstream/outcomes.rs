@@ -12,6 +12,9 @@ use crate::{
     },
 };
 
+/// A rule that reads the body keeps slow responses from being streamed.
+const BUFFERING: &str = "outcome.release_if = ['json:/error=throttled']";
+
 #[test]
 fn connection_closed_on_accept_has_consistent_outcome() {
     let upstream = Upstream::start(Script::on_accept(|exchange| exchange.close()));
@@ -82,7 +85,7 @@ fn stalled_response_body_counts_as_truncated() {
         exchange.send(b"HTTP/1.1 201 Created\r\nContent-Length: 10\r\n\r\nhalf");
         exchange.read_to_end();
     }));
-    let proxy = Proxy::builder(&upstream).set("upstream", "response_timeout = \"1s\"").start();
+    let proxy = Proxy::builder(&upstream).defaults(BUFFERING).set("upstream", "response_timeout = \"1s\"").start();
     assert_attempt_and_retry(
         &proxy,
         &upstream,
@@ -112,6 +115,8 @@ fn recorded_stream_outlives_max_execution() {
     let mut client = Req::pay("long").begin(proxy.address());
     client.read_until(b"data: 1\n\n");
     assert!(client.is_silent_for(Duration::from_millis(1500)), "max_execution must not close the stream");
+    proxy.send_until_not(&Req::pay("long"), "in-progress").expect(409, "answer-not-kept", "executed");
+    proxy.wait_until("the recording is freed", || crate::all_stores::limits::body_memory(&proxy) == 0.0);
     latch.open();
     client.read_until(b"data: 2\n\n");
 }
@@ -129,6 +134,7 @@ fn trickling_response_is_aborted_at_max_execution() {
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "response_timeout = \"1s\"")
         .set("upstream", "max_execution = \"2s\"")
+        .defaults(BUFFERING)
         .start();
     assert_attempt_and_retry(
         &proxy,

@@ -1,0 +1,141 @@
+//! Streams a slow response to its client while it is recorded for replay.
+//!
+//! The execution's task reads the upstream at the upstream's pace, and the client gets copies from the recording at its
+//! own pace. The end of the message is not among them: it follows through a [`Tail`] once the outcome is stored.
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryFutureExt, stream};
+use http::{Response, response::Parts};
+use http_body::{Body as _, Frame};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
+
+use super::{
+    Executed, Execution, ReplySender,
+    streaming::{RunningGuard, StreamingBody},
+    upstream_call::UpstreamResult,
+};
+use crate::{
+    idempotency::NotStored,
+    proxy::{
+        access_log::Timings,
+        body::{Body, BoxError, ResponseBuffer},
+        response::{IdempotencyStatus, Reply},
+    },
+    runtime::{memory_budget::SMALL_RESPONSE_BYTES, shutdown::Phase},
+    telemetry::metrics,
+    upstream::UpstreamBody,
+};
+
+/// Bounds the copies, which are outside the memory budget.
+const MAX_CHUNK_BYTES: usize = 16 << 10;
+
+/// The client of an execution, and how much of the response it has received.
+pub(super) struct Recipient {
+    /// `None` once a response head or a 504 has been sent.
+    pub(super) reply: Option<ReplySender>,
+    /// Set once the head of a recorded response has been sent.
+    pub(super) tail: Option<Tail>,
+    /// `None` once the client of a recorded response has disconnected.
+    pub(super) running: Option<RunningGuard>,
+}
+
+/// The unsent part of a recorded response. Dropping it aborts the response, so that it does not appear complete.
+pub(super) struct Tail {
+    /// The number of body bytes that precede the tail.
+    pub(super) offset: usize,
+    pub(super) sender: oneshot::Sender<Body>,
+}
+
+impl Execution {
+    /// Sends the head of a streaming `result` to the client, and records its body until that ends, exceeds a limit or
+    /// is still incomplete at `deadline`. Returns any other result unchanged.
+    pub(super) async fn record(
+        &self,
+        result: UpstreamResult,
+        deadline: Instant,
+        recipient: &mut Recipient,
+        timings: Timings,
+    ) -> UpstreamResult {
+        let UpstreamResult::Streaming { head, prefix, rest, mut reservation, .. } = result else { return result };
+        // A small response always fits, and no connection permit bounds recordings. Reserving the room now makes new
+        // requests fail instead of exceeding the budget later.
+        let limit = self.route.policy.max_response_body;
+        reservation.ensure_for_response(usize::try_from(limit.min(SMALL_RESPONSE_BYTES)).unwrap_or_default());
+        let largest = rest.size_hint().exact().map_or(limit, |left| left.saturating_add(prefix.len() as u64));
+
+        let (chunks, chunk_receiver) = mpsc::channel(1);
+        let (sender, tail_receiver) = oneshot::channel();
+        let reply = reply(head.clone(), chunk_receiver, tail_receiver, usize::try_from(largest).unwrap_or_default());
+        // If the client is gone, dropping the reply closes both channels.
+        match recipient.reply.take() {
+            Some(sender) => drop(sender.send((Ok(Executed::Reply(Box::new(reply))), timings))),
+            None => drop(reply),
+        }
+        let tail = recipient.tail.insert(Tail { offset: 0, sender });
+        let mut buffer = ResponseBuffer::new(prefix.into(), rest, limit, reservation);
+        let end = tokio::select! {
+            end = self.relay(&mut buffer, chunks, &mut tail.offset, &mut recipient.running) => end,
+            // The stream may be endless. It continues without a recording for as long as its client reads.
+            () = tokio::time::sleep_until(deadline) => {
+                Err(if tail.sender.is_closed() { NotStored::Broken } else { NotStored::Streamed })
+            }
+            () = self.proxy.shutdown.reached(Phase::GraceExpired) => Err(NotStored::Broken),
+        };
+        UpstreamResult::from_buffered(head, buffer.finish(end))
+    }
+
+    /// Fills `buffer`, and copies from it to `chunks` whenever the client is ready.
+    async fn relay(
+        &self,
+        buffer: &mut ResponseBuffer<UpstreamBody>,
+        chunks: mpsc::Sender<Bytes>,
+        sent: &mut usize,
+        running: &mut Option<RunningGuard>,
+    ) -> Result<(), NotStored> {
+        let mut drain_permit = None;
+        loop {
+            tokio::select! {
+                biased;
+                () = chunks.closed(), if drain_permit.is_none() => {
+                    // Abandoned streams have their own limit, so that endless ones cannot use up those of live clients.
+                    drain_permit = Some(self.config.upstream.try_acquire_drain_permit(true).ok_or_else(|| {
+                        tracing::warn!(
+                            record_id = %self.record_id, route = %self.route.name,
+                            "aborted an upstream response after its client disconnected; too many are being recorded"
+                        );
+                        NotStored::Broken
+                    })?);
+                    *running = None;
+                }
+                Ok(slot) = chunks.reserve(), if *sent < buffer.before_end().len() => {
+                    let unsent = &buffer.before_end()[*sent..];
+                    let chunk = Bytes::copy_from_slice(&unsent[..unsent.len().min(MAX_CHUNK_BYTES)]);
+                    *sent += chunk.len();
+                    slot.send(chunk);
+                }
+                has_more = buffer.read_frame() => {
+                    if has_more == Err(NotStored::Broken) {
+                        self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Body);
+                    }
+                    if !has_more? {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns a reply whose body consists of `chunks` and then `tail`. Its recording has at most `largest` bytes.
+fn reply(mut head: Parts, mut chunks: mpsc::Receiver<Bytes>, tail: oneshot::Receiver<Body>, largest: usize) -> Reply {
+    let chunks = stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(|chunk| Ok(Frame::data(chunk)));
+    let tail = tail.map_ok(BodyStream::new).map_err(|_| BoxError::from("the response was truncated or not stored"));
+    head.extensions.clear();
+    head.extensions.insert(StreamingBody::memory(largest));
+    let response = Response::from_parts(head, StreamBody::new(chunks.chain(tail.try_flatten_stream())).boxed_unsync());
+    Reply { response, status: IdempotencyStatus::Executed, outcome: metrics::Outcome::Executed }
+}
