@@ -85,7 +85,7 @@ pub struct Settings {
     pub max_header_bytes: usize,
     /// Time allowed to receive a request head, from its first byte.
     pub header_timeout: Duration,
-    /// Time allowed to receive the whole body of a protected request.
+    /// Time for which the body of a protected request may stall, or fall behind 1 KiB per second, before it gets 408.
     pub body_timeout: Duration,
     /// How long a keep-alive connection may stay idle.
     pub idle_timeout: Duration,

@@ -89,7 +89,7 @@ pub(super) struct Server {
     /// Time allowed to receive the request headers, from the first byte.
     #[schemars(extend("default" = "10s"))]
     pub(super) header_timeout: Located<BoundedDuration<1>>,
-    /// Time allowed to receive the whole body of a protected request.
+    /// Time for which the body of a protected request may stall, or fall behind 1 KiB per second, before it gets 408.
     #[schemars(extend("default" = "60s"))]
     pub(super) body_timeout: Located<BoundedDuration<1>>,
     /// Time before an idle keep-alive connection is closed. A client that reads none of its response for four times as

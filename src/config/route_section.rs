@@ -122,7 +122,7 @@ pub(super) struct Rules {
     #[schemars(extend("default" = 422))]
     pub(super) mismatch_status: Located<MismatchStatus>,
     /// Maximum body size of a protected request. Larger requests get 413.
-    #[schemars(extend("default" = "1MiB"))]
+    #[schemars(extend("default" = "32MiB"))]
     pub(super) max_request_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
     /// Maximum response body size to store. A larger response is forwarded, and retries get 409.
     #[schemars(extend("default" = "1MiB"))]

@@ -131,7 +131,7 @@ fn minimal_config_has_documented_defaults() {
     assert_eq!((&policy.unknown, policy.store_down), (&policy::OnUnknown::Hold, policy::OnStoreDown::Reject));
     assert_eq!(policy.outcome, policy::StatusClasses::default());
     assert_eq!(policy.mismatch_status, http::StatusCode::UNPROCESSABLE_ENTITY);
-    assert_eq!((policy.max_request_body, policy.max_response_body), (1 << 20, 1 << 20));
+    assert_eq!((policy.max_request_body, policy.max_response_body), (32 << 20, 1 << 20));
     assert!(policy.replay.drop_headers.is_empty() && policy.replay.keep_headers.is_empty());
 }
 

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::request_buffer::RequestBuffer;
 pub(super) use self::response_buffer::{Buffered, ResponseBuffer, buffer_response};
+pub(crate) use crate::runtime::memory_budget::LARGE_REQUEST_BYTES;
 pub(super) use crate::runtime::memory_budget::{MemoryBudget, Reservation};
 use crate::{
     idempotency::{
@@ -34,6 +35,9 @@ pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
 
 /// How much of a response hyper queues for an HTTP/2 stream. With the default settings, HTTP/1 queues as much.
 pub(crate) const SEND_BUFFER_BYTES: usize = 64 << 10;
+
+/// An upload that delivers 1 KiB per second does not time out.
+const MAX_TIME_PER_BYTE: Duration = Duration::from_nanos(1_000_000_000 / 1024);
 
 /// A response extension with the memory, in bytes, that a body holds to produce its next frames.
 #[derive(Clone, Copy, Debug, Default)]
@@ -175,8 +179,8 @@ where
 /// last clone is dropped.
 ///
 /// # Errors
-/// Fails if the body exceeds `limit` or the memory budget, is truncated, takes longer than `timeout`, or is shed to
-/// make room for other requests.
+/// Fails if the body exceeds `limit` or the memory budget, is truncated, falls `timeout` behind the minimum rate, or is
+/// shed to make room for other requests.
 pub(super) async fn buffer_request(
     body: &mut impl Upload,
     limit: u64,
@@ -189,17 +193,24 @@ pub(super) async fn buffer_request(
     }
     let started = Instant::now();
     let mut buffer = RequestBuffer::new(memory, body.head_bytes(), started);
+    let (mut deadline, mut credited) = (started + timeout, 0);
     loop {
         let frame = if let Some(frame) = poll_immediate(body.frame()).await {
             frame
-        } else if body.is_end_stream() {
-            // All data has arrived, so the upload must not be shed.
-            timeout_at(started + timeout, body.frame()).await.map_err(|_| Rejection::RequestTimeout)?
         } else {
-            // Boxed because most bodies arrive together with their head.
-            let waited = Box::pin(buffer.wait(timeout_at(started + timeout, body.frame()))).await.ok_or(NO_MEMORY)?;
-            buffer = waited.0;
-            waited.1.map_err(|_| Rejection::RequestTimeout)?
+            // The cap keeps a fast start from paying for a long stall.
+            let credit = MAX_TIME_PER_BYTE * u32::try_from(buffer.length() - credited).unwrap_or(u32::MAX);
+            (deadline, credited) = ((deadline + credit).min(Instant::now() + timeout), buffer.length());
+            let next = if body.is_end_stream() {
+                // All data has arrived, so the upload must not be shed.
+                timeout_at(deadline, body.frame()).await
+            } else {
+                // Boxed because most bodies arrive together with their head.
+                let waited = Box::pin(buffer.wait(timeout_at(deadline, body.frame()))).await.ok_or(NO_MEMORY)?;
+                buffer = waited.0;
+                waited.1
+            };
+            next.map_err(|_| Rejection::RequestTimeout)?
         };
         let Some(frame) = frame else { return buffer.finish().ok_or(NO_MEMORY) };
         let frame = frame.map_err(|_| Rejection::RequestInvalid(InvalidRequest::BodyBroken))?;

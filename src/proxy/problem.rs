@@ -194,8 +194,8 @@ impl Problem {
                 "request-too-large",
                 "Request too large",
                 format!(
-                    "The request body exceeds the limit of {limit} bytes for requests with an idempotency key. This \
-                     request was not executed."
+                    "The request body exceeds the limit of {limit} bytes for requests with an idempotency key \
+                     (max_request_body). This request was not executed."
                 ),
             ),
             Rejection::KeyReused => Self::new(

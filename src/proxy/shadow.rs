@@ -39,6 +39,7 @@ use crate::{
         shadow::{self, BodyHasher, ShadowDecision},
     },
     routes::Route,
+    runtime::blocking,
     store::StoreError,
     telemetry::{shadow_stats::ShadowRegistry, timestamp},
 };
@@ -236,12 +237,20 @@ impl Observer {
         let fingerprint = match observed_body {
             ObservedBody::Hashed(hasher) => hasher.fingerprint(rules, &head),
             ObservedBody::Buffered(bytes, _reservation) => {
-                if key.is_none()
-                    && let Admission::Shadow(found) = self.route.admit(&head, Some(&bytes[..]))
-                {
+                let (route, inbound, needs_key) = (Arc::clone(&self.route), Arc::clone(&self.inbound), key.is_none());
+                let is_large = bytes.len() > fingerprint::MAX_INLINE_BYTES;
+                let parse = move || {
+                    let head = fingerprint::request_head(&inbound);
+                    let admission = needs_key.then(|| route.admit(&head, Some(&bytes[..])));
+                    (admission, Fingerprint::compute(&route.policy.fingerprint, &head, &bytes))
+                };
+                // Parsing a large body would delay the worker's other requests.
+                let parsed = if is_large { blocking::run(parse).await.ok() } else { Some(parse()) };
+                let (admission, fingerprint) = parsed.ok_or(NoClaim::Skipped("oncegate is shutting down"))?;
+                if let Some(Admission::Shadow(found)) = admission {
                     key = Some(found.map_err(NoClaim::Rejected)?);
                 }
-                Fingerprint::compute(rules, &head, &bytes)
+                fingerprint
             }
             ObservedBody::TooLarge => {
                 let limit = self.route.policy.max_request_body;

@@ -39,6 +39,8 @@ const MAX_OVERHEAD_DIVISOR: u64 = 32;
 const RETRY_OVERHEAD: usize = 16 << 10;
 /// The largest body of a small request.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
+/// Request bodies over this size share at most half of the limit, so that a few of them cannot block all others.
+pub(crate) const LARGE_REQUEST_BYTES: u64 = 1 << 20;
 
 /// The received blocks of an unfinished request body, and their reservation.
 pub(crate) type PartialUpload = (Vec<Vec<u8>>, Reservation);
@@ -55,6 +57,8 @@ pub struct MemoryBudget {
 struct Counters {
     limit: AtomicU64,
     used: AtomicU64,
+    /// The part of `used` that consists of large request bodies.
+    large: AtomicU64,
     uploads: WaitingUploads<PartialUpload>,
     responses: WaitingResponses,
     /// Notified when a reservation grows under [pressure](MemoryBudget::pressure).
@@ -90,6 +94,8 @@ impl std::fmt::Debug for Counters {
 pub struct Reservation {
     counters: Arc<Counters>,
     bytes: u64,
+    /// This reservation's part of `Counters::large`.
+    large: u64,
 }
 
 /// Keeps a response eligible for shedding, and its overhead reserved, until dropped.
@@ -112,6 +118,7 @@ impl MemoryBudget {
             counters: Arc::new(Counters {
                 limit: AtomicU64::new(limit),
                 used: AtomicU64::new(0),
+                large: AtomicU64::new(0),
                 uploads: WaitingUploads::new(),
                 responses: WaitingResponses::default(),
                 pressure: Notify::new(),
@@ -166,7 +173,7 @@ impl MemoryBudget {
 
     /// Sheds every stalled upload, regardless of memory usage.
     pub(crate) fn shed_stalled_uploads(&self) {
-        while self.counters.uploads.shed_one(u64::MAX) {}
+        while self.counters.uploads.shed_one(u64::MAX, |_| true) {}
     }
 
     /// Registers a response that holds `reserved` bytes of the budget, and reserves `overhead` more for it. Sheds
@@ -202,7 +209,7 @@ impl MemoryBudget {
     /// Returns an empty reservation, to be extended with [`Reservation::grow`].
     #[must_use]
     pub fn reserve(&self) -> Reservation {
-        Reservation { counters: Arc::clone(&self.counters), bytes: 0 }
+        Reservation { counters: Arc::clone(&self.counters), bytes: 0, large: 0 }
     }
 }
 
@@ -217,7 +224,7 @@ impl Reservation {
     pub fn grow(&mut self, additional: usize) -> bool {
         let limit = self.counters.limit.load(Relaxed);
         while !self.grow_within(additional, limit) {
-            if !self.counters.uploads.shed_one(limit / SMALL_SHARE_DIVISOR) {
+            if !self.counters.uploads.shed_one(limit / SMALL_SHARE_DIVISOR, |_| true) {
                 self.counters.shed_excess_responses();
                 self.counters.responses.shed_stalled(self.bytes + additional as u64);
                 return false;
@@ -230,7 +237,21 @@ impl Reservation {
     /// limit slightly, so that large ones cannot block it.
     pub(crate) fn ensure_for_request(&mut self, bytes: usize, length: usize) -> bool {
         let share = self.counters.limit.load(Relaxed) / SMALL_SHARE_DIVISOR;
-        self.ensure(bytes, (length <= SMALL_REQUEST_BYTES).then_some(share))
+        (length as u64 <= LARGE_REQUEST_BYTES || self.ensure_large(length as u64))
+            && self.ensure(bytes, (length <= SMALL_REQUEST_BYTES).then_some(share))
+    }
+
+    /// Counts a body of `length` bytes towards the share of large requests. Sheds other large uploads if necessary.
+    fn ensure_large(&mut self, length: u64) -> bool {
+        let Counters { large, limit, uploads, .. } = &*self.counters;
+        let (missing, share) = (length.saturating_sub(self.large), limit.load(Relaxed) / 2);
+        while large.fetch_update(Relaxed, Relaxed, |sum| Some(sum + missing).filter(|&sum| sum <= share)).is_err() {
+            if length > share || !uploads.shed_one(0, |(_, reservation)| reservation.large > 0) {
+                return false;
+            }
+        }
+        self.large += missing;
+        true
     }
 
     /// Grows the reservation to at least `bytes`, to replay a body of `length` bytes. A small body may exceed the limit
@@ -289,6 +310,9 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.counters.used.fetch_sub(self.bytes, Relaxed);
+        if self.large > 0 {
+            self.counters.large.fetch_sub(self.large, Relaxed);
+        }
     }
 }
 

@@ -15,3 +15,4 @@ mod reverse_proxies;
 mod server;
 mod shop;
 mod tools;
+mod uploads;

@@ -22,6 +22,7 @@ use crate::{
         policy::{Mode, ScopeSource, Uniqueness},
     },
     jwt,
+    proxy::body::LARGE_REQUEST_BYTES,
     store::{Location, RedisEndpoint},
     telemetry::timestamp,
     tls::{Client, ExpiryStatus, server::Server},
@@ -81,20 +82,18 @@ fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
         report.warning(span, message).hint(hint);
     }
     check_probe(rules, base, settings, report);
-    let largest = rules.max_request_body.value.0.max(rules.max_response_body.value.0);
-    if largest > settings.proxy.body_memory {
-        let size_span = if rules.max_request_body.value.0 == largest {
-            rules.max_request_body.span.clone()
-        } else {
-            rules.max_response_body.span.clone()
-        };
-        let message = format!(
-            "a body of {} exceeds `limits.body_memory` ({})",
-            format_size(largest),
-            format_size(settings.proxy.body_memory)
-        );
-        let hint = "a body of this size can never be buffered; raise `limits.body_memory` or lower the body limit";
-        report.warning(size_span, message).hint(hint);
+    let memory = settings.proxy.body_memory;
+    let request_room = (memory / 2).max(memory.min(LARGE_REQUEST_BYTES));
+    for (key, limit, room) in [
+        ("max_request_body", &rules.max_request_body, request_room),
+        ("max_response_body", &rules.max_response_body, memory),
+    ] {
+        if limit.value.0 > room {
+            let [size, memory, room] = [limit.value.0, memory, room].map(format_size);
+            let message = format!("`{key}` is {size}, but `limits.body_memory` ({memory}) has room for only {room}");
+            let hint = "a larger body can never be buffered; raise `limits.body_memory` or lower the body limit";
+            report.warning(limit.span.clone(), message).hint(hint);
+        }
     }
 }
 

@@ -70,6 +70,46 @@ async fn stalled_request_body_times_out() {
     assert_eq!(collected(stalled, 9, &MemoryBudget::new(100)).await, Err(Rejection::RequestTimeout));
 }
 
+/// Uploads `first` bytes at once, and then `count` times `per_second` bytes. Returns the length and the seconds taken.
+async fn paced_upload(first: usize, per_second: usize, count: usize) -> (Result<usize, Rejection>, u64) {
+    use futures_util::{StreamExt, stream};
+    let frame = |length| Ok::<_, BoxError>(Frame::data(Bytes::from(vec![0; length])));
+    let rest = stream::iter(0..count).then(move |_| async move {
+        tokio::time::sleep(SECOND).await;
+        frame(per_second)
+    });
+    let mut body =
+        CheckedBody::new(StreamBody::new(stream::iter([frame(first)]).chain(rest).boxed()), Version::HTTP_11);
+    let started = Instant::now();
+    let result = buffer_request(&mut body, 32 << 20, 60 * SECOND, &MemoryBudget::new(256 << 20)).await;
+    (result.map(|bytes| bytes.len()), started.elapsed().as_secs())
+}
+
+#[tokio::test(start_paused = true)]
+async fn upload_times_out_only_below_the_minimum_rate() {
+    assert_eq!(paced_upload(0, 10_000, 80).await, (Ok(800_000), 80));
+    assert_eq!(paced_upload(0, 1024, 1000).await, (Ok(1_024_000), 1000));
+    assert_eq!(paced_upload(0, 500, 1000).await, (Err(Rejection::RequestTimeout), 116));
+    assert_eq!(paced_upload(10 << 20, 1, 1000).await, (Err(Rejection::RequestTimeout), 60));
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_bodies_share_half_of_the_budget() {
+    const REFUSED: Result<Bytes, Rejection> = Err(Rejection::Overloaded(Overload::BodyMemory));
+    let memory = MemoryBudget::new(8 << 20);
+    let mib: &'static str = "x".repeat(1 << 20).leak();
+    let body = |count: usize| script(&vec![mib; count]);
+    let stalled = |count| Box::pin(collected(ScriptedBody { stalls: true, ..body(count) }, 32 << 20, &memory));
+    let (mut small, mut large) = (stalled(1), stalled(3));
+    assert_eq!((poll_immediate(&mut small).await, poll_immediate(&mut large).await), (None, None));
+    let running = collected(body(4), 32 << 20, &memory).await.unwrap();
+    assert_eq!((poll_immediate(&mut small).await, poll_immediate(&mut large).await), (None, Some(REFUSED)));
+    assert_eq!(collected(body(2), 32 << 20, &memory).await, REFUSED);
+    assert!(collected(body(1), 32 << 20, &memory).await.is_ok());
+    drop(running);
+    assert!(collected(body(4), 32 << 20, &memory).await.is_ok());
+}
+
 #[tokio::test]
 async fn memory_budget_is_enforced_and_released() {
     let memory = MemoryBudget::new(4);

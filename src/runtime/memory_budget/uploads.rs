@@ -80,11 +80,11 @@ impl<T> WaitingUploads<T> {
         RemoveOnDrop { uploads: self, key, overhead }
     }
 
-    /// Drops the buffer of the upload with the oldest progress, if it is stalled or all uploads together use more than
-    /// `allowance` bytes. Returns whether it did.
-    pub(super) fn shed_one(&self, allowance: u64) -> bool {
+    /// Drops the buffer of the eligible upload with the oldest progress, if it is stalled or all uploads together use
+    /// more than `allowance` bytes. Returns whether it did.
+    pub(super) fn shed_one(&self, allowance: u64, is_eligible: impl Fn(&T) -> bool) -> bool {
         let mut queue = self.queue();
-        let Some(&key) = queue.entries.keys().next() else { return false };
+        let Some((&key, _)) = queue.entries.iter().find(|(_, entry)| is_eligible(&entry.buffer)) else { return false };
         if queue.bytes <= allowance && key.0.elapsed() < STALLED_AFTER {
             return false;
         }

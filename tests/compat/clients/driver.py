@@ -4,6 +4,7 @@ Each client imports its library on first use, because the imports are slow.
 """
 
 import functools
+import io
 import json
 import os
 import re
@@ -23,6 +24,15 @@ def stripe_python(call):
         return client.v1.charges.create({"amount": call["amount"]}, options).id
     except stripe.StripeError as error:
         return f"{type(error).__name__} {error.http_status} {error.error.code}"
+
+
+def stripe_file(call):
+    """Uploads `amount` bytes. The SDK adds a key by itself."""
+    import stripe
+
+    stripe.api_key, stripe.upload_api_base = "sk_test_alice", call["url"]
+    file = io.BytesIO(b"x" * call["amount"])
+    return stripe.File.create(purpose="dispute_evidence", file=file).id
 
 
 @functools.cache
@@ -91,6 +101,7 @@ def curl(call):
 
 CLIENTS = {
     "stripe-python": stripe_python,
+    "stripe.File": stripe_file,
     "botocore ECS": botocore_ecs,
     "botocore EC2": botocore_ec2,
     "urllib3": urllib3_client,

@@ -32,6 +32,10 @@ def stripe_charges(request):
     return JsonResponse({"object": "charge", "amount": int(request.POST["amount"]), "id": pay()})
 
 
+def stripe_files(request):
+    return JsonResponse({"object": "file", "size": request.FILES["file"].size, "id": pay()})
+
+
 def aws(request):
     if b"Action=RunInstances" in request.body:
         xml = f"<RunInstancesResponse><reservationId>{pay()}</reservationId></RunInstancesResponse>"
@@ -54,6 +58,7 @@ urlpatterns = [
     path("token/refresh", TokenRefreshView.as_view()),
     path("token/opaque", rotate_opaque_token),
     path("v1/charges", stripe_charges),
+    path("v1/files", stripe_files),
     path("", aws),
     path("digest/payments", digest_payments),
 ]

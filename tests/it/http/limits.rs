@@ -33,6 +33,20 @@ fn oversized_body_is_413_and_claims_nothing() {
 }
 
 #[test]
+fn default_body_limit_is_32_mib_and_the_413_names_it() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let upload = Req::pay("k1").body(vec![b'x'; 3 << 20]);
+    proxy.send(&upload).expect(201, "", "executed");
+    proxy.send(&upload).expect(201, "", "replayed");
+    let oversized = Req::pay("k2").header("Content-Length", "33554433").header("Expect", "100-continue");
+    let response = proxy.send_raw(oversized.head_bytes()).response();
+    let detail = response.expect(413, "request-too-large", "not-executed").json()["detail"].to_string();
+    assert!(detail.contains("33554432 bytes") && detail.contains("max_request_body"), "{detail}");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
 fn slow_upload_is_408_and_claims_nothing() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).set("server", "body_timeout = \"1s\"").start();

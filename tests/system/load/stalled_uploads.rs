@@ -88,6 +88,11 @@ fn default_budget_fits_the_kubernetes_limit() {
 }
 
 #[test]
+fn uploads_of_the_default_maximum_are_shed() {
+    survive(256, |proxy| stall(proxy, &upload().body(vec![b'x'; 32 << 20]), 12, 31 << 20));
+}
+
+#[test]
 fn chunked_uploads_are_shed() {
     survive(64, |proxy| stall(proxy, &upload().chunked(), 512, 256 << 10));
 }

@@ -107,10 +107,10 @@ fn warns_about_non_durable_store() {
 fn warns_about_body_limit_above_memory_limit() {
     let limit = "[limits]\nbody_memory = \"2MiB\"\n";
     assert_eq!(
-        warnings_for(&format!("{limit}[defaults]\nmax_request_body = \"3MiB\"")),
-        ["8:20: a body of 3MiB exceeds `limits.body_memory` (2MiB)"]
+        warnings_for(&format!("{limit}[defaults]\nmax_request_body = \"2MiB\"")),
+        ["8:20: `max_request_body` is 2MiB, but `limits.body_memory` (2MiB) has room for only 1MiB"]
     );
-    assert_eq!(warnings_for(&format!("{limit}[defaults]\nmax_request_body = \"2MiB\"")), NO_WARNINGS);
+    assert_eq!(warnings_for(&format!("{limit}[defaults]\nmax_request_body = \"1MiB\"")), NO_WARNINGS);
 }
 
 #[test]
