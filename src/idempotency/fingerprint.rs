@@ -32,7 +32,7 @@ impl Fingerprint {
     ///
     /// 1. The method and the method override headers, including spellings with underscores.
     /// 2. The lowercase authority, without `:80`, `:443` or an empty port, which a load balancer may add.
-    /// 3. The path and query, as forwarded.
+    /// 3. The path and query as forwarded, except for a trailing slash, which frameworks add or remove by redirecting.
     /// 4. `Content-Type` without a multipart boundary, and `Content-Encoding`.
     /// 5. The headers in `rules.headers`, sorted by name.
     /// 6. The body.
@@ -52,6 +52,7 @@ impl Fingerprint {
             Some((path, query)) => (path, Some(query.as_bytes())),
             None => (head.target, None),
         };
+        let path = path.strip_suffix('/').filter(|path| !path.is_empty()).unwrap_or(path);
         digest.part(path.as_bytes()).optional(query);
         let content_type = ContentType::from_headers(head.headers);
         content_type.hash_into(&mut digest);
@@ -95,7 +96,7 @@ pub fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> +
 }
 
 /// Lowercases `authority` and removes an empty port or a default HTTP or HTTPS port.
-fn normalize_authority(authority: &str) -> Cow<'_, str> {
+pub(super) fn normalize_authority(authority: &str) -> Cow<'_, str> {
     let authority = match authority.rsplit_once(':') {
         Some((host, "80" | "443" | "")) => host,
         Some(_) | None => authority,

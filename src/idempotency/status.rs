@@ -29,6 +29,8 @@ pub struct StatusClasses {
     table: Box<[StatusClass; STATUS_COUNT]>,
     /// Whether a 503 with `Retry-After` releases the key. True unless the route uses a preset or classifies 503 itself.
     default_503: bool,
+    /// Whether the route classifies 301 and 302 itself, with a preset or a list.
+    has_own_redirects: [bool; 2],
 }
 
 /// A set of statuses in the configuration. If patterns overlap, the most specific one wins.
@@ -104,6 +106,8 @@ impl StatusClasses {
             let Some(class) = configured_class(lists, status)? else { continue };
             classes.table[usize::from(status - MIN_STATUS)] = class;
             classes.default_503 &= status != 503;
+            classes.has_own_redirects[0] |= status == 301;
+            classes.has_own_redirects[1] |= status == 302;
         }
         Ok(classes)
     }
@@ -152,12 +156,18 @@ impl StatusClasses {
         index.and_then(|index| self.table.get(index)).copied().unwrap_or(StatusClass::Unknown)
     }
 
-    fn from_fn(default_503: bool, class: impl Fn(u16) -> StatusClass) -> Self {
+    /// Returns whether `status` is a 301 or 302 that the route does not classify itself.
+    #[must_use]
+    pub fn is_default_redirect(&self, status: StatusCode) -> bool {
+        matches!((status.as_u16(), self.has_own_redirects), (301, [false, _]) | (302, [_, false]))
+    }
+
+    fn from_fn(is_default: bool, class: impl Fn(u16) -> StatusClass) -> Self {
         let mut table = Box::new([StatusClass::Unknown; STATUS_COUNT]);
         for (status, slot) in (MIN_STATUS..=MAX_STATUS).zip(table.iter_mut()) {
             *slot = class(status);
         }
-        Self { table, default_503 }
+        Self { table, default_503: is_default, has_own_redirects: [!is_default; 2] }
     }
 }
 

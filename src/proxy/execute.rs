@@ -24,9 +24,10 @@ use super::{
     access_log::{AccessLog, Timings},
     claim::ClaimGuard,
     content_coding,
+    context::InboundHead,
     error::ProxyError,
     key_forwarding,
-    operation::Operation,
+    operation::{Operation, fingerprint::request_head},
     response::{self, IdempotencyStatus, Reply},
     store_pressure,
 };
@@ -34,6 +35,7 @@ use crate::{
     failpoint::{self, Point},
     idempotency::{
         NotStored, Outcome, RecordId, Rejection, Settlement, StoredBody, StoredResponse, UnknownReason, decide,
+        redirect::is_slash_redirect,
         rejection::Overload,
         response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
     },
@@ -75,7 +77,7 @@ pub(super) async fn execute(
         record_id: guard.claim().id,
         parent_span: access.span.as_parent(),
         wants_trailers: operation.wants_trailers(),
-        method: context.inbound.parts.method.clone(),
+        inbound: Arc::clone(&context.inbound),
         body_hash: operation.body_hash.clone(),
     };
     let (sender, receiver) = oneshot::channel();
@@ -106,7 +108,7 @@ struct Execution {
     record_id: RecordId,
     parent_span: SpanParent,
     wants_trailers: bool,
-    method: Method,
+    inbound: Arc<InboundHead>,
     body_hash: Option<HeaderValue>,
 }
 
@@ -166,7 +168,9 @@ impl Execution {
             guard,
             outgoing,
             policy: &self.route.policy,
-            span: self.parent_span.start_upstream(&self.method, || self.config.upstream.settings().address()),
+            span: self
+                .parent_span
+                .start_upstream(&self.inbound.parts.method, || self.config.upstream.settings().address()),
             execution_deadline: None,
             permit: None,
         };
@@ -225,7 +229,7 @@ impl Execution {
         };
         let mut headers = replayable_headers(&head.headers, &self.route.policy.replay);
         // A HEAD response has no body from which a replay could derive `Content-Length`.
-        if self.method == Method::HEAD
+        if self.inbound.parts.method == Method::HEAD
             && let Some(length) = head.headers.get(header::CONTENT_LENGTH)
         {
             headers.push((header::CONTENT_LENGTH, length.clone()));
@@ -243,7 +247,7 @@ impl Execution {
         }
     }
 
-    /// Returns whether the response matches a rule in `outcome.release_if`.
+    /// Returns whether the response matches a rule in `outcome.release_if`, or only corrects a trailing slash.
     fn matches_release_rule(&self, result: &UpstreamResult) -> bool {
         let rules = &self.route.policy.release_if;
         let (head, body) = match result {
@@ -251,6 +255,11 @@ impl Execution {
             UpstreamResult::Complete { head, bytes, .. } => (head, Some(bytes)),
             UpstreamResult::Streaming { head, .. } | UpstreamResult::Truncated { head } => (head, None),
         };
+        if head.status.is_redirection()
+            && is_slash_redirect(&self.route.policy, &request_head(&self.inbound), head.status, &head.headers)
+        {
+            return true;
+        }
         let body = body.filter(|_| rules.iter().any(|rule| rule.source.reads_body()));
         let body = body.and_then(|body| content_coding::decode_small(&head.headers, body));
         let json = body.as_deref().and_then(|body| serde_json::from_slice(body).ok());
@@ -271,7 +280,13 @@ impl Execution {
         let response = match result {
             UpstreamResult::Complete { head, mut bytes, trailers, reservation } => {
                 bytes.advance(offset);
-                response::buffered(head, with_guard(bytes, reservation), &trailers, self.wants_trailers, &self.method)
+                response::buffered(
+                    head,
+                    with_guard(bytes, reservation),
+                    &trailers,
+                    self.wants_trailers,
+                    &self.inbound.parts.method,
+                )
             }
             UpstreamResult::Streaming { mut head, prefix, rest, reason, reservation } => {
                 head.extensions.clear();

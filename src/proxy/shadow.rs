@@ -35,6 +35,7 @@ use crate::{
         decide,
         policy::Mode,
         record::UnknownReason,
+        redirect::is_slash_redirect,
         scope::VerifiedIdentity,
         shadow::{self, BodyHasher, ShadowDecision},
     },
@@ -90,7 +91,11 @@ pub(super) async fn forward(
 ) -> Response<Body> {
     let (outcome_sender, forward_outcome) = oneshot::channel();
     let upload = start_observer(context, Arc::clone(&route), key, upload, forward_outcome);
-    let (response, forward_outcome) = passthrough::forward(context, upload, upgrade, access).await;
+    let inbound = Arc::clone(&context.inbound);
+    let (response, mut forward_outcome) = passthrough::forward(context, upload, upgrade, access).await;
+    if is_slash_redirect(&route.policy, &fingerprint::request_head(&inbound), response.status(), response.headers()) {
+        forward_outcome = ForwardOutcome::NotSent;
+    }
     // The receiver is gone if the observation was skipped.
     let _ = outcome_sender.send(forward_outcome);
     key_forwarding::warn_about_resending_proxy(&route, response.headers());

@@ -19,7 +19,7 @@ fn differing_requests(key: &str) -> Vec<(&'static str, Req)> {
         ("one byte of white space", Req::pay(key).body(r#"{"amount": 1}"#)),
         ("empty body", Req::pay(key).body("")),
         ("path", Req::post("/pay2").auth("a").key(key)),
-        ("look-alike path", Req::post("/pay/").auth("a").key(key)),
+        ("look-alike path", Req::post("//pay").auth("a").key(key)),
         ("query", Req::post("/pay?x=1").auth("a").key(key)),
         ("empty query", Req::post("/pay?").auth("a").key(key)),
         ("method", Req::new("PATCH", "/pay").auth("a").key(key).header("Content-Type", "application/json").body(body)),

@@ -15,6 +15,7 @@ mod replay;
 mod route_isolation;
 mod shadow;
 mod slow_responses;
+mod trailing_slash;
 mod unknown_outcomes;
 mod unprotected;
 mod waiting;

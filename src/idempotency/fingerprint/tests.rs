@@ -119,11 +119,17 @@ fn covers_method_authority_path_query_and_body() {
         Request { target: "/pay?a=1&b=2".into(), ..request() }.raw(),
         Request { target: "/pay?".into(), ..request() }.raw(),
         Request { target: "/pay".into(), ..request() }.raw(),
-        Request { target: "/pay/?a=1".into(), ..request() }.raw(),
+        Request { target: "/pay//?a=1".into(), ..request() }.raw(),
+        Request { target: "/pay?a=1/".into(), ..request() }.raw(),
         Request { target: "/p%61y?a=1".into(), ..request() }.raw(),
         request().body("").raw(),
         request().body(" ").raw(),
     ]);
+}
+
+#[test]
+fn trailing_slash_is_ignored() {
+    assert_eq!(request().raw(), Request { target: "/pay/?a=1".into(), ..request() }.raw());
 }
 
 #[test]

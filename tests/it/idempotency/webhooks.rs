@@ -208,7 +208,8 @@ fn each_path_gets_the_same_event_once() {
         assert!(shown.contains(upstream.last_request().header("idempotency-record-id").unwrap()), "{shown}");
     }
     // A captured delivery cannot be repeated under another spelling of its path.
-    for path in ["/a/", "//a", "/%61", "/a?x"] {
+    proxy.send(&event("/a/")).expect(201, "", "replayed");
+    for path in ["/a//", "//a", "/%61", "/a?x"] {
         proxy.send(&event(path)).expect(422, "key-reused", "mismatch");
     }
     assert_eq!(upstream.executions_total(), 3);
