@@ -176,6 +176,10 @@ pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
 /// reuses a name that is never replayed.
 pub const BODY_HASH_HEADER: &str = STATUS_HEADER;
 
+/// Marks a response whose content coding the first request did not accept, and which is therefore never decoded. Like
+/// [`TRACE_LINK_HEADER`], it reuses a name that is never replayed.
+pub const UNREQUESTED_CODING_HEADER: &str = "te";
+
 /// The response header that reports how a request with an idempotency key was handled.
 pub const STATUS_HEADER: &str = "idempotency-status";
 /// The response header that marks a replay.

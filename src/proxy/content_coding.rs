@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 use self::decoder::{Coding, Decoder};
 use super::body::{Body, BoxError, SEND_BUFFER_BYTES, StreamingMemory};
 use crate::{
-    idempotency::{HeaderList, StoredBody, StoredResponse, rejection::Overload},
+    idempotency::{HeaderList, StoredBody, StoredResponse, rejection::Overload, response::UNREQUESTED_CODING_HEADER},
     runtime::{
         blocking,
         memory_budget::{MemoryBudget, Reservation},
@@ -36,14 +36,23 @@ static MEASURING: Semaphore = Semaphore::const_new(2);
 const ENCODED_ONLY: [&str; 6] =
     ["content-encoding", "content-length", "content-md5", "digest", "content-digest", "repr-digest"];
 
-/// Returns the coding of `stored` if it is supported and the request does not accept it.
-pub(super) fn unaccepted(stored: &StoredResponse, request: &HeaderMap) -> Option<Coding> {
+/// Marks the `headers` of a new response if its own `request` does not accept its coding. The client receives it
+/// encoded nevertheless, so an identical retry must too.
+pub(super) fn mark_unrequested(headers: &mut HeaderList, request: &HeaderMap) {
+    if unaccepted(headers, request).is_some() {
+        headers.push((HeaderName::from_static(UNREQUESTED_CODING_HEADER), HeaderValue::from_static("1")));
+    }
+}
+
+/// Returns the coding in the `stored` headers if it is supported, may be removed, and the request does not accept it.
+pub(super) fn unaccepted(stored: &HeaderList, request: &HeaderMap) -> Option<Coding> {
     let members = |wanted: HeaderName| {
-        stored.headers.iter().filter(move |(name, _)| *name == wanted).flat_map(|(_, value)| list_members(value))
+        stored.iter().filter(move |(name, _)| *name == wanted).flat_map(|(_, value)| list_members(value))
     };
     let mut codings = members(header::CONTENT_ENCODING);
     let coding = Coding::from_name(codings.next()?)?;
     let may_transform = codings.next().is_none()
+        && stored.iter().all(|(name, _)| name != UNREQUESTED_CODING_HEADER)
         && members(header::CONTENT_RANGE).next().is_none()
         && !members(header::CACHE_CONTROL).any(|directive| directive.eq_ignore_ascii_case(b"no-transform"));
     (may_transform && !accepts(request, coding)).then_some(coding)

@@ -234,6 +234,7 @@ impl Execution {
         {
             headers.push((header::CONTENT_LENGTH, length.clone()));
         }
+        content_coding::mark_unrequested(&mut headers, &self.inbound.parts.headers);
         headers.extend(self.body_hash.clone().map(|hash| (header::HeaderName::from_static(BODY_HASH_HEADER), hash)));
         if let Some(Ok(origin)) =
             self.parent_span.link_context().map(|origin| HeaderValue::from_str(&origin.to_string()))

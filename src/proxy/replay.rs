@@ -46,7 +46,7 @@ pub(super) async fn replay(
     {
         operation.context.config.route_metrics(operation.route).record_replayed_other_body();
     }
-    let decoded = match content_coding::unaccepted(&stored, &operation.context.inbound.parts.headers) {
+    let decoded = match content_coding::unaccepted(&stored.headers, &operation.context.inbound.parts.headers) {
         Some(coding) => Box::pin(DecodedBody::take(&mut stored, coding, &operation.context.proxy.memory)).await?,
         None => None,
     };

@@ -106,3 +106,23 @@ fn decoded_replay_keeps_trailers_except_digests() {
     assert_eq!((trailer(&response, "X-Total"), response.trailers.len()), (vec!["1"], 1));
     assert_eq!(upstream.executions("k"), 1);
 }
+
+#[test]
+fn identical_retry_gets_identical_bytes_if_the_upstream_ignores_accept_encoding() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(201, &[("Content-Encoding", "gzip"), ("ETag", "\"1\"")], &fixture("payments.gz"));
+    }));
+    let proxy = Proxy::builder(&upstream).start();
+    for request in [Req::pay("absent"), Req::pay("other").header("Accept-Encoding", "br")] {
+        let [first, replay] = ["executed", "replayed"].map(|status| {
+            let response = proxy.send(&request);
+            let mut headers = response.expect(201, "", status).headers_except_date();
+            headers.retain(|(name, _)| !name.to_ascii_lowercase().starts_with("idempoten"));
+            (headers, response.body)
+        });
+        assert_eq!(first, replay);
+        assert_eq!(replay.1, fixture("payments.gz"));
+    }
+    assert_eq!(upstream.executions_total(), 2);
+}

@@ -79,7 +79,7 @@ fn read_head(proxy: &Proxy, request: &Req) -> Client {
 
 /// Requests 100 replays of `target` on each connection, and never extends the flow-control window of zero.
 fn stall_h2_replays(proxy: &Proxy, target: &str, connections: usize) -> Vec<(H2Client, Vec<RecvStream>)> {
-    proxy.send(&request(target, "unread")).expect(201, "", "executed");
+    proxy.send(&request(target, "unread").header("Accept-Encoding", "gzip")).expect(201, "", "executed");
     let stall = |_| {
         let mut client = H2Client::connect_with_window(proxy.address(), 0);
         let streams: Vec<_> = (0..100).map(|_| client.start(h2_request(target, "unread"), true)).collect();
