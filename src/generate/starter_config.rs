@@ -194,12 +194,12 @@ fn unique_name(name: String, names: &mut BTreeSet<String>) -> String {
 /// Converts an OpenAPI path to a route template, replacing unsupported characters in parameter names with `_`.
 fn route_template(path: &str) -> String {
     let segments = path.split('/').map(|segment| {
-        let name = segment.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
-        match name.filter(|name| !name.is_empty() && !name.contains(['{', '}', '*', ':'])) {
-            Some(name) => {
+        let parts = segment.split_once('{').and_then(|(prefix, rest)| Some((prefix, rest.split_once('}')?)));
+        match parts.filter(|(_, (name, _))| !name.is_empty() && !name.contains(['{', '*', ':'])) {
+            Some((prefix, (name, suffix))) => {
                 let sanitize =
                     |letter: char| if letter.is_ascii_alphanumeric() || letter == '-' { letter } else { '_' };
-                format!("{{{}}}", name.chars().map(sanitize).collect::<String>())
+                format!("{prefix}{{{}}}{suffix}", name.chars().map(sanitize).collect::<String>())
             }
             None => segment.to_owned(),
         }

@@ -141,7 +141,8 @@ pub(super) fn fold_case(canonical: &str) -> String {
 
 /// A path template, such as `/accounts/{id}/transfers` or `/files/{*rest}`.
 ///
-/// `{name}` matches exactly one segment. `{*name}` matches the rest of the path, which may be empty.
+/// `{name}` matches one segment, or the non-empty part of it between a literal prefix and suffix, as in `{id}.json`.
+/// `{*name}` matches the rest of the path, which may be empty.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PathTemplate {
     source: String,
@@ -152,10 +153,39 @@ pub struct PathTemplate {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Segment {
-    /// A literal segment, in canonical and case-folded form.
-    Literal { text: String, folded: String },
-    /// A `{name}` parameter.
-    Any,
+    Literal(Text),
+    /// A `{name}` parameter, between a prefix and a suffix that may be empty.
+    Parameter(Text, Text),
+}
+
+/// Literal text, in canonical and case-folded form.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Text {
+    exact: String,
+    folded: String,
+}
+
+impl Text {
+    fn new(text: &str) -> Self {
+        Self { exact: text.to_owned(), folded: fold_case(text) }
+    }
+
+    fn get(&self, ignore_case: bool) -> &str {
+        if ignore_case { &self.folded } else { &self.exact }
+    }
+}
+
+impl Segment {
+    /// `found` must be case-folded if `ignore_case` is set.
+    fn matches(&self, found: &str, ignore_case: bool) -> bool {
+        match self {
+            Self::Literal(text) => text.get(ignore_case) == found,
+            Self::Parameter(prefix, suffix) => found
+                .strip_prefix(prefix.get(ignore_case))
+                .and_then(|rest| rest.strip_suffix(suffix.get(ignore_case)))
+                .is_some_and(|value| !value.is_empty()),
+        }
+    }
 }
 
 /// An error from parsing a [`PathTemplate`].
@@ -170,8 +200,8 @@ pub enum TemplateError {
     /// The template has `;parameters`.
     #[error("a path template must not contain `;parameters`: they are removed before matching")]
     Parameters,
-    /// A parameter is not a whole segment, as in `{id}.json` or `{a}{b}`.
-    #[error("`{0}` mixes text and braces: a parameter must be a whole segment, as in `/{{name}}/`")]
+    /// A segment has unbalanced braces, several parameters, or text next to `{*name}`.
+    #[error("`{0}` is not a valid segment: use one parameter, as in `{{id}}` or `{{id}}.json`, or only `{{*rest}}`")]
     Mixed(String),
     /// A parameter name is empty or has invalid characters.
     #[error("`{0}` has an invalid parameter name: use letters, digits, `_` and `-`, as in `{{id}}`")]
@@ -211,8 +241,8 @@ impl PathTemplate {
         let path = canonical(source);
         let mut segments = segments(&path);
         while let Some(segment) = segments.next() {
-            let Some(name) = parameter(segment)? else {
-                template.segments.push(Segment::Literal { text: segment.to_owned(), folded: fold_case(segment) });
+            let Some((prefix, name, suffix)) = parameter(segment)? else {
+                template.segments.push(Segment::Literal(Text::new(segment)));
                 continue;
             };
             let bare = name.strip_prefix('*').unwrap_or(name);
@@ -226,7 +256,7 @@ impl PathTemplate {
                 }
                 template.rest = true;
             } else {
-                template.segments.push(Segment::Any);
+                template.segments.push(Segment::Parameter(Text::new(prefix), Text::new(suffix)));
             }
         }
         Ok(template)
@@ -251,7 +281,8 @@ impl PathTemplate {
     }
 
     fn position(&self, name: &str) -> Option<usize> {
-        segments(&canonical(&self.source)).position(|text| parameter(text) == Ok(Some(name)) && !name.starts_with('*'))
+        let has_name = |text: &str| matches!(parameter(text), Ok(Some((_, found, _))) if found == name);
+        segments(&canonical(&self.source)).position(has_name).filter(|_| !name.starts_with('*'))
     }
 
     /// Returns the decoded value of `{name}` in `path`, a request path as sent. Returns `None` if it is not UTF-8, or if
@@ -262,45 +293,49 @@ impl PathTemplate {
         if normalize_segments(&decoded) != decoded.trim_end_matches('/') || !self.matches_folded(&fold_case(&decoded)) {
             return None;
         }
-        percent_decode_str(segments(path).nth(self.position(name)?)?).decode_utf8().ok().map(Cow::into_owned)
+        let position = self.position(name)?;
+        let Segment::Parameter(prefix, suffix) = self.segments.get(position)? else { return None };
+        let [found, prefix, suffix] = [segments(path).nth(position)?, &prefix.exact, &suffix.exact]
+            .map(|text| percent_decode_str(text).collect::<Vec<_>>());
+        let (start, rest) = found.split_at_checked(prefix.len())?;
+        let (value, end) = rest.split_at(rest.len().checked_sub(suffix.len())?);
+        let has_affixes = start.eq_ignore_ascii_case(&prefix) && end.eq_ignore_ascii_case(&suffix);
+        String::from_utf8(value.to_vec()).ok().filter(|_| has_affixes)
     }
 
     /// Returns whether a canonical path matches.
     pub(super) fn matches(&self, path: &str) -> bool {
-        self.matches_by(path, |text, _, segment| text == segment)
+        self.matches_by(path, false)
     }
 
     /// Returns whether a path matches case-insensitively. `path` must come from [`fold_case`].
     pub(super) fn matches_folded(&self, path: &str) -> bool {
-        self.matches_by(path, |_, folded, segment| folded == segment)
+        self.matches_by(path, true)
     }
 
-    fn matches_by(&self, path: &str, equal: impl Fn(&str, &str, &str) -> bool) -> bool {
+    fn matches_by(&self, path: &str, ignore_case: bool) -> bool {
         if !path.starts_with('/') {
             return false;
         }
         let mut path = segments(path);
-        let all = self.segments.iter().all(|segment| match (segment, path.next()) {
-            (Segment::Literal { text, folded }, Some(found)) => equal(text, folded, found),
-            (Segment::Any, Some(_)) => true,
-            (Segment::Literal { .. } | Segment::Any, None) => false,
-        });
+        let all =
+            self.segments.iter().all(|segment| path.next().is_some_and(|found| segment.matches(found, ignore_case)));
         all && (self.rest || path.next().is_none())
     }
 
     /// Returns whether `self` takes precedence over `other`. The templates are compared at the first segment that
-    /// differs in kind. From highest to lowest precedence, the kinds are: a literal, `{name}`, the end of the template,
-    /// `{*rest}`.
+    /// differs in kind. From highest to lowest precedence, the kinds are: a literal, `{name}` with the longer prefix and
+    /// suffix, the end of the template, `{*rest}`.
     pub(super) fn is_more_specific_than(&self, other: &Self) -> bool {
         self.ranks().gt(other.ranks())
     }
 
-    fn ranks(&self) -> impl Iterator<Item = u8> + '_ {
+    fn ranks(&self) -> impl Iterator<Item = usize> + '_ {
         let segments = self.segments.iter().map(|segment| match segment {
-            Segment::Literal { .. } => 3,
-            Segment::Any => 2,
+            Segment::Literal(_) => usize::MAX,
+            Segment::Parameter(prefix, suffix) => 2 + prefix.exact.len() + suffix.exact.len(),
         });
-        segments.chain(std::iter::once(u8::from(!self.rest)))
+        segments.chain(std::iter::once(usize::from(!self.rest)))
     }
 
     /// Returns whether a path could match both templates, ignoring case.
@@ -308,24 +343,22 @@ impl PathTemplate {
         let (ours, theirs) = (self.segments.len(), other.segments.len());
         let lengths_fit = (ours == theirs) || if ours < theirs { self.rest } else { other.rest };
         let compatible = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
-            (Segment::Literal { folded: ours, .. }, Segment::Literal { folded: theirs, .. }) => ours == theirs,
-            (Segment::Any, _) | (_, Segment::Any) => true,
+            (Segment::Literal(text), other) | (other, Segment::Literal(text)) => other.matches(&text.folded, true),
+            (Segment::Parameter(a, y), Segment::Parameter(b, z)) => {
+                (a.folded.starts_with(&b.folded) || b.folded.starts_with(&a.folded))
+                    && (y.folded.ends_with(&z.folded) || z.folded.ends_with(&y.folded))
+            }
         };
         lengths_fit && self.segments.iter().zip(&other.segments).all(compatible)
     }
 
     /// Returns whether both templates match the same paths.
     pub(super) fn is_equivalent(&self, other: &Self, ignore_case: bool) -> bool {
+        let equal = |a: &Text, b: &Text| a.get(ignore_case) == b.get(ignore_case);
         let same = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
-            (Segment::Any, Segment::Any) => true,
-            (Segment::Literal { text: a, folded: a_folded }, Segment::Literal { text: b, folded: b_folded }) => {
-                if ignore_case {
-                    a_folded == b_folded
-                } else {
-                    a == b
-                }
-            }
-            (Segment::Any | Segment::Literal { .. }, _) => false,
+            (Segment::Literal(a), Segment::Literal(b)) => equal(a, b),
+            (Segment::Parameter(a, y), Segment::Parameter(b, z)) => equal(a, b) && equal(y, z),
+            (Segment::Literal(_) | Segment::Parameter(..), _) => false,
         };
         self.rest == other.rest
             && self.segments.len() == other.segments.len()
@@ -350,13 +383,16 @@ fn segments(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').skip(1).filter(|segment| !segment.is_empty())
 }
 
-/// Returns the name inside a segment's braces, or `None` for a literal segment.
-fn parameter(segment: &str) -> Result<Option<&str>, TemplateError> {
-    let Some(name) = segment.strip_prefix('{').and_then(|segment| segment.strip_suffix('}')) else {
-        let braces = segment.contains(['{', '}']);
-        return if braces { Err(TemplateError::Mixed(segment.to_owned())) } else { Ok(None) };
+/// Returns the text before, inside and after a segment's braces, or `None` for a literal segment.
+fn parameter(segment: &str) -> Result<Option<(&str, &str, &str)>, TemplateError> {
+    let braces = segment.matches(['{', '}']).count();
+    let parts = segment.split_once('{').and_then(|(prefix, rest)| Some((prefix, rest.split_once('}')?)));
+    let (prefix, name, suffix) = match parts {
+        None if braces == 0 => return Ok(None),
+        Some((prefix, (name, suffix))) if braces == 2 => (prefix, name, suffix),
+        Some(_) | None => return Err(TemplateError::Mixed(segment.to_owned())),
     };
-    if name.contains(['{', '}']) {
+    if name.starts_with('*') && (prefix, suffix) != ("", "") {
         return Err(TemplateError::Mixed(segment.to_owned()));
     }
     let bare = name.strip_prefix('*').unwrap_or(name);
@@ -364,7 +400,7 @@ fn parameter(segment: &str) -> Result<Option<&str>, TemplateError> {
     if bare.is_empty() || !bare.bytes().all(is_allowed) {
         return Err(TemplateError::Name(segment.to_owned()));
     }
-    Ok(Some(name))
+    Ok(Some((prefix, name, suffix)))
 }
 
 #[cfg(test)]

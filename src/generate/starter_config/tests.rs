@@ -28,7 +28,7 @@ fn route_names_are_unique_and_kebab_case() {
 #[test]
 fn sanitizes_path_parameter_names() {
     assert_eq!(route_template("/a/{account.id}/b/{x y}"), "/a/{account_id}/b/{x_y}");
-    assert_eq!(route_template("/a/{id}.json"), "/a/{id}.json");
+    assert_eq!(route_template("/a/{pet.id}.json"), "/a/{pet_id}.json");
     assert_eq!(route_template("/a/{id:[0-9]+}"), "/a/{id:[0-9]+}");
 }
 

@@ -119,6 +119,39 @@ fn parameter_matches_one_segment_and_rest_any_number() {
 }
 
 #[test]
+fn parameter_may_have_a_prefix_and_a_suffix() {
+    let parse = |text| PathTemplate::parse(text).unwrap();
+    let template = parse("/issues/v{id}.json");
+    for (path, value) in
+        [("/issues/v1.json", "1"), ("/issues/%76a%20b%2Ejson/", "a b"), ("/issues/vv.json.json", "v.json")]
+    {
+        assert!(template.matches(&canonical(path)), "{path}");
+        assert_eq!(template.parameter("id", path).as_deref(), Some(value));
+    }
+    for path in ["/issues/v.json", "/issues/1.json", "/issues/v1.xml", "/issues/v1/2.json", "/issues/v1"] {
+        assert!(!template.matches(path) && template.parameter("id", path).is_none(), "{path}");
+    }
+    assert!(!template.matches("/issues/VAb.JSON") && template.matches_folded(&fold_case("/issues/VAb.JSON")));
+    assert_eq!(template.parameter("id", "/issues/VAb.JSON").as_deref(), Some("Ab"));
+    assert!(!matches("/a{id}a", "/a"));
+    assert_eq!(parse("/{id}0").parameter("id", "/a%20"), None, "the suffix is part of an escape");
+
+    for (other, overlaps, is_equivalent) in [
+        ("/issues/v{x}.json", true, true),
+        ("/issues/{x}", true, false),
+        ("/issues/v1{x}n", true, false),
+        ("/issues/v1.json", true, false),
+        ("/issues/v1.xml", false, false),
+        ("/issues/{x}.xml", false, false),
+        ("/issues/w{x}", false, false),
+    ] {
+        for (one, two) in [(&template, &parse(other)), (&parse(other), &template)] {
+            assert_eq!((one.overlaps(two), one.is_equivalent(two, false)), (overlaps, is_equivalent), "{other}");
+        }
+    }
+}
+
+#[test]
 fn templates_are_canonicalized() {
     for template in ["/payments", "/payments/", "//payments", "/%70ayments", "/x/../payments"] {
         assert!(matches(template, "/payments"), "{template}");
@@ -148,6 +181,8 @@ fn case_folding_covers_non_ascii() {
 fn specificity_order() {
     let ranked = [
         "/a/b/c",
+        "/a/b/{x}.json",
+        "/a/b/v{x}",
         "/a/b/{x}",
         "/a/b",
         "/a/b/{*x}",
@@ -177,7 +212,7 @@ fn invalid_templates_are_rejected() {
     assert_eq!(parse("/a#b"), TemplateError::Query('#'));
     assert_eq!(parse("/a;b"), TemplateError::Parameters);
     assert_eq!(parse("/a b"), TemplateError::Whitespace);
-    for mixed in ["{id}.json", "a{id}", "{a}{b}", "{", "}", "{a", "a}"] {
+    for mixed in ["{*id}.json", "a{*id}", "{a}{b}", "{a}.{b}", "}a{", "{", "}", "{a", "a}"] {
         assert_eq!(parse(&format!("/{mixed}")), TemplateError::Mixed(mixed.to_owned()));
     }
     for nameless in ["{}", "{*}", "{a.b}", "{**}"] {

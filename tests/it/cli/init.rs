@@ -70,9 +70,9 @@ fn openapi_operations_become_routes() {
     );
     assert!(output.stdout.contains("# Register a pet\n"), "{}", output.stdout);
     // An unsupported path template is reported both on stderr and in the generated file.
-    assert!(output.stderr.contains("/v1/pets/{petId}.json"), "{output:?}");
+    assert!(output.stderr.contains("/v1/pets/{petId}.{format}"), "{output:?}");
     assert!(
-        output.stdout.contains("# Skipped (unsupported path, [defaults] applies): POST /v1/pets/{petId}.json"),
+        output.stdout.contains("# Skipped (unsupported path, [defaults] applies): POST /v1/pets/{petId}.{format}"),
         "{}",
         output.stdout
     );

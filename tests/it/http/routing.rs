@@ -1,6 +1,10 @@
 //! Route matching by method, host and path.
 
-use crate::support::{client::Req, proxy::Proxy, upstream::Upstream};
+use crate::support::{
+    client::Req,
+    proxy::Proxy,
+    upstream::{Script, Upstream},
+};
 
 #[test]
 fn most_specific_route_matches() {
@@ -76,4 +80,24 @@ fn keys_are_shared_across_routes() {
     proxy.send(&Req::post("/a").auth("a").key("k1")).expect(201, "", "executed");
     proxy.send(&Req::post("/b").auth("a").key("k1")).expect(422, "key-reused", "mismatch");
     assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn parameter_with_a_suffix_selects_its_route_and_fills_a_probe() {
+    let upstream = Upstream::start(Script::on_request(|exchange| match exchange.request.target.as_str() {
+        "/issues/42/changes/k" => exchange.respond(200, &[], b"found"),
+        _ => {
+            exchange.execute();
+            exchange.close();
+        }
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'html'\npath = '/issues/{id}'\nkey.required = true")
+        .route("name = 'api'\npath = '/issues/{id}.json'\nunknown = 'probe'\nprobe.path = '/issues/{id}/changes/{key}'")
+        .start();
+    proxy.send(&Req::post("/issues/42")).expect(400, "key-missing", "not-executed");
+    let request = Req::post("/issues/42.json").auth("a").key("k");
+    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    assert_eq!(proxy.send(&request).expect(200, "", "replayed").text(), "found");
+    assert_eq!(upstream.executions_total(), 1);
 }
