@@ -183,7 +183,7 @@ async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
 
 async fn shadow(State(admin): State<Arc<Admin>>) -> Json<ShadowCounts> {
     let (since, routes) = admin.shadow_stats.snapshot();
-    Json(ShadowCounts { since: timestamp::rfc3339(since), routes })
+    Json(ShadowCounts { since: timestamp::rfc3339(since), routes, unmatched: admin.shadow_stats.unmatched().busiest() })
 }
 
 /// axum adds the `Allow` header.

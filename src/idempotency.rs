@@ -60,6 +60,7 @@ pub mod shadow;
 pub mod status;
 pub mod summary;
 pub mod swap;
+pub mod unmatched_paths;
 
 #[cfg(test)]
 pub(crate) mod samples;

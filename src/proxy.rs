@@ -77,6 +77,8 @@ pub struct Settings {
     /// Headers listed as `trusted-header:NAME` in any route's `scope`. They are removed unless the peer is a trusted
     /// proxy.
     pub trusted_headers: Vec<http::HeaderName>,
+    /// Headers that carry the key on any route.
+    pub key_headers: Vec<http::HeaderName>,
     /// Headers that carry the key or identify the caller on any route. They are removed from request trailers.
     pub key_and_scope_headers: Arc<[http::HeaderName]>,
     /// Maximum number of open client connections. Further connections wait in the accept queue.
@@ -97,6 +99,8 @@ pub struct Settings {
     pub problem_base: String,
     /// `[cors]`
     pub cors: cors::Settings,
+    /// `log.path`
+    pub log_path: bool,
     /// `store.namespace`, which is hashed into every record ID.
     pub namespace: String,
     /// Maximum total size of buffered bodies, in bytes.

@@ -135,4 +135,6 @@ pub(crate) struct PurgePage {
 pub(crate) struct ShadowCounts {
     pub(crate) since: String,
     pub(crate) routes: BTreeMap<String, ShadowStats>,
+    /// The busiest requests that matched no route, by method and path. Empty unless `log.path` is set.
+    pub(crate) unmatched: BTreeMap<String, u64>,
 }

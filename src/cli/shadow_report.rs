@@ -19,7 +19,7 @@ use crate::{admin::api::ShadowCounts, idempotency::shadow::ShadowStats};
 ///
 /// For each shadow route, shows how many requests would have been executed, replayed, blocked or rejected, and how the
 /// API responded to duplicates. By default, fetches one instance's counts since startup from its admin API. Use --log
-/// to cover several instances or restarts.
+/// to cover several instances or restarts. With `log.path = true`, also lists the busiest paths that matched no route.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
@@ -44,12 +44,13 @@ struct Report {
     since: Option<String>,
     until: Option<String>,
     routes: BTreeMap<String, ShadowStats>,
+    unmatched: BTreeMap<String, u64>,
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let mut report = if args.log.is_empty() {
-        let ShadowCounts { since, routes } = args.connection.client(false)?.get("/shadow")?;
-        Report { since: Some(since), until: None, routes }
+        let ShadowCounts { since, routes, unmatched } = args.connection.client(false)?.get("/shadow")?;
+        Report { since: Some(since), until: None, routes, unmatched }
     } else {
         parse_log::read(&args.log)?
     };

@@ -243,6 +243,10 @@ pub(super) struct Log {
     /// Log format: `text`, `json`, or `auto` (text on a terminal, otherwise JSON).
     #[schemars(extend("default" = "auto"))]
     pub(super) format: Located<Format>,
+    /// Log each request's path, without the query, instead of its route's template, and list the busiest unmatched
+    /// paths in `oncegate report`. Paths can contain secrets.
+    #[schemars(extend("default" = false))]
+    pub(super) path: Located<bool>,
 }
 
 /// The `[telemetry]` section: OpenTelemetry trace export.

@@ -73,6 +73,7 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, report: &mut Report) -> Op
     let telemetry = resolve_telemetry(telemetry, report);
     let server_tls = server.tls.build_server(base_dir, report);
     let all_routes = || [&defaults_route].into_iter().chain(routes.iter().flatten());
+    let key_headers = || distinct(all_routes().flat_map(|route| route.policy.key.headers()));
     // Return early with `?` only after all sections are checked, so that a missing value does not hide other errors.
     Some(Settings {
         proxy: proxy::Settings {
@@ -80,6 +81,7 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, report: &mut Report) -> Op
             tls: server_tls,
             trusted_proxies: server.trusted_proxies.value.iter().map(|network| network.value).collect(),
             trusted_headers: trusted_headers(all_routes()),
+            key_headers: key_headers(),
             key_and_scope_headers: key_and_scope_headers(all_routes()).into(),
             max_connections: server.max_connections.value.as_usize(),
             max_header_bytes: usize::try_from(server.max_header_bytes.value.0).unwrap_or(usize::MAX),
@@ -89,7 +91,8 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, report: &mut Report) -> Op
             shutdown_delay: server.shutdown_delay.value.0,
             shutdown_grace: server.shutdown_grace.value.0,
             problem_base: server.problem_base.value.0.clone(),
-            cors: cors.resolve(distinct(all_routes().flat_map(|route| route.policy.key.headers())), report),
+            cors: cors.resolve(key_headers(), report),
+            log_path: log.path.value,
             namespace: store.namespace.value.0.clone(),
             body_memory: limits.body_memory.value.0,
             waiters: limits.waiters.value.as_usize(),

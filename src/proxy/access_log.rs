@@ -1,7 +1,7 @@
 //! Collects the access log line, request metrics and server span for one request.
 //!
 //! Keys, credentials, queries and bodies are never logged. The route template is logged instead of the path, which
-//! could contain any of them.
+//! could contain any of them, unless `log.path` is set.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -26,11 +26,15 @@ use crate::{
     upstream::HeaderFlags,
 };
 
+const MAX_PATH_CHARS: usize = 1024;
+
 /// The access log entry for one request. Written on drop: after the last response byte, or when the client disconnects.
 #[derive(Debug)]
 pub(crate) struct AccessLog {
     started: Instant,
     method: Method,
+    /// The start of the request's path, if `log.path` is set.
+    path: Option<String>,
     /// `None` for a Unix socket peer that did not name its client.
     client: Option<IpAddr>,
     /// The client's `traceparent`, if it is valid and safe to log.
@@ -87,6 +91,7 @@ impl AccessLog {
         Self {
             started: Instant::now(),
             method: request.method().clone(),
+            path: config.settings.log_path.then(|| format!("{:.MAX_PATH_CHARS$}", request.uri().path())),
             client: client_address::find(peer, request.headers(), |address| is_trusted(&config, address)),
             trace: None,
             span: RequestSpan::default(),
@@ -196,7 +201,7 @@ impl AccessLog {
             client = self.client.map(tracing::field::display),
             method = %self.method,
             route = route.map_or("-", |route| &*route.name.0),
-            path = route.and_then(|route| route.template()),
+            path = self.path.as_deref().or_else(|| route?.template()),
             status = self.status.filter(|_| !is_abandoned).map(|status| status.as_u16()),
             outcome,
             problem = self.problem.filter(|_| !is_abandoned),

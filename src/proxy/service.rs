@@ -26,8 +26,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Admission, Rejection, RequestHead, fingerprint::overriding_methods, policy::Mode, rejection::InvalidRequest,
-        scope::strip_untrusted_headers,
+        Admission, BypassReason, Rejection, RequestHead, fingerprint::overriding_methods, policy::Mode,
+        rejection::InvalidRequest, scope::strip_untrusted_headers,
     },
     routes::Route,
     runtime::shutdown::Phase,
@@ -97,6 +97,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     if matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce && !is_draining {
         (route, admission, buffered) = Box::pin(body_key::admit(&context, route, &mut upload, access)).await;
     }
+    shadow::count_unmatched(&context, &route);
     context.inbound.apply_key_forwarding(&route);
     context.response_timeout = route.policy.response_timeout;
     let mut has_status = is_enforced(&route, &admission);
@@ -121,6 +122,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
         }
         Admission::Bypass(reason) => {
             shadow::count_unkeyed(&context, &route, reason);
+            count_ignored_key(&context, &route, reason);
             let upload = buffered.map_or_else(|| upload.boxed_unsync(), body::full);
             return passthrough::forward(&mut context, upload, upgrade, access).await.0;
         }
@@ -132,6 +134,28 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
         }
     };
     finish(reply, has_status, parts, access)
+}
+
+/// Counts an unprotected request that has a key header, and warns about the first of each method. Its client expects
+/// protection, so the configuration probably lacks a method or route.
+fn count_ignored_key(context: &RequestContext, route: &Route, reason: BypassReason) {
+    let parts = &context.inbound.parts;
+    if !context.config.settings.key_headers.iter().any(|name| parts.headers.contains_key(name)) {
+        return;
+    }
+    let cause = match reason {
+        BypassReason::Method => "no route for its path lists its method; add it to `methods`",
+        BypassReason::Off if route.template().is_none() => "it matches no route; set `log.path = true` to see its path",
+        BypassReason::NoKey => "its route does not read that header; check `key.sources`",
+        BypassReason::Grpc => "gRPC is not supported",
+        BypassReason::Off | BypassReason::Preflight => return,
+    };
+    if let Some(method) = context.proxy.metrics.record_ignored_key(&parts.method) {
+        tracing::warn!(
+            method, route = %route.name,
+            "a request with an idempotency key was forwarded unprotected, because {cause} (logged once per method)"
+        );
+    }
 }
 
 /// Records the reply in the access log, and adds the idempotency headers if `has_status` is set.

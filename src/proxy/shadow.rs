@@ -80,6 +80,14 @@ pub(super) fn count_unkeyed(context: &RequestContext, route: &Route, reason: Byp
     }
 }
 
+/// Counts the path of a request that matches no route, if paths may be recorded.
+pub(super) fn count_unmatched(context: &RequestContext, route: &Route) {
+    if context.config.settings.log_path && route.template().is_none() {
+        let parts = &context.inbound.parts;
+        context.proxy.shadow.report.unmatched().add(parts.method.as_str(), parts.uri.path());
+    }
+}
+
 /// Forwards a request unprotected and observes it in the background. `key` is `None` if it depends on the body.
 pub(super) async fn forward(
     context: &mut RequestContext,

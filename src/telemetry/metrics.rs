@@ -49,11 +49,15 @@ pub struct Metrics {
     routes: Mutex<HashMap<(RouteName, &'static str), Arc<RouteMetrics>>>,
     failures: PerLabel<UpstreamPhase, Counter>,
     limits: PerLabel<Limit, Counter>,
+    ignored_keys: [Counter; METHODS.len()],
     certificates: Family<Labels, Gauge>,
     pending_writes: Gauge,
     reload_successful: Gauge,
     reloaded_at: Gauge<f64, AtomicU64>,
 }
+
+/// The values of the `method` label. The last one stands for all others, because clients can invent methods.
+const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "other"];
 
 /// The `route` label for requests that were rejected before routing.
 pub(crate) const NO_ROUTE: &str = "_none";
@@ -74,6 +78,8 @@ impl Metrics {
         );
         let limits =
             register(&mut registry, "oncegate_limits_reached", "Requests rejected because a limit was reached");
+        let ignored_keys =
+            register(&mut registry, "oncegate_ignored_keys", "Requests with a key that were forwarded unprotected");
         let metrics = Self {
             route_families: RouteFamilies::register(&mut registry),
             started_at: timestamp::now(),
@@ -81,6 +87,7 @@ impl Metrics {
             // All routes share one upstream, so the `upstream` label is constant.
             failures: PerLabel::new(|phase| series(&failures, &[("upstream", "default"), ("phase", phase)])),
             limits: PerLabel::new(|limit| series(&limits, &[("limit", limit)])),
+            ignored_keys: METHODS.map(|method| series(&ignored_keys, &[("method", method)])),
             certificates: register(
                 &mut registry,
                 "oncegate_tls_certificate_expiry_timestamp_seconds",
@@ -174,6 +181,12 @@ impl Metrics {
     /// Counts an upstream request that failed in `phase`.
     pub fn record_upstream_failure(&self, phase: UpstreamPhase) {
         self.failures.get(phase).inc();
+    }
+
+    /// Counts a request whose key was ignored. Returns its `method` label if it is the first with that label.
+    pub fn record_ignored_key(&self, method: &http::Method) -> Option<&'static str> {
+        let index = METHODS.iter().position(|name| method == name).unwrap_or(METHODS.len() - 1);
+        (self.ignored_keys[index].inc() == 0).then_some(METHODS[index])
     }
 
     /// Counts a request that was rejected because of `limit`.

@@ -14,6 +14,7 @@ use super::timestamp;
 use crate::idempotency::{
     RecordId, RouteName, WallMillis,
     shadow::{LOG_TARGET, NOT_OBSERVED, ShadowDecision, ShadowStats},
+    unmatched_paths::UnmatchedPaths,
 };
 
 /// This instance's shadow mode counts since startup.
@@ -21,11 +22,12 @@ use crate::idempotency::{
 pub struct ShadowRegistry {
     since: WallMillis,
     routes: Mutex<BTreeMap<String, ShadowStats>>,
+    unmatched: Mutex<UnmatchedPaths>,
 }
 
 impl Default for ShadowRegistry {
     fn default() -> Self {
-        Self { since: timestamp::now(), routes: Mutex::default() }
+        Self { since: timestamp::now(), routes: Mutex::default(), unmatched: Mutex::default() }
     }
 }
 
@@ -63,6 +65,11 @@ impl ShadowRegistry {
     #[must_use]
     pub fn snapshot(&self) -> (WallMillis, BTreeMap<String, ShadowStats>) {
         (self.since, self.routes().clone())
+    }
+
+    /// Locks the counts of requests that matched no route.
+    pub fn unmatched(&self) -> MutexGuard<'_, UnmatchedPaths> {
+        self.unmatched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn update(&self, route: &RouteName, change: impl FnOnce(&mut ShadowStats)) {

@@ -17,6 +17,7 @@ mod shadow;
 mod slow_responses;
 mod trailing_slash;
 mod unknown_outcomes;
+mod unmatched;
 mod unprotected;
 mod waiting;
 mod webhooks;

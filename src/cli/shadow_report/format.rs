@@ -1,6 +1,6 @@
 //! Formats the shadow report as text.
 
-use std::fmt::Write;
+use std::{cmp::Reverse, fmt::Write};
 
 use super::Report;
 use crate::idempotency::shadow::ShadowStats;
@@ -14,10 +14,18 @@ pub(super) fn render(report: &Report) -> String {
     };
     if report.routes.is_empty() {
         text.push_str("\nNo results: no requests matched a route in mode \"shadow\".\n");
-        return text;
     }
     for (route, stats) in &report.routes {
         render_route(&mut text, route, stats);
+    }
+    if !report.unmatched.is_empty() {
+        text.push_str("\nBusiest paths that matched no route\n");
+    }
+    let mut unmatched: Vec<_> = report.unmatched.iter().collect();
+    unmatched.sort_by_key(|(_, count)| Reverse(**count));
+    for (request, count) in unmatched {
+        // Clients choose the paths, so they must not be able to control the terminal.
+        let _ = writeln!(text, "  {count:>10}  {}", request.escape_debug());
     }
     text
 }

@@ -11,7 +11,10 @@ use std::{
 use serde::Deserialize;
 
 use super::Report;
-use crate::{cli::error::CliError, idempotency::shadow::LOG_TARGET};
+use crate::{
+    cli::error::CliError,
+    idempotency::{RouteName, shadow::LOG_TARGET, unmatched_paths::UnmatchedPaths},
+};
 
 /// Bounds memory use. Shadow log lines are always shorter.
 const MAX_LINE_BYTES: u64 = 64 << 10;
@@ -29,17 +32,20 @@ struct Line<'a> {
     reason: std::borrow::Cow<'a, str>,
     first: &'a str,
     status: Option<u16>,
+    method: &'a str,
+    /// On an access log line without a route, present only with `log.path`.
+    path: Option<String>,
 }
 
 /// Returns the combined report for `files`.
 pub(super) fn read(files: &[PathBuf]) -> Result<Report, CliError> {
-    let mut report = Report::default();
+    let (mut report, mut unmatched) = (Report::default(), UnmatchedPaths::default());
     let mut has_oncegate_lines = false;
     for file in files {
         let result = if file.as_os_str() == "-" {
-            add(io::stdin().lock(), &mut report)
+            add(io::stdin().lock(), &mut report, &mut unmatched)
         } else {
-            File::open(file).and_then(|file| add(BufReader::new(file), &mut report))
+            File::open(file).and_then(|file| add(BufReader::new(file), &mut report, &mut unmatched))
         };
         has_oncegate_lines |=
             result.map_err(|error| CliError::failed(format!("cannot read {}: {error}", file.display())))?;
@@ -50,11 +56,12 @@ pub(super) fn read(files: &[PathBuf]) -> Result<Report, CliError> {
             "the input contains no oncegate log lines in JSON format\n  hint: {hint}"
         )));
     }
-    Ok(report)
+    Ok(Report { unmatched: unmatched.busiest(), ..report })
 }
 
-/// Adds the shadow events in `log` to `report`. Returns whether any line came from oncegate.
-pub(super) fn add(mut log: impl BufRead, report: &mut Report) -> io::Result<bool> {
+/// Adds the shadow events in `log` to `report`, and its unmatched requests to `unmatched`. Returns
+/// whether any line came from oncegate.
+pub(super) fn add(mut log: impl BufRead, report: &mut Report, unmatched: &mut UnmatchedPaths) -> io::Result<bool> {
     let mut line = Vec::new();
     let mut has_oncegate_lines = false;
     loop {
@@ -63,13 +70,18 @@ pub(super) fn add(mut log: impl BufRead, report: &mut Report) -> io::Result<bool
             return Ok(has_oncegate_lines);
         }
         let Some(json) = line.iter().position(|&byte| byte == b'{').map(|start| &line[start..]) else { continue };
-        // After the first oncegate line, save time by parsing only lines that contain shadow mode's log target.
-        if (!has_oncegate_lines || memchr::memmem::find(json, LOG_TARGET.as_bytes()).is_some())
+        // After the first oncegate line, save time by parsing only lines that may be counted.
+        let contains = |text: &str| memchr::memmem::find(json, text.as_bytes()).is_some();
+        if (!has_oncegate_lines || contains(LOG_TARGET) || contains(RouteName::DEFAULTS))
             && let Ok(parsed) = serde_json::from_slice::<Line<'_>>(json)
         {
             has_oncegate_lines |= parsed.target.starts_with(concat!(env!("CARGO_CRATE_NAME"), "::"));
             if parsed.target == LOG_TARGET {
                 count(&parsed, report);
+            } else if let ("oncegate::access", RouteName::DEFAULTS, Some(path)) =
+                (parsed.target, &*parsed.route, &parsed.path)
+            {
+                unmatched.add(parsed.method, path);
             }
         }
     }

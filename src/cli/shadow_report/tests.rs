@@ -16,7 +16,7 @@ const LOG: &str = concat!(
 
 fn from_log() -> Report {
     let mut report = Report::default();
-    parse_log::add(LOG.as_bytes(), &mut report).unwrap();
+    parse_log::add(LOG.as_bytes(), &mut report, &mut Default::default()).unwrap();
     report
 }
 
@@ -35,7 +35,7 @@ fn log_collector_prefixes_are_ignored() {
     for prefix in ["oncegate-1  | ", "Dec 22 02:58:11 host oncegate[12]: "] {
         let log: String = LOG.lines().map(|line| format!("{prefix}{line}\n")).collect();
         let mut report = Report::default();
-        assert!(parse_log::add(log.as_bytes(), &mut report).unwrap());
+        assert!(parse_log::add(log.as_bytes(), &mut report, &mut Default::default()).unwrap());
         assert_eq!(report, from_log(), "{prefix}");
     }
 }
