@@ -24,7 +24,7 @@ mod rotation;
 mod route_section;
 mod schema;
 mod settings;
-mod suggest;
+pub(crate) mod suggest;
 mod tls_section;
 mod types;
 mod validate;

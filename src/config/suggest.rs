@@ -1,7 +1,7 @@
 //! Suggestions for misspelled keys and values.
 
 /// Returns the known name that `name` most likely misspells: one within a small edit distance, or a prefix of `name`.
-pub(super) fn closest_match<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
+pub(crate) fn closest_match<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
     let normalized = name.to_ascii_lowercase().replace('-', "_");
     // Edit distance takes quadratic time, so skip long input.
     if name.len() > 64 {
@@ -18,7 +18,7 @@ pub(super) fn closest_match<'n>(name: &str, known: impl IntoIterator<Item = &'n 
 }
 
 /// Formats `names` in backticks, separated by commas.
-pub(super) fn quoted_list(names: &[&str]) -> String {
+pub(crate) fn quoted_list(names: &[&str]) -> String {
     format!("`{}`", names.join("`, `"))
 }
 

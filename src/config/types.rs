@@ -351,29 +351,7 @@ impl FromText for StatusPattern {
         if text.parse::<i128>().is_ok() {
             parse_integer(text, 200..=999)?;
         }
-        let invalid =
-            || ParseError::new(format!("`{text}` is not a status")).hint("for example 404, \"4xx\" or \"411-415\"");
-        let status = |text: &str| {
-            let digits = text.len() == 3 && text.bytes().all(|byte| byte.is_ascii_digit());
-            let status = digits.then(|| text.parse::<u16>().ok()).flatten().ok_or_else(invalid)?;
-            if status < 200 {
-                return Err(ParseError::new(format!("{status} is out of range")).hint("use a status from 200 to 999"));
-            }
-            Ok(status)
-        };
-        if let Some((first, last)) = text.split_once('-') {
-            let (first, last) = (status(first)?, status(last)?);
-            if first > last {
-                let error = ParseError::new(format!("the range `{text}` is reversed"));
-                return Err(error.hint(format!("did you mean \"{last}-{first}\"?")));
-            }
-            return Ok(Self::Range(first, last));
-        }
-        match text.as_bytes() {
-            [digit @ b'2'..=b'9', b'x' | b'X', b'x' | b'X'] => Ok(Self::Class(digit - b'0')),
-            [b'1', b'x' | b'X', b'x' | b'X'] => Err(invalid().hint("use a status from 200 to 999")),
-            _ => status(text).map(Self::Exact),
-        }
+        text.parse().map_err(|(message, hint): (String, String)| ParseError::new(message).hint(hint))
     }
 }
 

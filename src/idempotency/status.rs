@@ -2,7 +2,7 @@
 //!
 //! A route uses the default table, a preset, or its own status lists on top of the defaults.
 
-use std::fmt;
+use std::{fmt, str::FromStr};
 
 use http::StatusCode;
 
@@ -69,6 +69,37 @@ impl StatusPattern {
             Self::Class(_) => 1,
             Self::Range(..) => 2,
             Self::Exact(_) => 3,
+        }
+    }
+}
+
+impl FromStr for StatusPattern {
+    /// A message and a hint.
+    type Err = (String, String);
+
+    /// Parses `404`, `4xx` or `411-415`. Every status must be at least 200.
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const IN_RANGE: &str = "use a status from 200 to 999";
+        let invalid = |hint: &str| (format!("`{text}` is not a status"), hint.to_owned());
+        let status = |text: &str| {
+            let digits = text.len() == 3 && text.bytes().all(|byte| byte.is_ascii_digit());
+            match text.parse::<u16>().ok().filter(|_| digits) {
+                Some(status @ 200..) => Ok(status),
+                Some(status) => Err((format!("{status} is out of range"), IN_RANGE.to_owned())),
+                None => Err(invalid("for example 404, \"4xx\" or \"411-415\"")),
+            }
+        };
+        if let Some((first, last)) = text.split_once('-') {
+            let (first, last) = (status(first)?, status(last)?);
+            if first > last {
+                return Err((format!("the range `{text}` is reversed"), format!("did you mean \"{last}-{first}\"?")));
+            }
+            return Ok(Self::Range(first, last));
+        }
+        match text.as_bytes() {
+            [digit @ b'2'..=b'9', b'x' | b'X', b'x' | b'X'] => Ok(Self::Class(digit - b'0')),
+            [b'1', b'x' | b'X', b'x' | b'X'] => Err(invalid(IN_RANGE)),
+            _ => status(text).map(Self::Exact),
         }
     }
 }

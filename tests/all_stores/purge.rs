@@ -43,6 +43,7 @@ fn purge_by_filter(backend: &Backend) {
     for (filter, count) in [
         ("--route pay", 2),
         ("--status 400,201", 3),
+        ("--status 201-400", 3),
         ("--older-than 1h", 0),
         ("--newer-than 1h", 5),
         ("--newer-than 0s", 0),
@@ -74,6 +75,13 @@ fn invalid_purge(backend: &Backend) {
     let proxy = backend.proxy(&upstream).start();
     proxy.send(&Req::pay("k")).expect(201, "", "executed");
     expect_failure(&keys(&proxy, &["purge", "--status", "2", "--reason", "r"]), 1, "such as 4xx");
+    expect_failure(&keys(&proxy, &["purge", "--status", "300-200", "--reason", "r"]), 1, "such as 411-415");
+    for (route, hint) in [("defaults", "did you mean `_defaults`?"), ("orders", "the routes are `_defaults`")] {
+        let output = keys(&proxy, &["purge", "--route", route, "--reason", "r"]);
+        assert_eq!((output.code, output.stdout.as_str()), (0, "purged 0 of 1 record\n"));
+        assert_eq!(output.stderr, format!("hint: no enforcing route is named `{route}`; {hint}\n"));
+    }
+    assert_eq!(keys(&proxy, &["purge", "--route", "_defaults", "--status", "500", "--dry-run"]).stderr, "");
     let post = |query: &str, body: &str| Req::post(&format!("/records/purge{query}")).body(body);
     let valid = r#"{"status":["201"],"reason":"r"}"#;
     assert_eq!(post("", valid).send(proxy.admin()).status, 401);

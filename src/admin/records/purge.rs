@@ -12,7 +12,7 @@ use crate::{
         audit,
         error::ApiError,
     },
-    idempotency::{RecordSummary, RouteName, State, summary::StateKind},
+    idempotency::{RecordSummary, RouteName, State, policy::StatusPattern, summary::StateKind},
     store::{Cursor, ListedRecord, Store, StoreError, backend::Selection},
 };
 
@@ -40,8 +40,9 @@ fn validate(request: &PurgeRequest) -> Result<(), String> {
         return Err("Set at least one of `route`, `status`, `older_than_seconds` and `newer_than_seconds`.".to_owned());
     }
     for text in status {
-        if !matches!(text.as_bytes(), [b'2'..=b'9', b'0'..=b'9', b'0'..=b'9'] | [b'2'..=b'9', b'x', b'x']) {
-            return Err(format!("Invalid status `{text:.20}`. Use a code such as 404 or a class such as 4xx."));
+        if text.parse::<StatusPattern>().is_err() {
+            let hint = "Use a code such as 404, a class such as 4xx or a range such as 411-415.";
+            return Err(format!("Invalid status `{text:.20}`. {hint}"));
         }
     }
     if let (Some(older), Some(newer)) = (older, newer)
@@ -100,7 +101,10 @@ async fn purge_if_selected(
     let State::Completed(response) = &stored.record.state else { return Ok(None) };
     let has_status = request.status.is_empty()
         || response.status.is_some_and(|status| {
-            request.status.iter().any(|pattern| status.as_str().starts_with(pattern.trim_end_matches('x')))
+            request
+                .status
+                .iter()
+                .any(|text| text.parse::<StatusPattern>().is_ok_and(|pattern| pattern.covers(status.into())))
         });
     let is_selected = has_status && matches_summary(request, &RecordSummary::from(&stored));
     let is_purged = is_selected && (request.dry_run || store.purge(&entry.id, stored.record.token).await?);

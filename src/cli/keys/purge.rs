@@ -7,7 +7,11 @@ use serde_json::json;
 use super::{AdminArgs, CliError, Exit};
 use crate::{
     admin::api::{PurgePage, PurgeRequest},
-    cli::output::{self, pluralize},
+    cli::{
+        admin_client::AdminClient,
+        output::{self, pluralize},
+    },
+    config::suggest::{closest_match, quoted_list},
 };
 
 /// Delete completed records to free space in the store
@@ -22,7 +26,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAME", group = "filter")]
     route: Option<String>,
 
-    /// Only records with one of these response statuses, such as 400 or 4xx,5xx
+    /// Only records with one of these response statuses, such as 400, 411-415 or 4xx,5xx
     #[arg(long, value_name = "STATUS", value_delimiter = ',', group = "filter")]
     status: Vec<String>,
 
@@ -82,6 +86,20 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     }
     if !by_route.is_empty() {
         report.push_str("Purged keys can execute again if a client retries them.\n");
+    } else if let Some(hint) = args.route.as_deref().and_then(|route| route_hint(&client, route)) {
+        output::print_stderr(&hint);
     }
     Ok(output::print(&report))
+}
+
+/// Returns a hint if the instance does not know `route`. That is no error, because records outlive a removed route.
+fn route_hint(client: &AdminClient, route: &str) -> Option<String> {
+    let overview: serde_json::Value = client.get("/overview").ok()?;
+    let known: Vec<&str> = overview["routes"].as_object()?.keys().map(String::as_str).collect();
+    let remedy = match closest_match(route, known.iter().copied()) {
+        Some(name) => format!("did you mean `{name}`?"),
+        None => format!("the routes are {}", quoted_list(&known)),
+    };
+    (!known.is_empty() && !known.contains(&route))
+        .then(|| format!("hint: no enforcing route is named `{route}`; {remedy}\n"))
 }
