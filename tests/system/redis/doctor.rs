@@ -51,6 +51,9 @@ fn healthy_redis_passes_and_is_not_modified() {
         assert!(["ok", "warn"].contains(&check_status(&rows, check)), "{}", row(&rows, check));
     }
     assert!(row(&rows, "store persistence").contains("appendfsync always"));
+    let product =
+        if redis.command(&["INFO", "server"]).contains("server_name:valkey") { ": Valkey " } else { ": Redis " };
+    assert!(row(&rows, "store server").contains(product), "{rows:?}");
     assert_eq!(redis.record_keys(), record_keys);
     // `doctor` opens one upstream connection and sends nothing.
     upstream.wait_closed(connections);

@@ -86,8 +86,7 @@ impl NodeInspector<'_> {
         };
         match checked {
             Ok(warnings) => {
-                let message =
-                    format!("{}: Redis {}, {}", format_endpoint(&self.endpoint), value("redis_version"), value("role"));
+                let message = format!("{}: {}, {}", format_endpoint(&self.endpoint), product(&info), value("role"));
                 findings.push(Finding::ok(self.check_name("server"), message));
                 findings.push(self.eviction(&info));
                 for warning in warnings {
@@ -439,6 +438,14 @@ fn summarize(mut times: Vec<Duration>) -> (String, Duration) {
     let message =
         format!("median {}, max {} ({} samples)", millis(median.unwrap_or_default()), millis(max), times.len());
     (message, max)
+}
+
+/// Returns the server's name and version. Valkey also reports the version of Redis from which it was forked.
+fn product(info: &str) -> String {
+    match info_field(info, "valkey_version") {
+        Some(version) => format!("Valkey {version}"),
+        None => format!("Redis {}", info_field(info, "redis_version").unwrap_or("?")),
+    }
 }
 
 #[cfg(test)]

@@ -59,3 +59,9 @@ fn replica_line_is_parsed() {
     assert_eq!(replica.get("p"), None);
     assert!(ReplicaInfo::find(info, 1).is_none());
 }
+
+#[test]
+fn valkey_is_named_with_its_own_version() {
+    assert_eq!(product("redis_version:7.2.4\r\nserver_name:valkey\r\nvalkey_version:8.1.3\r\n"), "Valkey 8.1.3");
+    assert_eq!(product("redis_version:7.0.15\r\n"), "Redis 7.0.15");
+}
