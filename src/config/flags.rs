@@ -115,8 +115,11 @@ impl FlagText {
     }
 
     fn parse_into<T: FromText>(&self, span: Option<Span>, into: &mut Located<T>, report: &mut Report) {
-        if let Some(value) = span.and_then(|span| self.parse(span, report)) {
-            *into = value;
+        let Some(span) = span else { return };
+        match self.parse(span.clone(), report) {
+            Some(value) => *into = value,
+            // The span tells validation that the value is invalid rather than missing.
+            None => into.span = Some(span),
         }
     }
 }

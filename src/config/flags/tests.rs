@@ -131,3 +131,16 @@ fn admin_token_comes_from_environment() {
     let output = load(Some("two words")).unwrap_err().render(false);
     assert!(output.contains("ONCEGATE_ADMIN_TOKEN") && !output.contains("two words"), "{output}");
 }
+
+#[test]
+fn invalid_wait_replicas_is_reported_once() {
+    for (store, replicas) in
+        [("redis+cluster://localhost", "two"), ("redis+sentinel://localhost/a", "101"), ("rediz://a", "1")]
+    {
+        let env = |name: &str| (name == "ONCEGATE_WAIT_REPLICAS").then(|| replicas.to_owned());
+        let Err(errors) = from_flags("http://127.0.0.1:9", None, None, Some(store), None, &[], &env) else {
+            panic!("{store}")
+        };
+        assert_eq!(errors.0.len(), 1, "{errors}");
+    }
+}
