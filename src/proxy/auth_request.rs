@@ -8,13 +8,13 @@ use http::{HeaderName, Request, Response, StatusCode, header, request};
 use tokio::time::timeout;
 
 use super::{
-    body::{self, BoxError, Buffered, Reservation},
+    body::{self, BoxError, Reservation, ResponseBuffer},
     context::RequestContext,
     passthrough,
     response::{self, IdempotencyStatus, Reply},
 };
 use crate::{
-    idempotency::{Policy, header_value::filter_headers, policy::AuthorizeRequest, scope},
+    idempotency::{NotStored, Policy, header_value::filter_headers, policy::AuthorizeRequest, scope},
     runtime::shutdown::Phase,
     telemetry::metrics::Outcome,
     upstream::{UpstreamBody, headers},
@@ -127,15 +127,16 @@ async fn read(
     }
     let memory = &context.proxy.memory;
     let Some(limit) = limit else {
-        drop(timeout(DRAIN_TIMEOUT, body::buffer_response(body, MAX_DRAIN_BYTES, DRAIN_TIMEOUT, memory)).await);
+        drop(
+            timeout(DRAIN_TIMEOUT, ResponseBuffer::new(body, MAX_DRAIN_BYTES, memory).read_to_end(DRAIN_TIMEOUT)).await,
+        );
         return Ok(AuthResponse { head, body: Bytes::new(), reservation: memory.reserve() });
     };
     let stall_timeout = context.config.upstream.settings().response_timeout;
-    match body::buffer_response(body, limit, stall_timeout, memory).await {
-        Buffered::Complete { bytes, reservation, .. } => Ok(AuthResponse { head, body: bytes, reservation }),
-        Buffered::Partial { .. } => {
-            Err(AuthError::failed(format!("response body exceeds {limit} bytes or limits.body_memory")))
-        }
-        Buffered::Truncated => Err(AuthError::failed("response body was truncated")),
+    let mut buffer = ResponseBuffer::new(body, limit, memory);
+    match buffer.read_to_end(stall_timeout).await {
+        Ok(()) => Ok(AuthResponse { head, body: buffer.take_bytes(), reservation: buffer.reservation }),
+        Err(NotStored::Broken) => Err(AuthError::failed("response body was truncated")),
+        Err(_) => Err(AuthError::failed(format!("response body exceeds {limit} bytes or limits.body_memory"))),
     }
 }

@@ -17,7 +17,7 @@ use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use tokio::time::{Instant, timeout_at};
 
 use self::request_buffer::RequestBuffer;
-pub(super) use self::response_buffer::{Buffered, ResponseBuffer, buffer_response};
+pub(super) use self::response_buffer::ResponseBuffer;
 pub(crate) use crate::runtime::memory_budget::LARGE_REQUEST_BYTES;
 pub(super) use crate::runtime::memory_budget::{MemoryBudget, Reservation};
 use crate::{

@@ -9,7 +9,6 @@ pub(super) mod upstream_call;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use bytes::Buf as _;
 use http::{HeaderValue, Method, Response, header};
 use http_body::Body as _;
 use tokio::{sync::oneshot, time::Instant};
@@ -114,8 +113,8 @@ struct Execution {
 
 impl Execution {
     async fn run(self, mut guard: Box<ClaimGuard>, request: BufferedRequest, sender: ReplySender) {
-        let gauge = self.config.route_metrics(&self.route).track_execution();
-        let mut recipient = Recipient { reply: Some(sender), tail: None, running: Some((guard.take_permit(), gauge)) };
+        let running = Some((guard.take_permit(), self.config.route_metrics(&self.route).track_execution()));
+        let mut recipient = Recipient { reply: Some(sender), tail: None, sent: 0, running };
         let (result, upstream, upstream_permit) =
             guard.renew_during(pin!(self.call_upstream(&guard, request, &mut recipient))).await;
         failpoint::hit(Point::ResponseRead);
@@ -131,19 +130,18 @@ impl Execution {
         self.parent_span.record_step("settle", started, status.as_str());
         let timings = Timings { upstream, store: started.elapsed(), ..Timings::default() };
 
-        let Recipient { reply: sender, tail, running } = recipient;
         let is_complete = matches!(result, UpstreamResult::Complete { .. });
-        let reply = self.build_reply(result, tail.as_ref().map_or(0, |tail| tail.offset), status, running);
+        let reply = self.build_reply(result, recipient.sent, status, recipient.running);
         // Sending fails only if the client has disconnected.
-        if let Some(sender) = sender {
+        if let Some(sender) = recipient.reply {
             let _ = sender.send((reply, timings));
-        } else if let Some(tail) = tail {
+        } else if let Some(tail) = recipient.tail {
             // The head said `executed`, so the response may end only if a retry would get it again. One that is too
             // large or slow for that continues anyway, because this is the only copy.
             if let Ok(Executed::Reply(reply)) = reply
                 && (status == IdempotencyStatus::Executed || !is_complete)
             {
-                let _ = tail.sender.send(reply.response.into_body());
+                let _ = tail.send(reply.response.into_body());
             }
         } else if status == IdempotencyStatus::Executed {
             tracing::info!(
@@ -161,16 +159,14 @@ impl Execution {
         outgoing: BufferedRequest,
         recipient: &mut Recipient,
     ) -> (UpstreamResult, Duration, Option<UpstreamPermit>) {
-        let started = Instant::now();
+        let (started, method) = (Instant::now(), &self.inbound.parts.method);
         let mut call = UpstreamCall {
             proxy: &self.proxy,
             config: &self.config,
             guard,
             outgoing,
             policy: &self.route.policy,
-            span: self
-                .parent_span
-                .start_upstream(&self.inbound.parts.method, || self.config.upstream.settings().address()),
+            span: self.parent_span.start_upstream(method, || self.config.upstream.settings().address()),
             execution_deadline: None,
             permit: None,
         };
@@ -256,20 +252,16 @@ impl Execution {
             UpstreamResult::Complete { head, bytes, .. } => (head, Some(bytes)),
             UpstreamResult::Streaming { head, .. } | UpstreamResult::Truncated { head } => (head, None),
         };
-        if head.status.is_redirection()
-            && is_slash_redirect(&self.route.policy, &request_head(&self.inbound), head.status, &head.headers)
-        {
-            return true;
-        }
         let body = body.filter(|_| rules.iter().any(|rule| rule.source.reads_body()));
         let body = body.and_then(|body| content_coding::decode_small(&head.headers, body));
         let json = body.as_deref().and_then(|body| serde_json::from_slice(body).ok());
         rules.iter().any(|rule| rule.matches(&head.headers, json))
+            || is_slash_redirect(&self.route.policy, &request_head(&self.inbound), head.status, &head.headers)
     }
 
-    /// Builds the client's reply, without the first `offset` bytes of its body. The `max_executions` permit in `running`
-    /// is released here, before the client can send its next request. A streaming response instead holds the permit
-    /// until its body ends.
+    /// Builds the client's reply, without the first `offset` bytes of its body. The `max_executions` permit in
+    /// `running` is released here, before the client can send its next request. A streaming response instead holds the
+    /// permit until its body ends.
     fn build_reply(
         &self,
         result: UpstreamResult,
@@ -279,22 +271,14 @@ impl Execution {
     ) -> Result<Executed, ProxyError> {
         let (record_id, route) = (&self.record_id, &self.route.name);
         let response = match result {
-            UpstreamResult::Complete { head, mut bytes, trailers, reservation } => {
-                bytes.advance(offset);
-                response::buffered(
-                    head,
-                    with_guard(bytes, reservation),
-                    &trailers,
-                    self.wants_trailers,
-                    &self.inbound.parts.method,
-                )
+            UpstreamResult::Complete { head, bytes, trailers, reservation } => {
+                let bytes = with_guard(if offset == 0 { bytes } else { bytes.slice(offset..) }, reservation);
+                response::buffered(head, bytes, &trailers, self.wants_trailers, &self.inbound.parts.method)
             }
-            UpstreamResult::Streaming { mut head, prefix, rest, reason, reservation } => {
+            UpstreamResult::Streaming { mut head, buffer, reason } => {
                 head.extensions.clear();
                 head.extensions.insert(StreamingBody::memory(0));
-                let body =
-                    StreamingBody::boxed(self, reservation.attach_to(prefix.slice(offset..)), rest, reason, running);
-                Response::from_parts(head, body)
+                Response::from_parts(head, StreamingBody::boxed(self, buffer, offset, reason, running))
             }
             UpstreamResult::NotSent(NotSent::StaleLease) => return Ok(Executed::StaleLease),
             UpstreamResult::NotSent(NotSent::Overloaded) => return Err(Overload::UpstreamConnections.into()),
@@ -308,6 +292,7 @@ impl Execution {
                 return Err(ProxyError::NoResponse(reason));
             }
             UpstreamResult::Truncated { head } => {
+                self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Body);
                 tracing::warn!(
                     %record_id, %route, status = head.status.as_u16(),
                     "upstream response body was truncated"

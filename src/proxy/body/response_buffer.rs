@@ -8,53 +8,21 @@ use http_body_util::BodyExt;
 use super::{BoxError, MemoryBudget, Reservation};
 use crate::idempotency::{HeaderList, NotStored};
 
-/// What has been read of a response body.
-pub(crate) enum Buffered<B> {
-    Complete {
-        bytes: Bytes,
-        trailers: HeaderList,
-        reservation: Reservation,
-    },
-    /// The body is too large, or its reader stopped waiting. `prefix` has been read and `rest` has not.
-    Partial {
-        prefix: Bytes,
-        rest: B,
-        reason: NotStored,
-        reservation: Reservation,
-    },
-    /// The body failed or stalled before its end.
-    Truncated,
-}
-
-/// Buffers a response body of up to `limit` bytes. A gap of `stall_timeout` between frames counts as truncation.
-pub(crate) async fn buffer_response<B>(
-    body: B,
-    limit: u64,
-    stall_timeout: Duration,
-    memory: &MemoryBudget,
-) -> Buffered<B>
-where
-    B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin,
-{
-    let mut buffer = ResponseBuffer::new(Vec::new(), body, limit, memory.reserve());
-    let end = buffer.read_to_end(stall_timeout).await;
-    buffer.finish(end)
-}
-
 /// A response body that is being read. Its futures can be cancelled without losing data.
 pub(crate) struct ResponseBuffer<B> {
     /// Even a single chunk is copied, because it would keep the upstream connection's whole read buffer allocated.
     bytes: Vec<u8>,
-    trailers: HeaderList,
-    body: B,
+    pub(crate) trailers: HeaderList,
+    /// The part that has not been read.
+    pub(crate) body: B,
+    pub(crate) reservation: Reservation,
     limit: u64,
-    reservation: Reservation,
 }
 
 impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<B> {
-    /// Continues after `prefix`, which `reservation` must cover. `limit` is in bytes.
-    pub(crate) fn new(prefix: Vec<u8>, body: B, limit: u64, reservation: Reservation) -> Self {
-        Self { bytes: prefix, trailers: HeaderList::new(), body, limit, reservation }
+    /// Prepares to read up to `limit` bytes.
+    pub(crate) fn new(body: B, limit: u64, memory: &MemoryBudget) -> Self {
+        Self { bytes: Vec::new(), trailers: HeaderList::new(), body, reservation: memory.reserve(), limit }
     }
 
     /// Returns the bytes read so far, except for one that would complete `Content-Length` and thereby the message.
@@ -100,21 +68,10 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
         Ok(!self.body.is_end_stream())
     }
 
-    /// Returns what has been read. `end` is why reading stopped.
-    pub(crate) fn finish(self, end: Result<(), NotStored>) -> Buffered<B> {
-        let Self { bytes, trailers, body, reservation, .. } = self;
-        match end {
-            Err(NotStored::Broken) => Buffered::Truncated,
-            // Trailers are the last frame.
-            Err(reason) if trailers.is_empty() => {
-                Buffered::Partial { prefix: without_spare_capacity(bytes), rest: body, reason, reservation }
-            }
-            Ok(()) | Err(_) => Buffered::Complete { bytes: without_spare_capacity(bytes), trailers, reservation },
-        }
+    /// Removes the bytes read so far, without spare capacity, which the budget does not count.
+    pub(crate) fn take_bytes(&mut self) -> Bytes {
+        let bytes = std::mem::take(&mut self.bytes);
+        // `shrink_to_fit` would let the allocator keep the excess.
+        if bytes.len() == bytes.capacity() { bytes.into() } else { Bytes::copy_from_slice(&bytes) }
     }
-}
-
-/// The budget counts only a buffer's length. This copies because `shrink_to_fit` lets the allocator keep the excess.
-fn without_spare_capacity(buffer: Vec<u8>) -> Bytes {
-    if buffer.len() == buffer.capacity() { buffer.into() } else { Bytes::copy_from_slice(&buffer) }
 }

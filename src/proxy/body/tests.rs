@@ -11,7 +11,7 @@ use std::{
 use http::HeaderName;
 
 use super::*;
-use crate::runtime::memory_budget::SMALL_RESPONSE_BYTES;
+use crate::{idempotency::NotStored, runtime::memory_budget::SMALL_RESPONSE_BYTES};
 
 /// A body that yields `frames` and then ends, or stays pending if `stalls` is set.
 struct ScriptedBody {
@@ -215,16 +215,24 @@ async fn final_chunk_waits_for_h2_end_of_stream() {
     assert_eq!(complete.collect().await.unwrap().to_bytes(), "abc");
 }
 
+async fn buffer_response<B>(body: B, limit: u64, memory: &MemoryBudget) -> (Result<(), NotStored>, ResponseBuffer<B>)
+where
+    B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin,
+{
+    let mut buffer = ResponseBuffer::new(body, limit, memory);
+    (buffer.read_to_end(SECOND).await, buffer)
+}
+
 async fn describe_buffered(body: ScriptedBody, limit: u64, memory: u64) -> String {
-    match buffer_response(body, limit, SECOND, &MemoryBudget::new(memory)).await {
-        Buffered::Complete { bytes, trailers, .. } => {
-            format!("whole {} {}", String::from_utf8_lossy(&bytes), trailers.len())
+    let (end, mut buffer) = buffer_response(body, limit, &MemoryBudget::new(memory)).await;
+    let bytes = buffer.take_bytes();
+    match end {
+        Ok(()) => format!("whole {} {}", bytes.escape_ascii(), buffer.trailers.len()),
+        Err(NotStored::TooLarge) => {
+            let rest = buffer.body.collect().await.unwrap().to_bytes();
+            format!("too large {} + {}", bytes.escape_ascii(), rest.escape_ascii())
         }
-        Buffered::Partial { prefix: start, rest, .. } => {
-            let rest = rest.collect().await.unwrap().to_bytes();
-            format!("too large {} + {}", String::from_utf8_lossy(&start), String::from_utf8_lossy(&rest))
-        }
-        Buffered::Truncated => "broken".to_owned(),
+        Err(reason) => reason.label().to_owned(),
     }
 }
 
@@ -253,12 +261,12 @@ async fn only_small_responses_may_exceed_budget() {
     let memory = MemoryBudget::new(100);
     let mut upload = memory.reserve();
     assert!(upload.grow(100));
-    let small = buffer_response(script(&["ab", "cd"]), 1 << 20, SECOND, &memory).await;
-    assert!(matches!(small, Buffered::Complete { .. }));
+    let small = buffer_response(script(&["ab", "cd"]), 1 << 20, &memory).await;
+    assert_eq!(small.0, Ok(()));
     assert!(!memory.reserve().grow(1), "an exceeded budget must reject new bodies");
     let chunk: &'static str = "x".repeat(SMALL_RESPONSE_BYTES as usize / 2 + 1).leak();
-    let large = buffer_response(script(&[chunk, chunk]), 1 << 20, SECOND, &memory).await;
-    assert!(matches!(large, Buffered::Partial { .. }));
+    let large = buffer_response(script(&[chunk, chunk]), 1 << 20, &memory).await;
+    assert_eq!(large.0, Err(NotStored::TooLarge));
     drop((small, large, upload));
     assert!(memory.reserve().grow(100), "all reservations must be released");
 }
@@ -280,10 +288,10 @@ async fn announced_response_length_is_counted_when_it_is_allocated() {
     }
     let body = || Announcing(ScriptedBody { stalls: true, ..script(&["ab"]) });
     let memory = MemoryBudget::new(1 << 20);
-    let mut first = std::pin::pin!(buffer_response(body(), 1 << 20, SECOND, &memory));
+    let mut first = std::pin::pin!(buffer_response(body(), 1 << 20, &memory));
     assert!(poll_immediate(&mut first).await.is_none());
     assert_eq!(memory.usage().0, 900_002);
-    assert!(matches!(buffer_response(body(), 1 << 20, SECOND, &memory).await, Buffered::Partial { .. }));
+    assert_eq!(buffer_response(body(), 1 << 20, &memory).await.0, Err(NotStored::TooLarge));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! Streams a slow response to its client while it is recorded for replay.
 //!
 //! The execution's task reads the upstream at the upstream's pace, and the client gets copies from the recording at its
-//! own pace. The end of the message is not among them: it follows through a [`Tail`] once the outcome is stored.
+//! own pace. The end of the message is not among them: it follows once the outcome is stored.
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, stream};
@@ -37,17 +37,12 @@ const MAX_CHUNK_BYTES: usize = 16 << 10;
 pub(super) struct Recipient {
     /// `None` once a response head or a 504 has been sent.
     pub(super) reply: Option<ReplySender>,
-    /// Set once the head of a recorded response has been sent.
-    pub(super) tail: Option<Tail>,
+    /// Takes the rest of a recorded response. Dropping it aborts the response, so that it does not appear complete.
+    pub(super) tail: Option<oneshot::Sender<Body>>,
+    /// The number of body bytes that precede the tail.
+    pub(super) sent: usize,
     /// `None` once the client of a recorded response has disconnected.
     pub(super) running: Option<RunningGuard>,
-}
-
-/// The unsent part of a recorded response. Dropping it aborts the response, so that it does not appear complete.
-pub(super) struct Tail {
-    /// The number of body bytes that precede the tail.
-    pub(super) offset: usize,
-    pub(super) sender: oneshot::Sender<Body>,
 }
 
 impl Execution {
@@ -60,32 +55,28 @@ impl Execution {
         recipient: &mut Recipient,
         timings: Timings,
     ) -> UpstreamResult {
-        let UpstreamResult::Streaming { head, prefix, rest, mut reservation, .. } = result else { return result };
+        let UpstreamResult::Streaming { head, mut buffer, .. } = result else { return result };
         // A small response always fits, and no connection permit bounds recordings. Reserving the room now makes new
         // requests fail instead of exceeding the budget later.
         let limit = self.route.policy.max_response_body;
-        reservation.ensure_for_response(usize::try_from(limit.min(SMALL_RESPONSE_BYTES)).unwrap_or_default());
-        let largest = rest.size_hint().exact().map_or(limit, |left| left.saturating_add(prefix.len() as u64));
+        buffer.reservation.ensure_for_response(usize::try_from(limit.min(SMALL_RESPONSE_BYTES)).unwrap_or_default());
+        let largest = buffer.body.size_hint().exact().map_or(limit, |left| left + buffer.before_end().len() as u64);
 
         let (chunks, chunk_receiver) = mpsc::channel(1);
-        let (sender, tail_receiver) = oneshot::channel();
+        let (tail, tail_receiver) = oneshot::channel();
         let reply = reply(head.clone(), chunk_receiver, tail_receiver, usize::try_from(largest).unwrap_or_default());
         // If the client is gone, dropping the reply closes both channels.
-        match recipient.reply.take() {
-            Some(sender) => drop(sender.send((Ok(Executed::Reply(Box::new(reply))), timings))),
-            None => drop(reply),
-        }
-        let tail = recipient.tail.insert(Tail { offset: 0, sender });
-        let mut buffer = ResponseBuffer::new(prefix.into(), rest, limit, reservation);
+        drop(recipient.reply.take().map(move |sender| sender.send((Ok(Executed::Reply(Box::new(reply))), timings))));
         let end = tokio::select! {
-            end = self.relay(&mut buffer, chunks, &mut tail.offset, &mut recipient.running) => end,
+            end = self.relay(&mut buffer, chunks, recipient) => end,
             // The stream may be endless. It continues without a recording for as long as its client reads.
             () = tokio::time::sleep_until(deadline) => {
-                Err(if tail.sender.is_closed() { NotStored::Broken } else { NotStored::Streamed })
+                Err(if tail.is_closed() { NotStored::Broken } else { NotStored::Streamed })
             }
             () = self.proxy.shutdown.reached(Phase::GraceExpired) => Err(NotStored::Broken),
         };
-        UpstreamResult::from_buffered(head, buffer.finish(end))
+        recipient.tail = Some(tail);
+        UpstreamResult::new(head, buffer, end)
     }
 
     /// Fills `buffer`, and copies from it to `chunks` whenever the client is ready.
@@ -93,8 +84,7 @@ impl Execution {
         &self,
         buffer: &mut ResponseBuffer<UpstreamBody>,
         chunks: mpsc::Sender<Bytes>,
-        sent: &mut usize,
-        running: &mut Option<RunningGuard>,
+        Recipient { sent, running, .. }: &mut Recipient,
     ) -> Result<(), NotStored> {
         let mut drain_permit = None;
         loop {
@@ -117,14 +107,9 @@ impl Execution {
                     *sent += chunk.len();
                     slot.send(chunk);
                 }
-                has_more = buffer.read_frame() => {
-                    if has_more == Err(NotStored::Broken) {
-                        self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Body);
-                    }
-                    if !has_more? {
-                        return Ok(());
-                    }
-                }
+                has_more = buffer.read_frame() => if !has_more? {
+                    return Ok(());
+                },
             }
         }
     }

@@ -20,7 +20,7 @@ use crate::{
     idempotency::{NotStored, RecordId, RouteName},
     proxy::{
         ConfigSnapshot, Proxy,
-        body::{Body, BoxError, SEND_BUFFER_BYTES, StreamingMemory},
+        body::{Body, BoxError, ResponseBuffer, SEND_BUFFER_BYTES, StreamingMemory},
         execute::Execution,
         limits::ExecutionPermit,
         response,
@@ -59,19 +59,19 @@ impl StreamingBody {
         StreamingMemory { reserved, buffers: SEND_BUFFER_BYTES + READ_AHEAD_BYTES }
     }
 
-    /// Returns a body that yields `prefix` and then `rest`.
+    /// Returns a body that yields what `buffer` has after `offset` bytes, and then the unread part.
     pub(super) fn boxed(
         execution: &Execution,
-        prefix: Bytes,
-        rest: UpstreamBody,
+        mut buffer: ResponseBuffer<UpstreamBody>,
+        offset: usize,
         reason: NotStored,
         running: Option<RunningGuard>,
     ) -> Body {
         let Execution { proxy, config, route, record_id, .. } = execution;
-        let shutdown = proxy.shutdown.clone();
+        let (shutdown, prefix) = (proxy.shutdown.clone(), buffer.take_bytes().slice(offset..));
         let body = Self {
-            prefix,
-            rest: Some(rest),
+            prefix: buffer.reservation.attach_to(prefix),
+            rest: Some(buffer.body),
             is_slow: reason == NotStored::Streamed,
             running,
             record_id: *record_id,

@@ -5,7 +5,7 @@
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{Method, Request, Response, request};
+use http::{Method, Request, Response, request, response::Parts};
 use http_body::Body as _;
 use tokio::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::{
     idempotency::{HeaderList, NotStored, Policy, UnknownReason},
     proxy::{
         ConfigSnapshot, Proxy,
-        body::{self, Buffered, Reservation, ResponseBuffer},
+        body::{self, Reservation, ResponseBuffer},
         claim::ClaimGuard,
         context::InboundHead,
         response,
@@ -56,30 +56,28 @@ pub(crate) enum UpstreamResult {
     /// Some or all of the request was sent, but no final response head arrived.
     Lost(UnknownReason),
     /// A fully buffered response.
-    Complete { head: http::response::Parts, bytes: Bytes, trailers: HeaderList, reservation: Arc<Reservation> },
-    /// A response too slow or too large to buffer. `prefix` has been read and `rest` has not.
-    Streaming {
-        head: http::response::Parts,
-        prefix: Bytes,
-        rest: UpstreamBody,
-        reason: NotStored,
-        reservation: Reservation,
-    },
+    Complete { head: Parts, bytes: Bytes, trailers: HeaderList, reservation: Arc<Reservation> },
+    /// A response too slow or too large to buffer.
+    Streaming { head: Parts, buffer: ResponseBuffer<UpstreamBody>, reason: NotStored },
     /// The response head arrived, but the body failed or stalled.
-    Truncated { head: http::response::Parts },
+    Truncated { head: Parts },
 }
 
 impl UpstreamResult {
-    pub(super) fn from_buffered(head: http::response::Parts, buffered: Buffered<UpstreamBody>) -> Self {
-        match buffered {
-            Buffered::Complete { bytes, mut trailers, reservation } => {
+    /// `end` is why reading into `buffer` stopped.
+    pub(super) fn new(head: Parts, mut buffer: ResponseBuffer<UpstreamBody>, end: Result<(), NotStored>) -> Self {
+        match end {
+            Err(NotStored::Broken) => Self::Truncated { head },
+            // Trailers are the last frame, so a body that has them is complete.
+            Err(reason) if buffer.trailers.is_empty() => {
+                buffer.body = buffer.body.release_permit();
+                Self::Streaming { head, buffer, reason }
+            }
+            Ok(()) | Err(_) => {
+                let (bytes, mut trailers) = (buffer.take_bytes(), buffer.trailers);
                 trailers.retain(|(name, _)| !response::is_idempotency_header(name.as_str()));
-                Self::Complete { head, bytes, trailers, reservation: Arc::new(reservation) }
+                Self::Complete { head, bytes, trailers, reservation: Arc::new(buffer.reservation) }
             }
-            Buffered::Partial { prefix, rest, reason, reservation } => {
-                Self::Streaming { head, prefix, rest: rest.release_permit(), reason, reservation }
-            }
-            Buffered::Truncated => Self::Truncated { head },
         }
     }
 
@@ -270,18 +268,14 @@ impl UpstreamCall<'_> {
             (self.execution_deadline.unwrap_or_else(Instant::now), NotStored::Broken)
         };
         let stall_timeout = self.policy.response_timeout;
-        let mut buffer =
-            ResponseBuffer::new(Vec::new(), body, self.policy.max_response_body, self.proxy.memory.reserve());
+        let mut buffer = ResponseBuffer::new(body, self.policy.max_response_body, &self.proxy.memory);
         let end = tokio::select! {
             biased;
             end = buffer.read_to_end(stall_timeout) => end,
             () = tokio::time::sleep_until(deadline) => Err(at_deadline),
             () = self.proxy.shutdown.reached(Phase::GraceExpired) => Err(NotStored::Broken),
         };
-        if end == Err(NotStored::Broken) {
-            self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Body);
-        }
-        UpstreamResult::from_buffered(head, buffer.finish(end))
+        UpstreamResult::new(head, buffer, end)
     }
 }
 

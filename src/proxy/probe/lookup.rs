@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        IdempotencyKey, ProbePlan, RecordId, StoredBody, StoredResponse,
+        IdempotencyKey, NotStored, ProbePlan, RecordId, StoredBody, StoredResponse,
         acquire::ProbeOutcome,
         extract::Message,
         policy::{AuthorizeRequest, StatusPattern},
@@ -17,7 +17,7 @@ use crate::{
     },
     proxy::{
         auth_request,
-        body::{self, Buffered},
+        body::{self, ResponseBuffer},
         claim, passthrough, response,
     },
     routes::Route,
@@ -143,8 +143,9 @@ impl Lookup<'_> {
             } else if !is_listed(&self.plan.executed) {
                 return Err(fail(&format!("status {} is not in probe.executed", head.status.as_u16())));
             }
-            match body::buffer_response(body, policy.max_response_body, limit, self.memory).await {
-                Buffered::Complete { bytes, mut trailers, .. } => {
+            let mut buffer = ResponseBuffer::new(body, policy.max_response_body, self.memory);
+            match (buffer.read_to_end(limit).await, buffer.take_bytes(), buffer.trailers) {
+                (Ok(()), bytes, mut trailers) => {
                     let headers =
                         replayable_headers(&response::strip_idempotency_headers(head.headers), &policy.replay);
                     trailers.retain(|(name, _)| {
@@ -153,15 +154,15 @@ impl Lookup<'_> {
                     let body = StoredBody::Full { bytes, trailers };
                     Ok(Some(StoredResponse { status: Some(head.status), headers, body }))
                 }
+                (Err(NotStored::Broken), ..) => Err(fail("the response body was truncated")),
                 // An empty prefix means that `Content-Length` exceeded the limit. Any other prefix within the limit
                 // means that the memory budget ran out.
-                Buffered::Partial { prefix, .. } if (1..=policy.max_response_body).contains(&(prefix.len() as u64)) => {
+                (Err(_), prefix, _) if (1..=policy.max_response_body).contains(&(prefix.len() as u64)) => {
                     Err(Failure::Overloaded(Overload::BodyMemory))
                 }
-                Buffered::Partial { reason, .. } => {
+                (Err(reason), ..) => {
                     Ok(Some(StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(reason) }))
                 }
-                Buffered::Truncated => Err(fail("the response body was truncated")),
             }
         };
         let result = timeout(limit, call).await.map_err(|_| fail("no complete response within response_timeout"))?;
