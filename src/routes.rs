@@ -248,12 +248,9 @@ struct MatchInput<'a> {
 
 impl MatchInput<'_> {
     fn matches(&self, matcher: &Matcher) -> bool {
-        let path = if matcher.ignore_case {
-            matcher.path.matches_folded(self.folded.get_or_init(|| path::fold_case(self.path)))
-        } else {
-            matcher.path.matches(self.path)
-        };
-        path && matcher.host.as_ref().is_none_or(|host| host.matches(self.host))
+        let path = if matcher.ignore_case { self.folded.get_or_init(|| path::fold_case(self.path)) } else { self.path };
+        matcher.path.matches(path, matcher.ignore_case)
+            && matcher.host.as_ref().is_none_or(|host| host.matches(self.host))
     }
 }
 

@@ -290,7 +290,7 @@ impl PathTemplate {
     #[must_use]
     pub fn parameter(&self, name: &str, path: &str) -> Option<String> {
         let decoded = decode(path, false);
-        if normalize_segments(&decoded) != decoded.trim_end_matches('/') || !self.matches_folded(&fold_case(&decoded)) {
+        if normalize_segments(&decoded) != decoded.trim_end_matches('/') || !self.matches(&fold_case(&decoded), true) {
             return None;
         }
         let position = self.position(name)?;
@@ -303,17 +303,8 @@ impl PathTemplate {
         String::from_utf8(value.to_vec()).ok().filter(|_| has_affixes)
     }
 
-    /// Returns whether a canonical path matches.
-    pub(super) fn matches(&self, path: &str) -> bool {
-        self.matches_by(path, false)
-    }
-
-    /// Returns whether a path matches case-insensitively. `path` must come from [`fold_case`].
-    pub(super) fn matches_folded(&self, path: &str) -> bool {
-        self.matches_by(path, true)
-    }
-
-    fn matches_by(&self, path: &str, ignore_case: bool) -> bool {
+    /// Returns whether a canonical path matches. With `ignore_case`, `path` must come from [`fold_case`].
+    pub(super) fn matches(&self, path: &str, ignore_case: bool) -> bool {
         if !path.starts_with('/') {
             return false;
         }
@@ -324,8 +315,8 @@ impl PathTemplate {
     }
 
     /// Returns whether `self` takes precedence over `other`. The templates are compared at the first segment that
-    /// differs in kind. From highest to lowest precedence, the kinds are: a literal, `{name}` with the longer prefix and
-    /// suffix, the end of the template, `{*rest}`.
+    /// differs in kind. From highest to lowest precedence, the kinds are: a literal, `{name}` with the longer prefix
+    /// and suffix, the end of the template, `{*rest}`.
     pub(super) fn is_more_specific_than(&self, other: &Self) -> bool {
         self.ranks().gt(other.ranks())
     }

@@ -96,7 +96,7 @@ fn encoded_slash_has_alternate_interpretation() {
 }
 
 fn matches(template: &str, path: &str) -> bool {
-    PathTemplate::parse(template).unwrap().matches(&canonical(path))
+    PathTemplate::parse(template).unwrap().matches(&canonical(path), false)
 }
 
 #[test]
@@ -125,13 +125,13 @@ fn parameter_may_have_a_prefix_and_a_suffix() {
     for (path, value) in
         [("/issues/v1.json", "1"), ("/issues/%76a%20b%2Ejson/", "a b"), ("/issues/vv.json.json", "v.json")]
     {
-        assert!(template.matches(&canonical(path)), "{path}");
+        assert!(template.matches(&canonical(path), false), "{path}");
         assert_eq!(template.parameter("id", path).as_deref(), Some(value));
     }
     for path in ["/issues/v.json", "/issues/1.json", "/issues/v1.xml", "/issues/v1/2.json", "/issues/v1"] {
-        assert!(!template.matches(path) && template.parameter("id", path).is_none(), "{path}");
+        assert!(!template.matches(path, false) && template.parameter("id", path).is_none(), "{path}");
     }
-    assert!(!template.matches("/issues/VAb.JSON") && template.matches_folded(&fold_case("/issues/VAb.JSON")));
+    assert!(!template.matches("/issues/VAb.JSON", false) && template.matches(&fold_case("/issues/VAb.JSON"), true));
     assert_eq!(template.parameter("id", "/issues/VAb.JSON").as_deref(), Some("Ab"));
     assert!(!matches("/a{id}a", "/a"));
     assert_eq!(parse("/{id}0").parameter("id", "/a%20"), None, "the suffix is part of an escape");
@@ -162,9 +162,8 @@ fn templates_are_canonicalized() {
 
 #[test]
 fn case_folding_covers_non_ascii() {
-    let matches = |template: &str, path: &str| {
-        PathTemplate::parse(template).unwrap().matches_folded(&fold_case(&canonical(path)))
-    };
+    let matches =
+        |template: &str, path: &str| PathTemplate::parse(template).unwrap().matches(&fold_case(&canonical(path)), true);
     assert!(matches("/API/Payments", "/api/PAYMENTS/"));
     assert!(matches("/café", "/CAF%C3%89"));
     assert!(matches("/CAFÉ", "/caf%c3%a9"));
@@ -250,8 +249,8 @@ proptest! {
     fn exact_match_implies_case_insensitive_match(text in paths(), path in paths()) {
         if let Ok(template) = PathTemplate::parse(&text) {
             let path = canonical(&path);
-            if template.matches(&path) {
-                prop_assert!(template.matches_folded(&fold_case(&path)));
+            if template.matches(&path, false) {
+                prop_assert!(template.matches(&fold_case(&path), true));
             }
         }
     }
