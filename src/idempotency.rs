@@ -48,7 +48,6 @@ pub mod operator;
 pub mod policy;
 pub mod probe;
 pub mod record;
-pub mod redirect;
 pub mod reference;
 pub mod rejection;
 pub mod release_rule;

@@ -1,13 +1,17 @@
-//! `outcome.release_if`: a header or JSON member with which a response says that its request was not executed.
+//! Responses that release the key although their status is stored: `outcome.release_if`, and trailing slash redirects.
 //!
 //! Some APIs, notably GraphQL ones, report throttling and other refusals with a status that is otherwise stored.
 
 use std::str::FromStr;
 
-use http::HeaderMap;
+use http::{HeaderMap, StatusCode, header};
 use serde_json::value::RawValue;
 
-use super::extract::{FieldSource, Message};
+use super::{
+    Policy, RequestHead,
+    extract::{FieldSource, Message},
+    fingerprint::normalize_authority,
+};
 
 /// One entry of `outcome.release_if`, written as `header:NAME=VALUE` or `json:/POINTER=VALUE`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +45,29 @@ impl FromStr for ReleaseRule {
         let (source, value) = parts.ok_or("expected `header:NAME=VALUE` or `json:/POINTER=VALUE`, without padding")?;
         Ok(Self { source: source.parse::<FieldSource>().map_err(|error| error.to_string())?, value: value.to_owned() })
     }
+}
+
+/// Returns whether a response releases the key because it is a 301 or 302 to the request's own URL, except for a
+/// trailing slash. Such a response comes from a router, such as Django's, before any handler has run.
+#[must_use]
+pub fn is_slash_redirect(policy: &Policy, request: &RequestHead<'_>, status: StatusCode, headers: &HeaderMap) -> bool {
+    if !policy.outcome.is_default_redirect(status) {
+        return false;
+    }
+    let mut lines = headers.get_all(header::LOCATION).iter();
+    let (Some(Ok(location)), None) = (lines.next().map(|line| line.to_str()), lines.next()) else { return false };
+    // Behind a TLS terminator, the request's scheme is not known.
+    let (authority, target) = match ["http://", "https://", "//"].iter().find_map(|start| location.strip_prefix(start))
+    {
+        Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
+        None => (request.authority, location),
+    };
+    let [(old_path, old_query), (new_path, new_query)] =
+        [request.target, target].map(|target| target.split_once('?').unwrap_or((target, "")));
+    normalize_authority(authority) == normalize_authority(request.authority)
+        && old_query == new_query
+        && new_path.starts_with('/')
+        && (new_path.strip_suffix('/') == Some(old_path) || old_path.strip_suffix('/') == Some(new_path))
 }
 
 #[cfg(test)]

@@ -26,8 +26,6 @@ use crate::{
     upstream::HeaderFlags,
 };
 
-const MAX_PATH_CHARS: usize = 1024;
-
 /// The access log entry for one request. Written on drop: after the last response byte, or when the client disconnects.
 #[derive(Debug)]
 pub(crate) struct AccessLog {
@@ -91,7 +89,7 @@ impl AccessLog {
         Self {
             started: Instant::now(),
             method: request.method().clone(),
-            path: config.settings.log_path.then(|| format!("{:.MAX_PATH_CHARS$}", request.uri().path())),
+            path: config.settings.log_path.then(|| format!("{:.1024}", request.uri().path())),
             client: client_address::find(peer, request.headers(), |address| is_trusted(&config, address)),
             trace: None,
             span: RequestSpan::default(),

@@ -34,8 +34,8 @@ use crate::{
     failpoint::{self, Point},
     idempotency::{
         NotStored, Outcome, RecordId, Rejection, Settlement, StoredBody, StoredResponse, UnknownReason, decide,
-        redirect::is_slash_redirect,
         rejection::Overload,
+        release_rule::is_slash_redirect,
         response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
     },
     routes::Route,

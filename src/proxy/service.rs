@@ -97,7 +97,9 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     if matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce && !is_draining {
         (route, admission, buffered) = Box::pin(body_key::admit(&context, route, &mut upload, access)).await;
     }
-    shadow::count_unmatched(&context, &route);
+    if config.settings.log_path && route.template().is_none() {
+        context.proxy.shadow.report.unmatched().add(parts.method.as_str(), parts.uri.path());
+    }
     context.inbound.apply_key_forwarding(&route);
     context.response_timeout = route.policy.response_timeout;
     let mut has_status = is_enforced(&route, &admission);

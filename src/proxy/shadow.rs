@@ -35,7 +35,7 @@ use crate::{
         decide,
         policy::Mode,
         record::UnknownReason,
-        redirect::is_slash_redirect,
+        release_rule::is_slash_redirect,
         scope::VerifiedIdentity,
         shadow::{self, BodyHasher, ShadowDecision},
     },
@@ -52,7 +52,7 @@ const STORE_ATTEMPTS: u32 = 3;
 
 /// The state shared by all shadow-mode requests.
 pub(super) struct ShadowState {
-    report: Arc<ShadowRegistry>,
+    pub(super) report: Arc<ShadowRegistry>,
     permits: Arc<Semaphore>,
     /// The memory budget for bodies that must be buffered to compute their fingerprint. It is separate from the main
     /// budget so that enforcing routes are unaffected.
@@ -77,14 +77,6 @@ impl ShadowState {
 pub(super) fn count_unkeyed(context: &RequestContext, route: &Route, reason: BypassReason) {
     if route.policy.mode == Mode::Shadow && reason == BypassReason::NoKey {
         context.proxy.shadow.report.record_without_key(&route.name);
-    }
-}
-
-/// Counts the path of a request that matches no route, if paths may be recorded.
-pub(super) fn count_unmatched(context: &RequestContext, route: &Route) {
-    if context.config.settings.log_path && route.template().is_none() {
-        let parts = &context.inbound.parts;
-        context.proxy.shadow.report.unmatched().add(parts.method.as_str(), parts.uri.path());
     }
 }
 
@@ -251,15 +243,14 @@ impl Observer {
             ObservedBody::Hashed(hasher) => hasher.fingerprint(rules, &head),
             ObservedBody::Buffered(bytes, _reservation) => {
                 let (route, inbound, needs_key) = (Arc::clone(&self.route), Arc::clone(&self.inbound), key.is_none());
-                let is_large = bytes.len() > fingerprint::MAX_INLINE_BYTES;
-                let parse = move || {
+                // Parsing a large body would delay the worker's other requests.
+                let parsed = blocking::run(move || {
                     let head = fingerprint::request_head(&inbound);
                     let admission = needs_key.then(|| route.admit(&head, Some(&bytes[..])));
                     (admission, Fingerprint::compute(&route.policy.fingerprint, &head, &bytes))
-                };
-                // Parsing a large body would delay the worker's other requests.
-                let parsed = if is_large { blocking::run(parse).await.ok() } else { Some(parse()) };
-                let (admission, fingerprint) = parsed.ok_or(NoClaim::Skipped("oncegate is shutting down"))?;
+                });
+                let (admission, fingerprint) =
+                    parsed.await.map_err(|_| NoClaim::Skipped("oncegate is shutting down"))?;
                 if let Some(Admission::Shadow(found)) = admission {
                     key = Some(found.map_err(NoClaim::Rejected)?);
                 }

@@ -33,7 +33,7 @@ struct Line<'a> {
     first: &'a str,
     status: Option<u16>,
     method: &'a str,
-    /// On an access log line without a route, present only with `log.path`.
+    /// For a request that matched no route, this is logged only with `log.path`.
     path: Option<String>,
 }
 
@@ -78,9 +78,7 @@ pub(super) fn add(mut log: impl BufRead, report: &mut Report, unmatched: &mut Un
             has_oncegate_lines |= parsed.target.starts_with(concat!(env!("CARGO_CRATE_NAME"), "::"));
             if parsed.target == LOG_TARGET {
                 count(&parsed, report);
-            } else if let ("oncegate::access", RouteName::DEFAULTS, Some(path)) =
-                (parsed.target, &*parsed.route, &parsed.path)
-            {
+            } else if let (Some(path), RouteName::DEFAULTS) = (&parsed.path, &*parsed.route) {
                 unmatched.add(parsed.method, path);
             }
         }
