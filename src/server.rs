@@ -12,7 +12,6 @@ pub mod listener;
 mod request;
 mod stall_timeout;
 mod timeouts;
-mod transport;
 
 use std::{sync::Arc, time::Duration};
 

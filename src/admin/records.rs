@@ -6,7 +6,6 @@
 mod list;
 mod purge;
 mod resolve_release;
-mod search;
 mod view;
 
 use std::{net::SocketAddr, sync::Arc};
@@ -22,8 +21,7 @@ use self::resolve_release::Change;
 use super::{
     api::{ListQuery, PurgePage, PurgeRequest, RecordPage, ReleaseRequest, ResolveRequest, Transition},
     audit,
-    error::ApiError,
-    extract::{Json, RecordPath},
+    error::{ApiError, Json, RecordPath},
 };
 use crate::{
     idempotency::operator::ActionError,
@@ -102,4 +100,130 @@ async fn change<R: TryInto<Change, Error = String>>(
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use axum::extract::{FromRequest, Request};
+    use futures_util::FutureExt;
+    use http::StatusCode;
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+    use crate::idempotency::{
+        StoredBody,
+        operator::{OperatorAction, Resolution},
+    };
+
+    fn parse_query(text: &str) -> Result<(), ApiError> {
+        let Query(query) = Query::try_from_uri(&format!("/records?{text}").parse().unwrap())?;
+        list::cursor_and_limit(&query).map(drop)
+    }
+
+    fn parse<R: DeserializeOwned + TryInto<Change, Error = String>>(body: &str) -> Result<Change, String> {
+        let extracted = Json::<R>::from_request(Request::new(body.to_owned().into()), &()).now_or_never();
+        extracted.expect("the body is in memory").map_err(|error| error.detail)?.0.try_into()
+    }
+
+    #[test]
+    fn query_error_names_invalid_parameter() {
+        let id = "00".repeat(32);
+        for good in
+            ["", "&", "state=unknown", "state=unreadable&limit=500", "route=a+b%2Fc", "cursor=", "cursor=s0-1f&limit=1"]
+        {
+            parse_query(good).unwrap_or_else(|error| panic!("{good}: {error:?}"));
+        }
+        parse_query(&format!("cursor=b{id}")).unwrap();
+        for (bad, part) in [
+            ("stat=unknown", "`stat`"),
+            ("=x", "``"),
+            ("state=expired", "state: unknown variant"),
+            ("state=", "state: unknown variant"),
+            ("limit=0", "`limit`"),
+            ("limit=501", "`limit`"),
+            ("limit=many", "limit: "),
+            ("limit=", "limit: "),
+            ("cursor=x", "`cursor`"),
+            ("cursor=b00", "`cursor`"),
+            ("state=unknown&state=unknown", "duplicate field `state`"),
+            ("token=s3cret", "`token`"),
+        ] {
+            let error = parse_query(bad).expect_err(bad).detail;
+            assert!(error.contains(part), "{bad}: {error}");
+        }
+    }
+
+    #[test]
+    fn invalid_body_error_names_cause() {
+        for (bad, part) in [
+            ("", "JSON"),
+            ("[]", "JSON"),
+            ("{}", "executed"),
+            (r#"{"executed": true}"#, "reason"),
+            (r#"{"executed": true, "reason": " \t\n "}"#, "reason"),
+            (r#"{"executed": true, "reason": null}"#, "reason"),
+            (r#"{"executed": true, "reason": 1}"#, "JSON"),
+            (r#"{"executed": "yes", "reason": "r"}"#, "JSON"),
+            (r#"{"executed": true, "reason": "r", "executed": false}"#, "executed"),
+            (r#"{"executed": true, "reason": "r", "force": true}"#, "`force`"),
+            (r#"{"executed": true, "reason": "r", "body": "x"}"#, "status"),
+            (r#"{"executed": true, "reason": "r", "content_type": "a/b"}"#, "status"),
+            (r#"{"executed": true, "reason": "r", "status": 99}"#, "99"),
+            (r#"{"executed": true, "reason": "r", "status": 103}"#, "103"),
+            (r#"{"executed": true, "reason": "r", "status": 600}"#, "600"),
+            (r#"{"executed": true, "reason": "r", "status": 70000}"#, "JSON"),
+            (r#"{"executed": true, "reason": "r", "status": -1}"#, "JSON"),
+            (r#"{"executed": true, "reason": "r", "status": 204, "body": "x"}"#, "204"),
+            (r#"{"executed": true, "reason": "r", "status": 304, "content_type": "a/b"}"#, "304"),
+            (r#"{"executed": true, "reason": "r", "status": 200, "content_type": "a/b\r\nx: y"}"#, "content_type"),
+            (r#"{"executed": true, "reason": "r", "status": 200, "content_type": "text"}"#, "content_type"),
+            (r#"{"executed": false, "reason": "r", "status": 200}"#, "not executed"),
+            (r#"{"executed": false, "reason": "r", "body": "x"}"#, "status"),
+        ] {
+            let error = parse::<ResolveRequest>(bad).map(|_| ()).expect_err(bad);
+            assert!(error.contains(part), "{bad}: {error}");
+        }
+        for (bad, part) in [
+            ("{}", "reason"),
+            (r#"{"reason": ""}"#, "reason"),
+            (r#"{"reason": "r", "executed": true}"#, "`executed`"),
+            (r#"{"reason": "r", "force": "yes"}"#, "JSON"),
+            (r#"[true, "r"]"#, "JSON object"),
+        ] {
+            let error = parse::<ReleaseRequest>(bad).map(|_| ()).expect_err(bad);
+            assert!(error.contains(part), "{bad}: {error}");
+        }
+        let long = format!(r#"{{"reason": "{}"}}"#, "r".repeat(501));
+        assert!(parse::<ReleaseRequest>(&long).is_err());
+    }
+
+    #[test]
+    fn valid_body_parses_to_action() {
+        let change = r#"{"executed": true, "status": 201, "body": "{\"id\":1}", "content_type": "application/json", "reason": " seen in the ledger\n"}"#;
+        let change = parse::<ResolveRequest>(change).unwrap();
+        assert_eq!(change.reason, "seen in the ledger");
+        let OperatorAction::Resolve(Resolution::Executed(Some(response))) = change.action else {
+            panic!("{:?}", change.action)
+        };
+        assert_eq!(response.status, Some(StatusCode::CREATED));
+        assert_eq!(response.headers.len(), 1);
+        assert_eq!(response.headers[0].1, "application/json");
+        assert_eq!(response.body, StoredBody::Full { bytes: r#"{"id":1}"#.into(), trailers: Vec::new() });
+
+        let parse_action = |text: &str| parse::<ResolveRequest>(text).unwrap().action;
+        assert_eq!(
+            parse_action(r#"{"executed": true, "reason": "r"}"#),
+            OperatorAction::Resolve(Resolution::Executed(None))
+        );
+        assert_eq!(
+            parse_action(r#"{"executed": false, "reason": "r"}"#),
+            OperatorAction::Resolve(Resolution::NotExecuted)
+        );
+        let OperatorAction::Resolve(Resolution::Executed(Some(empty))) =
+            parse_action(r#"{"executed": true, "status": 204, "reason": "r"}"#)
+        else {
+            panic!("expected a stored response")
+        };
+        assert_eq!((empty.status, empty.headers.len()), (Some(StatusCode::NO_CONTENT), 0));
+        for (text, force) in [(r#"{"reason": "r"}"#, false), (r#"{"reason": "r", "force": true}"#, true)] {
+            assert_eq!(parse::<ReleaseRequest>(text).unwrap().action, OperatorAction::Release { force });
+        }
+    }
+}

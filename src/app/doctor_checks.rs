@@ -5,10 +5,10 @@ use std::time::Instant;
 use super::{certificate_reload, fd_limit};
 pub use crate::store::inspect::{CheckStatus, Finding};
 use crate::{
-    admin::token_file,
+    admin::auth,
     config::Settings,
     idempotency::WallMillis,
-    store::{Location, id_settings, inspect},
+    store::{Location, id_settings, open},
     telemetry::{metrics::CertificateRole, timestamp},
     tls::{ExpiryStatus, Validity},
     upstream,
@@ -18,11 +18,11 @@ use crate::{
 pub async fn run_checks(settings: &Settings) -> Vec<Finding> {
     // Run sequentially: the checks measure latency, and the store's disk sync would distort concurrent measurements.
     let mut results = vec![check_upstream(settings).await];
-    let store = inspect::inspect(&settings.store).await;
+    let store = open::inspect(&settings.store).await;
     let is_reachable = store.iter().all(|finding| finding.severity != CheckStatus::Unreachable);
     results.extend(store);
     if is_reachable && settings.store.location != Location::Memory {
-        results.push(id_settings::diagnose(&settings.id_settings(), inspect::read_settings(&settings.store).await));
+        results.push(id_settings::diagnose(&settings.id_settings(), open::read_settings(&settings.store).await));
     }
     let now = i64::try_from(timestamp::now().0 / 1000).unwrap_or(i64::MAX);
     results.extend(
@@ -91,7 +91,7 @@ fn check_admin(settings: &Settings) -> Finding {
             let message = "disabled: no health checks or metrics, and unknown outcomes cannot be resolved";
             Finding::problem(CheckStatus::Warning, check, message, "set admin.listen")
         }
-        (Some(address), None) if let Some(path) = &settings.admin.token_file => match token_file::read(path) {
+        (Some(address), None) if let Some(path) = &settings.admin.token_file => match auth::read(path) {
             Ok(_) => Finding::ok(check, format!("{address}, token in {}", path.display())),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 Finding::ok(check, format!("{address}, `oncegate run` will write a token to {}", path.display()))

@@ -6,7 +6,7 @@ pub use crate::store::unresolved::UnknownTotals;
 use crate::store::{
     self, Location,
     inspect::{CheckStatus, Finding},
-    unresolved,
+    open, unresolved,
 };
 
 /// Reads the index on the server, which works even if no instance is running. Returns `None` if the server is unusable,
@@ -15,10 +15,10 @@ pub async fn check_store(settings: &store::Settings) -> Option<Finding> {
     match settings.location {
         Location::Memory | Location::File(_) => None,
         // Opening it would create the schema. Without stored settings, no instance has enforced a key.
-        Location::Postgres(_) if !matches!(store::inspect::read_settings(settings).await, Ok(Some(_))) => None,
+        Location::Postgres(_) if !matches!(open::read_settings(settings).await, Ok(Some(_))) => None,
         Location::Postgres(_) | Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
             // Nothing needs to be replicated, and waiting for replicas would leave a key behind.
-            let store = store::open(&store::Settings { wait_replicas: 0, ..settings.clone() }).await.ok()?;
+            let store = open(&store::Settings { wait_replicas: 0, ..settings.clone() }).await.ok()?;
             let (totals, is_complete) = unresolved::count(&store).await;
             Some(finding(totals, is_complete))
         }

@@ -7,8 +7,7 @@ use crate::{
     config::{Diagnostics, LoadedConfig, Settings, min_lease},
     jwt::Verifier,
     routes::id_settings::IdSettings,
-    store::id_settings::IdCheck,
-    store::inspect::check_credentials,
+    store::{id_settings::IdCheck, open::check_credentials},
     telemetry::{log::Log, otlp::Tracer},
     upstream::Upstream,
 };

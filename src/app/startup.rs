@@ -23,6 +23,7 @@ use crate::{
     store::{
         self, Location, OpenError, RedisEndpoint, Store,
         id_settings::{IdCheck, Mismatch},
+        unresolved,
     },
     telemetry::{log::with_sources, metrics::Metrics, otlp::Tracer, shadow_stats::ShadowRegistry},
     upstream::Upstream,
@@ -141,7 +142,7 @@ pub(super) async fn start(
     );
     let server = Server::new(proxy);
     scrape_metrics::server(&metrics, &server);
-    store::unresolved::watcher::spawn(Arc::clone(&store), &metrics, shutdown.clone());
+    unresolved::spawn(Arc::clone(&store), &metrics, shutdown.clone());
 
     let address = proxy_listener.local_address().to_owned();
     let proxy_task = tokio::spawn(Arc::clone(&server).serve(proxy_listener, Arc::clone(workers)));

@@ -1,13 +1,26 @@
 //! `oncegate explain`: shows how a request would be handled, without executing it or contacting the store.
 
-mod parse_request;
 mod report;
 
 use std::path::PathBuf;
 
-use self::{parse_request::ExplainRequest, report::Protected};
-use super::{Exit, admin_client, config_lookup, derive_id, error::CliError, output};
-use crate::{app::trial_probe::TrialProbe, config::Settings, idempotency::scope::UpstreamIdentity};
+use http::{HeaderMap, Method, Uri, header};
+
+use self::report::Protected;
+use super::{
+    Exit, admin_client, config_lookup,
+    derive_id::{self, parse_headers},
+    error::CliError,
+    output::{self, text_or_file},
+};
+use crate::{
+    app::trial_probe::TrialProbe,
+    config::Settings,
+    idempotency::{
+        RequestHead,
+        scope::{CertificateName, UpstreamIdentity},
+    },
+};
 
 /// Show how oncegate would handle a request
 ///
@@ -68,4 +81,66 @@ fn try_probe(settings: &Settings, request: &ExplainRequest, found: Option<Protec
     let probe = TrialProbe { route, authority, target, headers, body, key, record_id };
     let result = admin_client::block_on(Box::pin(probe.run(settings)))?.map_err(CliError::failed)?;
     Ok(output::print(&format!("probe        {result}\n")))
+}
+
+/// The request to explain.
+#[derive(Clone, Debug)]
+struct ExplainRequest {
+    method: Method,
+    /// The authority from the URL, else from the `Host` header, else empty.
+    authority: String,
+    /// Path and query.
+    target: String,
+    headers: HeaderMap,
+    /// The identity in the client certificate.
+    certificate: Option<CertificateName>,
+    /// The result to assume for a `forward-auth` lookup.
+    identity: Option<UpstreamIdentity>,
+    body: Vec<u8>,
+}
+
+impl ExplainRequest {
+    /// Returns the query without the `?`, or an empty string.
+    fn query(&self) -> &str {
+        self.target.split_once('?').map_or("", |(_, query)| query)
+    }
+
+    fn parse(method: &str, target: &str, lines: &[String], data: Option<&str>) -> Result<Self, CliError> {
+        let wrong_target =
+            || CliError::usage(format!("invalid target `{target}`: expected a URL or a path such as /payments?x=1"));
+        let method = Method::from_bytes(method.as_bytes())
+            .map_err(|_| CliError::usage(format!("`{method}` is not a valid HTTP method")))?;
+        let uri: Uri = target.parse().map_err(|_| wrong_target())?;
+        let path = uri.path_and_query().filter(|path| path.as_str().starts_with('/')).ok_or_else(wrong_target)?;
+        if uri.authority().is_some() != uri.scheme().is_some() {
+            return Err(wrong_target());
+        }
+        let headers = parse_headers(lines, "header")?;
+        let authority = match (uri.authority(), headers.get(header::HOST)) {
+            (Some(authority), _) => authority.as_str().to_owned(),
+            (None, Some(host)) => String::from_utf8_lossy(host.as_bytes()).into_owned(),
+            (None, None) => String::new(),
+        };
+        let body = data
+            .map_or(Ok(Vec::new()), text_or_file)
+            .map_err(|error| CliError::failed(format!("cannot read the body: {error}")))?;
+        Ok(Self {
+            method,
+            authority,
+            target: path.as_str().to_owned(),
+            headers,
+            certificate: None,
+            identity: None,
+            body,
+        })
+    }
+
+    fn head(&self) -> RequestHead<'_> {
+        RequestHead { method: &self.method, authority: &self.authority, target: &self.target, headers: &self.headers }
+    }
+
+    /// Returns the path without the query.
+    fn path(&self) -> &str {
+        self.target.split_once('?').map_or(self.target.as_str(), |(path, _)| path)
+    }
 }

@@ -64,4 +64,85 @@ async fn probe(address: &str, path: &str) -> Health {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    //! Tests of `cli::healthcheck`.
+
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::{TcpListener, TcpSocket},
+    };
+
+    use super::*;
+    use crate::cli::admin_client::{connect_address, parse_address};
+
+    /// Starts a server that writes `bytes` to its first connection and closes it. Returns the address.
+    async fn serve_once(bytes: &'static [u8]) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("an address").to_string();
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.expect("a connection");
+            let mut head = [0; 1024];
+            let _ = stream.read(&mut head).await;
+            let _ = stream.write_all(bytes).await;
+        });
+        address
+    }
+
+    #[tokio::test]
+    async fn only_200_is_healthy() {
+        let address = serve_once(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n").await;
+        assert_eq!(probe(&address, "/livez").await, Health::Healthy("ok\n".to_owned()));
+        let address =
+            serve_once(b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n{\"ready\":false}\n").await;
+        let health = probe(&address, "/readyz").await;
+        assert_eq!(health, Health::Unhealthy("503 Service Unavailable {\"ready\":false}".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn invalid_response_is_unhealthy_and_closed_port_is_unreachable() {
+        for bytes in [&b"SSH-2.0-hello\r\n"[..], b""] {
+            let address = serve_once(bytes).await;
+            assert!(matches!(probe(&address, "/livez").await, Health::Unhealthy(_)));
+        }
+        // Bound but not listening: connections are refused, and no other test can take the port.
+        let socket = TcpSocket::new_v4().expect("a socket");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let address = socket.local_addr().expect("an address").to_string();
+        assert!(matches!(probe(&address, "/livez").await, Health::Unreachable(_)));
+    }
+
+    #[tokio::test]
+    async fn response_timeout_is_unhealthy() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("an address").to_string();
+        let (health, _stream) = tokio::join!(probe(&address, "/livez"), async {
+            let (mut stream, _) = listener.accept().await.expect("a connection");
+            stream.read_u8().await.expect("a request");
+            tokio::time::pause();
+            stream
+        });
+        assert_eq!(health, Health::Unhealthy("no complete response within 2 s".to_owned()));
+    }
+
+    #[test]
+    fn address_must_be_a_host_and_port() {
+        for address in ["127.0.0.1:9180", "[::1]:9180", "admin.local:80"] {
+            assert_eq!(parse_address(address).as_deref(), Ok(address));
+        }
+        for address in ["admin", ":9180", "admin:65536", "http://admin:9180", "other/admin:9180", "user@admin:9180"] {
+            assert!(parse_address(address).is_err(), "{address}");
+        }
+    }
+
+    #[test]
+    fn wildcard_address_maps_to_loopback() {
+        for (listen, expected) in [
+            ("0.0.0.0:9180", "127.0.0.1:9180"),
+            ("[::]:9180", "[::1]:9180"),
+            ("10.1.2.3:80", "10.1.2.3:80"),
+            ("admin.local:80", "admin.local:80"),
+        ] {
+            assert_eq!(connect_address(listen), expected);
+        }
+    }
+}

@@ -16,7 +16,7 @@ use super::{
     validate::validate,
     value::{FromText, List, Located, NO_SPAN, ParseError, Span, parse_value},
 };
-use crate::{admin::token_file, idempotency::policy::Anonymous, routes::PathTemplate};
+use crate::{admin::auth, idempotency::policy::Anonymous, routes::PathTemplate};
 
 /// Builds the settings for `run --upstream URL [--listen ADDR] [--admin ADDR|off] [--store URL] [--require 'POST
 /// /path']… [--trusted-proxies NETWORKS]`.
@@ -62,7 +62,7 @@ pub fn from_flags(
         Ok(value) => file.admin.token = Located::new(value, token),
         Err(error) => report.value_error(error),
     }
-    file.admin.token_file.value.0 = Some(token_file::DEFAULT_PATH.into());
+    file.admin.token_file.value.0 = Some(auth::DEFAULT_PATH.into());
     file.defaults.anonymous.value = Anonymous::Share;
     for span in require {
         if let Some(required) = flags.parse::<RequiredRoute>(span.clone(), &mut report) {

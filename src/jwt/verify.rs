@@ -217,4 +217,287 @@ impl<'de> Visitor<'de> for Claims {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use aws_lc_rs::{
+        rand::SystemRandom,
+        signature::{Ed25519KeyPair, KeyPair as _},
+    };
+    use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+    use jsonwebtoken::get_current_timestamp;
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::{ClaimRules, TokenError, unverified_claims, verify};
+    use crate::{
+        idempotency::scope::ClaimValue,
+        jwt::key_set::{KeySet, KeySetError},
+    };
+
+    /// An expiry time in the year 2286.
+    const FUTURE: u64 = 10_000_000_000;
+
+    fn encode(bytes: impl AsRef<[u8]>) -> String {
+        URL_SAFE_NO_PAD.encode(bytes)
+    }
+
+    /// Returns a new key pair and a key set containing its public key.
+    fn generate_keys() -> (Ed25519KeyPair, KeySet) {
+        let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).unwrap();
+        let pair = Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).unwrap();
+        let set =
+            json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": encode(pair.public_key().as_ref())}]});
+        let keys = KeySet::parse(set.to_string().as_bytes()).unwrap();
+        (pair, keys)
+    }
+
+    fn sign(pair: &Ed25519KeyPair, header: &str, claims: &str) -> String {
+        let signed = format!("{}.{}", encode(header), encode(claims));
+        let signature = pair.sign(signed.as_bytes());
+        format!("{signed}.{}", encode(signature.as_ref()))
+    }
+
+    const HEADER: &str = r#"{"alg":"EdDSA","kid":"k"}"#;
+
+    /// Signs a token with a trusted key and verifies it.
+    fn check_signed(header: &str, claims: &str, rules: &ClaimRules) -> Result<(), TokenError> {
+        let (pair, keys) = generate_keys();
+        verify(sign(&pair, header, claims).as_bytes(), &keys, rules).map(drop)
+    }
+
+    #[test]
+    fn exp_and_nbf_allow_30_seconds_of_skew() {
+        // jsonwebtoken reads the system clock, so a result counts only if the second did not change during the check.
+        let check = |claims: fn(u64) -> serde_json::Value| loop {
+            let now = get_current_timestamp();
+            let result = check_signed(HEADER, &claims(now).to_string(), &ClaimRules::default());
+            if get_current_timestamp() == now {
+                return result;
+            }
+        };
+        assert_eq!(check(|now| json!({"exp": now - 29})), Ok(()));
+        assert_eq!(check(|now| json!({"exp": now - 30})), Err(TokenError::Expired));
+        assert_eq!(check(|now| json!({"exp": now as f64 - 29.5})), Ok(()));
+        assert_eq!(check(|_| json!({})), Err(TokenError::Expired));
+        assert_eq!(check(|now| json!({"exp": FUTURE, "nbf": now + 30})), Ok(()));
+        assert_eq!(check(|now| json!({"exp": FUTURE, "nbf": now + 31})), Err(TokenError::NotYetValid));
+    }
+
+    #[test]
+    fn extreme_and_mistyped_times_do_not_overflow() {
+        let check = |claims: String| check_signed(HEADER, &claims, &ClaimRules::default());
+        let nested = format!("{}{}", "[".repeat(5000), "]".repeat(5000));
+        let invalid =
+            ["-1", "-1e300", "1e300", "1e999", "18446744073709551616", "null", "true", "[]", "[1]", "{}", &nested];
+        for exp in invalid.into_iter().chain(["0", "0.4", "1"]) {
+            assert!(check(format!(r#"{{"exp":{exp}}}"#)).is_err(), "{exp}");
+        }
+        for nbf in invalid.into_iter().chain(["18446744073709551615"]) {
+            assert!(check(format!(r#"{{"exp":{FUTURE},"nbf":{nbf}}}"#)).is_err(), "{nbf}");
+        }
+        assert_eq!(check(format!(r#"{{"exp":{},"nbf":0}}"#, u64::MAX)), Ok(()));
+    }
+
+    #[test]
+    fn configured_issuer_and_audience_are_required() {
+        let rules = ClaimRules { issuer: Some("i".to_owned()), audience: vec!["a".to_owned()] };
+        for (members, expected) in [
+            (r#""iss":"i","aud":"a""#, Ok(())),
+            (r#""aud":"a""#, Err(TokenError::WrongIssuer)),
+            (r#""iss":null,"aud":"a""#, Err(TokenError::WrongIssuer)),
+            (r#""iss":"x","aud":"a""#, Err(TokenError::WrongIssuer)),
+            (r#""iss":["i"],"aud":"a""#, Err(TokenError::Malformed)),
+            (r#""iss":"i""#, Err(TokenError::WrongAudience)),
+            (r#""iss":"i","aud":[]"#, Err(TokenError::WrongAudience)),
+            (r#""iss":"i","aud":1"#, Err(TokenError::WrongAudience)),
+            (r#""iss":"i","aud":"a","tenant":"x","\u0074enant":"y""#, Err(TokenError::Malformed)),
+        ] {
+            assert_eq!(
+                check_signed(HEADER, &format!(r#"{{"exp":{FUTURE},{members}}}"#), &rules),
+                expected,
+                "{members}"
+            );
+        }
+    }
+
+    #[test]
+    fn unsupported_headers_are_rejected() {
+        let check = |header: &str| check_signed(header, &format!(r#"{{"exp":{FUTURE}}}"#), &ClaimRules::default());
+        for alg in ["none", "HS256", "RS512", "ES512", "Ed25519"] {
+            assert_eq!(check(&json!({"alg": alg}).to_string()), Err(TokenError::UnsupportedAlgorithm), "{alg}");
+        }
+        assert_eq!(check(r#"{"alg":"EdDSA","crit":["b64"],"b64":true}"#), Err(TokenError::UnsupportedExtension));
+        let nested = format!(r#"{{"alg":"EdDSA","jwk":{{"x":{}{}}}}}"#, "[".repeat(5000), "]".repeat(5000));
+        assert_eq!(check(&nested), Err(TokenError::Malformed));
+    }
+
+    /// Record IDs are derived from these values, so they must never change.
+    #[test]
+    fn identity_consists_of_strings_and_integers() {
+        let (pair, keys) = generate_keys();
+        let claims = r#"{"sub":-7,"iss":"\u0069","exp":1e10,"id":18446744073709551615,"a":"","b":1.0,"c":["x"]}"#;
+        let token = sign(&pair, HEADER, claims);
+        let expected = [
+            ("id".to_owned(), ClaimValue::Integer("18446744073709551615".to_owned())),
+            ("iss".to_owned(), ClaimValue::Text("i".to_owned())),
+            ("sub".to_owned(), ClaimValue::Integer("-7".to_owned())),
+        ];
+        for identity in [verify(token.as_bytes(), &keys, &ClaimRules::default()), unverified_claims(token.as_bytes())] {
+            assert!(identity.is_ok_and(|identity| identity.issuer == "i" && identity.claims == expected));
+        }
+    }
+
+    #[test]
+    fn degenerate_keys_and_signatures_do_not_panic() {
+        let rsa = |n: u8, e: &[u8]| json!({"kty": "RSA", "n": encode([n; 256]), "e": encode(e)});
+        let set = json!({"keys": [
+            rsa(255, &[]), rsa(255, &[0]), rsa(255, &[1]), rsa(255, &[255; 4096]), rsa(254, &[1, 0, 1]),
+            {"kty": "EC", "crv": "P-256", "x": encode([0; 32]), "y": encode([0; 32])},
+            {"kty": "EC", "crv": "P-384", "x": encode([255; 48]), "y": encode([255; 48])},
+            {"kty": "OKP", "crv": "Ed25519", "x": encode([255; 32])},
+        ]});
+        let keys = KeySet::parse(set.to_string().as_bytes()).unwrap();
+        for alg in ["RS256", "PS256", "ES256", "ES384", "EdDSA"] {
+            for length in [0, 1, 64, 96, 256] {
+                let parts = [json!({"alg": alg}).to_string(), json!({"exp": FUTURE}).to_string(), "\0".repeat(length)];
+                let result = verify(parts.map(encode).join(".").as_bytes(), &keys, &ClaimRules::default());
+                assert_eq!(result.map(drop), Err(TokenError::NoMatchingKey), "{alg} {length}");
+            }
+        }
+    }
+
+    #[test]
+    fn kid_selects_key_and_unknown_key_needs_refresh() {
+        let (pair, keys) = generate_keys();
+        let claims = format!(r#"{{"exp":{FUTURE}}}"#);
+        let check = |pair: &Ed25519KeyPair, header: &str| {
+            verify(sign(pair, header, &claims).as_bytes(), &keys, &ClaimRules::default()).map(drop)
+        };
+        let (untrusted, _) = generate_keys();
+        assert_eq!(check(&pair, HEADER), Ok(()));
+        assert_eq!(check(&pair, r#"{"alg":"EdDSA"}"#), Ok(()));
+        for (rejection, needs_refresh, header) in [
+            (TokenError::UnknownKey, true, r#"{"alg":"EdDSA","kid":"l"}"#),
+            (TokenError::UnknownKey, true, r#"{"alg":"ES256"}"#),
+            (TokenError::AlgorithmMismatch, false, r#"{"alg":"ES256","kid":"k"}"#),
+        ] {
+            assert_eq!(check(&pair, header), Err(rejection), "{header}");
+            assert_eq!(rejection.needs_key_refresh(), needs_refresh);
+        }
+        assert_eq!(check(&untrusted, HEADER), Err(TokenError::InvalidSignature));
+        assert_eq!(check(&untrusted, r#"{"alg":"EdDSA"}"#), Err(TokenError::NoMatchingKey));
+        assert!(TokenError::NoMatchingKey.needs_key_refresh() && !TokenError::InvalidSignature.needs_key_refresh());
+    }
+
+    #[test]
+    fn key_set_skips_unusable_keys() {
+        let good = json!({"kty": "OKP", "crv": "Ed25519", "x": encode([7; 32])});
+        let with = |name: &str, value: serde_json::Value| {
+            let mut key = good.clone();
+            key[name] = value;
+            key
+        };
+        let unusable = [
+            with("x", json!(encode([7; 31]))),
+            with("x", json!("=")),
+            with("crv", json!("X25519")),
+            with("kty", json!("oct")),
+            with("use", json!("enc")),
+            with("use", json!(1)),
+            with("key_ops", json!(["sign"])),
+            with("key_ops", json!("verify")),
+            with("alg", json!("ES256")),
+            with("alg", json!("HS256")),
+            with("alg", json!(1)),
+            with("kid", json!(1)),
+            json!({"kty": "EC", "crv": "P-256", "x": encode([1; 32]), "y": encode([1; 31])}),
+            json!({"kty": "EC", "crv": "P-384", "x": encode([1; 32]), "y": encode([1; 32])}),
+            json!({"kty": "RSA", "n": encode([255; 128]), "e": "AQAB"}),
+            json!({"kty": "RSA", "n": encode([255; 1025]), "e": "AQAB"}),
+            json!({"kty": "RSA", "n": encode([255; 256])}),
+            json!({}),
+            json!(7),
+        ];
+        for key in &unusable {
+            let parsed = KeySet::parse(json!({"keys": [key]}).to_string().as_bytes());
+            assert_eq!(parsed.map(drop), Err(KeySetError::NoUsableKeys), "{key}");
+        }
+        let mut all = unusable.to_vec();
+        all.extend([
+            good.clone(),
+            with("use", json!("sig")),
+            with("key_ops", json!(["verify"])),
+            with("alg", json!("EdDSA")),
+            with("alg", json!("Ed25519")),
+        ]);
+        all.push(json!({"kty": "RSA", "n": encode([&[0][..], &[255; 256]].concat()), "e": "AQAB"}));
+        let keys = KeySet::parse(json!({"keys": all}).to_string().as_bytes()).unwrap();
+        assert_eq!((keys.count(), keys.skipped), (6, unusable.len()));
+        for document in ["", "[]", "{}", "{\"keys\":{}}", "null"] {
+            assert_eq!(KeySet::parse(document.as_bytes()).map(drop), Err(KeySetError::Malformed), "{document}");
+        }
+        let many = vec![good; 101];
+        assert_eq!(
+            KeySet::parse(json!({"keys": many}).to_string().as_bytes()).map(drop),
+            Err(KeySetError::TooManyKeys)
+        );
+    }
+
+    /// Generates token-shaped strings with corrupted JSON and separators.
+    fn token_like() -> impl Strategy<Value = String> {
+        let json = r#"\{?("(alg|kid|crit|exp|aud|iss|sub)"|"EdDSA"|"k"|[:,{}"\[\]0-9a-z\\.e-]){0,12}\}?"#;
+        (json, json, prop::collection::vec(any::<u8>(), 0..80), "[.=]{0,2}").prop_map(
+            |(header, claims, signature, extra)| {
+                format!("{}.{}{extra}.{}", encode(header), encode(claims), encode(signature))
+            },
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn rejects_arbitrary_bytes(bytes: Vec<u8>) {
+            let (_, keys) = generate_keys();
+            prop_assert!(verify(&bytes, &keys, &ClaimRules::default()).is_err());
+            let _ = unverified_claims(&bytes);
+            let _ = KeySet::parse(&bytes);
+        }
+
+        #[test]
+        fn rejects_token_like_strings(token in token_like()) {
+            let (_, keys) = generate_keys();
+            prop_assert!(verify(token.as_bytes(), &keys, &ClaimRules::default()).is_err());
+            let _ = unverified_claims(token.as_bytes());
+        }
+
+        #[test]
+        fn rejects_token_with_one_byte_changed(index in 0..200usize, replacement in any::<u8>()) {
+            let (pair, keys) = generate_keys();
+            let claims = format!(r#"{{"exp":{FUTURE},"sub":"alice"}}"#);
+            let mut token = sign(&pair, HEADER, &claims).into_bytes();
+            let index = index % token.len();
+            prop_assume!(token[index] != replacement);
+            token[index] = replacement;
+            prop_assert!(verify(&token, &keys, &ClaimRules::default()).is_err());
+        }
+
+        #[test]
+        fn key_set_parser_never_panics(text in r#"\{"keys":\[\{("(kty|crv|x|y|n|e|use|alg|kid)":("(EC|RSA|OKP|P-256|Ed25519|sig|AQAB|[A-Za-z0-9_-]{0,50})"|[0-9]),?){0,6}\}\]\}"#) {
+            let _ = KeySet::parse(text.as_bytes());
+        }
+    }
+
+    #[test]
+    fn rejects_non_canonical_encoding() {
+        let (pair, keys) = generate_keys();
+        let good = sign(&pair, HEADER, &format!(r#"{{"exp":{FUTURE}}}"#));
+        assert!(verify(good.as_bytes(), &keys, &ClaimRules::default()).is_ok());
+        for malformed in
+            [format!("{good}="), format!(" {good}"), format!("{good}."), format!(".{good}"), format!("{good}\n")]
+        {
+            assert_eq!(
+                verify(malformed.as_bytes(), &keys, &ClaimRules::default()).map(drop),
+                Err(TokenError::Malformed),
+                "{malformed:?}"
+            );
+        }
+    }
+}

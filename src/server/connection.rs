@@ -14,12 +14,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use super::{
     Server,
     backlog::MAX_STREAMS,
-    client::{Client, SocketIo},
+    client::{Client, SocketIo, Transport},
     lingering_close,
     request::handle,
     stall_timeout::StreamExecutor,
     timeouts::{self, Activity, StopReason, TimedConnection, TrackedIo},
-    transport::Transport,
 };
 use crate::{
     proxy::{Settings, body::SEND_BUFFER_BYTES},

@@ -24,10 +24,9 @@ use tokio::{
 
 use super::{
     Server,
-    client::{Client, Socket, SocketIo},
+    client::{Client, Socket, SocketIo, Transport},
     connection, lingering_close,
     timeouts::{Activity, TrackedIo},
-    transport::Transport,
 };
 use crate::{
     proxy::ListenAddress,

@@ -4,7 +4,7 @@
 //! predicate, encodes, encrypts, charges the memory budget, retries, records metrics and suspends claims.
 //! `tests/conformance` checks the contract.
 
-use std::{pin::Pin, time::Duration};
+use std::{collections::VecDeque, pin::Pin, time::Duration};
 
 use bytes::Bytes;
 
@@ -180,3 +180,34 @@ pub enum Selection {
 
 /// The result of [`Backend::scan`].
 pub type RowPage = Page<(RecordId, Row)>;
+
+/// Far more than the number of executions that are ever released while still running.
+const MAX_TOMBSTONES: usize = 4096;
+
+/// Tombstones for a backend that only one process uses. They need not be durable, because a claim's holder cannot
+/// outlive the process. See [`Change::tombstone`].
+#[derive(Debug, Default)]
+pub(super) struct Tombstones(VecDeque<(RecordId, ClaimToken)>);
+
+impl Tombstones {
+    /// Returns the result of a write to the row `current`, without applying it.
+    pub(super) fn evaluate(&self, id: &RecordId, when: When<'_>, current: Option<Row>) -> Written {
+        match (when.holds(id, current.as_ref(), |token| self.0.contains(&(*id, token))), current) {
+            (true, None) => Written::Created,
+            (true, Some(_)) => Written::Changed,
+            (false, current) => Written::Conflict(current),
+        }
+    }
+
+    /// Returns the token that gets a tombstone if the write is applied.
+    pub(super) fn token_for(when: When<'_>, change: &Change<'_>) -> Option<ClaimToken> {
+        when.token().filter(|_| change.tombstone)
+    }
+
+    pub(super) fn add(&mut self, id: &RecordId, token: ClaimToken) {
+        if self.0.len() == MAX_TOMBSTONES {
+            self.0.pop_front();
+        }
+        self.0.push_back((*id, token));
+    }
+}

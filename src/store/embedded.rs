@@ -7,8 +7,6 @@ mod clock;
 mod database;
 mod files;
 mod inspect;
-mod integrity;
-mod space;
 mod tables;
 mod writer;
 

@@ -1,8 +1,5 @@
-//! Store diagnostics for `oncegate doctor`. They modify no records and are safe to run on a store in use.
-
-use bytes::Bytes;
-
-use super::{BoxError, Location, Rotation, Settings, embedded, postgres, redis};
+//! The findings that a backend reports to `oncegate doctor`. Its checks modify no records and are safe to run on a
+//! store in use.
 
 /// The result of one diagnostic check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,47 +43,5 @@ impl Finding {
         remedy: impl Into<String>,
     ) -> Self {
         Self { check: check.into(), severity, message: message.into(), remedy: remedy.into() }
-    }
-}
-
-/// Runs the diagnostics for the configured store. Performs blocking I/O for the embedded store.
-pub async fn inspect(settings: &Settings) -> Vec<Finding> {
-    match &settings.location {
-        Location::Memory => vec![Finding::problem(
-            CheckStatus::Warning,
-            "store",
-            "in memory: records are lost when oncegate exits, and retries then execute again",
-            "set store.url = \"file:oncegate.db\" for a durable store",
-        )],
-        Location::File(path) => embedded::inspect(path, settings.max_size),
-        Location::Postgres(address) => postgres::inspect(settings, address).await,
-        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => redis::inspect(settings).await,
-    }
-}
-
-/// Logs in to each primary with exactly the credentials in `settings`. Does nothing for a store without a server.
-///
-/// # Errors
-/// Returns a message without secrets if a server rejects the credentials or cannot be reached.
-pub async fn check_credentials(settings: Settings) -> Result<(), String> {
-    let settings = Settings { rotation: Rotation::default(), ..settings };
-    if let Location::Postgres(address) = &settings.location {
-        return postgres::check_credentials(&settings, address).await;
-    }
-    redis::check_credentials(&settings).await
-}
-
-/// Returns the value of [`Store::swap_settings`](super::Store::swap_settings) without opening the store.
-///
-/// # Errors
-/// Fails if the store cannot be read.
-pub async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxError> {
-    match &settings.location {
-        Location::Memory => Ok(None),
-        Location::File(path) => embedded::read_settings(path),
-        Location::Postgres(address) => postgres::read_settings(settings, address).await,
-        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
-            Box::pin(redis::read_settings(settings)).await
-        }
     }
 }

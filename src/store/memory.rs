@@ -10,10 +10,9 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    backend::{Backend, BackendFuture, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written},
+    backend::{Backend, BackendFuture, Change, HEAD_LEN, Part, Row, RowPage, Selection, Tombstones, When, Written},
     health::Health,
     listing::{Cursor, Page},
-    tombstones::Tombstones,
 };
 use crate::idempotency::{RecordId, State, StoreTime, codec};
 

@@ -1,12 +1,16 @@
-//! Opens the backend that `store.url` names.
+//! Selects the backend that `store.url` names, to open it or to inspect it. A new backend is added here.
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use tokio::{runtime::Handle, task::spawn_blocking, time::sleep};
 
 use super::{
-    Backend, Location, OpenError, Settings, Store, embedded, memory::MemoryBackend, postgres::PostgresBackend,
-    redis::RedisBackend,
+    Backend, BoxError, Location, OpenError, Rotation, Settings, Store, embedded,
+    inspect::{CheckStatus, Finding},
+    memory::MemoryBackend,
+    postgres::{self, PostgresBackend},
+    redis::{self, RedisBackend},
 };
 use crate::runtime::memory_budget::MemoryBudget;
 
@@ -88,4 +92,46 @@ pub async fn open_or_retry(settings: &Settings, budget: &MemoryBudget, workers: 
         }
     });
     store
+}
+
+/// Runs the diagnostics for the configured store. Performs blocking I/O for the embedded store.
+pub async fn inspect(settings: &Settings) -> Vec<Finding> {
+    match &settings.location {
+        Location::Memory => vec![Finding::problem(
+            CheckStatus::Warning,
+            "store",
+            "in memory: records are lost when oncegate exits, and retries then execute again",
+            "set store.url = \"file:oncegate.db\" for a durable store",
+        )],
+        Location::File(path) => embedded::inspect(path, settings.max_size),
+        Location::Postgres(address) => postgres::inspect(settings, address).await,
+        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => redis::inspect(settings).await,
+    }
+}
+
+/// Logs in to each primary with exactly the credentials in `settings`. Does nothing for a store without a server.
+///
+/// # Errors
+/// Returns a message without secrets if a server rejects the credentials or cannot be reached.
+pub async fn check_credentials(settings: Settings) -> Result<(), String> {
+    let settings = Settings { rotation: Rotation::default(), ..settings };
+    if let Location::Postgres(address) = &settings.location {
+        return postgres::check_credentials(&settings, address).await;
+    }
+    redis::check_credentials(&settings).await
+}
+
+/// Returns the value of [`Store::swap_settings`](super::Store::swap_settings) without opening the store.
+///
+/// # Errors
+/// Fails if the store cannot be read.
+pub async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxError> {
+    match &settings.location {
+        Location::Memory => Ok(None),
+        Location::File(path) => embedded::read_settings(path),
+        Location::Postgres(address) => postgres::read_settings(settings, address).await,
+        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
+            Box::pin(redis::read_settings(settings)).await
+        }
+    }
 }

@@ -4,48 +4,52 @@
 //! is therefore `retention - PTTL`, so leases depend only on the Redis clock. A new claim is a pipelined `SET NX PX`;
 //! other writes run a Lua script. Indeterminate writes are never retried here; the caller decides whether to retry.
 //!
-//! - `ops`: commands and scripts that read and write records.
+//! - `record`, `scan`, `settings`: the commands for one record, for listings and for the ID settings.
+//! - `scripts`: the Lua scripts.
 //! - `index`: the advisory index of unresolved records.
-//! - `conn`: connections to one node, reconnection and replica acknowledgement.
-//! - `topology`: routing to the right node.
+//! - `conn`: connections to one node, and replica acknowledgement.
+//! - `topology`: routing to the right node, and reconnection.
 //! - `preflight`: checks of server settings and permissions.
 //! - `monitor`: detection of data loss and low memory.
 
 mod conn;
 mod index;
+mod info;
 mod monitor;
-mod ops;
 mod preflight;
+mod record;
+mod scan;
+mod scripts;
+mod settings;
 mod topology;
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use redis::{Cmd, Pipeline, RedisError, Value, pipe};
 use tokio::{
     runtime::Handle,
     time::{Instant, timeout_at},
 };
 
 use self::{
-    conn::node::NodeConnections,
+    conn::{
+        NodeConnections,
+        errors::{self, to_store_error},
+    },
     index::{Index, shard::Member},
     monitor::Monitor,
-    ops::{
-        deletions,
-        read::{self, MISSING},
-        scripts::EvalMode,
-        settings,
-        write::{self, ConditionalWrite},
-    },
+    record::{CHUNK_SIZE, ConditionalWrite, MISSING, non_string_row, query, to_row},
+    scripts::EvalMode,
     topology::{Preflight, Topology},
 };
 pub(super) use self::{
-    ops::settings::read_settings,
     preflight::inspect::{check_credentials, inspect},
+    settings::read_settings,
 };
 use super::{
     Health, OpenError, Settings, StoreError,
-    backend::{Backend, BackendFuture, Change, Part, Row, RowPage, Selection, When, Written},
+    backend::{Backend, BackendFuture, Change, HEAD_LEN, NewRow, Part, Row, RowPage, Selection, When, Written},
     listing::{Cursor, IndexProgress, Page},
 };
 use crate::{
@@ -167,16 +171,14 @@ impl RedisBackend {
         if self.monitor.recent_claims().may_have_expired(id) {
             return;
         }
-        let ttl = async |key: String| {
-            redis::Cmd::pttl(key).query_async(&mut conns.connection(false)).await.unwrap_or(MISSING)
-        };
-        if ttl(deletions::tombstone_key(redis_key)).await != MISSING {
+        let ttl = async |key: String| Cmd::pttl(key).query_async(&mut conns.connection(false)).await.unwrap_or(MISSING);
+        if ttl(record::tombstone_key(redis_key)).await != MISSING {
             return;
         }
         // This may repeat a completion that was applied and then purged.
         if let State::Completed(_) = record.state {
             let marker_ms = ttl(self.purge_marker_key(redis_key)).await;
-            if deletions::is_purged_within(marker_ms, timestamp::now().since(record.started_at)) {
+            if record::is_purged_within(marker_ms, timestamp::now().since(record.started_at)) {
                 return;
             }
         }
@@ -184,7 +186,7 @@ impl RedisBackend {
     }
 
     fn purge_marker_key(&self, redis_key: &str) -> String {
-        deletions::marker_key(&self.namespace, redis_key, self.topology.is_cluster())
+        record::marker_key(&self.namespace, redis_key, self.topology.is_cluster())
     }
 
     /// Lists the records of each primary in turn.
@@ -197,7 +199,7 @@ impl RedisBackend {
         let deadline = Instant::now() + self.timeout;
         let Some((conns, is_last_node)) = self.topology.nth_primary(node, deadline).await? else { return Ok(None) };
         // Bypasses `Topology::run`, so that a missing `SCAN` permission does not hold up claims.
-        let listed = timeout_at(deadline, ops::list::page(&conns, &self.namespace, position, pending, limit, deadline));
+        let listed = timeout_at(deadline, scan::page(&conns, &self.namespace, position, pending, limit, deadline));
         let timed_out = |_| StoreError::Indeterminate("no reply within store.timeout".into());
         let (records, rest) = listed.await.map_err(timed_out)??;
         let next = match rest {
@@ -206,6 +208,107 @@ impl RedisBackend {
             None => Some(Cursor::Scan { node: node.saturating_add(1), position: 0, pending: Vec::new() }),
         };
         Ok(Some(Page { records, next, is_complete: true }))
+    }
+
+    /// See [`Part::Full`](crate::store::backend::Part::Full). The record is read in chunks over a separate
+    /// connection, so that it does not delay claims. Each chunk has its own timeout.
+    ///
+    /// A record can change between chunks, so its first bytes are read again *after* each chunk. An outcome is final
+    /// and a token is never reused after deletion, so unchanged bytes prove that the chunk belongs to the same record.
+    async fn read_full(&self, redis_key: &str, head: &Row) -> Result<Option<Row>, StoreError> {
+        let start = &head.bytes[..head.bytes.len().min(codec::summary_len(&head.bytes))];
+        let mut bytes = Vec::with_capacity(head.length);
+        bytes.extend_from_slice(&head.bytes);
+        while bytes.len() < head.length {
+            let offset = bytes.len().cast_signed();
+            let read_chunk = |conns| async move {
+                let mut commands = pipe();
+                commands.getrange(redis_key, offset, offset + CHUNK_SIZE.cast_signed() - 1);
+                commands.getrange(redis_key, 0, start.len().cast_signed() - 1).strlen(redis_key);
+                query::<(Vec<u8>, Vec<u8>, usize)>(&conns, true, commands).await
+            };
+            let (chunk, found, length) = self.run_on_node(redis_key, Preflight::NotRequired, read_chunk).await?;
+            if found != start || length != head.length || chunk.is_empty() {
+                return Ok((!found.is_empty()).then(|| Row { bytes: found.into(), length, idle: head.idle }));
+            }
+            bytes.extend_from_slice(&chunk);
+        }
+        Ok(Some(Row { bytes: bytes.into(), length: head.length, idle: head.idle }))
+    }
+
+    /// Writes the claim if no record exists, and returns the existing record otherwise, in one round trip.
+    ///
+    /// The pipeline sends `SET NX PX`, reads the head and TTL of whichever record then exists, and reads the metadata that
+    /// shows data loss. It ends with an update of the index, on which no decision depends.
+    async fn claim(
+        &self,
+        conns: &NodeConnections,
+        id: &RecordId,
+        redis_key: &str,
+        NewRow { record, bytes }: &NewRow<'_>,
+    ) -> Result<Written, StoreError> {
+        let expected = self.monitor.admit_claim(conns, redis_key).await?;
+        let mut commands = Pipeline::with_capacity(8);
+        let command = |name: &str, capacity| {
+            let mut command = Cmd::with_capacity(6, redis_key.len() + capacity + 32);
+            command.arg(name).arg(redis_key);
+            command
+        };
+        let (mut set, mut get_head, get_ttl) =
+            (command("SET", bytes.len()), command("GETRANGE", 0), command("PTTL", 0));
+        set.arg(&bytes[..]).arg("NX").arg("PX").arg(codec::millis(record.retention));
+        get_head.arg(0).arg(HEAD_LEN - 1);
+        commands.add_command(set).add_command(get_head).add_command(get_ttl);
+        if let Some(expected) = &expected {
+            expected.add_reads(&mut commands);
+        }
+        let (shard, member, index_at) = (self.index.shard_of(conns), Member::new(id, record.token), commands.len());
+        if let Some(shard) = &shard {
+            shard.add_commands(&member, &mut commands);
+        }
+        let mut connection = conns.connection(false).with_routed_commands(1);
+        let mut replies: Vec<Reply> =
+            commands.ignore_errors().query_async(&mut connection).await.map_err(to_store_error)?;
+        let Some(([set, head, ttl, metadata @ ..], index)) = replies.split_at_mut_checked(index_at) else {
+            return Err(unexpected_reply());
+        };
+
+        let written = match set {
+            Ok(Value::Okay) => Ok(Written::Created),
+            Ok(Value::Nil) => {
+                let existing = existing_row(conns, id, redis_key, head, ttl).await;
+                existing.map(Written::Conflict).map_err(StoreError::for_existing_record)
+            }
+            Ok(_) => Err(unexpected_reply()),
+            Err(error) => {
+                let error = to_store_error(error.clone());
+                let is_full = matches!(&error, StoreError::Refused(text) if errors::is_out_of_memory(text));
+                Err(if is_full { self.monitor.report_full(conns) } else { error })
+            }
+        };
+        // If the token is ours, an earlier attempt succeeded but its reply was lost. It still needs the checks below.
+        if !written.as_ref().is_ok_and(|written| is_held_by(id, written, record.token)) {
+            if let (Some(shard), Ok(_)) = (&shard, &written) {
+                shard.queue_removal(member);
+            }
+            return written;
+        }
+        if let Some(shard) = &shard
+            && !matches!(index.first(), Some(Ok(Value::Int(_))))
+        {
+            shard.report_missed_write();
+        }
+        if let Some(expected) = expected.filter(|expected| !expected.is_unchanged(metadata)) {
+            match Box::pin(self.monitor.verify_claim(conns, redis_key, &expected, metadata)).await {
+                Ok(()) => {}
+                Err(StoreError::Suspended(reason)) => return Err(StoreError::UnsafeClaim(reason)),
+                Err(error) => return Err(error.for_existing_record()),
+            }
+        }
+        if shard.is_none() {
+            Box::pin(self.index.add(id, redis_key)).await;
+        }
+        written
     }
 }
 
@@ -228,7 +331,7 @@ impl Backend for RedisBackend {
             let operation = |conns| async move {
                 match when {
                     When::Matches(condition) => self.write_on_node(&conns, (id, redis_key), condition, change).await,
-                    When::HasHead(head) => Box::pin(write::delete_unreadable(&conns, id, redis_key, head)).await,
+                    When::HasHead(head) => Box::pin(record::delete_unreadable(&conns, id, redis_key, head)).await,
                 }
             };
             self.run_on_node(redis_key, preflight, operation).await
@@ -238,7 +341,7 @@ impl Backend for RedisBackend {
     fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
         Box::pin(async move {
             let redis_key = &*redis_key_for(&self.namespace, id);
-            let read_head = |conns| async move { read::head(&conns, id, redis_key).await };
+            let read_head = |conns| async move { record::head(&conns, id, redis_key).await };
             match part {
                 Part::Head => self.run_on_node(redis_key, Preflight::NotRequired, read_head).await,
                 Part::Full(head) => self.read_full(redis_key, head).await,
@@ -284,4 +387,36 @@ impl Backend for RedisBackend {
             }
         })
     }
+}
+
+type Reply = Result<Value, RedisError>;
+
+/// Returns the record that blocked a claim, given the replies to `GETRANGE` and `PTTL`.
+async fn existing_row(
+    conns: &NodeConnections,
+    id: &RecordId,
+    redis_key: &str,
+    head: &mut Reply,
+    ttl: &Reply,
+) -> Result<Option<Row>, StoreError> {
+    match (head, ttl) {
+        // The key was deleted after the `SET`, or holds an empty string.
+        (Ok(Value::BulkString(head)), _) if head.is_empty() => Box::pin(record::head(conns, id, redis_key)).await,
+        (Ok(Value::BulkString(head)), Ok(Value::Int(pttl))) => {
+            let mut length = head.len();
+            if length == HEAD_LEN {
+                let (command, mut connection) = (Cmd::strlen(redis_key), conns.connection(false));
+                length = Box::pin(command.query_async(&mut connection)).await.map_err(to_store_error)?;
+            }
+            Ok(Some(to_row(id, std::mem::take(head), *pttl, length)))
+        }
+        (Err(error), _) if error.code() == Some("WRONGTYPE") => Ok(Some(non_string_row())),
+        (Err(error), _) => Err(to_store_error(error.clone())),
+        (_, Err(error)) => Err(to_store_error(error.clone())),
+        (Ok(_), Ok(_)) => Err(unexpected_reply()),
+    }
+}
+
+fn unexpected_reply() -> StoreError {
+    StoreError::Indeterminate("unexpected Redis reply to claim pipeline".into())
 }

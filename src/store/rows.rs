@@ -17,7 +17,8 @@ use tokio::{
 
 use super::{
     backend::{Backend, HEAD_LEN, NewRow, Part, Row},
-    encoding::{compress, encrypt::RecordEncoder},
+    compress,
+    encrypt::RecordEncoder,
     error::StoreError,
     settings::Settings,
 };

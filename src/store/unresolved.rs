@@ -1,15 +1,23 @@
 //! Counts the records whose outcome is unknown, using the store's index of unresolved records.
 //!
 //! Nothing is written when a lease expires, so the claims of a dead instance can only be found by polling.
+//!
+//! A background task maintains the index, and reports unknown records as metrics and log events.
 
-pub mod watcher;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use std::{collections::BTreeMap, time::Duration};
+use arc_swap::ArcSwap;
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{Cursor, Store, backend::Selection};
+use super::{Cursor, Store, StoreError, backend::Selection, listing::IndexProgress};
 use crate::{
-    idempotency::{RecordId, RecordSummary, RouteName, StateKind, WallMillis},
-    telemetry::timestamp,
+    idempotency::{RecordId, RecordSummary, RouteName, StateKind, UnknownReason, WallMillis},
+    runtime::shutdown::{Phase, Shutdown},
+    telemetry::{
+        log::with_sources,
+        metrics::{Metrics, NO_ROUTE, Sample},
+        timestamp,
+    },
 };
 
 /// Small, because claims wait behind a page in Redis.
@@ -116,4 +124,168 @@ pub async fn count(store: &Store) -> (UnknownTotals, bool) {
     let (mut totals, now) = (UnknownTotals::default(), timestamp::now());
     let is_complete = Snapshot::read(store, |_, _, record| totals.add(record, now)).await.is_complete;
     (totals, is_complete)
+}
+
+/// The pause between two counts.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// A slow count lengthens the pause up to this limit.
+const MAX_INTERVAL: Duration = Duration::from_secs(15);
+/// Keeps the events of one count from overflowing the log queue.
+const MAX_EVENTS_PER_COUNT: usize = 1024;
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The totals of the last count, by route label.
+#[derive(Default)]
+struct Gauges {
+    routes: BTreeMap<Arc<str>, UnknownTotals>,
+    is_complete: bool,
+}
+
+struct Watcher {
+    store: Arc<Store>,
+    metrics: Arc<Metrics>,
+    gauges: Arc<ArcSwap<Gauges>>,
+    previous: Snapshot,
+    error_logged_at: Option<Instant>,
+}
+
+/// Registers the gauges and starts the task. It stops, and releases `store`, when the listener closes.
+pub fn spawn(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdown) {
+    let gauges = Arc::new(ArcSwap::from_pointee(Gauges::default()));
+    let (sampled, weak_metrics) = (Arc::clone(&gauges), Arc::downgrade(metrics));
+    metrics.register_sampler(move || {
+        weak_metrics.upgrade().map(|metrics| sampled.load().samples(&metrics)).unwrap_or_default()
+    });
+    let metrics = Arc::clone(metrics);
+    let watcher = Watcher { store, metrics, gauges, previous: Snapshot::default(), error_logged_at: None };
+    tokio::spawn(async move {
+        tokio::select! {
+            () = watcher.run() => {}
+            () = shutdown.reached(Phase::Draining) => {}
+        }
+    });
+}
+
+impl Watcher {
+    async fn run(mut self) {
+        let mut pause = INTERVAL;
+        loop {
+            let progress = self.maintain_until(Instant::now() + pause).await;
+            let started = Instant::now();
+            self.count().await;
+            pause = (started.elapsed() * 20).clamp(INTERVAL, MAX_INTERVAL);
+            if progress == IndexProgress::Idle {
+                sleep(pause).await;
+                pause = INTERVAL;
+            }
+        }
+    }
+
+    /// Runs rebuild steps for a quarter of the time, until none remains or `deadline` passes.
+    async fn maintain_until(&mut self, deadline: Instant) -> IndexProgress {
+        while Instant::now() < deadline {
+            let started = Instant::now();
+            match self.store.rebuild_index(false).await {
+                Ok(IndexProgress::Rebuilding) => sleep_until(deadline.min(started + started.elapsed() * 4)).await,
+                // The store logs its own outages.
+                Ok(IndexProgress::Idle) | Err(StoreError::NotSent(_)) => return IndexProgress::Idle,
+                Err(error) => {
+                    self.log_error(&error);
+                    return IndexProgress::Idle;
+                }
+            }
+        }
+        IndexProgress::Rebuilding
+    }
+
+    fn log_error(&mut self, error: &StoreError) {
+        if self.error_logged_at.is_none_or(|at| at.elapsed() >= LOG_REPEAT_INTERVAL) {
+            self.error_logged_at = Some(Instant::now());
+            tracing::warn!(
+                error = with_sources(error),
+                "cannot maintain the index of unresolved records, so oncegate_unknown_records may be too low; if this \
+                 continues, run `oncegate doctor`"
+            );
+        }
+    }
+
+    async fn count(&mut self) {
+        let (previous, mut events) = (std::mem::take(&mut self.previous), 0);
+        let mut snapshot = Snapshot::read(&self.store, |id, summary, record| {
+            let known = previous.records.get(id).filter(|known| known.started_at == record.started_at);
+            // An instance that stores any other reason also logs it.
+            let is_new =
+                known.is_none() && summary.effective_state() == StateKind::Unknown(UnknownReason::LeaseExpired);
+            let starts_expiring = record.is_expiring && !known.is_some_and(|known| known.is_expiring);
+            for (_, message) in [(is_new, EXPIRED_CLAIM), (starts_expiring, EXPIRING)].iter().filter(|event| event.0) {
+                events += 1;
+                if events <= MAX_EVENTS_PER_COUNT {
+                    log_record(id, record, message);
+                }
+            }
+        })
+        .await;
+        if events > MAX_EVENTS_PER_COUNT {
+            let omitted = events - MAX_EVENTS_PER_COUNT;
+            tracing::warn!(omitted, "too many unknown records to log; run `oncegate keys list --state unknown`");
+        }
+
+        let now = timestamp::now();
+        snapshot.fill_from(previous, now);
+        let mut gauges = Gauges { routes: BTreeMap::new(), is_complete: snapshot.is_complete };
+        let (labels, no_route) = (self.metrics.route_labels(), Arc::<str>::from(NO_ROUTE));
+        for record in snapshot.records.values() {
+            // Stored data must not create new series.
+            let label = labels.get(&record.route.0).unwrap_or(&no_route);
+            gauges.routes.entry(Arc::clone(label)).or_default().add(record, now);
+        }
+        self.gauges.store(Arc::new(gauges));
+        self.previous = snapshot;
+    }
+}
+
+const EXPIRED_CLAIM: &str = "found an expired claim; check whether the upstream executed it, then resolve the record";
+const EXPIRING: &str = "an unresolved record expires soon; resolve it, or a later retry will execute again";
+
+fn log_record(id: &RecordId, record: &UnknownRecord, message: &str) {
+    let (since, expires_at) = (timestamp::rfc3339(record.started_at), timestamp::rfc3339(record.expires_at));
+    tracing::warn!(record_id = %id, route = %record.route, since, expires_at, "{message}");
+}
+
+impl Gauges {
+    fn samples(&self, metrics: &Metrics) -> Vec<Sample> {
+        let (labels, mut samples) = (metrics.route_labels(), Vec::new());
+        let mut per_route = |name: &'static str, help: &'static str, value: fn(UnknownTotals) -> f64| {
+            for label in &labels {
+                let totals = self.routes.get(label).copied().unwrap_or_default();
+                samples.push(Sample::gauge(name, help, value(totals)).with_label("route", label));
+            }
+        };
+        per_route(
+            "oncegate_unknown_records",
+            "Records in the store whose outcome is unknown, including those of other instances",
+            |totals| f64::from(totals.count),
+        );
+        per_route(
+            "oncegate_unknown_expiring_records",
+            "Unknown records that have less than a quarter of their retention left",
+            |totals| f64::from(totals.expiring),
+        );
+        per_route(
+            "oncegate_unknown_oldest_age_seconds",
+            "Time since the request of the oldest unknown record arrived, or 0 if there is none",
+            |totals| totals.oldest_age.as_secs_f64(),
+        );
+        per_route(
+            "oncegate_unknown_earliest_expiry_seconds",
+            "Time until the first unknown record reaches the end of its retention, or 0 if there is none",
+            |totals| totals.earliest_expiry.as_secs_f64(),
+        );
+        samples.push(Sample::gauge(
+            "oncegate_unknown_index_complete",
+            "1 if the last count of unknown records covered the whole store, otherwise 0",
+            f64::from(u8::from(self.is_complete)),
+        ));
+        samples
+    }
 }

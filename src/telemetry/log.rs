@@ -5,20 +5,21 @@
 //!
 //! Third-party crates log only at `warn` and above, because their verbose logs can include credentials from headers.
 
-mod sanitize;
-mod writer;
-
 use std::{
     error::Error,
     fmt,
-    io::IsTerminal,
+    io::{self, BufWriter, IsTerminal, Write},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
+        mpsc,
     },
+    time::Duration,
 };
 
-use tracing::{Event, Level, Subscriber, level_filters::LevelFilter};
+use serde_json::{Map, Value};
+use tracing::{Event, Level, Subscriber, field::Field, level_filters::LevelFilter};
+use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder};
 use tracing_subscriber::{
     Registry,
     field::MakeExt,
@@ -33,7 +34,6 @@ use tracing_subscriber::{
     util::{SubscriberInitExt, TryInitError},
 };
 
-pub use self::writer::FlushGuard;
 use super::timestamp;
 
 /// The `[log]` section of the configuration.
@@ -69,7 +69,7 @@ pub struct Log {
 /// # Errors
 /// Fails if a global logger is already installed.
 pub fn install(settings: Settings) -> Result<(Log, FlushGuard), TryInitError> {
-    let (queue, flush_guard) = writer::start(std::io::stderr());
+    let (queue, flush_guard) = start_writer(io::stderr());
     let (subscriber, log) = subscriber(settings, use_color(), queue);
     subscriber.try_init()?;
     log_panics();
@@ -85,7 +85,7 @@ where
     let format_layer = tracing_subscriber::fmt::layer()
         .with_ansi(color)
         .with_writer(writer)
-        .fmt_fields(format::debug_fn(sanitize::write_text_field).delimited(" "))
+        .fmt_fields(format::debug_fn(write_text_field).delimited(" "))
         .event_format(TextOrJson { json: Arc::clone(&json) });
     (tracing_subscriber::registry().with(filter_layer).with(format_layer), Log { filter, json })
 }
@@ -126,14 +126,14 @@ pub const AUDIT_TARGET: &str = concat!(env!("CARGO_CRATE_NAME"), "::audit");
 
 fn is_json(format: Format) -> bool {
     match format {
-        Format::Auto => !std::io::stderr().is_terminal(),
+        Format::Auto => !io::stderr().is_terminal(),
         Format::Text => false,
         Format::Json => true,
     }
 }
 
 fn use_color() -> bool {
-    std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+    io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
 /// Installs a panic hook. It logs only literal panic messages, because formatted ones may contain client data.
@@ -149,6 +149,11 @@ fn log_panics() {
 }
 
 /// Selects tracing-subscriber's text or JSON format for each event.
+///
+/// Escapes and truncates the values in tracing-subscriber's output, so that any value is safe to log.
+///
+/// The stock text format writes line feeds unchanged, which would let a client forge log lines. Neither format limits
+/// the size of a value or escapes all terminal control characters.
 struct TextOrJson {
     json: Arc<AtomicBool>,
 }
@@ -167,9 +172,284 @@ where
         let format = format.json().flatten_event(true).with_current_span(false).with_span_list(false);
         let mut line = String::with_capacity(512);
         format.format_event(cx, Writer::new(&mut line), event)?;
-        sanitize::write_json_line(&mut out, line)
+        write_json_line(&mut out, line)
+    }
+}
+
+/// Longer values are truncated to bound memory: a request line can be 64 KiB, and thousands of lines can be queued.
+const MAX_FIELD_BYTES: usize = 2048;
+
+/// Writes one field of a text line.
+fn write_text_field(out: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
+    if field.name() != "message" {
+        write!(out, "{field}=")?;
+    }
+    let mut value = format!("{value:?}");
+    if truncate(field.name(), &mut value) && value.starts_with('"') {
+        value.push('"');
+    }
+    write_escaped(out, &value)
+}
+
+/// Writes a formatted JSON line. The stock format has no hook for values, so the rare long line is parsed again.
+fn write_json_line(out: &mut Writer<'_>, mut line: String) -> fmt::Result {
+    if line.len() > MAX_FIELD_BYTES {
+        let mut fields: Map<String, Value> = serde_json::from_str(&line).map_err(|_| fmt::Error)?;
+        for (name, value) in &mut fields {
+            if let Value::String(text) = value {
+                truncate(name, text);
+            }
+        }
+        line = Value::Object(fields).to_string();
+    }
+    write_escaped(out, line.trim_end())?;
+    writeln!(out)
+}
+
+/// Returns whether the value was truncated.
+fn truncate(name: &str, value: &mut String) -> bool {
+    // Backtraces are rare and not client-controlled.
+    let is_too_long = value.len() > MAX_FIELD_BYTES && name != "backtrace";
+    if is_too_long {
+        value.truncate(value.floor_char_boundary(MAX_FIELD_BYTES));
+        value.push('…');
+    }
+    is_too_long
+}
+
+/// Writes `text`, JSON-escaping control characters (C0, DEL, C1), line separators and bidirectional overrides.
+fn write_escaped(out: &mut Writer<'_>, text: &str) -> fmt::Result {
+    let needs_escape = |c: char| {
+        c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    };
+    if !text.contains(needs_escape) {
+        return out.write_str(text);
+    }
+    text.chars().try_for_each(|c| match c {
+        '\n' => out.write_str("\\n"),
+        c if needs_escape(c) => write!(out, "\\u{:04x}", u32::from(c)),
+        c => out.write_char(c),
+    })
+}
+
+/// The maximum number of queued lines: a few megabytes, or several seconds of heavy traffic.
+const CAPACITY: usize = 8192;
+
+/// Linux's `PIPE_BUF`. A larger write to a pipe can be interleaved with the output of another process.
+const BATCH_BYTES: usize = 4096;
+
+/// Returns a queue whose lines a new thread writes to `out`.
+fn start_writer(out: impl Write + Send + 'static) -> (NonBlocking, FlushGuard) {
+    let (acknowledge, flushed) = mpsc::channel();
+    let dropped = Arc::new(OnceLock::new());
+    let out = BufWriter::with_capacity(BATCH_BYTES, out);
+    let output = Output { out, acknowledge, dropped: Arc::clone(&dropped), reported: 0, written: 0 };
+    let (queue, guard) = NonBlockingBuilder::default().buffered_lines_limit(CAPACITY).thread_name("log").finish(output);
+    dropped.get_or_init(|| queue.error_counter());
+    // If the queue is full, dropping this guard prints to stdout. With `2>&1`, that would block the exit indefinitely.
+    std::mem::forget(guard);
+    (queue.clone(), FlushGuard { queue, flushed })
+}
+
+/// When dropped, waits up to 250 ms for queued lines to be written. Keep it until the process exits.
+#[derive(Debug)]
+#[must_use]
+pub struct FlushGuard {
+    queue: NonBlocking,
+    flushed: mpsc::Receiver<()>,
+}
+
+impl Drop for FlushGuard {
+    fn drop(&mut self) {
+        // An empty line requests a flush. It is repeated because a full queue drops it.
+        for _ in 0..5 {
+            let _ = self.queue.write(&[]);
+            if self.flushed.recv_timeout(Duration::from_millis(50)).is_ok() {
+                return;
+            }
+        }
+    }
+}
+
+/// The writer thread calls `write_all` for each line, and `flush` whenever the queue is empty. It ignores errors.
+struct Output<W: Write> {
+    out: BufWriter<W>,
+    acknowledge: mpsc::Sender<()>,
+    dropped: Arc<OnceLock<ErrorCounter>>,
+    /// The number of dropped lines at the last warning.
+    reported: usize,
+    written: usize,
+}
+
+impl<W: Write> Output<W> {
+    fn report_dropped_lines(&mut self) {
+        let total = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
+        let lost = total - std::mem::replace(&mut self.reported, total);
+        if lost > 0 {
+            // This warning uses the same queue. If it is dropped too, the next one still has the correct total.
+            tracing::warn!(lost, total, "log lines were dropped: standard error is read too slowly");
+        }
+    }
+}
+
+impl<W: Write> Write for Output<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.write_all(line).map(|()| line.len())
+    }
+
+    fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
+        if line.is_empty() {
+            let flushed = self.out.flush();
+            let _ = self.acknowledge.send(());
+            return flushed;
+        }
+        // Under sustained overload the queue is never empty.
+        self.written = self.written.wrapping_add(1);
+        if self.written.is_multiple_of(CAPACITY) {
+            self.report_dropped_lines();
+        }
+        self.out.write_all(line)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.report_dropped_lines();
+        self.out.flush()
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    //! Tests of `telemetry::log`.
+
+    use std::io::{BufRead, BufReader, Write};
+
+    use tracing::subscriber::with_default;
+
+    use super::*;
+
+    /// Returns the lines that `emit` logs, with each timestamp replaced by `TIME`.
+    fn logged(format: Format, emit: impl FnOnce(&Log)) -> Vec<String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (subscriber, log) = subscriber(Settings { level: Level::INFO, format }, false, file.reopen().unwrap());
+        with_default(subscriber, || emit(&log));
+        let text = std::fs::read_to_string(file.path()).unwrap();
+        let timestamp = regex::Regex::new(r"[0-9-]{10}T[0-9:]{8}\.[0-9]{3}Z").unwrap();
+        text.split_inclusive('\n').map(|line| timestamp.replace(line, "TIME").into_owned()).collect()
+    }
+
+    #[test]
+    fn json_line_has_flat_typed_fields() {
+        let lines = logged(Format::Json, |_| {
+            tracing::info!(address = "127.0.0.1:8080", count = 3_u64, negative = -3_i64, ok = true, "listening");
+        });
+        assert_eq!(
+            lines,
+            [concat!(
+                r#"{"timestamp":"TIME","level":"INFO","#,
+                r#""message":"listening","address":"127.0.0.1:8080","count":3,"negative":-3,"ok":true,"#,
+                r#""target":"oncegate::telemetry::log::tests"}"#,
+                "\n"
+            )]
+        );
+    }
+
+    #[test]
+    fn text_line_has_message_and_fields() {
+        let lines =
+            logged(Format::Text, |_| tracing::warn!(route = "pay", reason = "two words", empty = "", "refused"));
+        assert_eq!(lines, ["TIME  WARN refused route=\"pay\" reason=\"two words\" empty=\"\"\n"]);
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        let malicious = "a\n{\"level\":\"info\"}\r\x1b[2J\u{9b}31m\u{7f}\0\u{202e}\u{2028}\"\\";
+        for format in [Format::Text, Format::Json] {
+            let lines = logged(format, |_| tracing::info!(malicious, displayed = %malicious, "{}", malicious));
+            let [line] = lines.as_slice() else { panic!("one line") };
+            let inner = line.strip_suffix('\n').expect("a line feed at the end");
+            assert!(!inner.chars().any(char::is_control), "{inner:?}");
+            assert!(!inner.contains(['\u{202e}', '\u{2028}']), "{inner:?}");
+        }
+        let lines = logged(Format::Json, |_| tracing::info!(malicious, displayed = %malicious, "{}", malicious));
+        let value: Value = serde_json::from_str(&lines[0]).expect("valid JSON");
+        assert_eq!(value["malicious"], malicious);
+        assert_eq!(value["message"], malicious);
+    }
+
+    #[test]
+    fn error_sources_are_logged_once() {
+        #[derive(Debug, thiserror::Error)]
+        #[error("outer")]
+        struct Outer(#[source] io::Error);
+        #[derive(Debug, thiserror::Error)]
+        #[error("outer: {0}")]
+        struct IncludesSource(#[source] io::Error);
+        #[derive(Debug, thiserror::Error)]
+        #[error("outer: {0}. Do this")]
+        struct IncludesSourceAndHint(#[source] io::Error);
+        let inner = || io::Error::other("inner");
+        let errors: [(Box<dyn Error>, &str); 3] = [
+            (Box::new(Outer(inner())), "outer: inner"),
+            (Box::new(IncludesSource(inner())), "outer: inner"),
+            (Box::new(IncludesSourceAndHint(inner())), "outer: inner. Do this"),
+        ];
+        for (error, expected) in errors {
+            let lines = logged(Format::Text, |_| tracing::error!(error = with_sources(&*error), "failed"));
+            assert_eq!(lines, [format!("TIME ERROR failed error=\"{expected}\"\n")]);
+        }
+    }
+
+    #[test]
+    fn reload_changes_level_and_format() {
+        let lines = logged(Format::Json, |log| {
+            log.reload(Settings { level: Level::DEBUG, format: Format::Text });
+            tracing::debug!("first");
+            log.reload(Settings { level: Level::WARN, format: Format::Json });
+            tracing::info!("below the level");
+            tracing::warn!("second");
+        });
+        let [first, second] = lines.as_slice() else { panic!("{lines:?}") };
+        assert_eq!(first, "TIME DEBUG first\n");
+        assert!(second.contains(r#""message":"second""#), "{second}");
+    }
+
+    #[test]
+    fn long_value_is_truncated_at_char_boundary() {
+        let long = "é".repeat(5000);
+        let lines = logged(Format::Json, |_| tracing::info!(path = long, "m"));
+        let value: Value = serde_json::from_str(&lines[0]).expect("valid JSON");
+        assert_eq!(value["path"], format!("{}…", "é".repeat(1024)));
+        let lines = logged(Format::Text, |_| tracing::info!(path = long, status = 200, "m"));
+        assert_eq!(lines, [format!("TIME  INFO m path=\"{}…\" status=200\n", "é".repeat(1023))]);
+    }
+
+    #[test]
+    fn dependency_logs_below_warn_are_filtered() {
+        let lines = logged(Format::Text, |_| {
+            tracing::info!(target: "h2::hpack", "authorization: secret");
+            tracing::warn!(target: "h2", "w");
+            tracing::debug!("below the level");
+            tracing::info!("ours");
+        });
+        assert_eq!(lines, ["TIME  WARN w\n", "TIME  INFO ours\n"]);
+        assert!(!targets(Level::TRACE).would_enable("h2::hpack", &Level::INFO));
+        assert!(!targets(Level::ERROR).would_enable("h2::hpack", &Level::WARN));
+    }
+
+    #[test]
+    fn stalled_writer_blocks_neither_logging_nor_exit() {
+        const LINES: usize = 20_000;
+        let (reader, pipe) = io::pipe().unwrap();
+        let (mut queue, flush_guard) = start_writer(pipe);
+        for number in 0..LINES {
+            queue.write_all(format!("{number:0200}\n").as_bytes()).unwrap();
+        }
+        let queued = LINES - queue.error_counter().dropped_lines();
+        assert!((CAPACITY..LINES).contains(&queued), "{queued}");
+        drop(flush_guard);
+        let written: Vec<usize> =
+            BufReader::new(reader).lines().take(queued).map(|line| line.unwrap().parse().unwrap()).collect();
+        assert_eq!((written[0], written.len()), (0, queued));
+        assert!(written.is_sorted());
+    }
+}

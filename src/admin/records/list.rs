@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{search, view};
+use super::view;
 use crate::{
     admin::{
         api::{ListQuery, MAX_PAGE_SIZE, RecordPage, RecordState},
@@ -85,5 +85,23 @@ fn matches(query: &ListQuery, entry: &ListedRecord) -> bool {
     };
     query.state.is_none_or(|filter| filter == state)
         && query.route.as_deref().is_none_or(|name| route == Some(name))
-        && query.search.as_deref().is_none_or(|text| search::matches(text, entry))
+        && query.search.as_deref().is_none_or(|text| matches_search(text, entry))
+}
+
+/// Returns whether `text` occurs in the record ID, request ID, trace ID or a reference, ignoring case.
+fn matches_search(text: &str, entry: &ListedRecord) -> bool {
+    let text = fold_case(text.trim());
+    let occurs_in = |value: &str| fold_case(value).contains(&text);
+    let details = entry.summary.as_ref().ok().and_then(|summary| summary.details.as_deref());
+    occurs_in(&entry.id.to_string())
+        || details.is_some_and(|details| {
+            details.request_id.as_deref().is_some_and(occurs_in)
+                || details.trace_id.is_some_and(|id| occurs_in(&hex::encode(id)))
+                || details.references.readable().iter().any(|reference| occurs_in(&reference.value))
+        })
+}
+
+/// Uses upper case, because the lower case of a Greek sigma depends on its position in the word.
+fn fold_case(text: &str) -> String {
+    view::printable(text).to_uppercase()
 }

@@ -1,8 +1,13 @@
 //! `oncegate keys list`: pages through `GET /records` and prints the results.
 
-use std::{collections::HashSet, fmt::Write};
+use std::{
+    collections::{BTreeSet, HashSet},
+    fmt::Write,
+};
 
-use super::{AdminArgs, CliError, Exit, export};
+use serde_json::{Value, json};
+
+use super::{AdminArgs, CliError, Exit};
 use crate::{
     admin::api::{ListQuery, MAX_PAGE_SIZE, RecordInfo, RecordPage, RecordState},
     cli::output,
@@ -84,8 +89,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         }
     };
     let printed = match args.format {
-        Format::Json => output::print(&export::to_json(&records)),
-        Format::Csv => output::print(&export::to_csv(&records).map_err(CliError::failed)?),
+        Format::Json => output::print(&to_json(&records)),
+        Format::Csv => output::print(&to_csv(&records).map_err(CliError::failed)?),
         Format::Text => Exit::Ok,
     };
     if args.format == Format::Text && records.is_empty() {
@@ -123,4 +128,63 @@ fn describe_request(record: &RecordInfo) -> String {
     let trace_id = record.trace_id.iter().map(|id| format!("trace_id={id}"));
     let line = record.method.iter().cloned().chain(record.path.iter().map(|path| format!("{path:?}")));
     line.chain(references).chain(request_id).chain(trace_id).collect::<Vec<_>>().join(" ")
+}
+
+/// The columns before the references. Each is a member of [`RecordInfo`], or is left empty for the operator.
+const FIRST_COLUMNS: [&str; 3] = ["id", "attempt", "verdict"];
+
+/// The columns after the references.
+const LAST_COLUMNS: [&str; 13] = [
+    "state",
+    "route",
+    "method",
+    "path",
+    "since",
+    "expires_at",
+    "unknown_reason",
+    "request_id",
+    "trace_id",
+    "status",
+    "body",
+    "content_type",
+    "reason",
+];
+
+/// Returns `{"records": [...]}`, with an empty `verdict` in each unknown record.
+fn to_json(records: &[RecordInfo]) -> String {
+    let with_verdict = |record: &RecordInfo| {
+        let mut object = json!(record);
+        if record.state == RecordState::Unknown {
+            object["verdict"] = json!("");
+        }
+        object
+    };
+    format!("{:#}\n", json!({ "records": records.iter().map(with_verdict).collect::<Value>() }))
+}
+
+/// Returns a header and one row per record, with a column for each reference source.
+fn to_csv(records: &[RecordInfo]) -> Result<String, csv::Error> {
+    let sources: BTreeSet<&str> =
+        records.iter().flat_map(|record| record.references.keys()).map(String::as_str).collect();
+    let mut writer = csv::Writer::from_writer(Vec::new());
+    writer.write_record(FIRST_COLUMNS.into_iter().chain(sources.iter().copied()).chain(LAST_COLUMNS).map(inert))?;
+    for record in records {
+        let object = json!(record);
+        let member = |name: &str| inert(object[name].as_str().unwrap_or_default());
+        let references = sources.iter().map(|source| inert(record.references.get(*source).map_or("", String::as_str)));
+        writer.write_record(FIRST_COLUMNS.map(member).into_iter().chain(references).chain(LAST_COLUMNS.map(member)))?;
+    }
+    writer.flush()?;
+    Ok(String::from_utf8_lossy(writer.get_ref()).into_owned())
+}
+
+/// Puts an apostrophe before text that a spreadsheet would run as a formula. In many locales a semicolon also starts a
+/// new cell. The admin API has already replaced tabs and line breaks.
+fn inert(text: &str) -> String {
+    let escape = |cell: &str| {
+        let content = cell.trim_start_matches(|c: char| c.is_whitespace() || c == '"');
+        let is_formula = content.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']);
+        format!("{}{cell}", if is_formula { "'" } else { "" })
+    };
+    text.split_inclusive(';').map(escape).collect()
 }

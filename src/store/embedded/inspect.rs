@@ -14,12 +14,11 @@ use bytes::Bytes;
 use rusqlite::{Connection, OpenFlags};
 
 use super::{
+    database::check_header,
     files::{
-        FileError, check_no_orphan_wal, file_system_warning, is_missing_or_empty, network_fs_error, parent_directory,
-        wal_path_for, with_hint,
+        FileError, SpaceLimits, check_no_orphan_wal, file_system_warning, is_missing_or_empty, network_fs_error,
+        parent_directory, wal_path_for, with_hint,
     },
-    integrity::check_header,
-    space::SpaceLimits,
     tables,
 };
 use crate::store::{

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::{
     database::Database,
-    space::SpaceLimits,
+    files::SpaceLimits,
     tables::{self, Load},
 };
 use crate::{
@@ -23,8 +23,7 @@ use crate::{
     idempotency::{ClaimToken, RecordId, StoreTime, swap::Condition},
     store::{
         Cursor, Health, Page, StoreError,
-        backend::{Change, Row, RowPage, Selection, When, Written},
-        tombstones::Tombstones,
+        backend::{Change, Row, RowPage, Selection, Tombstones, When, Written},
     },
 };
 

@@ -1,9 +1,311 @@
-//! Connections to a Redis node: setup, reconnection, error classification and replica acknowledgement.
+//! The connections to one Redis node. The submodules open them, classify errors and wait for replicas.
+//!
+//! There is a shared connection for small commands, one more per worker thread, one for large records, and one for
+//! `WAIT` if `store.wait_replicas` is set.
+//!
+//! All must report the same `run_id`. An address can switch to another server at any time, and a replica
+//! acknowledgement from that server would not cover earlier writes.
 
 pub(super) mod connect;
 pub(super) mod errors;
-pub(super) mod node;
 pub(super) mod replica_wait;
 pub(super) mod routed;
-pub(super) mod supervisor;
-pub(super) mod write_batching;
+
+use std::{
+    future::poll_fn,
+    io,
+    pin::{Pin, pin},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    task::Poll,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use redis::{RedisError, aio::MultiplexedConnection, cmd};
+use tokio::{
+    runtime::Handle,
+    task::{JoinSet, yield_now},
+    time::{Instant, sleep, timeout, timeout_at},
+};
+
+use self::{
+    connect::{ConnectOptions, Drivers, HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, WriteBatcher, open, open_batched},
+    errors::to_store_error,
+    replica_wait::{Confirmation, ReplicaWaitQueue},
+    routed::{RedirectTracker, RoutedConnection},
+};
+use super::info::info_field;
+use crate::{
+    runtime::workers,
+    store::{RedisEndpoint, StoreError},
+};
+
+static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+
+/// A handle to a node's connections, with the redirect state of one operation.
+#[derive(Clone, Debug)]
+pub(super) struct NodeConnections {
+    connections: Arc<Connections>,
+    asking: bool,
+    redirects: RedirectTracker,
+}
+
+/// The connections stay open until their [`Drivers`] are dropped, regardless of these handles.
+#[derive(Debug)]
+struct Connections {
+    /// Unique within this process.
+    id: u64,
+    endpoint: RedisEndpoint,
+    run_id: String,
+    small: SharedConnection,
+    large: SharedConnection,
+    /// Per-worker replacements for `small`, indexed by worker number minus one. `None` if connecting failed.
+    per_worker: Vec<Option<SharedConnection>>,
+    replicas: Option<ReplicaWaitQueue>,
+    write_error: Mutex<Option<String>>,
+}
+
+/// A multiplexed connection and its write batcher.
+#[derive(Clone, Debug)]
+struct SharedConnection {
+    connection: MultiplexedConnection,
+    batcher: WriteBatcher,
+}
+
+impl SharedConnection {
+    async fn open(
+        endpoint: &RedisEndpoint,
+        options: &ConnectOptions,
+        store_timeout: Duration,
+        drivers: &mut Drivers,
+    ) -> Result<Self, RedisError> {
+        let batcher = WriteBatcher::default();
+        let connection = open_batched(&batcher, endpoint, options, store_timeout, drivers).await?;
+        Ok(Self { connection, batcher })
+    }
+
+    /// Opens a connection on `worker`'s runtime, which avoids cross-thread wake-ups.
+    ///
+    /// Returns `None` if the worker is busy, connecting fails, or the server's `run_id` differs. The worker then uses
+    /// the shared connection.
+    async fn open_on(
+        worker: &Handle,
+        endpoint: &RedisEndpoint,
+        options: &ConnectOptions,
+        store_timeout: Duration,
+        run_id: &str,
+    ) -> Option<(Self, Drivers)> {
+        timeout(store_timeout / 2, worker.spawn(async {})).await.ok()?.ok()?;
+        let (endpoint, options) = (endpoint.clone(), options.clone());
+        // The `JoinSet` aborts the task if this future is dropped.
+        let mut opening = JoinSet::new();
+        opening.spawn_on(
+            async move {
+                let mut drivers = Drivers::new();
+                let shared = Self::open(&endpoint, &options, store_timeout, &mut drivers).await?;
+                let process = server_identity(&shared.connection, store_timeout).await?;
+                drivers.spawn(wait_until_unresponsive(shared.connection.clone(), store_timeout));
+                Ok::<_, RedisError>((shared, drivers, process.run_id))
+            },
+            worker,
+        );
+        let (shared, drivers, actual_run_id) =
+            timeout(store_timeout * 8, opening.join_next()).await.ok()??.ok()?.ok()?;
+        (actual_run_id == run_id).then_some((shared, drivers))
+    }
+}
+
+impl NodeConnections {
+    /// Opens all connections. The whole set must be discarded when any of the returned I/O tasks exits.
+    pub(crate) async fn connect(
+        endpoint: &RedisEndpoint,
+        options: &ConnectOptions,
+        store_timeout: Duration,
+    ) -> Result<(Self, Drivers), RedisError> {
+        let mut drivers = Drivers::new();
+        let small = SharedConnection::open(endpoint, options, store_timeout, &mut drivers).await?;
+        let large = SharedConnection::open(endpoint, options, store_timeout, &mut drivers).await?;
+        let process = server_identity(&small.connection, store_timeout).await?;
+        if process.run_id != server_identity(&large.connection, store_timeout).await?.run_id {
+            return Err(server_changed_error());
+        }
+        let workers = options.workers.iter();
+        let opening =
+            workers.map(|worker| SharedConnection::open_on(worker, endpoint, options, store_timeout, &process.run_id));
+        let mut per_worker = Vec::new();
+        for opened in join_all(opening).await {
+            per_worker.push(opened.map(|(shared, mut worker_drivers)| {
+                // Tie the worker's I/O tasks to the node's, so that all connections close together.
+                drivers.spawn(async move { drop(worker_drivers.join_next().await) });
+                shared
+            }));
+        }
+        if per_worker.iter().any(Option::is_none) {
+            tracing::info!("a worker thread has no dedicated Redis connection and is using the shared one");
+        }
+        let replicas = match options.wait_replicas {
+            0 => None,
+            required => {
+                let wait_connection = open(endpoint, options, store_timeout, &mut drivers).await?;
+                if process.run_id != server_identity(&wait_connection, store_timeout).await?.run_id {
+                    return Err(server_changed_error());
+                }
+                let (replicas, waiter) = replica_wait::waiter(
+                    wait_connection,
+                    &options.namespace,
+                    required,
+                    process.replication_id,
+                    store_timeout,
+                );
+                drivers.spawn(waiter);
+                Some(replicas)
+            }
+        };
+        let connections = Connections {
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+            endpoint: endpoint.clone(),
+            run_id: process.run_id,
+            small,
+            large,
+            per_worker,
+            replicas,
+            write_error: Mutex::default(),
+        };
+        Ok((Self { connections: Arc::new(connections), asking: false, redirects: RedirectTracker::default() }, drivers))
+    }
+
+    /// Returns an ID that is shared by clones and changes on every reconnect.
+    pub(crate) fn id(&self) -> u64 {
+        self.connections.id
+    }
+
+    pub(crate) fn endpoint(&self) -> &RedisEndpoint {
+        &self.connections.endpoint
+    }
+
+    /// Returns the ID of the server process, or an empty string if `INFO` omits it.
+    pub(super) fn run_id(&self) -> &str {
+        &self.connections.run_id
+    }
+
+    pub(super) fn worker_connection_count(&self) -> u64 {
+        self.connections.per_worker.iter().flatten().count() as u64
+    }
+
+    /// Returns whether this operation is following an `ASK` redirect.
+    pub(super) fn is_asking(&self) -> bool {
+        self.asking
+    }
+
+    /// Returns a handle for one operation, and a tracker that records the redirects it receives.
+    pub(super) fn for_operation(&self, asking: bool) -> (Self, RedirectTracker) {
+        let redirects = RedirectTracker::default();
+        (Self { connections: Arc::clone(&self.connections), asking, redirects: redirects.clone() }, redirects)
+    }
+
+    /// Returns the connection for large records if `large` is set, and the current thread's connection otherwise.
+    pub(crate) fn connection(&self, large: bool) -> RoutedConnection {
+        let own = || self.connections.per_worker.get(workers::current_index().checked_sub(1)?)?.as_ref();
+        self.routed(if large { &self.connections.large } else { own().unwrap_or(&self.connections.small) })
+    }
+
+    /// Returns the same connection on every thread, for commands that must arrive in order.
+    pub(super) fn ordered_connection(&self) -> RoutedConnection {
+        self.routed(&self.connections.small)
+    }
+
+    fn routed(&self, SharedConnection { connection, batcher }: &SharedConnection) -> RoutedConnection {
+        RoutedConnection::new(connection.clone(), batcher.clone(), self.asking, self.redirects.clone())
+    }
+
+    /// Pings the two shared connections. Workers ping their own, so that a busy worker is not mistaken for an outage.
+    pub(crate) async fn ping(&self) -> Result<(), StoreError> {
+        for shared in [&self.connections.small, &self.connections.large] {
+            cmd("PING").query_async::<()>(&mut self.routed(shared)).await.map_err(to_store_error)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until `store.wait_replicas` replicas have all writes that the primary has acknowledged so far.
+    ///
+    /// # Errors
+    /// Returns `Indeterminate` if too few replicas acknowledge in time, or `Refused` if a permission is missing.
+    pub(super) async fn wait_for_replicas(&self) -> Result<(), StoreError> {
+        let Some(replicas) = &self.connections.replicas else { return Ok(()) };
+        match replicas.confirm().await {
+            Confirmation::Replicated => Ok(()),
+            Confirmation::Unconfirmed(text) => Err(StoreError::Indeterminate(text.into())),
+            Confirmation::Forbidden(text) => Err(StoreError::Refused(text)),
+        }
+    }
+
+    /// Returns whether `store.wait_replicas` is set.
+    pub(super) fn waits_for_replicas(&self) -> bool {
+        self.connections.replicas.is_some()
+    }
+
+    /// Returns the error of the last replica wait, if it failed.
+    pub(super) fn replica_error(&self) -> Option<String> {
+        self.connections.replicas.as_ref()?.last_error()
+    }
+
+    /// Returns the error of the last preflight test write, if Redis rejected it.
+    pub(crate) fn write_error(&self) -> Option<String> {
+        self.connections.write_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn set_write_error(&self, write_error: Option<String>) {
+        *self.connections.write_error.lock().unwrap_or_else(PoisonError::into_inner) = write_error;
+    }
+}
+
+/// Returns after several consecutive pings time out. A reply that arrived in time is not a timeout, even if a busy
+/// thread reads it late.
+async fn wait_until_unresponsive(mut connection: MultiplexedConnection, store_timeout: Duration) {
+    let mut missed = 0;
+    while missed < MAX_MISSED_HEARTBEATS {
+        sleep(HEARTBEAT_INTERVAL).await;
+        let ping = cmd("PING");
+        let reply = with_deadline(Instant::now() + store_timeout, pin!(ping.query_async::<()>(&mut connection))).await;
+        missed = if reply.is_some() { 0 } else { missed + 1 };
+    }
+}
+
+struct ServerIdentity {
+    run_id: String,
+    /// `master_replid`, which changes whenever the server changes role.
+    replication_id: String,
+}
+
+async fn server_identity(
+    connection: &MultiplexedConnection,
+    store_timeout: Duration,
+) -> Result<ServerIdentity, RedisError> {
+    let mut connection = connection.clone();
+    let command = cmd("INFO");
+    let info: String = connect::with_timeout(store_timeout, command.query_async(&mut connection)).await?;
+    let value = |name| info_field(&info, name).unwrap_or_default().to_owned();
+    Ok(ServerIdentity { run_id: value("run_id"), replication_id: value("master_replid") })
+}
+
+fn server_changed_error() -> RedisError {
+    io::Error::other("connections to this address reached different Redis processes; a failover may be in progress")
+        .into()
+}
+
+/// Runs `operation` until `deadline`, then yields and polls it once more. On a stalled thread, the timer can fire
+/// before a reply that arrived in time has been read.
+pub(super) async fn with_deadline<T>(deadline: Instant, mut operation: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+    if let Ok(result) = timeout_at(deadline, operation.as_mut()).await {
+        return Some(result);
+    }
+    yield_now().await;
+    poll_fn(|cx| match operation.as_mut().poll(cx) {
+        Poll::Ready(result) => Poll::Ready(Some(result)),
+        Poll::Pending => Poll::Ready(None),
+    })
+    .await
+}

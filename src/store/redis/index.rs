@@ -4,31 +4,50 @@
 //! instance that dies. A member names the record and the attempt. Removing it can therefore wait for a later pipeline,
 //! without racing with a new claim of the same record.
 //!
-//! Listings check every member against its record, and remove the stale ones that remain.
+//! A listing merges the indexes of all primaries in ID order. It checks every member against its record, and removes
+//! the stale ones that remain.
 //!
-//! - `shard`: the index of one primary.
-//! - `list`: reads and prunes the entries.
-//! - `rebuild`: detects an incomplete index and completes it with `SCAN`.
+//! # Rebuilding
+//!
+//! An incomplete index is completed by scanning its primary.
+//!
+//! The state of an index is one of its members, the *marker*, so both are lost together:
+//!
+//! | Marker | State |
+//! |---|---|
+//! | `~SLOTS` | Complete. `SLOTS` is a hash of the primary's slots, so resharding invalidates it. |
+//! | `~SLOTS:RUN_ID:NONCE:CURSOR` | Being rebuilt. A `SCAN` cursor is valid only in the process that returned it. |
+//! | Anything else, or none | Incomplete. |
+//!
+//! Each step advances the marker by compare-and-swap. An instance that loses the swap pauses, and any instance can
+//! resume the scan of one that stopped.
 
-mod list;
-mod rebuild;
 pub(super) mod shard;
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use tokio::time::{Instant, timeout_at};
 
-use self::shard::{Remote, Shard};
+use self::shard::{ID_LEN, Remote, Shard};
 use super::{
-    conn::{node::NodeConnections, supervisor::SupervisedNode},
-    topology::{Primary, Topology},
+    conn::{NodeConnections, errors::to_store_error},
+    redis_key_for,
+    scan::{Rows, locate_summaries, scan},
+    scripts::Script,
+    topology::{Preflight, Primary, Topology, supervisor::SupervisedNode},
 };
 use crate::{
-    idempotency::RecordId,
-    store::{Settings, StoreError},
+    idempotency::{RecordId, codec, swap::Phase},
+    store::{
+        Settings, StoreError,
+        backend::{Row, RowPage},
+        listing::{Cursor, IndexProgress, Page},
+    },
 };
 
 /// Tracks which index belongs to which primary.
@@ -97,6 +116,199 @@ impl Index {
         }
         layout
     }
+
+    /// See [`Selection::Unresolved`](crate::store::backend::Selection). A primary that fails makes the page
+    /// incomplete, so that the records on the others are still counted.
+    pub(crate) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
+        let layout = self.layout().clone();
+        let mut reads = Vec::new();
+        for (primary, shard) in &layout.shards {
+            reads.push(self.read_entries(primary, shard, after, limit + 1));
+        }
+        let entries = join_all(reads).await;
+        let mut is_complete = layout.covers_all_keys && entries.iter().all(|entries| entries.is_complete);
+        // A record can have several members, so a page may hold fewer records than `limit`.
+        let mut merged: Vec<RecordId> =
+            entries.iter().flat_map(|entries| &entries.members).map(|(id, _)| *id).collect();
+        merged.sort_unstable();
+        let next = merged.get(limit - 1).copied().filter(|_| merged.len() > limit);
+
+        let mut reads = Vec::new();
+        for ((primary, shard), Entries { mut members, .. }) in layout.shards.iter().zip(entries) {
+            members.retain(|(id, _)| next.is_none_or(|last| *id <= last));
+            if !members.is_empty() {
+                reads.push(self.read_and_prune(primary, shard, members));
+            }
+        }
+        // A record whose slot has moved can be in two indexes.
+        let mut records = BTreeMap::new();
+        for read in join_all(reads).await {
+            is_complete &= read.is_ok();
+            records.extend(read.unwrap_or_default());
+        }
+        Page { records: records.into_iter().collect(), next: next.map(Cursor::After), is_complete }
+    }
+
+    async fn read_entries(&self, primary: &Primary, shard: &Shard, after: Option<RecordId>, limit: usize) -> Entries {
+        // `~` sorts after every suffix.
+        let from = after.map_or_else(|| "-".to_owned(), |id| format!("({id}~"));
+        let mut commands = redis::pipe();
+        // The marker is read twice, because the index may be deleted or completed between these commands.
+        commands.add_command(shard.read_marker());
+        commands.add_command(shard.read_range(&from, "(~", limit));
+        commands.add_command(shard.read_marker());
+        // `BYLEX` can omit entries unless all scores are equal.
+        for scores in [["-inf", "(0"], ["(0", "+inf"]] {
+            commands.cmd("ZRANGE").arg(&shard.key).arg(&scores[..]).arg("BYSCORE").arg("LIMIT").arg(0).arg(1);
+        }
+        let read = |conns: Arc<NodeConnections>| async move {
+            let mut connection = conns.connection(false);
+            let reply = commands.query_async::<(Members, Members, Members, Members, Members)>(&mut connection).await;
+            let (before, members, marker, negative, positive) = reply.map_err(to_store_error)?;
+            let count = members.len();
+            let parse = |member| {
+                let member = String::from_utf8(member).ok()?;
+                Some((member.get(..ID_LEN)?.parse().ok()?, member))
+            };
+            let members: Vec<_> = members.into_iter().filter_map(parse).collect();
+            let is_valid = members.len() == count
+                && marker.iter().all(|marker| marker.is_ascii())
+                && negative.is_empty()
+                && positive.is_empty();
+            if !is_valid {
+                // A rebuild visits only records, so it would not remove an invalid member.
+                redis::cmd("DEL").arg(&shard.key).query_async::<()>(&mut connection).await.map_err(to_store_error)?;
+                tracing::warn!(index = shard.key, "the index of unresolved records is corrupt; rebuilding it");
+            }
+            let is_marked =
+                before == marker && marker.first().map(Vec::as_slice) == Some(shard.complete_marker.as_bytes());
+            Ok::<_, StoreError>(Entries {
+                members,
+                is_complete: is_valid && is_marked && !shard.missed_write.load(Relaxed),
+            })
+        };
+        // Maintenance reads the same key, and reports the error.
+        on_node(&primary.supervised, self.deadline(), read).await.unwrap_or_default()
+    }
+
+    /// Returns the records of `members` that are unresolved or unreadable, and removes the other members.
+    async fn read_and_prune(
+        &self,
+        primary: &Primary,
+        shard: &Shard,
+        members: Vec<(RecordId, String)>,
+    ) -> Result<Rows, StoreError> {
+        let mut ids: Vec<RecordId> = members.iter().map(|(id, _)| *id).collect();
+        ids.dedup();
+        let ids = &ids[..];
+        let read = |conns: Arc<NodeConnections>| async move { locate_summaries(&conns, &self.namespace, ids).await };
+        let (mut records, moved) = on_node(&primary.supervised, self.deadline(), read).await?;
+        let mut reads = Vec::new();
+        for id in moved {
+            reads.push(self.read_moved(id));
+        }
+        for read in join_all(reads).await {
+            records.extend(read?);
+        }
+        records
+            .retain(|(id, row)| !codec::decode_header(id, &row.bytes).is_ok_and(|head| head.phase == Phase::Completed));
+
+        let live: BTreeSet<RecordId> = records.iter().map(|(id, _)| *id).collect();
+        let stale: Vec<_> =
+            members.into_iter().filter(|(id, _)| !live.contains(id)).map(|(_, member)| member).collect();
+        let prune = |conns: Arc<NodeConnections>| async move { shard.update(&conns, &stale, Remote::Remove).await };
+        // Listing must work while Redis rejects writes.
+        if let Err(error) = on_node(&primary.supervised, self.deadline(), prune).await {
+            tracing::debug!(%error, "failed to remove stale index entries");
+        }
+        Ok(records)
+    }
+
+    /// Reads a record whose slot has moved or is migrating, following redirects.
+    async fn read_moved(&self, id: RecordId) -> Result<Option<(RecordId, Row)>, StoreError> {
+        let read = |conns: NodeConnections| async move {
+            match locate_summaries(&conns, &self.namespace, &[id]).await {
+                Ok((mut records, moved)) if moved.is_empty() => Ok(records.pop()),
+                Ok(_) => Err(StoreError::Refused("the record is on another cluster node".to_owned())),
+                Err(error) => Err(error),
+            }
+        };
+        self.topology.run(&redis_key_for(&self.namespace, &id), Preflight::NotRequired, self.deadline(), read).await
+    }
+
+    /// Runs one step on each primary. Errors are returned only once no primary makes progress.
+    pub(super) async fn maintain(&self) -> Result<IndexProgress, StoreError> {
+        let layout = self.layout().clone();
+        let mut steps = Vec::new();
+        for (primary, shard) in &layout.shards {
+            steps.push(self.maintain_shard(primary, shard));
+        }
+        let results = join_all(steps).await;
+        if results.iter().any(|result| matches!(result, Ok(IndexProgress::Rebuilding))) {
+            return Ok(IndexProgress::Rebuilding);
+        }
+        results.into_iter().find_map(Result::err).map_or(Ok(IndexProgress::Idle), Err)
+    }
+
+    /// Removes the marker of every primary. The entries stay, so their records are still counted during the rebuild.
+    pub(super) async fn invalidate(&self) -> Result<(), StoreError> {
+        let layout = self.layout().clone();
+        if !layout.covers_all_keys {
+            return Err(StoreError::NotSent("some cluster slots are not served by any node".into()));
+        }
+        for (primary, shard) in &layout.shards {
+            self.remove_marker(primary, shard).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_marker(&self, primary: &Primary, shard: &Shard) -> Result<(), StoreError> {
+        let remove = |conns: Arc<NodeConnections>| async move { swap_marker(&conns, shard, "*", "").await };
+        on_node(&primary.supervised, self.deadline(), remove).await.map(drop)
+    }
+
+    async fn maintain_shard(&self, primary: &Primary, shard: &Shard) -> Result<IndexProgress, StoreError> {
+        if shard.missed_write.load(Relaxed) {
+            self.remove_marker(primary, shard).await?;
+            shard.missed_write.store(false, Relaxed);
+            // Pause, so that a failure that persists does not cause continuous scanning.
+            return Ok(IndexProgress::Idle);
+        }
+        if shard.resharded_at.is_some_and(|at| at.elapsed() < DELAY_AFTER_RESHARDING) {
+            return Ok(IndexProgress::Idle);
+        }
+        let step = |conns: Arc<NodeConnections>| async move { self.step(&conns, shard).await };
+        on_node(&primary.supervised, self.deadline(), step).await
+    }
+
+    async fn step(&self, conns: &NodeConnections, shard: &Shard) -> Result<IndexProgress, StoreError> {
+        let marker = match shard.read_marker().query_async::<Vec<String>>(&mut conns.connection(false)).await {
+            Ok(mut markers) => markers.pop().unwrap_or_default(),
+            Err(error) if error.code() == Some("WRONGTYPE") => String::new(),
+            Err(error) => return Err(to_store_error(error)),
+        };
+        if marker == shard.complete_marker {
+            return Ok(IndexProgress::Idle);
+        }
+        let prefix = format!("{}:{}:", shard.complete_marker, conns.run_id());
+        let next = match parse_progress(&marker, &prefix) {
+            Some((nonce, position)) => {
+                let (position, ids) = scan(conns, &self.namespace, position, KEYS_PER_STEP).await?;
+                shard.update(conns, &Vec::from_iter(ids.iter().map(ToString::to_string)), Remote::Add).await?;
+                if position == 0 { shard.complete_marker.clone() } else { format!("{prefix}{nonce}:{position}") }
+            }
+            // The nonce prevents a step from being counted for an index that was deleted and restarted during it.
+            None => {
+                let nonce = getrandom::u32().map_err(|error| StoreError::NotSent(error.to_string().into()))?;
+                format!("{prefix}{nonce}:0")
+            }
+        };
+        let is_advanced = swap_marker(conns, shard, &marker, &next).await?;
+        if is_advanced && next == shard.complete_marker {
+            tracing::info!(index = shard.key, "built the index of unresolved records");
+        }
+        Ok(if is_advanced { IndexProgress::Rebuilding } else { IndexProgress::Idle })
+    }
 }
 
 /// Runs `operation` on a node. Bypasses `Topology::run`, so that a rejected index command does not hold up claims.
@@ -111,4 +323,32 @@ where
     let conns = node.get(deadline).await?;
     let result = timeout_at(deadline, operation(conns)).await;
     result.unwrap_or_else(|_| Err(StoreError::Indeterminate("no reply within store.timeout".into())))
+}
+
+/// The reply to `ZRANGE`.
+type Members = Vec<Vec<u8>>;
+
+/// Members read from one shard, in order. The default stands for a shard that could not be read.
+#[derive(Default)]
+struct Entries {
+    members: Vec<(RecordId, String)>,
+    is_complete: bool,
+}
+
+static SWAP_MARKER: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap_index_marker.lua")));
+
+/// Keeps each script to a millisecond or two, during which Redis serves no claims.
+const KEYS_PER_STEP: usize = 500;
+/// Longer than the slot map's polling interval, so that all instances write to the new index before its scan starts.
+const DELAY_AFTER_RESHARDING: Duration = Duration::from_secs(3);
+
+/// Returns the nonce and the `SCAN` cursor of a marker that starts with `prefix`.
+fn parse_progress(marker: &str, prefix: &str) -> Option<(u32, u64)> {
+    let (nonce, position) = marker.strip_prefix(prefix)?.split_once(':')?;
+    Some((nonce.parse().ok()?, position.parse().ok()?))
+}
+
+async fn swap_marker(conns: &NodeConnections, shard: &Shard, expected: &str, new: &str) -> Result<bool, StoreError> {
+    let arguments = vec![expected.to_owned(), new.to_owned()];
+    SWAP_MARKER.query(&mut conns.connection(false), std::slice::from_ref(&shard.key), arguments).await
 }

@@ -17,9 +17,7 @@
 //! In a cluster, each primary is quarantined separately. A quarantined slot stays quarantined if it moves.
 
 pub(super) mod capacity;
-mod data_loss;
-mod epoch;
-mod metadata_keys;
+mod metadata;
 mod node_state;
 mod recent_claims;
 mod slot_markers;
@@ -40,18 +38,16 @@ use redis::{Pipeline, RedisError, Value};
 use tokio::runtime::Handle;
 
 use self::{
-    data_loss::LossCause,
-    epoch::Epochs,
-    metadata_keys::current_epoch,
-    node_state::{Epoch, Observation, Status},
+    metadata::{Epochs, current_epoch},
+    node_state::{Epoch, LossCause, Observation, Status},
     recent_claims::RecentClaims,
     slot_markers::{SlotMarker, SlotStatus},
     state::{Scan, Shared},
     task::{NodeMonitor, Trigger},
 };
 use super::{
-    conn::{errors, node::NodeConnections},
-    topology::{Primary, Topology, with_deadline},
+    conn::{NodeConnections, errors, with_deadline},
+    topology::{Primary, Topology},
 };
 use crate::store::{Health, RedisEndpoint, Settings, StoreError, health::DataLoss, suspension::SuspendReason};
 

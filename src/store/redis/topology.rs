@@ -4,19 +4,12 @@ pub(super) mod cluster;
 pub(super) mod discovery;
 pub(super) mod sentinel;
 pub(super) mod slots;
-pub(super) mod target;
+pub(super) mod supervisor;
 
-use std::{
-    future::poll_fn,
-    pin::{Pin, pin},
-    sync::Arc,
-    task::Poll,
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use tokio::{
     runtime::Handle,
-    task::yield_now,
     time::{Instant, sleep, timeout_at},
 };
 
@@ -24,15 +17,15 @@ use self::{
     cluster::{Cluster, Node},
     sentinel::Sentinels,
     slots::{Keyspace, parse_redirect_address, slot},
-    target::Target,
+    supervisor::{SupervisedNode, Target},
 };
 use super::{
     conn::{
-        connect::ConnectOptions,
+        NodeConnections,
+        connect::{self, ConnectOptions},
         errors::{self, TopologyKind},
-        node::NodeConnections,
         routed::Redirect,
-        supervisor::SupervisedNode,
+        with_deadline,
     },
     preflight::Requirements,
 };
@@ -252,7 +245,7 @@ impl Topology {
             (Self::Single(..), _) => Ok(None),
             (Self::Cluster(cluster), index) => {
                 let mut nodes = cluster.primaries()?;
-                nodes.sort_by_key(|node| target::format_endpoint(&node.endpoint));
+                nodes.sort_by_key(|node| connect::format_endpoint(&node.endpoint));
                 let Some(node) = nodes.get(usize::from(index)) else { return Ok(None) };
                 Ok(Some((node.supervised.get(deadline).await?, usize::from(index) + 1 == nodes.len())))
             }
@@ -285,20 +278,6 @@ async fn resolve_node(
     }
 }
 
-/// Runs `operation` until `deadline`, then yields and polls it once more. On a stalled thread, the timer can fire
-/// before a reply that arrived in time has been read.
-pub(super) async fn with_deadline<T>(deadline: Instant, mut operation: Pin<&mut impl Future<Output = T>>) -> Option<T> {
-    if let Ok(result) = timeout_at(deadline, operation.as_mut()).await {
-        return Some(result);
-    }
-    yield_now().await;
-    poll_fn(|cx| match operation.as_mut().poll(cx) {
-        Poll::Ready(result) => Poll::Ready(Some(result)),
-        Poll::Pending => Poll::Ready(None),
-    })
-    .await
-}
-
 async fn ping(supervised: &SupervisedNode, deadline: Instant) -> Result<(), StoreError> {
     let conns = supervised.get_verified(deadline).await?;
     if let Some(text) = conns.replica_error().or_else(|| conns.write_error()) {
@@ -314,4 +293,22 @@ async fn ping(supervised: &SupervisedNode, deadline: Instant) -> Result<(), Stor
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn reply_ready_at_deadline_is_used() {
+        let (sender, receiver) = oneshot::channel();
+        // This task is runnable but has not been polled when the deadline passes.
+        tokio::spawn(async move { sender.send("done") });
+        assert_eq!(with_deadline(Instant::now(), pin!(receiver)).await, Some(Ok("done")));
+    }
+
+    #[tokio::test]
+    async fn pending_operation_times_out() {
+        let (_sender, receiver) = oneshot::channel::<()>();
+        assert_eq!(with_deadline(Instant::now(), pin!(receiver)).await, None);
+    }
+}

@@ -100,7 +100,7 @@ fn delayed_poll_does_not_decrease_the_rollback_counter() {
     let server = RedisServer::start_with(&[]);
     let poll = |count: &str| {
         let epoch = "m".repeat(16);
-        let script = include_str!("../../../src/store/redis/ops/scripts/check_epoch.lua");
+        let script = include_str!("../../../src/store/redis/scripts/check_epoch.lua");
         let keys = ["record", "loss", "counter"];
         let args = [epoch.as_str(), "", "0", "0", count, "", "1000"];
         server.command(&[&["EVAL", script, "3"], keys.as_slice(), &args].concat());

@@ -17,8 +17,8 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{errors, supervisor::MAX_MISSED_HEARTBEATS};
-use crate::store::redis::preflight::info_field;
+use super::{connect::MAX_MISSED_HEARTBEATS, errors};
+use crate::store::redis::info::info_field;
 
 /// The TTL of the dummy key written before each `WAIT`. Longer than any wait.
 const WATERMARK_TTL_MS: u64 = 60_000;

@@ -19,14 +19,14 @@ use crate::{
     store::{
         StoreError,
         redis::{
-            conn::node::NodeConnections,
-            ops::scripts::Script,
+            conn::NodeConnections,
+            scripts::Script,
             topology::slots::{Keyspace, hash_tag_for},
         },
     },
 };
 
-static UPDATE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../ops/scripts/update_index.lua")));
+static UPDATE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/update_index.lua")));
 
 /// The length of a record ID in hex.
 pub(super) const ID_LEN: usize = 64;

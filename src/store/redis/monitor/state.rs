@@ -6,10 +6,9 @@ use std::{
 };
 
 use super::{
-    data_loss::LossCounter,
-    epoch::Epochs,
     lock,
-    node_state::NodeState,
+    metadata::Epochs,
+    node_state::{LossCounter, NodeState},
     recent_claims::RecentClaims,
     slot_markers::{SlotMarker, SlotQuarantines},
 };
@@ -17,8 +16,9 @@ use crate::store::{
     RedisEndpoint, Settings,
     health::LowCapacity,
     redis::{
+        conn::connect::format_endpoint,
         redis_key_for,
-        topology::{Topology, slots::slot, target::format_endpoint},
+        topology::{Topology, slots::slot},
     },
     suspension::{LOG_REPEAT_INTERVAL, SuspendReason},
     usage::Space,

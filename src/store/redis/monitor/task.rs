@@ -17,12 +17,9 @@ use tokio::{
 };
 
 use super::{
-    capacity,
-    data_loss::LossCause,
-    epoch::EpochReply,
-    lock,
-    metadata_keys::{MetadataKeys, metadata_slots},
-    node_state::Observation,
+    capacity, lock,
+    metadata::{EpochReply, MetadataKeys, metadata_slots},
+    node_state::{LossCause, Observation},
     slot_markers::{self, BATCH_SIZE, SlotStatus},
     state::{NodeHealth, Scan, Shared},
 };
@@ -32,13 +29,14 @@ use crate::{
         RedisEndpoint, StoreError,
         redis::{
             conn::{
+                NodeConnections,
+                connect::format_endpoint,
                 errors::{to_store_error, unless_moved},
-                node::NodeConnections,
             },
-            ops::{deletions, read::MISSING},
-            preflight::info_number,
+            info::info_number,
+            record::{self, MISSING},
             redis_key_for,
-            topology::{slots::Keyspace, target::format_endpoint},
+            topology::slots::Keyspace,
         },
         suspension::SuspendReason,
     },
@@ -216,11 +214,11 @@ impl Task {
         for (index, id) in candidates.iter().enumerate().take(MAX_SLOT_ATTEMPTS) {
             let redis_key = redis_key_for(&settings.namespace, id);
             let mut commands = pipe();
-            commands.pttl(&redis_key).pttl(deletions::tombstone_key(&redis_key));
+            commands.pttl(&redis_key).pttl(record::tombstone_key(&redis_key));
             if let Some(marker) = self.shared.marker_for(&redis_key) {
                 marker.add_reads(&mut commands);
             }
-            commands.pttl(deletions::marker_key(&settings.namespace, &redis_key, self.endpoint.is_some()));
+            commands.pttl(record::marker_key(&settings.namespace, &redis_key, self.endpoint.is_some()));
             let mut ttls = slot_markers::query_local::<i64>(conns, commands).await?;
             let purge_marker = ttls.pop().flatten().unwrap_or(MISSING);
             let mut claims = lock(claims);
@@ -229,9 +227,7 @@ impl Task {
                     claims.set_verified(&candidates[index..], conns.id());
                     break;
                 }
-                _ if claims.age(id, conns.id()).is_some_and(|age| deletions::is_purged_within(purge_marker, age)) => {
-                    false
-                }
+                _ if claims.age(id, conns.id()).is_some_and(|age| record::is_purged_within(purge_marker, age)) => false,
                 [Some(_), Some(tombstone)] => tombstone == MISSING,
                 // If only this slot lost its keys, the rest of the node may be intact.
                 [Some(_), Some(tombstone), Some(marker), Some(quarantine)] => {

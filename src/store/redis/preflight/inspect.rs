@@ -13,11 +13,11 @@ use crate::store::{
     inspect::{CheckStatus, Finding},
     redis::{
         conn::{
-            connect::{ConnectOptions, Drivers, open, with_timeout},
+            connect::{ConnectOptions, Drivers, format_endpoint, open, with_timeout},
             errors::TopologyKind,
         },
         preflight,
-        topology::{discovery::Discovery, sentinel, slots::ClusterView, target::format_endpoint},
+        topology::{discovery::Discovery, sentinel, slots::ClusterView},
     },
 };
 
@@ -52,7 +52,7 @@ pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
     findings
 }
 
-/// See [`crate::store::inspect::check_credentials`].
+/// See [`crate::store::open::check_credentials`].
 pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(), String> {
     let (endpoints, _, options, requirements) = match discover(settings).await {
         Ok(found) => found,

@@ -16,12 +16,12 @@ use tokio::{
 use super::{
     discovery::{Discovery, PeerReply},
     slots::{ClusterView, SLOTS, is_cluster_disabled},
-    target::{Target, format_endpoint},
+    supervisor::{SupervisedNode, Target},
 };
 use crate::store::{
     RedisEndpoint, StoreError,
     redis::{
-        conn::{connect::ConnectOptions, supervisor::SupervisedNode},
+        conn::connect::{ConnectOptions, format_endpoint},
         preflight::{self, NodeError, Requirements},
     },
 };

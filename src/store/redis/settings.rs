@@ -1,0 +1,44 @@
+//! Reads and replaces the value of [`Store::swap_settings`](crate::store::Store::swap_settings): one key without a TTL.
+
+use std::sync::{Arc, LazyLock};
+
+use bytes::Bytes;
+use redis::cmd;
+use tokio::time::Instant;
+
+use super::{
+    conn::{NodeConnections, errors::to_store_error},
+    scripts::Script,
+    topology::{Preflight, Topology},
+};
+use crate::store::{BoxError, Settings, StoreError};
+
+static SWAP_SETTINGS: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap_settings.lua")));
+
+pub(super) async fn swap(
+    topology: &Topology,
+    namespace: &str,
+    expected: Option<&[u8]>,
+    new: Option<&[u8]>,
+    deadline: Instant,
+) -> Result<Option<Bytes>, StoreError> {
+    let keys = &[format!("{namespace}:settings")];
+    let operation = |conns: NodeConnections| async move {
+        let mut connection = conns.connection(false);
+        let stored: Option<Vec<u8>> = match new {
+            // Without a script, so that it also works while Redis refuses writes.
+            None => cmd("GET").arg(&keys[0]).query_async(&mut connection).await.map_err(to_store_error)?,
+            Some(new) => SWAP_SETTINGS.query(&mut connection, keys, (new, expected)).await?,
+        };
+        Ok(stored.map(Bytes::from))
+    };
+    topology.run(&keys[0], Preflight::NotRequired, deadline, operation).await
+}
+
+/// Connects to Redis and returns the value, without writing anything.
+pub(crate) async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxError> {
+    // Waiting for replicas writes a key, and reads do not need it.
+    let topology = Topology::start(&Settings { wait_replicas: 0, ..settings.clone() }, &Arc::default())?;
+    topology.wait_for_first_connect().await?;
+    Ok(swap(&topology, &settings.namespace, None, None, Instant::now() + settings.timeout).await?)
+}
