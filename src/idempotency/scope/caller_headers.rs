@@ -37,7 +37,7 @@ const PER_REQUEST_WORDS: &[&str] = &[
     "requesttoken", "requestverification", "secfetch", "trace", "turnstile", "xsrf",
 ];
 
-/// Only this many characters at the end of a name are examined, which avoids an allocation.
+/// Only this many letters and digits at the end of a name are examined, which bounds the work for a very long name.
 const MAX_NAME: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ enum Kind {
     Credential,
 }
 
-/// Classifies a header by the letters and digits of its name.
+/// Classifies a header by the letters and digits of its name, so that `X-Tenant-Id` and `TenantId` are alike.
 fn classify(name: &HeaderName) -> Option<Kind> {
     let name = name.as_str();
     // A shortcut for the headers of almost every request.
@@ -55,12 +55,10 @@ fn classify(name: &HeaderName) -> Option<Kind> {
     {
         return None;
     }
-    let (mut buffer, mut start) = ([0; MAX_NAME], MAX_NAME);
-    for byte in name.bytes().rev().filter(u8::is_ascii_alphanumeric).take(MAX_NAME) {
-        start -= 1;
-        buffer[start] = byte;
-    }
-    let name = str::from_utf8(&buffer[start..]).ok()?;
+    let mut letters = name.to_owned();
+    letters.retain(|letter| letter.is_ascii_alphanumeric());
+    let name = &letters[letters.len().saturating_sub(MAX_NAME)..];
+    // The ending may be followed by one qualifier.
     let has_ending = |endings: &'static [&'static str]| {
         stems(name, QUALIFIERS).chain([name]).any(|stem| stems(stem, endings).next().is_some())
     };
