@@ -33,7 +33,7 @@ use std::{
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout_at};
 
-use self::shard::{ID_LEN, Remote, Shard};
+use self::shard::{Entries, Range, Remote, Shard};
 use super::{
     conn::{NodeConnections, errors::to_store_error},
     redis_key_for,
@@ -149,43 +149,17 @@ impl Index {
         Page { records: records.into_iter().collect(), next: next.map(Cursor::After), is_complete }
     }
 
+    /// Reads up to `limit` members that follow the record `after`, and deletes the shard's index if it is corrupt.
     async fn read_entries(&self, primary: &Primary, shard: &Shard, after: Option<RecordId>, limit: usize) -> Entries {
-        // `~` sorts after every suffix.
-        let from = after.map_or_else(|| "-".to_owned(), |id| format!("({id}~"));
-        let mut commands = redis::pipe();
-        // The marker is read twice, because the index may be deleted or completed between these commands.
-        commands.add_command(shard.read_marker());
-        commands.add_command(shard.read_range(&from, "(~", limit));
-        commands.add_command(shard.read_marker());
-        // `BYLEX` can omit entries unless all scores are equal.
-        for scores in [["-inf", "(0"], ["(0", "+inf"]] {
-            commands.cmd("ZRANGE").arg(&shard.key).arg(&scores[..]).arg("BYSCORE").arg("LIMIT").arg(0).arg(1);
-        }
         let read = |conns: Arc<NodeConnections>| async move {
-            let mut connection = conns.connection(false);
-            let reply = commands.query_async::<(Members, Members, Members, Members, Members)>(&mut connection).await;
-            let (before, members, marker, negative, positive) = reply.map_err(to_store_error)?;
-            let count = members.len();
-            let parse = |member| {
-                let member = String::from_utf8(member).ok()?;
-                Some((member.get(..ID_LEN)?.parse().ok()?, member))
-            };
-            let members: Vec<_> = members.into_iter().filter_map(parse).collect();
-            let is_valid = members.len() == count
-                && marker.iter().all(|marker| marker.is_ascii())
-                && negative.is_empty()
-                && positive.is_empty();
-            if !is_valid {
-                // A rebuild visits only records, so it would not remove an invalid member.
-                redis::cmd("DEL").arg(&shard.key).query_async::<()>(&mut connection).await.map_err(to_store_error)?;
+            let Range { entries, is_corrupt } = shard.read_range(&conns, after, limit).await?;
+            if is_corrupt {
+                // A rebuild visits only records, so it would not remove an invalid member. Deleting the index also
+                // deletes its marker, which starts the rebuild.
+                shard.delete(&conns).await?;
                 tracing::warn!(index = shard.key, "the index of unresolved records is corrupt; rebuilding it");
             }
-            let is_marked =
-                before == marker && marker.first().map(Vec::as_slice) == Some(shard.complete_marker.as_bytes());
-            Ok::<_, StoreError>(Entries {
-                members,
-                is_complete: is_valid && is_marked && !shard.missed_write.load(Relaxed),
-            })
+            Ok(entries)
         };
         // Maintenance reads the same key, and reports the error.
         on_node(&primary.supervised, self.deadline(), read).await.unwrap_or_default()
@@ -323,16 +297,6 @@ where
     let conns = node.get(deadline).await?;
     let result = timeout_at(deadline, operation(conns)).await;
     result.unwrap_or_else(|_| Err(StoreError::Indeterminate("no reply within store.timeout".into())))
-}
-
-/// The reply to `ZRANGE`.
-type Members = Vec<Vec<u8>>;
-
-/// Members read from one shard, in order. The default stands for a shard that could not be read.
-#[derive(Default)]
-struct Entries {
-    members: Vec<(RecordId, String)>,
-    is_complete: bool,
 }
 
 static SWAP_MARKER: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap_index_marker.lua")));

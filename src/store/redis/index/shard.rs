@@ -19,7 +19,7 @@ use crate::{
     store::{
         StoreError,
         redis::{
-            conn::NodeConnections,
+            conn::{NodeConnections, errors::to_store_error},
             scripts::Script,
             topology::slots::{Keyspace, hash_tag_for},
         },
@@ -29,7 +29,7 @@ use crate::{
 static UPDATE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/update_index.lua")));
 
 /// The length of a record ID in hex.
-pub(super) const ID_LEN: usize = 64;
+const ID_LEN: usize = 64;
 /// How many members one `ZREM` removes. A claim adds one member, so removals keep up.
 const REMOVALS_PER_COMMAND: usize = 32;
 /// Further removals are left to the next listing.
@@ -54,6 +54,22 @@ impl Member {
 pub(super) enum Remote {
     Add,
     Remove,
+}
+
+/// Members read from one shard, in order. The default stands for a shard that could not be read.
+#[derive(Default)]
+pub(super) struct Entries {
+    /// Each member, and the record that it names.
+    pub(super) members: Vec<(RecordId, String)>,
+    /// Whether the index was known to contain every unresolved record when it was read.
+    pub(super) is_complete: bool,
+}
+
+/// The result of [`Shard::read_range`].
+pub(super) struct Range {
+    pub(super) entries: Entries,
+    /// Whether the index has a member or a score that oncegate never writes.
+    pub(super) is_corrupt: bool,
 }
 
 /// The index for one set of slots, or for all keys outside a cluster.
@@ -127,19 +143,64 @@ impl Shard {
         failure.map_or(Ok(()), |text| Err(StoreError::Refused(text)))
     }
 
-    /// Returns the command that reads the marker. Markers start with `~`, so they sort after all IDs.
-    pub(super) fn read_marker(&self) -> Cmd {
-        self.read_range("[~", "+", 1)
+    /// Reads up to `limit` members that follow the record `after`, and checks the index in the same round trip.
+    pub(super) async fn read_range(
+        &self,
+        conns: &NodeConnections,
+        after: Option<RecordId>,
+        limit: usize,
+    ) -> Result<Range, StoreError> {
+        type Members = Vec<Vec<u8>>;
+        // `~` sorts after every hex digit, so this skips all members of `after`.
+        let from = after.map_or_else(|| "-".to_owned(), |id| format!("({id}~"));
+        let mut commands = redis::pipe();
+        // The marker is read twice, because the index may be deleted or completed between these commands.
+        commands.add_command(self.read_marker());
+        commands.add_command(self.zrange("BYLEX", &from, "(~", limit));
+        commands.add_command(self.read_marker());
+        // `BYLEX` can omit entries unless all scores are equal, so look for a score other than 0.
+        commands.add_command(self.zrange("BYSCORE", "-inf", "(0", 1));
+        commands.add_command(self.zrange("BYSCORE", "(0", "+inf", 1));
+        let (marker_before, members, marker_after, below_zero, above_zero) = commands
+            .query_async::<(Members, Members, Members, Members, Members)>(&mut conns.connection(false))
+            .await
+            .map_err(to_store_error)?;
+
+        let count = members.len();
+        let members: Vec<_> = members.into_iter().filter_map(parse_member).collect();
+        let is_corrupt = members.len() != count
+            || marker_after.iter().any(|marker| !marker.is_ascii())
+            || !below_zero.is_empty()
+            || !above_zero.is_empty();
+        let is_marked = marker_before == marker_after && marker_after == [self.complete_marker.as_bytes()];
+        let is_complete = is_marked && !is_corrupt && !self.missed_write.load(Relaxed);
+        Ok(Range { entries: Entries { members, is_complete }, is_corrupt })
     }
 
-    /// Returns the command that reads up to `limit` members between two `ZRANGE BYLEX` bounds.
-    pub(super) fn read_range(&self, from: &str, to: &str, limit: usize) -> Cmd {
+    /// Deletes all members, including the marker.
+    pub(super) async fn delete(&self, conns: &NodeConnections) -> Result<(), StoreError> {
+        redis::cmd("DEL").arg(&self.key).query_async(&mut conns.connection(false)).await.map_err(to_store_error)
+    }
+
+    /// Returns the command that reads the marker. Markers start with `~`, so they sort after all IDs.
+    pub(super) fn read_marker(&self) -> Cmd {
+        self.zrange("BYLEX", "[~", "+", 1)
+    }
+
+    /// Returns the command that reads up to `limit` members between two bounds. `order` is `BYLEX` or `BYSCORE`.
+    fn zrange(&self, order: &str, from: &str, to: &str, limit: usize) -> Cmd {
         let mut command = redis::cmd("ZRANGE");
-        command.arg(&self.key).arg(from).arg(to).arg("BYLEX").arg("LIMIT").arg(0).arg(limit);
+        command.arg(&self.key).arg(from).arg(to).arg(order).arg("LIMIT").arg(0).arg(limit);
         command
     }
 
     fn removals(&self) -> MutexGuard<'_, Vec<Member>> {
         self.removals.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the record that `member` names and the member as text, or `None` if it does not start with a record ID.
+fn parse_member(member: Vec<u8>) -> Option<(RecordId, String)> {
+    let member = String::from_utf8(member).ok()?;
+    Some((member.get(..ID_LEN)?.parse().ok()?, member))
 }
