@@ -18,14 +18,14 @@ use super::{
     lingering_close,
     request::handle,
     stall_timeout::StreamExecutor,
-    timeouts::{self, Activity, StopReason, TimedConnection, TrackedIo},
+    timeouts::{self, Activity, ActivityIo, StopReason, TimedConnection},
 };
 use crate::{
     proxy::{Settings, body::SEND_BUFFER_BYTES},
     runtime::shutdown::Phase,
 };
 
-type Io = TrackedIo<Transport>;
+type Io = ActivityIo<Transport>;
 
 enum ServeResult {
     /// The connection has closed or must be closed.

@@ -26,7 +26,7 @@ use super::{
     Server,
     client::{Client, Socket, SocketIo, Transport},
     connection, lingering_close,
-    timeouts::{Activity, TrackedIo},
+    timeouts::{Activity, ActivityIo},
 };
 use crate::{
     proxy::ListenAddress,
@@ -228,7 +228,7 @@ async fn serve_connection(server: Arc<Server>, socket: Socket, peer: Option<IpAd
         () = server.proxy.shutdown.reached(Phase::Draining) => return,
     };
     let Negotiated { sniffed, h2, io, client } = negotiated;
-    let io = TrackedIo::new(sniffed, io, Arc::clone(&activity));
+    let io = ActivityIo::new(sniffed, io, Arc::clone(&activity));
     let client = Arc::new(client);
     let serving = if h2 {
         activity.set_h2();

@@ -7,21 +7,17 @@ use std::{
     future::Future,
     io,
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
-    },
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::{Buf, Bytes};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::{Instant, Sleep},
 };
-
-use crate::runtime::atomic_instant::AtomicInstant;
 
 /// A client that reads nothing for this multiple of `idle_timeout` is disconnected.
 const STALL_TIMEOUT_FACTOR: u32 = 4;
@@ -34,153 +30,185 @@ pub(super) fn stall_timeout(idle_timeout: Duration) -> Duration {
     idle_timeout.saturating_mul(STALL_TIMEOUT_FACTOR)
 }
 
-/// The state of a connection. Updated by [`TrackedIo`] and by requests, and read by [`TimedConnection`].
-#[derive(Debug, Default)]
-pub(super) struct Activity {
-    active_requests: AtomicUsize,
-    /// Whether the connection has carried a request.
-    used: AtomicBool,
-    /// Whether part of a request head has arrived. Always false on HTTP/2, where control frames arrive between
-    /// requests.
-    in_head: AtomicBool,
-    /// When the connection entered its current state.
-    since: AtomicInstant,
-    h2: AtomicBool,
+/// The state of a connection. Updated by [`ActivityIo`] and by requests, and read by [`TimedConnection`].
+#[derive(Debug)]
+pub(super) struct Activity(Mutex<State>);
+
+/// Reading and writing progress independently, so each has its own fields. On HTTP/2, where requests overlap and
+/// control frames arrive between them, `head` is never `Partial` and `upload` is always `Done`.
+#[derive(Debug)]
+struct State {
+    is_h2: bool,
+    active_requests: usize,
+    /// When the connection last made progress. The header and idle timeouts start here.
+    since: Instant,
+
+    head: Head,
+    upload: Upload,
+    /// Whether the last read returned `Pending`.
+    is_drained: bool,
+    /// Whether the client has closed its write side or the connection was upgraded to another protocol.
+    has_http_ended: bool,
+
     /// Whether a write is waiting for the client to read. This can last long after hyper has consumed the response
     /// body.
-    blocked: AtomicBool,
+    is_blocked: bool,
     /// When the latest blocked write started waiting.
-    blocked_since: AtomicInstant,
-    /// Whether the request body has not been read to its end. Always false on HTTP/2.
-    uploading: AtomicBool,
-    /// Whether the request body still has a reader, which may outlive the response.
-    receiving: AtomicBool,
-    /// Whether the last read returned `Pending`.
-    drained: AtomicBool,
-    /// Whether the client has closed its write side or the connection was upgraded to another protocol.
-    http_ended: AtomicBool,
+    blocked_since: Instant,
     /// Whether the response has no framing, so that closing the connection marks its end.
-    close_delimited: AtomicBool,
+    is_close_delimited: bool,
 }
 
-impl Activity {
-    pub(super) fn start() -> Arc<Self> {
-        Arc::default()
-    }
+/// How much of the latest request head has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Head {
+    /// The connection has not carried a request.
+    None,
+    /// The head is incomplete, or hyper has rejected it.
+    Partial,
+    Complete,
+}
 
-    pub(super) fn set_h2(&self) {
-        self.h2.store(true, Relaxed);
-        self.in_head.store(false, Relaxed);
-    }
+/// How much of the latest request body has been read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Upload {
+    /// There is no body, or it was read to its end.
+    Done,
+    /// The body still has a reader, which may outlive the response.
+    Receiving,
+    /// The reader was dropped before the end of the body.
+    Abandoned,
+}
 
-    /// Records a complete request head. The request is active until the returned guard is dropped.
-    pub(super) fn begin_request(self: &Arc<Self>) -> ActiveRequest {
-        self.active_requests.fetch_add(1, Relaxed);
-        self.used.store(true, Relaxed);
-        self.in_head.store(false, Relaxed);
-        self.uploading.store(false, Relaxed);
-        ActiveRequest(Arc::clone(self))
-    }
-
-    pub(super) fn has_http_ended(&self) -> bool {
-        self.http_ended.load(Relaxed)
-    }
-
-    pub(super) fn is_close_delimited(&self) -> bool {
-        self.close_delimited.load(Relaxed)
-    }
-
-    /// Returns whether a request was only partly read: its body is unfinished, or its head is incomplete or was
-    /// rejected.
-    pub(super) fn is_in_request(&self) -> bool {
-        self.uploading.load(Relaxed) || self.in_head.load(Relaxed)
-    }
-
-    /// Returns whether a write is waiting for the client to read.
-    pub(super) fn is_blocked(&self) -> bool {
-        self.blocked.load(Relaxed)
-    }
-
-    /// Returns the current time if a write is blocked, and otherwise the start of the last blocked write.
-    pub(super) fn last_blocked(&self) -> Instant {
-        if self.is_blocked() {
-            return Instant::now();
-        }
-        self.blocked_since.last()
-    }
-
-    /// Returns when a blocked socket last accepted data.
-    pub(super) fn last_write_progress(&self) -> Instant {
-        self.blocked_since.last()
-    }
-
-    fn record_write<T>(&self, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        let pending = written.is_pending();
-        match (self.blocked.swap(pending, Relaxed), pending) {
-            (true, false) => self.since.touch(),
-            (false, true) => self.blocked_since.touch(),
-            (true, true) | (false, false) => {}
-        }
-        written
-    }
-
-    /// Records received bytes. Empty lines do not start a request (RFC 9112 §2.2); some clients send one after a body.
-    fn record_read(&self, bytes: &[u8]) {
-        if self.receiving.load(Relaxed) {
-            return self.since.touch();
-        }
-        let starts_head = bytes.iter().any(|byte| !is_cr_or_lf(*byte));
-        if starts_head
-            && self.active_requests.load(Relaxed) == 0
-            && !self.h2.load(Relaxed)
-            && !self.in_head.swap(true, Relaxed)
-        {
-            self.since.touch();
-        }
+impl State {
+    fn is_in_request(&self) -> bool {
+        self.upload != Upload::Done || self.head == Head::Partial
     }
 
     /// Returns whether a request is active and not blocked on the client, in which case no connection timeout applies.
     fn is_serving(&self) -> bool {
-        self.active_requests.load(Relaxed) > 0 && !self.is_blocked()
+        self.active_requests > 0 && !self.is_blocked
     }
 
     /// Returns when to free the buffers of an idle HTTP/1.1 keep-alive connection, or `None` for any other connection.
     fn park_deadline(&self) -> Option<Instant> {
-        let busy = self.active_requests.load(Relaxed) > 0
-            || self.is_in_request()
-            || self.is_blocked()
-            || self.has_http_ended();
-        // Require `drained`: hyper sometimes yields to other tasks while unread input remains.
-        let is_idle = self.used.load(Relaxed) && self.drained.load(Relaxed) && !self.h2.load(Relaxed) && !busy;
-        is_idle.then(|| self.since.last() + PARK_AFTER)
-    }
-
-    /// Waits until an idle connection times out.
-    pub(super) async fn timed_out(&self, header_timeout: Duration, idle_timeout: Duration) {
-        match self.deadline(header_timeout, idle_timeout) {
-            Some(deadline) => tokio::time::sleep_until(deadline).await,
-            None => std::future::pending().await,
-        }
+        let is_busy = self.active_requests > 0 || self.is_in_request() || self.is_blocked || self.has_http_ended;
+        // Require `is_drained`: hyper sometimes yields to other tasks while unread input remains.
+        let is_idle = self.head == Head::Complete && self.is_drained && !self.is_h2 && !is_busy;
+        is_idle.then(|| self.since + PARK_AFTER)
     }
 
     /// Returns when the connection times out in its current state, or `None` while a request is being served.
     ///
     /// A slow download has no deadline. A fully stalled one does, because it would hold the response's memory forever.
     fn deadline(&self, header_timeout: Duration, idle_timeout: Duration) -> Option<Instant> {
-        if self.is_blocked() {
-            return Some(self.blocked_since.last() + stall_timeout(idle_timeout));
+        if self.is_blocked {
+            return Some(self.blocked_since + stall_timeout(idle_timeout));
         }
-        if self.active_requests.load(Relaxed) > 0 {
-            return None;
-        }
-        let timeout = if self.in_head.load(Relaxed) {
-            header_timeout
-        } else if self.used.load(Relaxed) {
-            idle_timeout
-        } else {
-            header_timeout.min(idle_timeout)
+        let timeout = match self.head {
+            Head::None => header_timeout.min(idle_timeout),
+            Head::Partial => header_timeout,
+            Head::Complete => idle_timeout,
         };
-        Some(self.since.last() + timeout)
+        (self.active_requests == 0).then(|| self.since + timeout)
+    }
+}
+
+impl Activity {
+    pub(super) fn start() -> Arc<Self> {
+        let now = Instant::now();
+        Arc::new(Self(Mutex::new(State {
+            is_h2: false,
+            active_requests: 0,
+            since: now,
+            head: Head::None,
+            upload: Upload::Done,
+            is_drained: false,
+            has_http_ended: false,
+            is_blocked: false,
+            blocked_since: now,
+            is_close_delimited: false,
+        })))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock()
+    }
+
+    /// Marks the connection as HTTP/2. Must precede the first read.
+    pub(super) fn set_h2(&self) {
+        self.state().is_h2 = true;
+    }
+
+    /// Records a complete request head. The request is active until the returned guard is dropped.
+    pub(super) fn begin_request(self: &Arc<Self>) -> ActiveRequest {
+        let mut state = self.state();
+        state.active_requests += 1;
+        state.head = Head::Complete;
+        state.upload = Upload::Done;
+        ActiveRequest(Arc::clone(self))
+    }
+
+    pub(super) fn has_http_ended(&self) -> bool {
+        self.state().has_http_ended
+    }
+
+    pub(super) fn is_close_delimited(&self) -> bool {
+        self.state().is_close_delimited
+    }
+
+    /// Returns whether a request was only partly read: its body is unfinished, or its head is incomplete or was
+    /// rejected.
+    pub(super) fn is_in_request(&self) -> bool {
+        self.state().is_in_request()
+    }
+
+    /// Returns whether a write is waiting for the client to read.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.state().is_blocked
+    }
+
+    /// Returns the current time if a write is blocked, and otherwise the start of the last blocked write.
+    pub(super) fn last_blocked(&self) -> Instant {
+        let state = self.state();
+        if state.is_blocked { Instant::now() } else { state.blocked_since }
+    }
+
+    /// Returns when a blocked socket last accepted data.
+    pub(super) fn last_write_progress(&self) -> Instant {
+        self.state().blocked_since
+    }
+
+    fn record_write<T>(&self, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        let mut state = self.state();
+        match (state.is_blocked, written.is_pending()) {
+            (true, false) => state.since = Instant::now(),
+            (false, true) => state.blocked_since = Instant::now(),
+            (true, true) | (false, false) => {}
+        }
+        state.is_blocked = written.is_pending();
+        written
+    }
+
+    /// Records received bytes. Empty lines do not start a request (RFC 9112 §2.2); some clients send one after a body.
+    fn record_read(&self, bytes: &[u8]) {
+        let mut state = self.state();
+        let awaits_head = !state.is_h2 && state.active_requests == 0 && state.head != Head::Partial;
+        if state.upload == Upload::Receiving {
+            state.since = Instant::now();
+        } else if awaits_head && bytes.iter().any(|byte| !is_cr_or_lf(*byte)) {
+            state.head = Head::Partial;
+            state.since = Instant::now();
+        }
+    }
+
+    /// Waits until an idle connection times out.
+    pub(super) async fn timed_out(&self, header_timeout: Duration, idle_timeout: Duration) {
+        let deadline = self.state().deadline(header_timeout, idle_timeout);
+        match deadline {
+            Some(deadline) => tokio::time::sleep_until(deadline).await,
+            None => std::future::pending().await,
+        }
     }
 }
 
@@ -191,59 +219,60 @@ pub(super) struct ActiveRequest(Arc<Activity>);
 impl ActiveRequest {
     /// Records that the response switches the connection to another protocol.
     pub(super) fn set_upgraded(&self) {
-        self.0.http_ended.store(true, Relaxed);
+        self.0.state().has_http_ended = true;
     }
 
     /// Records that closing the connection marks the end of the response.
     pub(super) fn set_close_delimited(&self) {
-        self.0.close_delimited.store(true, Relaxed);
+        self.0.state().is_close_delimited = true;
     }
 
     /// Returns whether the request body has not been read to its end.
     pub(super) fn is_uploading(&self) -> bool {
-        self.0.uploading.load(Relaxed)
+        self.0.state().upload != Upload::Done
     }
 
     pub(super) fn begin_upload(&self) -> UploadGuard {
-        self.0.uploading.store(true, Relaxed);
-        self.0.receiving.store(true, Relaxed);
-        UploadGuard(Arc::clone(&self.0))
-    }
-}
-
-/// Tracks a request body. Dropping it without calling `finish` leaves the upload marked as incomplete.
-#[derive(Debug)]
-pub(super) struct UploadGuard(Arc<Activity>);
-
-impl UploadGuard {
-    pub(super) fn finish(self) {
-        self.0.uploading.store(false, Relaxed);
-    }
-}
-
-impl Drop for UploadGuard {
-    fn drop(&mut self) {
-        self.0.receiving.store(false, Relaxed);
+        self.0.state().upload = Upload::Receiving;
+        UploadGuard { activity: Arc::clone(&self.0), result: Upload::Abandoned }
     }
 }
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        // Update `since` first. Otherwise a concurrent check could see an idle connection with an old timestamp and
-        // close it.
-        self.0.since.touch();
-        self.0.active_requests.fetch_sub(1, Relaxed);
+        let mut state = self.0.state();
+        state.since = Instant::now();
+        state.active_requests -= 1;
+    }
+}
+
+/// Tracks a request body. Dropping it without calling `finish` leaves the upload marked as incomplete.
+#[derive(Debug)]
+pub(super) struct UploadGuard {
+    activity: Arc<Activity>,
+    result: Upload,
+}
+
+impl UploadGuard {
+    pub(super) fn finish(mut self) {
+        self.result = Upload::Done;
+    }
+}
+
+impl Drop for UploadGuard {
+    fn drop(&mut self) {
+        self.activity.state().upload = self.result;
     }
 }
 
 /// Wraps a connection's I/O and reports it to [`Activity`]. Reads return `buffered` bytes first.
-pub(super) struct TrackedIo<I> {
+pub(super) struct ActivityIo<I> {
     buffered: Bytes,
     io: I,
     activity: Arc<Activity>,
 }
 
-impl<I> TrackedIo<I> {
+impl<I> ActivityIo<I> {
     pub(super) fn new(buffered: Bytes, io: I, activity: Arc<Activity>) -> Self {
         Self { buffered, io, activity }
     }
@@ -264,15 +293,15 @@ fn is_cr_or_lf(byte: u8) -> bool {
     matches!(byte, b'\r' | b'\n')
 }
 
-impl<I: AsyncRead + Unpin> AsyncRead for TrackedIo<I> {
+impl<I: AsyncRead + Unpin> AsyncRead for ActivityIo<I> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.buffered.is_empty() {
             let before = buf.filled().len();
             let read = Pin::new(&mut self.io).poll_read(cx, buf);
-            self.activity.drained.store(read.is_pending(), Relaxed);
+            self.activity.state().is_drained = read.is_pending();
             ready!(read)?;
             match &buf.filled()[before..] {
-                [] => self.activity.http_ended.store(true, Relaxed),
+                [] => self.activity.state().has_http_ended = true,
                 bytes => self.activity.record_read(bytes),
             }
         } else {
@@ -291,7 +320,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for TrackedIo<I> {
     }
 }
 
-impl<I: AsyncWrite + Unpin> AsyncWrite for TrackedIo<I> {
+impl<I: AsyncWrite + Unpin> AsyncWrite for ActivityIo<I> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write(cx, buf);
         self.activity.record_write(written)
@@ -376,15 +405,15 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
         // deadline moves earlier, so most requests never touch it.
         loop {
             // No timeout applies while a request is being served, so return unless the timer fired and needs a reset.
-            if self.activity.is_serving() {
+            if self.activity.state().is_serving() {
                 ready!(self.timer.as_mut().poll(cx));
             }
             let now = Instant::now();
-            let deadline = self.activity.deadline(self.header_timeout, self.idle_timeout);
+            let deadline = self.activity.state().deadline(self.header_timeout, self.idle_timeout);
             if deadline.is_some_and(|deadline| deadline <= now) {
                 return Poll::Ready(StopReason::TimedOut);
             }
-            let park_at = self.activity.park_deadline();
+            let park_at = self.activity.state().park_deadline();
             if park_at.is_some_and(|park_at| park_at <= now) {
                 return Poll::Ready(StopReason::Idle);
             }
