@@ -57,7 +57,7 @@ impl Settings {
     /// A failure is only logged, because the proxy can serve requests without the admin API.
     pub fn load_token_file(&mut self) {
         let (Some(_), None, Some(path)) = (&self.listen, &self.token, &self.token_file) else { return };
-        match auth::read_or_create(path) {
+        match auth::read_or_create_token(path) {
             Ok(token) => self.token = Some(token),
             Err(error) => tracing::warn!(
                 ?path,

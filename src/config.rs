@@ -10,7 +10,6 @@
 //!
 //! Each step continues after an error, so one run reports many [`Diagnostic`]s, each with its line and column.
 
-mod caller_section;
 mod comma_list;
 mod cors_section;
 mod de;
@@ -23,7 +22,6 @@ mod report;
 mod rotation;
 mod route_section;
 mod schema;
-mod settings;
 pub(crate) mod suggest;
 mod tls_section;
 mod types;
@@ -32,19 +30,29 @@ mod value;
 
 use std::{path::Path, sync::Arc};
 
-pub use diagnostic::{Diagnostic, Diagnostics, Severity, render, to_json};
-pub use flags::from_flags;
-pub use interpolate::Env;
-pub use schema::schema;
-pub use settings::{LoadedConfig, Settings};
 use toml::{
     Spanned,
     de::{DeTable, DeValue},
 };
-pub(crate) use types::units::{format_duration, format_size};
-pub(crate) use validate::route_rules::min_lease;
 
-use self::{diagnostic::source::Source, interpolate::Context, report::Report, rotation::CredentialTemplates};
+use self::{diagnostic::Source, interpolate::Context, report::Report, rotation::CredentialTemplates};
+pub use self::{
+    diagnostic::{Diagnostic, Diagnostics, Severity, render, to_json},
+    flags::from_flags,
+    interpolate::Env,
+    schema::schema,
+};
+pub(crate) use self::{
+    types::units::{format_duration, format_size},
+    validate::route_rules::min_lease,
+};
+use crate::{
+    admin, jwt, proxy,
+    routes::{RouteTable, id_settings::IdSettings},
+    store,
+    telemetry::{log, otlp},
+    upstream,
+};
 
 /// Loads the configuration file at `path`. Relative paths are resolved against the file's directory.
 ///
@@ -137,6 +145,60 @@ pub fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
         Some(hint) => format!("{} ({hint})", error.message),
         None => error.message,
     })
+}
+
+/// The validated settings of every component.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The `[server]` and `[limits]` sections.
+    pub proxy: proxy::Settings,
+    /// The `[upstream]` section.
+    pub upstream: upstream::Settings,
+    /// The `[store]` section.
+    pub store: store::Settings,
+    /// The `[[route]]` and `[defaults]` sections.
+    pub routes: RouteTable,
+    /// The `[jwt]` section, or `None` if no `scope` setting lists `jwt:CLAIM`.
+    pub jwt: Option<jwt::Settings>,
+    /// The `[admin]` section.
+    pub admin: admin::Settings,
+    /// The `[log]` section.
+    pub log: log::Settings,
+    /// The `[telemetry]` section.
+    pub telemetry: otlp::Settings,
+}
+
+impl Settings {
+    /// Returns the settings that determine record IDs.
+    #[must_use]
+    pub fn id_settings(&self) -> IdSettings {
+        IdSettings::new(&self.routes, &self.store.namespace, &self.store.hash_key)
+    }
+
+    /// Returns the configuration keys that differ in `new` and cannot be applied by a reload.
+    #[must_use]
+    pub fn needs_restart(&self, new: &Self) -> Vec<&'static str> {
+        let mut changed = Vec::new();
+        if self.proxy.listen != new.proxy.listen {
+            changed.push("server.listen");
+        }
+        if self.admin.listen != new.admin.listen {
+            changed.push("admin.listen");
+        }
+        if self.store != new.store {
+            changed.push("[store]");
+        }
+        changed
+    }
+}
+
+/// A valid configuration and its warnings.
+#[derive(Clone, Debug)]
+pub struct LoadedConfig {
+    /// The validated settings.
+    pub settings: Settings,
+    /// Warnings and notes, in file order.
+    pub warnings: Vec<Diagnostic>,
 }
 
 #[cfg(test)]

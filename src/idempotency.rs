@@ -32,7 +32,7 @@
 //! record in any state expires when its retention ends, by the store's clock.
 
 pub mod acquire;
-pub mod attempt;
+pub mod caller;
 pub mod claim;
 pub mod codec;
 pub mod decide;
@@ -40,7 +40,6 @@ pub mod details;
 pub(crate) mod digest;
 pub mod extract;
 pub mod fingerprint;
-pub(crate) mod header_value;
 pub mod key;
 pub mod key_lookup;
 pub mod keyring;
@@ -51,18 +50,13 @@ pub mod record;
 pub mod reference;
 pub mod rejection;
 pub mod release_rule;
-mod request_head;
+pub(crate) mod request;
 pub mod response;
-pub mod scope;
-pub(crate) mod sdk_error;
-pub mod shadow;
-pub mod status;
-pub mod summary;
-pub mod swap;
-pub mod unmatched_paths;
-
 #[cfg(test)]
 pub(crate) mod samples;
+pub mod shadow;
+pub mod status;
+pub mod swap;
 
 pub use claim::{Claim, ClaimRequest, Settlement};
 pub use decide::{Admission, BypassReason, Decision, Fallback, Outcome, StoreFailure};
@@ -74,6 +68,9 @@ pub use probe::ProbePlan;
 pub use record::{ClaimToken, Record, RouteName, State, StoreTime, StoredRecord, UnknownReason, WallMillis};
 pub use rejection::Rejection;
 pub use response::{HeaderList, NotStored, StoredBody, StoredResponse};
-pub use scope::{Caller, CallerTag, RecordId};
-pub use summary::{RecordSummary, StateKind};
 pub use swap::{Expect, RecordSlot, SwapResult, Write};
+
+pub use self::{
+    caller::{Caller, CallerTag, RecordId},
+    record::{RecordSummary, StateKind},
+};

@@ -2,7 +2,7 @@
 //!
 //! [`Verifier`] is the entry point. It checks the signature, issuer, audience and validity period. `key_set` parses
 //! the issuer's keys, `refresh` keeps them up to date, and `verify` checks a token against them.
-//! [`crate::idempotency::scope`] derives the caller from the verified claims.
+//! [`crate::idempotency::caller`] derives the caller from the verified claims.
 
 mod key_set;
 mod refresh;
@@ -17,7 +17,7 @@ pub use self::{
     verify::{ClaimRules, TokenError, unverified_claims, verify},
 };
 use crate::{
-    idempotency::scope::{CertificateName, VerifiedToken},
+    idempotency::caller::{CertificateName, VerifiedToken},
     tls,
 };
 

@@ -15,12 +15,9 @@
 //!
 //! `docs/architecture.md` has the full module map, the request flow, the record state diagram and the invariants.
 
-// `idempotency`, `generate` and `routes` are pure: the lints forbid clocks, randomness and I/O in them.
+// `idempotency` and `routes` are pure: the lints forbid clocks, randomness and I/O in them.
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod idempotency;
-
-#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
-pub mod generate;
 
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod routes;

@@ -9,6 +9,33 @@
 //!
 //! `replay`, `response`, `error` and `problem` build the response for the client.
 
+pub(crate) mod access_log;
+mod acquire;
+mod auth_request;
+pub(crate) mod body;
+mod claim;
+pub(crate) mod client;
+mod content_coding;
+mod context;
+pub mod cors;
+mod error;
+mod execute;
+mod forward_auth;
+mod identify;
+mod inflight;
+mod key_forwarding;
+mod limits;
+mod operation;
+mod passthrough;
+pub(crate) mod probe;
+mod problem;
+mod protect;
+mod replay;
+pub(crate) mod response;
+pub(crate) mod service;
+mod shadow;
+mod validate;
+
 use std::{
     path::PathBuf,
     sync::{Arc, Once},
@@ -33,37 +60,6 @@ use crate::{
     tls,
     upstream::{Upstream, ViaPseudonym},
 };
-
-pub(crate) mod access_log;
-mod acquire;
-mod auth_request;
-pub(crate) mod body;
-mod body_key;
-mod claim;
-pub(crate) mod client;
-mod client_address;
-mod content_coding;
-mod context;
-pub mod cors;
-mod error;
-mod execute;
-mod forward_auth;
-mod identify;
-mod identity_cache;
-mod inflight;
-mod key_forwarding;
-mod limits;
-mod operation;
-mod passthrough;
-pub(crate) mod probe;
-mod problem;
-mod protect;
-mod replay;
-pub(crate) mod response;
-pub(crate) mod service;
-mod shadow;
-mod store_pressure;
-mod validate;
 
 /// Settings for serving clients, mostly from `[server]` and `[limits]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,7 +136,7 @@ pub struct ConfigSnapshot {
     /// Metrics for each route, indexed by its position in `routes`.
     route_metrics: Vec<Arc<RouteMetrics>>,
     /// The `forward-auth` cache. A reload discards it, because the upstream may have changed.
-    identities: identity_cache::IdentityCache,
+    identities: forward_auth::IdentityCache,
     /// The warning about forwarding headers from an untrusted peer. It is logged again after a reload.
     untrusted_peer_warning: Once,
 }
@@ -165,7 +161,7 @@ impl ConfigSnapshot {
             upstream,
             verifier,
             tracer,
-            identities: identity_cache::IdentityCache::default(),
+            identities: forward_auth::IdentityCache::default(),
             untrusted_peer_warning: Once::new(),
             route_metrics,
         }

@@ -15,7 +15,6 @@ mod connect;
 pub mod headers;
 mod http1;
 mod http2;
-mod pool;
 mod socket;
 
 use std::{
@@ -332,7 +331,7 @@ impl Upstream {
     pub async fn checkout(&self, freshness: Freshness, purpose: Purpose) -> Result<Connection, ConnectError> {
         let started = Instant::now();
         let max_idle = match freshness {
-            Freshness::Any => Some(pool::IDLE_TIMEOUT),
+            Freshness::Any => Some(http1::IDLE_TIMEOUT),
             Freshness::Recent => Some(self.settings.idle_reuse),
             Freshness::New => None,
         };

@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
 use super::{audit::RejectionLog, error::ApiError};
-use crate::idempotency::scope::bearer_token;
+use crate::idempotency::caller::bearer_token;
 
 /// Checks requests against the current value of `admin.token`.
 #[derive(Default)]
@@ -80,13 +80,13 @@ pub(super) async fn require_token(
 }
 
 /// The token file of `oncegate run --upstream`, in the working directory.
-pub const DEFAULT_PATH: &str = "oncegate.token";
+pub const DEFAULT_TOKEN_FILE: &str = "oncegate.token";
 
 /// Returns 256 random bits as hexadecimal digits.
 ///
 /// # Errors
 /// Fails if the OS random number generator fails.
-pub fn generate() -> io::Result<String> {
+pub fn generate_token() -> io::Result<String> {
     let mut random = [0; 32];
     getrandom::fill(&mut random).map_err(|error| io::Error::other(error.to_string()))?;
     Ok(hex::encode(random))
@@ -96,7 +96,7 @@ pub fn generate() -> io::Result<String> {
 ///
 /// # Errors
 /// Fails if the file cannot be read or does not contain a token.
-pub fn read(path: &Path) -> io::Result<String> {
+pub fn read_token(path: &Path) -> io::Result<String> {
     let text = fs::read_to_string(path)?;
     let token = text.trim();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -107,11 +107,11 @@ pub fn read(path: &Path) -> io::Result<String> {
 }
 
 /// Like [`read`], but first creates a missing file, readable only by its owner.
-pub(super) fn read_or_create(path: &Path) -> io::Result<String> {
+pub(super) fn read_or_create_token(path: &Path) -> io::Result<String> {
     if !path.try_exists()? {
         // Rename a complete file into place, so that instances that start together all read the same token.
         let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
-        writeln!(file, "{}", generate()?)?;
+        writeln!(file, "{}", generate_token()?)?;
         file.as_file().sync_all()?;
         if let Err(failure) = file.persist_noclobber(path)
             && failure.error.kind() != io::ErrorKind::AlreadyExists
@@ -119,5 +119,5 @@ pub(super) fn read_or_create(path: &Path) -> io::Result<String> {
             return Err(failure.error);
         }
     }
-    read(path)
+    read_token(path)
 }

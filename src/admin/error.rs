@@ -11,7 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 
 use crate::{
-    idempotency::{RecordId, operator::ActionError, sdk_error},
+    idempotency::{RecordId, operator::ActionError, rejection},
     store::StoreError,
 };
 
@@ -50,7 +50,7 @@ impl IntoResponse for ApiError {
             "title": title,
             "status": status.as_u16(),
             "detail": detail,
-            "error": sdk_error::member(status, &code, &detail),
+            "error": rejection::sdk_error(status, &code, &detail),
         });
         let challenge =
             (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer realm=\"oncegate\"")]);

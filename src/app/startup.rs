@@ -8,7 +8,7 @@ use tokio::{
     task::{JoinError, JoinHandle},
 };
 
-use super::{App, ConfigChange, certificate_reload, scrape_metrics};
+use super::{App, ConfigChange, reload, scrape_metrics};
 use crate::{
     admin::Admin,
     config::Settings,
@@ -92,7 +92,7 @@ pub(super) async fn start(
     workers: &Arc<Workers>,
 ) -> Result<(App, IdCheck), AppError> {
     let metrics = Metrics::new();
-    metrics.set_certificate_expiry(&certificate_reload::expiry_times(&settings));
+    metrics.set_certificate_expiry(&reload::certificate_expiry_times(&settings));
     let memory = MemoryBudget::new(settings.proxy.body_memory);
     let store = open_store(&settings, &memory, workers).await?;
     let proxy_listener = Listener::bind(&settings.proxy.listen).await.map_err(|source| AppError::Bind {
@@ -142,7 +142,7 @@ pub(super) async fn start(
     );
     let server = Server::new(proxy);
     scrape_metrics::server(&metrics, &server);
-    unresolved::spawn(Arc::clone(&store), &metrics, shutdown.clone());
+    unresolved::spawn_watcher(Arc::clone(&store), &metrics, shutdown.clone());
 
     let address = proxy_listener.local_address().to_owned();
     let proxy_task = tokio::spawn(Arc::clone(&server).serve(proxy_listener, Arc::clone(workers)));

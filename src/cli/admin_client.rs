@@ -69,12 +69,12 @@ impl AdminArgs {
 pub(super) fn configured_token(settings: Option<&Settings>) -> Result<String, CliError> {
     let (token, file) = match settings {
         Some(settings) => (settings.admin.token.clone(), settings.admin.token_file.clone()),
-        None => (std::env::var("ONCEGATE_ADMIN_TOKEN").ok(), Some(auth::DEFAULT_PATH.into())),
+        None => (std::env::var("ONCEGATE_ADMIN_TOKEN").ok(), Some(auth::DEFAULT_TOKEN_FILE.into())),
     };
     // The exit code is the same as for a 401 from the admin API.
     match (token.filter(|token| !token.is_empty()), file) {
         (Some(token), _) => Ok(token),
-        (None, Some(file)) => auth::read(&file).map_err(|error| {
+        (None, Some(file)) => auth::read_token(&file).map_err(|error| {
             CliError::unavailable(format!(
                 "no admin token: cannot read {}: {error}\n  hint: `oncegate run` creates this file. Run this command \
                  in the same directory and as the same user, or set $ONCEGATE_ADMIN_TOKEN",

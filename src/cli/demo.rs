@@ -42,7 +42,7 @@ type DemoError = Box<dyn std::error::Error + Send + Sync>;
 async fn run_demo(keep_running: bool) -> Result<bool, DemoError> {
     let dir = tempfile::Builder::new().prefix("oncegate-demo-").permissions(Permissions::from_mode(0o700)).tempdir()?;
     let api = PaymentApi::start().await?;
-    let token = auth::generate()?;
+    let token = auth::generate_token()?;
     let proxy = start_proxy(&api, &dir, &token).await?;
     let mut printer = Printer::new(output::stdout_has_color());
     printer.intro(api.address(), proxy.address());

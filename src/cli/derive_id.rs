@@ -9,7 +9,7 @@ use crate::{
     config::Settings,
     idempotency::{
         Caller, IdempotencyKey, Policy, RecordId,
-        scope::{CallerError, CertificateName, VerifiedIdentity, bearer_token},
+        caller::{CallerError, CertificateName, VerifiedIdentity, bearer_token},
     },
     jwt,
 };

@@ -11,10 +11,7 @@ use super::{
     output::{self, Format},
 };
 use crate::{
-    app::{
-        doctor_checks::{CheckStatus, Finding, run_checks},
-        doctor_unknown::{self, UnknownTotals},
-    },
+    app::doctor::{self, CheckStatus, Finding, UnknownTotals, run_checks},
     config::{Diagnostic, Settings, Severity},
     http_client::{Limits, RequestError},
 };
@@ -81,7 +78,7 @@ fn check_config(name: &str, warnings: &[Diagnostic]) -> Vec<Finding> {
 
 /// Counts unknown records in a shared store, or else through the running instance. Returns `None` if neither works.
 async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
-    if let Some(finding) = doctor_unknown::check_store(&settings.store).await {
+    if let Some(finding) = doctor::check_store(&settings.store).await {
         return Some(finding);
     }
     let address = admin_client::connect_address(settings.admin.listen.as_deref()?);
@@ -103,7 +100,7 @@ async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
         oldest_age: times("oldest_age_seconds").max().unwrap_or_default(),
         earliest_expiry: times("earliest_expiry_seconds").min().unwrap_or_default(),
     };
-    Some(doctor_unknown::finding(totals, sum("index_complete") > 0.0))
+    Some(doctor::finding(totals, sum("index_complete") > 0.0))
 }
 
 /// Queries `/readyz`. Returns `None` if the admin API is disabled.

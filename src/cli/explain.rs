@@ -18,7 +18,7 @@ use crate::{
     config::Settings,
     idempotency::{
         RequestHead,
-        scope::{CertificateName, UpstreamIdentity},
+        caller::{CertificateName, UpstreamIdentity},
     },
 };
 

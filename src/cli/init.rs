@@ -1,13 +1,14 @@
 //! `oncegate init`: generates a starter configuration.
 
+mod starter_config;
+
 use std::{
     fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
 };
 
-use super::{Exit, error::CliError, output};
-use crate::generate::{openapi, starter_config};
+use super::{Exit, error::CliError, openapi::document, output};
 
 /// Generate a starter configuration
 ///
@@ -49,7 +50,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 fn config_from_openapi(file: &Path) -> Result<String, String> {
     let name = file.display().to_string();
     let text = output::read_document(file).map_err(|error| format!("cannot read {name}: {error}"))?;
-    let (operations, notes) = openapi::Document::parse(&name, &text)?.operations()?;
+    let (operations, notes) = document::Document::parse(&name, &text)?.operations()?;
     let (text, warnings) = starter_config::from_operations(&operations, &name);
     for warning in notes.iter().chain(&warnings) {
         output::print_stderr(&format!("warning: {warning}\n"));

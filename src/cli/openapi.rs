@@ -1,13 +1,21 @@
 //! `oncegate openapi`: adds the idempotency header and error responses to an OpenAPI document.
 
+mod augment;
+pub(super) mod document;
+mod humanize;
+mod yaml;
+
 use std::{
     fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
+use self::{
+    augment::Augmented,
+    document::{Document, Server},
+};
 use super::{Exit, config_lookup, error::CliError, output};
-use crate::generate::openapi::{Augmented, Document, Server};
 
 /// Add the idempotency header and errors to an OpenAPI document
 ///

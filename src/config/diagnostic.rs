@@ -1,13 +1,12 @@
 //! Configuration errors, warnings and notes, with rendering for terminals, logs and JSON.
 
 mod redact;
-pub(super) mod source;
 
 use std::{fmt, ops::Range, sync::Arc};
 
 use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
 
-use self::source::Source;
+use self::redact::redact;
 
 /// The severity of a diagnostic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -170,5 +169,173 @@ pub fn to_json(diagnostics: &[Diagnostic]) -> serde_json::Value {
     diagnostics.iter().map(Diagnostic::to_json).collect()
 }
 
+/// A configuration file or command line, with secrets redacted.
+pub(super) struct Source {
+    /// The file name shown in diagnostics.
+    pub(super) name: String,
+    /// The text with secrets masked. Its byte offsets are the same as in the original.
+    redacted: String,
+}
+
+/// A 1-based line and column. Columns count characters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Position {
+    pub(super) line: usize,
+    pub(super) column: usize,
+}
+
+impl Source {
+    pub(super) fn new(name: impl Into<String>, text: &str) -> Self {
+        Self { name: name.into(), redacted: redact(text) }
+    }
+
+    /// Returns the position of a byte offset. An offset inside a character or line ending is rounded down to its start.
+    pub(super) fn position(&self, offset: usize) -> Position {
+        let before = &self.redacted[..floor_boundary(&self.redacted, offset)];
+        let (line, span_in_line) = self.line(&(offset..offset));
+        Position {
+            line: before.bytes().filter(|&byte| byte == b'\n').count() + 1,
+            column: line[..span_in_line.start].chars().count() + 1,
+        }
+    }
+
+    /// Returns the line on which `span` starts, without its line ending, and the span's range within that line.
+    pub(super) fn line(&self, span: &Range<usize>) -> (&str, Range<usize>) {
+        let start = floor_boundary(&self.redacted, span.start);
+        let line_start = self.redacted[..start].rfind('\n').map_or(0, |newline| newline + 1);
+        let line_end = self.redacted[start..].find('\n').map_or(self.redacted.len(), |newline| start + newline);
+        let line = &self.redacted[line_start..line_end];
+        let line = line.strip_suffix('\r').unwrap_or(line);
+        let offset_in_line =
+            |offset: usize| floor_boundary(line, floor_boundary(&self.redacted, offset).saturating_sub(line_start));
+        let start = offset_in_line(span.start);
+        (line, start..offset_in_line(span.end).max(start))
+    }
+
+    /// Returns the redacted text of `span`.
+    pub(super) fn slice(&self, span: &Range<usize>) -> &str {
+        self.redacted.get(span.clone()).unwrap_or_default()
+    }
+}
+
+impl fmt::Debug for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Source({})", self.name)
+    }
+}
+
+/// Returns the last character boundary at or before `offset`.
+fn floor_boundary(text: &str, offset: usize) -> usize {
+    text.floor_char_boundary(offset.min(text.len()))
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn diagnostic(text: &str, span: Option<Range<usize>>) -> Diagnostic {
+        let source = Arc::new(Source::new("a.toml", text));
+        Diagnostic::new(&source, Severity::Warning, span, "bad value", Some("fix it".to_owned()))
+    }
+
+    #[test]
+    fn renders_source_line_caret_and_hint() {
+        let expected = "\
+    warning: bad value
+ --> a.toml:2:5
+  |
+2 | é = *
+  |     ^
+  |
+  = help: fix it";
+        assert_eq!(diagnostic("x = 0\né = 1\nz = 2\n", Some(11..12)).render(false), expected);
+    }
+
+    #[test]
+    fn whole_file_diagnostic_has_no_source_line() {
+        let diagnostic = diagnostic("", None);
+        assert_eq!(diagnostic.render(false), "warning: bad value\n--> a.toml\n = help: fix it");
+        assert_eq!((diagnostic.line, diagnostic.column), (1, 1));
+        assert_eq!(diagnostic.to_string(), "a.toml: bad value (fix it)");
+    }
+
+    #[test]
+    fn color_is_optional() {
+        let diagnostic = diagnostic("x", Some(0..1));
+        assert!(diagnostic.render(true).contains('\u{1b}'));
+        assert!(!diagnostic.render(false).contains('\u{1b}'));
+    }
+
+    #[test]
+    fn json_is_an_array_of_objects() {
+        let mut diagnostic = diagnostic("\nab", Some(2..3));
+        let expected = serde_json::json!([{
+            "file": "a.toml",
+            "line": 2,
+            "column": 2,
+            "severity": "warning",
+            "message": "bad value",
+            "hint": "fix it",
+        }]);
+        assert_eq!(to_json(std::slice::from_ref(&diagnostic)), expected);
+        diagnostic.hint = None;
+        assert_eq!(diagnostic.to_json()["hint"], serde_json::Value::Null);
+        assert_eq!(diagnostic.to_string(), "a.toml:2:2: bad value");
+    }
+
+    #[test]
+    fn diagnostics_are_separated_by_blank_lines() {
+        let one = diagnostic("x", None);
+        let diagnostics = Diagnostics(vec![one.clone(), one]);
+        let rendered = "warning: bad value\n--> a.toml\n = help: fix it\n";
+        assert_eq!(diagnostics.render(false), format!("{rendered}\n{rendered}"));
+        assert_eq!(diagnostics.to_string(), "a.toml: bad value (fix it)\na.toml: bad value (fix it)");
+        assert_eq!(render(&[], false), "");
+    }
+
+    proptest! {
+        #[test]
+        fn renders_any_span_of_any_text(text in any::<String>(), start in 0..80usize, length in 0..80usize) {
+            let diagnostic = diagnostic(&text, Some(start..start + length));
+            for color in [true, false] {
+                prop_assert!(diagnostic.render(color).contains("bad value"));
+            }
+        }
+    }
+
+    #[test]
+    fn positions_are_one_based_and_count_characters() {
+        let source = Source::new("a", "ab\r\né€x\n\tz");
+        let position = |offset| {
+            let Position { line, column } = source.position(offset);
+            (line, column)
+        };
+        assert_eq!([position(0), position(1), position(4)], [(1, 1), (1, 2), (2, 1)]);
+        // After é (two bytes) and € (three bytes).
+        assert_eq!([position(6), position(9), position(10)], [(2, 2), (2, 3), (2, 4)]);
+        // Inside a character, after a tab, and past the end of the text.
+        assert_eq!([position(7), position(12), position(99)], [(2, 2), (3, 2), (3, 3)]);
+    }
+
+    #[test]
+    fn span_is_clipped_to_its_first_line() {
+        let source = Source::new("a", "[log]\r\nignore = [\n  1,\n]\n");
+        assert_eq!(source.line(&(7..13)), ("ignore = [", 0..6));
+        assert_eq!(source.line(&(16..24)), ("ignore = [", 9..10));
+        assert_eq!(source.line(&(5..7)), ("[log]", 5..5));
+        assert_eq!(source.line(&(24..24)), ("*", 1..1));
+        assert_eq!(source.line(&(25..25)), ("", 0..0));
+    }
+
+    proptest! {
+        #[test]
+        fn any_span_has_a_line(text in "[a\r\né€]{0,20}", start in 0..40usize, length in 0..40usize) {
+            let source = Source::new("a", &text);
+            let (line, within) = source.line(&(start..start + length));
+            prop_assert!(line.get(within).is_some());
+            source.position(start);
+        }
+    }
+}

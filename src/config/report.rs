@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    diagnostic::{Diagnostic, Severity, source::Source},
+    diagnostic::{Diagnostic, Severity, Source},
     value::{Located, Span, ValueError},
 };
 

@@ -4,7 +4,6 @@ mod key_sources;
 mod probe;
 mod reference;
 pub(super) mod route_rules;
-mod scope_rules;
 mod store_section;
 mod warnings;
 
@@ -13,13 +12,13 @@ use std::{collections::HashSet, path::Path, sync::Arc};
 use http::HeaderName;
 
 use super::{
+    LoadedConfig, Settings,
     diagnostic::Diagnostics,
     file::{self, ConfigFile},
     interpolate::Env,
     jwt_section,
     report::Report,
     route_section::Rules,
-    settings::{LoadedConfig, Settings},
     types::WhenInFlight,
     value::{List, Located},
 };
@@ -273,7 +272,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
             max_length: rules.key.max_length.value.as_usize(),
             pattern: rules.key.pattern.value.clone(),
         },
-        scope: scope_rules::resolve(rules, &key_sources, distinct_values(&rules.scope), report),
+        scope: route_rules::resolve_scope(rules, &key_sources, distinct_values(&rules.scope), report),
         fingerprint: FingerprintRules {
             body: rules.fingerprint.body.value,
             ignore: distinct_values(&rules.fingerprint.ignore),

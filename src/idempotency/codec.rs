@@ -23,23 +23,21 @@
 //! encoding.
 //!
 //! This module implements version 1. Versions 2 and 3 differ only in that the response is encrypted or compressed,
-//! which `store::encoding` handles. Versions 4 to 6 are versions 1 to 3 with request details. Each store tracks the
-//! time of the last write separately.
-
-pub(crate) mod details;
+//! which `store::encrypt` and `store::compress` handle. Versions 4 to 6 are versions 1 to 3 with request details. Each
+//! store tracks the time of the last write separately.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes};
-use http::{HeaderName, HeaderValue, StatusCode};
+use http::{HeaderName, HeaderValue, Method, StatusCode};
 
 use super::{
+    caller::{CallerTag, RecordId},
+    details::{MAX_REFERENCES, Reference, References, RequestDetails},
     fingerprint::Fingerprint,
     keyring::KeyId,
-    record::{ClaimToken, Record, RouteName, State, UnknownReason, WallMillis},
+    record::{ClaimToken, Record, RecordSummary, RouteName, State, StateKind, UnknownReason, WallMillis},
     response::{HeaderList, NotStored, StoredBody, StoredResponse},
-    scope::{CallerTag, RecordId},
-    summary::{RecordSummary, StateKind},
     swap::{Header, Phase},
 };
 
@@ -150,7 +148,7 @@ pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
     out.extend_from_slice(&record.started_at.0.to_be_bytes());
     put_bytes(&mut out, record.route.0.as_bytes());
     if let Some(details) = &record.details {
-        details::put(&mut out, details);
+        put_details(&mut out, details);
     }
     match &record.state {
         State::Claimed => {}
@@ -276,7 +274,7 @@ fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, R
     let route = reader.bytes()?;
     let route = std::str::from_utf8(&route).map_err(|_| DecodeError::Corrupt("route name is not UTF-8"))?;
     let route = RouteName::from(route);
-    let details = if has_details(bytes) { Some(Arc::new(details::read(&mut reader)?)) } else { None };
+    let details = if has_details(bytes) { Some(Arc::new(read_details(&mut reader)?)) } else { None };
     let kind = match phase {
         Phase::Completed => StateKind::Completed,
         Phase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
@@ -492,6 +490,70 @@ impl Reader {
         }
         Ok(headers)
     }
+}
+
+const INVALID: DecodeError = DecodeError::Corrupt("invalid request details");
+
+const PLAIN: u8 = 0;
+const ENCRYPTED: u8 = 1;
+
+/// ```text
+/// method │ request ID │ trace ID │ 0 (plain) or 1 (encrypted) │ references
+/// ```
+///
+/// Each part except the flag has a length prefix, and is empty if the value is absent. Plain references are a sequence
+/// of sources and values, each with a length prefix.
+fn put_details(out: &mut Vec<u8>, details: &RequestDetails) {
+    put_bytes(out, details.method.as_ref().map_or("", Method::as_str).as_bytes());
+    put_bytes(out, details.request_id.as_deref().unwrap_or_default().as_bytes());
+    put_bytes(out, details.trace_id.as_slice().as_flattened());
+    match &details.references {
+        References::Plain(references) => {
+            out.push(PLAIN);
+            put_bytes(out, &encode_references(references));
+        }
+        References::Encrypted(bytes) => {
+            out.push(ENCRYPTED);
+            put_bytes(out, bytes);
+        }
+    }
+}
+
+fn read_details(reader: &mut Reader) -> Result<RequestDetails, DecodeError> {
+    let mut optional = || reader.bytes().map(|bytes| (!bytes.is_empty()).then_some(bytes));
+    let method = optional()?.map(|bytes| Method::from_bytes(&bytes).map_err(|_| INVALID)).transpose()?;
+    let request_id = optional()?.map(|bytes| text(&bytes)).transpose()?;
+    let trace_id = optional()?.map(|bytes| <[u8; 16]>::try_from(&bytes[..]).map_err(|_| INVALID)).transpose()?;
+    let references = match reader.byte()? {
+        PLAIN => References::Plain(decode_references(reader.bytes()?)?),
+        ENCRYPTED => References::Encrypted(reader.bytes()?.to_vec()),
+        _ => return Err(INVALID),
+    };
+    Ok(RequestDetails { method, request_id, trace_id, references })
+}
+
+pub(crate) fn encode_references(references: &[Reference]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for Reference { source, value } in references {
+        put_bytes(&mut out, source.as_bytes());
+        put_bytes(&mut out, value.as_bytes());
+    }
+    out
+}
+
+pub(crate) fn decode_references(bytes: Bytes) -> Result<Vec<Reference>, DecodeError> {
+    let (mut reader, mut references) = (Reader { rest: bytes }, Vec::new());
+    while !reader.rest.is_empty() {
+        if references.len() == MAX_REFERENCES {
+            return Err(INVALID);
+        }
+        references.push(Reference { source: text(&reader.bytes()?)?, value: text(&reader.bytes()?)? });
+    }
+    Ok(references)
+}
+
+fn text(bytes: &[u8]) -> Result<String, DecodeError> {
+    String::from_utf8(bytes.to_vec()).map_err(|_| INVALID)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use std::time::Duration;
 use http::{HeaderMap, Method, StatusCode, header};
 
 use super::{
+    caller::{CallerTag, is_caller_header},
     claim::Settlement,
     extract::ExtractError,
     fingerprint::{Fingerprint, RequestHead, is_method_override},
@@ -19,7 +20,6 @@ use super::{
     record::{State, StoredRecord, UnknownReason, WallMillis},
     rejection::{InvalidRequest, Overload, Rejection},
     response::{StoredBody, StoredResponse},
-    scope::{CallerTag, is_caller_header},
     swap::Expect,
 };
 

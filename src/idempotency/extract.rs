@@ -3,19 +3,15 @@
 //! A value is reported as absent only if the message was parsed and does not contain it. `Content-Type` alone does not
 //! decide how a body is parsed, because many applications ignore that header.
 
-mod form;
-mod json;
-mod message;
+use std::{convert::Infallible, fmt, str::FromStr};
 
-use std::{fmt, str::FromStr};
+use bytes::Bytes;
+use futures_util::{FutureExt as _, stream};
+use http::{HeaderMap, HeaderName, header};
+use serde::de::{Deserializer as _, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
 
-use http::HeaderName;
-
-pub use self::{
-    json::JsonPointer,
-    message::{ExtractError, Message},
-};
-use super::header_value::trim_ows;
+use super::request::{RequestHead, has_content_encoding, split_unquoted, trim_ows, unquote};
 
 /// The location of a value in a message. `FromStr` and `Display` use the configuration syntax.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -37,12 +33,12 @@ impl FieldSource {
     /// Fails if the value is repeated or is not text, or if it is in the body and the body cannot be parsed.
     pub fn extract(&self, message: &Message<'_>) -> Result<Option<String>, ExtractError> {
         match self {
-            Self::Header(name) => message::at_most_one(message.headers.get_all(name).iter())?
-                .map(|value| message::text(trim_ows(value.as_bytes())))
+            Self::Header(name) => at_most_one(message.headers.get_all(name).iter())?
+                .map(|value| text(trim_ows(value.as_bytes())))
                 .transpose(),
-            Self::Query(name) => form::url_encoded(message.query.as_bytes(), name),
-            Self::Json(pointer) => message.read_body(|body| json::find(body, pointer)),
-            Self::Form(name) => message.read_body(|body| form::find(body, name)),
+            Self::Query(name) => url_encoded(message.query.as_bytes(), name),
+            Self::Json(pointer) => message.read_body(|body| find_in_json(body, pointer)),
+            Self::Form(name) => message.read_body(|body| find_in_form(body, name)),
         }
     }
 
@@ -100,5 +96,416 @@ impl fmt::Display for FieldSource {
     }
 }
 
+/// The parts of a request or response that can contain a value.
+#[derive(Clone, Copy)]
+pub struct Message<'a> {
+    /// The headers.
+    pub headers: &'a HeaderMap,
+    /// The query as sent, without the `?`. Empty for a response.
+    pub query: &'a str,
+    /// The complete body, without transfer coding.
+    pub body: &'a [u8],
+}
+
+/// The reason a value cannot be read. The messages never include data from the HTTP message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum ExtractError {
+    /// The value, or a JSON member that contains it, appears more than once.
+    #[error("it appears more than once")]
+    Ambiguous,
+    /// The value is not valid UTF-8, or is a JSON value other than a string, an integer or `null`.
+    #[error("it is not a UTF-8 string or an integer")]
+    NotText,
+    /// The body or its `Content-Type` has a syntax error.
+    #[error("the body or its Content-Type is malformed")]
+    Malformed,
+    /// The body has a content coding or an unsupported charset.
+    #[error("the body is compressed or uses an unsupported charset")]
+    Encoded,
+    /// Neither the `Content-Type` nor the content matches the source, as with a form for a `json:` source.
+    #[error("the body has a different format")]
+    OtherFormat,
+}
+
+impl<'a> Message<'a> {
+    /// Returns the view of a request.
+    #[must_use]
+    pub fn request(head: &RequestHead<'a>, body: &'a [u8]) -> Self {
+        Self { headers: head.headers, query: head.target.split_once('?').map_or("", |(_, query)| query), body }
+    }
+
+    /// Calls `find` with the body, unless the body is empty or cannot be parsed in any format.
+    fn read_body(
+        &self,
+        find: impl FnOnce(&Body<'_>) -> Result<Option<String>, ExtractError>,
+    ) -> Result<Option<String>, ExtractError> {
+        if self.body.is_empty() {
+            return Ok(None);
+        }
+        if has_content_encoding(self.headers) {
+            return Err(ExtractError::Encoded);
+        }
+        let content_type =
+            at_most_one(self.headers.get_all(header::CONTENT_TYPE).iter()).map_err(|_| ExtractError::Malformed)?;
+        let content_type = content_type.map(|value| value.as_bytes()).unwrap_or_default();
+        let pieces = split_unquoted(content_type, b';').ok_or(ExtractError::Malformed)?;
+        let (media_type, parameters) = pieces.split_first().ok_or(ExtractError::Malformed)?;
+        let content = self.body.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(self.body);
+        let body = Body { content, media_type: media_type.to_ascii_lowercase(), parameters };
+        let value = find(&body)?;
+        // In a charset such as UTF-16 or EBCDIC, the name may be present with a different encoding.
+        if value.is_none() && body.parameter("charset")?.is_some_and(|charset| !extends_ascii(&charset)) {
+            return Err(ExtractError::Encoded);
+        }
+        Ok(value)
+    }
+}
+
+/// An uncompressed body and its `Content-Type`.
+struct Body<'a> {
+    /// The body without a UTF-8 byte order mark.
+    content: &'a [u8],
+    /// In lowercase. Empty if the header is absent.
+    media_type: Vec<u8>,
+    parameters: &'a [&'a [u8]],
+}
+
+impl Body<'_> {
+    /// Returns the unquoted value of a `Content-Type` parameter.
+    fn parameter(&self, name: &str) -> Result<Option<String>, ExtractError> {
+        let values = self.parameters.iter().filter_map(|parameter| {
+            let mut halves = parameter.splitn(2, |&byte| byte == b'=').map(trim_ows);
+            let (found, value) = (halves.next()?, halves.next()?);
+            found.eq_ignore_ascii_case(name.as_bytes()).then_some(value)
+        });
+        let Some(value) = at_most_one(values).map_err(|_| ExtractError::Malformed)? else { return Ok(None) };
+        unquote(value).and_then(|value| String::from_utf8(value).ok()).map(Some).ok_or(ExtractError::Malformed)
+    }
+
+    /// Returns whether a lenient parser could read the content as a JSON object or array. Such parsers accept comments,
+    /// and detect UTF-16 and UTF-32.
+    fn resembles_json(&self) -> bool {
+        let is_padding = |byte: u8| byte.is_ascii_whitespace() || matches!(byte, 0x00 | 0xFE | 0xFF);
+        matches!(self.content.iter().find(|&&byte| !is_padding(byte)), Some(b'{' | b'[' | b'/'))
+    }
+}
+
+/// Returns whether `charset` is known to encode ASCII characters as ASCII does.
+fn extends_ascii(charset: &str) -> bool {
+    const PREFIXES: [&str; 11] =
+        ["utf-8", "utf8", "us-ascii", "ascii", "iso-8859-", "latin", "windows-", "shift_jis", "euc-", "gb", "big5"];
+    let charset = charset.to_ascii_lowercase();
+    PREFIXES.iter().any(|&prefix| charset.starts_with(prefix))
+}
+
+/// Returns the only item. Several items are ambiguous, because applications may use the first, the last or all of them.
+fn at_most_one<T>(mut items: impl Iterator<Item = T>) -> Result<Option<T>, ExtractError> {
+    let Some(first) = items.next() else { return Ok(None) };
+    if items.next().is_some() { Err(ExtractError::Ambiguous) } else { Ok(Some(first)) }
+}
+
+fn text(bytes: &[u8]) -> Result<String, ExtractError> {
+    String::from_utf8(bytes.to_vec()).map_err(|_| ExtractError::NotText)
+}
+
+/// Returns the field `name` of a form body.
+fn find_in_form(body: &Body<'_>, name: &str) -> Result<Option<String>, ExtractError> {
+    if body.media_type == b"application/x-www-form-urlencoded" {
+        return url_encoded(body.content, name);
+    }
+    if body.media_type.starts_with(b"multipart/") {
+        let boundary = body.parameter("boundary")?.filter(|boundary| (1..=MAX_BOUNDARY).contains(&boundary.len()));
+        return multipart(body.content, &boundary.ok_or(ExtractError::Malformed)?, name);
+    }
+    // This may be a form with the wrong `Content-Type`. A URL inside another format must not be mistaken for one.
+    if body.resembles_json() || !body.content.iter().all(|&byte| byte.is_ascii_graphic() && byte != b'<') {
+        return Err(ExtractError::OtherFormat);
+    }
+    url_encoded(body.content, name)?.map(Some).ok_or(ExtractError::OtherFormat)
+}
+
+/// The longest multipart boundary, in bytes. RFC 2046 allows 70, but some clients send more.
+const MAX_BOUNDARY: usize = 256;
+
+/// Returns the field `name` of URL-encoded `input`.
+fn url_encoded(input: &[u8], name: &str) -> Result<Option<String>, ExtractError> {
+    match at_most_one(form_urlencoded::parse(input).filter(|(found, _)| found == name))? {
+        // The decoder replaces invalid UTF-8, which would make different values equal.
+        Some((_, value)) if value.contains(char::REPLACEMENT_CHARACTER) => Err(ExtractError::NotText),
+        Some((_, value)) => Ok(Some(value.into_owned())),
+        None => Ok(None),
+    }
+}
+
+fn multipart(content: &[u8], boundary: &str, name: &str) -> Result<Option<String>, ExtractError> {
+    // multer copies its input. Small chunks avoid a second copy of the whole body.
+    let chunks = content.chunks(64 << 10).map(Bytes::copy_from_slice).map(Ok::<Bytes, Infallible>);
+    let mut parser = multer::Multipart::new(stream::iter(chunks), boundary);
+    let (mut value, mut parts) = (None, 0_usize);
+    while let Some(field) = ready(parser.next_field())? {
+        parts += 1;
+        // Another parser may find a name where multer does not, for example in `name*=`.
+        if field.name().ok_or(ExtractError::Malformed)? == name && value.replace(ready(field.bytes())?).is_some() {
+            return Err(ExtractError::Ambiguous);
+        }
+    }
+    // Lenient parsers also find parts after a bare line feed and after the closing delimiter.
+    let delimiters = memchr::memmem::find_iter(content, format!("\n--{boundary}").as_bytes()).count()
+        + usize::from(content.starts_with(format!("--{boundary}").as_bytes()));
+    if delimiters != parts + 1 {
+        return Err(ExtractError::Malformed);
+    }
+    value.map(|value| text(&value)).transpose()
+}
+
+/// Returns the result of a parser step. The whole body is in memory, so no step has to wait.
+fn ready<T>(step: impl Future<Output = multer::Result<T>>) -> Result<T, ExtractError> {
+    step.now_or_never().and_then(Result::ok).ok_or(ExtractError::Malformed)
+}
+
+/// A JSON Pointer (RFC 6901).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct JsonPointer {
+    text: String,
+    segments: Vec<String>,
+}
+
+impl JsonPointer {
+    /// Parses `text`. The empty pointer selects the whole document.
+    ///
+    /// # Errors
+    /// Fails if `text` does not start with `/` or has an invalid `~` escape.
+    pub fn parse(text: &str) -> Result<Self, ParseSourceError> {
+        let mut segments = text.split('/').map(|name| name.replace("~1", "/").replace("~0", "~"));
+        let has_valid_escapes = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
+        let is_valid = has_valid_escapes && segments.next().is_some_and(|first| first.is_empty());
+        is_valid.then(|| Self { text: text.to_owned(), segments: segments.collect() }).ok_or(ParseSourceError::Pointer)
+    }
+
+    /// Returns the pointer as configured.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
+    /// Returns the value that the pointer selects in `value`.
+    pub(crate) fn select<'a>(&self, mut value: &'a RawValue) -> Result<Option<&'a RawValue>, ExtractError> {
+        for segment in &self.segments {
+            if !value.get().starts_with(['{', '[']) {
+                return Ok(None);
+            }
+            let mut parser = serde_json::Deserializer::from_str(value.get());
+            let child = parser.deserialize_any(Child(segment)).map_err(|_| ExtractError::Malformed)??;
+            let Some(child) = child else { return Ok(None) };
+            value = child;
+        }
+        Ok(Some(value))
+    }
+
+    /// Returns the string or integer that the pointer selects in `document`. `null` counts as absent.
+    pub(crate) fn text(&self, document: &RawValue) -> Result<Option<String>, ExtractError> {
+        let Some(value) = self.select(document)?.map(RawValue::get) else { return Ok(None) };
+        if value.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit()) {
+            return Ok(Some(value.to_owned()));
+        }
+        serde_json::from_str::<Option<String>>(value).map_err(|_| ExtractError::NotText)
+    }
+
+    /// Returns whether the pointer selects the string `expected`, or a number or boolean that is written that way.
+    pub(super) fn has_text(&self, document: &RawValue, expected: &str) -> bool {
+        let Ok(Some(value)) = self.select(document) else { return false };
+        let is_literal = || value.get() == expected && !expected.starts_with(['{', '[', 'n']);
+        serde_json::from_str::<String>(value.get()).map_or_else(|_| is_literal(), |text| text == expected)
+    }
+}
+
+/// Returns the string or integer at `pointer`.
+///
+/// `serde_json::Value` is unsuitable, because it rounds large integers and hides duplicate members.
+fn find_in_json(body: &Body<'_>, pointer: &JsonPointer) -> Result<Option<String>, ExtractError> {
+    let Ok(document) = serde_json::from_slice::<&RawValue>(body.content) else {
+        let is_json = body.media_type.ends_with(b"json") || body.resembles_json();
+        return Err(if is_json { ExtractError::Malformed } else { ExtractError::OtherFormat });
+    };
+    pointer.text(document)
+}
+
+/// Selects the member or element that one pointer segment names.
+struct Child<'a>(&'a str);
+
+impl<'de> Visitor<'de> for Child<'_> {
+    type Value = Result<Option<&'de RawValue>, ExtractError>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object or array")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
+        let (mut found, mut is_repeated) = (None, false);
+        while let Some((name, value)) = members.next_entry::<String, &'de RawValue>()? {
+            if name == self.0 {
+                is_repeated |= found.replace(value).is_some();
+            }
+        }
+        Ok(if is_repeated { Err(ExtractError::Ambiguous) } else { Ok(found) })
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
+        // An index has no sign or leading zeros (RFC 6901 §4).
+        let wanted = self.0.parse::<usize>().ok().filter(|index| index.to_string() == self.0);
+        let (mut found, mut index) = (None, 0);
+        while let Some(value) = elements.next_element::<&'de RawValue>()? {
+            if wanted == Some(index) {
+                found = Some(value);
+            }
+            index += 1;
+        }
+        Ok(Ok(found))
+    }
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use http::{HeaderMap, header};
+    use proptest::prelude::*;
+
+    use super::{ExtractError::*, *};
+
+    const JSON: &str = "application/json";
+    const FORM: &str = "application/x-www-form-urlencoded";
+    const MULTIPART: &str = "multipart/form-data; boundary=\"*b=\"";
+
+    type Extracted = Result<Option<String>, ExtractError>;
+
+    fn extract(source: &str, content_type: &str, body: impl AsRef<[u8]>) -> Extracted {
+        let mut headers = HeaderMap::new();
+        if !content_type.is_empty() {
+            headers.insert(header::CONTENT_TYPE, content_type.parse().unwrap());
+        }
+        source.parse::<FieldSource>().unwrap().extract(&Message { headers: &headers, query: "", body: body.as_ref() })
+    }
+
+    fn found(value: &str) -> Extracted {
+        Ok(Some(value.to_owned()))
+    }
+
+    fn part(parameters: &str, value: &str) -> String {
+        format!("--*b=\r\nContent-Disposition: form-data; {parameters}\r\n\r\n{value}\r\n")
+    }
+
+    #[test]
+    fn sources_round_trip_and_invalid_ones_are_refused() {
+        for text in ["header:x-id", "json:/a~1b/0", "json:/", "form:order[id]", "query:a:b"] {
+            assert_eq!(text.parse::<FieldSource>().unwrap().to_string(), text);
+        }
+        for text in ["", "id", "cookie:a", "header:", "header:a b", "json:", "json:id", "json:/~2", "form:", "query: a"]
+        {
+            assert!(text.parse::<FieldSource>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn json_strings_and_integers_are_exact() {
+        for (value, expected) in [
+            (r#"" \"k\u00e9\" ""#, found(" \"ké\" ")),
+            ("9007199254740993", found("9007199254740993")),
+            ("-1234567890123456789012345678901234567890123", found("-1234567890123456789012345678901234567890123")),
+            ("null", Ok(None)),
+            ("1.0", Err(NotText)),
+            ("1e3", Err(NotText)),
+            ("true", Err(NotText)),
+            ("[1]", Err(NotText)),
+            ("{}", Err(NotText)),
+            (r#""\ud800""#, Err(NotText)),
+            ("01", Err(Malformed)),
+        ] {
+            assert_eq!(extract("json:/k", JSON, format!(" {{ \"k\" : {value} }}\n")), expected, "{value}");
+        }
+    }
+
+    #[test]
+    fn json_pointer_selects_exactly_one_value() {
+        for (source, body, expected) in [
+            ("json:/a/1/k", r#"{"a":[{"k":1},{"k":2}],"k":3}"#, found("2")),
+            ("json:/a~1b/~01", r#"{"a/b":{"~1":1}}"#, found("1")),
+            ("json:/01", "[1,2]", Ok(None)),
+            ("json:/a/k", r#"{"a":"k"}"#, Ok(None)),
+            ("json:/k", r#"{"x":1,"x":1e999,"\u006b":1}"#, found("1")),
+            ("json:/k", r#"{"k":1,"\u006b":1}"#, Err(Ambiguous)),
+            ("json:/k", r#"{"k":null,"k":1}"#, Err(Ambiguous)),
+            ("json:/a/k", r#"{"a":{},"a":{"k":1}}"#, Err(Ambiguous)),
+            ("json:/k", r#"{}{"k":1}"#, Err(Malformed)),
+            ("json:/k", "", Ok(None)),
+        ] {
+            assert_eq!(extract(source, JSON, body), expected, "{body}");
+        }
+    }
+
+    #[test]
+    fn deep_nesting_does_not_overflow_the_stack() {
+        let body = format!("{{\"x\":{}{},\"k\":1}}", "[".repeat(100_000), "]".repeat(100_000));
+        assert_eq!(extract("json:/k", JSON, body), found("1"));
+    }
+
+    #[test]
+    fn content_type_does_not_hide_json() {
+        let utf16: Vec<u8> = "\u{feff}{\"k\":1}".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for content_type in [JSON, FORM, MULTIPART, "text/plain", ""] {
+            assert_eq!(extract("json:/k", content_type, "\u{feff}{\"k\":1}"), found("1"));
+            assert_eq!(extract("json:/k", content_type, "/**/{\"k\":1}"), Err(Malformed));
+            assert_eq!(extract("json:/k", content_type, &utf16), Err(Malformed));
+        }
+        assert_eq!(extract("json:/k", "application/json; charset=utf-7", r#"{"+AGs-":1}"#), Err(Encoded));
+    }
+
+    #[test]
+    fn forms_and_queries_are_decoded() {
+        for (text, expected) in [
+            ("a=1&%6B=x+%2B%C3%A9&a=2", found("x +é")),
+            ("k", found("")),
+            ("kk=1&a=k", Ok(None)),
+            ("k=1&%6b=1", Err(Ambiguous)),
+            ("k=%FF", Err(NotText)),
+        ] {
+            assert_eq!(extract("form:k", FORM, text), expected, "{text}");
+            let message = Message { headers: &HeaderMap::new(), query: text, body: b"" };
+            assert_eq!(FieldSource::Query("k".to_owned()).extract(&message), expected, "{text}");
+        }
+        assert_eq!(extract("form:k", "text/plain", "k=1"), found("1"));
+        assert_eq!(extract("form:k", JSON, r#"{"url":"/?a=1&k=2&"}"#), Err(OtherFormat));
+    }
+
+    #[test]
+    fn multipart_fields_cannot_be_hidden_or_repeated() {
+        let (key, file) = (part("name=\"k\"", "1"), part("name=f; filename=\"k\"", &"x".repeat(100_000)));
+        let cases = [
+            (format!("{file}{key}--*b=--\r\n"), found("1")),
+            (format!("preamble\r\n{key}{file}--*b=--"), found("1")),
+            (format!("{file}--*b=--\r\n"), Ok(None)),
+            (format!("{key}{key}--*b=--\r\n"), Err(Ambiguous)),
+            (key.clone(), Err(Malformed)),
+            (format!("{}\n{key}--*b=--", file.trim_end()), Err(Malformed)),
+            (format!("{file}--*b=--\r\n{key}--*b=--"), Err(Malformed)),
+            (format!("{}--*b=--", part("name*=utf-8''k", "1")), Err(Malformed)),
+        ];
+        for (index, (body, expected)) in cases.into_iter().enumerate() {
+            assert_eq!(extract("form:k", MULTIPART, body), expected, "case {index}");
+        }
+        assert_eq!(extract("form:k", &format!("{MULTIPART}; Boundary=c"), format!("{key}--*b=--")), Err(Malformed));
+    }
+
+    proptest! {
+        #[test]
+        fn damaged_bodies_do_not_panic(edits in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4)) {
+            let multipart = format!("{}--*b=--", part("name=\"k\"", "1"));
+            for (source, body) in [("form:k", multipart.as_str()), ("json:/k/0", r#"{"k":["\u00e9"]}"#)] {
+                let mut body = body.as_bytes().to_vec();
+                for (index, byte) in &edits {
+                    let at = index.index(body.len());
+                    body[at] = *byte;
+                }
+                let _ = extract(source, MULTIPART, body);
+            }
+        }
+    }
+}

@@ -9,16 +9,16 @@ mod form;
 mod json;
 mod multipart;
 
-use std::{borrow::Cow, fmt};
+use std::fmt;
 
 use http::{HeaderMap, HeaderName, Method, header};
 
 use self::content_type::ContentType;
-pub use super::request_head::RequestHead;
+pub use super::request::RequestHead;
 use super::{
     digest::Digest,
-    header_value::{has_content_encoding, is_same_name, trim_ows},
     policy::{BodyFormat, FingerprintRules},
+    request::{has_content_encoding, is_same_name, normalize_authority, trim_ows},
 };
 
 /// A SHA-256 hash of the parts of a request that must be the same in every retry.
@@ -93,19 +93,6 @@ pub fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> +
         .filter(|(name, _)| is_method_override(name.as_str()))
         .flat_map(|(_, value)| value.as_bytes().split(|&byte| byte == b','))
         .filter_map(|member| Method::from_bytes(&member.trim_ascii().to_ascii_uppercase()).ok())
-}
-
-/// Lowercases `authority` and removes an empty port or a default HTTP or HTTPS port.
-pub(super) fn normalize_authority(authority: &str) -> Cow<'_, str> {
-    let authority = match authority.rsplit_once(':') {
-        Some((host, "80" | "443" | "")) => host,
-        Some(_) | None => authority,
-    };
-    if authority.bytes().any(|byte| byte.is_ascii_uppercase()) {
-        Cow::Owned(authority.to_ascii_lowercase())
-    } else {
-        Cow::Borrowed(authority)
-    }
 }
 
 fn hash_values(digest: &mut Digest, headers: &HeaderMap, name: &HeaderName) {

@@ -4,8 +4,7 @@ use std::{fmt, time::Duration};
 
 use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
 
-use super::reference::ReferenceSource;
-use super::{extract::FieldSource, probe::ProbePlan, release_rule::ReleaseRule};
+use super::{extract::FieldSource, probe::ProbePlan, reference::ReferenceSource, release_rule::ReleaseRule};
 pub use super::{
     key::{KeyPattern, KeyRules, KeySource},
     status::{StatusClass, StatusClasses, StatusConflict, StatusPattern},
@@ -341,4 +340,15 @@ impl fmt::Display for AuthorizeRequest {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use http::HeaderName;
+
+    use super::{HeaderNameOrd, ScopeSource};
+
+    #[test]
+    fn scope_source_displays_in_config_syntax() {
+        let header = ScopeSource::Header(HeaderNameOrd(HeaderName::from_static("x-api-key")));
+        assert_eq!(header.to_string(), "header:x-api-key");
+        assert_eq!(ScopeSource::Cookie("Session".into()).to_string(), "cookie:Session");
+    }
+}

@@ -6,7 +6,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use http::StatusCode;
 
-use super::{details::RequestDetails, fingerprint::Fingerprint, response::StoredResponse, scope::CallerTag};
+use super::{caller::CallerTag, details::RequestDetails, fingerprint::Fingerprint, response::StoredResponse};
 
 /// A time on the store's clock, measured from a store-specific starting point. Leases and retention expire by this
 /// clock only.
@@ -236,5 +236,133 @@ impl Record {
     pub fn resolved(&self, token: ClaimToken, response: StoredResponse) -> Self {
         let details = self.details.as_deref().and_then(RequestDetails::after_completion);
         Self { token, details, state: State::Completed(response), ..self.clone() }
+    }
+}
+
+/// The metadata shown when listing records.
+///
+/// A summary can be decoded from a short prefix of a record (`codec::decode_summary`), so listing never loads response
+/// bodies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecordSummary {
+    /// The state as stored. See [`effective_state`](Self::effective_state) to account for lease expiry.
+    pub state: StateKind,
+    /// See [`Record::lease`].
+    pub lease: Duration,
+    /// See [`Record::retention`].
+    pub retention: Duration,
+    /// See [`Record::started_at`].
+    pub started_at: WallMillis,
+    /// See [`Record::route`].
+    pub route: RouteName,
+    /// See [`Record::token`].
+    pub token: ClaimToken,
+    /// See [`Record::caller`].
+    pub caller: CallerTag,
+    /// See [`Record::details`].
+    pub details: Option<Arc<RequestDetails>>,
+    /// Time since the last write or renewal, by the store's clock.
+    pub idle: Duration,
+}
+
+/// A [`State`] without its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum StateKind {
+    /// See [`State::Claimed`].
+    Claimed,
+    /// See [`State::Completed`].
+    Completed,
+    /// See [`State::Unknown`].
+    Unknown(UnknownReason),
+}
+
+impl StateKind {
+    /// Returns the name used in logs, the admin API and the CLI.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        self.into()
+    }
+}
+
+impl From<&State> for StateKind {
+    fn from(state: &State) -> Self {
+        match state {
+            State::Claimed => Self::Claimed,
+            State::Completed(_) => Self::Completed,
+            State::Unknown { reason, .. } => Self::Unknown(*reason),
+        }
+    }
+}
+
+impl RecordSummary {
+    /// Summarizes `record`, which was last written `idle` ago.
+    #[must_use]
+    pub fn new(record: &Record, idle: Duration) -> Self {
+        Self {
+            state: StateKind::from(&record.state),
+            lease: record.lease,
+            retention: record.retention,
+            started_at: record.started_at,
+            route: record.route.clone(),
+            token: record.token,
+            caller: record.caller,
+            details: record.details.clone(),
+            idle,
+        }
+    }
+
+    /// Returns the state, treating a claim with an expired lease as unknown even if it has not been marked so yet.
+    #[must_use]
+    pub fn effective_state(&self) -> StateKind {
+        match self.state {
+            StateKind::Claimed if self.idle > self.lease => StateKind::Unknown(UnknownReason::LeaseExpired),
+            state @ (StateKind::Claimed | StateKind::Completed | StateKind::Unknown(_)) => state,
+        }
+    }
+}
+
+impl From<&StoredRecord> for RecordSummary {
+    fn from(stored: &StoredRecord) -> Self {
+        Self::new(&stored.record, stored.idle)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::idempotency::{
+        StoredBody, StoredResponse,
+        response::NotStored,
+        samples::{claim, policy},
+    };
+
+    fn records() -> Vec<Record> {
+        let claim = claim(1, &policy());
+        let response =
+            StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(NotStored::Resolved) };
+        let unknown = State::Unknown { reason: UnknownReason::ResponseLost, response: None };
+        [State::Claimed, State::Completed(response), unknown].map(|state| claim.record(state)).to_vec()
+    }
+
+    #[test]
+    fn effective_state_agrees_with_record() {
+        for record in records() {
+            for idle in [Duration::ZERO, record.lease, record.lease + Duration::from_nanos(1), record.retention] {
+                let state = RecordSummary::new(&record, idle).effective_state();
+                assert_eq!(
+                    matches!(state, StateKind::Unknown(_)),
+                    record.is_outcome_unknown_after(idle),
+                    "{record:?} {idle:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn stored_state_ignores_lease_expiry() {
+        for record in records() {
+            assert_eq!(RecordSummary::new(&record, record.retention).state, StateKind::from(&record.state));
+        }
     }
 }

@@ -6,7 +6,7 @@ use super::{
     details::{KEPT_PATH, MAX_VALUE_LEN, Reference},
     extract::{FieldSource, Message, ParseSourceError},
     key::IdempotencyKey,
-    request_head::RequestHead,
+    request::RequestHead,
 };
 
 /// An entry of the `reference` setting. `FromStr` and `Display` use the configuration syntax.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::StatusCode;
+use serde::Serialize;
 
 use super::{key::KeyError, record::WallMillis};
 
@@ -117,4 +118,27 @@ impl Rejection {
 #[must_use]
 pub fn retry_after(age: Duration) -> u64 {
     age.as_secs().clamp(1, 30)
+}
+
+#[derive(Serialize)]
+pub(crate) struct SdkError<'a> {
+    #[serde(rename = "type")]
+    category: &'static str,
+    code: &'a str,
+    message: &'a str,
+}
+
+/// Returns `{"type", "code", "message"}`. `code` is the problem type without its prefix.
+///
+/// It repeats the problem in the shape of [Stripe's errors](https://docs.stripe.com/api/errors). stripe-node treats any
+/// JSON body without this member as a success, whatever its status.
+pub(crate) fn sdk_error<'a>(status: StatusCode, code: &'a str, message: &'a str) -> SdkError<'a> {
+    let category = match code {
+        "key-missing" | "key-invalid" | "key-reused" | "in-progress" | "caller-changed" => "idempotency_error",
+        // These can have status 409, but are not caused by the request.
+        "outcome-unknown" | "answer-not-kept" => "api_error",
+        _ if status.is_server_error() => "api_error",
+        _ => "invalid_request_error",
+    };
+    SdkError { category, code, message }
 }

@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 use super::{
     Policy, RequestHead,
     extract::{FieldSource, Message},
-    fingerprint::normalize_authority,
+    request::normalize_authority,
 };
 
 /// One entry of `outcome.release_if`, written as `header:NAME=VALUE` or `json:/POINTER=VALUE`.

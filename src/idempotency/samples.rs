@@ -6,13 +6,13 @@ use http::{HeaderName, Method, StatusCode, header};
 
 use super::{
     Fingerprint,
+    caller::{CallerTag, RecordId},
     claim::{Claim, ClaimRequest},
     policy::{
         BodyFormat, FingerprintRules, HeaderNameOrd, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown, Policy,
         ReplayRules, ScopeRules, ScopeSource, StatusClasses,
     },
     record::{ClaimToken, Record, RouteName, State, WallMillis},
-    scope::{CallerTag, RecordId},
 };
 
 /// Returns a policy close to the configuration defaults.

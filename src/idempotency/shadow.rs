@@ -1,15 +1,16 @@
-//! Decisions and statistics for shadow mode.
+//! Decisions and statistics for shadow mode, including the busiest paths that match no route.
 //!
 //! A shadow route forwards every request and records the decision that enforce mode would have made. `proxy::shadow`
 //! observes the requests, and the admin API and `oncegate report` show the totals.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use http::{HeaderMap, StatusCode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::{
+    caller::{Caller, RecordId},
     claim::ClaimRequest,
     decide::Decision,
     digest::Digest,
@@ -19,7 +20,6 @@ use super::{
     record::RouteName,
     rejection::Rejection,
     response::{NotStored, StoredBody, StoredResponse},
-    scope::{Caller, RecordId},
 };
 
 /// The decision that enforce mode would have made for a request.
@@ -230,5 +230,148 @@ pub fn claim_request(request: ClaimRequest, policy: &Policy, max_execution: std:
     }
 }
 
+const MAX_COUNTED: usize = 1000;
+const MAX_LISTED: usize = 20;
+
+/// Request counts by method and path, such as `POST /payments`.
+///
+/// This is the Misra-Gries summary. It is exact up to 1,000 different paths. Beyond that, a count can be too low by a
+/// thousandth of all requests.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct UnmatchedPaths(BTreeMap<String, u64>);
+
+impl UnmatchedPaths {
+    /// Counts a request, unless its method is safe (RFC 9110 §9.2.1) and so needs no route. Long values are truncated.
+    pub fn add(&mut self, method: &str, path: &str) {
+        if method.parse::<http::Method>().is_ok_and(|method| method.is_safe()) {
+            return;
+        }
+        let request = format!("{method:.20} {path:.200}");
+        if self.0.len() < MAX_COUNTED || self.0.contains_key(&request) {
+            *self.0.entry(request).or_default() += 1;
+        } else {
+            self.0.retain(|_, count| {
+                *count -= 1;
+                *count > 0
+            });
+        }
+    }
+
+    /// Returns the 20 highest counts.
+    #[must_use]
+    pub fn busiest(&self) -> BTreeMap<String, u64> {
+        let mut all: Vec<_> = self.0.iter().collect();
+        all.sort_by_key(|(_, count)| Reverse(**count));
+        all.into_iter().take(MAX_LISTED).map(|(request, count)| (request.clone(), *count)).collect()
+    }
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use http::{HeaderMap, Method, StatusCode};
+
+    use super::*;
+    use crate::idempotency::{
+        caller::VerifiedIdentity,
+        decide::on_existing,
+        record::{State, StoredRecord, UnknownReason},
+        samples,
+    };
+
+    fn decision_for(state: State, idle_for: std::time::Duration) -> ShadowDecision {
+        let (policy, first, second) =
+            (samples::policy(), samples::claim(1, &samples::policy()), samples::claim(2, &samples::policy()));
+        let current = StoredRecord { record: first.record(state), idle: idle_for };
+        ShadowDecision::from_decision(&on_existing(&policy, second.caller, second.fingerprint, &current))
+    }
+
+    #[test]
+    fn completed_record_would_replay() {
+        let decision = decision_for(State::Completed(status_only(StatusCode::CREATED)), std::time::Duration::ZERO);
+        assert_eq!(decision, ShadowDecision::Replay { first_status: Some(StatusCode::CREATED) });
+        assert_eq!(
+            (decision.label(), decision.reason(), decision.first_outcome().as_str()),
+            ("would_replay", "", "201")
+        );
+    }
+
+    #[test]
+    fn live_claim_would_block_and_unknown_would_reject() {
+        let decision = decision_for(State::Claimed, std::time::Duration::ZERO);
+        assert_eq!((decision.label(), decision.first_outcome().as_str()), ("would_block", "running"));
+        let expired = decision_for(State::Claimed, std::time::Duration::from_secs(3600));
+        let unknown = decision_for(
+            State::Unknown { reason: UnknownReason::ResponseLost, response: None },
+            std::time::Duration::ZERO,
+        );
+        for decision in [expired, unknown] {
+            let labels = (decision.label(), decision.reason(), decision.first_outcome());
+            assert_eq!(labels, ("would_reject", "outcome-unknown", "unknown".to_owned()));
+        }
+    }
+
+    #[test]
+    fn stats_count_decisions_and_duplicates() {
+        let mut stats = ShadowStats::default();
+        assert!(stats.add("would_execute", "", "", Some(201)));
+        assert!(stats.add("would_replay", "", "201", Some(201)));
+        assert!(stats.add("would_replay", "", "201", Some(409)));
+        assert!(stats.add("would_block", "", "running", None));
+        assert!(stats.add("would_reject", "key-reused", "", Some(201)));
+        assert!(!stats.add("something", "", "201", Some(201)));
+        assert_eq!((stats.observed(), stats.total_duplicates()), (5, 3));
+        let pairs: Vec<_> = stats.duplicates.iter().map(|(pair, count)| (pair.as_str(), *count)).collect();
+        assert_eq!(pairs, [("201 -> 201", 1), ("201 -> 409", 1), ("running -> no response", 1)]);
+        let text = serde_json::to_string(&stats).unwrap();
+        assert_eq!(serde_json::from_str::<ShadowStats>(&text).unwrap(), stats);
+    }
+
+    #[test]
+    fn status_pairs_are_bounded() {
+        let mut stats = ShadowStats::default();
+        for status in 100..900 {
+            stats.add("would_replay", "", "201", Some(status));
+        }
+        assert_eq!(stats.duplicates.len(), MAX_STATUS_PAIRS + 1);
+        assert_eq!(stats.total_duplicates(), 800);
+    }
+
+    #[test]
+    fn body_hash_ignores_chunk_boundaries() {
+        let headers = HeaderMap::new();
+        let head = RequestHead { method: &Method::POST, authority: "a", target: "/", headers: &headers };
+        let fingerprint = |rules: &FingerprintRules, chunks: &[&[u8]]| {
+            let mut hasher = BodyHasher::default();
+            chunks.iter().for_each(|chunk| hasher.update(chunk));
+            hasher.fingerprint(rules, &head)
+        };
+        let raw = samples::policy().fingerprint;
+        assert_eq!(fingerprint(&raw, &[b"abc", b"", b"def"]), fingerprint(&raw, &[b"abcdef"]));
+        assert_ne!(fingerprint(&raw, &[b"abc"]), fingerprint(&raw, &[b"abd"]));
+        let none = FingerprintRules { body: BodyFormat::None, ..raw };
+        assert_eq!(fingerprint(&none, &[b"abc"]), fingerprint(&none, &[b"abd"]));
+    }
+
+    #[test]
+    fn shadow_records_have_separate_ids() {
+        let key = IdempotencyKey::parse(b"k", &samples::policy().key).unwrap();
+        let headers = HeaderMap::from_iter([(http::header::AUTHORIZATION, "Bearer a".parse().unwrap())]);
+        let caller = Caller::identify(&samples::policy().scope, &headers, "", &VerifiedIdentity::default()).unwrap();
+        assert_ne!(record_id("oncegate", &caller, &key), RecordId::derive("oncegate", &caller, &key));
+    }
+
+    #[test]
+    fn busy_path_is_found_among_invented_ones_in_bounded_memory() {
+        let mut paths = UnmatchedPaths::default();
+        for number in 0..10_000 {
+            paths.add("POST", &format!("/{number}/{}", "x".repeat(1000)));
+            if number >= 5000 && number % 50 == 0 {
+                paths.add("POST", "/pay");
+            }
+            assert!(paths.0.len() <= MAX_COUNTED);
+        }
+        let busiest = paths.busiest();
+        assert!((90..=100).contains(&busiest["POST /pay"]) && busiest.len() <= MAX_LISTED);
+        assert!(paths.0.keys().all(|request| request.len() <= 205));
+    }
+}

@@ -10,7 +10,7 @@ use serde::{
 use serde_json::Value;
 
 use super::key_set::{ALGORITHMS, KeySet};
-use crate::idempotency::scope::{ClaimValue, VerifiedToken};
+use crate::idempotency::caller::{ClaimValue, VerifiedToken};
 
 /// Allowed clock skew between the issuer and this instance.
 const LEEWAY_SECS: u64 = 30;
@@ -229,7 +229,7 @@ mod tests {
 
     use super::{ClaimRules, TokenError, unverified_claims, verify};
     use crate::{
-        idempotency::scope::ClaimValue,
+        idempotency::caller::ClaimValue,
         jwt::key_set::{KeySet, KeySetError},
     };
 

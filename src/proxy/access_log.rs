@@ -10,7 +10,7 @@ use memchr::memmem;
 use tokio::time::Instant;
 
 use super::{
-    ConfigSnapshot, Proxy, client_address,
+    ConfigSnapshot, Proxy, client,
     context::{InboundHead, is_trusted},
     problem::Problem,
     response::IdempotencyStatus,
@@ -90,7 +90,7 @@ impl AccessLog {
             started: Instant::now(),
             method: request.method().clone(),
             path: config.settings.log_path.then(|| format!("{:.1024}", request.uri().path())),
-            client: client_address::find(peer, request.headers(), |address| is_trusted(&config, address)),
+            client: client::find_address(peer, request.headers(), |address| is_trusted(&config, address)),
             trace: None,
             span: RequestSpan::default(),
             request_id: None,

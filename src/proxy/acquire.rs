@@ -12,10 +12,9 @@ use super::{
     context::RequestContext,
     error::ProxyError,
     inflight::{ClaimKind, Waiter},
-    limits::ExecutionPermit,
+    limits::{self, ExecutionPermit},
     operation::Operation,
     probe::{self, ProbeGuard},
-    store_pressure,
 };
 use crate::{
     idempotency::{
@@ -143,7 +142,7 @@ impl<'a> Acquirer<'a> {
         if proxy.executions.is_full(&route.name, route.policy.max_executions) {
             return Some(Overload::Executions);
         }
-        if store_pressure::refuses_new_keys(&proxy.store, &config.routes, route) {
+        if limits::refuses_new_keys(&proxy.store, &config.routes, route) {
             return Some(Overload::StoreSpace);
         }
         let limit = config.settings.new_keys_per_caller;

@@ -14,7 +14,7 @@ use super::{
     response::{self, IdempotencyStatus, Reply},
 };
 use crate::{
-    idempotency::{NotStored, Policy, header_value::filter_headers, policy::AuthorizeRequest, scope},
+    idempotency::{NotStored, Policy, caller, policy::AuthorizeRequest, request::filter_headers},
     runtime::shutdown::Phase,
     telemetry::metrics::Outcome,
     upstream::{UpstreamBody, headers},
@@ -83,8 +83,8 @@ pub(super) fn with_credentials(
     let mut head = client.clone();
     head.method = endpoint.method.clone();
     let query = client.uri.query().unwrap_or_default();
-    head.uri = scope::with_query_credentials(&policy.scope, endpoint.target.as_str(), query).parse().ok()?;
-    let credentials = scope::credential_headers(policy, &head.headers);
+    head.uri = caller::with_query_credentials(&policy.scope, endpoint.target.as_str(), query).parse().ok()?;
+    let credentials = caller::credential_headers(policy, &head.headers);
     let is_included =
         |name: &HeaderName| *name == header::COOKIE || credentials.contains_key(name) || headers::is_forwarding(name);
     head.headers = filter_headers(&head.headers, is_included);

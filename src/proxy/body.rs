@@ -1,7 +1,6 @@
 //! HTTP body types, and functions that buffer a body within size, time and memory limits.
 
-mod request_buffer;
-mod response_buffer;
+mod buffer;
 
 use std::{
     pin::Pin,
@@ -16,8 +15,8 @@ use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use tokio::time::{Instant, timeout_at};
 
-use self::request_buffer::RequestBuffer;
-pub(super) use self::response_buffer::ResponseBuffer;
+use self::buffer::RequestBuffer;
+pub(super) use self::buffer::ResponseBuffer;
 pub(crate) use crate::runtime::memory_budget::LARGE_REQUEST_BYTES;
 pub(super) use crate::runtime::memory_budget::{MemoryBudget, Reservation};
 use crate::{
@@ -267,4 +266,351 @@ pub(super) fn trailer_names(trailers: &HeaderList) -> Option<HeaderValue> {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::{
+        collections::VecDeque,
+        sync::{
+            Arc,
+            atomic::{AtomicU32, Ordering::Relaxed},
+        },
+    };
+
+    use http::HeaderName;
+
+    use super::*;
+    use crate::{idempotency::NotStored, runtime::memory_budget::SMALL_RESPONSE_BYTES};
+
+    /// A body that yields `frames` and then ends, or stays pending if `stalls` is set.
+    struct ScriptedBody {
+        frames: VecDeque<Result<Frame<Bytes>, &'static str>>,
+        stalls: bool,
+        ends_cleanly: bool,
+    }
+
+    fn script(frames: &[&'static str]) -> ScriptedBody {
+        let frames = frames.iter().map(|text| Ok(Frame::data(Bytes::from_static(text.as_bytes())))).collect();
+        ScriptedBody { frames, stalls: false, ends_cleanly: true }
+    }
+
+    impl http_body::Body for ScriptedBody {
+        type Data = Bytes;
+        type Error = BoxError;
+
+        fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+            match self.frames.pop_front() {
+                Some(frame) => Poll::Ready(Some(frame.map_err(Into::into))),
+                None if self.stalls => Poll::Pending,
+                None => Poll::Ready(None),
+            }
+        }
+
+        fn is_end_stream(&self) -> bool {
+            self.ends_cleanly && !self.stalls && self.frames.is_empty()
+        }
+    }
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    async fn collected(body: ScriptedBody, limit: u64, memory: &MemoryBudget) -> Result<Bytes, Rejection> {
+        buffer_request(&mut CheckedBody::new(body, Version::HTTP_11), limit, SECOND, memory).await
+    }
+
+    #[tokio::test]
+    async fn request_body_is_buffered_up_to_limit() {
+        let memory = MemoryBudget::new(100);
+        assert_eq!(collected(script(&[]), 0, &memory).await.unwrap(), "");
+        assert_eq!(collected(script(&["ab", "", "c"]), 3, &memory).await.unwrap(), "abc");
+        assert_eq!(collected(script(&["ab", "cd"]), 3, &memory).await, Err(Rejection::RequestTooLarge { limit: 3 }));
+    }
+
+    #[tokio::test]
+    async fn truncated_request_body_is_rejected() {
+        let memory = MemoryBudget::new(100);
+        let mut broken = script(&["ab"]);
+        broken.frames.push_back(Err("reset"));
+        assert_eq!(collected(broken, 9, &memory).await, Err(Rejection::RequestInvalid(InvalidRequest::BodyBroken)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_request_body_times_out() {
+        let stalled = ScriptedBody { stalls: true, ..script(&["ab"]) };
+        assert_eq!(collected(stalled, 9, &MemoryBudget::new(100)).await, Err(Rejection::RequestTimeout));
+    }
+
+    /// Uploads `first` bytes at once, and then `count` times `per_second` bytes. Returns the length and the seconds taken.
+    async fn paced_upload(first: usize, per_second: usize, count: usize) -> (Result<usize, Rejection>, u64) {
+        use futures_util::{StreamExt, stream};
+        let frame = |length| Ok::<_, BoxError>(Frame::data(Bytes::from(vec![0; length])));
+        let rest = stream::iter(0..count).then(move |_| async move {
+            tokio::time::sleep(SECOND).await;
+            frame(per_second)
+        });
+        let mut body =
+            CheckedBody::new(StreamBody::new(stream::iter([frame(first)]).chain(rest).boxed()), Version::HTTP_11);
+        let started = Instant::now();
+        let result = buffer_request(&mut body, 32 << 20, 60 * SECOND, &MemoryBudget::new(256 << 20)).await;
+        (result.map(|bytes| bytes.len()), started.elapsed().as_secs())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn upload_times_out_only_below_the_minimum_rate() {
+        assert_eq!(paced_upload(0, 10_000, 80).await, (Ok(800_000), 80));
+        assert_eq!(paced_upload(0, 1024, 1000).await, (Ok(1_024_000), 1000));
+        assert_eq!(paced_upload(0, 500, 1000).await, (Err(Rejection::RequestTimeout), 116));
+        assert_eq!(paced_upload(10 << 20, 1, 1000).await, (Err(Rejection::RequestTimeout), 60));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_bodies_share_half_of_the_budget() {
+        const REFUSED: Result<Bytes, Rejection> = Err(Rejection::Overloaded(Overload::BodyMemory));
+        let memory = MemoryBudget::new(8 << 20);
+        let mib: &'static str = "x".repeat(1 << 20).leak();
+        let body = |count: usize| script(&vec![mib; count]);
+        let stalled = |count| Box::pin(collected(ScriptedBody { stalls: true, ..body(count) }, 32 << 20, &memory));
+        let (mut small, mut large) = (stalled(1), stalled(3));
+        assert_eq!((poll_immediate(&mut small).await, poll_immediate(&mut large).await), (None, None));
+        let running = collected(body(4), 32 << 20, &memory).await.unwrap();
+        assert_eq!((poll_immediate(&mut small).await, poll_immediate(&mut large).await), (None, Some(REFUSED)));
+        assert_eq!(collected(body(2), 32 << 20, &memory).await, REFUSED);
+        assert!(collected(body(1), 32 << 20, &memory).await.is_ok());
+        drop(running);
+        assert!(collected(body(4), 32 << 20, &memory).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn memory_budget_is_enforced_and_released() {
+        let memory = MemoryBudget::new(4);
+        let buffered = collected(script(&["abc"]), 9, &memory).await.unwrap();
+        assert_eq!(collected(script(&["de"]), 9, &memory).await, Err(Rejection::Overloaded(Overload::BodyMemory)));
+        drop(buffered);
+        assert_eq!(collected(script(&["defg"]), 9, &memory).await.unwrap(), "defg");
+        memory.resize(1);
+        assert_eq!(collected(script(&["de"]), 9, &memory).await, Err(Rejection::Overloaded(Overload::BodyMemory)));
+    }
+
+    #[tokio::test]
+    async fn chunks_are_joined_across_blocks() {
+        let chunks =
+            [("a", 16_383), ("b", 1), ("c", 40_000), ("d", 7)].map(|(text, count)| &*text.repeat(count).leak());
+        assert_eq!(collected(script(&chunks), 1 << 20, &MemoryBudget::new(1 << 20)).await.unwrap(), chunks.concat());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn oldest_upload_is_shed_and_its_memory_is_free_at_once() {
+        let memory = MemoryBudget::new(10);
+        let stalled = || Box::pin(collected(ScriptedBody { stalls: true, ..script(&["abcd"]) }, 9, &memory));
+        let (mut older, mut newer) = (stalled(), stalled());
+        assert_eq!((poll_immediate(&mut older).await, poll_immediate(&mut newer).await), (None, None));
+        assert!(memory.reserve().grow(6));
+        assert_eq!(poll_immediate(&mut older).await, Some(Err(Rejection::Overloaded(Overload::BodyMemory))));
+        assert_eq!((poll_immediate(&mut newer).await, memory.usage().0), (None, 4));
+        drop(newer);
+        assert_eq!(memory.usage().0, 0);
+    }
+
+    #[test]
+    fn running_request_counts_the_buffer_of_its_head() {
+        let memory = MemoryBudget::new(64 << 20);
+        let _body = RequestBuffer::new(&memory, 60_000, Instant::now()).finish().unwrap();
+        assert_eq!(memory.usage().0, (32 << 10) + 3 * 60_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_requests_fit_beside_complete_bodies() {
+        let memory = MemoryBudget::new(2 << 20);
+        let mut complete = memory.reserve();
+        assert!(complete.grow(2 << 20));
+        let mut waiting = Box::pin(collected(ScriptedBody { stalls: true, ..script(&["ab"]) }, 9, &memory));
+        assert_eq!(poll_immediate(&mut waiting).await, None);
+        let large = script(&[&*"x".repeat(20_000).leak()]);
+        assert_eq!(collected(large, 1 << 20, &memory).await, Err(Rejection::Overloaded(Overload::BodyMemory)));
+        assert_eq!(collected(script(&["abc"]), 9, &memory).await.unwrap(), "abc");
+        assert_eq!(poll_immediate(&mut waiting).await, None, "the small upload must not be shed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn uploads_are_refused_until_shed_ones_have_closed() {
+        let memory = MemoryBudget::new(4 << 20);
+        let stalled = || Box::pin(collected(ScriptedBody { stalls: true, ..script(&["ab"]) }, 9, &memory));
+        let mut uploads: Vec<_> = (0..500).map(|_| stalled()).collect();
+        let mut refused = 0;
+        for upload in &mut uploads {
+            refused += usize::from(poll_immediate(upload).await.is_some());
+        }
+        assert!((100..200).contains(&refused), "{refused}");
+        assert_eq!(collected(script(&["abc"]), 9, &memory).await.unwrap(), "abc");
+        drop(uploads);
+        assert_eq!(poll_immediate(stalled()).await, None);
+    }
+
+    #[tokio::test]
+    async fn h2_reset_mid_body_is_an_error() {
+        let reset = || ScriptedBody { ends_cleanly: false, ..script(&["ab"]) };
+        let memory = MemoryBudget::new(100);
+        let mut truncated = CheckedBody::new(reset(), Version::HTTP_2);
+        let result = buffer_request(&mut truncated, 9, SECOND, &memory).await;
+        assert_eq!(result, Err(Rejection::RequestInvalid(InvalidRequest::BodyBroken)));
+        let mut chunked = CheckedBody::new(reset(), Version::HTTP_11);
+        assert_eq!(buffer_request(&mut chunked, 9, SECOND, &memory).await.unwrap(), "ab");
+    }
+
+    #[tokio::test]
+    async fn final_chunk_waits_for_h2_end_of_stream() {
+        // Reports the remaining length, as hyper's HTTP/2 bodies do.
+        struct KnownLength(ScriptedBody, u64);
+        impl http_body::Body for KnownLength {
+            type Data = Bytes;
+            type Error = BoxError;
+            fn poll_frame(
+                mut self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+            ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+                let polled = Pin::new(&mut self.0).poll_frame(cx);
+                if let Poll::Ready(Some(Ok(frame))) = &polled {
+                    self.1 -= frame.data_ref().map_or(0, |data| data.len() as u64);
+                }
+                polled
+            }
+            fn is_end_stream(&self) -> bool {
+                self.0.is_end_stream()
+            }
+            fn size_hint(&self) -> SizeHint {
+                SizeHint::with_exact(self.1)
+            }
+        }
+        let mut truncated = CheckedBody::new(
+            KnownLength(ScriptedBody { ends_cleanly: false, ..script(&["ab", "c"]) }, 3),
+            Version::HTTP_2,
+        );
+        assert_eq!(truncated.frame().await.unwrap().unwrap().into_data().unwrap(), "ab");
+        assert!(truncated.frame().await.unwrap().is_err(), "the upstream must not see the third byte");
+        let complete = CheckedBody::new(KnownLength(script(&["ab", "c"]), 3), Version::HTTP_2);
+        assert_eq!(complete.collect().await.unwrap().to_bytes(), "abc");
+    }
+
+    async fn buffer_response<B>(
+        body: B,
+        limit: u64,
+        memory: &MemoryBudget,
+    ) -> (Result<(), NotStored>, ResponseBuffer<B>)
+    where
+        B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin,
+    {
+        let mut buffer = ResponseBuffer::new(body, limit, memory);
+        (buffer.read_to_end(SECOND).await, buffer)
+    }
+
+    async fn describe_buffered(body: ScriptedBody, limit: u64, memory: u64) -> String {
+        let (end, mut buffer) = buffer_response(body, limit, &MemoryBudget::new(memory)).await;
+        let bytes = buffer.take_bytes();
+        match end {
+            Ok(()) => format!("whole {} {}", bytes.escape_ascii(), buffer.trailers.len()),
+            Err(NotStored::TooLarge) => {
+                let rest = buffer.body.collect().await.unwrap().to_bytes();
+                format!("too large {} + {}", bytes.escape_ascii(), rest.escape_ascii())
+            }
+            Err(reason) => reason.label().to_owned(),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn response_is_complete_too_large_or_truncated() {
+        let mut with_trailers = script(&["ab", "c"]);
+        let mut trailers = HeaderMap::new();
+        trailers.append(HeaderName::from_static("x"), HeaderValue::from_static("1"));
+        trailers.append(HeaderName::from_static("x"), HeaderValue::from_static("2"));
+        with_trailers.frames.push_back(Ok(Frame::trailers(trailers)));
+        assert_eq!(describe_buffered(with_trailers, 3, 100).await, "whole abc 2");
+        assert_eq!(describe_buffered(script(&["ab", "cd", "ef"]), 3, 100).await, "too large abcd + ef");
+        assert_eq!(
+            describe_buffered(script(&["ab", "cd", "ef"]), 100, 3).await,
+            "whole abcdef 0",
+            "small responses may exceed the budget"
+        );
+        assert_eq!(describe_buffered(ScriptedBody { stalls: true, ..script(&["ab"]) }, 3, 100).await, "broken");
+        let mut broken = script(&["ab"]);
+        broken.frames.push_back(Err("reset"));
+        assert_eq!(describe_buffered(broken, 3, 100).await, "broken");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_small_responses_may_exceed_budget() {
+        let memory = MemoryBudget::new(100);
+        let mut upload = memory.reserve();
+        assert!(upload.grow(100));
+        let small = buffer_response(script(&["ab", "cd"]), 1 << 20, &memory).await;
+        assert_eq!(small.0, Ok(()));
+        assert!(!memory.reserve().grow(1), "an exceeded budget must reject new bodies");
+        let chunk: &'static str = "x".repeat(SMALL_RESPONSE_BYTES as usize / 2 + 1).leak();
+        let large = buffer_response(script(&[chunk, chunk]), 1 << 20, &memory).await;
+        assert_eq!(large.0, Err(NotStored::TooLarge));
+        drop((small, large, upload));
+        assert!(memory.reserve().grow(100), "all reservations must be released");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn announced_response_length_is_counted_when_it_is_allocated() {
+        struct Announcing(ScriptedBody);
+        impl http_body::Body for Announcing {
+            type Data = Bytes;
+            type Error = BoxError;
+
+            fn poll_frame(
+                mut self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+            ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+                Pin::new(&mut self.0).poll_frame(cx)
+            }
+
+            fn size_hint(&self) -> SizeHint {
+                SizeHint::with_exact(900_000)
+            }
+        }
+        let body = || Announcing(ScriptedBody { stalls: true, ..script(&["ab"]) });
+        let memory = MemoryBudget::new(1 << 20);
+        let mut first = std::pin::pin!(buffer_response(body(), 1 << 20, &memory));
+        assert!(poll_immediate(&mut first).await.is_none());
+        assert_eq!(memory.usage().0, 900_002);
+        assert_eq!(buffer_response(body(), 1 << 20, &memory).await.0, Err(NotStored::TooLarge));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn drain_is_bounded_in_size_and_time() {
+        assert!(drain(script(&["ab"])).await);
+        assert!(!drain(ScriptedBody { stalls: true, ..script(&["ab"]) }).await);
+        let sent = Arc::new(AtomicU32::new(0));
+        let counted = Arc::clone(&sent);
+        let endless = StreamBody::new(futures_util::stream::repeat_with(move || {
+            counted.fetch_add(1, Relaxed);
+            Ok(Frame::data(Bytes::from(vec![0; 64 * 1024])))
+        }));
+        assert!(!drain(endless).await);
+        assert_eq!(sent.load(Relaxed), 5, "draining must stop at the first chunk past 256 KiB");
+    }
+
+    #[test]
+    fn trailer_names_are_deduplicated() {
+        let trailers: HeaderList = [("a", "1"), ("b", "2"), ("a", "3")]
+            .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)))
+            .to_vec();
+        assert_eq!(trailer_names(&trailers).unwrap(), "a, b");
+        assert!(trailer_names(&HeaderList::new()).is_none());
+    }
+
+    #[test]
+    fn expect_header_is_parsed_as_list() {
+        let expects = |lines: &[&'static str]| {
+            let lines = lines.iter().map(|line| (header::EXPECT, HeaderValue::from_static(line)));
+            expects_continue(&lines.fold(HeaderMap::new(), |mut headers, (name, value)| {
+                headers.append(name, value);
+                headers
+            }))
+        };
+        for lines in [&["100-Continue"][..], &["x, 100-continue"], &["100-continue ,x"], &["x", "100-continue"]] {
+            assert!(expects(lines), "{lines:?}");
+        }
+        for lines in [&[][..], &["x"], &["100-continued"], &["x 100-continue"]] {
+            assert!(!expects(lines), "{lines:?}");
+        }
+    }
+}

@@ -5,7 +5,6 @@
 
 mod lease;
 mod persist;
-mod release;
 
 use std::{
     pin::Pin,
@@ -18,7 +17,7 @@ use std::{
 
 use self::{
     lease::{Lease, Renewer},
-    release::release_in_background,
+    persist::release_in_background,
 };
 use super::{
     Proxy,

@@ -3,7 +3,7 @@
 //! `server` implements [`ClientConnection`], so request handling does not depend on sockets.
 
 use std::{
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -12,11 +12,12 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use http::{HeaderMap, HeaderName};
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 
 use super::body::{Body, BoxError};
-use crate::idempotency::scope::CertificateName;
+use crate::idempotency::caller::CertificateName;
 
 /// The connection that a request arrived on.
 pub(crate) trait ClientConnection: Send + Sync {
@@ -87,4 +88,31 @@ impl http_body::Body for AbortOnDisconnect {
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
+}
+
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
+/// Returns the nearest address that is not a trusted proxy, reading `X-Forwarded-For` from right to left. Entries
+/// further left could be forged. If an entry is missing or invalid, returns the proxy that should have added it.
+pub(super) fn find_address(
+    peer: Option<IpAddr>,
+    headers: &HeaderMap,
+    is_trusted: impl Fn(Option<IpAddr>) -> bool,
+) -> Option<IpAddr> {
+    let lines = headers.get_all(X_FORWARDED_FOR);
+    let mut entries = lines.iter().rev().flat_map(|line| line.as_bytes().rsplit(|&byte| byte == b','));
+    let mut client = peer;
+    while is_trusted(client)
+        && let Some(address) = entries.next().and_then(parse)
+    {
+        client = Some(address);
+    }
+    client
+}
+
+/// Some load balancers include the port.
+fn parse(entry: &[u8]) -> Option<IpAddr> {
+    let text = str::from_utf8(entry).ok()?.trim();
+    let address = text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|address| address.ip()));
+    Some(address.ok()?.to_canonical())
 }

@@ -17,7 +17,7 @@ use super::{
     validate::{ProtocolError, ValidatedHead},
 };
 use crate::{
-    idempotency::rejection::Overload,
+    idempotency::{RequestHead, rejection::Overload},
     routes::Route,
     upstream::{
         HeaderFlags,
@@ -178,4 +178,10 @@ fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, head: &Parts
              `trusted_proxies = [{list}]` in [server] (or --trusted-proxies, or ONCEGATE_TRUSTED_PROXIES in the image)"
         );
     });
+}
+
+/// Returns the parts of the request head that are fingerprinted. The path and query are not normalized.
+pub(crate) fn request_head(InboundHead { parts, validated, .. }: &InboundHead) -> RequestHead<'_> {
+    let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
+    RequestHead { method: &parts.method, authority: &validated.authority, target, headers: &parts.headers }
 }

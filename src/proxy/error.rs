@@ -17,8 +17,8 @@ use super::{
 use crate::{
     idempotency::{
         Rejection, UnknownReason, WallMillis,
+        caller::{compared_headers, is_credential_header},
         rejection::{Overload, retry_after},
-        scope::{compared_headers, is_credential_header},
     },
     routes::Route,
     telemetry::{metrics::Outcome, timestamp},

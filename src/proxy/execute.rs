@@ -23,12 +23,11 @@ use super::{
     access_log::{AccessLog, Timings},
     claim::ClaimGuard,
     content_coding,
-    context::InboundHead,
+    context::{InboundHead, request_head},
     error::ProxyError,
-    key_forwarding,
-    operation::{Operation, fingerprint::request_head},
+    key_forwarding, limits,
+    operation::Operation,
     response::{self, IdempotencyStatus, Reply},
-    store_pressure,
 };
 use crate::{
     failpoint::{self, Point},
@@ -120,7 +119,7 @@ impl Execution {
         failpoint::hit(Point::ResponseRead);
 
         let mut settlement = self.settlement(&result);
-        if store_pressure::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement) {
+        if limits::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement) {
             self.proxy.metrics.record_limit_reached(metrics::Limit::StoredResponse);
         }
         let started = Instant::now();

@@ -1,5 +1,11 @@
 //! Asks the upstream who the caller is (`scope = ["forward-auth"]`).
 
+use std::{
+    collections::HashMap,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
 use http::{HeaderValue, StatusCode, header, request::Parts};
 
 use super::{
@@ -9,10 +15,10 @@ use super::{
 use crate::{
     idempotency::{
         Rejection,
+        caller::{self, UpstreamIdentity},
         digest::Digest,
         extract::Message,
         policy::ForwardAuth,
-        scope::{self, UpstreamIdentity},
     },
     routes::Route,
     runtime::boot_time::BootTime,
@@ -63,7 +69,7 @@ pub(super) async fn look_up(
     }
     let identity = read_identity(&response, settings).map_err(unavailable)?;
     // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
-    if scope::credential_headers(policy, &context.inbound.parts.headers).is_empty() {
+    if caller::credential_headers(policy, &context.inbound.parts.headers).is_empty() {
         return Ok(Lookup::Accepted(None));
     }
     cache.insert(cache_key, identity, sent_at);
@@ -95,4 +101,45 @@ fn cache_key(head: &Parts, settings: &ForwardAuth) -> [u8; 32] {
         digest.part(name.as_str().as_bytes()).part(value.as_bytes());
     }
     digest.finish()
+}
+
+const MAX_ENTRIES: usize = 10_000;
+
+/// Maps the hash of a lookup request to its result and the time at which it was sent.
+///
+/// Caches the IDs that `forward-auth` has obtained. The cache holds only hashes.
+#[derive(Debug, Default)]
+pub(super) struct IdentityCache(Mutex<HashMap<[u8; 32], (UpstreamIdentity, BootTime)>>);
+
+impl IdentityCache {
+    pub(super) fn get(&self, request: &[u8; 32], ttl: Duration) -> Option<UpstreamIdentity> {
+        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.get(request).filter(|(_, sent_at)| sent_at.elapsed() < ttl).map(|(identity, _)| *identity)
+    }
+
+    pub(super) fn insert(&self, request: [u8; 32], identity: UpstreamIdentity, sent_at: BootTime) {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Entries are valid for seconds, so clearing costs at most one early lookup per active caller.
+        if entries.len() >= MAX_ENTRIES {
+            entries.clear();
+        }
+        entries.insert(request, (identity, sent_at));
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    #[test]
+    fn size_is_bounded() {
+        let (cache, identity) = (IdentityCache::default(), UpstreamIdentity::new("alice"));
+        for number in 0..=2 * MAX_ENTRIES as u64 {
+            let mut request = [0; 32];
+            request[..8].copy_from_slice(&number.to_be_bytes());
+            cache.insert(request, identity, BootTime::now());
+            assert_eq!(cache.get(&request, Duration::MAX), Some(identity));
+            assert!(cache.0.lock().unwrap().len() <= MAX_ENTRIES);
+        }
+    }
 }

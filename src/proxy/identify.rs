@@ -1,6 +1,9 @@
 //! Determines the caller of a protected request, asking the upstream if necessary.
+//!
+//! A Bearer token is verified if the route's `scope` has a `jwt:` entry. A client certificate was already verified
+//! during the TLS handshake.
 
-pub(super) mod authenticate;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use tokio::time::Instant;
 
@@ -13,8 +16,10 @@ use super::{
 use crate::{
     idempotency::{
         Caller, Policy, Rejection,
-        scope::{self, VerifiedIdentity},
+        caller::{self, CallerError, VerifiedIdentity, VerifiedToken, bearer_token},
+        rejection::{InvalidRequest, TokenRejection},
     },
+    jwt::{Verifier, VerifyError},
     routes::Route,
 };
 
@@ -32,7 +37,7 @@ pub(super) async fn identify(
     access: &mut AccessLog,
 ) -> Result<Identified, Rejection> {
     let policy = &route.policy;
-    let verified = authenticate::verify(context, policy).await?;
+    let verified = verify_credentials(context, policy).await?;
     if policy.scope.forward_auth.is_some() {
         let started = Instant::now();
         let result = Box::pin(with_forward_auth(context, route, verified)).await;
@@ -40,7 +45,7 @@ pub(super) async fn identify(
         return result;
     }
     let caller = from_request(context, policy, &verified)?;
-    authenticate::warn_if_unverified_jwt(&caller);
+    warn_if_unverified_jwt(&caller);
     Ok(Identified::Caller(caller))
 }
 
@@ -53,7 +58,7 @@ pub(super) async fn with_forward_auth(
     let (policy, headers) = (&route.policy, &context.inbound.parts.headers);
     if let Some(settings) = &policy.scope.forward_auth {
         // Reject a repeated `Authorization`: the lookup and the operation might use different values.
-        scope::bearer_token(headers).map_err(authenticate::to_rejection)?;
+        caller::bearer_token(headers).map_err(to_rejection)?;
         match forward_auth::look_up(context, route, settings).await? {
             Lookup::Accepted(identity) => verified.upstream = identity,
             Lookup::Denied(response) => return Ok(Identified::Denied(response)),
@@ -70,5 +75,74 @@ pub(super) fn from_request(
 ) -> Result<Caller, Rejection> {
     let parts = &context.inbound.parts;
     Caller::identify(&policy.scope, &parts.headers, parts.uri.query().unwrap_or_default(), verified)
-        .map_err(authenticate::to_rejection)
+        .map_err(to_rejection)
+}
+
+/// Returns the request's verified credentials. May wait for a JWKS refresh.
+///
+/// # Errors
+/// Fails if a required token is missing or invalid, or the verification keys are unavailable.
+async fn verify_credentials(context: &RequestContext, policy: &Policy) -> Result<VerifiedIdentity, Rejection> {
+    let token = match token_to_verify(context, policy)? {
+        Some((verifier, token)) => Some(map_verification_error(verifier.verify(token).await)?),
+        None => None,
+    };
+    Ok(VerifiedIdentity { token, certificate: context.client.certificate().cloned(), upstream: None })
+}
+
+/// Like [`verify`], but never waits for a JWKS refresh. Shadow mode uses this to avoid delaying requests.
+pub(super) fn verify_with_cached_keys(
+    context: &RequestContext,
+    policy: &Policy,
+) -> Result<VerifiedIdentity, Rejection> {
+    let token = match token_to_verify(context, policy)? {
+        Some((verifier, token)) => Some(map_verification_error(verifier.verify_cached(token))?),
+        None => None,
+    };
+    Ok(VerifiedIdentity { token, certificate: context.client.certificate().cloned(), upstream: None })
+}
+
+/// Returns the verifier and the Bearer token, or `None` if the route's `scope` has no `jwt:` entry.
+fn token_to_verify<'r>(
+    context: &'r RequestContext,
+    policy: &Policy,
+) -> Result<Option<(&'r Verifier, &'r [u8])>, Rejection> {
+    if !policy.scope.requires_jwt() {
+        return Ok(None);
+    }
+    let token = bearer_token(&context.inbound.parts.headers).map_err(to_rejection)?;
+    let token = token.ok_or(Rejection::CallerUnverified(TokenRejection::Missing))?;
+    // Configuration validation ensures that a `jwt:` scope has a verifier.
+    let verifier = context.config.verifier.as_deref().ok_or(Rejection::IdentityUnavailable)?;
+    Ok(Some((verifier, token)))
+}
+
+fn map_verification_error(result: Result<VerifiedToken, VerifyError>) -> Result<VerifiedToken, Rejection> {
+    match result {
+        Ok(token) => Ok(token),
+        Err(VerifyError::Rejected(reason)) => {
+            Err(Rejection::CallerUnverified(TokenRejection::Invalid(reason.description())))
+        }
+        Err(VerifyError::KeysUnavailable) => Err(Rejection::IdentityUnavailable),
+    }
+}
+
+fn to_rejection(error: CallerError) -> Rejection {
+    match error {
+        CallerError::Unknown => Rejection::CallerUnknown,
+        CallerError::DuplicateCredential => Rejection::RequestInvalid(InvalidRequest::DuplicateCredential),
+        CallerError::Unverified => Rejection::CallerUnverified(TokenRejection::MissingClaim),
+    }
+}
+
+/// Warns once per process if a caller was identified by the subject of an unverified JWT.
+fn warn_if_unverified_jwt(caller: &Caller) {
+    static WARNED: AtomicBool = AtomicBool::new(false);
+    if caller.uses_unverified_jwt() && !WARNED.swap(true, Relaxed) {
+        tracing::warn!(
+            "callers are sending JWTs that oncegate does not verify, so a retry with a refreshed token gets 409 \
+             caller-changed instead of a replay; set scope = [\"jwt:sub\"] and configure [jwt] to verify them, or \
+             use scope = [\"forward-auth\"]"
+        );
+    }
 }

@@ -3,8 +3,6 @@
 //! A waiter is woken as soon as a local execution of its key finishes. If another instance holds the claim, the waiter
 //! polls the store with backoff instead.
 
-pub(super) mod state;
-
 use std::{
     collections::{HashMap, hash_map::Entry},
     sync::{
@@ -14,9 +12,11 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::watch;
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
 
-use self::state::InFlightState;
 use crate::idempotency::{RecordId, acquire::LocalExecution};
 
 /// This process's running executions and waiting duplicates, by record ID.
@@ -187,5 +187,249 @@ impl Drop for InFlightGuard {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// The upstream call is running and the lease is being renewed.
+    Executing,
+    /// The outcome is being written. The record may be absent because the claim was just released.
+    Persisting,
+    /// Another request or an operator has replaced or deleted the claim.
+    ClaimLost,
+    Finished,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Progress {
+    stage: Stage,
+    /// Number of renewals that the store has acknowledged.
+    renewals: u64,
+}
+
+/// The progress of one execution, and a signal to request an immediate lease renewal.
+///
+/// The store is normally the source of truth. This state covers the case where the store has lost the record of a
+/// running execution: a duplicate can see that the key is in use and request an immediate renewal, which recreates the
+/// record.
+#[derive(Debug)]
+pub(crate) struct InFlightState {
+    progress: watch::Sender<Progress>,
+    renewal_requested: Notify,
+}
+
+impl InFlightState {
+    pub(crate) fn new() -> Self {
+        let progress = watch::Sender::new(Progress { stage: Stage::Executing, renewals: 0 });
+        Self { progress, renewal_requested: Notify::new() }
+    }
+
+    /// Returns whether the execution still holds its claim, based on the store's replies so far.
+    fn holds_claim(&self) -> bool {
+        matches!(self.progress.borrow().stage, Stage::Executing | Stage::Persisting)
+    }
+
+    /// Returns whether the upstream call has ended and only the outcome write remains.
+    fn is_persisting(&self) -> bool {
+        self.progress.borrow().stage == Stage::Persisting
+    }
+
+    /// Waits for a call to [`Self::renew_now`].
+    pub(super) async fn renewal_requested(&self) {
+        self.renewal_requested.notified().await;
+    }
+
+    /// Records that the store acknowledged a renewal.
+    pub(super) fn confirm_renewal(&self) {
+        self.progress.send_modify(|progress| progress.renewals += 1);
+    }
+
+    pub(super) fn mark_claim_lost(&self) {
+        self.advance_to(Stage::ClaimLost);
+    }
+
+    /// Call before writing the outcome, since that write may delete the record.
+    pub(super) fn mark_persisting(&self) {
+        self.advance_to(Stage::Persisting);
+    }
+
+    fn mark_finished(&self) {
+        self.progress.send_modify(|progress| progress.stage = Stage::Finished);
+    }
+
+    /// Changes the stage, unless the claim is already lost or the execution has finished.
+    fn advance_to(&self, stage: Stage) {
+        self.progress.send_modify(|progress| {
+            if matches!(progress.stage, Stage::Executing | Stage::Persisting) {
+                progress.stage = stage;
+            }
+        });
+    }
+
+    /// Requests a renewal and waits up to `max_wait` for the store's reply or the end of the execution.
+    pub(super) async fn renew_now(&self, max_wait: Duration) {
+        let before = self.progress.borrow().renewals;
+        self.renewal_requested.notify_one();
+        let mut progress = self.progress.subscribe();
+        let acknowledged = progress.wait_for(|current| match current.stage {
+            Stage::Executing => current.renewals > before,
+            Stage::Persisting => false,
+            Stage::ClaimLost | Stage::Finished => true,
+        });
+        // A timeout needs no handling, because the caller reads the record again either way.
+        drop(timeout(max_wait, acknowledged).await);
+    }
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use tokio::time::Instant;
+
+    use super::*;
+
+    const ID: RecordId = RecordId([1; 32]);
+    const OTHER_ID: RecordId = RecordId([2; 32]);
+
+    const TIMEOUT: Duration = Duration::from_secs(5);
+
+    #[tokio::test(start_paused = true)]
+    async fn finish_before_wait_is_not_missed() {
+        let table = Arc::new(InFlightTable::default());
+        let execution = table.register(ID, ClaimKind::New);
+        let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
+        drop(execution);
+        let before = Instant::now();
+        waiter.changed(TIMEOUT).await;
+        assert_eq!(before.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn local_execution_is_not_polled() {
+        let table = Arc::new(InFlightTable::default());
+        let _execution = table.register(ID, ClaimKind::New);
+        let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
+        let before = Instant::now();
+        waiter.changed(TIMEOUT).await;
+        assert_eq!(before.elapsed().as_secs(), 5, "the waiter must sleep until its deadline");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lost_claim_falls_back_to_polling() {
+        let table = Arc::new(InFlightTable::default());
+        let execution = table.register(ID, ClaimKind::New).unwrap();
+        execution.state().mark_claim_lost();
+        let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
+        let before = Instant::now();
+        waiter.changed(TIMEOUT).await;
+        assert_eq!(before.elapsed().as_millis(), 50, "the waiter must poll, since another instance may hold the claim");
+    }
+
+    #[test]
+    fn local_execution_follows_guard() {
+        let table = Arc::new(InFlightTable::default());
+        let guard = table.register(ID, ClaimKind::New).unwrap();
+        assert_eq!(table.local_execution(&ID), Some(LocalExecution::Executing));
+        guard.state().mark_persisting();
+        assert_eq!(table.local_execution(&ID), Some(LocalExecution::Persisting));
+        guard.mark_claim_lost();
+        assert_eq!(table.local_execution(&ID), Some(LocalExecution::ClaimLost));
+        drop(guard);
+        assert_eq!(table.local_execution(&ID), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn remote_execution_is_polled_with_backoff() {
+        let table = Arc::new(InFlightTable::default());
+        let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
+        let mut intervals = Vec::new();
+        for _ in 0..6 {
+            let before = Instant::now();
+            waiter.changed(TIMEOUT).await;
+            intervals.push(before.elapsed().as_millis());
+        }
+        assert_eq!(intervals, [50, 100, 200, 400, 800, 800]);
+    }
+
+    #[test]
+    fn waiter_limits_are_enforced_and_released() {
+        let table = Arc::new(InFlightTable::default());
+        let first = table.add_waiter(ID, 2, 3).unwrap();
+        let _second = table.add_waiter(ID, 2, 3).unwrap();
+        assert!(table.add_waiter(ID, 2, 3).is_none(), "the per-key limit is 2");
+        let _third = table.add_waiter(OTHER_ID, 2, 3).unwrap();
+        assert!(table.add_waiter(OTHER_ID, 2, 3).is_none(), "the total limit is 3");
+        drop(first);
+        assert!(table.add_waiter(OTHER_ID, 2, 3).is_some());
+    }
+
+    #[test]
+    fn unused_entries_are_removed() {
+        let table = Arc::new(InFlightTable::default());
+        drop(table.register(ID, ClaimKind::New));
+        drop(table.add_waiter(ID, 1, 1));
+        assert!(table.add_waiter(ID, 0, 1).is_none());
+        assert!(table.records.lock().unwrap().is_empty());
+    }
+
+    #[test]
+    fn new_claim_is_rejected_while_local_execution_holds_key() {
+        let table = Arc::new(InFlightTable::default());
+        let first = table.register(ID, ClaimKind::New).unwrap();
+        assert!(table.holder(&ID).is_some() && table.holder(&OTHER_ID).is_none());
+        assert!(table.register(ID, ClaimKind::New).is_none());
+        first.state().mark_persisting();
+        assert!(table.register(ID, ClaimKind::New).is_none(), "a persisting execution still holds its claim");
+        let takeover = table.register(ID, ClaimKind::Takeover).unwrap();
+        assert!(!first.state().holds_claim() && takeover.state().holds_claim(), "only the takeover holds the claim");
+        drop(takeover);
+        let lost = table.register(OTHER_ID, ClaimKind::New).unwrap();
+        lost.state().mark_claim_lost();
+        assert!(table.holder(&OTHER_ID).is_none());
+        drop(table.register(OTHER_ID, ClaimKind::New).unwrap());
+        drop((first, lost));
+        assert!(table.records.lock().unwrap().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renew_now_waits_for_store_ack() {
+        let state = Arc::new(InFlightState::new());
+        let renewal = tokio::spawn({
+            let state = Arc::clone(&state);
+            async move { state.renew_now(TIMEOUT).await }
+        });
+        state.renewal_requested().await;
+        assert!(!renewal.is_finished() && state.holds_claim());
+        let before = Instant::now();
+        state.confirm_renewal();
+        renewal.await.unwrap();
+        assert_eq!(before.elapsed(), Duration::ZERO);
+        // Without an acknowledgement, the call times out.
+        state.renew_now(TIMEOUT).await;
+        assert_eq!(before.elapsed(), TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renew_now_waits_while_persisting_but_not_after_claim_loss() {
+        let persisting = Arc::new(InFlightState::new());
+        persisting.mark_persisting();
+        assert!(persisting.holds_claim());
+        let renewal = tokio::spawn({
+            let persisting = Arc::clone(&persisting);
+            async move { persisting.renew_now(TIMEOUT).await }
+        });
+        persisting.renewal_requested().await;
+        persisting.confirm_renewal();
+        tokio::task::yield_now().await;
+        assert!(!renewal.is_finished());
+        let before = Instant::now();
+        persisting.mark_finished();
+        renewal.await.unwrap();
+        let lost = InFlightState::new();
+        lost.mark_claim_lost();
+        lost.renew_now(TIMEOUT).await;
+        assert_eq!(before.elapsed(), Duration::ZERO);
+        assert!(!persisting.holds_claim() && !lost.holds_claim());
+        lost.mark_persisting();
+        assert!(!lost.holds_claim(), "a lost claim must stay lost");
+    }
+}

@@ -10,8 +10,8 @@ use http::{HeaderMap, HeaderName, header};
 use crate::{
     idempotency::{
         Policy,
-        header_value::{filter_headers, is_same_name},
         policy::Mode,
+        request::{filter_headers, is_same_name},
     },
     routes::Route,
 };

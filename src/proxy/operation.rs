@@ -1,8 +1,5 @@
 //! Reads a protected request and identifies its operation: the record ID and the fingerprint.
 
-mod details;
-pub(super) mod fingerprint;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,12 +9,18 @@ use tokio::time::Instant;
 use super::{
     access_log::AccessLog,
     body::{self, Upload},
-    context::{InboundHead, RequestContext},
+    context::{InboundHead, RequestContext, request_head},
     response,
 };
 use crate::{
-    idempotency::{Caller, ClaimRequest, IdempotencyKey, RecordId, Rejection, policy::BodyFormat},
+    idempotency::{
+        Caller, ClaimRequest, Fingerprint, IdempotencyKey, RecordId, Rejection,
+        details::{References, RequestDetails},
+        policy::{BodyFormat, FingerprintRules},
+        reference,
+    },
     routes::Route,
+    runtime::blocking,
     telemetry::timestamp,
     upstream::HeaderFlags,
 };
@@ -57,18 +60,17 @@ impl<'a> Operation<'a> {
 
         let claim_request = ClaimRequest {
             id,
-            fingerprint: fingerprint::compute(context, &policy.fingerprint, &body).await.keyed(&proxy.hash_key),
+            fingerprint: fingerprint(context, &policy.fingerprint, &body).await.keyed(&proxy.hash_key),
             caller: caller.tag_for(key, &policy.scope, &context.inbound.parts.headers).keyed(&proxy.hash_key),
             route: route.name.clone(),
             started_at: timestamp::now(),
-            details: Some(details::collect(context, route, key, &body, access).await),
+            details: Some(collect_details(context, route, key, &body, access).await),
             lease: policy.lease,
             retention: policy.retention,
             window: policy.key.window_for(key),
         };
         let ignores_body = policy.fingerprint.body == BodyFormat::None;
-        let body_hash =
-            if ignores_body { Box::pin(fingerprint::ignored_body_hash(context, &body)).await } else { None };
+        let body_hash = if ignores_body { Box::pin(ignored_body_hash(context, &body)).await } else { None };
         Ok(Self { context, route, key, claim_request, body, body_hash })
     }
 
@@ -93,4 +95,61 @@ pub(super) async fn read_body(
     let body = body::buffer_request(upload, policy.max_request_body, settings.body_timeout, &proxy.memory).await;
     access.timings.upload = started.elapsed();
     body
+}
+
+/// The largest body that is parsed on the worker thread. Each source parses the body again.
+const MAX_INLINE_REFERENCE_BYTES: usize = 64 << 10;
+
+/// Longer methods are omitted, so that the details fit in a record's summary.
+const MAX_METHOD_LEN: usize = 64;
+
+async fn collect_details(
+    context: &RequestContext,
+    route: &Arc<Route>,
+    key: &IdempotencyKey,
+    body: &Bytes,
+    access: &AccessLog,
+) -> Arc<RequestDetails> {
+    let mut references = if route.policy.reference.is_empty() {
+        Vec::new()
+    } else {
+        let is_large = body.len() > MAX_INLINE_REFERENCE_BYTES;
+        let (inbound, route, key, body) = (Arc::clone(&context.inbound), Arc::clone(route), key.clone(), body.clone());
+        let read = move || reference::collect(&route.policy.reference, &request_head(&inbound), &body, &key);
+        if is_large { blocking::run(read).await.unwrap_or_default() } else { read() }
+    };
+    references.extend(route.policy.keep_path.then(|| reference::kept_path(context.inbound.parts.uri.path())));
+    let method = &context.inbound.parts.method;
+    Arc::new(RequestDetails {
+        method: (method.as_str().len() <= MAX_METHOD_LEN).then(|| method.clone()),
+        request_id: access.request_id().map(str::to_owned),
+        trace_id: access.trace_id().map(|id| id.0),
+        references: References::Plain(references),
+    })
+}
+
+/// The largest body that is hashed on the worker thread.
+pub(super) const MAX_INLINE_BYTES: usize = 1 << 20;
+
+/// Returns a short hash of the request that includes its body, for a route whose fingerprint does not.
+async fn ignored_body_hash(context: &RequestContext, body: &Bytes) -> Option<HeaderValue> {
+    let rules = FingerprintRules { body: BodyFormat::Auto, ignore: Vec::new(), headers: Vec::new() };
+    let hash = fingerprint(context, &rules, body).await.keyed(&context.proxy.hash_key);
+    hex::encode(&hash.0[..4]).parse().ok()
+}
+
+/// Returns the request's fingerprint under `rules`.
+///
+/// Large bodies are hashed on the blocking thread pool. Hashing takes milliseconds per MiB, which would delay the
+/// worker's other requests and lease renewals.
+async fn fingerprint(context: &RequestContext, rules: &FingerprintRules, body: &Bytes) -> Fingerprint {
+    if body.len() > MAX_INLINE_BYTES {
+        let (inbound, rules, body) = (Arc::clone(&context.inbound), rules.clone(), body.clone());
+        let task = blocking::run(move || Fingerprint::compute(&rules, &request_head(&inbound), &body));
+        // The blocking pool is unavailable during runtime shutdown. Fall back to hashing inline.
+        if let Ok(fingerprint) = task.await {
+            return fingerprint;
+        }
+    }
+    Fingerprint::compute(rules, &request_head(&context.inbound), body)
 }

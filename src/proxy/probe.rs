@@ -4,27 +4,40 @@
 //! and replayed. If not, the retry claims the key and is executed, provided that `probe.settle` has passed. A probe
 //! holds no claim, so a crash during it leaves the record unchanged.
 
-mod lookup;
-
 use std::{
     collections::HashMap,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
 
-use tokio::sync::watch;
+use bytes::Bytes;
+use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
+use tokio::{sync::watch, time::timeout};
 
-use self::lookup::Failure;
-pub(crate) use self::lookup::Lookup;
-use super::operation::Operation;
+use super::{
+    auth_request,
+    body::{self, ResponseBuffer},
+    claim,
+    operation::Operation,
+    passthrough, response,
+};
 use crate::{
+    failpoint::{self, Point},
     idempotency::{
-        ProbePlan, RecordId,
+        IdempotencyKey, NotStored, ProbePlan, RecordId, StoredBody, StoredResponse,
         acquire::{Event, ProbeOutcome},
-        policy::OnUnknown,
+        extract::Message,
+        policy::{AuthorizeRequest, OnUnknown, StatusPattern},
+        probe::Placeholder,
+        rejection::Overload,
+        response::{is_replayable, replayable_headers},
     },
-    runtime::{boot_time::BootTime, shutdown::Phase},
-    upstream::headers::RequestKind,
+    routes::Route,
+    runtime::{boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
+    upstream::{
+        HeaderFlags, Upstream,
+        headers::{self, ClientHop, RequestKind},
+    },
 };
 
 /// Ensures that this process runs at most one probe per record at a time.
@@ -121,4 +134,147 @@ async fn send_probe(operation: &Operation<'_>, plan: &ProbePlan, record_id: Reco
         tracing::warn!(%record_id, route = %route.name, %error, "probe was inconclusive; the outcome remains unknown");
         ProbeOutcome::Inconclusive
     })
+}
+
+/// Sends the requests of one probe and interprets the responses. The proxy and `oncegate explain --probe` share this.
+pub(crate) struct Lookup<'a> {
+    pub(crate) upstream: &'a Upstream,
+    pub(crate) memory: &'a MemoryBudget,
+    pub(crate) route: &'a Route,
+    pub(crate) plan: &'a ProbePlan,
+    /// The client's request, which provides the credentials and the values of the placeholders.
+    pub(crate) head: &'a Parts,
+    pub(crate) body: &'a [u8],
+    pub(crate) key: &'a IdempotencyKey,
+    pub(crate) record_id: RecordId,
+}
+
+/// Why a probe has no result. The messages contain no value from a request or response.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error("{0}")]
+    Inconclusive(String),
+    #[error("a resource limit was reached")]
+    Overloaded(Overload),
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Self {
+        Self::Inconclusive(reason)
+    }
+}
+
+/// Adds the `Host` and forwarding headers to a request for the upstream.
+type Rewrite<'a> = &'a (dyn Fn(Parts) -> Option<Parts> + Sync);
+
+impl Lookup<'_> {
+    /// Runs the probe as if a local client had sent the request to `authority`.
+    pub(crate) async fn run_for_operator(&self, authority: &str) -> Result<ProbeOutcome, Failure> {
+        let (pseudonym, version) = (&claim::random_pseudonym(), self.head.version);
+        let hop = ClientHop { peer: None, trusted: true, scheme: "http", authority, pseudonym, version };
+        self.run(&|head| {
+            let flags = HeaderFlags::scan(&head.headers);
+            headers::rewrite_request(head, flags, &hop, RequestKind::Protected, self.upstream.settings()).ok()
+        })
+        .await
+    }
+
+    /// Returns [`ProbeOutcome::Executed`] or [`ProbeOutcome::NotExecuted`].
+    async fn run(&self, rewrite: Rewrite<'_>) -> Result<ProbeOutcome, Failure> {
+        // The same hash can belong to an earlier, intentional repeat, which a probe would take for this operation.
+        if self.key.is_request_hash() {
+            return Err("the request has no idempotency key".to_owned().into());
+        }
+        let (plan, values) = (self.plan, |placeholder: &Placeholder| self.value(placeholder));
+        let Some(mut found) = self.get("probe.path", &plan.path.target(&values)?, rewrite).await? else {
+            return Ok(ProbeOutcome::NotExecuted);
+        };
+        if let Some(search) = &plan.search {
+            let StoredBody::Full { bytes, .. } = &found.body else {
+                return Err("the search results exceed max_response_body".to_owned().into());
+            };
+            let Some(element) = search.find(bytes, &values)? else { return Ok(ProbeOutcome::NotExecuted) };
+            found = if let Some(fetch) = &search.fetch {
+                let target = fetch.target(&|placeholder| {
+                    let Placeholder::Result(pointer) = placeholder else { return values(placeholder) };
+                    pointer.text(element).ok().flatten()
+                })?;
+                let fetched = self.get("probe.fetch", &target, rewrite).await?;
+                fetched.ok_or_else(|| "probe.fetch did not find the result".to_owned())?
+            } else {
+                let headers = vec![(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))];
+                let body = StoredBody::Full { bytes: element.get().to_owned().into(), trailers: Vec::new() };
+                StoredResponse { status: Some(StatusCode::OK), headers, body }
+            };
+        }
+        found.status = plan.status.or(found.status);
+        Ok(ProbeOutcome::Executed(found))
+    }
+
+    fn value(&self, placeholder: &Placeholder) -> Option<String> {
+        let Parts { headers, uri, .. } = self.head;
+        match placeholder {
+            // The upstream has never seen the text of a combined key, so it would report a miss.
+            Placeholder::Key => (self.key.parts().count() == 1).then(|| self.key.as_str().to_owned()),
+            Placeholder::RecordId => Some(self.record_id.to_string()),
+            Placeholder::Parameter(name) => self.route.matcher.path.parameter(name, uri.path()),
+            Placeholder::Field(field) => {
+                field.extract(&Message { headers, query: uri.query().unwrap_or_default(), body: self.body }).ok()?
+            }
+            Placeholder::Result(_) => None,
+        }
+    }
+
+    /// Sends a GET with the caller's credentials and waits up to `response_timeout`. Returns the response if its status
+    /// is in `probe.executed`, and `None` if it is in `probe.not_executed`. Messages refer to the target as `setting`.
+    async fn get(&self, setting: &str, target: &str, rewrite: Rewrite<'_>) -> Result<Option<StoredResponse>, Failure> {
+        let fail = |cause: &str| Failure::Inconclusive(format!("{setting}: {cause}"));
+        let (policy, limit) = (&self.route.policy, self.upstream.settings().response_timeout);
+        let endpoint = AuthorizeRequest { method: Method::GET, target: target.parse().map_err(|_| fail("too long"))? };
+        let head = auth_request::with_credentials(self.head, policy, &endpoint).and_then(rewrite);
+        let mut head = head.ok_or_else(|| fail("the client's headers cannot be forwarded"))?;
+        // A cached miss would execute the operation again.
+        head.headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        if self.plan.search.is_some() {
+            head.headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
+        }
+        let call = async {
+            let permit =
+                self.upstream.acquire_permit().await.ok_or(Failure::Overloaded(Overload::UpstreamConnections))?;
+            failpoint::hit(Point::ProbeRequest);
+            let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
+            let sent = passthrough::send(self.upstream, &permit, request).await;
+            let (head, body) = sent.map_err(|error| fail(&error.to_string()))?.into_parts();
+            let is_listed = |list: &[StatusPattern]| list.iter().any(|pattern| pattern.covers(head.status.as_u16()));
+            if is_listed(&self.plan.not_executed) {
+                return Ok(None);
+            } else if !is_listed(&self.plan.executed) {
+                return Err(fail(&format!("status {} is not in probe.executed", head.status.as_u16())));
+            }
+            let mut buffer = ResponseBuffer::new(body, policy.max_response_body, self.memory);
+            match (buffer.read_to_end(limit).await, buffer.take_bytes(), buffer.trailers) {
+                (Ok(()), bytes, mut trailers) => {
+                    let headers =
+                        replayable_headers(&response::strip_idempotency_headers(head.headers), &policy.replay);
+                    trailers.retain(|(name, _)| {
+                        is_replayable(name, &policy.replay) && !response::is_idempotency_header(name.as_str())
+                    });
+                    let body = StoredBody::Full { bytes, trailers };
+                    Ok(Some(StoredResponse { status: Some(head.status), headers, body }))
+                }
+                (Err(NotStored::Broken), ..) => Err(fail("the response body was truncated")),
+                // An empty prefix means that `Content-Length` exceeded the limit. Any other prefix within the limit
+                // means that the memory budget ran out.
+                (Err(_), prefix, _) if (1..=policy.max_response_body).contains(&(prefix.len() as u64)) => {
+                    Err(Failure::Overloaded(Overload::BodyMemory))
+                }
+                (Err(reason), ..) => {
+                    Ok(Some(StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(reason) }))
+                }
+            }
+        };
+        let result = timeout(limit, call).await.map_err(|_| fail("no complete response within response_timeout"))?;
+        failpoint::hit(Point::ProbeResponse);
+        result
+    }
 }

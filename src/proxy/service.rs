@@ -11,12 +11,11 @@ use super::{
     ConfigSnapshot, Proxy,
     access_log::AccessLog,
     body::{self, Body, Upload},
-    body_key,
     client::ClientConnection,
-    context::{InboundHead, RequestContext, is_trusted},
+    context::{InboundHead, RequestContext, is_trusted, request_head},
     cors::CorsRequest,
     error::problem_reply,
-    operation::fingerprint::request_head,
+    operation::{self, MAX_INLINE_BYTES},
     passthrough,
     problem::Problem,
     protect::protect,
@@ -26,11 +25,11 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Admission, BypassReason, Rejection, RequestHead, fingerprint::overriding_methods, policy::Mode,
-        rejection::InvalidRequest, scope::strip_untrusted_headers,
+        Admission, BypassReason, Rejection, RequestHead, caller::strip_untrusted_headers,
+        fingerprint::overriding_methods, policy::Mode, rejection::InvalidRequest,
     },
     routes::Route,
-    runtime::shutdown::Phase,
+    runtime::{blocking, shutdown::Phase},
     telemetry::metrics::Outcome,
     upstream::HeaderFlags,
 };
@@ -95,7 +94,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     access.set_route(&route, &config, &context.inbound, &admission);
     let is_draining = context.proxy.shutdown.phase() >= Phase::Draining;
     if matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce && !is_draining {
-        (route, admission, buffered) = Box::pin(body_key::admit(&context, route, &mut upload, access)).await;
+        (route, admission, buffered) = Box::pin(admit_with_body(&context, route, &mut upload, access)).await;
     }
     if config.settings.log_path && route.template().is_none() {
         context.proxy.shadow.report.unmatched().add(parts.method.as_str(), parts.uri.path());
@@ -201,4 +200,28 @@ fn overrides_to_required_route(context: &RequestContext) -> bool {
         && overriding_methods(&parts.headers).any(|overridden| {
             routes.override_bypasses_key(&parts.method, &validated.authority, parts.uri.path(), &overridden)
         })
+}
+
+/// Buffers the body within the limits of `route`, and admits the request again. Returns the final route, the admission
+/// and the body, which is `None` if reading it failed.
+async fn admit_with_body(
+    context: &RequestContext,
+    route: Arc<Route>,
+    upload: &mut impl Upload,
+    access: &mut AccessLog,
+) -> (Arc<Route>, Admission, Option<Bytes>) {
+    let body = match operation::read_body(context, &route, upload, access).await {
+        Ok(body) => body,
+        Err(rejection) => return (route, Admission::Reject(rejection), None),
+    };
+    let (config, inbound, content) = (Arc::clone(&context.config), Arc::clone(&context.inbound), body.clone());
+    let decide = move || {
+        let (route, admission) = config.routes.admit(&request_head(&inbound), Some(&content[..]));
+        (Arc::clone(route), admission)
+    };
+    // Parsing a large body would delay the worker's other requests. The blocking pool is unavailable during shutdown.
+    let decided = if body.len() > MAX_INLINE_BYTES { blocking::run(decide).await.ok() } else { Some(decide()) };
+    let (route, admission) = decided.unwrap_or((route, Admission::Reject(Rejection::Draining)));
+    access.set_route(&route, &context.config, &context.inbound, &admission);
+    (route, admission, Some(body))
 }

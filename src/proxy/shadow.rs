@@ -21,22 +21,20 @@ use super::{
     access_log::AccessLog,
     body::{Body, BoxError, MemoryBudget, Reservation, Upload},
     claim,
-    context::{InboundHead, RequestContext},
-    identify::{Identified, authenticate, from_request, with_forward_auth},
-    key_forwarding,
-    operation::fingerprint,
+    context::{self, InboundHead, RequestContext},
+    identify::{self, Identified, from_request, with_forward_auth},
+    key_forwarding, limits,
     passthrough::{self, ForwardOutcome, Upgrade},
-    store_pressure,
 };
 use crate::{
     idempotency::{
         Admission, BypassReason, Caller, Claim, ClaimRequest, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection,
         acquire::Event,
+        caller::VerifiedIdentity,
         decide,
         policy::Mode,
         record::UnknownReason,
         release_rule::is_slash_redirect,
-        scope::VerifiedIdentity,
         shadow::{self, BodyHasher, ShadowDecision},
     },
     routes::Route,
@@ -93,7 +91,7 @@ pub(super) async fn forward(
     let upload = start_observer(context, Arc::clone(&route), key, upload, forward_outcome);
     let inbound = Arc::clone(&context.inbound);
     let (response, mut forward_outcome) = passthrough::forward(context, upload, upgrade, access).await;
-    if is_slash_redirect(&route.policy, &fingerprint::request_head(&inbound), response.status(), response.headers()) {
+    if is_slash_redirect(&route.policy, &context::request_head(&inbound), response.status(), response.headers()) {
         forward_outcome = ForwardOutcome::NotSent;
     }
     // The receiver is gone if the observation was skipped.
@@ -111,7 +109,7 @@ fn start_observer(
     forward_outcome: oneshot::Receiver<ForwardOutcome>,
 ) -> Body {
     let proxy = &context.proxy;
-    if store_pressure::refuses_new_keys(&proxy.store, &context.config.routes, &route) {
+    if limits::refuses_new_keys(&proxy.store, &context.config.routes, &route) {
         proxy.shadow.report.record_not_observed(&route.name, "the rest of the store is reserved for enforcing routes");
         return upload.boxed_unsync();
     }
@@ -147,7 +145,7 @@ fn start_observer(
 
 fn identify(context: &RequestContext, route: &Route) -> Result<PendingCaller, Rejection> {
     let policy = &route.policy;
-    let credentials = authenticate::verify_with_cached_keys(context, policy)?;
+    let credentials = identify::verify_with_cached_keys(context, policy)?;
     if policy.scope.forward_auth.is_some() {
         return Ok(PendingCaller::ForwardAuth(context.clone(), credentials));
     }
@@ -238,14 +236,14 @@ impl Observer {
         let observed_body = observed_body.ok_or(NoClaim::Skipped("the request body was not read to its end"))?;
         let (policy, mut key) = (&self.route.policy, pending.key);
         let rules = &policy.fingerprint;
-        let head = fingerprint::request_head(&self.inbound);
+        let head = context::request_head(&self.inbound);
         let fingerprint = match observed_body {
             ObservedBody::Hashed(hasher) => hasher.fingerprint(rules, &head),
             ObservedBody::Buffered(bytes, _reservation) => {
                 let (route, inbound, needs_key) = (Arc::clone(&self.route), Arc::clone(&self.inbound), key.is_none());
                 // Parsing a large body would delay the worker's other requests.
                 let parsed = blocking::run(move || {
-                    let head = fingerprint::request_head(&inbound);
+                    let head = context::request_head(&inbound);
                     let admission = needs_key.then(|| route.admit(&head, Some(&bytes[..])));
                     (admission, Fingerprint::compute(&route.policy.fingerprint, &head, &bytes))
                 });

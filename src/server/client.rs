@@ -20,7 +20,7 @@ use tokio_rustls::server::TlsStream;
 use super::backlog::Backlogs;
 use crate::{
     failpoint::{self, Point},
-    idempotency::scope::CertificateName,
+    idempotency::caller::CertificateName,
     proxy::client::ClientConnection,
     tls::Identity,
 };

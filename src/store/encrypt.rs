@@ -18,10 +18,7 @@ use chacha20poly1305::{AeadInOut, KeyInit, Tag, XChaCha20Poly1305, XNonce};
 use super::compress::{compress, decompress, may_compress};
 use crate::idempotency::{
     KeyId, Keyring, Record, RecordId, RecordSummary, StoreKey,
-    codec::{
-        self, DecodeError,
-        details::{decode_references, encode_references},
-    },
+    codec::{self, DecodeError, decode_references, encode_references},
     details::{Reference, References, RequestDetails},
 };
 

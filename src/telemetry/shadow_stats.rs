@@ -13,8 +13,7 @@ use http::StatusCode;
 use super::timestamp;
 use crate::idempotency::{
     RecordId, RouteName, WallMillis,
-    shadow::{LOG_TARGET, NOT_OBSERVED, ShadowDecision, ShadowStats},
-    unmatched_paths::UnmatchedPaths,
+    shadow::{LOG_TARGET, NOT_OBSERVED, ShadowDecision, ShadowStats, UnmatchedPaths},
 };
 
 /// This instance's shadow mode counts since startup.

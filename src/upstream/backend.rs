@@ -16,9 +16,8 @@ use http::HeaderValue;
 use super::{
     ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Settings, Target,
     connect::{self, ConnectedSocket},
-    http1::{Http1Checkout, Uploads},
+    http1::{self, Http1Checkout, Pool, Uploads},
     http2::{Http2Connection, Http2Pool},
-    pool::{self, Pool},
 };
 use crate::tls;
 
@@ -134,7 +133,8 @@ impl Backend {
             let guard = http2_pool.connect_lock.lock().await;
             // A connection opened while this task waited for the lock counts as new.
             let created_after = max_idle.is_none().then_some(started);
-            if let Some(stream) = http2_pool.take(Instant::now(), max_idle.unwrap_or(pool::IDLE_TIMEOUT), created_after)
+            if let Some(stream) =
+                http2_pool.take(Instant::now(), max_idle.unwrap_or(http1::IDLE_TIMEOUT), created_after)
             {
                 return Ok(ConnectionKind::Http2(stream));
             }

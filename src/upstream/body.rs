@@ -13,9 +13,8 @@ use hyper::body::Incoming;
 use super::{
     BoxError, RequestBody,
     headers::{NominatedHeaders, trailers},
-    http1::{Http1Connection, tracked_io::WriteTracker},
+    http1::{Http1Connection, Pool, tracked_io::WriteTracker},
     http2::Http2Stream,
-    pool::Pool,
 };
 
 /// A request body that filters its trailers and reports its end to the connection's [`WriteTracker`].

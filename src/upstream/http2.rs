@@ -3,28 +3,31 @@
 //! A connection gets new requests only if it has received data recently, so that a hung connection does not accumulate
 //! requests with unknown outcomes.
 
-mod tracked_io;
-mod translate;
-
 use std::{
+    io,
+    pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
+    task::{Context, Poll, ready},
     time::{Duration, Instant},
 };
 
-use http::{Request, Response};
+use http::{Request, Response, Uri, Version, header, request, uri::PathAndQuery};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::oneshot,
+};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::tracked_io::TrackedIo;
 use super::{
     BoxError, ConnectError, HeaderFlags, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
     body::TrackedBody,
     headers::{self, NominatedHeaders},
-    pool::IDLE_TIMEOUT,
+    http1::IDLE_TIMEOUT,
     socket::Socket,
 };
 use crate::runtime::atomic_instant::AtomicInstant;
@@ -193,7 +196,7 @@ impl Http2Stream {
             request: Some(Box::new(Request::from_parts(head.clone(), body))),
             source,
         };
-        let translated = match translate::request(head.clone(), self.connection.scheme) {
+        let translated = match translate_request(head.clone(), self.connection.scheme) {
             Ok(translated) => translated,
             Err(error) => return Err(unsent_error(body, error.into())),
         };
@@ -232,4 +235,228 @@ fn is_refused(error: &hyper::Error) -> bool {
         source = error.source();
     }
     false
+}
+
+/// Headers that HTTP/2 replaces or forbids (RFC 9113 §8.2.2). `TE: trailers` is allowed. hyper sets `Content-Length`
+/// again from the body's size hint.
+const HTTP1_HEADERS: [header::HeaderName; 5] =
+    [header::HOST, header::CONNECTION, header::UPGRADE, header::TRANSFER_ENCODING, header::CONTENT_LENGTH];
+
+/// Converts a head from [`crate::upstream::headers::rewrite_request`], moving `Host` to `:authority`.
+///
+/// # Errors
+/// Returns an error if the authority and target do not form a valid URI.
+fn translate_request(mut head: request::Parts, scheme: &str) -> Result<request::Parts, http::Error> {
+    let authority = head.headers.get(header::HOST).cloned();
+    let target = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
+    head.uri = Uri::builder()
+        .scheme(scheme)
+        .authority(authority.as_ref().map_or(&b""[..], |host| host.as_bytes()))
+        .path_and_query(target)
+        .build()?;
+    for name in HTTP1_HEADERS {
+        head.headers.remove(name);
+    }
+    head.version = Version::HTTP_2;
+    Ok(head)
+}
+
+/// Length (3 bytes), type, flags and stream ID (RFC 9113 §4.1).
+const FRAME_HEADER_LEN: usize = 9;
+
+/// The SETTINGS frame type, which a server must send first (RFC 9113 §3.4).
+const SETTINGS: u8 = 4;
+
+/// The identifier of `SETTINGS_MAX_CONCURRENT_STREAMS`. Each setting is a 2-byte identifier and a 4-byte value (RFC
+/// 9113 §6.5.1).
+const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
+
+/// A socket whose reads are inspected before they reach hyper.
+struct TrackedIo {
+    socket: Socket,
+    read_times: Arc<AtomicInstant>,
+    /// The partial first frame and the channel for the result. `None` once parsing has finished.
+    preface: Option<(Vec<u8>, oneshot::Sender<ServerPreface>)>,
+}
+
+/// The server's initial SETTINGS frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ServerPreface {
+    /// `SETTINGS_MAX_CONCURRENT_STREAMS`, if present.
+    max_streams: Option<u32>,
+}
+
+impl TrackedIo {
+    /// Wraps `socket`. Also returns the shared time of the last read and a receiver for the preface. The receiver fails
+    /// if the connection closes first or the server does not use HTTP/2.
+    fn new(socket: Socket) -> (Self, Arc<AtomicInstant>, oneshot::Receiver<ServerPreface>) {
+        let read_times = Arc::new(AtomicInstant::now());
+        let (sender, receiver) = oneshot::channel();
+        let tracked_io = Self {
+            socket,
+            read_times: Arc::clone(&read_times),
+            preface: Some((Vec::with_capacity(FRAME_HEADER_LEN), sender)),
+        };
+        (tracked_io, read_times, receiver)
+    }
+
+    fn record_read(&mut self, bytes: &[u8]) {
+        self.read_times.touch();
+        let Some((buffer, _)) = &mut self.preface else { return };
+        buffer.extend(bytes.iter().take(MAX_PREFACE_LEN.saturating_sub(buffer.len())));
+        match parse_preface(buffer) {
+            ParsedPreface::Incomplete => {}
+            ParsedPreface::Complete(preface) => {
+                if let Some((_, sender)) = self.preface.take() {
+                    // The receiver is gone if the connect timeout has expired.
+                    let _ = sender.send(preface);
+                }
+            }
+            ParsedPreface::NotHttp2 => self.preface = None,
+        }
+    }
+}
+
+/// Maximum bytes buffered for the preface, far more than a real SETTINGS frame needs.
+const MAX_PREFACE_LEN: usize = 4096;
+
+enum ParsedPreface {
+    Incomplete,
+    Complete(ServerPreface),
+    NotHttp2,
+}
+
+fn parse_preface(buffer: &[u8]) -> ParsedPreface {
+    let Some((header, payload)) = buffer.split_first_chunk::<FRAME_HEADER_LEN>() else {
+        return ParsedPreface::Incomplete;
+    };
+    if header[3] != SETTINGS {
+        return ParsedPreface::NotHttp2;
+    }
+    let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
+    let length = usize::try_from(length).unwrap_or(usize::MAX);
+    match payload.get(..length) {
+        Some(settings) => {
+            let (settings, _) = settings.as_chunks::<6>();
+            // If the setting is repeated, the last value applies.
+            let max_streams = settings.iter().rev().find_map(|[a, b, value @ ..]| {
+                ([*a, *b] == MAX_CONCURRENT_STREAMS).then(|| u32::from_be_bytes(*value))
+            });
+            ParsedPreface::Complete(ServerPreface { max_streams })
+        }
+        None if buffer.len() < MAX_PREFACE_LEN => ParsedPreface::Incomplete,
+        None => ParsedPreface::NotHttp2,
+    }
+}
+
+impl AsyncRead for TrackedIo {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut self.socket).poll_read(cx, buf))?;
+        if buf.filled().len() > before {
+            self.record_read(&buf.filled()[before..]);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for TrackedIo {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{HeaderMap, Method, Request};
+
+    use super::*;
+
+    fn translated(method: Method, target: &'static str, lines: &[(&'static str, &'static str)]) -> request::Parts {
+        let mut request = Request::builder().method(method).uri(target);
+        for (name, value) in lines {
+            request = request.header(*name, *value);
+        }
+        super::translate_request(request.body(()).unwrap().into_parts().0, "https").unwrap()
+    }
+
+    #[test]
+    fn host_becomes_authority_and_http1_headers_are_removed() {
+        let lines = [
+            ("host", "api.test:8443"),
+            ("connection", "TE, Upgrade"),
+            ("te", "trailers"),
+            ("upgrade", "websocket"),
+            ("transfer-encoding", "chunked"),
+            ("content-length", "3"),
+            ("cookie", "a=1; b=2"),
+        ];
+        let head = translated(Method::POST, "/a//b%2f?x=1&&y", &lines);
+        assert_eq!(head.uri, "https://api.test:8443/a//b%2f?x=1&&y");
+        assert_eq!(head.version, Version::HTTP_2);
+        let expected: HeaderMap = [("te", "trailers"), ("cookie", "a=1; b=2")]
+            .map(|(n, v)| (n.parse().unwrap(), v.parse().unwrap()))
+            .into_iter()
+            .collect();
+        assert_eq!(head.headers, expected);
+    }
+
+    #[test]
+    fn asterisk_target_is_preserved() {
+        let head = translated(Method::OPTIONS, "*", &[("host", "api.test")]);
+        assert_eq!(head.uri.path_and_query().unwrap().as_str(), "*");
+        assert_eq!(head.uri.authority().unwrap(), "api.test");
+    }
+
+    fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
+        let mut frame = u32::try_from(payload.len()).unwrap().to_be_bytes()[1..].to_vec();
+        frame.extend([kind, 0, 0, 0, 0, 0]);
+        frame.extend(payload);
+        frame
+    }
+
+    /// Parses each prefix of `bytes` in turn. Returns `None` if they are not a server preface.
+    fn parse_incrementally(bytes: &[u8]) -> Option<ServerPreface> {
+        for length in 0..bytes.len() {
+            match parse_preface(&bytes[..length]) {
+                ParsedPreface::Incomplete => {}
+                ParsedPreface::Complete(_) => panic!("preface parsed from only {length} bytes"),
+                ParsedPreface::NotHttp2 => return None,
+            }
+        }
+        match parse_preface(bytes) {
+            ParsedPreface::Complete(preface) => Some(preface),
+            ParsedPreface::Incomplete | ParsedPreface::NotHttp2 => None,
+        }
+    }
+
+    #[test]
+    fn parses_split_preface_and_rejects_other_data() {
+        assert_eq!(parse_incrementally(&frame(SETTINGS, &[])), Some(ServerPreface { max_streams: None }));
+        let settings = [0, 4, 0, 0, 0, 9, 0, 3, 0, 0, 1, 0, 0, 3, 0, 0, 0, 7, 0, 5, 0, 0, 64, 0];
+        assert_eq!(parse_incrementally(&frame(SETTINGS, &settings)), Some(ServerPreface { max_streams: Some(7) }));
+        assert_eq!(parse_incrementally(&frame(7, &[0; 8])), None);
+        assert_eq!(parse_incrementally(b"HTTP/1.1 400 Bad Request\r\n\r\n"), None);
+        assert_eq!(parse_incrementally(&frame(SETTINGS, &vec![0; MAX_PREFACE_LEN])), None);
+    }
 }

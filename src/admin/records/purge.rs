@@ -12,7 +12,7 @@ use crate::{
         audit,
         error::ApiError,
     },
-    idempotency::{RecordSummary, RouteName, State, policy::StatusPattern, summary::StateKind},
+    idempotency::{RecordSummary, RouteName, State, policy::StatusPattern, record::StateKind},
     store::{Cursor, ListedRecord, Store, StoreError, backend::Selection},
 };
 

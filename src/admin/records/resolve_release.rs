@@ -15,7 +15,7 @@ use crate::{
     },
     idempotency::{
         ClaimToken, Expect, RecordId, RecordSummary, State, StoredBody, StoredResponse, SwapResult, Write,
-        attempt::Attempt,
+        claim::Attempt,
         operator::{self, ActionError, Lookup, OperatorAction, Resolution, Resolver},
     },
     store::{

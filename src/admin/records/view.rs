@@ -8,7 +8,7 @@ use crate::{
     admin::api::{RecordInfo, RecordState},
     idempotency::{
         RecordId, RecordSummary, State, StateKind, StoredBody, StoredRecord, StoredResponse, UnknownReason, WallMillis,
-        attempt::Attempt,
+        claim::Attempt,
         codec::DecodeError,
         details::{KEPT_PATH, References},
         operator::Resolver,

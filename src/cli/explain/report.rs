@@ -8,6 +8,7 @@ use crate::{
     config::{Settings, format_duration, format_size},
     idempotency::{
         Admission, BypassReason, Caller, Fingerprint, IdempotencyKey, Policy, RecordId, RouteName,
+        caller::{CallerError, VerifiedIdentity, bearer_token, compared_headers},
         extract::FieldSource,
         fingerprint,
         key::{KeyError, KeySource},
@@ -17,7 +18,6 @@ use crate::{
         },
         reference,
         rejection::{InvalidRequest, Rejection, TokenRejection},
-        scope::{CallerError, VerifiedIdentity, bearer_token, compared_headers},
     },
     jwt::{self, JwksSource, KeySet},
     routes::{HostPattern, Route},

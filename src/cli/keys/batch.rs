@@ -19,7 +19,7 @@ use crate::{
         error::CliError,
         output,
     },
-    idempotency::{RecordId, attempt::Attempt},
+    idempotency::{RecordId, claim::Attempt},
 };
 
 /// The members of `GET /records/{id}` that show whether a verdict still applies.
@@ -102,7 +102,7 @@ fn read_rows(file: &Path, reason: Option<&str>) -> Result<Vec<Row>, CliError> {
     let name = file.display();
     let bytes = if file == Path::new("-") { output::text_or_file("@-") } else { std::fs::read(file) };
     let bytes = bytes.map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
-    parse(&bytes, reason).map_err(|errors| {
+    parse_verdicts(&bytes, reason).map_err(|errors| {
         let lines: Vec<_> = errors.iter().map(|(line, message)| format!("  line {line}: {message}")).collect();
         CliError::usage(format!("{name} is not valid, so nothing was changed\n{}", lines.join("\n")))
     })
@@ -205,7 +205,7 @@ struct Fields {
 }
 
 /// Returns all rows, or an error for each invalid one. `default_reason` applies to rows without a `reason`.
-pub(super) fn parse(bytes: &[u8], default_reason: Option<&str>) -> Result<Vec<Row>, Vec<LineError>> {
+pub(super) fn parse_verdicts(bytes: &[u8], default_reason: Option<&str>) -> Result<Vec<Row>, Vec<LineError>> {
     let bytes = bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes);
     let entries = match bytes.trim_ascii_start().first() {
         Some(b'{' | b'[') => read_json(bytes),
@@ -409,7 +409,7 @@ mod tests {
             {"id": "ID2", "attempt": "ATT", "verdict": "not-executed", "status": null},
             {"id": "ID2", "verdict": ""}]"#,
         ] {
-            let rows = parse(&expand(text), Some("r")).unwrap_or_else(|errors| panic!("{text}: {errors:?}"));
+            let rows = parse_verdicts(&expand(text), Some("r")).unwrap_or_else(|errors| panic!("{text}: {errors:?}"));
             let decision = |verdict: Verdict| (verdict.request.executed, verdict.request.status);
             let rows: Vec<_> = rows.into_iter().map(|row| (row.line, row.id.0[0], row.verdict.map(decision))).collect();
             assert_eq!(
@@ -445,7 +445,7 @@ mod tests {
             ("[\n{\"id\": \"ID1\",\n\"verdict\": true}]".to_owned(), 3, "expected a string"),
             ("[\n{\"verdict\": \"\", \"verdict\": \"executed\"}]".to_owned(), 2, "duplicate"),
         ] {
-            let errors = parse(&expand(&text), Some("r")).unwrap_err();
+            let errors = parse_verdicts(&expand(&text), Some("r")).unwrap_err();
             assert!(
                 matches!(&errors[..], [(at, message)] if *at == line && message.contains(part)),
                 "{part}: {errors:?}"
@@ -456,17 +456,17 @@ mod tests {
     #[test]
     fn reason_of_a_row_overrides_the_default() {
         let text = expand("id,attempt,verdict,reason\nID1,ATT,executed,own\nID2,ATT,executed,\n");
-        let rows = parse(&text, Some("default")).unwrap();
+        let rows = parse_verdicts(&text, Some("default")).unwrap();
         let reasons: Vec<_> = rows.into_iter().map(|row| row.verdict.unwrap().request.reason.unwrap()).collect();
         assert_eq!(reasons, ["own", "default"]);
-        assert_eq!(parse(&text, None).unwrap_err()[0].0, 3);
+        assert_eq!(parse_verdicts(&text, None).unwrap_err()[0].0, 3);
     }
 
     #[test]
     fn only_used_columns_must_be_utf8() {
         let with_column =
             |name: &str| [expand(&format!("id,attempt,verdict,{name}\nID1,ATT,executed,")), vec![0xE9]].concat();
-        assert_eq!(parse(&with_column("note"), Some("r")).unwrap().len(), 1);
-        assert!(parse(&with_column("reason"), Some("r")).unwrap_err()[0].1.contains("UTF-8"));
+        assert_eq!(parse_verdicts(&with_column("note"), Some("r")).unwrap().len(), 1);
+        assert!(parse_verdicts(&with_column("reason"), Some("r")).unwrap_err()[0].1.contains("UTF-8"));
     }
 }

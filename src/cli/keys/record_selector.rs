@@ -10,8 +10,8 @@ use crate::{
     config::Settings,
     idempotency::{
         IdempotencyKey, RecordId,
+        caller::{CallerError, UpstreamIdentity, VerifiedIdentity},
         policy::{KeyRules, Mode, ScopeSource, Uniqueness},
-        scope::{CallerError, UpstreamIdentity, VerifiedIdentity},
     },
     routes::Route,
 };

@@ -1,17 +1,19 @@
-//! Parses `store.url` and `store.sentinel_auth`.
+//! Parses `store.url` and `store.sentinel_auth`. A PostgreSQL URL has the syntax of libpq's connection URIs.
 //!
 //! Error messages never quote the input, because any part of a malformed URL may be a password.
 
-use super::{
-    postgres_url,
-    strings::{parse_host_port, parse_socket_path},
-};
+use std::time::Duration;
+
+use super::strings::{parse_host_port, parse_socket_path};
 use crate::{
     config::{
         suggest::closest_match,
         value::{FromText, ParseError},
     },
-    store::{ClusterAddress, Credentials, Location, RedisAddress, RedisEndpoint, SentinelAddress},
+    store::{
+        ClusterAddress, Credentials, Location, PostgresAddress, PostgresTls, RedisAddress, RedisEndpoint,
+        SentinelAddress,
+    },
 };
 
 const SCHEMES: [&str; 11] = [
@@ -47,7 +49,7 @@ impl FromText for Location {
                 }
                 Ok(Self::File(path.into()))
             }
-            "postgres" | "postgresql" => postgres_url::parse(rest).map(Self::Postgres),
+            "postgres" | "postgresql" => parse_postgres(rest).map(Self::Postgres),
             "redis" | "rediss" => parse_redis_tcp(scheme, rest).map(Self::Redis),
             "redis+unix" => parse_redis_unix(rest).map(Self::Redis),
             "redis+sentinel" | "rediss+sentinel" => parse_sentinel(scheme, rest).map(Self::Sentinel),
@@ -223,7 +225,7 @@ fn parse_database(text: &str) -> Result<u32, ParseError> {
     number.ok_or_else(|| ParseError::new("invalid database number").hint("use a number, such as 0"))
 }
 
-pub(super) fn percent_decode(text: &str) -> Result<String, ParseError> {
+fn percent_decode(text: &str) -> Result<String, ParseError> {
     let invalid = || ParseError::new("invalid percent-encoding in the URL").hint("write a `%` as `%25`");
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -241,5 +243,318 @@ pub(super) fn percent_decode(text: &str) -> Result<String, ParseError> {
     String::from_utf8(bytes).map_err(|_| invalid())
 }
 
+const SYNTAX: &str = "use `postgres://USER:PASSWORD@HOST:PORT/DATABASE`, or for a Unix socket \
+    `postgres:///DATABASE?host=/run/postgresql`. Percent-encode `@`, `/`, `?`, `#` and `%` in a password";
+
+/// Several instances fit in PostgreSQL's default `max_connections` of 100.
+const MAX_CONNECTIONS: usize = 16;
+
+/// Parses `//[user[:password]@][host[:port],…][/database][?name=value&…]`.
+fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
+    let malformed = || ParseError::new("the PostgreSQL URL is malformed").hint(SYNTAX);
+    let rest = rest.strip_prefix("//").filter(|rest| !rest.contains('#')).ok_or_else(malformed)?;
+    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let (login, rest) = rest.split_once('@').unwrap_or(("", rest));
+    if login.contains('/') || rest.contains('@') {
+        return Err(malformed());
+    }
+    let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
+    let optional = |text| percent_decode(text).map(|text| Some(text).filter(|text| !text.is_empty()));
+    let mut address = PostgresAddress {
+        hosts: Vec::new(),
+        database: optional(database)?,
+        credentials: Credentials { username: optional(user)?, password: optional(password)? },
+        tls: PostgresTls::Prefer,
+        requires_channel_binding: false,
+        requires_writes: false,
+        application_name: "oncegate".to_owned(),
+        connect_timeout: None,
+        max_connections: MAX_CONNECTIONS,
+    };
+    let (mut hosts, mut port) = (percent_decode(authority)?, 5432);
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        let (name, encoded) = pair.split_once('=').ok_or_else(malformed)?;
+        let value = percent_decode(encoded)?;
+        match name {
+            "host" if hosts.is_empty() => hosts = value,
+            "host" => return Err(ParseError::new("the URL gives its hosts twice").hint(SYNTAX)),
+            "port" => port = number(name, &value)?,
+            "user" => address.credentials.username = optional(encoded)?,
+            "password" => address.credentials.password = optional(encoded)?,
+            "dbname" => address.database = optional(encoded)?,
+            _ => set_option(&mut address, name, value)?,
+        }
+    }
+    for host in hosts.split(',') {
+        let host = match host.rsplit_once(':') {
+            _ if !host.starts_with('/') => parse_host_port(host, Some(port)).ok(),
+            Some((directory, port)) => port.parse().ok().map(|port| (directory.to_owned(), port)),
+            None => Some((host.to_owned(), port)),
+        };
+        address.hosts.push(host.ok_or_else(|| ParseError::new("the URL has no valid HOST:PORT").hint(SYNTAX))?);
+    }
+    Ok(address)
+}
+
+fn set_option(address: &mut PostgresAddress, name: &str, value: String) -> Result<(), ParseError> {
+    let unsupported = |hint| Err(ParseError::new(format!("unsupported `{name}` in the URL")).hint(hint));
+    match (name, value.as_str()) {
+        ("sslmode", "disable") => address.tls = PostgresTls::Disable,
+        ("sslmode", "prefer") => address.tls = PostgresTls::Prefer,
+        ("sslmode", "require" | "verify-ca" | "verify-full") => address.tls = PostgresTls::Verify,
+        ("sslmode", _) => return unsupported("use `disable`, `prefer` or `verify-full`"),
+        ("sslrootcert" | "sslcert" | "sslkey", _) => return unsupported("set `ca`, `cert` and `key` in `[store.tls]`"),
+        ("channel_binding", "prefer" | "require") => address.requires_channel_binding = value == "require",
+        ("channel_binding", _) => return unsupported("use `prefer` or `require`"),
+        ("target_session_attrs", "any" | "primary" | "read-write") => address.requires_writes = value == "read-write",
+        ("target_session_attrs", _) => return unsupported("oncegate needs the primary: use `read-write` or `primary`"),
+        ("application_name", _) => address.application_name = value,
+        ("connect_timeout", _) => address.connect_timeout = Some(Duration::from_secs(number(name, &value)?.into())),
+        ("pool_max_conns", _) => address.max_connections = number(name, &value)?.into(),
+        _ => {
+            let hint = "use `host`, `port`, `user`, `password`, `dbname`, `sslmode`, `channel_binding`, \
+                `target_session_attrs`, `application_name`, `connect_timeout` or `pool_max_conns`. Write a `?` in a \
+                password as `%3F`";
+            return Err(ParseError::new("unsupported parameter in the URL").hint(hint));
+        }
+    }
+    Ok(())
+}
+
+fn number(name: &str, value: &str) -> Result<u16, ParseError> {
+    let number = value.parse().ok().filter(|number| *number > 0);
+    number.ok_or_else(|| ParseError::new(format!("invalid `{name}` in the URL")).hint("use a number from 1 to 65535"))
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn parse(text: &str) -> Result<Location, String> {
+        <Location as FromText>::parse(text).map_err(|error| error.message)
+    }
+
+    fn redis(host: &str, port: u16, username: Option<&str>, password: Option<&str>, database: u32) -> Location {
+        let endpoint = RedisEndpoint::Tcp(host.to_owned(), port);
+        let owned = |text: Option<&str>| text.map(str::to_owned);
+        Location::Redis(RedisAddress { endpoint, username: owned(username), password: owned(password), database })
+    }
+
+    #[test]
+    fn parses_every_store_scheme() {
+        for (text, location) in [
+            ("memory:", Location::Memory),
+            ("file:oncegate.db", Location::File("oncegate.db".into())),
+            ("file:/var/lib/a b.db", Location::File("/var/lib/a b.db".into())),
+            ("file:///var/lib/a.db", Location::File("/var/lib/a.db".into())),
+            ("redis://redis", redis("redis", 6379, None, None, 0)),
+            ("redis://redis:6380/3", redis("redis", 6380, None, None, 3)),
+            ("redis://redis/", redis("redis", 6379, None, None, 0)),
+            ("redis://[::1]:6380/0", redis("::1", 6380, None, None, 0)),
+            ("redis://:pass@redis/1", redis("redis", 6379, None, Some("pass"), 1)),
+            ("redis://user:p%40s%2Fs%25@redis", redis("redis", 6379, Some("user"), Some("p@s/s%"), 0)),
+            ("redis://us%3Aer:@redis", redis("redis", 6379, Some("us:er"), None, 0)),
+        ] {
+            assert_eq!(parse(text), Ok(location), "{text}");
+        }
+        let Ok(Location::Redis(encrypted)) = parse("rediss://user:pass@redis/2") else {
+            panic!("expected a Redis location")
+        };
+        assert_eq!(encrypted.endpoint, RedisEndpoint::Tls("redis".to_owned(), 6379));
+        assert_eq!((encrypted.password.as_deref(), encrypted.database), (Some("pass"), 2));
+        let login = |username: &str, password: &str| Credentials {
+            username: Some(username.to_owned()),
+            password: Some(password.to_owned()),
+        };
+        let addresses =
+            |addresses: &[(&str, u16)]| addresses.iter().map(|(host, port)| ((*host).to_owned(), *port)).collect();
+        let sentinel = SentinelAddress {
+            sentinels: addresses(&[("a", 26379), ("b", 1), ("::1", 2)]),
+            tls: false,
+            master: "mymaster".to_owned(),
+            credentials: login("u", "p@"),
+            database: 3,
+        };
+        assert_eq!(parse("redis+sentinel://u:p%40@a,b:1,[::1]:2/mymaster/3"), Ok(Location::Sentinel(sentinel)));
+        let cluster =
+            ClusterAddress { seeds: addresses(&[("a", 7000), ("b", 6379)]), tls: false, credentials: login("u", "p") };
+        assert_eq!(parse("redis+cluster://u:p@a:7000,b"), Ok(Location::Cluster(cluster)));
+        let unix = |path: &str, database, username: Option<&str>, password: Option<&str>| {
+            let owned = |text: Option<&str>| text.map(str::to_owned);
+            let endpoint = RedisEndpoint::Unix(path.into());
+            Ok(Location::Redis(RedisAddress {
+                endpoint,
+                username: owned(username),
+                password: owned(password),
+                database,
+            }))
+        };
+        assert_eq!(parse("redis+unix:/run/redis.sock"), unix("/run/redis.sock", 0, None, None));
+        assert_eq!(parse("redis+unix:///run/redis.sock"), unix("/run/redis.sock", 0, None, None));
+        assert_eq!(parse("redis+unix:r.sock?db=2&user=u&pass=p%26"), unix("r.sock", 2, Some("u"), Some("p&")));
+    }
+
+    #[test]
+    fn invalid_url_errors_omit_password() {
+        for (text, message) in [
+            ("", "the URL has no scheme"),
+            ("oncegate.db", "the URL has no scheme"),
+            ("memory:x", "`memory:` takes no path or options"),
+            ("file:", "`file:` requires a file path"),
+            ("file:dir/", "`file:` requires a file path"),
+            ("redis:x", "`redis:` must be followed by `//`"),
+            ("redis://", "the URL has no valid HOST:PORT"),
+            ("redis://:hunter2@", "the URL has no valid HOST:PORT"),
+            ("redis://:hunter2@a:b:c", "the URL has no valid HOST:PORT"),
+            ("redis://hunter2@a", "the URL has a user but no password"),
+            ("redis://:hun@ter2@a", "the password contains an unencoded `@` or `:`"),
+            ("redis://:hun/ter2@a", "the user or password contains an unencoded `/`"),
+            ("redis://:hun?ter2@a", "the URL must not have a query or fragment"),
+            ("redis://:hunter%2@a", "invalid percent-encoding in the URL"),
+            ("redis://:%FF@a", "invalid percent-encoding in the URL"),
+            ("redis://a/x", "invalid database number"),
+            ("redis://a/99999999999", "invalid database number"),
+            ("redis://a/-1", "invalid database number"),
+            ("redis+unix:", "`redis+unix:` requires a socket path"),
+            ("redis+unix:/a?x=1", "invalid query parameter in the URL"),
+            ("redis+unix:/a?db", "invalid query parameter in the URL"),
+            ("rediss:a", "`rediss:` must be followed by `//`"),
+            ("rediss://", "the URL has no valid HOST:PORT"),
+            ("redis://a,b", "this URL scheme accepts only one HOST:PORT"),
+            ("redis+sentinel:a", "`redis+sentinel:` must be followed by `//`"),
+            ("redis+sentinel://a", "the URL has no valid Sentinel master name"),
+            ("redis+sentinel://a/", "the URL has no valid Sentinel master name"),
+            ("redis+sentinel://a/my master", "the URL has no valid Sentinel master name"),
+            ("redis+sentinel:///mymaster", "the URL has no valid HOST:PORT"),
+            ("redis+sentinel://a,/mymaster", "the URL has no valid HOST:PORT"),
+            ("redis+sentinel://a,a:26379/mymaster", "the URL lists the same HOST:PORT twice"),
+            ("redis+sentinel://a/mymaster/x", "invalid database number"),
+            ("redis+sentinel://hunter2@a/mymaster", "the URL has a user but no password"),
+            ("redis+cluster:a", "`redis+cluster:` must be followed by `//`"),
+            ("redis+cluster://", "the URL has no valid HOST:PORT"),
+            ("redis+cluster://a/1", "Redis Cluster supports only database 0"),
+            ("redis+cluster://:hun@ter2@a", "the password contains an unencoded `@` or `:`"),
+            ("mysql://a", "unsupported URL scheme"),
+            ("hunter2:x", "unsupported URL scheme"),
+        ] {
+            assert_eq!(parse(text), Err(message.to_owned()), "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn parser_never_panics(text in any::<String>()) {
+            for prefix in ["", "file:", "redis://", "redis://:", "redis+sentinel://", "redis+cluster://", "redis+unix:", "redis+unix:a?"] {
+                let _ = parse(&format!("{prefix}{text}"));
+            }
+        }
+
+        #[test]
+        fn errors_never_contain_password(password in "[a-z]{12}", before in "[a-z:@/?#%]{0,3}", after in "[a-z:@/?#%]{0,6}") {
+            let result = <Location as FromText>::parse(&format!("redis://{before}:{password}{after}"));
+            if let Err(error) = result {
+                let output = format!("{error:?}");
+                prop_assert!(!output.contains(&password), "{}", output);
+            }
+        }
+    }
+
+    #[test]
+    fn parses_sentinel_credentials() {
+        let parse = |text: &str| Option::<Credentials>::parse(text).map_err(|error| error.message);
+        let login = |username: Option<&str>, password: &str| {
+            Ok(Some(Credentials { username: username.map(str::to_owned), password: Some(password.to_owned()) }))
+        };
+        assert_eq!(parse(""), Ok(None));
+        assert_eq!(parse("u:p%:@"), login(Some("u"), "p%:@"));
+        assert_eq!(parse(":p"), login(None, "p"));
+        assert_eq!(parse("hunter2"), Err("missing `:` before the password".to_owned()));
+        assert_eq!(parse("u:"), Err("missing password after `:`".to_owned()));
+    }
+
+    #[test]
+    fn hints_never_drop_tls() {
+        for (text, expected) in [
+            ("rediss+clustr://a", "`rediss+cluster:`"),
+            ("REDISS+CLUSTER://a", "`rediss+cluster:`"),
+            ("redis+cluster+tls://a", "`rediss+cluster:`"),
+            ("redis+clusters://a", "`rediss+cluster:`"),
+            ("redis+sentinels://a/m", "`rediss+sentinel:`"),
+            ("rediss-sentinel://a/m", "`rediss+sentinel:`"),
+            ("rediss+unix:/a", "`rediss:`"),
+            ("valkeys://a", "`rediss:`"),
+            ("rediss://a,b", "`rediss+cluster://"),
+            ("rediss://user@a", "`rediss://"),
+            ("rediss+cluster://a/1", "`rediss+cluster://"),
+            ("rediss+sentinel://a", "`rediss+sentinel://"),
+        ] {
+            let hint = Location::parse(text).unwrap_err().hint.unwrap();
+            assert!(
+                hint.contains(expected) && !hint.contains("`redis+") && !hint.contains("`redis:"),
+                "{text}: {hint}"
+            );
+        }
+    }
+
+    fn hosts(rest: &str) -> Vec<String> {
+        parse_postgres(rest).unwrap().hosts.iter().map(|(host, port)| format!("{host} {port}")).collect()
+    }
+
+    #[test]
+    fn parses_hosts_and_sockets() {
+        assert_eq!(hosts("//db"), ["db 5432"]);
+        assert_eq!(hosts("//u:p@a:1,[::1]:2,c/db?port=3"), ["a 1", "::1 2", "c 3"]);
+        assert_eq!(hosts("///db?host=/run/postgresql&port=6432"), ["/run/postgresql 6432"]);
+        assert_eq!(hosts("//u@%2Frun%2Fpostgresql:5433/db"), ["/run/postgresql 5433"]);
+    }
+
+    #[test]
+    fn parses_credentials_and_options() {
+        let address = parse_postgres("//app:p%40s:s@db/pay%20ments").unwrap();
+        assert_eq!(address.credentials.username.as_deref(), Some("app"));
+        assert_eq!(address.credentials.password.as_deref(), Some("p@s:s"));
+        assert_eq!((address.database.as_deref(), address.tls), (Some("pay ments"), PostgresTls::Prefer));
+        assert!(!format!("{address:?}").contains("p@s"));
+        assert_eq!(parse_postgres("//db?user=app&password=p@s:s&dbname=pay%20ments").unwrap(), address);
+
+        let options = "sslmode=require&channel_binding=require&target_session_attrs=read-write&application_name=edge\
+            &connect_timeout=7&pool_max_conns=3";
+        let expected = PostgresAddress {
+            tls: PostgresTls::Verify,
+            requires_channel_binding: true,
+            requires_writes: true,
+            application_name: "edge".to_owned(),
+            connect_timeout: Some(Duration::from_secs(7)),
+            max_connections: 3,
+            ..parse_postgres("//db").unwrap()
+        };
+        assert_eq!(parse_postgres(&format!("//db?{options}")).unwrap(), expected);
+    }
+
+    #[test]
+    fn errors_never_quote_the_url() {
+        for rest in [
+            "hunter2",
+            "///hunter2",
+            "//app:hunter2",
+            "//app:1/hunter2@db/x",
+            "//app:a@hunter2@db/x",
+            "//app:1?hunter2@db/x",
+            "//app:1?hunter2=@db/x",
+            "//app:1#hunter2@db/x",
+            "//app:hunter2%@db/x",
+            "//db?host=hunter2",
+            "//db?sslmode=hunter2",
+            "//db?sslrootcert=hunter2",
+            "//db?port=hunter2",
+            "//db?pool_max_conns=0",
+            "//db?target_session_attrs=standby",
+        ] {
+            let error = format!("{:?}", parse_postgres(rest).unwrap_err());
+            assert!(!error.contains("hunter2"), "{rest}: {error}");
+        }
+    }
+}

@@ -8,11 +8,11 @@ use crate::{
         value::{FromText, ParseError},
     },
     idempotency::{
+        caller::is_credential_header,
         details::{MAX_REFERENCES, MAX_SOURCE_LEN},
         extract::{FieldSource, ParseSourceError},
-        header_value::is_same_name,
         reference::ReferenceSource,
-        scope::is_credential_header,
+        request::is_same_name,
     },
 };
 

@@ -220,7 +220,7 @@ impl UpstreamCall<'_> {
                 body,
             ),
         };
-        headers::record_id::insert(request.headers_mut(), &self.guard.claim().id)?;
+        headers::insert_record_id(request.headers_mut(), &self.guard.claim().id)?;
         self.span.inject_headers(request.headers_mut());
         Some(request)
     }

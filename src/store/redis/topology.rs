@@ -23,8 +23,7 @@ use super::{
     conn::{
         NodeConnections,
         connect::{self, ConnectOptions},
-        errors::{self, TopologyKind},
-        routed::Redirect,
+        errors::{self, Redirect, TopologyKind},
         with_deadline,
     },
     preflight::Requirements,

@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Resource, getrlimit};
 
-use super::collector::Sample;
+use super::series::Sample;
 
 /// Returns the process metrics, omitting any that cannot be read.
 pub(super) fn samples() -> Vec<Sample> {

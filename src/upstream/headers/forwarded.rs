@@ -11,7 +11,7 @@ use http::{
 };
 
 use super::{ClientHop, RewriteError, header_value, join_values};
-use crate::{idempotency::header_value::is_same_name, upstream::ForwardedStyle};
+use crate::{idempotency::request::is_same_name, upstream::ForwardedStyle};
 
 const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");

@@ -5,7 +5,7 @@
 
 use http::{HeaderMap, HeaderName, header};
 
-use super::{forwarded, record_id};
+use super::forwarded;
 use crate::{idempotency::fingerprint::is_method_override, upstream::headers};
 
 /// The categories of header present in a message.
@@ -90,10 +90,56 @@ fn classify(name: &HeaderName) -> HeaderFlags {
         _ if forwarded::is_forwarding(name) => HeaderFlags::FORWARDING,
         _ if is_method_override(name.as_str()) => HeaderFlags::METHOD_OVERRIDE,
         _ if matches!(name.as_str(), "traceparent" | "x-request-id") => HeaderFlags::CORRELATION_ID,
-        _ if record_id::matches(name) => HeaderFlags::RECORD_ID,
+        _ if headers::is_record_id(name) => HeaderFlags::RECORD_ID,
         _ => HeaderFlags::default(),
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    fn scan(names: &[&str]) -> HeaderFlags {
+        let line = |name: &&str| (HeaderName::from_lowercase(name.as_bytes()).unwrap(), "x".parse().unwrap());
+        HeaderFlags::scan(&names.iter().map(line).collect())
+    }
+
+    #[test]
+    fn scan_classifies_each_special_header() {
+        for (expected, names) in [
+            (HeaderFlags::HOST, &["host"][..]),
+            (HeaderFlags::CONTENT_LENGTH, &["content-length"]),
+            (HeaderFlags::TRANSFER_ENCODING, &["transfer-encoding"]),
+            (HeaderFlags::UPGRADE, &["upgrade"]),
+            (HeaderFlags::CONNECTION, &["connection"]),
+            (
+                HeaderFlags::HOP_BY_HOP,
+                &["proxy-connection", "keep-alive", "te", "http2-settings", "proxy-authorization"],
+            ),
+            (HeaderFlags::VIA, &["via"]),
+            (
+                HeaderFlags::FORWARDING,
+                &["forwarded", "x-forwarded-for", "x_forwarded_proto", "x-real-ip", "x-forwarded-any"],
+            ),
+            (HeaderFlags::EXPECT_OR_TRAILER, &["expect", "trailer"]),
+            (HeaderFlags::MAX_FORWARDS, &["max-forwards"]),
+            (HeaderFlags::CREDENTIALS, &["authorization", "www-authenticate"]),
+            (HeaderFlags::METHOD_OVERRIDE, &["x-http-method-override", "x_http_method", "x-method-override"]),
+            (HeaderFlags::CORRELATION_ID, &["traceparent", "x-request-id"]),
+            (HeaderFlags::INVALID_NAME, &["a\"b", "x-forwarded-\"for"]),
+        ] {
+            for name in names {
+                assert_eq!(scan(&["accept", name, "x-other"]), expected, "{name}");
+            }
+        }
+        assert_eq!(
+            scan(&["accept", "cookie", "idempotency-key", "tracestate", "date", "set-cookie"]),
+            HeaderFlags::default()
+        );
+        assert_eq!(scan(&["host", "via"]), HeaderFlags::HOST.union(HeaderFlags::VIA));
+        assert!(
+            scan(&["host", "via"]).has_any(HeaderFlags::UPGRADE.union(HeaderFlags::VIA))
+                && !scan(&["host"]).has_any(HeaderFlags::VIA)
+        );
+    }
+}

@@ -2,8 +2,8 @@
 
 use http::HeaderMap;
 
-use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of, record_id};
-use crate::idempotency::header_value::filter_headers;
+use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of};
+use crate::{idempotency::request::filter_headers, upstream::headers};
 
 /// Some upstreams merge trailers into the headers. These names would then override headers that the proxy has checked.
 const FORBIDDEN_REQUEST_TRAILERS: [&str; 22] = [
@@ -38,7 +38,7 @@ pub(crate) fn filter_request(trailers: HeaderMap, nominated: &NominatedHeaders) 
             && !nominated.contains(name)
             && !nominated.is_excluded_trailer(name)
             && !forwarded::is_forwarding(name)
-            && !record_id::matches(name)
+            && !headers::is_record_id(name)
             && !is_one_of(name, &FRAMING)
             && !is_one_of(name, &FORBIDDEN_REQUEST_TRAILERS)
     })
@@ -55,4 +55,51 @@ pub(crate) fn filter_response(trailers: HeaderMap, nominated: &NominatedHeaders)
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use http::{HeaderName, HeaderValue};
+
+    use super::*;
+    use crate::upstream::headers::nominated;
+
+    fn lines(lines: &[&str]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for line in lines {
+            let (name, value) = line.split_once(": ").unwrap();
+            headers.append(HeaderName::from_bytes(name.as_bytes()).unwrap(), value.parse().unwrap());
+        }
+        headers
+    }
+
+    fn header_lines(headers: &HeaderMap) -> Vec<String> {
+        let text = |value: &HeaderValue| value.to_str().unwrap().to_owned();
+        headers.iter().map(|(name, value)| format!("{name}: {}", text(value))).collect()
+    }
+
+    #[test]
+    fn forbidden_trailers_are_removed() {
+        let trailers = lines(&[
+            "x-sum: 1",
+            "authorization: x",
+            "cookie: x",
+            "idempotency-key: x",
+            "forwarded: x",
+            "x-forwarded-for: x",
+            "x_forwarded_for: x",
+            "content-length: 1",
+            "transfer-encoding: chunked",
+            "host: x",
+            "te: x",
+            "x-hop: 1",
+            "x-sum: 2",
+            "grpc-status: 0",
+        ]);
+        let nominated_headers = nominated(&lines(&["connection: X-Hop"]));
+        let expected = ["x-sum: 1", "x-sum: 2", "grpc-status: 0"];
+        assert_eq!(header_lines(&filter_request(trailers.clone(), &nominated_headers)), expected);
+        let response_trailers = filter_response(trailers, &nominated_headers);
+        assert!(response_trailers.contains_key("authorization"), "credentials are filtered only from requests");
+        for removed in ["content-length", "transfer-encoding", "host", "te", "x-hop"] {
+            assert!(!response_trailers.contains_key(removed), "{removed}");
+        }
+    }
+}

@@ -264,7 +264,7 @@ async fn sweeper_closes_idle_connections() {
     // Let the sweeper task start its timer.
     tokio::task::yield_now().await;
     tokio::time::pause();
-    tokio::time::advance(pool::IDLE_TIMEOUT + Duration::from_secs(1)).await;
+    tokio::time::advance(http1::IDLE_TIMEOUT + Duration::from_secs(1)).await;
     tokio::time::resume();
     peer.wait_closed().await;
     assert_eq!(idle_count(&fixture.upstream), 0);

@@ -16,7 +16,6 @@ const LAYERS: &[(&str, &str)] = &[
     ("http_client", "tls"),
     ("routes", "idempotency"),
     ("telemetry", "idempotency tls http_client"),
-    ("generate", "idempotency routes"),
     ("jwt", "idempotency tls http_client telemetry"),
     ("store", "idempotency runtime failpoint tls routes telemetry"),
     ("upstream", "idempotency runtime failpoint tls telemetry"),
@@ -25,11 +24,11 @@ const LAYERS: &[(&str, &str)] = &[
     ("admin", "idempotency runtime failpoint tls routes telemetry jwt store upstream"),
     ("config", "idempotency tls routes telemetry jwt store upstream proxy server admin"),
     ("app", "idempotency runtime failpoint tls routes telemetry jwt store upstream proxy server admin config"),
-    ("cli", "idempotency failpoint http_client routes generate jwt admin config app"),
+    ("cli", "idempotency failpoint http_client routes jwt admin config app"),
 ];
 
 /// Modules that must not use I/O, clocks, tasks, threads or randomness.
-const PURE: [&str; 3] = ["idempotency", "routes", "generate"];
+const PURE: [&str; 2] = ["idempotency", "routes"];
 
 /// Returns the top-level module that contains `file`, or `None` for `lib.rs` and `main.rs`.
 fn top_module(file: &str) -> Option<&str> {

@@ -5,7 +5,6 @@
 
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 
-use super::routed::Redirect;
 use crate::{idempotency::codec::DecodeError, store::StoreError};
 
 /// The type of Redis deployment.
@@ -167,6 +166,19 @@ pub(crate) fn needs_immediate_recheck(message: &str) -> bool {
 /// Returns whether `EVALSHA` failed because the script is not cached.
 pub(crate) fn is_unknown_script(error: &RedisError) -> bool {
     error.kind() == ErrorKind::Server(ServerErrorKind::NoScript)
+}
+
+/// An error reply that requires retrying the operation on another node or later.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Redirect {
+    /// The slot has moved permanently to this address (`MOVED`).
+    Moved(u16, String),
+    /// Only this command should go to this address (`ASK`).
+    Ask(String),
+    /// The slot is migrating or unserved (`TRYAGAIN`, `CLUSTERDOWN`).
+    TryAgain,
+    /// The node has become a replica (`READONLY`, `MASTERDOWN`).
+    Demoted,
 }
 
 #[cfg(test)]

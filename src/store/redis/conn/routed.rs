@@ -10,7 +10,7 @@ use redis::{
     cmd,
 };
 
-use super::connect::WriteBatcher;
+use super::{connect::WriteBatcher, errors::Redirect};
 
 /// A handle to a shared connection, used for one operation.
 #[derive(Clone)]
@@ -21,19 +21,6 @@ pub(crate) struct RoutedConnection {
     redirects: RedirectTracker,
     /// The number of leading pipeline commands whose redirects are recorded.
     routed_commands: usize,
-}
-
-/// An error reply that requires retrying the operation on another node or later.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Redirect {
-    /// The slot has moved permanently to this address (`MOVED`).
-    Moved(u16, String),
-    /// Only this command should go to this address (`ASK`).
-    Ask(String),
-    /// The slot is migrating or unserved (`TRYAGAIN`, `CLUSTERDOWN`).
-    TryAgain,
-    /// The node has become a replica (`READONLY`, `MASTERDOWN`).
-    Demoted,
 }
 
 /// Holds the last redirect that an operation received.

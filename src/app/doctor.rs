@@ -1,0 +1,160 @@
+//! The checks behind `oncegate doctor`. They do not start the proxy, modify records or send requests upstream.
+
+use std::time::{Duration, Instant};
+
+use super::{fd_limit, reload};
+pub use crate::store::{
+    inspect::{CheckStatus, Finding},
+    unresolved::UnknownTotals,
+};
+use crate::{
+    admin::auth,
+    config::Settings,
+    idempotency::WallMillis,
+    store::{self, Location, id_settings, open, unresolved},
+    telemetry::{metrics::CertificateRole, timestamp},
+    tls::{ExpiryStatus, Validity},
+    upstream,
+};
+
+/// Checks the upstream, the store, the certificates, the file descriptor limit and the admin settings.
+pub async fn run_checks(settings: &Settings) -> Vec<Finding> {
+    // Run sequentially: the checks measure latency, and the store's disk sync would distort concurrent measurements.
+    let mut results = vec![check_upstream(settings).await];
+    let store = open::inspect(&settings.store).await;
+    let is_reachable = store.iter().all(|finding| finding.severity != CheckStatus::Unreachable);
+    results.extend(store);
+    if is_reachable && settings.store.location != Location::Memory {
+        results.push(id_settings::diagnose(&settings.id_settings(), open::read_settings(&settings.store).await));
+    }
+    let now = i64::try_from(timestamp::now().0 / 1000).unwrap_or(i64::MAX);
+    results.extend(
+        reload::configured_certificates(settings)
+            .into_iter()
+            .map(|(role, validity)| check_certificate(role, validity, now)),
+    );
+    results.push(check_fd_limit(settings));
+    results.push(check_admin(settings));
+    results
+}
+
+/// Connects to each URL, and reports the first that is unreachable.
+async fn check_upstream(settings: &Settings) -> Finding {
+    let (started, targets) = (Instant::now(), &settings.upstream.targets);
+    for target in targets {
+        let one = upstream::Settings { targets: vec![target.clone()], ..settings.upstream.clone() };
+        if let Err(error) = upstream::check_connectivity(&one).await {
+            let message = if targets.len() > 1 { format!("{target}: {error}") } else { error.to_string() };
+            let remedy = "check upstream.url and that your API is running; clients get 502 while it is unreachable";
+            return Finding::problem(CheckStatus::Unreachable, "upstream", message, remedy);
+        }
+    }
+    Finding::ok("upstream", format!("connected in {:.1} ms", started.elapsed().as_secs_f64() * 1000.0))
+}
+
+fn check_certificate(role: CertificateRole, validity: Validity, now: i64) -> Finding {
+    let check = format!("certificate {}", role.config_section());
+    // Dates before 1970 are clamped.
+    let date = |seconds: i64| timestamp::rfc3339_seconds(WallMillis(u64::try_from(seconds).unwrap_or_default() * 1000));
+    let until = date(validity.not_after);
+    let remedy = format!("replace {0}.cert and {0}.key", role.config_section());
+    match validity.status_at(now) {
+        ExpiryStatus::Valid => Finding::ok(check, format!("valid until {until}")),
+        ExpiryStatus::NotYetValid => Finding::problem(
+            CheckStatus::Error,
+            check,
+            format!("not valid before {}", date(validity.not_before)),
+            remedy,
+        ),
+        ExpiryStatus::ExpiringSoon => {
+            Finding::problem(CheckStatus::Warning, check, format!("expires soon, at {until}"), remedy)
+        }
+        ExpiryStatus::Expired => Finding::problem(CheckStatus::Error, check, format!("expired at {until}"), remedy),
+    }
+}
+
+fn check_fd_limit(settings: &Settings) -> Finding {
+    let check = "file descriptors";
+    let (allowed, needed) = (fd_limit::hard_limit(), fd_limit::needed(settings));
+    match allowed {
+        Some(allowed) if allowed < needed => {
+            let message = format!("limit is {allowed}, but up to {needed} may be needed");
+            let remedy = "raise the limit (ulimit -n, or LimitNOFILE for systemd) or lower server.max_connections";
+            Finding::problem(CheckStatus::Warning, check, message, remedy)
+        }
+        Some(allowed) => Finding::ok(check, format!("limit is {allowed}, up to {needed} needed")),
+        None => Finding::ok(check, "no limit"),
+    }
+}
+
+fn check_admin(settings: &Settings) -> Finding {
+    let check = "admin";
+    match (&settings.admin.listen, &settings.admin.token) {
+        (None, _) => {
+            let message = "disabled: no health checks or metrics, and unknown outcomes cannot be resolved";
+            Finding::problem(CheckStatus::Warning, check, message, "set admin.listen")
+        }
+        (Some(address), None) if let Some(path) = &settings.admin.token_file => match auth::read_token(path) {
+            Ok(_) => Finding::ok(check, format!("{address}, token in {}", path.display())),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                Finding::ok(check, format!("{address}, `oncegate run` will write a token to {}", path.display()))
+            }
+            Err(error) => {
+                let message = format!("cannot read {}: {error}", path.display());
+                Finding::problem(CheckStatus::Warning, check, message, "fix admin.token_file, or set admin.token")
+            }
+        },
+        (Some(_), None) => {
+            let message = "no token: `oncegate keys` and `oncegate drain` will not work";
+            Finding::problem(
+                CheckStatus::Warning,
+                check,
+                message,
+                "set admin.token, for example to \"${file:/run/secrets/oncegate-admin}\"",
+            )
+        }
+        (Some(address), Some(_)) => Finding::ok(check, format!("{address}, token configured")),
+    }
+}
+
+/// Reads the index on the server, which works even if no instance is running. Returns `None` if the server is unusable,
+/// and for the stores that only the running instance can open.
+pub async fn check_store(settings: &store::Settings) -> Option<Finding> {
+    match settings.location {
+        Location::Memory | Location::File(_) => None,
+        // Opening it would create the schema. Without stored settings, no instance has enforced a key.
+        Location::Postgres(_) if !matches!(open::read_settings(settings).await, Ok(Some(_))) => None,
+        Location::Postgres(_) | Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
+            // Nothing needs to be replicated, and waiting for replicas would leave a key behind.
+            let store = open(&store::Settings { wait_replicas: 0, ..settings.clone() }).await.ok()?;
+            let (totals, is_complete) = unresolved::count(&store).await;
+            Some(finding(totals, is_complete))
+        }
+    }
+}
+
+/// Describes `totals`. `is_complete` states whether they include every unknown record.
+#[must_use]
+pub fn finding(totals: UnknownTotals, is_complete: bool) -> Finding {
+    let check = "unknown outcomes";
+    match (totals.count, is_complete) {
+        (0, true) => Finding::ok(check, "none"),
+        // This is the normal state of a store that has never been used.
+        (0, false) => Finding::ok(
+            check,
+            "none indexed, but the index is not built yet; `oncegate keys list --state unknown` checks all records",
+        ),
+        (count, _) => {
+            let format = |time: Duration| humantime::format_duration(Duration::from_secs(time.as_secs()));
+            let message = format!(
+                "{}{count} unresolved, {} near the end of retention; the oldest is {} old, and the first expires in {}",
+                if is_complete { "" } else { "at least " },
+                totals.expiring,
+                format(totals.oldest_age),
+                format(totals.earliest_expiry),
+            );
+            let remedy = "resolve them before they expire: see `oncegate keys list --state unknown`";
+            Finding::problem(CheckStatus::Warning, check, message, remedy)
+        }
+    }
+}

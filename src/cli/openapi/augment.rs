@@ -1,0 +1,354 @@
+//! Adds the idempotency key and oncegate's error responses to each protected operation of an OpenAPI document.
+//!
+//! The additions are derived from the route table, so they match the proxy's behaviour.
+
+use std::collections::HashMap;
+
+use http::StatusCode;
+use serde_json::{Map, Value, json};
+
+use super::{
+    document::{Document, OperationNode, Server, names_match},
+    humanize, yaml,
+};
+use crate::{
+    idempotency::{Policy, extract::FieldSource, policy::InFlight},
+    routes::{Route, RouteTable},
+};
+
+/// The component name of the schema shared by the added error responses.
+const SCHEMA_NAME: &str = "IdempotencyProblem";
+const STATUS_HEADER: &str = "Idempotency-Status";
+
+/// An OpenAPI document updated by [`Document::augment`], with a summary of the changes.
+#[derive(Clone, Debug)]
+pub struct Augmented {
+    /// The complete updated document.
+    pub text: String,
+    /// Number of operations in the document.
+    pub operations: usize,
+    /// Number of operations that the configuration protects.
+    pub protected: usize,
+    /// Number of operations that were modified.
+    pub changed: usize,
+    /// Warnings for the document's author.
+    pub notes: Vec<String>,
+}
+
+impl Document {
+    /// Documents the key and error responses of every protected operation. Running it on its own output changes
+    /// nothing. A non-empty `servers` overrides the servers in the document.
+    ///
+    /// # Errors
+    /// Returns a message for the user if the document is invalid.
+    pub fn augment(&self, routes: &RouteTable, servers: &[Server]) -> Result<Augmented, String> {
+        let (mut root, mut notes, mut changed) = (self.root.clone(), Vec::new(), 0);
+        let mut route_by_operation = HashMap::new();
+        for operation in self.operation_nodes()? {
+            let declared_servers = self.servers(&operation);
+            let servers = if servers.is_empty() { &declared_servers } else { servers };
+            let route = find_protected_route(routes, &operation, servers, self, &mut notes);
+            let name = route.map(|route| route.name.to_string());
+            let pointer = &operation.pointer;
+            match (route_by_operation.insert(pointer.clone(), name.clone()), route, root.pointer_mut(pointer)) {
+                (Some(other), ..) if other != name => {
+                    let message = "paths that match different routes share this operation";
+                    return Err(self.message(pointer, message, "define the operation separately for each path"));
+                }
+                (None, Some(route), Some(value)) => {
+                    extend(value, self, &operation, route, &mut notes).ok_or_else(|| {
+                        let message = "`parameters` or `responses` has the wrong structure";
+                        self.message(pointer, message, "check the document with an OpenAPI validator")
+                    })?;
+                    changed += usize::from(value != operation.value);
+                }
+                _ => {}
+            }
+        }
+        if changed > 0 {
+            add_components(&mut root)
+                .ok_or_else(|| self.message("/components", "expected a map of maps", "remove empty members"))?;
+        }
+        let text = if self.is_json { yaml::to_json(&root) } else { yaml::to_yaml(&root) };
+        let protected = route_by_operation.values().flatten().count();
+        Ok(Augmented { text, operations: route_by_operation.len(), protected, changed, notes })
+    }
+}
+
+/// Returns the value at `path` below `value`, creating missing maps, and `default` at the end. Returns `None` if a
+/// value on the way is not a map.
+fn entry<'v>(mut value: &'v mut Value, path: &[&str], default: Value) -> Option<&'v mut Value> {
+    let (last, parents) = path.split_last()?;
+    for name in parents {
+        value = value.as_object_mut()?.entry(*name).or_insert_with(|| json!({}));
+    }
+    Some(value.as_object_mut()?.entry(*last).or_insert(default))
+}
+
+/// Extends `value`, a copy of `operation`. Returns `None` if a member has the wrong type.
+fn extend(
+    value: &mut Value,
+    document: &Document,
+    operation: &OperationNode<'_>,
+    route: &Route,
+    notes: &mut Vec<String>,
+) -> Option<()> {
+    for field in route.policy.key.fields() {
+        if let Some(parameter) = missing_parameter(document, operation, route, field, notes) {
+            entry(value, &["parameters"], json!([]))?.as_array_mut()?.push(parameter);
+        }
+    }
+    if let Some(extension) = key_extension(&route.policy) {
+        entry(value, &["x-idempotency-key"], extension)?;
+    }
+    let errors = error_responses(&route.policy);
+    for (status, description) in &errors {
+        entry(value, &["responses", &status.to_string()], json!({ "description": description }))?;
+    }
+    let problem = json!({ "$ref": format!("#/components/schemas/{SCHEMA_NAME}") });
+    for (status, response) in value["responses"].as_object_mut()?.iter_mut().filter(|(key, _)| !key.starts_with("x-")) {
+        // Copy a shared response, because unprotected operations may refer to it too.
+        let Some((target, _)) = document.resolve(response) else {
+            let pointer = format!("{}/responses/{status}", operation.pointer);
+            notes.push(document.message(&pointer, "cannot extend this `$ref`", "bundle the document into one file"));
+            continue;
+        };
+        *response = target.clone();
+        entry(
+            response,
+            &["headers", STATUS_HEADER],
+            json!({ "$ref": format!("#/components/headers/{STATUS_HEADER}") }),
+        )?;
+        if errors.iter().any(|(error, _)| error.to_string() == *status) {
+            let schema = entry(response, &["content", "application/problem+json", "schema"], problem.clone())?;
+            if *schema != problem && !schema["anyOf"].as_array().is_some_and(|schemas| schemas.contains(&problem)) {
+                *schema = json!({ "anyOf": [schema, problem] });
+            }
+        }
+    }
+    Some(())
+}
+
+/// Returns the first route that protects the operation on any of its servers. Adds a note if the route differs between
+/// servers.
+fn find_protected_route<'s>(
+    routes: &'s RouteTable,
+    operation: &OperationNode<'_>,
+    servers: &[Server],
+    document: &Document,
+    notes: &mut Vec<String>,
+) -> Option<&'s Route> {
+    // The path template can be matched as a request path, because `{id}` never equals a literal route segment.
+    let route = |server: &Server| {
+        let route = routes.find(&operation.method, &server.authority, &format!("{}{}", server.base, operation.path));
+        (route.is_enforcing() && route.policy.methods.contains(&operation.method)).then_some(route.as_ref())
+    };
+    let mut routes: Vec<&Route> = servers.iter().filter_map(route).collect();
+    let unprotected = servers.len() - routes.len();
+    routes.dedup_by(|one, other| one.name == other.name);
+    let first = *routes.first()?;
+    if routes.len() > 1 || unprotected > 0 {
+        let message = format!(
+            "{} {} matches different routes depending on the server; using route `{}`",
+            operation.method, operation.path, first.name
+        );
+        let hint = "select a server with --server URL";
+        notes.push(document.message(&operation.pointer, &message, hint));
+    }
+    Some(first)
+}
+
+/// Returns the Parameter Object for one key source, unless it is in the body or the operation already declares it.
+fn missing_parameter(
+    document: &Document,
+    operation: &OperationNode<'_>,
+    route: &Route,
+    field: &FieldSource,
+    notes: &mut Vec<String>,
+) -> Option<Value> {
+    let (location, name) = match field {
+        FieldSource::Header(name) => ("header", humanize::header(name)),
+        FieldSource::Query(name) => ("query", name.clone()),
+        FieldSource::Json(_) | FieldSource::Form(_) => return None,
+    };
+    let is_required = is_parameter_required(&route.policy);
+    let is_key = |found: &str| found == name || (location == "header" && found.eq_ignore_ascii_case(&name));
+    let declared = document.find_parameter(location, operation, is_key).or_else(|| {
+        // For an external `$ref`, only the component name is known, and it may be spelled differently.
+        document
+            .find_parameter(location, operation, |found| names_match(found, &name))
+            .filter(|(_, required)| required.is_none())
+    });
+    if let Some((name, required)) = declared {
+        if required.is_some_and(|required| required != is_required) {
+            let (configured, documented) =
+                if is_required { ("requires it", "optional") } else { ("does not require it", "required") };
+            let message = format!(
+                "{} {}: {name} is {documented} in the document, but oncegate {configured}",
+                operation.method, operation.path
+            );
+            notes.push(document.message(
+                &operation.pointer,
+                &message,
+                &format!("change the document or `key.required` of route `{}`", route.name),
+            ));
+        }
+        return None;
+    }
+    let (parameter, pattern_omitted) = key_parameter(location, &name, &route.policy);
+    if pattern_omitted {
+        let message = format!(
+            "the key pattern of route `{}` was omitted: it may not be a valid OpenAPI (ECMA-262) pattern",
+            route.name
+        );
+        notes.push(document.message(
+            &operation.pointer,
+            &message,
+            "remove Rust-specific regex syntax from `key.pattern`",
+        ));
+    }
+    Some(parameter)
+}
+
+/// OpenAPI cannot require one of several alternatives, so a parameter is required only if it is the only source.
+fn is_parameter_required(policy: &Policy) -> bool {
+    policy.key.required && policy.key.sources.len() == 1
+}
+
+/// Returns the value of `x-idempotency-key` if parameters alone do not describe the key. Body schemas are not edited,
+/// because other operations may share them.
+fn key_extension(policy: &Policy) -> Option<Value> {
+    let rules = &policy.key;
+    if rules.sources.len() == 1 && !rules.has_body_field() && !rules.has_request_hash() {
+        return None;
+    }
+    let mut sentences = Vec::new();
+    if rules.fields().next().is_some() {
+        sentences.push(format!("Send the idempotency key in {}.", humanize::key_fields(policy)));
+    }
+    if rules.has_request_hash() {
+        sentences.push(humanize::request_hash(policy));
+    }
+    let sources: Vec<String> = rules.sources.iter().map(ToString::to_string).collect();
+    let required = rules.required && !rules.has_request_hash();
+    Some(json!({ "sources": sources, "required": required, "description": sentences.join(" ") }))
+}
+
+/// Returns the Parameter Object for a key source, and whether `key.pattern` had to be omitted.
+fn key_parameter(location: &str, name: &str, policy: &Policy) -> (Value, bool) {
+    let rules = &policy.key;
+    let mut schema = Map::new();
+    schema.insert("type".to_owned(), json!("string"));
+    schema.insert("minLength".to_owned(), json!(1));
+    schema.insert("maxLength".to_owned(), json!(rules.max_length));
+    let pattern = rules.pattern.as_ref().map(|pattern| pattern.source());
+    let portable = pattern.filter(|pattern| is_portable(pattern));
+    if let Some(pattern) = portable {
+        schema.insert("pattern".to_owned(), json!(format!("^(?:{pattern})$")));
+    }
+    let description = format!(
+        "Use a new random value for each operation and the same value for its retries. The operation is executed at \
+         most once, and retries receive the original response. Retained for {}.{}",
+        humanize::duration(policy.retention),
+        if rules.required || rules.sources.len() > 1 { "" } else { " Without it, every request is executed." },
+    );
+    let parameter = json!({
+        "name": name,
+        "in": location,
+        "required": is_parameter_required(policy),
+        "description": description,
+        "schema": schema,
+    });
+    (parameter, pattern.is_some() && portable.is_none())
+}
+
+/// Conservatively checks that `pattern` has the same meaning in ECMA-262, the regex dialect of OpenAPI.
+fn is_portable(pattern: &str) -> bool {
+    const NON_PORTABLE: [&str; 10] = ["(?", "\\A", "\\z", "\\p", "\\P", "\\x", "\\u", "[[", "&&", "--"];
+    !NON_PORTABLE.iter().any(|syntax| pattern.replace("(?:", "(").contains(syntax))
+}
+
+/// Returns the status and description of oncegate's errors, sorted by status.
+fn error_responses(policy: &Policy) -> Vec<(u16, String)> {
+    let subject = match (policy.key.headers().next(), policy.key.fields().count()) {
+        (Some(header), 1) => humanize::header(header),
+        _ => format!("The key in {}", humanize::key_fields(policy)),
+    };
+    let waits = match policy.in_flight {
+        InFlight::Reject => "",
+        InFlight::Wait { .. } => " after the wait timeout",
+    };
+    let reused = "the key was used for a different request (key-reused)";
+    let conflict = format!(
+        "The original request is still running{waits} (in-progress, with Retry-After); or its outcome is unknown \
+         (outcome-unknown); or it was executed but its response was not stored (answer-not-kept); or it had a \
+         different credential or tenant header (caller-changed)"
+    );
+    let mut all = vec![(
+        StatusCode::BAD_REQUEST.as_u16(),
+        if policy.key.fields().next().is_none() {
+            "The caller cannot be identified (caller-unknown).".to_owned()
+        } else if policy.key.required && !policy.key.has_request_hash() {
+            format!(
+                "{subject} is missing (key-missing) or invalid (key-invalid), or the caller cannot be identified \
+                 (caller-unknown)."
+            )
+        } else {
+            format!("{subject} is invalid (key-invalid), or the caller cannot be identified (caller-unknown).")
+        },
+    )];
+    if policy.mismatch_status == StatusCode::CONFLICT {
+        all.push((409, format!("{conflict}; or {reused}.")));
+    } else {
+        all.push((409, format!("{conflict}.")));
+        all.push((
+            policy.mismatch_status.as_u16(),
+            "The key was used for a different request (key-reused).".to_owned(),
+        ));
+    }
+    let others = [
+        (413, "The body is too large (request-too-large). This request was not executed."),
+        (502, "The API was unreachable or its response was lost. Idempotency-Status says whether it was executed."),
+        (503, "This request was not executed; retry with the same key after Retry-After."),
+        (504, "The API did not respond in time, and may still execute the request. Retry with the same key."),
+    ];
+    all.extend(others.map(|(status, description)| (status, description.to_owned())));
+    all.sort_by_key(|(status, _)| *status);
+    all
+}
+
+fn add_components(root: &mut Value) -> Option<()> {
+    entry(root, &["components", "schemas", SCHEMA_NAME], problem_schema())?;
+    let description = "What happened to the operation: executed, replayed, in-progress, released, not-executed, \
+                       mismatch, unknown, unrecorded or unprotected.";
+    let header = json!({ "description": description, "schema": { "type": "string" } });
+    entry(root, &["components", "headers", STATUS_HEADER], header).map(drop)
+}
+
+/// Returns the schema of oncegate's problem responses (RFC 9457), valid in both OpenAPI 3.0 and JSON Schema.
+fn problem_schema() -> Value {
+    json!({
+        "type": "object",
+        "description": "Problem details (RFC 9457). The Idempotency-Status header indicates whether the operation was executed.",
+        "required": ["type", "title", "status", "detail", "error"],
+        "properties": {
+            "type": { "type": "string", "format": "uri", "description": "Identifies the kind of error." },
+            "title": { "type": "string" },
+            "status": { "type": "integer" },
+            "detail": { "type": "string" },
+            "error": {
+                "type": "object",
+                "description": "The same error, in the shape that Stripe-style SDKs expect.",
+                "required": ["type", "code", "message"],
+                "properties": {
+                    "type": { "type": "string" },
+                    "code": { "type": "string" },
+                    "message": { "type": "string" },
+                },
+            },
+            "since": { "type": "string", "format": "date-time", "description": "Start time of the operation whose outcome is unknown." },
+            "record_id": { "type": "string", "description": "Identifies the operation to the operator of the API." },
+            "original_status": { "type": "integer", "description": "Status of the original response, which was not stored." },
+        },
+    })
+}

@@ -1,0 +1,217 @@
+//! Reads the version, servers, operations and header parameters of an OpenAPI 3.0 to 3.2 document.
+
+use serde_json::Value;
+
+use super::yaml::{self, text};
+
+/// An OpenAPI document with a supported version. Its errors and notes start with the document's name.
+#[derive(Clone, Debug)]
+pub struct Document {
+    pub(crate) name: String,
+    pub(crate) root: Value,
+    pub(crate) is_json: bool,
+}
+
+/// A server URL from an OpenAPI document.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Server {
+    /// The host and port, or empty for a relative URL.
+    pub authority: String,
+    /// The path prefix of all operations, without a trailing slash.
+    pub base: String,
+}
+
+/// A POST or PATCH operation.
+#[derive(Clone, Debug)]
+pub struct Operation {
+    /// The HTTP method.
+    pub method: http::Method,
+    /// The path template without the server's prefix, such as `/accounts/{id}/transfers`.
+    pub path: String,
+    /// The servers that provide the operation. Never empty.
+    pub servers: Vec<Server>,
+    /// The operation's `operationId`.
+    pub id: Option<String>,
+    /// The operation's `summary`.
+    pub summary: Option<String>,
+    /// The name of the declared idempotency key header, and whether it is required.
+    pub key: Option<(String, bool)>,
+}
+
+/// An operation of any method. `item` is its Path Item Object, and `pointer` the JSON Pointer of `value`.
+pub(crate) struct OperationNode<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) item: &'a Value,
+    pub(crate) method: http::Method,
+    pub(crate) value: &'a Value,
+    pub(crate) pointer: String,
+}
+
+/// The keys of a Path Item Object that define operations.
+const METHODS: [(&str, http::Method); 8] = [
+    ("get", http::Method::GET),
+    ("put", http::Method::PUT),
+    ("post", http::Method::POST),
+    ("delete", http::Method::DELETE),
+    ("options", http::Method::OPTIONS),
+    ("head", http::Method::HEAD),
+    ("patch", http::Method::PATCH),
+    ("trace", http::Method::TRACE),
+];
+
+impl Server {
+    /// Parses a server URL whose variables have been substituted.
+    #[must_use]
+    pub fn parse(url: &str) -> Self {
+        let (authority, path) = match url.split_once("://") {
+            Some((_, rest)) => rest.split_once('/').map_or((rest, ""), |(authority, path)| (authority, path)),
+            None => ("", url.trim_start_matches("./").trim_start_matches('/')),
+        };
+        let path = path.split(['?', '#']).next().unwrap_or_default().trim_end_matches('/');
+        let base = if path.is_empty() || path == "." { String::new() } else { format!("/{path}") };
+        Self { authority: authority.to_owned(), base }
+    }
+}
+
+impl Document {
+    /// Parses `source`, which is YAML or JSON. `name` is the file name to show in messages.
+    ///
+    /// # Errors
+    /// Returns a message for the user if `source` is not a supported OpenAPI document.
+    pub fn parse(name: &str, source: &str) -> Result<Self, String> {
+        let source = source.strip_prefix('\u{FEFF}').unwrap_or(source);
+        let root = yaml::parse(source).map_err(|error| format!("{name}:{error}"))?;
+        let is_json = serde_json::from_str::<serde::de::IgnoredAny>(source).is_ok();
+        let document = Self { name: name.to_owned(), root, is_json };
+        if document.root.get("swagger").is_some() {
+            let hint = "convert it to OpenAPI 3 first, for example with `npx swagger2openapi`";
+            return Err(document.message("/swagger", "Swagger 2.0 is not supported", hint));
+        }
+        let version = format!("{}.", text(&document.root["openapi"]).unwrap_or_default());
+        if !["3.0.", "3.1.", "3.2."].iter().any(|known| version.starts_with(known)) {
+            let hint = "use version 3.0, 3.1 or 3.2, such as `openapi: 3.1.0`";
+            return Err(document.message("/openapi", "the OpenAPI version is missing or not supported", hint));
+        }
+        Ok(document)
+    }
+
+    /// Formats an error or note about the value at the JSON Pointer `pointer`.
+    pub(crate) fn message(&self, pointer: &str, message: &str, hint: &str) -> String {
+        format!("{}#{pointer}: {message}\n  hint: {hint}", self.name)
+    }
+
+    /// Follows local `$ref`s from `value`. Returns the target, and its JSON Pointer unless it is `value` itself. Returns
+    /// `None` for an external, dangling or circular reference.
+    pub(crate) fn resolve<'a>(&'a self, mut value: &'a Value) -> Option<(&'a Value, Option<&'a str>)> {
+        let mut pointer = None;
+        for _ in 0..8 {
+            let Some(reference) = text(&value["$ref"]) else { return Some((value, pointer)) };
+            pointer = reference.strip_prefix('#');
+            value = self.root.pointer(pointer?)?;
+        }
+        None
+    }
+
+    /// Returns every operation under `paths`, regardless of method.
+    pub(crate) fn operation_nodes(&self) -> Result<Vec<OperationNode<'_>>, String> {
+        let mut found = Vec::new();
+        for (path, item) in
+            self.root["paths"].as_object().into_iter().flatten().filter(|(path, _)| path.starts_with('/'))
+        {
+            let own = format!("/paths/{}", path.replace('~', "~0").replace('/', "~1"));
+            let (item, target) = self.resolve(item).ok_or_else(|| {
+                let hint = "bundle the document into one file first, for example with `npx @redocly/cli bundle`";
+                self.message(&own, "cannot resolve this `$ref`", hint)
+            })?;
+            for (name, method) in METHODS.into_iter().filter(|(name, _)| item[name].is_object()) {
+                let pointer = format!("{}/{name}", target.unwrap_or(&own));
+                found.push(OperationNode { path, item, method, value: &item[name], pointer });
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the operation's servers, falling back to those of its path and then of the document.
+    pub(crate) fn servers(&self, operation: &OperationNode<'_>) -> Vec<Server> {
+        let mut lists =
+            [operation.value, operation.item, &self.root].into_iter().filter_map(|at| at["servers"].as_array());
+        let mut servers: Vec<Server> = Vec::new();
+        for server in lists.find(|list| !list.is_empty()).into_iter().flatten() {
+            let Some(mut url) = text(&server["url"]).map(str::to_owned) else { continue };
+            for (name, variable) in server["variables"].as_object().into_iter().flatten() {
+                if let Some(default) = text(&variable["default"]) {
+                    url = url.replace(&format!("{{{name}}}"), default);
+                }
+            }
+            let server = Server::parse(&url);
+            if !servers.contains(&server) {
+                servers.push(server);
+            }
+        }
+        if servers.is_empty() {
+            servers.push(Server::parse("/"));
+        }
+        servers
+    }
+
+    /// Finds a parameter of the operation or its path whose `in` is `location`. Returns its name and its `required`
+    /// flag, which is `None` for an external `$ref`.
+    pub(crate) fn find_parameter(
+        &self,
+        location: &str,
+        operation: &OperationNode<'_>,
+        matches_name: impl Fn(&str) -> bool,
+    ) -> Option<(String, Option<bool>)> {
+        let lists = [operation.value, operation.item].into_iter().filter_map(|at| at["parameters"].as_array());
+        lists.flatten().find_map(|parameter| {
+            let (name, required) = match self.resolve(parameter) {
+                Some((parameter, _)) if parameter["in"] != location => return None,
+                Some((parameter, _)) => (text(&parameter["name"])?, Some(text(&parameter["required"]) == Some("true"))),
+                // External files are not loaded, so match on the name in the reference.
+                None => (text(&parameter["$ref"])?.rsplit(['/', '#']).next()?.split('.').next()?, None),
+            };
+            matches_name(name).then(|| (name.to_owned(), required))
+        })
+    }
+
+    /// Returns the POST and PATCH operations in document order, and notes about skipped callbacks and webhooks.
+    ///
+    /// # Errors
+    /// Fails if a path refers to another file.
+    pub fn operations(&self) -> Result<(Vec<Operation>, Vec<String>), String> {
+        let (mut found, mut outgoing) = (Vec::new(), vec!["/webhooks".to_owned()]);
+        for operation in self.operation_nodes()? {
+            outgoing.push(format!("{}/callbacks", operation.pointer));
+            if operation.method != http::Method::POST && operation.method != http::Method::PATCH {
+                continue;
+            }
+            let member = |key: &str| text(&operation.value[key]).filter(|text| !text.is_empty()).map(str::to_owned);
+            found.push(Operation {
+                method: operation.method.clone(),
+                path: operation.path.to_owned(),
+                servers: self.servers(&operation),
+                id: member("operationId"),
+                summary: member("summary"),
+                key: self
+                    .find_parameter("header", &operation, is_idempotency_header)
+                    .map(|(name, required)| (name, required == Some(true))),
+            });
+        }
+        outgoing.retain(|at| self.root.pointer(at).and_then(Value::as_object).is_some_and(|map| !map.is_empty()));
+        let note = |at: &String| self.message(at, "skipped", "outgoing requests do not pass through oncegate");
+        Ok((found, outgoing.iter().map(note).collect()))
+    }
+}
+
+/// Matches names such as `Idempotency-Key`, `X-Idempotency-Token` and `idempotencyKey`.
+fn is_idempotency_header(name: &str) -> bool {
+    name.to_ascii_lowercase().contains("idempoten")
+}
+
+/// Compares two names, ignoring case and punctuation.
+pub(crate) fn names_match(one: &str, other: &str) -> bool {
+    let letters = |text: &str| -> String {
+        text.chars().filter(char::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase()).collect()
+    };
+    letters(one) == letters(other)
+}

@@ -1,0 +1,478 @@
+//! Identifies the caller of a request and derives the record ID.
+//!
+//! Keys are scoped to a caller, so that one client cannot receive another's stored response. The caller is a hash of
+//! the request's credentials, as listed in the route's `scope` setting. Header and cookie values are treated as secrets
+//! and compared without verification. Identities that were verified elsewhere are passed in as a
+//! [`VerifiedIdentity`].
+
+pub(super) mod headers;
+pub(super) mod jwt;
+pub(super) mod signed;
+pub(super) mod verified;
+
+use std::{borrow::Cow, fmt, str::FromStr};
+
+use hex::FromHex;
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+
+pub use self::{
+    headers::{compared_headers, is_caller_header, is_credential_header, strip_untrusted_headers},
+    verified::{CertificateName, ClaimValue, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
+};
+use self::{
+    jwt::{Issuer, UnverifiedJwt},
+    signed::Signer,
+};
+use super::{
+    digest::Digest,
+    extract::{FieldSource, Message},
+    key::IdempotencyKey,
+    policy::{Anonymous, Policy, ScopeRules, ScopeSource, Uniqueness},
+    request::{filter_headers, trim_ows},
+};
+
+/// The client that an idempotency key is scoped to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Caller {
+    /// The hash of the credentials that goes into the record ID. For an unverified JWT or a request signature, only the
+    /// user or signer is hashed, so a retry with a new credential finds the same record.
+    identity: CallerId,
+    /// The hash of the full credentials and of the [`compared_headers`]. A response is replayed only if this equals the
+    /// hash in its record.
+    tag: CallerTag,
+    by_unverified_jwt: bool,
+    uniqueness: Uniqueness,
+}
+
+/// The reason a caller cannot be identified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallerError {
+    /// The request has none of the credentials listed in `scope`.
+    Unknown,
+    /// A credential listed in `scope` appears more than once, or is in the query and is not UTF-8.
+    DuplicateCredential,
+    /// `scope` lists `jwt:CLAIM`, but the request has no verified JWT that contains that claim.
+    Unverified,
+}
+
+impl Caller {
+    /// Identifies the caller of a request. `query` is as sent, without the `?`.
+    ///
+    /// The order of the `scope` list and whitespace around values (RFC 9110 §5.5) are ignored. An empty value, or
+    /// `Bearer` or `Basic` without credentials, is treated as absent, but still counts when checking for duplicates.
+    /// Multiple `Cookie` headers form one list (RFC 9113 §8.2.3).
+    ///
+    /// # Errors
+    /// Fails if the credentials listed in `scope` are missing, repeated or unverified.
+    pub fn identify(
+        rules: &ScopeRules,
+        headers: &HeaderMap,
+        query: &str,
+        verified: &VerifiedIdentity,
+    ) -> Result<Self, CallerError> {
+        let mut caller = Self { uniqueness: rules.uniqueness, ..Self::from_sources(rules, headers, query, verified)? };
+        // The same ID from another endpoint or field can belong to another user.
+        if let (Some(auth), Some(_)) = (&rules.forward_auth, &verified.upstream) {
+            let mut tag = Digest::new(CREDENTIAL_DOMAIN);
+            tag.part(b"from endpoint").part(&caller.tag.0);
+            tag.part(auth.request.target.as_str().as_bytes()).part(auth.identity.to_string().as_bytes());
+            caller.tag = CallerTag(tag.finish());
+        }
+        let names = compared_headers(rules, headers);
+        if !names.is_empty() {
+            let mut tag = Digest::new(CREDENTIAL_DOMAIN);
+            tag.part(b"with headers").part(&caller.tag.0);
+            for name in names {
+                for value in headers.get_all(name) {
+                    tag.part(name.as_str().as_bytes()).part(trim_ows(value.as_bytes()));
+                }
+            }
+            caller.tag = CallerTag(tag.finish());
+        }
+        Ok(caller)
+    }
+
+    fn from_sources(
+        rules: &ScopeRules,
+        headers: &HeaderMap,
+        query: &str,
+        verified: &VerifiedIdentity,
+    ) -> Result<Self, CallerError> {
+        if rules.sources.is_empty() {
+            return Ok(Self::shared("everyone"));
+        }
+        let mut sources: Vec<&ScopeSource> = rules.sources.iter().collect();
+        sources.sort_unstable_by_key(|source| (source.kind(), source.name()));
+        sources.dedup();
+        let mut present = Vec::with_capacity(sources.len());
+        for source in sources {
+            if let Some(credential) = credential(source, headers, query, verified)? {
+                present.push((source, credential));
+            }
+        }
+        // HTTP message signatures take the place of `Authorization`, but have their own headers.
+        if present.is_empty()
+            && let Some(source) = rules.sources.iter().find(|source| is_authorization(source))
+            && let Some((signer, text)) = signed::message_signature(headers)
+        {
+            present.push((source, Credential::Signed(signer, Cow::Owned(text))));
+        }
+        if present.is_empty() {
+            return match rules.anonymous {
+                // Any cookie could be a login session, and logged-in users must not be treated as one caller.
+                Anonymous::Share if !headers.contains_key(header::COOKIE) => Ok(Self::shared("anonymous")),
+                Anonymous::Share | Anonymous::Reject => Err(CallerError::Unknown),
+            };
+        }
+        Ok(Self::from_credentials(&present))
+    }
+
+    /// Returns a caller derived from `name` instead of from credentials. All requests assigned to it share one set of
+    /// idempotency keys.
+    fn shared(name: &str) -> Self {
+        let digest = |domain| {
+            let mut digest = Digest::new(domain);
+            digest.part(name.as_bytes());
+            digest.finish()
+        };
+        Self {
+            identity: CallerId(digest(IDENTITY_DOMAIN)),
+            tag: CallerTag(digest(CREDENTIAL_DOMAIN)),
+            by_unverified_jwt: false,
+            uniqueness: Uniqueness::Caller,
+        }
+    }
+
+    fn from_credentials(present: &[(&ScopeSource, Credential<'_>)]) -> Self {
+        let (mut identity, mut tag) = (Digest::new(IDENTITY_DOMAIN), Digest::new(CREDENTIAL_DOMAIN));
+        let mut by_unverified_jwt = false;
+        identity.part(b"sources").number(present.len());
+        tag.part(b"sources").number(present.len());
+        for (source, credential) in present {
+            for digest in [&mut identity, &mut tag] {
+                digest.part(source.kind().as_bytes()).part(source.name().as_bytes());
+            }
+            let credential = match credential {
+                Credential::Raw(credential) => credential,
+                Credential::Signed(signer, text) => {
+                    identity.part(b"signer").list(signer.iter().map(Vec::as_slice));
+                    tag.part(b"as sent").part(text);
+                    continue;
+                }
+                Credential::Upstream(user) => {
+                    for digest in [&mut identity, &mut tag] {
+                        digest.part(b"upstream").part(&user.0);
+                    }
+                    continue;
+                }
+                Credential::Certificate(name) => {
+                    // Hash the name rather than the certificate, so that renewal does not change the caller.
+                    for digest in [&mut identity, &mut tag] {
+                        digest.part(b"certificate").part(&name.0);
+                    }
+                    continue;
+                }
+                Credential::VerifiedClaim(issuer, claim) => {
+                    // Hash the JWT claim rather than the whole token, so that a token refresh does not change the
+                    // caller.
+                    for digest in [&mut identity, &mut tag] {
+                        digest.part(b"proved").part(issuer.as_bytes());
+                        digest.part(claim.kind().as_bytes()).part(claim.text().as_bytes());
+                    }
+                    continue;
+                }
+            };
+            match jwt::parse_unverified(credential) {
+                Some(UnverifiedJwt { issuer, subject }) => {
+                    by_unverified_jwt = true;
+                    match &issuer {
+                        Issuer::Text(text) => identity.part(b"jwt").part(text.as_bytes()),
+                        Issuer::Other(json) => identity.part(b"jwt of an issuer in JSON").part(json.as_bytes()),
+                    };
+                    identity.part(subject.as_bytes());
+                    // Ignore the case of `Bearer` and the spaces after it.
+                    tag.part(b"jwt").part(jwt::bearer(credential).unwrap_or(&credential[..]));
+                }
+                None => {
+                    identity.part(b"as sent").part(credential);
+                    tag.part(b"as sent").part(credential);
+                }
+            }
+        }
+        Self {
+            identity: CallerId(identity.finish()),
+            tag: CallerTag(tag.finish()),
+            by_unverified_jwt,
+            uniqueness: Uniqueness::Caller,
+        }
+    }
+
+    /// Returns the caller's ID, which is the same for all JWTs of one user and all signatures of one signer.
+    #[must_use]
+    pub fn id(&self) -> CallerId {
+        self.identity
+    }
+
+    /// Returns the hash of the caller's full credentials.
+    #[must_use]
+    pub fn tag(&self) -> CallerTag {
+        self.tag
+    }
+
+    /// Returns the tag for the record of `key`. It includes the cookies if `key` is a request hash and `rules` say so.
+    #[must_use]
+    pub fn tag_for(&self, key: &IdempotencyKey, rules: &ScopeRules, headers: &HeaderMap) -> CallerTag {
+        if !rules.caller_headers.compares_cookies || !key.is_request_hash() {
+            return self.tag;
+        }
+        let mut tag = Digest::new(CREDENTIAL_DOMAIN);
+        tag.part(b"with cookies").part(&self.tag.0).optional(all_cookies(headers).as_deref());
+        CallerTag(tag.finish())
+    }
+
+    /// Returns whether the caller was identified by an unverified JWT. The proxy warns about this once per process.
+    #[must_use]
+    pub fn uses_unverified_jwt(&self) -> bool {
+        self.by_unverified_jwt
+    }
+}
+
+/// Returns the request's credential and tenant headers, for sending another request on the caller's behalf. Cookies are
+/// limited to those listed in `scope`, except with `forward-auth`.
+#[must_use]
+pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
+    let rules = &policy.scope;
+    let mut selected =
+        filter_headers(headers, |name| is_caller_header(rules, name) && policy.key.headers().all(|key| key != name));
+    let mut cookies: Vec<Vec<u8>> = Vec::new();
+    for source in &rules.sources {
+        // A request with a duplicate cookie is rejected.
+        if let ScopeSource::Cookie(name) = source
+            && let Ok(Some(value)) = single_cookie(headers, name.as_bytes())
+        {
+            cookies.push([name.as_bytes(), b"=", value].concat());
+        }
+    }
+    if !cookies.is_empty()
+        && !selected.contains_key(header::COOKIE)
+        && let Ok(value) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
+    {
+        selected.append(header::COOKIE, value);
+    }
+    selected
+}
+
+/// Returns `target` with the parameters of `query` that `scope` lists, for sending a request on the caller's behalf.
+#[must_use]
+pub fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> String {
+    let is_credential = |pair: &&str| {
+        form_urlencoded::parse(pair.as_bytes()).any(|(name, _)| rules.query_names().any(|listed| listed == name))
+    };
+    query.split('&').filter(is_credential).fold(target.to_owned(), |target, pair| {
+        format!("{target}{}{pair}", if target.contains('?') { '&' } else { '?' })
+    })
+}
+
+/// A hash of the caller's full credentials. Two unverified JWTs for the same subject produce the same record ID but
+/// different tags.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct CallerTag(pub [u8; 32]);
+
+impl fmt::Debug for CallerTag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CallerTag(…)")
+    }
+}
+
+/// A hash that identifies a caller across keys and credentials.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct CallerId(pub [u8; 32]);
+
+impl fmt::Debug for CallerId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CallerId(…)")
+    }
+}
+
+/// Prefixes that keep the three kinds of hash distinct. Changing them makes existing records unreachable or unusable.
+const IDENTITY_DOMAIN: &str = "oncegate/caller/v1";
+const CREDENTIAL_DOMAIN: &str = "oncegate/credential/v1";
+const RECORD_ID_DOMAIN: &str = "oncegate/cell/v1";
+
+/// The request's value for one entry of the `scope` setting.
+enum Credential<'a> {
+    Raw(Cow<'a, [u8]>),
+    /// The signer of a request, and the whole signature.
+    Signed(Signer, Cow<'a, [u8]>),
+    Upstream(UpstreamIdentity),
+    Certificate(&'a CertificateName),
+    /// The JWT's issuer, and the value of the JWT claim listed in `scope`.
+    VerifiedClaim(&'a str, &'a ClaimValue),
+}
+
+/// Returns the value of `source`, or `None` if it is absent or blank.
+fn credential<'a>(
+    source: &ScopeSource,
+    headers: &'a HeaderMap,
+    query: &str,
+    verified: &'a VerifiedIdentity,
+) -> Result<Option<Credential<'a>>, CallerError> {
+    let value = match source {
+        ScopeSource::ClientCert => return Ok(verified.certificate.as_ref().map(Credential::Certificate)),
+        ScopeSource::ForwardAuth => return Ok(verified.upstream.map(Credential::Upstream)),
+        ScopeSource::Jwt(claim) => {
+            let token = verified.token.as_ref().ok_or(CallerError::Unverified)?;
+            let claim = token.claim(claim).ok_or(CallerError::Unverified)?;
+            return Ok(Some(Credential::VerifiedClaim(&token.issuer, claim)));
+        }
+        ScopeSource::Header(name) if name.0 == header::COOKIE => all_cookies(headers),
+        ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => {
+            if signed::is_message_signature_header(&name.0)
+                && let Some((signer, text)) = signed::message_signature(headers)
+            {
+                return Ok(Some(Credential::Signed(signer, Cow::Owned(text))));
+            }
+            single_header(headers, &name.0)?.map(Cow::Borrowed)
+        }
+        ScopeSource::Cookie(name) => single_cookie(headers, name.as_bytes())?.map(Cow::Borrowed),
+        ScopeSource::Query(name) => {
+            let value = FieldSource::Query(name.clone()).extract(&Message { headers, query, body: &[] });
+            value.map_err(|_| CallerError::DuplicateCredential)?.map(|value| Cow::Owned(value.into_bytes()))
+        }
+    };
+    let is_blank = |value: &[u8]| value.is_empty() || is_authorization(source) && is_lone_scheme(value);
+    Ok(value.filter(|value| !is_blank(value)).map(|value| match signed::signer(&value) {
+        Some(signer) => Credential::Signed(signer, value),
+        None => Credential::Raw(value),
+    }))
+}
+
+/// Returns the request's Bearer token, or `None` if `Authorization` is absent, has another scheme or has no token.
+///
+/// # Errors
+/// Fails if there is more than one `Authorization` header.
+pub fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, CallerError> {
+    Ok(single_header(headers, &header::AUTHORIZATION)?.and_then(jwt::bearer).filter(|token| !token.is_empty()))
+}
+
+fn is_authorization(source: &ScopeSource) -> bool {
+    match source {
+        ScopeSource::Header(name) => name.0 == header::AUTHORIZATION,
+        ScopeSource::Cookie(_)
+        | ScopeSource::Query(_)
+        | ScopeSource::TrustedHeader(_)
+        | ScopeSource::Jwt(_)
+        | ScopeSource::ClientCert
+        | ScopeSource::ForwardAuth => false,
+    }
+}
+
+/// Detects `Bearer` or `Basic` with nothing after it, as sent by a client whose token is unset. Any other single word
+/// may be an API key.
+fn is_lone_scheme(value: &[u8]) -> bool {
+    value.eq_ignore_ascii_case(b"bearer") || value.eq_ignore_ascii_case(b"basic")
+}
+
+/// Returns the value of a header, and fails if it is repeated.
+fn single_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a [u8]>, CallerError> {
+    let mut values = headers.get_all(name).iter();
+    let first = values.next();
+    match values.next() {
+        Some(_) => Err(CallerError::DuplicateCredential),
+        None => Ok(first.map(|line| trim_ows(line.as_bytes()))),
+    }
+}
+
+/// Returns the value of a cookie (RFC 6265 §4.2), and fails if it is repeated in any `Cookie` header.
+///
+/// A name without `=`, or with whitespace before `=`, also matches. Some servers accept those forms, so a duplicate
+/// must not go undetected.
+fn single_cookie<'a>(headers: &'a HeaderMap, name: &[u8]) -> Result<Option<&'a [u8]>, CallerError> {
+    let mut found = None;
+    for pair in headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|&byte| byte == b';')) {
+        let pair = trim_ows(pair);
+        let equals = pair.iter().position(|&byte| byte == b'=').unwrap_or(pair.len());
+        let (left, right) = pair.split_at(equals);
+        if trim_ows(left) != name {
+            continue;
+        }
+        if found.replace(right.get(1..).unwrap_or_default()).is_some() {
+            return Err(CallerError::DuplicateCredential);
+        }
+    }
+    Ok(found)
+}
+
+/// Joins all `Cookie` headers into one value, because HTTP/2 clients may split them.
+fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
+    let mut values = headers.get_all(header::COOKIE).iter().map(|line| trim_ows(line.as_bytes()));
+    let first = values.next()?;
+    Some(values.fold(Cow::Borrowed(first), |joined, line| Cow::Owned([&joined, line].join(&b"; "[..]))))
+}
+
+/// The ID of a record: a hash of the namespace, caller and idempotency key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RecordId(pub [u8; 32]);
+
+impl RecordId {
+    /// Derives the record ID for a caller's key.
+    #[must_use]
+    pub fn derive(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> Self {
+        match caller.uniqueness {
+            Uniqueness::Caller => Self::hash_of(namespace, &caller.identity.0, key),
+            Uniqueness::Global => Self::global(namespace, key),
+        }
+    }
+
+    /// Derives the record ID for a key on a route with `key.uniqueness = "global"`.
+    #[must_use]
+    pub fn global(namespace: &str, key: &IdempotencyKey) -> Self {
+        Self::hash_of(namespace, b"global", key)
+    }
+
+    fn hash_of(namespace: &str, owner: &[u8], key: &IdempotencyKey) -> Self {
+        let mut digest = Digest::new(RECORD_ID_DOMAIN);
+        digest.part(namespace.as_bytes()).part(owner).part(key.as_str().as_bytes());
+        if let Some(path) = key.path() {
+            digest.part(path.as_bytes());
+        }
+        Self(digest.finish())
+    }
+}
+
+impl fmt::Display for RecordId {
+    /// Writes 64 hexadecimal digits, as used by the admin API and the CLI.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Every Redis operation formats an ID, so avoid the allocation in `hex::encode`.
+        let mut digits = [0; 64];
+        hex::encode_to_slice(self.0, &mut digits).map_err(|_| fmt::Error)?;
+        f.write_str(str::from_utf8(&digits).map_err(|_| fmt::Error)?)
+    }
+}
+
+/// An error from parsing a [`RecordId`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a record ID must be 64 lowercase hexadecimal digits")]
+pub struct ParseRecordIdError;
+
+impl FromStr for RecordId {
+    type Err = ParseRecordIdError;
+
+    /// Accepts only the output of `Display`, so that each ID has exactly one text form.
+    fn from_str(text: &str) -> Result<Self, ParseRecordIdError> {
+        if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
+            return Err(ParseRecordIdError);
+        }
+        FromHex::from_hex(text).map(Self).map_err(|_| ParseRecordIdError)
+    }
+}
+
+impl fmt::Debug for RecordId {
+    /// Shows the first four bytes.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "record:{}", hex::encode(&self.0[..4]))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;
