@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{
     types::{
         AutoBool, BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, WhenInFlight, WhenUnknown,
-        outcome::Outcome, strings::ValidRouteName,
+        outcome::OutcomeSetting, strings::ValidRouteName,
     },
     value::{FromText, List, Located, ParseError},
 };
@@ -116,7 +116,7 @@ pub(super) struct Rules {
     pub(super) keep_path: Located<bool>,
     /// Which upstream statuses mean that the request was executed, was not executed, or has an unknown outcome: a table
     /// of status lists, or the preset `stripe`, `success-only` or `webhook`.
-    pub(super) outcome: Outcome,
+    pub(super) outcome: OutcomeSetting,
     /// Status returned when a key is reused for a different request: 422 or 409.
     #[schemars(extend("default" = 422))]
     pub(super) mismatch_status: Located<MismatchStatus>,

@@ -19,7 +19,7 @@ use crate::{
     idempotency::{Admission, RecordId, Rejection, extract::FieldSource, key::KeyRules},
     routes::Route,
     telemetry::{
-        metrics::{Outcome, RouteMetrics},
+        metrics::{RequestOutcome, RouteMetrics},
         otlp::{RequestInfo, RequestSpan, ResponseInfo},
         trace_context::{TraceContext, TraceId},
     },
@@ -45,7 +45,7 @@ pub(crate) struct AccessLog {
     route_metrics: Arc<RouteMetrics>,
     pub(super) record_id: Option<RecordId>,
     /// The `outcome` label for request metrics.
-    pub(super) outcome: Outcome,
+    pub(super) outcome: RequestOutcome,
     idempotency_status: Option<IdempotencyStatus>,
     /// The problem type, if the response is a problem document.
     problem: Option<&'static str>,
@@ -97,7 +97,7 @@ impl AccessLog {
             route: None,
             route_metrics: Arc::clone(&proxy.unrouted_metrics),
             record_id: None,
-            outcome: Outcome::Abandoned,
+            outcome: RequestOutcome::Abandoned,
             idempotency_status: None,
             problem: None,
             age: None,
@@ -147,7 +147,7 @@ impl AccessLog {
         self.span.trace_id().or(self.trace.map(|context| context.trace))
     }
 
-    pub(super) fn set_problem(&mut self, problem: &Problem, outcome: Outcome) {
+    pub(super) fn set_problem(&mut self, problem: &Problem, outcome: RequestOutcome) {
         self.outcome = outcome;
         self.problem = Some(problem.slug());
     }
@@ -181,9 +181,9 @@ impl AccessLog {
     fn outcome_label(&self) -> Option<&'static str> {
         match (self.idempotency_status, self.outcome) {
             // The client disconnected, so it never received the response status.
-            (_, Outcome::Abandoned) => Some("abandoned"),
+            (_, RequestOutcome::Abandoned) => Some("abandoned"),
             (Some(idempotency_status), _) => Some(idempotency_status.as_str()),
-            (None, Outcome::Passthrough) => Some("unprotected"),
+            (None, RequestOutcome::Passthrough) => Some("unprotected"),
             // A rejected request without a key. The `problem` field gives the cause.
             (None, _) => None,
         }
@@ -193,7 +193,7 @@ impl AccessLog {
         let millis = |duration: Duration| (duration.as_secs_f64() * 1e6).round() / 1e3;
         let unless_zero = |duration: Duration| (duration > Duration::ZERO).then(|| millis(duration));
         let route = self.route.as_ref();
-        let is_abandoned = self.outcome == Outcome::Abandoned;
+        let is_abandoned = self.outcome == RequestOutcome::Abandoned;
         tracing::info!(
             target: "oncegate::access",
             client = self.client.map(tracing::field::display),
@@ -277,13 +277,13 @@ impl Drop for AccessLog {
     fn drop(&mut self) {
         let total = self.started.elapsed();
         if self.status.is_none() {
-            self.outcome = Outcome::Abandoned;
-            self.route_metrics.record_outcome(Outcome::Abandoned, self.timings.overhead(total));
+            self.outcome = RequestOutcome::Abandoned;
+            self.route_metrics.record_outcome(RequestOutcome::Abandoned, self.timings.overhead(total));
         }
         self.route_metrics.record_duration(self.outcome, total);
         let outcome = self.outcome_label();
         self.write(total, outcome);
-        let is_abandoned = self.outcome == Outcome::Abandoned;
+        let is_abandoned = self.outcome == RequestOutcome::Abandoned;
         self.span.end(|| ResponseInfo {
             status: self.status.filter(|_| !is_abandoned),
             outcome,

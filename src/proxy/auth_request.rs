@@ -16,7 +16,7 @@ use super::{
 use crate::{
     idempotency::{NotStored, Policy, caller, policy::AuthorizeRequest, request::filter_headers},
     runtime::shutdown::Phase,
-    telemetry::metrics::Outcome,
+    telemetry::metrics::RequestOutcome,
     upstream::{UpstreamBody, headers},
 };
 
@@ -58,7 +58,7 @@ impl AuthResponse {
         head.headers = response::strip_idempotency_headers(head.headers);
         let body = reservation.attach_to(body);
         let response = response::buffered(head, body, &Vec::new(), false, &context.inbound.parts.method);
-        Reply { response, status: IdempotencyStatus::NotExecuted, outcome: Outcome::Denied }
+        Reply { response, status: IdempotencyStatus::NotExecuted, outcome: RequestOutcome::Denied }
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{
         rejection::{Overload, retry_after},
     },
     routes::Route,
-    telemetry::{metrics::Outcome, timestamp},
+    telemetry::{metrics::RequestOutcome, timestamp},
 };
 
 /// Why a routed request gets a problem document instead of an upstream or stored response.
@@ -69,55 +69,55 @@ impl From<ProtocolError> for ProxyError {
 
 impl ProxyError {
     /// Returns the problem for the client and the outcome for metrics. Counts and logs a limit that was reached.
-    pub(super) fn report(self, context: &RequestContext, route: &Route) -> (Problem, Outcome) {
+    pub(super) fn report(self, context: &RequestContext, route: &Route) -> (Problem, RequestOutcome) {
         let (policy, now) = (&route.policy, timestamp::now());
         match self {
             Self::Rejected(Rejection::CallerChanged) => {
                 let compared = compared_headers(&policy.scope, &context.inbound.parts.headers);
-                (Problem::caller_changed(policy, &compared), Outcome::CallerChanged)
+                (Problem::caller_changed(policy, &compared), RequestOutcome::CallerChanged)
             }
             Self::Rejected(ref rejection @ Rejection::CallerUnknown) => {
                 let mut seen = compared_headers(&policy.scope, &context.inbound.parts.headers);
                 seen.retain(|name| is_credential_header(name));
-                (Problem::caller_unknown(policy, &seen), Outcome::from_rejection(rejection))
+                (Problem::caller_unknown(policy, &seen), RequestOutcome::from_rejection(rejection))
             }
             Self::Rejected(rejection) => {
                 if let Rejection::Overloaded(limit) = rejection {
                     context.proxy.metrics.record_limit_reached(limit.into());
                     limits::log_overload(limit, &route.name);
                 }
-                (Problem::rejection(&rejection, policy, now), Outcome::from_rejection(&rejection))
+                (Problem::rejection(&rejection, policy, now), RequestOutcome::from_rejection(&rejection))
             }
             Self::Settling(rejection, left) => {
                 let problem = Problem::rejection(&rejection, policy, now).with_retry_after(left.as_secs() + 1);
-                (problem, Outcome::from_rejection(&rejection))
+                (problem, RequestOutcome::from_rejection(&rejection))
             }
-            Self::Protocol(error) => (Problem::protocol_error(error), Outcome::Invalid),
+            Self::Protocol(error) => (Problem::protocol_error(error), RequestOutcome::Invalid),
             // A client that only half-closed its connection still receives this.
             Self::ClientDisconnected { started_at } => {
-                (Problem::rejection(&Rejection::InProgress { started_at }, policy, now), Outcome::Abandoned)
+                (Problem::rejection(&Rejection::InProgress { started_at }, policy, now), RequestOutcome::Abandoned)
             }
-            Self::UpstreamUnreachable => (Problem::upstream_unreachable(true), Outcome::Unreachable),
+            Self::UpstreamUnreachable => (Problem::upstream_unreachable(true), RequestOutcome::Unreachable),
             Self::StillRunning => {
                 let seconds = retry_after(policy.response_timeout);
-                (Problem::still_running(seconds), Outcome::Executed)
+                (Problem::still_running(seconds), RequestOutcome::Executed)
             }
             Self::NoResponse(UnknownReason::UpstreamTimeout | UnknownReason::Shutdown) => {
-                (Problem::execution_aborted(policy), Outcome::Executed)
+                (Problem::execution_aborted(policy), RequestOutcome::Executed)
             }
-            Self::NoResponse(_) => (Problem::response_lost(policy), Outcome::Executed),
+            Self::NoResponse(_) => (Problem::response_lost(policy), RequestOutcome::Executed),
             Self::ResponseTruncated(original, status) => {
-                (Problem::response_truncated(original, status), Outcome::Executed)
+                (Problem::response_truncated(original, status), RequestOutcome::Executed)
             }
-            Self::AuthorizationFailed => (Problem::authorization_unreachable(), Outcome::Denied),
-            Self::AuthorizationTimedOut => (Problem::authorization_timeout(), Outcome::Denied),
+            Self::AuthorizationFailed => (Problem::authorization_unreachable(), RequestOutcome::Denied),
+            Self::AuthorizationTimedOut => (Problem::authorization_timeout(), RequestOutcome::Denied),
         }
     }
 }
 
 /// Builds the reply for a problem. If the request body is still unread, drains it or closes the connection.
 pub(super) async fn problem_reply(
-    (problem, outcome): (Problem, Outcome),
+    (problem, outcome): (Problem, RequestOutcome),
     config: &ConfigSnapshot,
     parts: &Parts,
     upload: &mut impl Upload,

@@ -299,6 +299,6 @@ impl Execution {
                 return Err(ProxyError::ResponseTruncated(head.status, status));
             }
         };
-        Ok(Executed::Reply(Box::new(Reply { response, status, outcome: metrics::Outcome::Executed })))
+        Ok(Executed::Reply(Box::new(Reply { response, status, outcome: metrics::RequestOutcome::Executed })))
     }
 }

@@ -33,7 +33,7 @@ use crate::{
     idempotency::decide::connection_lists,
     runtime::{atomic_instant::AtomicInstant, shutdown},
     telemetry::{
-        metrics::{Outcome, UpstreamPhase},
+        metrics::{RequestOutcome, UpstreamPhase},
         otlp::UpstreamSpan,
     },
     upstream::{
@@ -92,11 +92,11 @@ pub(super) async fn forward(
         Ok(head) => head,
         Err(error) => {
             let problem = Problem::protocol_error(error);
-            access.set_problem(&problem, Outcome::Invalid);
+            access.set_problem(&problem, RequestOutcome::Invalid);
             return (problem.into_response(&context.config.settings.problem_base), ForwardOutcome::NotSent);
         }
     };
-    access.outcome = Outcome::Passthrough;
+    access.outcome = RequestOutcome::Passthrough;
     let (mut response, forward_outcome) = Box::pin(call_upstream(context, head, body, false, access)).await;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
         && let Some(upgrade) = upgrade
@@ -153,9 +153,9 @@ async fn await_response(
     match sent {
         Err(reason) => {
             let outcome = if matches!(reason, NoResponse::ClientDisconnected) {
-                Outcome::Abandoned
+                RequestOutcome::Abandoned
             } else {
-                Outcome::Passthrough
+                RequestOutcome::Passthrough
             };
             let upload_failed = upload.failed.load(Relaxed);
             let forward_outcome = if upload_failed { ForwardOutcome::Lost } else { reason.forward_outcome() };

@@ -18,7 +18,9 @@ use super::{
     replay::replay,
     response::{self, IdempotencyStatus, Reply},
 };
-use crate::{idempotency::IdempotencyKey, routes::Route, telemetry::metrics::Outcome, upstream::headers::RequestKind};
+use crate::{
+    idempotency::IdempotencyKey, routes::Route, telemetry::metrics::RequestOutcome, upstream::headers::RequestKind,
+};
 
 /// Executes the request at most once, or replays the response of an earlier execution.
 pub(super) async fn protect(
@@ -62,5 +64,5 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     let body = body::full(operation.body.clone());
     let (mut response, _) = passthrough::call_upstream(operation.context, head, body, true, access).await;
     *response.headers_mut() = response::strip_idempotency_headers(std::mem::take(response.headers_mut()));
-    Ok(Reply { response, status: IdempotencyStatus::Unprotected, outcome: Outcome::Bypassed })
+    Ok(Reply { response, status: IdempotencyStatus::Unprotected, outcome: RequestOutcome::Bypassed })
 }

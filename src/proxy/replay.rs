@@ -19,7 +19,7 @@ use crate::{
     idempotency::{
         Policy, Rejection, StoredResponse, policy::AuthorizeRequest, rejection::Overload, response::BODY_HASH_HEADER,
     },
-    telemetry::metrics::Outcome,
+    telemetry::metrics::RequestOutcome,
 };
 
 /// Returns the stored response, or the authorization endpoint's response if that denies access.
@@ -58,7 +58,7 @@ pub(super) async fn replay(
     if response.status().is_server_error() {
         operation.context.config.route_metrics(operation.route).record_replayed_server_error();
     }
-    let outcome = if access.timings.waited.is_zero() { Outcome::Replayed } else { Outcome::Waited };
+    let outcome = if access.timings.waited.is_zero() { RequestOutcome::Replayed } else { RequestOutcome::Waited };
     Ok(Reply { response, status: IdempotencyStatus::Replayed, outcome })
 }
 

@@ -12,7 +12,7 @@ use crate::{
         response as stored_response,
         response::{REPLAYED_HEADER, STATUS_HEADER, is_replayable},
     },
-    telemetry::{metrics::Outcome, trace_context::TraceContext},
+    telemetry::{metrics::RequestOutcome, trace_context::TraceContext},
     upstream::headers::list_members,
 };
 
@@ -23,7 +23,7 @@ const REPLAYED: HeaderName = HeaderName::from_static(REPLAYED_HEADER);
 pub(super) struct Reply {
     pub(super) response: Response<Body>,
     pub(super) status: IdempotencyStatus,
-    pub(super) outcome: Outcome,
+    pub(super) outcome: RequestOutcome,
 }
 
 /// The value of the `Idempotency-Status` response header.

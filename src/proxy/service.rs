@@ -30,7 +30,7 @@ use crate::{
     },
     routes::Route,
     runtime::{blocking, shutdown::Phase},
-    telemetry::metrics::Outcome,
+    telemetry::metrics::RequestOutcome,
     upstream::HeaderFlags,
 };
 
@@ -77,7 +77,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
         Prepared::Valid(valid) => *valid,
         Prepared::Invalid(config, invalid) => {
             let (parts, mut upload, error) = *invalid;
-            let problem = (Problem::protocol_error(error), Outcome::Invalid);
+            let problem = (Problem::protocol_error(error), RequestOutcome::Invalid);
             let reply = Box::pin(problem_reply(problem, &config, &parts, &mut upload, access)).await;
             return finish(reply, idempotency_applies(&config, &parts), &parts, access);
         }
@@ -189,7 +189,7 @@ fn is_enforced(route: &Route, admission: &Admission) -> bool {
 fn final_recipient_reply() -> Reply {
     let mut response = Response::new(body::full(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
-    Reply { response, status: IdempotencyStatus::NotExecuted, outcome: Outcome::Passthrough }
+    Reply { response, status: IdempotencyStatus::NotExecuted, outcome: RequestOutcome::Passthrough }
 }
 
 /// Returns whether a method override header selects another route that requires a key, which would evade that

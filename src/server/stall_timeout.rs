@@ -164,19 +164,19 @@ impl<F: Future<Output = ()>> Future for TimedStream<F> {
 /// HTTP/1 body unchanged, since hyper filters those trailers itself.
 pub(super) fn track_progress(body: Body, wants_trailers: bool) -> Body {
     match StreamProgress::current() {
-        Some(progress) => TrackedBody { body, rest: Bytes::new(), progress, wants_trailers }.boxed_unsync(),
+        Some(progress) => ProgressBody { body, rest: Bytes::new(), progress, wants_trailers }.boxed_unsync(),
         None => body,
     }
 }
 
-struct TrackedBody {
+struct ProgressBody {
     body: Body,
     rest: Bytes,
     progress: Arc<StreamProgress>,
     wants_trailers: bool,
 }
 
-impl http_body::Body for TrackedBody {
+impl http_body::Body for ProgressBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -287,7 +287,7 @@ mod tests {
     async fn chunking_preserves_length_and_size_hint() {
         let body = body_of_length(2 * CHUNK_BYTES + 5);
         let mut tracked =
-            TrackedBody { body, rest: Bytes::new(), progress: StreamProgress::new(), wants_trailers: true };
+            ProgressBody { body, rest: Bytes::new(), progress: StreamProgress::new(), wants_trailers: true };
         assert_eq!(tracked.size_hint().exact(), Some(2 * CHUNK_BYTES as u64 + 5));
         let first = tracked.frame().await.unwrap().unwrap().into_data().unwrap();
         assert_eq!((first.len(), tracked.size_hint().exact()), (CHUNK_BYTES, Some(CHUNK_BYTES as u64 + 5)));

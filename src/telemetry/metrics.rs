@@ -21,7 +21,9 @@ use prometheus_client::{
 };
 
 pub use self::{
-    label_values::{CertificateRole, CodeClass, Limit, Outcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase},
+    label_values::{
+        CertificateRole, CodeClass, Limit, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase,
+    },
     route::{RouteMetrics, RouteTotals},
     series::{GaugeGuard, Sample},
 };
@@ -307,7 +309,7 @@ mod tests {
         let metrics = Metrics::new();
         let _series = metrics.route(&"pay".into(), Mode::Enforce);
         let text = scrape(&metrics);
-        for outcome in Outcome::VARIANTS {
+        for outcome in RequestOutcome::VARIANTS {
             let label: &str = outcome.into();
             assert_has(
                 &text,
@@ -322,8 +324,8 @@ mod tests {
     #[test]
     fn same_route_shares_counters() {
         let metrics = Metrics::new();
-        metrics.route(&"pay".into(), Mode::Enforce).record_outcome(Outcome::Replayed, Duration::from_micros(70));
-        metrics.route(&"pay".into(), Mode::Enforce).record_outcome(Outcome::Waited, Duration::from_micros(70));
+        metrics.route(&"pay".into(), Mode::Enforce).record_outcome(RequestOutcome::Replayed, Duration::from_micros(70));
+        metrics.route(&"pay".into(), Mode::Enforce).record_outcome(RequestOutcome::Waited, Duration::from_micros(70));
         assert_has(&scrape(&metrics), "oncegate_duplicates_prevented_total{route=\"pay\"} 2");
     }
 
@@ -332,7 +334,7 @@ mod tests {
         let metrics = Metrics::new();
         let series = metrics.route(&"pay".into(), Mode::Enforce);
         for elapsed in [Duration::from_micros(50), Duration::from_micros(51), Duration::from_secs(2)] {
-            series.record_outcome(Outcome::Executed, elapsed);
+            series.record_outcome(RequestOutcome::Executed, elapsed);
         }
         let text = scrape(&metrics);
         let bucket =

@@ -131,7 +131,7 @@ impl Http2Connection {
     /// proves that nothing was executed. The caller must apply a timeout.
     pub(super) async fn handshake(socket: Socket) -> Result<Self, ConnectError> {
         let scheme = if matches!(socket, Socket::Tls(_)) { "https" } else { "http" };
-        let (tracked_io, read_times, preface) = TrackedIo::new(socket);
+        let (tracked_io, read_times, preface) = Http2Io::new(socket);
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW)
@@ -272,7 +272,7 @@ const SETTINGS: u8 = 4;
 const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 
 /// A socket whose reads are inspected before they reach hyper.
-struct TrackedIo {
+struct Http2Io {
     socket: Socket,
     read_times: Arc<AtomicInstant>,
     /// The partial first frame and the channel for the result. `None` once parsing has finished.
@@ -286,7 +286,7 @@ struct ServerPreface {
     max_streams: Option<u32>,
 }
 
-impl TrackedIo {
+impl Http2Io {
     /// Wraps `socket`. Also returns the shared time of the last read and a receiver for the preface. The receiver fails
     /// if the connection closes first or the server does not use HTTP/2.
     fn new(socket: Socket) -> (Self, Arc<AtomicInstant>, oneshot::Receiver<ServerPreface>) {
@@ -349,7 +349,7 @@ fn parse_preface(buffer: &[u8]) -> ParsedPreface {
     }
 }
 
-impl AsyncRead for TrackedIo {
+impl AsyncRead for Http2Io {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(cx, buf))?;
@@ -360,7 +360,7 @@ impl AsyncRead for TrackedIo {
     }
 }
 
-impl AsyncWrite for TrackedIo {
+impl AsyncWrite for Http2Io {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.socket).poll_write(cx, buf)
     }

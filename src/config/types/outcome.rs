@@ -50,7 +50,7 @@ impl FromText for ReleaseRule {
 /// The value of the `outcome` key.
 #[derive(Clone, JsonSchema)]
 #[schemars(untagged, title = format!("a table of statuses, or one of {}", quoted_list(Preset::CHOICES)))]
-pub(in crate::config) enum Outcome {
+pub(in crate::config) enum OutcomeSetting {
     /// A named preset, such as `outcome = "stripe"`.
     Preset(#[schemars(with = "Located<Preset>")] Preset),
     /// Explicit status lists, such as `outcome = { store = […], … }`.
@@ -58,7 +58,7 @@ pub(in crate::config) enum Outcome {
 }
 
 // `#[serde(untagged)]` would lose spans and error messages.
-impl<'de> Deserialize<'de> for Outcome {
+impl<'de> Deserialize<'de> for OutcomeSetting {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(OutcomeVisitor)
     }
@@ -67,22 +67,22 @@ impl<'de> Deserialize<'de> for Outcome {
 struct OutcomeVisitor;
 
 impl<'de> Visitor<'de> for OutcomeVisitor {
-    type Value = Outcome;
+    type Value = OutcomeSetting;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a preset or a table")
     }
 
-    fn visit_str<E: Error>(self, text: &str) -> Result<Outcome, E> {
-        parse_value(text, None).map(Outcome::Preset).map_err(ValueError::into_serde)
+    fn visit_str<E: Error>(self, text: &str) -> Result<OutcomeSetting, E> {
+        parse_value(text, None).map(OutcomeSetting::Preset).map_err(ValueError::into_serde)
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Outcome, A::Error> {
-        StatusLists::deserialize(MapAccessDeserializer::new(map)).map(Outcome::Lists)
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<OutcomeSetting, A::Error> {
+        StatusLists::deserialize(MapAccessDeserializer::new(map)).map(OutcomeSetting::Lists)
     }
 }
 
-impl Outcome {
+impl OutcomeSetting {
     /// Returns the `release_if` rules. A preset has none.
     pub(in crate::config) fn release_rules(&self) -> Vec<ReleaseRule> {
         let Self::Lists(lists) = self else { return Vec::new() };

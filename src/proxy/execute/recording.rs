@@ -122,5 +122,5 @@ fn reply(mut head: Parts, mut chunks: mpsc::Receiver<Bytes>, tail: oneshot::Rece
     head.extensions.clear();
     head.extensions.insert(StreamingBody::memory(largest));
     let response = Response::from_parts(head, StreamBody::new(chunks.chain(tail.try_flatten_stream())).boxed_unsync());
-    Reply { response, status: IdempotencyStatus::Executed, outcome: metrics::Outcome::Executed }
+    Reply { response, status: IdempotencyStatus::Executed, outcome: metrics::RequestOutcome::Executed }
 }

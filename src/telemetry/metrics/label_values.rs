@@ -11,7 +11,7 @@ use crate::idempotency::{Rejection, rejection::Overload};
 /// How a request was handled (label `outcome`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
-pub enum Outcome {
+pub enum RequestOutcome {
     /// The request claimed its key and was sent to the upstream, regardless of the result.
     Executed,
     /// Served from the stored response.
@@ -55,7 +55,7 @@ pub enum Outcome {
     Abandoned,
 }
 
-impl Outcome {
+impl RequestOutcome {
     /// Returns the outcome for a rejected request.
     #[must_use]
     pub fn from_rejection(rejection: &Rejection) -> Self {
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn label_values_are_unique() {
-        assert_unique::<Outcome>();
+        assert_unique::<RequestOutcome>();
         assert_unique::<UnknownReasonKind>();
         assert_unique::<ResolvedBy>();
         assert_unique::<CodeClass>();
@@ -309,8 +309,11 @@ mod tests {
 
     #[test]
     fn replays_and_conflicts_count_as_prevented_duplicates() {
-        let prevented: Vec<_> =
-            Outcome::VARIANTS.iter().filter(|outcome| outcome.is_prevented_duplicate()).map(<&str>::from).collect();
+        let prevented: Vec<_> = RequestOutcome::VARIANTS
+            .iter()
+            .filter(|outcome| outcome.is_prevented_duplicate())
+            .map(<&str>::from)
+            .collect();
         assert_eq!(prevented, ["replayed", "waited", "conflict", "unknown_blocked", "not_stored", "caller_changed"]);
     }
 }

@@ -9,7 +9,7 @@ use prometheus_client::{
 use strum::VariantArray;
 
 use super::{
-    label_values::{CodeClass, Outcome, ResolvedBy},
+    label_values::{CodeClass, RequestOutcome, ResolvedBy},
     series::{
         GaugeGuard, Labels, PerLabel, labels, overhead_histogram, register, register_histogram, request_histogram,
         series,
@@ -116,12 +116,12 @@ pub struct RouteTotals {
 /// The metrics of one route, preserved across configuration reloads.
 #[derive(Debug)]
 pub struct RouteMetrics {
-    requests: PerLabel<Outcome, Counter>,
+    requests: PerLabel<RequestOutcome, Counter>,
     prevented: Counter,
     replayed_errors: Counter,
     replayed_other_bodies: Counter,
-    durations: PerLabel<Outcome, LazyHistogram>,
-    overheads: PerLabel<Outcome, LazyHistogram>,
+    durations: PerLabel<RequestOutcome, LazyHistogram>,
+    overheads: PerLabel<RequestOutcome, LazyHistogram>,
     upstream: PerLabel<CodeClass, LazyHistogram>,
     executing: Gauge,
     waiting: Gauge,
@@ -157,21 +157,26 @@ impl RouteMetrics {
     }
 
     pub(super) fn totals(&self) -> RouteTotals {
-        const REPLAYED: [Outcome; 2] = [Outcome::Replayed, Outcome::Waited];
-        const FORWARDED_OR_ABANDONED: [Outcome; 4] =
-            [Outcome::Executed, Outcome::Passthrough, Outcome::Bypassed, Outcome::Abandoned];
-        let count = |outcome: &Outcome| self.requests.get(*outcome).get();
-        let is_rejected = |outcome: &&Outcome| !REPLAYED.contains(outcome) && !FORWARDED_OR_ABANDONED.contains(outcome);
+        const REPLAYED: [RequestOutcome; 2] = [RequestOutcome::Replayed, RequestOutcome::Waited];
+        const FORWARDED_OR_ABANDONED: [RequestOutcome; 4] = [
+            RequestOutcome::Executed,
+            RequestOutcome::Passthrough,
+            RequestOutcome::Bypassed,
+            RequestOutcome::Abandoned,
+        ];
+        let count = |outcome: &RequestOutcome| self.requests.get(*outcome).get();
+        let is_rejected =
+            |outcome: &&RequestOutcome| !REPLAYED.contains(outcome) && !FORWARDED_OR_ABANDONED.contains(outcome);
         RouteTotals {
-            executed: count(&Outcome::Executed),
+            executed: count(&RequestOutcome::Executed),
             replayed: REPLAYED.iter().map(count).sum(),
-            rejected: Outcome::VARIANTS.iter().filter(is_rejected).map(count).sum(),
+            rejected: RequestOutcome::VARIANTS.iter().filter(is_rejected).map(count).sum(),
             unknown: UnknownReasonKind::VARIANTS.iter().map(|reason| self.unknown.get(*reason).get()).sum(),
         }
     }
 
     /// Counts a request once its outcome is decided. `overhead` is the latency added by oncegate.
-    pub fn record_outcome(&self, outcome: Outcome, overhead: Duration) {
+    pub fn record_outcome(&self, outcome: RequestOutcome, overhead: Duration) {
         self.requests.get(outcome).inc();
         if outcome.is_prevented_duplicate() {
             self.prevented.inc();
@@ -190,7 +195,7 @@ impl RouteMetrics {
     }
 
     /// Records the time until the last response byte was sent.
-    pub fn record_duration(&self, outcome: Outcome, total: Duration) {
+    pub fn record_duration(&self, outcome: RequestOutcome, total: Duration) {
         self.durations.get(outcome).observe(total);
     }
 

@@ -112,12 +112,12 @@ fn advance_match(matched: usize, byte: u8) -> usize {
 
 /// The I/O object given to hyper, which records writes in a [`WriteTracker`]. Dropping it closes the socket.
 #[derive(Debug)]
-pub(in crate::upstream) struct TrackedIo(Arc<WriteTracker>);
+pub(in crate::upstream) struct Http1Io(Arc<WriteTracker>);
 
 impl WriteTracker {
-    pub(in crate::upstream) fn new(socket: Socket) -> (Arc<Self>, TrackedIo) {
+    pub(in crate::upstream) fn new(socket: Socket) -> (Arc<Self>, Http1Io) {
         let tracker = Arc::new(Self { socket: Mutex::new(Some(socket)), ..Self::default() });
-        (Arc::clone(&tracker), TrackedIo(tracker))
+        (Arc::clone(&tracker), Http1Io(tracker))
     }
 
     /// Resets the counters for a new request.
@@ -232,7 +232,7 @@ fn total_len(slices: &[IoSlice<'_>]) -> usize {
     slices.iter().map(|slice| slice.len()).sum()
 }
 
-impl AsyncRead for TrackedIo {
+impl AsyncRead for Http1Io {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         // hyper doubles its buffer whenever a read fills it, and a slow client keeps several such buffers allocated.
         const MAX_READ_BYTES: u64 = (64 << 10) - 1;
@@ -240,7 +240,7 @@ impl AsyncRead for TrackedIo {
     }
 }
 
-impl AsyncWrite for TrackedIo {
+impl AsyncWrite for Http1Io {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let slices = [IoSlice::new(buf)];
         if self.0.write_failed.load(Ordering::Acquire) {
@@ -283,7 +283,7 @@ impl AsyncWrite for TrackedIo {
     }
 }
 
-impl Drop for TrackedIo {
+impl Drop for Http1Io {
     fn drop(&mut self) {
         self.0.lock().take();
         self.0.take_permit();
@@ -299,7 +299,7 @@ mod tests {
 
     use super::*;
 
-    fn socket_pair() -> (Arc<WriteTracker>, TrackedIo, UnixStream) {
+    fn socket_pair() -> (Arc<WriteTracker>, Http1Io, UnixStream) {
         let (local, remote) = UnixStream::pair().unwrap();
         let (tracker, socket) = WriteTracker::new(Socket::Unix(local));
         tracker.start_request(true);
