@@ -220,7 +220,7 @@ mod tests {
 
     struct Fixture {
         admin: Arc<Admin>,
-        faults: Arc<std::sync::Mutex<Faults>>,
+        faults: Arc<parking_lot::Mutex<Faults>>,
         shutdown: Shutdown,
         drain: Arc<Notify>,
     }
@@ -297,7 +297,7 @@ mod tests {
         ];
         for (error, reason) in cases {
             let fixture = fixture(None);
-            fixture.faults.lock().unwrap().ping_error = Some(error);
+            fixture.faults.lock().ping_error = Some(error);
             let response = fixture.request(Method::GET, "/readyz", &[]).await;
             assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
             assert_eq!(response.body, format!("{{\"ready\":false,\"reasons\":[\"{reason}\"]}}\n"));
@@ -310,7 +310,7 @@ mod tests {
         for _ in 0..20 {
             fixture.request(Method::GET, "/readyz", &[]).await;
         }
-        assert_eq!(fixture.faults.lock().unwrap().pings, 1);
+        assert_eq!(fixture.faults.lock().pings, 1);
     }
 
     #[tokio::test]
@@ -465,7 +465,7 @@ mod tests {
         reasons.push(crate::jwt::NO_KEYS.to_owned());
         for error in errors {
             let fixture = fixture(None);
-            fixture.faults.lock().unwrap().ping_error = Some(error);
+            fixture.faults.lock().ping_error = Some(error);
             let response = fixture.request(Method::GET, "/readyz", &[]).await.body;
             reasons.push(response.split('"').nth(5).expect("a reason").to_owned());
         }

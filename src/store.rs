@@ -404,7 +404,9 @@ fn operation(expect: Expect, write: &Write) -> StoreOp {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::{sync::Mutex, time::Duration};
+    use std::{self, time::Duration};
+
+    use parking_lot::Mutex;
 
     use super::{
         backend::{BackendFuture, Row, RowPage},
@@ -462,17 +464,17 @@ pub(crate) mod tests {
     impl Backend for Stub {
         fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
             Box::pin(async move {
-                if let Some(error) = self.1.lock().unwrap().write_error {
+                if let Some(error) = self.1.lock().write_error {
                     return Err(error());
                 }
                 let written = self.0.write(id, when, change).await;
-                self.1.lock().unwrap().after_next_write.take().into_iter().for_each(|hook| hook());
+                self.1.lock().after_next_write.take().into_iter().for_each(|hook| hook());
                 written
             })
         }
 
         fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
-            if self.1.lock().unwrap().is_unreadable {
+            if self.1.lock().is_unreadable {
                 return Box::pin(async { Err(StoreError::Indeterminate("no reply".into())) });
             }
             self.0.read(id, part)
@@ -491,12 +493,12 @@ pub(crate) mod tests {
         }
 
         fn health(&self) -> BackendFuture<'_, Health> {
-            let health = self.1.lock().unwrap().health.clone();
+            let health = self.1.lock().health.clone();
             Box::pin(async move { health.ok_or_else(|| StoreError::NotSent("unreachable".into())) })
         }
 
         fn ping(&self) -> BackendFuture<'_, ()> {
-            let mut faults = self.1.lock().unwrap();
+            let mut faults = self.1.lock();
             faults.pings += 1;
             let error = faults.ping_error;
             Box::pin(async move { error.map_or(Ok(()), |error| Err(error())) })
@@ -559,8 +561,7 @@ pub(crate) mod tests {
         for reason in SuspendReason::ALL {
             let (store, faults) = stub();
             let shared = Arc::clone(&store);
-            faults.lock().unwrap().after_next_write =
-                Some(Box::new(move || shared.suspensions.suspend(reason, "a test")));
+            faults.lock().after_next_write = Some(Box::new(move || shared.suspensions.suspend(reason, "a test")));
             let is_capacity = matches!(reason, SuspendReason::Full | SuspendReason::LowDisk);
             let expected = if is_capacity { Ok(SwapResult::Applied) } else { Err(StoreFailure::UnsafeClaim) };
             assert_eq!(try_claim(&store, 1, 1).await.map_err(|error| error.failure()), expected, "{reason:?}");
@@ -571,7 +572,7 @@ pub(crate) mod tests {
     async fn earlier_copy_of_a_refused_claim_is_never_used() {
         let (store, faults) = stub();
         try_claim(&store, 1, 1).await.unwrap();
-        faults.lock().unwrap().write_error = Some(|| StoreError::Refused("replicas are missing".to_owned()));
+        faults.lock().write_error = Some(|| StoreError::Refused("replicas are missing".to_owned()));
         assert_eq!(try_claim(&store, 1, 1).await.unwrap_err().failure(), StoreFailure::Indeterminate);
         assert!(matches!(try_claim(&store, 1, 2).await, Ok(SwapResult::Conflict { current: Some(_) })));
         store.suspensions.suspend(SuspendReason::DataLoss, "a test");
@@ -586,7 +587,7 @@ pub(crate) mod tests {
             let is_capacity = matches!(reason, SuspendReason::Full | SuspendReason::LowDisk);
             let expected = if is_capacity { StoreFailure::NotApplied } else { StoreFailure::ClaimsSuspended };
             assert_eq!(try_claim(&store, 1, 1).await.unwrap_err().failure(), expected, "{reason:?}");
-            faults.lock().unwrap().is_unreadable = true;
+            faults.lock().is_unreadable = true;
             let expected = match reason {
                 SuspendReason::ConfigUnverified | SuspendReason::DataUnverified => StoreFailure::NotApplied,
                 // The store may hold a record for the key.
@@ -613,9 +614,9 @@ pub(crate) mod tests {
     /// Starts the health checks with the result `first`, which then changes to `later`.
     async fn checked(first: Option<Health>, later: Health) -> (Arc<Store>, Arc<Mutex<Faults>>) {
         let (store, faults) = stub();
-        faults.lock().unwrap().health = first;
+        faults.lock().health = first;
         store.start_health_checks(Metrics::new().register_store("memory")).await;
-        faults.lock().unwrap().health = Some(later);
+        faults.lock().health = Some(later);
         (store, faults)
     }
 
@@ -629,7 +630,7 @@ pub(crate) mod tests {
         for is_sharded in [false, true] {
             let health = Health { is_sharded, ..Health::default() };
             let (store, faults) = checked(Some(health.clone()), health).await;
-            faults.lock().unwrap().write_error = Some(|| StoreError::Suspended(SuspendReason::DataLoss));
+            faults.lock().write_error = Some(|| StoreError::Suspended(SuspendReason::DataLoss));
             assert!(is_suspended(&try_claim(&store, 1, 1).await, SuspendReason::DataLoss));
             assert_eq!(store.suspensions.reason(), (!is_sharded).then_some(SuspendReason::DataLoss));
         }
@@ -659,7 +660,7 @@ pub(crate) mod tests {
         let (store, faults) = checked(Some(lost), low).await;
         assert_eq!(reason_after(58, &store).await, Some(SuspendReason::DataLoss));
         assert_eq!(reason_after(2, &store).await, Some(SuspendReason::LowDisk));
-        faults.lock().unwrap().health = Some(Health::default());
+        faults.lock().health = Some(Health::default());
         assert_eq!(reason_after(1, &store).await, None);
     }
 }

@@ -4,12 +4,13 @@
 //! logged.
 
 use std::{
+    self,
     net::SocketAddr,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use http::StatusCode;
+use parking_lot::Mutex;
 
 use super::api::PurgeRequest;
 use crate::{idempotency::RecordId, telemetry::log::AUDIT_TARGET};
@@ -89,7 +90,7 @@ struct RejectionLimiter {
 impl RejectionLog {
     pub(super) fn log(&self, peer: SocketAddr, method: &http::Method, path: &str, status: StatusCode) {
         let now = Instant::now();
-        let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limiter = self.limiter.lock();
         if limiter.window_start.is_none_or(|window_start| now.duration_since(window_start) >= WINDOW) {
             *limiter = RejectionLimiter { window_start: Some(now), logged: 0, suppressed: limiter.suppressed };
         }

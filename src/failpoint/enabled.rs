@@ -4,10 +4,9 @@
 //! sequence (`dispatched,before-commit:3`). With a sequence, the crash or panic happens at the last point, after the
 //! others have been reached in order.
 
-use std::{
-    io::Write,
-    sync::{LazyLock, Mutex, PoisonError},
-};
+use std::{io::Write, sync::LazyLock};
+
+use parking_lot::Mutex;
 
 use super::Point;
 
@@ -186,7 +185,7 @@ impl Trigger {
         if self.steps.is_empty() {
             return false;
         }
-        let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut progress = self.progress.lock();
         let (completed, hits) = &mut *progress;
         match self.steps.get(*completed) {
             Some((wanted, times)) if *wanted == point => {

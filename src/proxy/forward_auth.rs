@@ -1,12 +1,9 @@
 //! Asks the upstream who the caller is (`scope = ["forward-auth"]`).
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{self, collections::HashMap, time::Duration};
 
 use http::{HeaderValue, StatusCode, header, request::Parts};
+use parking_lot::Mutex;
 
 use super::{
     auth_request::{self, AuthError, AuthResponse},
@@ -113,12 +110,12 @@ pub(super) struct IdentityCache(Mutex<HashMap<[u8; 32], (UpstreamIdentity, BootT
 
 impl IdentityCache {
     pub(super) fn get(&self, request: &[u8; 32], ttl: Duration) -> Option<UpstreamIdentity> {
-        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.0.lock();
         entries.get(request).filter(|(_, sent_at)| sent_at.elapsed() < ttl).map(|(identity, _)| *identity)
     }
 
     pub(super) fn insert(&self, request: [u8; 32], identity: UpstreamIdentity, sent_at: BootTime) {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         // Entries are valid for seconds, so clearing costs at most one early lookup per active caller.
         if entries.len() >= MAX_ENTRIES {
             entries.clear();
@@ -139,7 +136,7 @@ pub(super) mod tests {
             request[..8].copy_from_slice(&number.to_be_bytes());
             cache.insert(request, identity, BootTime::now());
             assert_eq!(cache.get(&request, Duration::MAX), Some(identity));
-            assert!(cache.0.lock().unwrap().len() <= MAX_ENTRIES);
+            assert!(cache.0.lock().len() <= MAX_ENTRIES);
         }
     }
 }

@@ -6,12 +6,13 @@
 use std::{
     collections::{HashMap, hash_map::Entry},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time::timeout,
@@ -80,7 +81,7 @@ impl InFlightTable {
     ///
     /// The waiter observes any execution that finishes after this call, even before it starts waiting.
     pub(super) fn add_waiter(&self, record_id: RecordId, max_per_key: usize, max_total: usize) -> Option<Waiter<'_>> {
-        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.records.lock();
         if self.waiting.load(Relaxed) >= max_total {
             return None;
         }
@@ -104,7 +105,7 @@ impl InFlightTable {
 
     /// Registers an execution. Returns `None` for a new claim if another local execution still holds one.
     pub(super) fn register(self: &Arc<Self>, record_id: RecordId, kind: ClaimKind) -> Option<InFlightGuard> {
-        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.records.lock();
         let executions = &mut records.entry(record_id).or_default().executions;
         if kind == ClaimKind::New && executions.iter().any(|execution| execution.holds_claim()) {
             return None;
@@ -119,13 +120,13 @@ impl InFlightTable {
 
     /// Returns the local execution that holds the claim, if any.
     pub(super) fn holder(&self, record_id: &RecordId) -> Option<Arc<InFlightState>> {
-        let records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let records = self.records.lock();
         records.get(record_id)?.executions.iter().find(|execution| execution.holds_claim()).cloned()
     }
 
     /// Returns the state of this process's execution for the record, preferring one that holds the claim.
     pub(super) fn local_execution(&self, record_id: &RecordId) -> Option<LocalExecution> {
-        let records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let records = self.records.lock();
         let executions = &records.get(record_id)?.executions;
         match executions.iter().find(|execution| execution.holds_claim()) {
             Some(holder) if holder.is_persisting() => Some(LocalExecution::Persisting),
@@ -135,7 +136,7 @@ impl InFlightTable {
     }
 
     fn update(&self, record_id: RecordId, change: impl FnOnce(&mut RecordEntry)) {
-        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.records.lock();
         if let Entry::Occupied(mut entry) = records.entry(record_id) {
             change(entry.get_mut());
             if entry.get().is_unused() {
@@ -368,7 +369,7 @@ mod tests {
         drop(table.register(ID, ClaimKind::New));
         drop(table.add_waiter(ID, 1, 1));
         assert!(table.add_waiter(ID, 0, 1).is_none());
-        assert!(table.records.lock().unwrap().is_empty());
+        assert!(table.records.lock().is_empty());
     }
 
     #[test]
@@ -387,7 +388,7 @@ mod tests {
         assert!(table.holder(&OTHER_ID).is_none());
         drop(table.register(OTHER_ID, ClaimKind::New).unwrap());
         drop((first, lost));
-        assert!(table.records.lock().unwrap().is_empty());
+        assert!(table.records.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,12 +7,13 @@
 use std::{
     collections::{HashMap, hash_map::Entry},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
@@ -38,7 +39,7 @@ pub(super) struct ExecutionPermit {
 impl ExecutionLimiter {
     /// Returns a permit unless `route` already has `limit` executions. A limit of 0 means unlimited.
     pub(super) fn try_acquire(self: &Arc<Self>, route: &RouteName, limit: usize) -> Option<ExecutionPermit> {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         let count = running.entry(route.clone()).or_default();
         // A new entry has count 0 and never takes this branch, so no empty entry is leaked.
         if limit > 0 && *count >= limit {
@@ -53,14 +54,14 @@ impl ExecutionLimiter {
         if limit == 0 {
             return false;
         }
-        let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = self.running.lock();
         running.get(route).is_some_and(|count| *count >= limit)
     }
 }
 
 impl Drop for ExecutionPermit {
     fn drop(&mut self) {
-        let mut running = self.executions.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.executions.running.lock();
         if let Entry::Occupied(mut count) = running.entry(self.route.clone()) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
@@ -105,7 +106,7 @@ impl NewKeyLimiter {
         if limit == 0 {
             return true;
         }
-        let callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
+        let callers = self.callers.lock();
         callers.get(&caller).is_none_or(|bucket| bucket.available(f64::from(limit), now) >= 1.0)
     }
 
@@ -115,10 +116,10 @@ impl NewKeyLimiter {
             return true;
         }
         let limit = f64::from(limit);
-        let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut callers = self.callers.lock();
         if callers.len() >= MAX_CALLERS {
             // A sweep visits every bucket, so a table that stays full must not cause one per request.
-            let mut last_sweep = self.last_sweep.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last_sweep = self.last_sweep.lock();
             if last_sweep.is_none_or(|last| now.saturating_duration_since(last) >= FULL_AFTER) {
                 *last_sweep = Some(now);
                 callers.retain(|_, bucket| now.saturating_duration_since(bucket.updated) < FULL_AFTER);
@@ -223,7 +224,7 @@ mod tests {
         assert!(!executions.is_full(&route("a"), 2));
         let third = acquire("a", 2).expect("a permit was released");
         drop((second, third));
-        assert!(executions.running.lock().expect("unpoisoned").is_empty(), "idle routes must be removed");
+        assert!(executions.running.lock().is_empty(), "idle routes must be removed");
     }
 
     #[test]
@@ -265,11 +266,11 @@ mod tests {
         for _ in 0..10 {
             assert!(keys.has_capacity(caller(1), 1, now));
         }
-        assert!(keys.callers.lock().expect("unpoisoned").is_empty());
+        assert!(keys.callers.lock().is_empty());
         for _ in 0..10 {
             assert!(keys.try_consume(caller(1), 0, now));
         }
-        assert!(keys.callers.lock().expect("unpoisoned").is_empty(), "no bucket is needed without a limit");
+        assert!(keys.callers.lock().is_empty(), "no bucket is needed without a limit");
     }
 
     #[test]
@@ -279,11 +280,11 @@ mod tests {
         for number in 0..max_callers + 10 {
             assert!(keys.try_consume(caller(number), 1, start));
         }
-        assert_eq!(keys.callers.lock().expect("unpoisoned").len(), MAX_CALLERS);
+        assert_eq!(keys.callers.lock().len(), MAX_CALLERS);
         assert!(!keys.try_consume(caller(7), 1, start), "tracked callers must still be limited");
         // Buckets that have refilled are evicted.
         assert!(keys.try_consume(caller(max_callers), 1, start + Duration::from_secs(2)));
-        assert_eq!(keys.callers.lock().expect("unpoisoned").len(), 1);
+        assert_eq!(keys.callers.lock().len(), 1);
     }
 
     #[test]
@@ -292,7 +293,7 @@ mod tests {
         (0..).take(MAX_CALLERS).for_each(|number| assert!(keys.try_consume(caller(number), 1, start)));
         for (millis, buckets) in [(900, MAX_CALLERS), (1100, MAX_CALLERS), (1900, 1)] {
             assert!(keys.try_consume(caller(u32::MAX), 1, start + Duration::from_millis(millis)));
-            assert_eq!(keys.callers.lock().expect("unpoisoned").len(), buckets, "after {millis} ms");
+            assert_eq!(keys.callers.lock().len(), buckets, "after {millis} ms");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::{
     future::Future,
     pin::Pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::{Context, Poll},
@@ -18,6 +18,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
@@ -376,19 +377,14 @@ impl UploadProgress {
     }
 
     fn track_connection(&self, connection: &Connection) {
-        *self.write_progress.lock().unwrap_or_else(PoisonError::into_inner) = connection.progress();
+        *self.write_progress.lock() = connection.progress();
     }
 
     /// Waits until nothing has been read or written for `timeout`.
     async fn idle_for(&self, timeout: Duration) {
         loop {
             let last = self.last_read.last();
-            let last_write = self
-                .write_progress
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .as_ref()
-                .map(WriteProgress::last_write);
+            let last_write = self.write_progress.lock().as_ref().map(WriteProgress::last_write);
             let deadline = last_write.map_or(last, |last_write| last.max(last_write)) + timeout;
             if deadline <= Instant::now() {
                 return;

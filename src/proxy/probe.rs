@@ -4,14 +4,11 @@
 //! and replayed. If not, the retry claims the key and is executed, provided that `probe.settle` has passed. A probe
 //! holds no claim, so a crash during it leaves the record unchanged.
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{self, collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
+use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
 
 use super::{
@@ -66,7 +63,7 @@ impl ProbeTable {
     /// Reserves the right to probe the record. If another probe is running, or has finished since `read_started`,
     /// returns a receiver for that probe's result instead.
     fn try_begin(&self, record_id: RecordId, read_started: BootTime) -> Result<ProbeGuard<'_>, watch::Receiver<bool>> {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         if let Some(receiver) = entries.running.get(&record_id) {
             return Err(receiver.clone());
         }
@@ -81,7 +78,7 @@ impl ProbeTable {
 
 impl Drop for ProbeGuard<'_> {
     fn drop(&mut self) {
-        let mut entries = self.probes.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.probes.0.lock();
         entries.running.remove(&self.record_id);
         entries.recently_finished.retain(|(_, ended)| ended.elapsed() < FINISHED_RETENTION);
         entries.recently_finished.push((self.record_id, BootTime::now()));

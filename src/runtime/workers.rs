@@ -8,12 +8,13 @@ use std::{
     env, io,
     num::NonZero,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     thread::{self, JoinHandle},
 };
 
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::sync::CancellationToken;
 
@@ -93,7 +94,7 @@ impl Workers {
     /// Cancels all worker tasks and blocks until the threads have exited.
     pub fn stop(&self) {
         self.stop.cancel();
-        for thread in self.threads.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+        for thread in self.threads.lock().drain(..) {
             // An error means that the thread panicked, so it has exited anyway.
             let _ = thread.join();
         }

@@ -7,13 +7,14 @@
 use std::{
     collections::VecDeque,
     future::poll_fn,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+    sync::{Arc, OnceLock, Weak},
     task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use http::Response;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{task::coop, time::Instant};
 
 use super::{stall_timeout::StreamProgress, timeouts::Activity};
@@ -124,7 +125,7 @@ impl Backlogs {
     }
 
     fn lists(&self) -> MutexGuard<'_, Lists> {
-        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lists.lock()
     }
 }
 

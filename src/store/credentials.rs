@@ -3,11 +3,9 @@
 //! A secret file and the server never change at the same moment, and the file may be read while it is being written. A
 //! new connection therefore tries the newest credentials first, and then those that worked before.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// During a rotation, the nodes of one deployment may accept either the old or the new credentials.
 const MAX_ACCEPTED: usize = 2;
@@ -138,8 +136,7 @@ impl CredentialSource {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Poisoning is harmless: no critical section leaves the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

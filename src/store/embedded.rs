@@ -13,15 +13,13 @@ mod writer;
 use std::{
     io,
     path::Path,
-    sync::{
-        Mutex, PoisonError,
-        mpsc::{self, RecvTimeoutError, SyncSender, TrySendError},
-    },
+    sync::mpsc::{self, RecvTimeoutError, SyncSender, TrySendError},
     thread,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::timeout};
 
 pub(super) use self::inspect::{inspect, read_settings};
@@ -157,7 +155,7 @@ impl Drop for EmbeddedBackend {
     /// recovery.
     fn drop(&mut self) {
         self.queue = None;
-        let closed = self.closed.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let closed = self.closed.get_mut();
         if let Err(RecvTimeoutError::Timeout) = closed.recv_timeout(CLOSE_TIMEOUT) {
             tracing::error!("timed out closing the embedded store; it will be recovered at the next start");
         }

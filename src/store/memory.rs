@@ -1,13 +1,14 @@
 //! The in-memory backend (`memory:`), for tests and evaluation. Records are lost when the process exits.
 
 use std::{
+    self,
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     backend::{Backend, BackendFuture, Change, HEAD_LEN, Part, Row, RowPage, Selection, Tombstones, When, Written},
@@ -73,7 +74,7 @@ impl MemoryBackend {
 
     /// Locks a shard and reads the clock under the lock, so that time is monotonic for each row.
     fn lock_shard(&self, index: usize) -> (MutexGuard<'_, Shard>, StoreTime) {
-        let shard = lock(&self.shards[index]);
+        let shard = self.shards[index].lock();
         (shard, StoreTime(self.start.elapsed()))
     }
 
@@ -107,11 +108,6 @@ impl MemoryBackend {
 /// Shards by ID prefix, so that iterating over the shards yields sorted IDs.
 fn shard_of(id: &RecordId) -> usize {
     usize::from(id.0[0]) * SHARDS / 256
-}
-
-/// Locks `mutex`, ignoring poisoning: no update can panic halfway through.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shard {
@@ -182,7 +178,7 @@ impl Backend for MemoryBackend {
         new: Option<&'a [u8]>,
     ) -> BackendFuture<'a, Option<Bytes>> {
         Box::pin(async move {
-            let mut settings = lock(&self.settings);
+            let mut settings = self.settings.lock();
             if new.is_some() && settings.as_deref() == expected {
                 *settings = new.map(Bytes::copy_from_slice);
             }

@@ -6,10 +6,11 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     sync::{OnceCell, Semaphore},
     time::{Instant, timeout, timeout_at},
@@ -219,7 +220,7 @@ struct SharedRead<'a> {
 
 impl SharedReads {
     fn join(&self, read_key: ReadKey) -> SharedRead<'_> {
-        let mut reads = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reads = self.0.lock();
         let existing = reads.get(&read_key).and_then(Weak::upgrade);
         let record = existing.unwrap_or_else(|| {
             let new = Arc::default();
@@ -232,7 +233,7 @@ impl SharedReads {
 
 impl Drop for SharedRead<'_> {
     fn drop(&mut self) {
-        let mut reads = self.reads.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reads = self.reads.0.lock();
         self.record = None;
         if reads.get(&self.read_key).is_some_and(|record| record.strong_count() == 0) {
             reads.remove(&self.read_key);
@@ -258,6 +259,6 @@ mod tests {
         drop(first);
         assert!(Arc::ptr_eq(&record(&second), &record(&reads.join(read_key(1)))));
         drop((second, other));
-        assert_eq!(reads.0.lock().unwrap().len(), 0);
+        assert_eq!(reads.0.lock().len(), 0);
     }
 }

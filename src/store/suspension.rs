@@ -8,13 +8,11 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// Longer than the default `store.quarantine`, so that each data loss is logged only once.
@@ -170,7 +168,6 @@ impl Suspensions {
     }
 
     fn reasons(&self) -> MutexGuard<'_, BTreeMap<SuspendReason, LastLogged>> {
-        // Poisoning is harmless: no critical section leaves the map inconsistent.
-        self.reasons.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reasons.lock()
     }
 }

@@ -4,7 +4,7 @@
 //! writes to the last measurement, and asks for an early check when they reach 1% of the limit. That check also reveals
 //! what other instances wrote.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Smaller responses cannot fill a store between two checks, so the estimate ignores them.
 pub(super) const MIN_ESTIMATED_BYTES: usize = 1 << 10;
@@ -88,7 +88,7 @@ impl UsageEstimate {
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -10,10 +10,11 @@ mod series;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use prometheus_client::{
     encoding::{prometheus_text, text},
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
@@ -123,7 +124,7 @@ impl Metrics {
     }
 
     fn route_series(&self, name: &RouteName, mode: &'static str) -> Arc<RouteMetrics> {
-        let mut routes = lock(&self.routes);
+        let mut routes = self.routes.lock();
         let make = || Arc::new(RouteMetrics::new(&self.route_families, &name.0, mode));
         Arc::clone(routes.entry((name.clone(), mode)).or_insert_with(make))
     }
@@ -137,7 +138,7 @@ impl Metrics {
     /// Returns the totals of each route that has enforced idempotency since startup, by route name.
     #[must_use]
     pub fn route_totals(&self) -> BTreeMap<String, RouteTotals> {
-        let routes = lock(&self.routes);
+        let routes = self.routes.lock();
         let enforcing = routes.iter().filter(|((_, mode), _)| *mode == Mode::Enforce.as_str());
         enforcing.map(|((name, _), metrics)| (name.to_string(), metrics.totals())).collect()
     }
@@ -145,13 +146,13 @@ impl Metrics {
     /// Returns the names of all routes that have been configured since startup, and `_none`.
     #[must_use]
     pub fn route_labels(&self) -> BTreeSet<Arc<str>> {
-        lock(&self.routes).keys().map(|(name, _)| Arc::clone(&name.0)).chain([NO_ROUTE.into()]).collect()
+        self.routes.lock().keys().map(|(name, _)| Arc::clone(&name.0)).chain([NO_ROUTE.into()]).collect()
     }
 
     /// Returns the sorted names of all routes that have been in shadow mode since startup.
     #[must_use]
     pub fn shadow_routes(&self) -> Vec<RouteName> {
-        let routes = lock(&self.routes);
+        let routes = self.routes.lock();
         let mut names: Vec<_> =
             routes.keys().filter(|(_, mode)| *mode == Mode::Shadow.as_str()).map(|(name, _)| name.clone()).collect();
         names.sort_unstable_by(|one, other| one.0.cmp(&other.0));
@@ -162,7 +163,7 @@ impl Metrics {
     /// data cannot create new series.
     pub fn record_operator_resolution(&self, route: Option<&str>) {
         let known = route.and_then(|route| {
-            let routes = lock(&self.routes);
+            let routes = self.routes.lock();
             routes.iter().find(|((name, _), _)| &*name.0 == route).map(|(_, series)| Arc::clone(series))
         });
         known.unwrap_or_else(|| self.no_route()).record_resolved(ResolvedBy::Operator);
@@ -171,7 +172,7 @@ impl Metrics {
     /// Registers the store metrics with the given `backend` label. Call this only once.
     #[must_use]
     pub fn register_store(&self, backend: &str) -> StoreMetrics {
-        StoreMetrics::register(&mut lock(&self.registry), backend)
+        StoreMetrics::register(&mut self.registry.lock(), backend)
     }
 
     /// Counts an upstream request that failed in `phase`.
@@ -215,13 +216,13 @@ impl Metrics {
 
     /// Registers a callback that provides samples on each scrape.
     pub fn register_sampler(&self, sample: impl Fn() -> Vec<Sample> + Send + Sync + 'static) {
-        lock(&self.registry).register_collector(Box::new(Sampler(sample)));
+        self.registry.lock().register_collector(Box::new(Sampler(sample)));
     }
 
     /// Returns the content type and body for `/metrics`: OpenMetrics if `accept` lists it, else Prometheus text.
     #[must_use]
     pub fn encode(&self, accept: Option<&str>) -> (&'static str, String) {
-        let registry = lock(&self.registry);
+        let registry = self.registry.lock();
         let mut text = String::with_capacity(16 << 10);
         let open_metrics = accept.is_some_and(|accept| accept.contains("application/openmetrics-text"));
         // Writing into a string does not fail.
@@ -235,11 +236,6 @@ impl Metrics {
 }
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Poisoning is harmless: no critical section can leave the data inconsistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The metrics of one store backend.
 #[derive(Debug)]

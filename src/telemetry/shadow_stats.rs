@@ -3,12 +3,10 @@
 //! Results are also logged with target [`LOG_TARGET`], so that `oncegate report` can add up the results of several
 //! instances and across restarts.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{self, collections::BTreeMap};
 
 use http::StatusCode;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::timestamp;
 use crate::idempotency::{
@@ -68,7 +66,7 @@ impl ShadowRegistry {
 
     /// Locks the counts of requests that matched no route.
     pub fn unmatched(&self) -> MutexGuard<'_, UnmatchedPaths> {
-        self.unmatched.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unmatched.lock()
     }
 
     fn update(&self, route: &RouteName, change: impl FnOnce(&mut ShadowStats)) {
@@ -80,7 +78,6 @@ impl ShadowRegistry {
     }
 
     fn routes(&self) -> MutexGuard<'_, BTreeMap<String, ShadowStats>> {
-        // Poisoning is harmless: a panic cannot leave a counter partly updated.
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.routes.lock()
     }
 }

@@ -5,13 +5,14 @@ use std::{
     net::SocketAddr,
     ops::Range,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
 use http::HeaderValue;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Settings, Target,
@@ -96,7 +97,7 @@ impl Backend {
     }
 
     fn outage(&self) -> MutexGuard<'_, Option<Range<Instant>>> {
-        self.outage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outage.lock()
     }
 
     /// Returns a pooled connection that has been idle for at most `max_idle`.

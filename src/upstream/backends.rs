@@ -142,8 +142,7 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
+    use parking_lot::Mutex;
     use tokio::time::sleep;
 
     use super::*;
@@ -181,7 +180,7 @@ mod tests {
         let (table, answer) = (Arc::new(Table::default()), Arc::new(Mutex::new(Some(vec![1, 2, 2]))));
         let source = Arc::clone(&answer);
         let lookup = move || {
-            let octets = source.lock().unwrap().clone().ok_or_else(|| io::Error::other("DNS is down"));
+            let octets = source.lock().clone().ok_or_else(|| io::Error::other("DNS is down"));
             let addresses = |octets: Vec<u8>| octets.into_iter().map(|octet| SocketAddr::from(([10, 0, 0, octet], 80)));
             std::future::ready(octets.map(addresses))
         };
@@ -191,18 +190,18 @@ mod tests {
 
         let before = backends.candidates(None).await.unwrap();
         assert_eq!(names(&before), ["10.0.0.1:80", "10.0.0.2:80"]);
-        *answer.lock().unwrap() = Some(vec![3, 2]);
+        *answer.lock() = Some(vec![3, 2]);
         sleep(Duration::from_secs(6)).await;
         let after = backends.candidates(None).await.unwrap();
         assert_eq!(names(&after), ["10.0.0.2:80", "10.0.0.3:80"]);
         assert!(Arc::ptr_eq(&before[1], &after[0]), "an unchanged address keeps its connections");
 
-        *answer.lock().unwrap() = None;
+        *answer.lock() = None;
         sleep(Duration::from_secs(25)).await;
         assert_eq!(backends.candidates(None).await.unwrap().len(), 2);
         sleep(Duration::from_secs(6)).await;
         assert!(backends.candidates(None).await.unwrap_err().to_string().ends_with("DNS is down"));
-        *answer.lock().unwrap() = Some(vec![4]);
+        *answer.lock() = Some(vec![4]);
         sleep(Duration::from_secs(2)).await;
         assert_eq!(names(&backends.candidates(None).await.unwrap()), ["10.0.0.4:80"]);
     }

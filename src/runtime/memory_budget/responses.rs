@@ -1,10 +1,11 @@
 //! Orders the responses that are waiting for their clients, so that the longest wait is shed first.
 
 use std::{
+    self,
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::uploads::STALLED_AFTER;
@@ -84,7 +85,7 @@ impl WaitingResponses {
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

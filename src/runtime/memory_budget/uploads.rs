@@ -1,11 +1,8 @@
 //! Holds the buffers of uploads while they wait for their client, so that any thread can free them immediately.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{self, collections::BTreeMap, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::oneshot, time::Instant};
 
 /// A transfer that has made no progress for this long is stalled.
@@ -98,7 +95,7 @@ impl<T> WaitingUploads<T> {
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -3,12 +3,13 @@
 use std::{
     io,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_postgres::{
     AsyncMessage, Client, Config, Error, Socket,
@@ -67,7 +68,7 @@ type Warning = Arc<Mutex<Option<String>>>;
 impl Connection {
     /// Returns the latest warning since the previous call. A statement's warnings arrive before its result.
     pub(super) fn take_warning(&self) -> Option<String> {
-        self.warning.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.warning.lock().take()
     }
 }
 
@@ -187,7 +188,7 @@ impl Connector {
                 if let AsyncMessage::Notice(notice) = message
                     && notice.parsed_severity() == Some(Severity::Warning)
                 {
-                    *warning.lock().unwrap_or_else(PoisonError::into_inner) = Some(notice.message().to_owned());
+                    *warning.lock() = Some(notice.message().to_owned());
                 }
             }
         });

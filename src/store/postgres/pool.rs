@@ -3,10 +3,7 @@
 //! Deadlines are kept here because `statement_timeout` does not cover the wait for a synchronous standby.
 
 use std::{
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -14,6 +11,7 @@ use deadpool::{
     Runtime,
     managed::{self, Metrics, Object, PoolError, QueueMode, RecycleError, RecycleResult},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{runtime::Handle, time::timeout};
 use tokio_postgres::{
     Error, Row,
@@ -181,7 +179,7 @@ struct Manager {
 
 impl Manager {
     fn latest(&self) -> MutexGuard<'_, Latest> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock()
     }
 }
 

@@ -16,7 +16,7 @@ use std::{
     io,
     pin::{Pin, pin},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     task::Poll,
@@ -24,6 +24,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use redis::{RedisError, aio::MultiplexedConnection, cmd};
 use tokio::{
     runtime::Handle,
@@ -254,11 +255,11 @@ impl NodeConnections {
 
     /// Returns the error of the last preflight test write, if Redis rejected it.
     pub(crate) fn write_error(&self) -> Option<String> {
-        self.connections.write_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.connections.write_error.lock().clone()
     }
 
     pub(super) fn set_write_error(&self, write_error: Option<String>) {
-        *self.connections.write_error.lock().unwrap_or_else(PoisonError::into_inner) = write_error;
+        *self.connections.write_error.lock() = write_error;
     }
 }
 

@@ -26,11 +26,12 @@ pub(super) mod shard;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, LazyLock, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
 use self::shard::{Entries, Range, Remote, Shard};
@@ -100,7 +101,7 @@ impl Index {
     /// index is replicated, but not a change of its slots.
     fn layout(&self) -> MutexGuard<'_, Layout> {
         let version = Some(self.topology.version());
-        let mut layout = self.layout.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut layout = self.layout.lock();
         if layout.version != version {
             let (primaries, covers_all_keys) = self.topology.primaries();
             let with_shard = |primary: Primary| {

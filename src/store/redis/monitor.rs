@@ -15,6 +15,8 @@
 //! - **A cluster slot reassigned without its keys**, detected through a marker key stored in each slot.
 //!
 //! In a cluster, each primary is quarantined separately. A quarantined slot stays quarantined if it moves.
+//!
+//! Nested locks are taken in this order: node list, node health, slots, claims.
 
 pub(super) mod capacity;
 mod metadata;
@@ -27,13 +29,14 @@ mod task;
 use std::{
     pin::pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     time::Instant,
 };
 
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use redis::{Pipeline, RedisError, Value};
 use tokio::runtime::Handle;
 
@@ -137,7 +140,7 @@ impl Monitor {
         redis_key: &str,
     ) -> Result<ExpectedMetadata, SuspendReason> {
         let marker = self.shared.marker_for(redis_key);
-        let is_slot_lost = marker.as_ref().is_some_and(|marker| lock(&self.shared.slots).is_quarantined(marker.slot));
+        let is_slot_lost = marker.as_ref().is_some_and(|marker| self.shared.slots.lock().is_quarantined(marker.slot));
         let (health, now) = (node.health(), Instant::now());
         match health.loss.status(now) {
             Status::Quarantined { .. } => Err(SuspendReason::DataLoss),
@@ -218,7 +221,7 @@ impl Monitor {
             return;
         }
         if let Some(marker) = self.shared.marker_for(redis_key) {
-            let is_quarantined = lock(&self.shared.slots).is_quarantined(marker.slot);
+            let is_quarantined = self.shared.slots.lock().is_quarantined(marker.slot);
             if is_quarantined || self.read_slot(&marker).await.is_ok_and(|status| status != SlotStatus::Intact) {
                 return;
             }
@@ -233,7 +236,7 @@ impl Monitor {
     }
 
     pub(super) fn recent_claims(&self) -> MutexGuard<'_, RecentClaims> {
-        lock(&self.shared.claims)
+        self.shared.claims.lock()
     }
 
     /// Returns the most restrictive suspension on any cluster node or slot. A single primary's suspensions apply to the
@@ -242,9 +245,9 @@ impl Monitor {
         if !self.shared.topology.is_cluster() || !self.is_started() {
             return None;
         }
-        let lost = lock(&self.shared.slots).is_any_quarantined().then_some(SuspendReason::DataLoss);
+        let lost = self.shared.slots.lock().is_any_quarantined().then_some(SuspendReason::DataLoss);
         let ((primaries, _), now) = (self.shared.topology.primaries(), Instant::now());
-        let nodes = lock(&self.nodes);
+        let nodes = self.nodes.lock();
         let serving = nodes.iter().filter(|node| primaries.iter().any(|primary| primary.endpoint == node.endpoint));
         serving.filter_map(|node| node.health().suspend_reason(now)).chain(lost).min()
     }
@@ -285,7 +288,7 @@ impl Monitor {
         let grace_period = polled.iter().map(|node| node.health().grace_left(now)).min().unwrap_or_default();
         let spaces = polled.iter().filter_map(|node| node.health().space);
         let space = spaces.max_by(|one, other| one.ratio().total_cmp(&other.ratio()));
-        let (data_losses, is_sharded) = (lock(&self.shared.losses).count, self.shared.topology.is_cluster());
+        let (data_losses, is_sharded) = (self.shared.losses.lock().count, self.shared.topology.is_cluster());
         let mut status = Health { grace_period, space, data_losses, is_sharded, ..Health::default() };
         if let Some(node) = polled.iter().find(|node| node.endpoint.is_none()) {
             let health = node.health();
@@ -303,7 +306,7 @@ impl Monitor {
 
     /// Stops the monitors of nodes that are not among `primaries`, once they are not quarantined.
     fn remove_other_nodes(&self, primaries: &[Primary]) {
-        lock(&self.nodes).retain(|node| {
+        self.nodes.lock().retain(|node| {
             primaries.iter().any(|primary| primary.endpoint == node.endpoint)
                 || node.health().loss.quarantine(Instant::now()).is_some()
         });
@@ -315,7 +318,7 @@ impl Monitor {
 
     /// Returns a primary's monitor, starting it if needed.
     fn node(&self, endpoint: Option<&RedisEndpoint>) -> Arc<NodeMonitor> {
-        let mut nodes = lock(&self.nodes);
+        let mut nodes = self.nodes.lock();
         if let Some(node) = nodes.iter().find(|node| node.endpoint.as_ref() == endpoint) {
             return Arc::clone(node);
         }
@@ -323,10 +326,4 @@ impl Monitor {
         nodes.push(Arc::clone(&node));
         node
     }
-}
-
-/// Locks monitor state. Nested locks are taken in this order: node list, node health, slots, claims.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Poisoning is harmless: no critical section leaves the state inconsistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -7,13 +7,14 @@ use std::{
     io::{self, IoSlice},
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
     task::{Context, Poll, ready},
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf},
     time::{Instant, sleep},
@@ -154,16 +155,16 @@ impl WriteTracker {
 
     /// Holds `permit` until [`Self::take_permit`] is called or the socket closes.
     pub(super) fn hold_permit(&self, permit: UpstreamPermit) {
-        *self.permit.lock().unwrap_or_else(PoisonError::into_inner) = Some(permit);
+        *self.permit.lock() = Some(permit);
     }
 
     /// Returns whether the request holds an `upstream.max_connections` permit. Only protected requests do.
     pub(super) fn has_permit(&self) -> bool {
-        self.permit.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        self.permit.lock().is_some()
     }
 
     pub(super) fn take_permit(&self) -> Option<UpstreamPermit> {
-        self.permit.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.permit.lock().take()
     }
 
     /// See [`Socket::is_open_and_idle`].
@@ -172,7 +173,7 @@ impl WriteTracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Socket>> {
-        self.socket.lock().unwrap_or_else(PoisonError::into_inner)
+        self.socket.lock()
     }
 
     fn with_socket<T>(&self, operation: impl FnOnce(Pin<&mut Socket>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {

@@ -248,7 +248,7 @@ async fn cancelled_send_closes_connection() {
 }
 
 /// Records and echoes each request's path, then closes without warning after `max_responses`.
-async fn serve_then_close(stream: TcpStream, max_responses: usize, received: Arc<std::sync::Mutex<Vec<String>>>) {
+async fn serve_then_close(stream: TcpStream, max_responses: usize, received: Arc<parking_lot::Mutex<Vec<String>>>) {
     let mut peer = Peer::new(stream);
     for _ in 0..max_responses {
         while !peer.received.ends_with(b"\r\n\r\n") {
@@ -258,7 +258,7 @@ async fn serve_then_close(stream: TcpStream, max_responses: usize, received: Arc
         }
         let head = peer.read_head().await;
         let path = head.split(' ').nth(1).unwrap().to_owned();
-        received.lock().unwrap().push(path.clone());
+        received.lock().push(path.clone());
         let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{path}", path.len());
         if peer.stream.write_all(response.as_bytes()).await.is_err() {
             return;
@@ -269,7 +269,7 @@ async fn serve_then_close(stream: TcpStream, max_responses: usize, received: Arc
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn never_written_is_accurate_when_racing_with_close() {
     let TcpFixture { listener, upstream } = TcpFixture::new().await;
-    let received = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let received = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let server_log = Arc::clone(&received);
     let server = tokio::spawn(async move {
         for max_responses in (1..=4).cycle() {
@@ -301,7 +301,7 @@ async fn never_written_is_accurate_when_racing_with_close() {
         .collect();
     for client in clients {
         for (path, outcome) in with_timeout(client).await.unwrap() {
-            let times = received.lock().unwrap().iter().filter(|received| **received == path).count();
+            let times = received.lock().iter().filter(|received| **received == path).count();
             match outcome {
                 None => assert_eq!(times, 1, "{path}"),
                 Some(SendState::NeverWritten | SendState::HeadIncomplete | SendState::Refused) => {

@@ -321,7 +321,7 @@ impl<D: Future> Future for BatchingDriver<D> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -329,7 +329,7 @@ mod tests {
 
     fn driver(events: &Events) -> impl Future<Output = ()> + use<> {
         let events = Arc::clone(events);
-        async move { events.lock().unwrap().push("written") }
+        async move { events.lock().push("written") }
     }
 
     async fn order(in_flight: usize) -> Vec<&'static str> {
@@ -337,9 +337,9 @@ mod tests {
         let _guards: Vec<_> = (0..in_flight).map(|_| batcher.enter()).collect();
         let driver_task = tokio::spawn(batcher.wrap(driver(&events)));
         let task_events = Arc::clone(&events);
-        tokio::spawn(async move { task_events.lock().unwrap().push("queued") }).await.unwrap();
+        tokio::spawn(async move { task_events.lock().push("queued") }).await.unwrap();
         driver_task.await.unwrap();
-        let events = events.lock().unwrap();
+        let events = events.lock();
         events.clone()
     }
 

@@ -6,11 +6,9 @@
 //!
 //! An unchanged replication ID proves that the server was not demoted in between.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use redis::{Pipeline, RedisError, Value, aio::MultiplexedConnection, cmd, from_redis_value};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -61,7 +59,7 @@ impl ReplicaWaitQueue {
 
     /// Returns the error of the last wait, if it failed.
     pub(crate) fn last_error(&self) -> Option<String> {
-        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_error.lock().clone()
     }
 }
 
@@ -118,7 +116,7 @@ impl Waiter {
         let mut timeouts = 0;
         loop {
             let mut batch = Vec::new();
-            let failing = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+            let failing = self.last_error.lock().is_some();
             if failing {
                 // Claims are rejected while replicas are missing, so recheck even if the queue stays empty.
                 if let Ok(None) =
@@ -220,7 +218,7 @@ impl Waiter {
 
     /// Updates `last_error`, and logs failures (rate-limited) and recovery.
     fn record_result(&mut self, confirmation: &Confirmation) {
-        let mut last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_error = self.last_error.lock();
         match confirmation {
             Confirmation::Replicated => {
                 *last_error = None;

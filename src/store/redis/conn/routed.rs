@@ -2,8 +2,9 @@
 //!
 //! `Topology::run` follows the recorded redirect.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use redis::{
     Cmd, Pipeline, RedisFuture, ServerError, Value,
     aio::{ConnectionLike, MultiplexedConnection},
@@ -30,14 +31,14 @@ pub(crate) struct RedirectTracker(Arc<Mutex<Option<Redirect>>>);
 impl RedirectTracker {
     /// Returns and clears the recorded redirect.
     pub(crate) fn take(&self) -> Option<Redirect> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 
     fn observe(&self, value: &Value) {
         if let Value::ServerError(error) = value
             && let Some(redirect) = parse_redirect(error)
         {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(redirect);
+            *self.0.lock() = Some(redirect);
         }
     }
 }

@@ -5,12 +5,13 @@
 
 use std::{
     sync::{
-        LazyLock, Mutex, MutexGuard, PoisonError,
+        LazyLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Instant,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use redis::{Cmd, Pipeline};
 use sha2::{Digest, Sha256};
 
@@ -195,7 +196,7 @@ impl Shard {
     }
 
     fn removals(&self) -> MutexGuard<'_, Vec<Member>> {
-        self.removals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.removals.lock()
     }
 }
 

@@ -8,16 +8,15 @@
 use std::{
     collections::HashMap,
     sync::{
-        LazyLock, Mutex,
+        LazyLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use super::{
-    lock,
-    node_state::{Epoch, LossCause},
-};
+use parking_lot::Mutex;
+
+use super::node_state::{Epoch, LossCause};
 use crate::{
     idempotency::codec,
     runtime::boot_time::BootTime,
@@ -131,7 +130,7 @@ impl Epochs {
         let mut new_epoch = [0_u8; 16];
         getrandom::fill(&mut new_epoch).map_err(|error| StoreError::NotSent(error.into()))?;
         let node = keys.slot.map(|_| conns.endpoint().clone());
-        let known = lock(&self.known).get(&keys.slot).cloned().unwrap_or_default();
+        let known = self.known.lock().get(&keys.slot).cloned().unwrap_or_default();
         // A counter that may have expired or been evicted proves nothing.
         let expected_count =
             known.confirmed_count.filter(|(_, when)| when.elapsed() < COUNTER_VALIDITY && !settings.allow_eviction);
@@ -147,7 +146,7 @@ impl Epochs {
         );
         let (id, is_new, is_new_loss, cause, left_ms): (Vec<u8>, bool, bool, String, u64) =
             CHECK_EPOCH.query(&mut conns.ordered_connection(), &keys.for_epoch(self.instance_id), arguments).await?;
-        lock(&self.known).insert(keys.slot, KnownValues { node, epoch: id.clone(), ..known });
+        self.known.lock().insert(keys.slot, KnownValues { node, epoch: id.clone(), ..known });
         let quarantine = (left_ms > 0).then(|| (LossCause::from_script_code(&cause), Duration::from_millis(left_ms)));
         Ok(EpochReply {
             slot: keys.slot,
@@ -162,7 +161,7 @@ impl Epochs {
     /// Treats a counter below the one written for `reply` as a rollback from now on. Call this only once the write is
     /// replicated, because a failover can lose an unreplicated value without losing any claims.
     pub(super) fn confirm(&self, reply: &EpochReply) {
-        lock(&self.known).entry(reply.slot).or_default().confirmed_count = Some((reply.count, BootTime::now()));
+        self.known.lock().entry(reply.slot).or_default().confirmed_count = Some((reply.count, BootTime::now()));
     }
 }
 

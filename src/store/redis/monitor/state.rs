@@ -1,12 +1,13 @@
 //! The state that the monitor tasks share with each other and with the claim path.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
+
 use super::{
-    lock,
     metadata::Epochs,
     node_state::{LossCounter, NodeState},
     recent_claims::RecentClaims,
@@ -48,16 +49,16 @@ impl Shared {
 
     /// Counts the loss whose quarantine ends at `until`, unless it has been counted.
     pub(super) fn count_loss(&self, until: Instant) {
-        lock(&self.losses).record(until, self.settings.quarantine);
+        self.losses.lock().record(until, self.settings.quarantine);
     }
 
     /// Suspends new claims in `slots`, whichever node serves them. Also stops tracking their earlier claims, so that
     /// the same loss is not reported again.
     pub(super) fn quarantine_slots(&self, slots: &[u16], until: Instant) {
         self.count_loss(until);
-        let mut quarantines = lock(&self.slots);
+        let mut quarantines = self.slots.lock();
         quarantines.quarantine(slots, until);
-        lock(&self.claims).remove(|id| quarantines.is_quarantined(slot(&redis_key_for(&self.settings.namespace, id))));
+        self.claims.lock().remove(|id| quarantines.is_quarantined(slot(&redis_key_for(&self.settings.namespace, id))));
     }
 }
 

@@ -4,10 +4,11 @@
 //! check that Redis does not answer fails the whole poll, which leaves the connection unverified.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use redis::{cmd, pipe};
 use tokio::{
     runtime::Handle,
@@ -17,7 +18,7 @@ use tokio::{
 };
 
 use super::{
-    capacity, lock,
+    capacity,
     metadata::{EpochReply, MetadataKeys, metadata_slots},
     node_state::{LossCause, Observation},
     slot_markers::{self, BATCH_SIZE, SlotStatus},
@@ -94,7 +95,7 @@ impl NodeMonitor {
     }
 
     pub(super) fn health(&self) -> MutexGuard<'_, NodeHealth> {
-        lock(&self.health)
+        self.health.lock()
     }
 
     pub(super) fn observe(&self, observation: Observation<'_>) {
@@ -123,7 +124,7 @@ impl Task {
 
     async fn run_polls(&self, mut requests: mpsc::Receiver<PollRequest>, scan: mpsc::Sender<NodeConnections>) {
         while let Some((conns, trigger, reply)) = requests.recv().await {
-            let is_verified = trigger == Trigger::Claim && !lock(&self.health).loss.needs_poll(conns.id());
+            let is_verified = trigger == Trigger::Claim && !self.health.lock().loss.needs_poll(conns.id());
             if is_verified || reply.is_closed() {
                 let _ = reply.send(Ok(()));
                 continue;
@@ -147,7 +148,7 @@ impl Task {
         let info = self.check_info(conns).await?;
         self.check_capacity(conns, keyspace, &info).await?;
         self.check_last_claim(conns, keyspace).await?;
-        let reported = lock(&self.health).loss.unreported_loss();
+        let reported = self.health.lock().loss.unreported_loss();
         let delay_if_new = trigger == Trigger::Check { may_be_new: true } && self.may_have_peers(conns, &info);
 
         // Check two sets of metadata keys. A slot that has moved is replaced by the next candidate.
@@ -172,7 +173,7 @@ impl Task {
         }
         // There is no epoch if the node has no slots, or all candidates are migrating.
         let epoch = epochs.into_iter().next().ok_or(StoreError::Suspended(SuspendReason::DataUnverified))?.epoch;
-        lock(&self.health).is_polled = true;
+        self.health.lock().is_polled = true;
         self.observe(Observation::Polled { connection: conns.id(), epoch, reported });
         Ok(())
     }
@@ -189,7 +190,7 @@ impl Task {
     async fn check_capacity(&self, conns: &NodeConnections, keyspace: &Keyspace, info: &str) -> Result<(), StoreError> {
         let settings = &self.shared.settings;
         let space = capacity::measure(info, settings.allow_eviction);
-        let mut low_capacity = capacity::check(space, lock(&self.health).low_capacity.is_some());
+        let mut low_capacity = capacity::check(space, self.health.lock().low_capacity.is_some());
         // The limit may be hidden, or the node may have nothing left to evict.
         if space.is_none() && info_number(info, "maxmemory") != Some(0) {
             for slot in metadata_slots(keyspace, &[]) {
@@ -197,7 +198,7 @@ impl Task {
                 low_capacity = low_capacity.or(capacity::test_write(conns, &keys).await?);
             }
         }
-        let mut health = lock(&self.health);
+        let mut health = self.health.lock();
         (health.space, health.low_capacity) = (space, low_capacity);
         Ok(())
     }
@@ -209,7 +210,7 @@ impl Task {
         if settings.allow_eviction {
             return Ok(());
         }
-        let mut candidates = lock(claims).unverified(conns.id());
+        let mut candidates = claims.lock().unverified(conns.id());
         candidates.retain(|id| keyspace.contains(&redis_key_for(&settings.namespace, id)));
         for (index, id) in candidates.iter().enumerate().take(MAX_SLOT_ATTEMPTS) {
             let redis_key = redis_key_for(&settings.namespace, id);
@@ -221,7 +222,7 @@ impl Task {
             commands.pttl(record::marker_key(&settings.namespace, &redis_key, self.endpoint.is_some()));
             let mut ttls = slot_markers::query_local::<i64>(conns, commands).await?;
             let purge_marker = ttls.pop().flatten().unwrap_or(MISSING);
-            let mut claims = lock(claims);
+            let mut claims = claims.lock();
             let is_lost = match ttls[..] {
                 [Some(record), ..] if record != MISSING => {
                     claims.set_verified(&candidates[index..], conns.id());
@@ -259,28 +260,28 @@ impl Task {
             self.observe(Observation::Quarantine { cause, left });
         }
         if reply.is_new_loss {
-            lock(&self.health).request_scan(Scan::QuarantineAll);
+            self.health.lock().request_scan(Scan::QuarantineAll);
         }
         if reply.is_new && delay_if_new {
-            lock(&self.health).extend_grace(EMPTY_STORE_GRACE);
+            self.health.lock().extend_grace(EMPTY_STORE_GRACE);
         }
         Ok(reply)
     }
 
     /// Extends the node's quarantine to its slots, and logs any suspension of a cluster node.
     fn apply_suspension(&self, keyspace: &Keyspace) {
-        let quarantine = lock(&self.health).loss.quarantine(Instant::now());
+        let quarantine = self.health.lock().loss.quarantine(Instant::now());
         match (quarantine, keyspace) {
             (Some((until, _)), Keyspace::Slots(slots)) => self.shared.quarantine_slots(slots, until),
             (Some((until, _)), Keyspace::All) => {
                 self.shared.count_loss(until);
                 // Stop tracking the earlier claims, so that the same loss is not reported again.
-                lock(&self.shared.claims).remove(|_| true);
+                self.shared.claims.lock().remove(|_| true);
             }
             (None, _) => {}
         }
         if let Some(endpoint) = &self.endpoint {
-            lock(&self.health).log_suspension(endpoint);
+            self.health.lock().log_suspension(endpoint);
         }
     }
 
@@ -294,12 +295,12 @@ impl Task {
     async fn run_scans(&self, mut scans: mpsc::Receiver<NodeConnections>) {
         let (mut connection, mut checked) = (None, Vec::new());
         while let Some(conns) = scans.recv().await {
-            let scan = std::mem::take(&mut lock(&self.health).next_scan);
+            let scan = std::mem::take(&mut self.health.lock().next_scan);
             if connection.replace(conns.id()) != Some(conns.id()) || scan != Scan::NewSlots {
                 checked.clear();
             }
             if let Err(error) = self.scan_markers(&conns, scan, &mut checked).await {
-                lock(&self.health).request_scan(scan);
+                self.health.lock().request_scan(scan);
                 tracing::debug!(redis = format_endpoint(conns.endpoint()), %error, "failed to check slot markers");
             }
         }
@@ -335,7 +336,7 @@ impl Task {
             checked.extend(intact.into_iter().chain(lost));
         }
         if lost_count > 0 && scan != Scan::QuarantineAll {
-            lock(&self.health).log_lost_slots(conns.endpoint(), lost_count);
+            self.health.lock().log_lost_slots(conns.endpoint(), lost_count);
         }
         Ok(())
     }
@@ -345,6 +346,6 @@ impl Task {
     }
 
     fn observe(&self, observation: Observation<'_>) {
-        lock(&self.health).loss.observe(observation, Instant::now());
+        self.health.lock().loss.observe(observation, Instant::now());
     }
 }

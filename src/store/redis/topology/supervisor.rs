@@ -5,12 +5,13 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use redis::RedisError;
 use tokio::{
     sync::watch,
@@ -179,7 +180,7 @@ impl SupervisedNode {
 impl SupervisedNode {
     /// Logs a rejected write, at most once per [`LOG_REPEAT_INTERVAL`].
     fn log_write_error(&self, message: &str) {
-        let mut last_logged = self.write_error_logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_logged = self.write_error_logged.lock();
         if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_REPEAT_INTERVAL) {
             *last_logged = Some(Instant::now());
             tracing::error!("the store is rejecting new keys: {message}");
