@@ -116,7 +116,7 @@ async fn collect_details(
         let is_large = body.len() > MAX_INLINE_REFERENCE_BYTES;
         let (inbound, route, key, body) = (Arc::clone(&context.inbound), Arc::clone(route), key.clone(), body.clone());
         let read = move || reference::collect(&route.policy.reference, &request_head(&inbound), &body, &key);
-        if is_large { blocking::run(read).await.unwrap_or_default() } else { read() }
+        blocking::run_if(is_large, read).await.unwrap_or_default()
     };
     references.extend(route.policy.keep_path.then(|| reference::kept_path(context.inbound.parts.uri.path())));
     let method = &context.inbound.parts.method;
@@ -143,13 +143,9 @@ async fn ignored_body_hash(context: &RequestContext, body: &Bytes) -> Option<Hea
 /// Large bodies are hashed on the blocking thread pool. Hashing takes milliseconds per MiB, which would delay the
 /// worker's other requests and lease renewals.
 async fn fingerprint(context: &RequestContext, rules: &FingerprintRules, body: &Bytes) -> Fingerprint {
-    if body.len() > MAX_INLINE_BYTES {
-        let (inbound, rules, body) = (Arc::clone(&context.inbound), rules.clone(), body.clone());
-        let task = blocking::run(move || Fingerprint::compute(&rules, &request_head(&inbound), &body));
-        // The blocking pool is unavailable during runtime shutdown. Fall back to hashing inline.
-        if let Ok(fingerprint) = task.await {
-            return fingerprint;
-        }
-    }
-    Fingerprint::compute(rules, &request_head(&context.inbound), body)
+    let (inbound, owned_rules, content) = (Arc::clone(&context.inbound), rules.clone(), body.clone());
+    let compute = move || Fingerprint::compute(&owned_rules, &request_head(&inbound), &content);
+    let computed = blocking::run_if(body.len() > MAX_INLINE_BYTES, compute).await;
+    // The blocking pool is unavailable during runtime shutdown. Fall back to hashing inline.
+    computed.unwrap_or_else(|_| Fingerprint::compute(rules, &request_head(&context.inbound), body))
 }

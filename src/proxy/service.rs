@@ -219,8 +219,8 @@ async fn admit_with_body(
         let (route, admission) = config.routes.admit(&request_head(&inbound), Some(&content[..]));
         (Arc::clone(route), admission)
     };
-    // Parsing a large body would delay the worker's other requests. The blocking pool is unavailable during shutdown.
-    let decided = if body.len() > MAX_INLINE_BYTES { blocking::run(decide).await.ok() } else { Some(decide()) };
+    // The blocking pool is unavailable during shutdown.
+    let decided = blocking::run_if(body.len() > MAX_INLINE_BYTES, decide).await;
     let (route, admission) = decided.unwrap_or((route, Admission::Reject(Rejection::Draining)));
     access.set_route(&route, &context.config, &context.inbound, &admission);
     (route, admission, Some(body))

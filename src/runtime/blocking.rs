@@ -22,6 +22,18 @@ pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     run_limited(&PERMITS, work).await
 }
 
+/// Runs `work` like [`run`] if its input `is_large`, because it would delay the worker's other requests and lease
+/// renewals. Otherwise runs it inline, which is cheaper than switching threads.
+///
+/// # Errors
+/// See [`run`].
+pub(crate) async fn run_if<T: Send + 'static>(
+    is_large: bool,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    if is_large { run(work).await } else { Ok(work()) }
+}
+
 /// Like [`run`], with separate `permits`, for work that takes long enough to delay other callers.
 pub(crate) async fn run_limited<T: Send + 'static>(
     permits: &'static Semaphore,
