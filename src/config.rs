@@ -35,7 +35,7 @@ use toml::{
     de::{DeTable, DeValue},
 };
 
-use self::{diagnostic::Source, interpolate::Context, report::Report, rotation::CredentialTemplates};
+use self::{diagnostic::redact, interpolate::Context, report::Report, rotation::CredentialTemplates};
 pub use self::{
     diagnostic::{Diagnostic, Diagnostics, Severity, render, to_json},
     flags::from_flags,
@@ -61,7 +61,7 @@ use crate::{
 pub fn load(path: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
     let name = path.display().to_string();
     let file_error = |message: String, hint: Option<String>| {
-        let source = Arc::new(Source::new(name.as_str(), ""));
+        let source = Arc::new(redact::source(name.as_str(), ""));
         Diagnostics(vec![Diagnostic::new(&source, Severity::Error, None, message, hint)])
     };
     if path.is_dir() {
@@ -77,7 +77,7 @@ pub fn load(path: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
         Ok(text) => parse(text, &name, base_dir, env),
         Err(error) => {
             let text = String::from_utf8_lossy(&bytes);
-            let source = Arc::new(Source::new(name, &text));
+            let source = Arc::new(redact::source(name, &text));
             let offset = error.valid_up_to();
             let span = Some(offset..offset + char::REPLACEMENT_CHARACTER.len_utf8());
             let hint = Some("save the file as UTF-8".to_owned());
@@ -93,7 +93,7 @@ pub fn load(path: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
 /// Returns all errors and warnings if the configuration is invalid.
 pub fn parse(text: &str, name: &str, base_dir: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
     let text = text.strip_prefix('\u{FEFF}').unwrap_or(text);
-    let mut report = Report::new(name, text);
+    let mut report = Report::new(redact::source(name, text));
     let (root, syntax_errors) = DeTable::parse_recoverable(text);
     let mut root = Spanned::new(root.span(), DeValue::Table(root.into_inner()));
     let context = Context { env, base_dir };

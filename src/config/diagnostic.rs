@@ -1,12 +1,10 @@
 //! Configuration errors, warnings and notes, with rendering for terminals, logs and JSON.
 
-mod redact;
+pub(super) mod redact;
 
 use std::{fmt, ops::Range, sync::Arc};
 
 use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
-
-use self::redact::redact;
 
 /// The severity of a diagnostic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -169,7 +167,7 @@ pub fn to_json(diagnostics: &[Diagnostic]) -> serde_json::Value {
     diagnostics.iter().map(Diagnostic::to_json).collect()
 }
 
-/// A configuration file or command line, with secrets redacted.
+/// A configuration file or command line, with secrets redacted. Created by [`redact::source`].
 pub(super) struct Source {
     /// The file name shown in diagnostics.
     pub(super) name: String,
@@ -185,10 +183,6 @@ pub(super) struct Position {
 }
 
 impl Source {
-    pub(super) fn new(name: impl Into<String>, text: &str) -> Self {
-        Self { name: name.into(), redacted: redact(text) }
-    }
-
     /// Returns the position of a byte offset. An offset inside a character or line ending is rounded down to its start.
     pub(super) fn position(&self, offset: usize) -> Position {
         let before = &self.redacted[..floor_boundary(&self.redacted, offset)];
@@ -236,7 +230,7 @@ mod tests {
     use super::*;
 
     fn diagnostic(text: &str, span: Option<Range<usize>>) -> Diagnostic {
-        let source = Arc::new(Source::new("a.toml", text));
+        let source = Arc::new(redact::source("a.toml", text));
         Diagnostic::new(&source, Severity::Warning, span, "bad value", Some("fix it".to_owned()))
     }
 
@@ -307,7 +301,7 @@ mod tests {
 
     #[test]
     fn positions_are_one_based_and_count_characters() {
-        let source = Source::new("a", "ab\r\né€x\n\tz");
+        let source = redact::source("a", "ab\r\né€x\n\tz");
         let position = |offset| {
             let Position { line, column } = source.position(offset);
             (line, column)
@@ -321,7 +315,7 @@ mod tests {
 
     #[test]
     fn span_is_clipped_to_its_first_line() {
-        let source = Source::new("a", "[log]\r\nignore = [\n  1,\n]\n");
+        let source = redact::source("a", "[log]\r\nignore = [\n  1,\n]\n");
         assert_eq!(source.line(&(7..13)), ("ignore = [", 0..6));
         assert_eq!(source.line(&(16..24)), ("ignore = [", 9..10));
         assert_eq!(source.line(&(5..7)), ("[log]", 5..5));
@@ -332,7 +326,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_span_has_a_line(text in "[a\r\né€]{0,20}", start in 0..40usize, length in 0..40usize) {
-            let source = Source::new("a", &text);
+            let source = redact::source("a", &text);
             let (line, within) = source.line(&(start..start + length));
             prop_assert!(line.get(within).is_some());
             source.position(start);

@@ -7,7 +7,7 @@ use http::Method;
 use super::{
     LoadedConfig, comma_list,
     de::default_file,
-    diagnostic::Diagnostics,
+    diagnostic::{Diagnostics, redact},
     interpolate::Env,
     report::Report,
     route_section::{Route, RouteSelector},
@@ -46,7 +46,7 @@ pub fn from_flags(
     // Add the variable's name instead of its value, so that diagnostics cannot reveal the token.
     let token = flags.push("admin.token", "${ONCEGATE_ADMIN_TOKEN:-}");
 
-    let mut report = Report::new("command line", &flags.text);
+    let mut report = Report::new(redact::source("command line", &flags.text));
     let mut file = default_file();
     file.upstream.url = flags.parse_list(upstream, &mut report);
     if let Some(networks) = trusted_proxies.and_then(|span| flags.parse_list(span, &mut report)) {

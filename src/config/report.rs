@@ -21,10 +21,9 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Creates an empty report about `text`. `name` is the file name to show.
-    pub(super) fn new(name: &str, text: &str) -> Self {
-        let source = Arc::new(Source::new(name, text));
-        Self { source, diagnostics: Vec::new(), expanded: HashMap::new(), rejected: HashSet::new() }
+    /// Creates an empty report about `source`.
+    pub(super) fn new(source: Source) -> Self {
+        Self { source: Arc::new(source), diagnostics: Vec::new(), expanded: HashMap::new(), rejected: HashSet::new() }
     }
 
     /// Adds a diagnostic and returns it, so that the caller can add a hint.

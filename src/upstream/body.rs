@@ -1,8 +1,9 @@
 //! Wrappers for the request body sent to the upstream and the response body received from it.
 
 use std::{
+    fmt,
     pin::Pin,
-    sync::{Arc, Weak},
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -13,8 +14,7 @@ use hyper::body::Incoming;
 use super::{
     BoxError, RequestBody,
     headers::{NominatedHeaders, trailers},
-    http1::{Http1Connection, Pool, tracked_io::WriteTracker},
-    http2::Http2Stream,
+    http1::tracked_io::WriteTracker,
 };
 
 /// A request body that filters its trailers and reports its end to the connection's [`WriteTracker`].
@@ -109,37 +109,23 @@ pub fn check_complete(body: &impl Body, is_http2: bool) -> Result<(), BoxError> 
 pub struct UpstreamBody {
     inner: Incoming,
     /// `None` once the body has ended or failed.
-    held: Option<HeldConnection>,
+    held: Option<Box<dyn HeldConnection>>,
     nominated: NominatedHeaders,
 }
 
-#[derive(Debug)]
-enum HeldConnection {
-    Http1 {
-        connection: Box<Http1Connection>,
-        /// The pool to return the connection to, if it is reusable.
-        pool: Weak<Pool>,
-    },
-    Http2 {
-        stream: Http2Stream,
-    },
+/// The HTTP/1.1 connection or HTTP/2 stream that carries a response. Dropping it abandons the response.
+pub(super) trait HeldConnection: fmt::Debug + Send + Sync {
+    fn is_http2(&self) -> bool;
+
+    /// See [`UpstreamBody::release_permit`].
+    fn release_permit(&mut self);
+
+    /// Makes the connection available for reuse, after the body has been read to its end.
+    fn finish(self: Box<Self>);
 }
 
 impl UpstreamBody {
-    pub(super) fn http1(
-        inner: Incoming,
-        connection: Http1Connection,
-        pool: Weak<Pool>,
-        nominated: NominatedHeaders,
-    ) -> Self {
-        Self::with_connection(inner, HeldConnection::Http1 { connection: Box::new(connection), pool }, nominated)
-    }
-
-    pub(super) fn http2(inner: Incoming, stream: Http2Stream, nominated: NominatedHeaders) -> Self {
-        Self::with_connection(inner, HeldConnection::Http2 { stream }, nominated)
-    }
-
-    fn with_connection(inner: Incoming, held: HeldConnection, nominated: NominatedHeaders) -> Self {
+    pub(super) fn new(inner: Incoming, held: Box<dyn HeldConnection>, nominated: NominatedHeaders) -> Self {
         let mut body = Self { inner, held: Some(held), nominated };
         if body.inner.is_end_stream() {
             body.finish();
@@ -156,17 +142,15 @@ impl UpstreamBody {
     /// this for a response streamed at the client's pace, so that slow clients cannot exhaust the permits.
     #[must_use]
     pub fn release_permit(mut self) -> Self {
-        match &mut self.held {
-            Some(HeldConnection::Http1 { connection, .. }) => connection.release_permit(),
-            Some(HeldConnection::Http2 { stream }) => stream.release_permit(),
-            None => {}
+        if let Some(held) = &mut self.held {
+            held.release_permit();
         }
         self
     }
 
     fn finish(&mut self) {
-        if let Some(HeldConnection::Http1 { connection, pool }) = self.held.take() {
-            connection.recycle(pool);
+        if let Some(held) = self.held.take() {
+            held.finish();
         }
     }
 }
@@ -193,7 +177,7 @@ impl Body for UpstreamBody {
             }
             None => {
                 // If `held` is `None`, the body has already ended and is not checked for truncation again.
-                if let Err(error) = check_complete(&self.inner, matches!(self.held, Some(HeldConnection::Http2 { .. })))
+                if let Err(error) = check_complete(&self.inner, self.held.as_ref().is_some_and(|held| held.is_http2()))
                 {
                     self.held = None;
                     return Poll::Ready(Some(Err(error)));

@@ -34,7 +34,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker, task_tracker::TaskTracker
 use self::tracked_io::{WriteProgress, WriteTracker};
 use super::{
     BoxError, HeaderFlags, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
-    body::TrackedBody,
+    body::{HeldConnection, TrackedBody},
     headers::{self, NominatedHeaders, framing},
 };
 use crate::runtime::workers;
@@ -206,7 +206,7 @@ impl Http1Checkout {
         let advertised = if flags.has_any(HeaderFlags::HOP_BY_HOP) { parse_keep_alive(&head.headers) } else { None };
         connection.keep_alive = advertised.unwrap_or(IDLE_TIMEOUT);
         let head = headers::rewrite_response(head, flags, &nominated);
-        Ok(Response::from_parts(head, UpstreamBody::http1(body, connection, pool, nominated)))
+        Ok(Response::from_parts(head, UpstreamBody::new(body, Box::new(Http1Exchange { connection, pool }), nominated)))
     }
 
     /// Closes the connection, then builds the error. The order matters: a failed connection may still flush buffered
@@ -333,7 +333,7 @@ impl Http1Connection {
 
     /// Returns the connection to `pool` after a response. Closes it instead if it is not reusable, does not become
     /// ready in time, or the pool no longer exists.
-    pub(super) fn recycle(mut self, pool: Weak<Pool>) {
+    fn recycle(mut self, pool: Weak<Pool>) {
         match self.after_response {
             _ if self.sender.is_closed() => {}
             AfterResponse::Close => {}
@@ -347,7 +347,7 @@ impl Http1Connection {
                 });
             }
             AfterResponse::FinishUpload => {
-                self.release_permit();
+                self.tracker.take_permit();
                 let token = self.uploads.pending.token();
                 tokio::spawn(self.finish_upload(token));
             }
@@ -382,11 +382,6 @@ impl Http1Connection {
         drop(permit);
     }
 
-    /// See [`UpstreamBody::release_permit`].
-    pub(super) fn release_permit(&self) {
-        self.tracker.take_permit();
-    }
-
     /// Detaches the connection task, so that dropping `self` does not close an upgraded connection.
     fn detach(&mut self) {
         drop(self.task.take().map(AbortOnDropHandle::detach));
@@ -401,6 +396,28 @@ impl Http1Connection {
             // Joining the aborted task guarantees that it has dropped the socket.
             let _ = task.await;
         }
+    }
+}
+
+/// A connection whose response body is being read.
+#[derive(Debug)]
+struct Http1Exchange {
+    connection: Http1Connection,
+    /// The pool to return the connection to, if it is reusable.
+    pool: Weak<Pool>,
+}
+
+impl HeldConnection for Http1Exchange {
+    fn is_http2(&self) -> bool {
+        false
+    }
+
+    fn release_permit(&mut self) {
+        self.connection.tracker.take_permit();
+    }
+
+    fn finish(self: Box<Self>) {
+        self.connection.recycle(self.pool);
     }
 }
 

@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     BoxError, ConnectError, HeaderFlags, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
-    body::TrackedBody,
+    body::{HeldConnection, TrackedBody},
     headers::{self, NominatedHeaders},
     http1::IDLE_TIMEOUT,
     socket::Socket,
@@ -183,11 +183,6 @@ impl Http2Stream {
         self.permit = Some(permit);
     }
 
-    /// See [`UpstreamBody::release_permit`].
-    pub(super) fn release_permit(&mut self) {
-        self.permit = None;
-    }
-
     /// See [`super::Connection::send`]. Dropping the future resets the stream.
     pub(super) async fn send(self, request: Box<Request<RequestBody>>) -> Result<Response<UpstreamBody>, SendError> {
         let (head, body) = request.into_parts();
@@ -208,7 +203,7 @@ impl Http2Stream {
                 let flags = HeaderFlags::scan(&head.headers);
                 let nominated = headers::nominated(&head.headers);
                 let head = headers::rewrite_response(head, flags, &nominated);
-                Ok(Response::from_parts(head, UpstreamBody::http2(body, self, nominated)))
+                Ok(Response::from_parts(head, UpstreamBody::new(body, Box::new(self), nominated)))
             }
             Err(mut error) => Err(match error.take_message() {
                 Some(request) => unsent_error(request.into_body().into_inner(), error.into_error().into()),
@@ -220,6 +215,19 @@ impl Http2Stream {
             }),
         }
     }
+}
+
+impl HeldConnection for Http2Stream {
+    fn is_http2(&self) -> bool {
+        true
+    }
+
+    fn release_permit(&mut self) {
+        self.permit = None;
+    }
+
+    // The connection stays in its pool while it has streams.
+    fn finish(self: Box<Self>) {}
 }
 
 /// Returns whether the upstream guarantees that it did not process the stream (RFC 9113 §8.7): it sent

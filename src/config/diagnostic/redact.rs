@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
+use super::Source;
 use crate::config::schema::is_public_setting;
 
 /// The start of a line that is a table header, an assignment, or a flag of `oncegate run`.
@@ -21,8 +22,13 @@ fn regex(pattern: &str) -> Regex {
     Regex::new(pattern).expect("the pattern is valid")
 }
 
+/// Prepares `text` to be quoted. `name` is the file name to show.
+pub(in crate::config) fn source(name: impl Into<String>, text: &str) -> Source {
+    Source { name: name.into(), redacted: redact(text) }
+}
+
 /// Returns `text` with everything masked that could be a secret. Byte offsets and columns are preserved.
-pub(super) fn redact(text: &str) -> String {
+fn redact(text: &str) -> String {
     let mut redacted = String::new();
     for line in text.split_inclusive('\n') {
         let visible = visible_length(line);
