@@ -17,8 +17,8 @@ use http::Method;
 pub use path::{PathTemplate, TemplateError, canonical};
 
 use crate::idempotency::{
-    Admission, BypassReason, IdempotencyKey, Policy, Rejection, RequestHead, RouteName, decide, policy::Mode,
-    rejection::InvalidRequest,
+    Admission, BypassReason, IdempotencyKey, Policy, Rejection, RequestHead, RouteName, decide,
+    fingerprint::overriding_methods, policy::Mode, rejection::InvalidRequest,
 };
 
 /// One `[[route]]`, or the `[defaults]`.
@@ -205,12 +205,23 @@ impl RouteTable {
         best.unwrap_or(&self.defaults)
     }
 
+    /// Rejects a request whose method override header would bypass `key.required`, whether or not the request is
+    /// protected. An earlier rejection takes precedence. Call this with the final result of [`admit`](Self::admit).
+    #[must_use]
+    pub fn check_method_override(&self, head: &RequestHead<'_>, admission: Admission) -> Admission {
+        let bypasses_key =
+            |overridden| self.override_bypasses_key(head.method, head.authority, head.target, &overridden);
+        if !matches!(admission, Admission::Reject(_)) && overriding_methods(head.headers).any(bypasses_key) {
+            return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::MethodOverride));
+        }
+        admission
+    }
+
     /// Returns whether a method override, such as `X-HTTP-Method-Override`, would bypass a route that requires an
     /// idempotency key for the `overridden` method.
     ///
     /// The proxy selects a route by the actual method, whereas the upstream may act on the override.
-    #[must_use]
-    pub fn override_bypasses_key(&self, method: &Method, authority: &str, path: &str, overridden: &Method) -> bool {
+    fn override_bypasses_key(&self, method: &Method, authority: &str, path: &str, overridden: &Method) -> bool {
         let (own, required) = (self.find(method, authority, path), self.find(overridden, authority, path));
         let is_still_required = required.index == own.index && requires_key(own, method);
         requires_key(required, overridden) && !is_still_required

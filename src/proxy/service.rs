@@ -12,7 +12,7 @@ use super::{
     access_log::AccessLog,
     body::{self, Body, Upload},
     client::ClientConnection,
-    context::{InboundHead, RequestContext, is_trusted, request_head},
+    context::{RequestContext, is_trusted, request_head},
     cors::CorsRequest,
     error::problem_reply,
     operation::{self, MAX_INLINE_BYTES},
@@ -24,10 +24,7 @@ use super::{
     validate::{self, ProtocolError},
 };
 use crate::{
-    idempotency::{
-        Admission, BypassReason, Rejection, RequestHead, caller::strip_untrusted_headers,
-        fingerprint::overriding_methods, policy::Mode, rejection::InvalidRequest,
-    },
+    idempotency::{Admission, BypassReason, Rejection, RequestHead, caller::strip_untrusted_headers, policy::Mode},
     routes::Route,
     runtime::{blocking, shutdown::Phase},
     telemetry::metrics::RequestOutcome,
@@ -105,13 +102,13 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     if has_status {
         access.start_span(&route, &config, parts, context.client.is_encrypted());
     }
+    if context.inbound.validated.header_flags.has_any(HeaderFlags::METHOD_OVERRIDE) {
+        admission = config.routes.check_method_override(&request_head(&context.inbound), admission);
+        has_status |= matches!(admission, Admission::Reject(_));
+    }
     // The protected and shadow futures are boxed, so that passthrough requests do not reserve memory for them.
     let result = match admission {
         Admission::Reject(rejection) => Err(rejection.into()),
-        _ if overrides_to_required_route(&context) => {
-            has_status = true;
-            Err(Rejection::RequestInvalid(InvalidRequest::MethodOverride).into())
-        }
         _ if is_draining => Err(Rejection::Draining.into()),
         Admission::Protect(key) => Box::pin(protect(&context, &route, &key, &mut upload, buffered, access)).await,
         Admission::Shadow(key) => {
@@ -190,16 +187,6 @@ fn final_recipient_reply() -> Reply {
     let mut response = Response::new(body::full(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
     Reply { response, status: IdempotencyStatus::NotExecuted, outcome: RequestOutcome::Passthrough }
-}
-
-/// Returns whether a method override header selects another route that requires a key, which would evade that
-/// requirement.
-fn overrides_to_required_route(context: &RequestContext) -> bool {
-    let (InboundHead { parts, validated, .. }, routes) = (&*context.inbound, &context.config.routes);
-    validated.header_flags.has_any(HeaderFlags::METHOD_OVERRIDE)
-        && overriding_methods(&parts.headers).any(|overridden| {
-            routes.override_bypasses_key(&parts.method, &validated.authority, parts.uri.path(), &overridden)
-        })
 }
 
 /// Buffers the body within the limits of `route`, and admits the request again. Returns the final route, the admission

@@ -10,7 +10,6 @@ use crate::{
         Admission, BypassReason, Caller, Fingerprint, IdempotencyKey, Policy, RecordId, RouteName,
         caller::{CallerError, VerifiedIdentity, bearer_token, compared_headers},
         extract::FieldSource,
-        fingerprint,
         key::{KeyError, KeySource},
         key_lookup::{KeyLookup, find_key},
         policy::{
@@ -41,11 +40,8 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> (
     report.line("route", describe_route(route));
     report.policy(policy);
 
-    match admission {
+    match settings.routes.check_method_override(&request.head(), admission) {
         Admission::Reject(rejection) => report.rejected(&rejection),
-        _ if override_evades_required_key(settings, request) => {
-            report.rejected(&Rejection::RequestInvalid(InvalidRequest::MethodOverride));
-        }
         Admission::Bypass(reason) => report.line("protected", format!("no: {}", bypass_reason(reason, policy))),
         // The body was too large to be searched for a key.
         Admission::NeedsBody => {
@@ -64,13 +60,6 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> (
         Admission::Protect(key) => report.protected(settings, request, policy, &key),
     }
     (report.text, report.operation.map(|(key, record_id)| (&**route, key, record_id)))
-}
-
-/// Returns whether a method-override header would select a different route that requires a key.
-fn override_evades_required_key(settings: &Settings, request: &ExplainRequest) -> bool {
-    fingerprint::overriding_methods(&request.headers).any(|overridden| {
-        settings.routes.override_bypasses_key(&request.method, &request.authority, request.path(), &overridden)
-    })
 }
 
 /// Returns the path and query. Omits a query that may contain the key or a credential.
