@@ -52,7 +52,7 @@ impl App {
         let store = &self.settings.store;
         if let Some(changed) = store.with_credentials_of(&loaded.settings.store) {
             let rejected = |error| unchanged(&format!("cannot log in to the store with the new credentials: {error}"));
-            Box::pin(check_credentials(changed)).await.map_err(rejected)?;
+            check_credentials(changed).await.map_err(rejected)?;
             tracing::info!("the store accepts the new credentials");
         }
         let id_settings = IdSettings::new(&loaded.settings.routes, &store.namespace, &store.hash_key);

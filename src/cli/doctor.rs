@@ -46,12 +46,12 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let (file, loaded) = config_lookup::load(args.config.as_deref(), "check")?;
     let mut results = check_config(&file.display().to_string(), &loaded.warnings);
     admin_client::block_on(async {
-        results.extend(Box::pin(run_checks(&loaded.settings)).await);
+        results.extend(run_checks(&loaded.settings).await);
         if !results
             .iter()
             .any(|result| result.check.starts_with("store") && result.severity == CheckStatus::Unreachable)
         {
-            results.extend(Box::pin(check_unknown_records(&loaded.settings)).await);
+            results.extend(check_unknown_records(&loaded.settings).await);
         }
         results.extend(check_running_instance(&loaded.settings).await);
     })?;

@@ -79,7 +79,7 @@ fn try_probe(settings: &Settings, request: &ExplainRequest, found: Option<Protec
         found.ok_or_else(|| CliError::failed("cannot probe: the request has no record ID; see the lines above"))?;
     let ExplainRequest { authority, target, headers, body, .. } = request;
     let probe = TrialProbe { route, authority, target, headers, body, key, record_id };
-    let result = admin_client::block_on(Box::pin(probe.run(settings)))?.map_err(CliError::failed)?;
+    let result = admin_client::block_on(probe.run(settings))?.map_err(CliError::failed)?;
     Ok(output::print(&format!("probe        {result}\n")))
 }
 

@@ -130,8 +130,6 @@ pub async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxErro
         Location::Memory => Ok(None),
         Location::File(path) => embedded::read_settings(path),
         Location::Postgres(address) => postgres::read_settings(settings, address).await,
-        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
-            Box::pin(redis::read_settings(settings)).await
-        }
+        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => redis::read_settings(settings).await,
     }
 }
