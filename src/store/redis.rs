@@ -9,12 +9,13 @@
 //! - `index`: the advisory index of unresolved records.
 //! - `conn`: connections to one node, and replica acknowledgement.
 //! - `topology`: routing to the right node, and reconnection.
-//! - `preflight`: checks of server settings and permissions.
+//! - `preflight`, `inspect`: checks of server settings and permissions, when connecting and for `oncegate doctor`.
 //! - `monitor`: detection of data loss and low memory.
 
 mod conn;
 mod index;
 mod info;
+mod inspect;
 mod monitor;
 mod preflight;
 mod record;
@@ -44,7 +45,7 @@ use self::{
     topology::{Preflight, Topology},
 };
 pub(super) use self::{
-    preflight::inspect::{check_credentials, inspect},
+    inspect::{check_credentials, inspect},
     settings::read_settings,
 };
 use super::{

@@ -4,7 +4,6 @@
 //! reading and deleting a test record.
 
 pub(super) mod acl;
-pub(super) mod inspect;
 
 use std::time::Duration;
 
@@ -250,7 +249,7 @@ fn check_durability(info: &str, requirements: &Requirements) -> Result<Vec<Setti
 }
 
 /// Returns `maxmemory-policy`. Some proxies and managed services omit it from `INFO`.
-fn eviction_policy(info: &str) -> Option<&str> {
+pub(super) fn eviction_policy(info: &str) -> Option<&str> {
     info_field(info, "maxmemory_policy").filter(|policy| !policy.is_empty())
 }
 

@@ -1,28 +1,27 @@
 //! Redis diagnostics for `oncegate doctor`: discovers the nodes and inspects each one.
 
-mod node;
+pub(super) mod node;
 
 use std::{collections::BTreeSet, time::Duration};
 
 use redis::{Cmd, RedisError, Value, aio::MultiplexedConnection, cmd, from_redis_value};
 
 use self::node::{NodeInspector, Role};
-use super::Requirements;
+use super::{
+    conn::{
+        connect::{ConnectOptions, Drivers, format_endpoint, open, with_timeout},
+        errors::TopologyKind,
+    },
+    preflight::{self, Requirements},
+    topology::{discovery::Discovery, sentinel, slots::ClusterView},
+};
 use crate::store::{
     Location, RedisEndpoint, SentinelAddress, Settings,
     inspect::{CheckStatus, Finding},
-    redis::{
-        conn::{
-            connect::{ConnectOptions, Drivers, format_endpoint, open, with_timeout},
-            errors::TopologyKind,
-        },
-        preflight,
-        topology::{discovery::Discovery, sentinel, slots::ClusterView},
-    },
 };
 
 /// Inspects every primary, and every replica that a failover could promote.
-pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
+pub(crate) async fn inspect(settings: &Settings) -> Vec<Finding> {
     let (endpoints, mut findings, options, requirements) = match discover(settings).await {
         Ok(found) => found,
         Err(findings) => return findings,
@@ -53,7 +52,7 @@ pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
 }
 
 /// See [`crate::store::open::check_credentials`].
-pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(), String> {
+pub(crate) async fn check_credentials(settings: &Settings) -> Result<(), String> {
     let (endpoints, _, options, requirements) = match discover(settings).await {
         Ok(found) => found,
         Err(findings) => return findings.into_iter().next().map_or(Ok(()), |finding| Err(finding.message)),
