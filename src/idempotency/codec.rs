@@ -492,10 +492,10 @@ impl Reader {
     }
 }
 
-const INVALID: DecodeError = DecodeError::Corrupt("invalid request details");
+const INVALID_DETAILS: DecodeError = DecodeError::Corrupt("invalid request details");
 
-const PLAIN: u8 = 0;
-const ENCRYPTED: u8 = 1;
+const REFERENCES_PLAIN: u8 = 0;
+const REFERENCES_ENCRYPTED: u8 = 1;
 
 /// ```text
 /// method │ request ID │ trace ID │ 0 (plain) or 1 (encrypted) │ references
@@ -509,11 +509,11 @@ fn put_details(out: &mut Vec<u8>, details: &RequestDetails) {
     put_bytes(out, details.trace_id.as_slice().as_flattened());
     match &details.references {
         References::Plain(references) => {
-            out.push(PLAIN);
+            out.push(REFERENCES_PLAIN);
             put_bytes(out, &encode_references(references));
         }
         References::Encrypted(bytes) => {
-            out.push(ENCRYPTED);
+            out.push(REFERENCES_ENCRYPTED);
             put_bytes(out, bytes);
         }
     }
@@ -521,13 +521,14 @@ fn put_details(out: &mut Vec<u8>, details: &RequestDetails) {
 
 fn read_details(reader: &mut Reader) -> Result<RequestDetails, DecodeError> {
     let mut optional = || reader.bytes().map(|bytes| (!bytes.is_empty()).then_some(bytes));
-    let method = optional()?.map(|bytes| Method::from_bytes(&bytes).map_err(|_| INVALID)).transpose()?;
+    let method = optional()?.map(|bytes| Method::from_bytes(&bytes).map_err(|_| INVALID_DETAILS)).transpose()?;
     let request_id = optional()?.map(|bytes| text(&bytes)).transpose()?;
-    let trace_id = optional()?.map(|bytes| <[u8; 16]>::try_from(&bytes[..]).map_err(|_| INVALID)).transpose()?;
+    let trace_id =
+        optional()?.map(|bytes| <[u8; 16]>::try_from(&bytes[..]).map_err(|_| INVALID_DETAILS)).transpose()?;
     let references = match reader.byte()? {
-        PLAIN => References::Plain(decode_references(reader.bytes()?)?),
-        ENCRYPTED => References::Encrypted(reader.bytes()?.to_vec()),
-        _ => return Err(INVALID),
+        REFERENCES_PLAIN => References::Plain(decode_references(reader.bytes()?)?),
+        REFERENCES_ENCRYPTED => References::Encrypted(reader.bytes()?.to_vec()),
+        _ => return Err(INVALID_DETAILS),
     };
     Ok(RequestDetails { method, request_id, trace_id, references })
 }
@@ -545,7 +546,7 @@ pub(crate) fn decode_references(bytes: Bytes) -> Result<Vec<Reference>, DecodeEr
     let (mut reader, mut references) = (Reader { rest: bytes }, Vec::new());
     while !reader.rest.is_empty() {
         if references.len() == MAX_REFERENCES {
-            return Err(INVALID);
+            return Err(INVALID_DETAILS);
         }
         references.push(Reference { source: text(&reader.bytes()?)?, value: text(&reader.bytes()?)? });
     }
@@ -553,7 +554,7 @@ pub(crate) fn decode_references(bytes: Bytes) -> Result<Vec<Reference>, DecodeEr
 }
 
 fn text(bytes: &[u8]) -> Result<String, DecodeError> {
-    String::from_utf8(bytes.to_vec()).map_err(|_| INVALID)
+    String::from_utf8(bytes.to_vec()).map_err(|_| INVALID_DETAILS)
 }
 
 #[cfg(test)]

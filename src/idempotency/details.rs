@@ -15,7 +15,8 @@ pub const MAX_SOURCE_LEN: usize = 128;
 /// The maximum length in bytes of [`Reference::value`].
 pub const MAX_VALUE_LEN: usize = 255;
 
-/// The [`Reference::source`] of the path that `keep_path` stores until the record is completed. No setting has this name.
+/// The [`Reference::source`] of the path that `keep_path` stores until the record is completed. No setting has this
+/// name.
 pub const KEPT_PATH: &str = "";
 
 /// Describes the request that claimed a record.
@@ -36,7 +37,7 @@ pub struct RequestDetails {
 pub enum References {
     /// Readable references, at most [`MAX_REFERENCES`].
     Plain(Vec<Reference>),
-    /// References encrypted by `store::encoding`. A store returns this variant only if it cannot decrypt them.
+    /// References encrypted by `store::encrypt`. A store returns this variant only if it cannot decrypt them.
     Encrypted(Vec<u8>),
 }
 

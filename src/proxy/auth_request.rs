@@ -73,8 +73,8 @@ pub(super) fn build(
         .ok_or_else(|| AuthError::failed("the client's credentials cannot be forwarded"))
 }
 
-/// Returns a request for `endpoint` with only the credentials, cookies, tenant headers and forwarding headers of `client`.
-/// Returns `None` if the credentials make the target too long.
+/// Returns a request for `endpoint` with only the credentials, cookies, tenant headers and forwarding headers of
+/// `client`. Returns `None` if the credentials make the target too long.
 pub(super) fn with_credentials(
     client: &request::Parts,
     policy: &Policy,

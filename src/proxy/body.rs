@@ -337,7 +337,8 @@ mod tests {
         assert_eq!(collected(stalled, 9, &MemoryBudget::new(100)).await, Err(Rejection::RequestTimeout));
     }
 
-    /// Uploads `first` bytes at once, and then `count` times `per_second` bytes. Returns the length and the seconds taken.
+    /// Uploads `first` bytes at once, and then `count` times `per_second` bytes. Returns the length and the seconds
+    /// taken.
     async fn paced_upload(first: usize, per_second: usize, count: usize) -> (Result<usize, Rejection>, u64) {
         use futures_util::{StreamExt, stream};
         let frame = |length| Ok::<_, BoxError>(Frame::data(Bytes::from(vec![0; length])));

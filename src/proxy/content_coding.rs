@@ -58,8 +58,8 @@ pub(super) fn unaccepted(stored: &HeaderList, request: &HeaderMap) -> Option<Cod
     (may_transform && !accepts(request, coding)).then_some(coding)
 }
 
-/// Returns the content of a response without its coding, or `None` if it cannot be decoded. Decoding runs on the calling
-/// thread, so it fails beyond 64 KiB.
+/// Returns the content of a response without its coding, or `None` if it cannot be decoded. Decoding runs on the
+/// calling thread, so it fails beyond 64 KiB.
 pub(super) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
     const LIMIT: u64 = 64 << 10;
     let mut codings = headers.get_all(header::CONTENT_ENCODING).iter().flat_map(list_members);

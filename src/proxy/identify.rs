@@ -90,7 +90,7 @@ async fn verify_credentials(context: &RequestContext, policy: &Policy) -> Result
     Ok(VerifiedIdentity { token, certificate: context.client.certificate().cloned(), upstream: None })
 }
 
-/// Like [`verify`], but never waits for a JWKS refresh. Shadow mode uses this to avoid delaying requests.
+/// Like [`verify_credentials`], but never waits for a JWKS refresh. Shadow mode uses this to avoid delaying requests.
 pub(super) fn verify_with_cached_keys(
     context: &RequestContext,
     policy: &Policy,

@@ -285,8 +285,8 @@ impl PathTemplate {
         segments(&canonical(&self.source)).position(has_name).filter(|_| !name.starts_with('*'))
     }
 
-    /// Returns the decoded value of `{name}` in `path`, a request path as sent. Returns `None` if it is not UTF-8, or if
-    /// upstreams could disagree about it because the path matches only after canonicalization changed its segments.
+    /// Returns the decoded value of `{name}` in `path`, a request path as sent. Returns `None` if it is not UTF-8, or
+    /// if upstreams could disagree about it because the path matches only after canonicalization changed its segments.
     #[must_use]
     pub fn parameter(&self, name: &str, path: &str) -> Option<String> {
         let decoded = decode(path, false);

@@ -92,8 +92,8 @@ impl EmbeddedBackend {
                 return Err(StoreError::NotSent("the embedded store's writer thread has stopped".into()));
             }
         }
-        // Failures are `Indeterminate` even for reads, so that a request whose record may exist is never forwarded under
-        // `store_down = "bypass"`.
+        // Failures are `Indeterminate` even for reads, so that a request whose record may exist is never forwarded
+        // under `store_down = "bypass"`.
         match timeout(self.timeout, reply).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(StoreError::Indeterminate("the embedded store failed during the operation".into())),

@@ -239,8 +239,8 @@ impl RedisBackend {
 
     /// Writes the claim if no record exists, and returns the existing record otherwise, in one round trip.
     ///
-    /// The pipeline sends `SET NX PX`, reads the head and TTL of whichever record then exists, and reads the metadata that
-    /// shows data loss. It ends with an update of the index, on which no decision depends.
+    /// The pipeline sends `SET NX PX`, reads the head and TTL of whichever record then exists, and reads the metadata
+    /// that shows data loss. It ends with an update of the index, on which no decision depends.
     async fn claim(
         &self,
         conns: &NodeConnections,

@@ -127,7 +127,7 @@ pub async fn count(store: &Store) -> (UnknownTotals, bool) {
 }
 
 /// The pause between two counts.
-const INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A slow count lengthens the pause up to this limit.
 const MAX_INTERVAL: Duration = Duration::from_secs(15);
 /// Keeps the events of one count from overflowing the log queue.
@@ -168,15 +168,15 @@ pub fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdo
 
 impl Watcher {
     async fn run(mut self) {
-        let mut pause = INTERVAL;
+        let mut pause = POLL_INTERVAL;
         loop {
             let progress = self.maintain_until(Instant::now() + pause).await;
             let started = Instant::now();
             self.count().await;
-            pause = (started.elapsed() * 20).clamp(INTERVAL, MAX_INTERVAL);
+            pause = (started.elapsed() * 20).clamp(POLL_INTERVAL, MAX_INTERVAL);
             if progress == IndexProgress::Idle {
                 sleep(pause).await;
-                pause = INTERVAL;
+                pause = POLL_INTERVAL;
             }
         }
     }

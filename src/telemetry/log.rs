@@ -233,7 +233,7 @@ fn write_escaped(out: &mut Writer<'_>, text: &str) -> fmt::Result {
 }
 
 /// The maximum number of queued lines: a few megabytes, or several seconds of heavy traffic.
-const CAPACITY: usize = 8192;
+const QUEUE_CAPACITY: usize = 8192;
 
 /// Linux's `PIPE_BUF`. A larger write to a pipe can be interleaved with the output of another process.
 const BATCH_BYTES: usize = 4096;
@@ -244,7 +244,8 @@ fn start_writer(out: impl Write + Send + 'static) -> (NonBlocking, FlushGuard) {
     let dropped = Arc::new(OnceLock::new());
     let out = BufWriter::with_capacity(BATCH_BYTES, out);
     let output = Output { out, acknowledge, dropped: Arc::clone(&dropped), reported: 0, written: 0 };
-    let (queue, guard) = NonBlockingBuilder::default().buffered_lines_limit(CAPACITY).thread_name("log").finish(output);
+    let (queue, guard) =
+        NonBlockingBuilder::default().buffered_lines_limit(QUEUE_CAPACITY).thread_name("log").finish(output);
     dropped.get_or_init(|| queue.error_counter());
     // If the queue is full, dropping this guard prints to stdout. With `2>&1`, that would block the exit indefinitely.
     std::mem::forget(guard);
@@ -305,7 +306,7 @@ impl<W: Write> Write for Output<W> {
         }
         // Under sustained overload the queue is never empty.
         self.written = self.written.wrapping_add(1);
-        if self.written.is_multiple_of(CAPACITY) {
+        if self.written.is_multiple_of(QUEUE_CAPACITY) {
             self.report_dropped_lines();
         }
         self.out.write_all(line)
@@ -445,7 +446,7 @@ mod tests {
             queue.write_all(format!("{number:0200}\n").as_bytes()).unwrap();
         }
         let queued = LINES - queue.error_counter().dropped_lines();
-        assert!((CAPACITY..LINES).contains(&queued), "{queued}");
+        assert!((QUEUE_CAPACITY..LINES).contains(&queued), "{queued}");
         drop(flush_guard);
         let written: Vec<usize> =
             BufReader::new(reader).lines().take(queued).map(|line| line.unwrap().parse().unwrap()).collect();

@@ -444,11 +444,11 @@ fn decrement_max_forwards(value: &HeaderValue) -> HeaderValue {
     }
 }
 
-const NAME: &str = "idempotency-record-id";
+const RECORD_ID: &str = "idempotency-record-id";
 
 /// Returns whether `name` is this header, including spellings with underscores.
 fn is_record_id(name: &HeaderName) -> bool {
-    is_same_name(name.as_str(), NAME)
+    is_same_name(name.as_str(), RECORD_ID)
 }
 
 /// Adds the header to a rewritten request. Returns `None` if `headers` is full.
@@ -458,7 +458,7 @@ pub(crate) fn insert_record_id(headers: &mut HeaderMap, id: &RecordId) -> Option
     let mut digits = [0; 64];
     hex::encode_to_slice(id.0, &mut digits).ok()?;
     let value = HeaderValue::from_bytes(&digits).ok()?;
-    headers.try_insert(const { HeaderName::from_static(NAME) }, value).ok().map(drop)
+    headers.try_insert(const { HeaderName::from_static(RECORD_ID) }, value).ok().map(drop)
 }
 
 #[cfg(test)]

@@ -274,7 +274,7 @@ fn translate_request(mut head: request::Parts, scheme: &str) -> Result<request::
 const FRAME_HEADER_LEN: usize = 9;
 
 /// The SETTINGS frame type, which a server must send first (RFC 9113 §3.4).
-const SETTINGS: u8 = 4;
+const SETTINGS_FRAME: u8 = 4;
 
 /// The identifier of `SETTINGS_MAX_CONCURRENT_STREAMS`. Each setting is a 2-byte identifier and a 4-byte value (RFC
 /// 9113 §6.5.1).
@@ -339,7 +339,7 @@ fn parse_preface(buffer: &[u8]) -> ParsedPreface {
     let Some((header, payload)) = buffer.split_first_chunk::<FRAME_HEADER_LEN>() else {
         return ParsedPreface::Incomplete;
     };
-    if header[3] != SETTINGS {
+    if header[3] != SETTINGS_FRAME {
         return ParsedPreface::NotHttp2;
     }
     let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
@@ -461,11 +461,14 @@ mod tests {
 
     #[test]
     fn parses_split_preface_and_rejects_other_data() {
-        assert_eq!(parse_incrementally(&frame(SETTINGS, &[])), Some(ServerPreface { max_streams: None }));
+        assert_eq!(parse_incrementally(&frame(SETTINGS_FRAME, &[])), Some(ServerPreface { max_streams: None }));
         let settings = [0, 4, 0, 0, 0, 9, 0, 3, 0, 0, 1, 0, 0, 3, 0, 0, 0, 7, 0, 5, 0, 0, 64, 0];
-        assert_eq!(parse_incrementally(&frame(SETTINGS, &settings)), Some(ServerPreface { max_streams: Some(7) }));
+        assert_eq!(
+            parse_incrementally(&frame(SETTINGS_FRAME, &settings)),
+            Some(ServerPreface { max_streams: Some(7) })
+        );
         assert_eq!(parse_incrementally(&frame(7, &[0; 8])), None);
         assert_eq!(parse_incrementally(b"HTTP/1.1 400 Bad Request\r\n\r\n"), None);
-        assert_eq!(parse_incrementally(&frame(SETTINGS, &vec![0; MAX_PREFACE_LEN])), None);
+        assert_eq!(parse_incrementally(&frame(SETTINGS_FRAME, &vec![0; MAX_PREFACE_LEN])), None);
     }
 }

@@ -121,7 +121,8 @@ fn table(records: &[RecordInfo], with_header: bool) -> String {
     lines
 }
 
-/// Formats the method, path, references, request ID and trace ID. Values are quoted, so that one cannot imitate another.
+/// Formats the method, path, references, request ID and trace ID. Values are quoted, so that one cannot imitate
+/// another.
 fn describe_request(record: &RecordInfo) -> String {
     let references = record.references.iter().map(|(source, value)| format!("{source}={value:?}"));
     let request_id = record.request_id.iter().map(|id| format!("request_id={id:?}"));

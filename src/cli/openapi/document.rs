@@ -100,8 +100,8 @@ impl Document {
         format!("{}#{pointer}: {message}\n  hint: {hint}", self.name)
     }
 
-    /// Follows local `$ref`s from `value`. Returns the target, and its JSON Pointer unless it is `value` itself. Returns
-    /// `None` for an external, dangling or circular reference.
+    /// Follows local `$ref`s from `value`. Returns the target, and its JSON Pointer unless it is `value` itself.
+    /// Returns `None` for an external, dangling or circular reference.
     pub(crate) fn resolve<'a>(&'a self, mut value: &'a Value) -> Option<(&'a Value, Option<&'a str>)> {
         let mut pointer = None;
         for _ in 0..8 {

@@ -1,8 +1,8 @@
 //! Masks secrets in configuration text before a diagnostic quotes it.
 //!
 //! Files with syntax errors are quoted too, so the rule needs no parser: each line is masked from the first place where
-//! a secret could begin. `${VAR}` and `${file:PATH}` stay visible. Messages are not masked: the parsers of secret values
-//! must keep their input out of error messages.
+//! a secret could begin. `${VAR}` and `${file:PATH}` stay visible. Messages are not masked: the parsers of secret
+//! values must keep their input out of error messages.
 
 use std::sync::LazyLock;
 

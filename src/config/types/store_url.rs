@@ -243,7 +243,7 @@ fn percent_decode(text: &str) -> Result<String, ParseError> {
     String::from_utf8(bytes).map_err(|_| invalid())
 }
 
-const SYNTAX: &str = "use `postgres://USER:PASSWORD@HOST:PORT/DATABASE`, or for a Unix socket \
+const POSTGRES_SYNTAX: &str = "use `postgres://USER:PASSWORD@HOST:PORT/DATABASE`, or for a Unix socket \
     `postgres:///DATABASE?host=/run/postgresql`. Percent-encode `@`, `/`, `?`, `#` and `%` in a password";
 
 /// Several instances fit in PostgreSQL's default `max_connections` of 100.
@@ -251,7 +251,7 @@ const MAX_CONNECTIONS: usize = 16;
 
 /// Parses `//[user[:password]@][host[:port],…][/database][?name=value&…]`.
 fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
-    let malformed = || ParseError::new("the PostgreSQL URL is malformed").hint(SYNTAX);
+    let malformed = || ParseError::new("the PostgreSQL URL is malformed").hint(POSTGRES_SYNTAX);
     let rest = rest.strip_prefix("//").filter(|rest| !rest.contains('#')).ok_or_else(malformed)?;
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (login, rest) = rest.split_once('@').unwrap_or(("", rest));
@@ -278,7 +278,7 @@ fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
         let value = percent_decode(encoded)?;
         match name {
             "host" if hosts.is_empty() => hosts = value,
-            "host" => return Err(ParseError::new("the URL gives its hosts twice").hint(SYNTAX)),
+            "host" => return Err(ParseError::new("the URL gives its hosts twice").hint(POSTGRES_SYNTAX)),
             "port" => port = number(name, &value)?,
             "user" => address.credentials.username = optional(encoded)?,
             "password" => address.credentials.password = optional(encoded)?,
@@ -292,7 +292,9 @@ fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
             Some((directory, port)) => port.parse().ok().map(|port| (directory.to_owned(), port)),
             None => Some((host.to_owned(), port)),
         };
-        address.hosts.push(host.ok_or_else(|| ParseError::new("the URL has no valid HOST:PORT").hint(SYNTAX))?);
+        address
+            .hosts
+            .push(host.ok_or_else(|| ParseError::new("the URL has no valid HOST:PORT").hint(POSTGRES_SYNTAX))?);
     }
     Ok(address)
 }

@@ -1,5 +1,5 @@
-//! The background writes that end a claim: retries of failed outcome writes, and releases. A release is repeated in case
-//! a delayed write recreates the claim. Outcomes that conflict with the stored record are logged.
+//! The background writes that end a claim: retries of failed outcome writes, and releases. A release is repeated in
+//! case a delayed write recreates the claim. Outcomes that conflict with the stored record are logged.
 
 use std::{sync::Arc, time::Duration};
 

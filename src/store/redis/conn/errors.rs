@@ -1,7 +1,7 @@
 //! Classifies Redis errors by whether the command may have been applied, and adds remedies for operators.
 //!
-//! Redis validates a command before running it, and the write script changes the record last, so a known error code proves that
-//! nothing was written. Timeouts and unrecognized errors are indeterminate.
+//! Redis validates a command before running it, and the write script changes the record last, so a known error code
+//! proves that nothing was written. Timeouts and unrecognized errors are indeterminate.
 
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 
