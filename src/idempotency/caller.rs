@@ -5,10 +5,10 @@
 //! and compared without verification. Identities that were verified elsewhere are passed in as a
 //! [`VerifiedIdentity`].
 
-pub(super) mod headers;
-pub(super) mod jwt;
-pub(super) mod signed;
-pub(super) mod verified;
+mod headers;
+mod jwt;
+mod signed;
+mod verified;
 
 use std::{borrow::Cow, fmt, str::FromStr};
 
@@ -475,4 +475,4 @@ impl fmt::Debug for RecordId {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;

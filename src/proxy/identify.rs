@@ -16,7 +16,7 @@ use super::{
 use crate::{
     idempotency::{
         Caller, Policy, Rejection,
-        caller::{self, CallerError, VerifiedIdentity, VerifiedToken, bearer_token},
+        caller::{CallerError, VerifiedIdentity, VerifiedToken, bearer_token},
         rejection::{InvalidRequest, TokenRejection},
     },
     jwt::{Verifier, VerifyError},
@@ -58,7 +58,7 @@ pub(super) async fn with_forward_auth(
     let (policy, headers) = (&route.policy, &context.inbound.parts.headers);
     if let Some(settings) = &policy.scope.forward_auth {
         // Reject a repeated `Authorization`: the lookup and the operation might use different values.
-        caller::bearer_token(headers).map_err(to_rejection)?;
+        bearer_token(headers).map_err(to_rejection)?;
         match forward_auth::look_up(context, route, settings).await? {
             Lookup::Accepted(identity) => verified.upstream = identity,
             Lookup::Denied(response) => return Ok(Identified::Denied(response)),

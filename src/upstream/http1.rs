@@ -489,7 +489,7 @@ impl Pool {
 /// Periodically drops expired and closed connections. Exits when the pool is empty.
 async fn sweep_periodically(pool: Weak<Pool>) {
     loop {
-        tokio::time::sleep(IDLE_TIMEOUT / 4).await;
+        sleep(IDLE_TIMEOUT / 4).await;
         let Some(pool) = pool.upgrade() else { return };
         let mut idle = pool.lock();
         let now = tokio::time::Instant::now().into_std();

@@ -406,7 +406,7 @@ mod tests {
         for (name, value) in lines {
             request = request.header(*name, *value);
         }
-        super::translate_request(request.body(()).unwrap().into_parts().0, "https").unwrap()
+        translate_request(request.body(()).unwrap().into_parts().0, "https").unwrap()
     }
 
     #[test]

@@ -6,7 +6,7 @@ use crate::{cli::openapi::document::Operation, routes::PathTemplate};
 
 /// Returns a starter configuration whose example routes are commented out.
 #[must_use]
-pub fn without_routes() -> String {
+pub(super) fn without_routes() -> String {
     let mut text = PREAMBLE.to_owned();
     text.push_str(EXAMPLE_ROUTE);
     text.push_str(WEBHOOK_EXAMPLE);
@@ -16,7 +16,7 @@ pub fn without_routes() -> String {
 /// Returns a configuration with a route for each operation, and a message for each skipped operation. `source` is the
 /// name of the OpenAPI document.
 #[must_use]
-pub fn from_operations(operations: &[Operation], source: &str) -> (String, Vec<String>) {
+pub(super) fn from_operations(operations: &[Operation], source: &str) -> (String, Vec<String>) {
     let mut text = PREAMBLE.to_owned();
     let _ = writeln!(
         text,
@@ -218,7 +218,7 @@ fn comment_text(text: &str) -> String {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
     use crate::cli::openapi::document::Document;
 

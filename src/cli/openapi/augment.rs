@@ -22,17 +22,17 @@ const STATUS_HEADER: &str = "Idempotency-Status";
 
 /// An OpenAPI document updated by [`Document::augment`], with a summary of the changes.
 #[derive(Clone, Debug)]
-pub struct Augmented {
+pub(super) struct Augmented {
     /// The complete updated document.
-    pub text: String,
+    pub(super) text: String,
     /// Number of operations in the document.
-    pub operations: usize,
+    pub(super) operations: usize,
     /// Number of operations that the configuration protects.
-    pub protected: usize,
+    pub(super) protected: usize,
     /// Number of operations that were modified.
-    pub changed: usize,
+    pub(super) changed: usize,
     /// Warnings for the document's author.
-    pub notes: Vec<String>,
+    pub(super) notes: Vec<String>,
 }
 
 impl Document {
@@ -41,7 +41,7 @@ impl Document {
     ///
     /// # Errors
     /// Returns a message for the user if the document is invalid.
-    pub fn augment(&self, routes: &RouteTable, servers: &[Server]) -> Result<Augmented, String> {
+    pub(super) fn augment(&self, routes: &RouteTable, servers: &[Server]) -> Result<Augmented, String> {
         let (mut root, mut notes, mut changed) = (self.root.clone(), Vec::new(), 0);
         let mut route_by_operation = HashMap::new();
         for operation in self.operation_nodes()? {

@@ -6,45 +6,45 @@ use super::yaml::{self, text};
 
 /// An OpenAPI document with a supported version. Its errors and notes start with the document's name.
 #[derive(Clone, Debug)]
-pub struct Document {
-    pub(crate) name: String,
-    pub(crate) root: Value,
-    pub(crate) is_json: bool,
+pub(in crate::cli) struct Document {
+    pub(super) name: String,
+    pub(super) root: Value,
+    pub(super) is_json: bool,
 }
 
 /// A server URL from an OpenAPI document.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Server {
+pub(in crate::cli) struct Server {
     /// The host and port, or empty for a relative URL.
-    pub authority: String,
+    pub(in crate::cli) authority: String,
     /// The path prefix of all operations, without a trailing slash.
-    pub base: String,
+    pub(in crate::cli) base: String,
 }
 
 /// A POST or PATCH operation.
 #[derive(Clone, Debug)]
-pub struct Operation {
+pub(in crate::cli) struct Operation {
     /// The HTTP method.
-    pub method: http::Method,
+    pub(in crate::cli) method: http::Method,
     /// The path template without the server's prefix, such as `/accounts/{id}/transfers`.
-    pub path: String,
+    pub(in crate::cli) path: String,
     /// The servers that provide the operation. Never empty.
-    pub servers: Vec<Server>,
+    pub(in crate::cli) servers: Vec<Server>,
     /// The operation's `operationId`.
-    pub id: Option<String>,
+    pub(in crate::cli) id: Option<String>,
     /// The operation's `summary`.
-    pub summary: Option<String>,
+    pub(in crate::cli) summary: Option<String>,
     /// The name of the declared idempotency key header, and whether it is required.
-    pub key: Option<(String, bool)>,
+    pub(in crate::cli) key: Option<(String, bool)>,
 }
 
 /// An operation of any method. `item` is its Path Item Object, and `pointer` the JSON Pointer of `value`.
-pub(crate) struct OperationNode<'a> {
-    pub(crate) path: &'a str,
-    pub(crate) item: &'a Value,
-    pub(crate) method: http::Method,
-    pub(crate) value: &'a Value,
-    pub(crate) pointer: String,
+pub(super) struct OperationNode<'a> {
+    pub(super) path: &'a str,
+    pub(super) item: &'a Value,
+    pub(super) method: http::Method,
+    pub(super) value: &'a Value,
+    pub(super) pointer: String,
 }
 
 /// The keys of a Path Item Object that define operations.
@@ -62,7 +62,7 @@ const METHODS: [(&str, http::Method); 8] = [
 impl Server {
     /// Parses a server URL whose variables have been substituted.
     #[must_use]
-    pub fn parse(url: &str) -> Self {
+    pub(in crate::cli) fn parse(url: &str) -> Self {
         let (authority, path) = match url.split_once("://") {
             Some((_, rest)) => rest.split_once('/').map_or((rest, ""), |(authority, path)| (authority, path)),
             None => ("", url.trim_start_matches("./").trim_start_matches('/')),
@@ -78,7 +78,7 @@ impl Document {
     ///
     /// # Errors
     /// Returns a message for the user if `source` is not a supported OpenAPI document.
-    pub fn parse(name: &str, source: &str) -> Result<Self, String> {
+    pub(in crate::cli) fn parse(name: &str, source: &str) -> Result<Self, String> {
         let source = source.strip_prefix('\u{FEFF}').unwrap_or(source);
         let root = yaml::parse(source).map_err(|error| format!("{name}:{error}"))?;
         let is_json = serde_json::from_str::<serde::de::IgnoredAny>(source).is_ok();
@@ -96,13 +96,13 @@ impl Document {
     }
 
     /// Formats an error or note about the value at the JSON Pointer `pointer`.
-    pub(crate) fn message(&self, pointer: &str, message: &str, hint: &str) -> String {
+    pub(super) fn message(&self, pointer: &str, message: &str, hint: &str) -> String {
         format!("{}#{pointer}: {message}\n  hint: {hint}", self.name)
     }
 
     /// Follows local `$ref`s from `value`. Returns the target, and its JSON Pointer unless it is `value` itself.
     /// Returns `None` for an external, dangling or circular reference.
-    pub(crate) fn resolve<'a>(&'a self, mut value: &'a Value) -> Option<(&'a Value, Option<&'a str>)> {
+    pub(super) fn resolve<'a>(&'a self, mut value: &'a Value) -> Option<(&'a Value, Option<&'a str>)> {
         let mut pointer = None;
         for _ in 0..8 {
             let Some(reference) = text(&value["$ref"]) else { return Some((value, pointer)) };
@@ -113,7 +113,7 @@ impl Document {
     }
 
     /// Returns every operation under `paths`, regardless of method.
-    pub(crate) fn operation_nodes(&self) -> Result<Vec<OperationNode<'_>>, String> {
+    pub(super) fn operation_nodes(&self) -> Result<Vec<OperationNode<'_>>, String> {
         let mut found = Vec::new();
         for (path, item) in
             self.root["paths"].as_object().into_iter().flatten().filter(|(path, _)| path.starts_with('/'))
@@ -132,7 +132,7 @@ impl Document {
     }
 
     /// Returns the operation's servers, falling back to those of its path and then of the document.
-    pub(crate) fn servers(&self, operation: &OperationNode<'_>) -> Vec<Server> {
+    pub(super) fn servers(&self, operation: &OperationNode<'_>) -> Vec<Server> {
         let mut lists =
             [operation.value, operation.item, &self.root].into_iter().filter_map(|at| at["servers"].as_array());
         let mut servers: Vec<Server> = Vec::new();
@@ -156,7 +156,7 @@ impl Document {
 
     /// Finds a parameter of the operation or its path whose `in` is `location`. Returns its name and its `required`
     /// flag, which is `None` for an external `$ref`.
-    pub(crate) fn find_parameter(
+    pub(super) fn find_parameter(
         &self,
         location: &str,
         operation: &OperationNode<'_>,
@@ -178,7 +178,7 @@ impl Document {
     ///
     /// # Errors
     /// Fails if a path refers to another file.
-    pub fn operations(&self) -> Result<(Vec<Operation>, Vec<String>), String> {
+    pub(in crate::cli) fn operations(&self) -> Result<(Vec<Operation>, Vec<String>), String> {
         let (mut found, mut outgoing) = (Vec::new(), vec!["/webhooks".to_owned()]);
         for operation in self.operation_nodes()? {
             outgoing.push(format!("{}/callbacks", operation.pointer));
@@ -209,7 +209,7 @@ fn is_idempotency_header(name: &str) -> bool {
 }
 
 /// Compares two names, ignoring case and punctuation.
-pub(crate) fn names_match(one: &str, other: &str) -> bool {
+pub(super) fn names_match(one: &str, other: &str) -> bool {
     let letters = |text: &str| -> String {
         text.chars().filter(char::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase()).collect()
     };

@@ -7,7 +7,7 @@ use http::HeaderName;
 use crate::idempotency::{Policy, extract::FieldSource};
 
 /// Formats a duration in its largest exact unit, such as `7 days` or `90 seconds`.
-pub(crate) fn duration(duration: Duration) -> String {
+pub(super) fn duration(duration: Duration) -> String {
     let millis = duration.as_millis();
     let units = [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000), ("millisecond", 1)];
     let (name, unit) = units.into_iter().find(|(_, unit)| millis.is_multiple_of(*unit)).unwrap_or(("millisecond", 1));
@@ -16,7 +16,7 @@ pub(crate) fn duration(duration: Duration) -> String {
 }
 
 /// Capitalizes a header name in the conventional way, such as `X-API-Key`.
-pub(crate) fn header(name: &HeaderName) -> String {
+pub(super) fn header(name: &HeaderName) -> String {
     let capitalize = |word: &str| match word {
         "api" | "id" | "jwt" | "uuid" => word.to_uppercase(),
         _ => {
@@ -29,7 +29,7 @@ pub(crate) fn header(name: &HeaderName) -> String {
 
 /// Lists where a client can send the key, such as "`Idempotency-Key` or the form field `token`". Empty if the only
 /// source is `request-hash`.
-pub(crate) fn key_fields(policy: &Policy) -> String {
+pub(super) fn key_fields(policy: &Policy) -> String {
     let describe = |field: &FieldSource| match field {
         FieldSource::Header(name) => format!("`{}`", header(name)),
         FieldSource::Json(pointer) => format!("the JSON member `{}`", pointer.as_str()),
@@ -40,7 +40,7 @@ pub(crate) fn key_fields(policy: &Policy) -> String {
 }
 
 /// Describes `request-hash` in one sentence.
-pub(crate) fn request_hash(policy: &Policy) -> String {
+pub(super) fn request_hash(policy: &Policy) -> String {
     format!(
         "Without a key, an identical request from the same caller is a duplicate while the first one runs and for {} \
          after it ends, even if the repeat is intentional.",

@@ -16,7 +16,7 @@ const VERBATIM: char = '\u{FFFF}';
 const MAX_ALIAS_BYTES: usize = 16 << 20;
 
 /// Returns the text of a string or an unquoted scalar.
-pub(crate) fn text(value: &Value) -> Option<&str> {
+pub(super) fn text(value: &Value) -> Option<&str> {
     value.as_str().map(|text| text.trim_start_matches(VERBATIM))
 }
 
@@ -28,7 +28,7 @@ fn is_ambiguous(text: &str) -> bool {
 }
 
 /// Parses one YAML or JSON document, expanding aliases and merge keys. An error starts with `LINE:COLUMN: `.
-pub(crate) fn parse(source: &str) -> Result<Value, String> {
+pub(super) fn parse(source: &str) -> Result<Value, String> {
     // The anchor and children of each unfinished collection. The first entry collects the documents.
     let mut open = vec![(0, Vec::new())];
     let mut anchors: HashMap<usize, Value> = HashMap::new();
@@ -104,14 +104,14 @@ fn to_map(children: Vec<Value>) -> Result<Value, String> {
 }
 
 /// Formats a document that was read from JSON.
-pub(crate) fn to_json(root: &Value) -> String {
+pub(super) fn to_json(root: &Value) -> String {
     static QUOTED: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r#"(?m)(^ *|: )"\u{FFFF}([\w.+-]+)""#).expect("the pattern is valid"));
     QUOTED.replace_all(&format!("{root:#}\n"), "$1$2").into_owned()
 }
 
 /// Formats a document as YAML in block style.
-pub(crate) fn to_yaml(root: &Value) -> String {
+pub(super) fn to_yaml(root: &Value) -> String {
     format!("{}\n", block(root, "\n").trim_start())
 }
 
@@ -158,7 +158,7 @@ fn string(text: &str) -> String {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use proptest::prelude::*;
     use serde_json::json;
 

@@ -189,7 +189,7 @@ pub(super) fn resolve_scope(
 fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAuth> {
     let entry = rules.scope.value.iter().find(|source| source.value == ScopeSource::ForwardAuth)?;
     for source in &rules.scope.value {
-        if matches!(&source.value, ScopeSource::Header(name) if name.0 == header::AUTHORIZATION) {
+        if matches!(&source.value, ScopeSource::Header(name) if name.0 == AUTHORIZATION) {
             let message = "`header:Authorization` cannot be combined with `forward-auth`: a refreshed token would \
                  count as a different caller";
             let hint = "remove `header:Authorization`; `forward-auth` already sends that header to the upstream";

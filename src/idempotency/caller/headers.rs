@@ -167,7 +167,7 @@ pub fn strip_untrusted_headers(headers: &HeaderMap, names: &[HeaderName], truste
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use http::{HeaderMap, HeaderName, HeaderValue};
 
     use super::*;

@@ -17,7 +17,7 @@ use serde::{
 use serde_json::Value;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct UnverifiedJwt {
+pub(super) struct UnverifiedJwt {
     pub(super) issuer: Issuer,
     /// The `sub` claim or a substitute for it. Empty if the token has neither.
     pub(super) subject: String,
@@ -25,7 +25,7 @@ pub(crate) struct UnverifiedJwt {
 
 /// The `iss` claim.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Issuer {
+pub(super) enum Issuer {
     /// A string. Empty if the claim is absent or `null`.
     Text(String),
     /// Any other JSON value, serialized with sorted members. RFC 7519 §4.1.1 requires a string, but other values are

@@ -31,10 +31,10 @@ const SIGNATURE: HeaderName = HeaderName::from_static("signature");
 const SIGNATURE_INPUT: HeaderName = HeaderName::from_static("signature-input");
 
 /// The values that identify a signer. At least one is not empty.
-pub(crate) type Signer = Vec<Vec<u8>>;
+pub(super) type Signer = Vec<Vec<u8>>;
 
 /// Returns the signer of a credential in `Authorization` syntax, or `None` if it is not a known signing scheme.
-pub(crate) fn signer(credential: &[u8]) -> Option<Signer> {
+pub(super) fn signer(credential: &[u8]) -> Option<Signer> {
     let (scheme, rest) = credential.split_at(credential.iter().position(u8::is_ascii_whitespace)?);
     if equals(scheme, "bearer") || equals(scheme, "basic") {
         return None;
@@ -64,13 +64,13 @@ fn has_value(signer: &[Vec<u8>]) -> bool {
 }
 
 /// Returns whether `name` is one of the headers that [`message_signature`] reads.
-pub(crate) fn is_message_signature_header(name: &HeaderName) -> bool {
+pub(super) fn is_message_signature_header(name: &HeaderName) -> bool {
     matches!(name.as_str(), "signature" | "signature-input")
 }
 
 /// Returns the key ID and the full text of an HTTP message signature (RFC 9421, or its draft without
 /// `Signature-Input`). If there are several, the first is the client's, because intermediaries append theirs.
-pub(crate) fn message_signature(headers: &HeaderMap) -> Option<(Signer, Vec<u8>)> {
+pub(super) fn message_signature(headers: &HeaderMap) -> Option<(Signer, Vec<u8>)> {
     headers.get(SIGNATURE)?;
     let lines = headers.get_all(SIGNATURE_INPUT).into_iter().chain(headers.get_all(SIGNATURE));
     let text = lines.map(|line| trim_ows(line.as_bytes())).collect::<Vec<_>>().join(&b',');
@@ -104,7 +104,7 @@ fn equals(text: &[u8], name: &str) -> bool {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     //! Tests for finding signers. `tests/it/identity/changing_credentials.rs` covers each scheme.
 
     use proptest::prelude::*;

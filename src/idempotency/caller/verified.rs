@@ -74,14 +74,14 @@ impl VerifiedToken {
 
 impl ClaimValue {
     /// Returns a name for the value's type. It is hashed into record IDs and must not change.
-    pub(crate) fn kind(&self) -> &'static str {
+    pub(super) fn kind(&self) -> &'static str {
         match self {
             Self::Text(_) => "text",
             Self::Integer(_) => "whole",
         }
     }
 
-    pub(crate) fn text(&self) -> &str {
+    pub(super) fn text(&self) -> &str {
         match self {
             Self::Text(text) | Self::Integer(text) => text,
         }

@@ -125,7 +125,7 @@ fn summary_needs_only_a_prefix() {
 #[test]
 fn format_of_request_details_is_stable() {
     let details = RequestDetails {
-        method: Some(http::Method::POST),
+        method: Some(Method::POST),
         request_id: Some("r".to_owned()),
         trace_id: Some(*b"0123456789abcdef"),
         references: References::Plain(vec![Reference { source: "key".to_owned(), value: "k".to_owned() }]),
@@ -310,7 +310,7 @@ fn any_details() -> impl Strategy<Value = RequestDetails> {
         vec(reference, 0..3).prop_map(References::Plain),
         vec(any::<u8>(), 0..60).prop_map(References::Encrypted)
     ];
-    (option::of(Just(http::Method::POST)), option::of(".{1,8}"), any::<Option<[u8; 16]>>(), references).prop_map(
+    (option::of(Just(Method::POST)), option::of(".{1,8}"), any::<Option<[u8; 16]>>(), references).prop_map(
         |(method, request_id, trace_id, references)| RequestDetails { method, request_id, trace_id, references },
     )
 }

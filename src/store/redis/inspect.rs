@@ -1,6 +1,6 @@
 //! Redis diagnostics for `oncegate doctor`: discovers the nodes and inspects each one.
 
-pub(super) mod node;
+mod node;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::store::{
 };
 
 /// Inspects every primary, and every replica that a failover could promote.
-pub(crate) async fn inspect(settings: &Settings) -> Vec<Finding> {
+pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
     let (endpoints, mut findings, options, requirements) = match discover(settings).await {
         Ok(found) => found,
         Err(findings) => return findings,
@@ -52,7 +52,7 @@ pub(crate) async fn inspect(settings: &Settings) -> Vec<Finding> {
 }
 
 /// See [`crate::store::open::check_credentials`].
-pub(crate) async fn check_credentials(settings: &Settings) -> Result<(), String> {
+pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(), String> {
     let (endpoints, _, options, requirements) = match discover(settings).await {
         Ok(found) => found,
         Err(findings) => return findings.into_iter().next().map_or(Ok(()), |finding| Err(finding.message)),

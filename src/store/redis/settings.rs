@@ -36,7 +36,7 @@ pub(super) async fn swap(
 }
 
 /// Connects to Redis and returns the value, without writing anything.
-pub(crate) async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxError> {
+pub(in crate::store) async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxError> {
     // Waiting for replicas writes a key, and reads do not need it.
     let topology = Topology::start(&Settings { wait_replicas: 0, ..settings.clone() }, &Arc::default())?;
     topology.wait_for_first_connect().await?;

@@ -39,19 +39,19 @@ const MAX_LAG_SECONDS: u64 = 5;
 
 /// The role that a node is expected to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(super) enum Role {
     Primary,
     Replica,
 }
 
 /// Runs the diagnostics for one node.
-pub(crate) struct NodeInspector<'a> {
-    pub(crate) name: String,
-    pub(crate) endpoint: RedisEndpoint,
-    pub(crate) role: Role,
-    pub(crate) options: &'a ConnectOptions,
-    pub(crate) requirements: &'a Requirements,
-    pub(crate) store_timeout: Duration,
+pub(super) struct NodeInspector<'a> {
+    pub(super) name: String,
+    pub(super) endpoint: RedisEndpoint,
+    pub(super) role: Role,
+    pub(super) options: &'a ConnectOptions,
+    pub(super) requirements: &'a Requirements,
+    pub(super) store_timeout: Duration,
 }
 
 impl NodeInspector<'_> {
@@ -60,7 +60,7 @@ impl NodeInspector<'_> {
     }
 
     /// Appends the node's findings and returns the addresses of its replicas.
-    pub(crate) async fn inspect(&self, findings: &mut Vec<Finding>) -> Vec<(String, u16)> {
+    pub(super) async fn inspect(&self, findings: &mut Vec<Finding>) -> Vec<(String, u16)> {
         let mut drivers = Drivers::new();
         let mut connection = match open(&self.endpoint, self.options, self.store_timeout, &mut drivers).await {
             Ok(connection) => connection,
@@ -449,7 +449,7 @@ fn product(info: &str) -> String {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use std::sync::Arc;
 
     use super::*;
