@@ -42,6 +42,8 @@ fn plan(store: StoreKind, proxies: usize) -> Plan {
         StoreKind::Embedded => Plan { lease: Duration::from_secs(20), ..Plan::embedded() },
         StoreKind::Sentinel => Plan::sentinel(),
         StoreKind::Cluster => Plan::cluster(),
+        StoreKind::Postgres => Plan::postgres(),
+        StoreKind::PostgresPair => Plan::postgres_pair(),
     };
     let plan = with_setting(plan, "upstream", "max_execution = \"60s\"");
     let plan = with_setting(plan, "upstream", "response_timeout = \"30s\"");

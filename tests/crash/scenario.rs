@@ -96,7 +96,11 @@ impl Scenario<'_> {
     pub(crate) fn with_redis<T>(&self, action: impl FnOnce(&RedisServer) -> T) -> T {
         match &*self.deployment.store() {
             StoreServers::Redis(server) => action(server),
-            StoreServers::Embedded | StoreServers::Sentinels(_) | StoreServers::Cluster(_) => {
+            StoreServers::Embedded
+            | StoreServers::Postgres(_)
+            | StoreServers::PostgresPair(_)
+            | StoreServers::Sentinels(_)
+            | StoreServers::Cluster(_) => {
                 panic!("the plan does not use standalone Redis")
             }
         }
