@@ -106,7 +106,7 @@ pub fn read_token(path: &Path) -> io::Result<String> {
     Ok(token.to_owned())
 }
 
-/// Like [`read`], but first creates a missing file, readable only by its owner.
+/// Like [`read_token`], but first creates a missing file, readable only by its owner.
 pub(super) fn read_or_create_token(path: &Path) -> io::Result<String> {
     if !path.try_exists()? {
         // Rename a complete file into place, so that instances that start together all read the same token.

@@ -211,7 +211,7 @@ impl RedisBackend {
         Ok(Some(Page { records, next, is_complete: true }))
     }
 
-    /// See [`Part::Full`](crate::store::backend::Part::Full). The record is read in chunks over a separate
+    /// See [`Part::Full`]. The record is read in chunks over a separate
     /// connection, so that it does not delay claims. Each chunk has its own timeout.
     ///
     /// A record can change between chunks, so its first bytes are read again *after* each chunk. An outcome is final

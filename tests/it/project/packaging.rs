@@ -142,7 +142,7 @@ fn dockerfile_copies_only_existing_files() {
         assert!(copied.contains(&needed), "{needed} is not copied");
     }
     for left_out in
-        ["target", ".git", "tests", "src/routes/tests.rs", "config/oncegate.toml", "oncegate.db", "docker/compose.yaml"]
+        ["target", ".git", "tests", "src/config/tests.rs", "config/oncegate.toml", "oncegate.db", "docker/compose.yaml"]
     {
         assert!(!in_context(left_out), "{left_out} is sent to the builder");
     }
