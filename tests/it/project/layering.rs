@@ -43,14 +43,17 @@ fn forbidden_imports(file: &str, text: &str) -> BTreeSet<String> {
         return BTreeSet::from([format!("{module} is missing from LAYERS")]);
     };
     let mut forbidden = BTreeSet::new();
-    for path in paths(&code(text)) {
+    // Inline tests end the file, and are one module deeper.
+    let (code, depth) = (code(text), file.matches('/').count());
+    let (items, tests) = code.split_once("mod tests {").unwrap_or((&code, ""));
+    let at_depth = |code, depth| paths(code).into_iter().map(move |path| (path, depth));
+    for (path, depth) in at_depth(items, depth).chain(at_depth(tests, depth + 1)) {
         let mut segments = path.split("::").peekable();
         let mut levels_up = 0;
         while segments.next_if_eq(&"super").is_some() {
             levels_up += 1;
         }
-        let from_root = levels_up >= file.matches('/').count()
-            || segments.next_if(|name| ["crate", "oncegate"].contains(name)).is_some();
+        let from_root = levels_up >= depth || segments.next_if(|name| ["crate", "oncegate"].contains(name)).is_some();
         let Some(target) = segments.next().filter(|_| from_root) else { continue };
         let known = LAYERS.iter().any(|(name, ..)| *name == target);
         if target == "*" || (known && target != module && !allowed.split(' ').any(|name| name == target)) {
@@ -105,6 +108,7 @@ fn forbidden_imports_are_detected_in_any_syntax() {
         ("src/store/redis.rs", "use super::super::proxy::Settings;", "super::super::proxy::Settings"),
         ("src/store.rs", "use super::proxy::Settings;", "super::proxy::Settings"),
         ("src/idempotency/swap/tests.rs", "use crate::store::Store;", "crate::store::Store"),
+        ("src/store.rs", "mod tests { use super::super::proxy; }", "super::super::proxy"),
         ("src/runtime.rs", "use crate::idempotency;", "crate::idempotency"),
         ("src/admin.rs", "use crate::proxy;", "crate::proxy"),
         ("src/routes.rs", "use crate::*;", "crate::*"),
@@ -116,6 +120,7 @@ fn forbidden_imports_are_detected_in_any_syntax() {
         ("src/store/redis.rs", "use crate::{idempotency::Record, store::Store, telemetry::log};"),
         ("src/store/redis.rs", "use super::proxy;"),
         ("src/store/redis.rs", "// crate::proxy\nlet x = \"crate::proxy\";"),
+        ("src/store.rs", "mod tests { use super::*; }"),
         ("src/app.rs", "use crate::{proxy, admin, config};"),
         ("src/main.rs", "use oncegate::cli::Cli;"),
     ] {
