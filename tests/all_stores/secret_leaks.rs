@@ -7,7 +7,7 @@ use crate::support::{
     backend::{Backend, each_durable_store},
     client::{HOST, Req, Response},
     http1::{DEADLINE, find},
-    proxy::{ADMIN_TOKEN, BINARY, ProxyBuilder},
+    proxy::{ADMIN_TOKEN, ProxyBuilder, binary},
     upstream::{Script, Upstream},
 };
 
@@ -88,7 +88,7 @@ fn unkeyed_hashes(builder: &ProxyBuilder) -> [Vec<u8>; 2] {
         "Cookie: sid=canary-cookie".to_owned(),
         "Idempotency-Key: canary-key-0".to_owned(),
     ];
-    let mut command = Command::new(BINARY);
+    let mut command = Command::new(binary());
     command.args(arguments).args(headers.iter().flat_map(|line| ["-H", line])).args(["-d", BODY_0]);
     let output = command.output().unwrap();
     fs::remove_file(&file).unwrap();

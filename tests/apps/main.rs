@@ -5,9 +5,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
-#[path = "../support/mod.rs"]
-#[allow(dead_code, unused_imports, unused_macros, reason = "each test binary uses only part of the harness")]
-mod support;
+use test_support as support;
 
 #[path = "../compat/server.rs"]
 mod server;

@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::{
     support::{
         client::Req,
-        proxy::{ADMIN_TOKEN, BINARY, Proxy, ProxyBuilder},
+        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, binary},
         redis::RedisServer,
         sync::Latch,
         upstream::{Script, Upstream},
@@ -150,7 +150,7 @@ fn overview_shows_traffic_and_shadow_findings() {
 
 #[test]
 fn demo_leaves_payments_to_resolve() {
-    let mut demo = tools::command(BINARY).args(["demo", "--keep-running"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut demo = tools::command(binary()).args(["demo", "--keep-running"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(demo.stdout.take().unwrap()).lines();
     let mut value_after =
         |label| lines.find_map(|line| Some(line.unwrap().trim().strip_prefix(label)?.trim().to_owned())).unwrap();

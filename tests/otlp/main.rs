@@ -4,9 +4,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
-#[path = "../support/mod.rs"]
-#[allow(dead_code, unused_imports, unused_macros, reason = "each test binary uses only part of the harness")]
-mod support;
+use test_support as support;
 
 /// Selects the stores on which this binary runs `each_store!` and `each_durable_store!` tests.
 macro_rules! tier_stores {

@@ -8,7 +8,7 @@ use super::{
 };
 
 /// A store backend. The PostgreSQL and Redis variants own their servers.
-pub(crate) enum Backend {
+pub enum Backend {
     Memory,
     Embedded,
     Postgres(PostgresServer),
@@ -16,24 +16,24 @@ pub(crate) enum Backend {
 }
 
 impl Backend {
-    pub(crate) fn memory() -> Self {
+    pub fn memory() -> Self {
         Self::Memory
     }
 
-    pub(crate) fn embedded() -> Self {
+    pub fn embedded() -> Self {
         Self::Embedded
     }
 
-    pub(crate) fn postgres() -> Self {
+    pub fn postgres() -> Self {
         Self::Postgres(PostgresServer::start())
     }
 
-    pub(crate) fn redis() -> Self {
+    pub fn redis() -> Self {
         Self::Redis(RedisServer::start())
     }
 
     /// Returns the value for `store.url`. The embedded store's path is relative to the config directory.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         match self {
             Self::Memory => "memory:".to_owned(),
             Self::Embedded => "file:records.db".to_owned(),
@@ -43,13 +43,13 @@ impl Backend {
     }
 
     /// Returns a builder for a proxy that uses this store and `upstream`.
-    pub(crate) fn proxy(&self, upstream: &Upstream) -> ProxyBuilder {
+    pub fn proxy(&self, upstream: &Upstream) -> ProxyBuilder {
         Proxy::builder(upstream).store(&self.url())
     }
 
     /// Like `proxy`, but the claims of a killed process end soon. Only a server needs a short lease for that, and with
     /// it a short store timeout. On the other stores, a restart ends all claims.
-    pub(crate) fn proxy_to_kill(&self, upstream: &Upstream) -> ProxyBuilder {
+    pub fn proxy_to_kill(&self, upstream: &Upstream) -> ProxyBuilder {
         match self {
             Self::Memory | Self::Embedded => self.proxy(upstream),
             Self::Postgres(_) | Self::Redis(_) => self.proxy(upstream).defaults("lease = \"3s\""),
@@ -61,6 +61,7 @@ impl Backend {
 /// calls `fn function(backend: &Backend)`.
 ///
 /// The `tier_stores!` macro in the test binary's `main.rs` selects the stores.
+#[macro_export]
 macro_rules! each_store {
     ($($name:ident => $body:ident;)+) => {$(
         tier_stores!(all, $name => $body);
@@ -68,6 +69,7 @@ macro_rules! each_store {
 }
 
 /// Like `each_store!`, for the stores whose records survive a proxy restart.
+#[macro_export]
 macro_rules! each_durable_store {
     ($($name:ident => $body:ident;)+) => {$(
         tier_stores!(durable, $name => $body);
@@ -75,17 +77,18 @@ macro_rules! each_durable_store {
 }
 
 /// Like `each_store!`, for an explicit list of stores: `on_stores!([embedded, redis], name => function)`.
+#[macro_export]
 macro_rules! on_stores {
     ([$($store:ident),+], $name:ident => $body:ident) => {
         mod $name {$(
             #[test]
             fn $store() {
-                super::$body(&$crate::support::backend::Backend::$store());
+                super::$body(&$crate::backend::Backend::$store());
             }
         )+}
     };
 }
 
-pub(crate) use each_durable_store;
-pub(crate) use each_store;
-pub(crate) use on_stores;
+pub use each_durable_store;
+pub use each_store;
+pub use on_stores;

@@ -21,7 +21,7 @@ const INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends 20 payments per second with [`Req::pay`], and repeats each one after the next to check its replay. The test
 /// must configure a route for `POST /pay`, and the upstream must answer it with 201.
-pub(crate) struct Bystander {
+pub struct Bystander {
     targets: Arc<Watched<Vec<Address>>>,
     paid: Arc<Watched<Vec<String>>>,
     stop: mpsc::Sender<()>,
@@ -30,7 +30,7 @@ pub(crate) struct Bystander {
 
 impl Bystander {
     /// Starts sending to `targets` in turn, and waits for the first payment.
-    pub(crate) fn start(targets: &[&Address]) -> Self {
+    pub fn start(targets: &[&Address]) -> Self {
         let targets = Arc::new(Watched::new(targets.iter().copied().cloned().collect::<Vec<_>>()));
         let paid = Arc::new(Watched::new(Vec::new()));
         let (stop, stopped) = mpsc::channel();
@@ -44,13 +44,13 @@ impl Bystander {
     }
 
     /// Replaces the targets, as a load balancer would. On return, no request to a former target is in flight.
-    pub(crate) fn set_targets(&self, targets: &[&Address]) {
+    pub fn set_targets(&self, targets: &[&Address]) {
         *self.targets.lock() = targets.iter().copied().cloned().collect();
         self.wait_payments(1);
     }
 
     /// Waits until `n` more payments have been answered.
-    pub(crate) fn wait_payments(&self, n: usize) {
+    pub fn wait_payments(&self, n: usize) {
         for _ in 0..n {
             let before = self.paid.lock().len();
             self.paid.wait_for(DEADLINE, |paid| (paid.len() > before).then_some(())).expect("the bystander is stuck");
@@ -59,7 +59,7 @@ impl Bystander {
 
     /// Stops after two more payments, and asserts that no request failed and each payment was executed exactly once.
     #[track_caller]
-    pub(crate) fn finish(self, upstream: &Upstream) {
+    pub fn finish(self, upstream: &Upstream) {
         self.wait_payments(2);
         drop(self.stop);
         let errors = self.thread.join().expect("a request of the bystander got no response");

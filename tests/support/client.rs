@@ -10,11 +10,11 @@ use std::{
 use super::http1::{Address, DEADLINE, Framing, Head, Headers, MessageReader, ReadBody, Socket, values};
 
 /// The default `Host` of test requests.
-pub(crate) const HOST: &str = "api.test";
+pub const HOST: &str = "api.test";
 
 /// A request builder. Headers are sent in insertion order, without validation.
 #[derive(Clone, Debug)]
-pub(crate) struct Req {
+pub struct Req {
     method: String,
     target: String,
     headers: Headers,
@@ -23,7 +23,7 @@ pub(crate) struct Req {
 }
 
 impl Req {
-    pub(crate) fn new(method: &str, target: &str) -> Self {
+    pub fn new(method: &str, target: &str) -> Self {
         Self {
             method: method.to_owned(),
             target: target.to_owned(),
@@ -33,56 +33,56 @@ impl Req {
         }
     }
 
-    pub(crate) fn get(target: &str) -> Self {
+    pub fn get(target: &str) -> Self {
         Self::new("GET", target)
     }
 
     /// Builds a POST with a small JSON body.
-    pub(crate) fn post(target: &str) -> Self {
+    pub fn post(target: &str) -> Self {
         Self::new("POST", target).header("Content-Type", "application/json").body(r#"{"amount":1}"#)
     }
 
     /// Builds the standard protected request: `POST /pay` from caller `a` with this idempotency key.
-    pub(crate) fn pay(key: &str) -> Self {
+    pub fn pay(key: &str) -> Self {
         Self::post("/pay").auth("a").key(key)
     }
 
-    pub(crate) fn header(mut self, name: &str, value: &str) -> Self {
+    pub fn header(mut self, name: &str, value: &str) -> Self {
         self.headers.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    pub(crate) fn without(mut self, name: &str) -> Self {
+    pub fn without(mut self, name: &str) -> Self {
         self.headers.retain(|(n, _)| !n.eq_ignore_ascii_case(name));
         self
     }
 
-    pub(crate) fn host(self, host: &str) -> Self {
+    pub fn host(self, host: &str) -> Self {
         self.without("host").header("Host", host)
     }
 
     /// Adds `Idempotency-Key`, quoted as a structured-field string.
-    pub(crate) fn key(self, key: &str) -> Self {
+    pub fn key(self, key: &str) -> Self {
         self.header("Idempotency-Key", &format!("\"{key}\""))
     }
 
-    pub(crate) fn auth(self, token: &str) -> Self {
+    pub fn auth(self, token: &str) -> Self {
         self.without("authorization").header("Authorization", &format!("Bearer {token}"))
     }
 
-    pub(crate) fn body(mut self, body: impl Into<Vec<u8>>) -> Self {
+    pub fn body(mut self, body: impl Into<Vec<u8>>) -> Self {
         self.body = body.into();
         self
     }
 
     /// Sends the body as a single chunk, without `Content-Length`.
-    pub(crate) fn chunked(mut self) -> Self {
+    pub fn chunked(mut self) -> Self {
         self.chunked = true;
         self
     }
 
     /// Serializes the request line and headers, adding `Content-Length` or `Transfer-Encoding` as needed.
-    pub(crate) fn head_bytes(&self) -> Vec<u8> {
+    pub fn head_bytes(&self) -> Vec<u8> {
         let mut head = format!("{} {} HTTP/1.1\r\n", self.method, self.target).into_bytes();
         for (name, value) in &self.headers {
             head.extend_from_slice(format!("{name}: ").as_bytes());
@@ -104,7 +104,7 @@ impl Req {
     }
 
     /// Serializes the head and the body.
-    pub(crate) fn bytes(&self) -> Vec<u8> {
+    pub fn bytes(&self) -> Vec<u8> {
         let mut bytes = self.head_bytes();
         if self.chunked {
             if !self.body.is_empty() {
@@ -120,14 +120,14 @@ impl Req {
     }
 
     /// Sends the request on a new connection and reads the response.
-    pub(crate) fn send(&self, address: &Address) -> Response {
+    pub fn send(&self, address: &Address) -> Response {
         let mut client = Client::connect(address);
         client.send(&self.bytes());
         client.response_to(&self.method)
     }
 
     /// Sends the request on a new connection and returns the connection without reading the response.
-    pub(crate) fn begin(&self, address: &Address) -> Client {
+    pub fn begin(&self, address: &Address) -> Client {
         let mut client = Client::connect(address);
         client.send(&self.bytes());
         client
@@ -136,53 +136,53 @@ impl Req {
 
 /// A final response, exactly as received.
 #[derive(Clone, Debug)]
-pub(crate) struct Response {
-    pub(crate) status: u16,
-    pub(crate) head: Head,
-    pub(crate) body: Vec<u8>,
-    pub(crate) trailers: Headers,
+pub struct Response {
+    pub status: u16,
+    pub head: Head,
+    pub body: Vec<u8>,
+    pub trailers: Headers,
     /// False if the body was truncated.
-    pub(crate) complete: bool,
+    pub complete: bool,
     /// The 1xx responses that preceded this one.
-    pub(crate) interim: Vec<Head>,
+    pub interim: Vec<Head>,
 }
 
 impl Response {
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+    pub fn header(&self, name: &str) -> Option<&str> {
         self.head.value(name)
     }
 
-    pub(crate) fn headers(&self, name: &str) -> Vec<&str> {
+    pub fn headers(&self, name: &str) -> Vec<&str> {
         self.head.values(name)
     }
 
-    pub(crate) fn has_header(&self, name: &str) -> bool {
+    pub fn has_header(&self, name: &str) -> bool {
         !self.headers(name).is_empty()
     }
 
-    pub(crate) fn headers_except_date(&self) -> Headers {
+    pub fn headers_except_date(&self) -> Headers {
         self.head.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("date")).cloned().collect()
     }
 
     /// Returns the `Idempotency-Status` header, or an empty string if it is absent.
-    pub(crate) fn idempotency_status(&self) -> &str {
+    pub fn idempotency_status(&self) -> &str {
         self.header("idempotency-status").unwrap_or_default()
     }
 
-    pub(crate) fn is_replay(&self) -> bool {
+    pub fn is_replay(&self) -> bool {
         self.header("idempotent-replayed") == Some("true")
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    pub(crate) fn json(&self) -> serde_json::Value {
+    pub fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error} in {self:?}"))
     }
 
     /// Returns the problem type without its URN prefix, or an empty string if the body is not a problem document.
-    pub(crate) fn problem_type(&self) -> String {
+    pub fn problem_type(&self) -> String {
         if self.header("content-type") != Some("application/problem+json") {
             return String::new();
         }
@@ -191,13 +191,13 @@ impl Response {
     }
 
     /// Returns the status code, problem type and `Idempotency-Status`.
-    pub(crate) fn summary(&self) -> (u16, String, String) {
+    pub fn summary(&self) -> (u16, String, String) {
         (self.status, self.problem_type(), self.idempotency_status().to_owned())
     }
 
     /// Asserts the status code, problem type (empty for an upstream response) and `Idempotency-Status`.
     #[track_caller]
-    pub(crate) fn expect(&self, status: u16, problem_type: &str, idempotency_status: &str) -> &Self {
+    pub fn expect(&self, status: u16, problem_type: &str, idempotency_status: &str) -> &Self {
         let expected = (status, problem_type.to_owned(), idempotency_status.to_owned());
         assert_eq!(self.summary(), expected, "(status, problem, Idempotency-Status) of {self:#?}");
         self
@@ -206,33 +206,33 @@ impl Response {
 
 /// A connection to the proxy.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub struct Client {
     reader: MessageReader,
 }
 
 impl Client {
-    pub(crate) fn connect(address: &Address) -> Self {
+    pub fn connect(address: &Address) -> Self {
         let socket = address.connect().unwrap_or_else(|error| panic!("cannot connect to {address:?}: {error}"));
         Self { reader: MessageReader::new(socket) }
     }
 
-    pub(crate) fn from_socket(socket: Socket) -> Self {
+    pub fn from_socket(socket: Socket) -> Self {
         Self { reader: MessageReader::new(socket) }
     }
 
     /// Writes `bytes` and returns whether that succeeded. The proxy may legitimately respond and close before the write
     /// completes.
-    pub(crate) fn send(&mut self, bytes: &[u8]) -> bool {
+    pub fn send(&mut self, bytes: &[u8]) -> bool {
         self.reader.socket_mut().write_all(bytes).is_ok()
     }
 
     /// Reads the next response. Use `response_to` for HEAD requests.
-    pub(crate) fn response(&mut self) -> Response {
+    pub fn response(&mut self) -> Response {
         self.response_to("GET")
     }
 
     /// Reads the response to a request that used `method`.
-    pub(crate) fn response_to(&mut self, method: &str) -> Response {
+    pub fn response_to(&mut self, method: &str) -> Response {
         self.try_response_to(method).unwrap_or_else(|| {
             let received = self.reader.received();
             let received = super::http1::latin1(&received.lock().unwrap());
@@ -241,7 +241,7 @@ impl Client {
     }
 
     /// Reads the next response, or returns `None` if the connection closes or times out first.
-    pub(crate) fn try_response_to(&mut self, method: &str) -> Option<Response> {
+    pub fn try_response_to(&mut self, method: &str) -> Option<Response> {
         let (head, interim) = self.final_head()?;
         let status = status_of(&head);
         let bodyless = method == "HEAD" || matches!(status, 101 | 204 | 304);
@@ -260,7 +260,7 @@ impl Client {
     }
 
     /// Reads the head of the final response and any 1xx responses before it.
-    pub(crate) fn final_head(&mut self) -> Option<(Head, Vec<Head>)> {
+    pub fn final_head(&mut self) -> Option<(Head, Vec<Head>)> {
         let mut interim = Vec::new();
         loop {
             let head = self.reader.head()?;
@@ -273,21 +273,21 @@ impl Client {
     }
 
     /// Reads the next response head, which may be a 1xx.
-    pub(crate) fn next_head(&mut self) -> Option<Head> {
+    pub fn next_head(&mut self) -> Option<Head> {
         self.reader.head()
     }
 
     /// Reads up to and including `pattern`.
-    pub(crate) fn read_until(&mut self, pattern: &[u8]) -> Vec<u8> {
+    pub fn read_until(&mut self, pattern: &[u8]) -> Vec<u8> {
         self.reader.read_until(pattern)
     }
 
-    pub(crate) fn read_exactly(&mut self, n: usize) -> Vec<u8> {
+    pub fn read_exactly(&mut self, n: usize) -> Vec<u8> {
         self.reader.read_exactly(n)
     }
 
     /// Reads until the connection closes or times out. Returns the bytes and whether it closed.
-    pub(crate) fn read_to_end(&mut self) -> (Vec<u8>, bool) {
+    pub fn read_to_end(&mut self) -> (Vec<u8>, bool) {
         while self.reader.fill() {}
         let rest = self.reader.take_buffered();
         (rest, self.reader.is_eof())
@@ -295,14 +295,14 @@ impl Client {
 
     /// Asserts that the proxy closes the connection without sending more data.
     #[track_caller]
-    pub(crate) fn expect_closed(&mut self) {
+    pub fn expect_closed(&mut self) {
         let (rest, closed) = self.read_to_end();
         assert!(closed, "the proxy did not close the connection");
         assert!(rest.is_empty(), "unexpected bytes after the response: {:?}", super::http1::latin1(&rest));
     }
 
     /// Returns whether the connection stays open and receives no data for `duration`.
-    pub(crate) fn is_silent_for(&mut self, duration: Duration) -> bool {
+    pub fn is_silent_for(&mut self, duration: Duration) -> bool {
         let deadline = Instant::now() + duration;
         let mut remaining = duration;
         let mut is_silent = true;
@@ -318,28 +318,28 @@ impl Client {
 
     /// Sends another request on this connection and panics unless it gets a response.
     #[track_caller]
-    pub(crate) fn expect_usable(&mut self, request: &Req) -> Response {
+    pub fn expect_usable(&mut self, request: &Req) -> Response {
         self.send(&request.bytes());
         self.response_to(&request.method)
     }
 
     /// Sends TLS `close_notify` and shuts down the write half.
-    pub(crate) fn close_notify(&mut self) {
+    pub fn close_notify(&mut self) {
         self.reader.socket_mut().close_notify();
     }
 
     /// Shuts down the write half.
-    pub(crate) fn half_close(&self) {
+    pub fn half_close(&self) {
         self.reader.socket().shutdown(Shutdown::Write);
     }
 
     /// Closes the connection with a TCP RST.
-    pub(crate) fn reset(self) {
+    pub fn reset(self) {
         self.reader.socket().reset_on_close();
     }
 
     /// Stops recording and returns the buffered bytes and the socket. Use this for very large bodies.
-    pub(crate) fn raw_socket(&mut self) -> (Vec<u8>, &mut Socket) {
+    pub fn raw_socket(&mut self) -> (Vec<u8>, &mut Socket) {
         self.reader.skip_recording = true;
         (self.reader.take_buffered(), self.reader.socket_mut())
     }
@@ -354,7 +354,7 @@ fn status_of(head: &Head) -> u16 {
 }
 
 /// Runs `job` on `n` threads that start together, and returns the results in index order.
-pub(crate) fn parallel<T: Send>(n: usize, job: impl Fn(usize) -> T + Sync) -> Vec<T> {
+pub fn parallel<T: Send>(n: usize, job: impl Fn(usize) -> T + Sync) -> Vec<T> {
     let start = std::sync::Barrier::new(n);
     thread::scope(|scope| {
         let threads: Vec<_> = (0..n)
@@ -371,11 +371,11 @@ pub(crate) fn parallel<T: Send>(n: usize, job: impl Fn(usize) -> T + Sync) -> Ve
 }
 
 /// Runs `job` on a new thread.
-pub(crate) fn in_background<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> thread::JoinHandle<T> {
+pub fn in_background<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> thread::JoinHandle<T> {
     thread::spawn(job)
 }
 
 /// Returns all values of the trailer `name`.
-pub(crate) fn trailer<'a>(response: &'a Response, name: &str) -> Vec<&'a str> {
+pub fn trailer<'a>(response: &'a Response, name: &str) -> Vec<&'a str> {
     values(&response.trailers, name)
 }

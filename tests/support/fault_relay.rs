@@ -43,17 +43,17 @@ struct Shared {
 }
 
 /// A running relay. Dropping it closes all connections.
-pub(crate) struct FaultRelay {
+pub struct FaultRelay {
     shared: Arc<Shared>,
     address: SocketAddr,
 }
 
 /// Matches a write that ends a claim by its state and token argument. `EVAL` would also match periodic checks.
-pub(crate) const SWAP_SCRIPT: &[u8] = b"\r\n$17\r\nI";
+pub const SWAP_SCRIPT: &[u8] = b"\r\n$17\r\nI";
 
 impl FaultRelay {
     /// Starts a relay to `target` on a free port.
-    pub(crate) fn start(target: Address) -> Self {
+    pub fn start(target: Address) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
         let shared =
@@ -76,28 +76,28 @@ impl FaultRelay {
         Self { shared, address }
     }
 
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Delays all requests until `restore` is called.
-    pub(crate) fn stall_requests(&self) {
+    pub fn stall_requests(&self) {
         self.shared.state.update(|state| state.stall_requests = true);
     }
 
     /// Limits each connection to `bytes_per_second` towards the target.
-    pub(crate) fn throttle_requests(&self, bytes_per_second: u32) {
+    pub fn throttle_requests(&self, bytes_per_second: u32) {
         self.shared.state.update(|state| state.request_rate = Some(bytes_per_second));
     }
 
     /// Delays all replies until `restore` is called.
-    pub(crate) fn stall_replies(&self) {
+    pub fn stall_replies(&self) {
         self.shared.state.update(|state| state.stall_replies = true);
     }
 
     /// Delays the next request containing `pattern`, and later requests on its connection, until `restore` is called.
     /// Other connections are unaffected.
-    pub(crate) fn hold_at(&self, pattern: &[u8]) {
+    pub fn hold_at(&self, pattern: &[u8]) {
         self.shared.state.update(|state| {
             state.hold_at = Some(pattern.to_vec());
             state.holding = false;
@@ -105,24 +105,24 @@ impl FaultRelay {
     }
 
     /// Waits for the request selected by `hold_at` to arrive.
-    pub(crate) fn wait_held(&self) {
+    pub fn wait_held(&self) {
         let script_latch = self.shared.state.wait_for(DEADLINE, |state| state.holding.then_some(()));
         script_latch.expect("timed out waiting for a request matching the `hold_at` pattern");
     }
 
     /// Replaces `pattern` in all further requests. A request must arrive in one read and contain it at most once.
-    pub(crate) fn rewrite_requests(&self, pattern: &[u8], replacement: &[u8]) {
+    pub fn rewrite_requests(&self, pattern: &[u8], replacement: &[u8]) {
         self.shared.state.update(|state| state.rewrite = Some((pattern.to_vec(), replacement.to_vec())));
     }
 
     /// Closes all connections and rejects new ones.
-    pub(crate) fn cut(&self) {
+    pub fn cut(&self) {
         self.shared.state.update(|state| state.refuse = true);
         self.close_connections();
     }
 
     /// Closes all current connections.
-    pub(crate) fn close_connections(&self) {
+    pub fn close_connections(&self) {
         self.shared.state.update(|state| {
             state.generation += 1;
             for handle in state.handles.drain(..) {
@@ -132,7 +132,7 @@ impl FaultRelay {
     }
 
     /// Clears all faults and delivers any delayed data.
-    pub(crate) fn restore(&self) {
+    pub fn restore(&self) {
         self.shared.state.update(|state| {
             state.refuse = false;
             state.stall_requests = false;
@@ -146,12 +146,12 @@ impl FaultRelay {
     }
 
     /// Delivers the next request containing `pattern`, then closes its connection without delivering the reply.
-    pub(crate) fn lose_reply_to(&self, pattern: &[u8]) {
+    pub fn lose_reply_to(&self, pattern: &[u8]) {
         self.shared.state.update(|state| state.lose_reply_to = Some(pattern.to_vec()));
     }
 
     /// Calls `lose_reply_to` and waits for the reply to be dropped. Returns false on timeout.
-    pub(crate) fn lose_next_reply_to(&self, pattern: &[u8], timeout: Duration) -> bool {
+    pub fn lose_next_reply_to(&self, pattern: &[u8], timeout: Duration) -> bool {
         let before = self.lost_replies();
         self.lose_reply_to(pattern);
         let lost = self.shared.state.wait_for(timeout, |state| (state.lost_replies > before).then_some(()));
@@ -159,12 +159,12 @@ impl FaultRelay {
     }
 
     /// Returns the number of replies dropped by `lose_reply_to`.
-    pub(crate) fn lost_replies(&self) -> usize {
+    pub fn lost_replies(&self) -> usize {
         self.shared.state.lock().lost_replies
     }
 
     /// Waits until `n` replies have been dropped in total.
-    pub(crate) fn wait_lost_replies(&self, n: usize) {
+    pub fn wait_lost_replies(&self, n: usize) {
         self.shared
             .state
             .wait_for(DEADLINE, |state| (state.lost_replies >= n).then_some(()))
@@ -172,7 +172,7 @@ impl FaultRelay {
     }
 
     /// Returns the number of socket reads from clients. One read may contain several pipelined commands.
-    pub(crate) fn requests(&self) -> usize {
+    pub fn requests(&self) -> usize {
         self.shared.requests.load(Ordering::SeqCst)
     }
 }

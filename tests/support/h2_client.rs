@@ -21,7 +21,7 @@ use super::{
 };
 
 /// An HTTP/2 connection to the proxy.
-pub(crate) struct H2Client {
+pub struct H2Client {
     runtime: Runtime,
     sender: SendRequest<Bytes>,
     tls: bool,
@@ -29,44 +29,44 @@ pub(crate) struct H2Client {
 
 /// A fully read response.
 #[derive(Clone, Debug)]
-pub(crate) struct H2Response {
-    pub(crate) status: StatusCode,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Vec<u8>,
-    pub(crate) trailers: HeaderMap,
+pub struct H2Response {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    pub body: Vec<u8>,
+    pub trailers: HeaderMap,
 }
 
 impl H2Response {
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+    pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
 
-    pub(crate) fn problem_type(&self) -> String {
+    pub fn problem_type(&self) -> String {
         let document: serde_json::Value = serde_json::from_slice(&self.body).unwrap_or_default();
         document["type"].as_str().unwrap_or_default().trim_start_matches("urn:oncegate:problem:").to_owned()
     }
 }
 
 /// An open stream whose response has not been read yet.
-pub(crate) struct H2Stream {
+pub struct H2Stream {
     response: ResponseFuture,
-    pub(crate) body: SendStream<Bytes>,
+    pub body: SendStream<Bytes>,
 }
 
 impl H2Client {
-    pub(crate) fn connect(to: &Address) -> Self {
+    pub fn connect(to: &Address) -> Self {
         Self::connect_with(to, h2::client::Builder::new(), identity)
     }
 
     /// Connects with an initial per-stream receive window of `bytes`.
-    pub(crate) fn connect_with_window(to: &Address, bytes: u32) -> Self {
+    pub fn connect_with_window(to: &Address, bytes: u32) -> Self {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(bytes).initial_connection_window_size(1 << 30);
         Self::connect_with(to, builder, identity)
     }
 
     /// Connects with a per-stream receive window of `bytes`, and never reads from the socket.
-    pub(crate) fn connect_without_reading(to: &Address, bytes: u32) -> Self {
+    pub fn connect_without_reading(to: &Address, bytes: u32) -> Self {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(bytes).initial_connection_window_size(1 << 30);
         Self::connect_with(to, builder, |socket| tokio::io::join(SimplexStream::new_unsplit(1), socket))
@@ -91,7 +91,7 @@ impl H2Client {
     }
 
     /// Connects over TLS, negotiating HTTP/2 with ALPN.
-    pub(crate) fn connect_tls(to: &Address, client: &TlsClient) -> Self {
+    pub fn connect_tls(to: &Address, client: &TlsClient) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let address = to.tcp();
         let (config, name) = client.clone().alpn(&["h2"]).into_parts();
@@ -110,12 +110,12 @@ impl H2Client {
     }
 
     /// Returns a request builder for `http://api.test{path}`.
-    pub(crate) fn request(method: &str, path: &str) -> http::request::Builder {
+    pub fn request(method: &str, path: &str) -> http::request::Builder {
         Request::builder().method(method).uri(format!("http://{}{path}", super::client::HOST))
     }
 
     /// Builds the standard protected request: `POST /pay` from caller `a` with this idempotency key.
-    pub(crate) fn pay(key: &str) -> http::request::Builder {
+    pub fn pay(key: &str) -> http::request::Builder {
         Self::request("POST", "/pay")
             .header("content-type", "application/json")
             .header("authorization", "Bearer a")
@@ -123,7 +123,7 @@ impl H2Client {
     }
 
     /// Opens a stream. If `end_of_stream` is set, the request has no body.
-    pub(crate) fn start(&mut self, request: http::request::Builder, end_of_stream: bool) -> H2Stream {
+    pub fn start(&mut self, request: http::request::Builder, end_of_stream: bool) -> H2Stream {
         self.try_start(request, end_of_stream).unwrap()
     }
 
@@ -138,15 +138,11 @@ impl H2Client {
     }
 
     /// Sends a complete request and reads the response.
-    pub(crate) fn send(&mut self, request: http::request::Builder, body: &'static [u8]) -> H2Response {
+    pub fn send(&mut self, request: http::request::Builder, body: &'static [u8]) -> H2Response {
         self.try_send(request, body).unwrap()
     }
 
-    pub(crate) fn try_send(
-        &mut self,
-        request: http::request::Builder,
-        body: &'static [u8],
-    ) -> Result<H2Response, h2::Error> {
+    pub fn try_send(&mut self, request: http::request::Builder, body: &'static [u8]) -> Result<H2Response, h2::Error> {
         let mut stream = self.try_start(request, body.is_empty())?;
         if !body.is_empty() {
             stream.body.send_data(Bytes::from_static(body), true)?;
@@ -155,7 +151,7 @@ impl H2Client {
     }
 
     /// Reads the complete response.
-    pub(crate) fn finish(&self, stream: H2Stream) -> Result<H2Response, h2::Error> {
+    pub fn finish(&self, stream: H2Stream) -> Result<H2Response, h2::Error> {
         self.runtime.block_on(async {
             timeout(DEADLINE, async {
                 let response = stream.response.await?;
@@ -175,7 +171,7 @@ impl H2Client {
     }
 
     /// Waits for the head of a successful response, and returns the unread body.
-    pub(crate) fn skip_head(&self, stream: H2Stream) -> RecvStream {
+    pub fn skip_head(&self, stream: H2Stream) -> RecvStream {
         let response = self.runtime.block_on(async { timeout(DEADLINE, stream.response).await });
         let response = response.expect("timed out waiting for response headers").unwrap();
         assert!(response.status().is_success(), "{response:?}");
@@ -184,7 +180,7 @@ impl H2Client {
 
     /// Reads the response without releasing flow-control capacity. Returns the number of bytes read and the reset
     /// reason, if any.
-    pub(crate) fn read_without_window_updates(&self, stream: H2Stream) -> (usize, Option<Reason>) {
+    pub fn read_without_window_updates(&self, stream: H2Stream) -> (usize, Option<Reason>) {
         let mut body = self.skip_head(stream);
         self.runtime.block_on(async {
             let mut bytes_read = 0;
@@ -199,16 +195,12 @@ impl H2Client {
     }
 
     /// Sends `RST_STREAM`.
-    pub(crate) fn reset(stream: &mut H2Stream, reason: Reason) {
+    pub fn reset(stream: &mut H2Stream, reason: Reason) {
         stream.body.send_reset(reason);
     }
 
     /// Sends a complete request and immediately resets the stream.
-    pub(crate) fn rapid_reset(
-        &mut self,
-        request: http::request::Builder,
-        body: &'static [u8],
-    ) -> Result<(), h2::Error> {
+    pub fn rapid_reset(&mut self, request: http::request::Builder, body: &'static [u8]) -> Result<(), h2::Error> {
         let mut stream = self.try_start(request, false)?;
         stream.body.send_data(Bytes::from_static(body), true)?;
         Self::reset(&mut stream, Reason::CANCEL);
@@ -216,7 +208,7 @@ impl H2Client {
     }
 
     /// Waits until the proxy has read all frames sent so far.
-    pub(crate) fn round_trip(&mut self) {
+    pub fn round_trip(&mut self) {
         // Frames are read in order, and the proxy rejects TRACE without contacting the upstream.
         let response = self.send(Self::request("TRACE", "/"), b"");
         assert_eq!(response.status, StatusCode::METHOD_NOT_ALLOWED);

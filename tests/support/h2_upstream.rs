@@ -30,12 +30,12 @@ const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 
 /// Error codes (RFC 9113 §7).
-pub(crate) const NO_ERROR: u32 = 0;
-pub(crate) const INTERNAL_ERROR: u32 = 2;
-pub(crate) const REFUSED_STREAM: u32 = 7;
-pub(crate) const CANCEL: u32 = 8;
-pub(crate) const ENHANCE_YOUR_CALM: u32 = 11;
-pub(crate) const HTTP_1_1_REQUIRED: u32 = 13;
+pub const NO_ERROR: u32 = 0;
+pub const INTERNAL_ERROR: u32 = 2;
+pub const REFUSED_STREAM: u32 = 7;
+pub const CANCEL: u32 = 8;
+pub const ENHANCE_YOUR_CALM: u32 = 11;
+pub const HTTP_1_1_REQUIRED: u32 = 13;
 
 /// Handles a request, given its connection and stream ID.
 type Script = dyn Fn(&mut FrameWriter<'_>, u32) + Send + Sync;
@@ -58,19 +58,19 @@ struct Shared {
 }
 
 /// An upstream whose script writes raw HTTP/2 frames.
-pub(crate) struct FrameUpstream {
+pub struct FrameUpstream {
     shared: Arc<Shared>,
     address: SocketAddr,
 }
 
 impl FrameUpstream {
     /// Starts a cleartext server on a free port. `script` runs once per complete request.
-    pub(crate) fn start(script: impl Fn(&mut FrameWriter<'_>, u32) + Send + Sync + 'static) -> Self {
+    pub fn start(script: impl Fn(&mut FrameWriter<'_>, u32) + Send + Sync + 'static) -> Self {
         Self::with_max_streams(1000, script)
     }
 
     /// Starts a server that advertises `max_streams` concurrent streams per connection.
-    pub(crate) fn with_max_streams(
+    pub fn with_max_streams(
         max_streams: u32,
         script: impl Fn(&mut FrameWriter<'_>, u32) + Send + Sync + 'static,
     ) -> Self {
@@ -78,12 +78,12 @@ impl FrameUpstream {
     }
 
     /// Starts a server whose flow-control window blocks request bodies. `script` runs when the headers arrive.
-    pub(crate) fn with_zero_window(script: impl Fn(&mut FrameWriter<'_>, u32) + Send + Sync + 'static) -> Self {
+    pub fn with_zero_window(script: impl Fn(&mut FrameWriter<'_>, u32) + Send + Sync + 'static) -> Self {
         Self::listen(1000, true, Some(0), script)
     }
 
     /// Starts a server that runs `script` for every HEADERS and DATA frame.
-    pub(crate) fn per_frame(script: impl Fn(&mut FrameWriter<'_>, u32) + Send + Sync + 'static) -> Self {
+    pub fn per_frame(script: impl Fn(&mut FrameWriter<'_>, u32) + Send + Sync + 'static) -> Self {
         Self::listen(1000, true, None, script)
     }
 
@@ -113,40 +113,40 @@ impl FrameUpstream {
         Self { shared, address }
     }
 
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    pub(crate) fn set(&self, script: impl Fn(&mut FrameWriter<'_>, u32) + Send + Sync + 'static) {
+    pub fn set(&self, script: impl Fn(&mut FrameWriter<'_>, u32) + Send + Sync + 'static) {
         *self.shared.script.lock().unwrap() = Arc::new(script);
     }
 
-    pub(crate) fn connections(&self) -> usize {
+    pub fn connections(&self) -> usize {
         self.shared.counters.lock().connections
     }
 
     /// Returns the number of complete requests received, or the number of frames in per-frame mode.
-    pub(crate) fn requests(&self) -> usize {
+    pub fn requests(&self) -> usize {
         self.shared.counters.lock().requests
     }
 
-    pub(crate) fn executions(&self) -> usize {
+    pub fn executions(&self) -> usize {
         self.shared.counters.lock().executions
     }
 
-    pub(crate) fn wait_requests(&self, n: usize) {
+    pub fn wait_requests(&self, n: usize) {
         let waited = self.shared.counters.wait_for(DEADLINE, |counters| (counters.requests >= n).then_some(()));
         waited.unwrap_or_else(|| panic!("timed out waiting for {n} requests"));
     }
 }
 
 /// Writes frames to the proxy on one connection.
-pub(crate) struct FrameWriter<'a> {
+pub struct FrameWriter<'a> {
     socket: &'a mut Socket,
     shared: &'a Shared,
     open: bool,
     /// The connection's sequence number, starting at 1.
-    pub(crate) connection: usize,
+    pub connection: usize,
 }
 
 fn serve(shared: &Shared, mut socket: Socket) {
@@ -202,17 +202,17 @@ impl FrameWriter<'_> {
         self.open &= self.socket.write_all(&frame).is_ok();
     }
 
-    pub(crate) fn execute(&self) {
+    pub fn execute(&self) {
         self.shared.counters.update(|counters| counters.executions += 1);
     }
 
     /// Sends the headers of a 201 response.
-    pub(crate) fn head(&mut self, stream: u32, end_stream: bool) {
+    pub fn head(&mut self, stream: u32, end_stream: bool) {
         self.head_with(stream, "201", &[], end_stream);
     }
 
     /// Sends response headers. `status` need not be valid. Names and values must be shorter than 127 bytes.
-    pub(crate) fn head_with(&mut self, stream: u32, status: &str, headers: &[(&str, &str)], end_stream: bool) {
+    pub fn head_with(&mut self, stream: u32, status: &str, headers: &[(&str, &str)], end_stream: bool) {
         let mut block = Vec::new();
         let text = |block: &mut Vec<u8>, text: &str| {
             block.push(u8::try_from(text.len()).unwrap());
@@ -231,60 +231,60 @@ impl FrameWriter<'_> {
     }
 
     /// Sends `block` verbatim in a HEADERS frame.
-    pub(crate) fn header_block(&mut self, stream: u32, header_block: &[u8], end_stream: bool) {
+    pub fn header_block(&mut self, stream: u32, header_block: &[u8], end_stream: bool) {
         let flags = END_HEADERS | if end_stream { END_STREAM } else { 0 };
         self.frame(HEADERS, flags, stream, header_block);
     }
 
-    pub(crate) fn data(&mut self, stream: u32, bytes: &[u8], end_stream: bool) {
+    pub fn data(&mut self, stream: u32, bytes: &[u8], end_stream: bool) {
         self.frame(DATA, if end_stream { END_STREAM } else { 0 }, stream, bytes);
     }
 
     /// Counts an execution and responds with 201.
-    pub(crate) fn pay(&mut self, stream: u32) {
+    pub fn pay(&mut self, stream: u32) {
         self.execute();
         self.head(stream, false);
         self.data(stream, b"paid", true);
     }
 
-    pub(crate) fn reset(&mut self, stream: u32, reason: u32) {
+    pub fn reset(&mut self, stream: u32, reason: u32) {
         self.frame(RST_STREAM, 0, stream, &reason.to_be_bytes());
     }
 
-    pub(crate) fn go_away(&mut self, last_stream_id: u32, reason: u32) {
+    pub fn go_away(&mut self, last_stream_id: u32, reason: u32) {
         let mut payload = last_stream_id.to_be_bytes().to_vec();
         payload.extend(reason.to_be_bytes());
         self.frame(GOAWAY, 0, 0, &payload);
     }
 
     /// Closes the connection once the script returns.
-    pub(crate) fn close(&mut self) {
+    pub fn close(&mut self) {
         self.open = false;
     }
 }
 
 /// A response for [`H2Upstream`] to send.
 #[derive(Default)]
-pub(crate) struct Reply {
-    pub(crate) status: u16,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Vec<u8>,
-    pub(crate) trailers: Option<HeaderMap>,
+pub struct Reply {
+    pub status: u16,
+    pub headers: HeaderMap,
+    pub body: Vec<u8>,
+    pub trailers: Option<HeaderMap>,
 }
 
 /// A complete request received by [`H2Upstream`].
 #[derive(Clone, Debug)]
-pub(crate) struct H2Request {
-    pub(crate) head: Request<()>,
-    pub(crate) body: Vec<u8>,
-    pub(crate) trailers: HeaderMap,
+pub struct H2Request {
+    pub head: Request<()>,
+    pub body: Vec<u8>,
+    pub trailers: HeaderMap,
 }
 
 /// A conforming HTTP/2 upstream.
 ///
 /// `/echo` streams the request body back, followed by a `grpc-status: 0` trailer. `/hangs` never responds. Other paths
 /// go to the test's handler.
-pub(crate) struct H2Upstream {
+pub struct H2Upstream {
     runtime: Option<tokio::runtime::Runtime>,
     address: SocketAddr,
     received: Arc<Watched<Vec<H2Request>>>,
@@ -294,7 +294,7 @@ pub(crate) struct H2Upstream {
 type Handler = dyn Fn(&H2Request) -> Reply + Send + Sync;
 
 impl H2Upstream {
-    pub(crate) fn start(
+    pub fn start(
         tls: Option<Arc<ServerConfig>>,
         handler: impl Fn(&H2Request) -> Reply + Send + Sync + 'static,
     ) -> Self {
@@ -323,17 +323,17 @@ impl H2Upstream {
         Self { runtime: Some(runtime), address, received, resets }
     }
 
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Returns all complete requests in arrival order.
-    pub(crate) fn requests(&self) -> Vec<H2Request> {
+    pub fn requests(&self) -> Vec<H2Request> {
         self.received.lock().clone()
     }
 
     /// Waits until the proxy resets a `/hangs` stream, and returns the reason.
-    pub(crate) fn wait_reset(&self) -> h2::Reason {
+    pub fn wait_reset(&self) -> h2::Reason {
         self.resets.wait_for(DEADLINE, |resets| resets.first().copied()).expect("no stream was reset")
     }
 }

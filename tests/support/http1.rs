@@ -16,17 +16,17 @@ use std::{
 };
 
 /// The default timeout for any wait in a test.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
+pub const DEADLINE: Duration = Duration::from_secs(20);
 
 /// The address of a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Address {
+pub enum Address {
     Tcp(SocketAddr),
     Unix(PathBuf),
 }
 
 impl Address {
-    pub(crate) fn connect(&self) -> io::Result<Socket> {
+    pub fn connect(&self) -> io::Result<Socket> {
         let socket = match self {
             Self::Tcp(address) => {
                 let stream = TcpStream::connect_timeout(address, DEADLINE)?;
@@ -40,7 +40,7 @@ impl Address {
     }
 
     /// Returns the TCP address. Panics for a Unix socket.
-    pub(crate) fn tcp(&self) -> SocketAddr {
+    pub fn tcp(&self) -> SocketAddr {
         match self {
             Self::Tcp(address) => *address,
             Self::Unix(path) => panic!("{} is a unix socket", path.display()),
@@ -50,14 +50,14 @@ impl Address {
 
 /// A connected blocking socket.
 #[derive(Debug)]
-pub(crate) enum Socket {
+pub enum Socket {
     Tcp(TcpStream),
     Unix(UnixStream),
     Tls(Box<dyn TlsStream>),
 }
 
 /// A client-side or server-side TLS stream.
-pub(crate) trait TlsStream: Read + Write + Send + std::fmt::Debug {
+pub trait TlsStream: Read + Write + Send + std::fmt::Debug {
     /// Returns the underlying TCP stream.
     fn tcp(&self) -> &TcpStream;
     /// Sends `close_notify` and shuts down the write half.
@@ -66,7 +66,7 @@ pub(crate) trait TlsStream: Read + Write + Send + std::fmt::Debug {
 
 impl Socket {
     /// Duplicates the handle. For TLS, the duplicate is the underlying TCP stream.
-    pub(crate) fn try_clone(&self) -> Self {
+    pub fn try_clone(&self) -> Self {
         match self {
             Self::Tcp(stream) => Self::Tcp(stream.try_clone().unwrap()),
             Self::Unix(stream) => Self::Unix(stream.try_clone().unwrap()),
@@ -74,7 +74,7 @@ impl Socket {
         }
     }
 
-    pub(crate) fn set_read_timeout(&self, timeout: Option<Duration>) {
+    pub fn set_read_timeout(&self, timeout: Option<Duration>) {
         match self {
             Self::Tcp(stream) => stream.set_read_timeout(timeout).unwrap(),
             Self::Unix(stream) => stream.set_read_timeout(timeout).unwrap(),
@@ -82,7 +82,7 @@ impl Socket {
         }
     }
 
-    pub(crate) fn set_write_timeout(&self, timeout: Option<Duration>) {
+    pub fn set_write_timeout(&self, timeout: Option<Duration>) {
         match self {
             Self::Tcp(stream) => stream.set_write_timeout(timeout).unwrap(),
             Self::Unix(stream) => stream.set_write_timeout(timeout).unwrap(),
@@ -91,7 +91,7 @@ impl Socket {
     }
 
     /// Shuts down the write half, after sending `close_notify` if this is a TLS socket.
-    pub(crate) fn close_notify(&mut self) {
+    pub fn close_notify(&mut self) {
         if let Self::Tls(stream) = self {
             stream.close_notify();
         }
@@ -99,7 +99,7 @@ impl Socket {
     }
 
     /// Shuts down one or both halves, ignoring errors.
-    pub(crate) fn shutdown(&self, how: Shutdown) {
+    pub fn shutdown(&self, how: Shutdown) {
         let _ = match self {
             Self::Tcp(stream) => stream.shutdown(how),
             Self::Unix(stream) => stream.shutdown(how),
@@ -108,7 +108,7 @@ impl Socket {
     }
 
     /// Makes the socket send RST instead of FIN when its last handle is dropped.
-    pub(crate) fn reset_on_close(&self) {
+    pub fn reset_on_close(&self) {
         rustix::net::sockopt::set_socket_linger(self.fd(), Some(Duration::ZERO)).unwrap();
     }
 
@@ -151,20 +151,20 @@ impl Write for Socket {
 }
 
 /// Headers or trailers in their original order and case.
-pub(crate) type Headers = Vec<(String, String)>;
+pub type Headers = Vec<(String, String)>;
 
 /// Returns all values of `name`, in order.
-pub(crate) fn values<'a>(headers: &'a Headers, name: &str) -> Vec<&'a str> {
+pub fn values<'a>(headers: &'a Headers, name: &str) -> Vec<&'a str> {
     headers.iter().filter(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, v)| v.as_str()).collect()
 }
 
 /// The start line and headers of a message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Head {
-    pub(crate) start_line: String,
-    pub(crate) headers: Headers,
+pub struct Head {
+    pub start_line: String,
+    pub headers: Headers,
     /// The unparsed bytes, including the terminating empty line.
-    pub(crate) raw: Vec<u8>,
+    pub raw: Vec<u8>,
 }
 
 impl Head {
@@ -182,27 +182,27 @@ impl Head {
         Self { start_line, headers, raw }
     }
 
-    pub(crate) fn values(&self, name: &str) -> Vec<&str> {
+    pub fn values(&self, name: &str) -> Vec<&str> {
         values(&self.headers, name)
     }
 
-    pub(crate) fn value(&self, name: &str) -> Option<&str> {
+    pub fn value(&self, name: &str) -> Option<&str> {
         self.values(name).first().copied()
     }
 
-    pub(crate) fn is_chunked(&self) -> bool {
+    pub fn is_chunked(&self) -> bool {
         self.values("transfer-encoding").iter().any(|v| v.to_ascii_lowercase().ends_with("chunked"))
     }
 }
 
 /// Decodes bytes losslessly, one `char` per byte.
-pub(crate) fn latin1(bytes: &[u8]) -> String {
+pub fn latin1(bytes: &[u8]) -> String {
     bytes.iter().map(|&byte| char::from(byte)).collect()
 }
 
 /// How the end of a body is determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Framing {
+pub enum Framing {
     Length(u64),
     Chunked,
     UntilClose,
@@ -210,44 +210,44 @@ pub(crate) enum Framing {
 
 /// A received body, possibly truncated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ReadBody {
-    pub(crate) bytes: Vec<u8>,
-    pub(crate) trailers: Headers,
+pub struct ReadBody {
+    pub bytes: Vec<u8>,
+    pub trailers: Headers,
     /// False if the body was truncated.
-    pub(crate) complete: bool,
+    pub complete: bool,
 }
 
 /// Reads HTTP messages from a socket and records the raw bytes.
 #[derive(Debug)]
-pub(crate) struct MessageReader {
+pub struct MessageReader {
     socket: Socket,
     buffer: Vec<u8>,
     /// All bytes read while `skip_recording` was false.
     received: Arc<Mutex<Vec<u8>>>,
-    pub(crate) skip_recording: bool,
+    pub skip_recording: bool,
     eof: bool,
 }
 
 impl MessageReader {
-    pub(crate) fn new(socket: Socket) -> Self {
+    pub fn new(socket: Socket) -> Self {
         Self { socket, buffer: Vec::new(), received: Arc::default(), skip_recording: false, eof: false }
     }
 
-    pub(crate) fn socket(&self) -> &Socket {
+    pub fn socket(&self) -> &Socket {
         &self.socket
     }
 
-    pub(crate) fn socket_mut(&mut self) -> &mut Socket {
+    pub fn socket_mut(&mut self) -> &mut Socket {
         &mut self.socket
     }
 
     /// Returns a shared handle to the recorded bytes.
-    pub(crate) fn received(&self) -> Arc<Mutex<Vec<u8>>> {
+    pub fn received(&self) -> Arc<Mutex<Vec<u8>>> {
         Arc::clone(&self.received)
     }
 
     /// Reads once into the buffer. Returns false on EOF, error or timeout.
-    pub(crate) fn fill(&mut self) -> bool {
+    pub fn fill(&mut self) -> bool {
         let mut chunk = [0; 64 * 1024];
         loop {
             match self.socket.read(&mut chunk) {
@@ -275,12 +275,12 @@ impl MessageReader {
     }
 
     /// Returns whether the peer has disconnected and the buffer is empty.
-    pub(crate) fn is_eof(&self) -> bool {
+    pub fn is_eof(&self) -> bool {
         self.eof && self.buffer.is_empty()
     }
 
     /// Reads the next head, skipping leading empty lines. Returns `None` if no complete head arrives.
-    pub(crate) fn head(&mut self) -> Option<Head> {
+    pub fn head(&mut self) -> Option<Head> {
         loop {
             while self.buffer.starts_with(b"\r\n") {
                 self.buffer.drain(..2);
@@ -295,7 +295,7 @@ impl MessageReader {
     }
 
     /// Reads a body, which is marked incomplete if the connection closes early.
-    pub(crate) fn body(&mut self, framing: Framing) -> ReadBody {
+    pub fn body(&mut self, framing: Framing) -> ReadBody {
         let mut body = ReadBody::default();
         match framing {
             Framing::Length(length) => {
@@ -342,7 +342,7 @@ impl MessageReader {
     }
 
     /// Reads a line and strips its CRLF.
-    pub(crate) fn line(&mut self) -> Option<String> {
+    pub fn line(&mut self) -> Option<String> {
         loop {
             if let Some(end) = find(&self.buffer, b"\r\n") {
                 let line: Vec<u8> = self.buffer.drain(..end + 2).collect();
@@ -355,7 +355,7 @@ impl MessageReader {
     }
 
     /// Reads `n` bytes, or fewer on EOF or timeout.
-    pub(crate) fn read_exactly(&mut self, n: usize) -> Vec<u8> {
+    pub fn read_exactly(&mut self, n: usize) -> Vec<u8> {
         while self.buffer.len() < n && self.fill() {}
         self.take(n.min(self.buffer.len()))
     }
@@ -367,7 +367,7 @@ impl MessageReader {
     }
 
     /// Reads up to and including `pattern`.
-    pub(crate) fn read_until(&mut self, pattern: &[u8]) -> Vec<u8> {
+    pub fn read_until(&mut self, pattern: &[u8]) -> Vec<u8> {
         loop {
             if let Some(at) = find(&self.buffer, pattern) {
                 return self.buffer.drain(..at + pattern.len()).collect();
@@ -380,12 +380,12 @@ impl MessageReader {
     }
 
     /// Removes and returns all buffered bytes.
-    pub(crate) fn take_buffered(&mut self) -> Vec<u8> {
+    pub fn take_buffered(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.buffer)
     }
 }
 
 /// Returns the offset of the first occurrence of `needle`.
-pub(crate) fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
+pub fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
     memchr::memmem::find(haystack, needle)
 }

@@ -14,11 +14,11 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 
 /// The `iss` claim that test proxies accept.
-pub(crate) const ISSUER: &str = "https://idp.test/";
-pub(crate) const AUDIENCE: &str = "payments";
+pub const ISSUER: &str = "https://idp.test/";
+pub const AUDIENCE: &str = "payments";
 
 /// A key that signs tokens.
-pub(crate) struct Signer {
+pub struct Signer {
     /// The key ID, omitted from tokens and JWKs if empty.
     kid: String,
     alg: &'static str,
@@ -32,11 +32,11 @@ enum SigningKey {
 }
 
 impl Signer {
-    pub(crate) fn es256(kid: &str) -> Self {
+    pub fn es256(kid: &str) -> Self {
         Self::ecdsa(kid, "ES256")
     }
 
-    pub(crate) fn es384(kid: &str) -> Self {
+    pub fn es384(kid: &str) -> Self {
         Self::ecdsa(kid, "ES384")
     }
 
@@ -49,20 +49,20 @@ impl Signer {
         Self { kid: kid.to_owned(), alg, pair: SigningKey::Ecdsa(pair) }
     }
 
-    pub(crate) fn ed25519(kid: &str) -> Self {
+    pub fn ed25519(kid: &str) -> Self {
         let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).unwrap();
         let pair = Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).unwrap();
         Self { kid: kid.to_owned(), alg: "EdDSA", pair: SigningKey::Ed25519(pair) }
     }
 
     /// Uses a fixed test-only key, because RSA key generation is slow.
-    pub(crate) fn rsa(kid: &str, alg: &'static str) -> Self {
+    pub fn rsa(kid: &str, alg: &'static str) -> Self {
         let pair = RsaKeyPair::from_pkcs8(include_bytes!("../fixtures/jwt/test_rsa_key.pk8")).unwrap();
         Self { kid: kid.to_owned(), alg, pair: SigningKey::Rsa(Box::new(pair)) }
     }
 
     /// Returns the public key as a JWK.
-    pub(crate) fn jwk(&self) -> Value {
+    pub fn jwk(&self) -> Value {
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let mut jwk = match &self.pair {
             SigningKey::Ecdsa(pair) => {
@@ -86,7 +86,7 @@ impl Signer {
     }
 
     /// Signs `claims` with a valid header.
-    pub(crate) fn token(&self, claims: &Value) -> String {
+    pub fn token(&self, claims: &Value) -> String {
         let mut header = json!({"alg": self.alg, "typ": "JWT"});
         if !self.kid.is_empty() {
             header["kid"] = json!(self.kid);
@@ -95,12 +95,12 @@ impl Signer {
     }
 
     /// Signs `claims` with an arbitrary header.
-    pub(crate) fn sign(&self, header: &Value, claims: &Value) -> String {
+    pub fn sign(&self, header: &Value, claims: &Value) -> String {
         self.sign_text(&header.to_string(), &claims.to_string())
     }
 
     /// Signs a header and payload that need not be valid JSON.
-    pub(crate) fn sign_text(&self, header: &str, claims: &str) -> String {
+    pub fn sign_text(&self, header: &str, claims: &str) -> String {
         let signed = unsigned(header, claims);
         let random = SystemRandom::new();
         let bytes = signed.as_bytes();
@@ -120,24 +120,24 @@ impl Signer {
 }
 
 /// Encodes a header and payload without a signature.
-pub(crate) fn unsigned(header: &str, claims: &str) -> String {
+pub fn unsigned(header: &str, claims: &str) -> String {
     format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(claims))
 }
 
 /// Signs a token with HMAC-SHA256.
-pub(crate) fn hs256(header: &Value, claims: &Value, secret: &[u8]) -> String {
+pub fn hs256(header: &Value, claims: &Value, secret: &[u8]) -> String {
     let signed = unsigned(&header.to_string(), &claims.to_string());
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), signed.as_bytes());
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(tag.as_ref()))
 }
 
 /// Returns a JWKS document with the public keys of `signers`.
-pub(crate) fn jwks(signers: &[&Signer]) -> String {
+pub fn jwks(signers: &[&Signer]) -> String {
     json!({"keys": signers.iter().map(|signer| signer.jwk()).collect::<Vec<_>>()}).to_string()
 }
 
 /// Returns valid claims for `subject`. A random `jti` makes each token unique.
-pub(crate) fn claims(subject: &str) -> Value {
+pub fn claims(subject: &str) -> Value {
     let mut nonce = [0; 8];
     getrandom::fill(&mut nonce).unwrap();
     json!({
@@ -146,7 +146,7 @@ pub(crate) fn claims(subject: &str) -> Value {
 }
 
 /// Returns valid claims with `name` set to `value`, or removed if `value` is null.
-pub(crate) fn claims_with(subject: &str, name: &str, value: Value) -> Value {
+pub fn claims_with(subject: &str, name: &str, value: Value) -> Value {
     let mut claims = claims(subject);
     if value.is_null() {
         claims.as_object_mut().unwrap().remove(name);
@@ -157,6 +157,6 @@ pub(crate) fn claims_with(subject: &str, name: &str, value: Value) -> Value {
 }
 
 /// Returns the Unix time in seconds.
-pub(crate) fn now() -> u64 {
+pub fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }

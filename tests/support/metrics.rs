@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use super::proxy::Proxy;
 
 /// A parsed scrape, mapping each series (name and labels) to its value.
-pub(crate) struct Scrape(BTreeMap<String, f64>);
+pub struct Scrape(BTreeMap<String, f64>);
 
 impl Scrape {
-    pub(crate) fn fetch(proxy: &Proxy) -> Self {
+    pub fn fetch(proxy: &Proxy) -> Self {
         let response = proxy.admin_get("/metrics");
         assert_eq!(response.status, 200);
         let text = response.text();
@@ -20,12 +20,12 @@ impl Scrape {
     }
 
     #[track_caller]
-    pub(crate) fn get(&self, series: &str) -> f64 {
+    pub fn get(&self, series: &str) -> f64 {
         *self.0.get(series).unwrap_or_else(|| panic!("there is no {series} in {:#?}", self.0))
     }
 
     /// Returns the non-zero request counts of `route` by outcome.
-    pub(crate) fn requests(&self, route: &str) -> BTreeMap<String, f64> {
+    pub fn requests(&self, route: &str) -> BTreeMap<String, f64> {
         let prefix = format!("oncegate_requests_total{{route=\"{route}\",mode=\"enforce\",outcome=\"");
         let counted = self.0.iter().filter(|(_, value)| **value > 0.0);
         counted
@@ -34,7 +34,7 @@ impl Scrape {
     }
 
     #[track_caller]
-    pub(crate) fn expect(&self, route: &str, requests: &[(&str, u32)]) {
+    pub fn expect(&self, route: &str, requests: &[(&str, u32)]) {
         let expected = requests.iter().map(|(outcome, count)| ((*outcome).to_owned(), f64::from(*count))).collect();
         assert_eq!(self.requests(route), expected);
     }

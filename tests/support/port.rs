@@ -11,13 +11,13 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, soc
 ///
 /// Linux refuses connections to such a port and does not assign it to other sockets. A server that sets `SO_REUSEADDR`
 /// can still listen on it.
-pub(crate) struct ReservedPort {
+pub struct ReservedPort {
     _socket: OwnedFd,
-    pub(crate) address: SocketAddr,
+    pub address: SocketAddr,
 }
 
 impl ReservedPort {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).unwrap();
         bind(&socket, &SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).unwrap();
         sockopt::set_socket_reuseaddr(&socket, true).unwrap();

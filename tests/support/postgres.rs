@@ -26,27 +26,27 @@ use super::{
 const NOBODY: u32 = 65534;
 
 /// Match the parameters of the write of a claim and of a response, for a `FaultRelay`.
-pub(crate) const CLAIM: &[u8] = b"\x07claimed";
-pub(crate) const OUTCOME: &[u8] = b"\x09completed";
+pub const CLAIM: &[u8] = b"\x07claimed";
+pub const OUTCOME: &[u8] = b"\x09completed";
 
 /// Only the role `secured` needs a password.
 const CLIENT_AUTHENTICATION: &str =
     "local all all trust\nlocal replication all trust\nhost all secured all scram-sha-256\nhost all all all trust\n";
 
 /// A running server, stopped on drop. It has a database `app`, owned by the role `app`, which is not a superuser.
-pub(crate) struct PostgresServer {
+pub struct PostgresServer {
     child: Child,
     port: ReservedPort,
     dir: TempDir,
 }
 
 impl PostgresServer {
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         Self::start_with(&[])
     }
 
     /// Starts a server with more `lines` in `postgresql.conf`.
-    pub(crate) fn start_with(lines: &[&str]) -> Self {
+    pub fn start_with(lines: &[&str]) -> Self {
         let (dir, port) = (server_dir(), ReservedPort::new());
         run(Command::new("tar").arg("xf").arg(template()).current_dir(dir.path()));
         let defaults = "listen_addresses = '127.0.0.1'\nshared_buffers = 16MB\ndynamic_shared_memory_type = mmap\n\
@@ -57,7 +57,7 @@ impl PostgresServer {
     }
 
     /// Starts a streaming standby with this server's settings. It is asynchronous unless [`Self::set`] says otherwise.
-    pub(crate) fn start_standby(&self) -> Self {
+    pub fn start_standby(&self) -> Self {
         let dir = server_dir();
         self.copy_to(dir.path());
         let standby = Self::start_in(dir, ReservedPort::new());
@@ -66,7 +66,7 @@ impl PostgresServer {
     }
 
     /// Replaces this server's data with a copy of `primary`, and restarts it as its standby.
-    pub(crate) fn follow(&mut self, primary: &Self) {
+    pub fn follow(&mut self, primary: &Self) {
         self.kill();
         fs::remove_dir_all(self.dir().join("data")).unwrap();
         primary.copy_to(self.dir());
@@ -74,7 +74,7 @@ impl PostgresServer {
         primary.wait_for_standby();
     }
 
-    pub(crate) fn promote(&self) {
+    pub fn promote(&self) {
         assert_eq!(self.sql("SELECT pg_promote()"), "t");
     }
 
@@ -95,27 +95,27 @@ impl PostgresServer {
         server
     }
 
-    pub(crate) fn address(&self) -> Address {
+    pub fn address(&self) -> Address {
         Address::Tcp(self.port.address)
     }
 
-    pub(crate) fn port(&self) -> u16 {
+    pub fn port(&self) -> u16 {
         self.port.address.port()
     }
 
     /// Returns the directory that holds the Unix socket and `data`.
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
     /// Returns the value for `store.url`.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         url(&[self.port()])
     }
 
     /// Runs statements in the database `app` as the superuser, and returns the rows as lines of `|`-separated values.
     #[track_caller]
-    pub(crate) fn sql(&self, statements: &str) -> String {
+    pub fn sql(&self, statements: &str) -> String {
         self.try_sql(statements).unwrap_or_else(|error| panic!("{statements}: {error}"))
     }
 
@@ -128,7 +128,7 @@ impl PostgresServer {
 
     /// Repeats `query` until it returns `expected`.
     #[track_caller]
-    pub(crate) fn wait_for(&self, query: &str, expected: &str) {
+    pub fn wait_for(&self, query: &str, expected: &str) {
         let deadline = Instant::now() + DEADLINE;
         loop {
             let result = self.sql(query);
@@ -141,25 +141,25 @@ impl PostgresServer {
     }
 
     /// Changes a setting of the running server.
-    pub(crate) fn set(&self, name: &str, value: &str) {
+    pub fn set(&self, name: &str, value: &str) {
         self.sql(&format!("ALTER SYSTEM SET {name} = '{value}'; SELECT pg_reload_conf()"));
         self.wait_for(&format!("SELECT setting FROM pg_file_settings WHERE name = '{name}' AND applied"), value);
     }
 
     /// Copies a file into the data directory, with the permissions that a private key needs.
-    pub(crate) fn install(&self, source: &Path, name: &str) {
+    pub fn install(&self, source: &Path, name: &str) {
         run(as_server_user("install").args(["-m", "600", "/dev/null"]).arg(self.dir().join("data").join(name)));
         fs::write(self.dir().join("data").join(name), fs::read(source).unwrap()).unwrap();
     }
 
     /// Terminates oncegate's sessions, and returns how many there were.
-    pub(crate) fn terminate_sessions(&self) -> usize {
+    pub fn terminate_sessions(&self) -> usize {
         let query = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = 'oncegate'";
         self.sql(query).parse().unwrap()
     }
 
     /// Sends SIGKILL to all of the server's processes.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         if self.child.try_wait().unwrap().is_none() {
             self.signal(Signal::KILL);
             self.child.wait().unwrap();
@@ -167,18 +167,18 @@ impl PostgresServer {
     }
 
     /// Restarts the server on the same port, through crash recovery.
-    pub(crate) fn restart(&mut self) {
+    pub fn restart(&mut self) {
         self.kill();
         self.child = spawn(self.dir(), &self.port);
         self.wait_until_up();
     }
 
     /// Sends SIGSTOP to all of the server's processes.
-    pub(crate) fn pause(&self) {
+    pub fn pause(&self) {
         self.signal(Signal::STOP);
     }
 
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         self.signal(Signal::CONT);
     }
 
@@ -230,20 +230,20 @@ impl Drop for PostgresServer {
 }
 
 /// Returns the value for `store.url` for servers or relays on these loopback ports.
-pub(crate) fn url(ports: &[u16]) -> String {
+pub fn url(ports: &[u16]) -> String {
     let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     format!("postgres://app@{}/app", hosts.join(","))
 }
 
 /// A running PgBouncer in transaction mode, killed on drop. It shares two server connections among all clients.
-pub(crate) struct PgBouncer {
+pub struct PgBouncer {
     child: Child,
     port: ReservedPort,
     _dir: TempDir,
 }
 
 impl PgBouncer {
-    pub(crate) fn start(server: &PostgresServer) -> Self {
+    pub fn start(server: &PostgresServer) -> Self {
         let (dir, port) = (server_dir(), ReservedPort::new());
         let config = format!(
             "[databases]\napp = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {}\n\
@@ -266,7 +266,7 @@ impl PgBouncer {
     }
 
     /// Returns the value for `store.url`.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         url(&[self.port.address.port()])
     }
 }
@@ -288,7 +288,8 @@ fn spawn(dir: &Path, port: &ReservedPort) -> Child {
 fn template() -> PathBuf {
     let version = run(Command::new(program("postgres")).arg("--version"));
     let name = format!("postgres-{}-{}.tar", version.split_whitespace().nth(2).unwrap(), geteuid().as_raw());
-    let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let cache = &crate::proxy::binary().with_file_name("test-cache");
+    fs::create_dir_all(cache).unwrap();
     if !cache.join(&name).exists() {
         let dir = server_dir();
         let options = ["--username=postgres", "--no-sync", "--no-locale", "--encoding=UTF8", "--wal-segsize=1"];

@@ -22,33 +22,35 @@ use super::{
     upstream::Upstream,
 };
 
-/// Path of the binary under test.
-pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_oncegate");
+/// Returns the path of the binary under test. Cargo puts it next to the `deps` directory of the test executable.
+pub fn binary() -> PathBuf {
+    std::env::current_exe().unwrap().parent().unwrap().with_file_name("oncegate")
+}
 
 /// The admin token of every test proxy.
-pub(crate) const ADMIN_TOKEN: &str = "admin-token-of-the-tests";
+pub const ADMIN_TOKEN: &str = "admin-token-of-the-tests";
 
 /// Builds the config file and command line of a [`Proxy`].
 #[derive(Clone, Debug)]
-pub(crate) struct ProxyBuilder {
+pub struct ProxyBuilder {
     sections: Vec<(String, Vec<String>)>,
     routes: Vec<String>,
     dir: Arc<TempDir>,
     wait_ready: bool,
     /// Extra environment variables.
-    pub(crate) environment: Vec<(String, String)>,
+    pub environment: Vec<(String, String)>,
     /// Whether a panic in the proxy is expected. By default, any panic fails the test.
-    pub(crate) may_panic: bool,
-    /// The executable to run. Defaults to [`BINARY`].
-    pub(crate) binary: PathBuf,
+    pub may_panic: bool,
+    /// The executable to run. Defaults to [`binary`].
+    pub binary: PathBuf,
     /// Drops access log lines to bound memory use in long runs.
-    pub(crate) discard_access_log: bool,
+    pub discard_access_log: bool,
     flags: Vec<String>,
 }
 
 impl ProxyBuilder {
     /// Creates a configuration for `upstream_url` that uses the memory store and free ports.
-    pub(crate) fn new(upstream_url: &str) -> Self {
+    pub fn new(upstream_url: &str) -> Self {
         let dir = Arc::new(tempfile::Builder::new().prefix("oncegate-it-").tempdir().unwrap());
         let builder = Self {
             sections: Vec::new(),
@@ -57,7 +59,7 @@ impl ProxyBuilder {
             wait_ready: true,
             environment: Vec::new(),
             may_panic: false,
-            binary: PathBuf::from(BINARY),
+            binary: binary(),
             discard_access_log: false,
             flags: Vec::new(),
         };
@@ -70,7 +72,7 @@ impl ProxyBuilder {
     }
 
     /// Sets a `key = value` line in `section`, replacing any earlier value of that key.
-    pub(crate) fn set(mut self, section: &str, line: &str) -> Self {
+    pub fn set(mut self, section: &str, line: &str) -> Self {
         let key = |line: &str| line.split('=').next().unwrap_or_default().trim().to_owned();
         let index = match self.sections.iter().position(|(name, _)| name == section) {
             Some(index) => index,
@@ -86,7 +88,7 @@ impl ProxyBuilder {
     }
 
     /// Sets `store.url`, and `wait_replicas = 0` if the URL requires that key and it is not set yet.
-    pub(crate) fn store(mut self, url: &str) -> Self {
+    pub fn store(mut self, url: &str) -> Self {
         if (url.contains("+sentinel:") || url.contains("+cluster:")) && !self.toml().contains("wait_replicas") {
             self = self.set("store", "wait_replicas = 0");
         }
@@ -94,44 +96,44 @@ impl ProxyBuilder {
     }
 
     /// Sets a `key = value` line in `[defaults]`.
-    pub(crate) fn defaults(self, line: &str) -> Self {
+    pub fn defaults(self, line: &str) -> Self {
         self.set("defaults", line)
     }
 
     /// Adds a `[[route]]`.
-    pub(crate) fn route(mut self, lines: &str) -> Self {
+    pub fn route(mut self, lines: &str) -> Self {
         self.routes.push(lines.to_owned());
         self
     }
 
     /// Sets an environment variable.
-    pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
+    pub fn env(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));
         self
     }
 
     /// Adds a flag to `oncegate run`.
-    pub(crate) fn flag(mut self, flag: &str) -> Self {
+    pub fn flag(mut self, flag: &str) -> Self {
         self.flags.push(flag.to_owned());
         self
     }
 
     /// Makes `start` return without waiting for `/readyz` to succeed.
-    pub(crate) fn skip_ready_wait(mut self) -> Self {
+    pub fn skip_ready_wait(mut self) -> Self {
         self.wait_ready = false;
         self
     }
 
     /// Returns the config directory, against which relative paths are resolved.
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    pub(crate) fn file(&self) -> PathBuf {
+    pub fn file(&self) -> PathBuf {
         self.dir.path().join("oncegate.toml")
     }
 
-    pub(crate) fn toml(&self) -> String {
+    pub fn toml(&self) -> String {
         let mut toml = String::new();
         for (name, lines) in &self.sections {
             toml += &format!("[{name}]\n{}\n\n", lines.join("\n"));
@@ -160,12 +162,12 @@ impl ProxyBuilder {
         leases.map(|lease| lease / 4).chain([preferred]).min()
     }
 
-    pub(crate) fn write(&self) {
+    pub fn write(&self) {
         std::fs::write(self.file(), self.toml()).unwrap();
     }
 
     /// Starts the proxy and waits until it is listening and, by default, ready.
-    pub(crate) fn start(&self) -> Proxy {
+    pub fn start(&self) -> Proxy {
         self.write();
         let mut proxy = Proxy::spawn(self.clone());
         proxy.find_listeners();
@@ -176,7 +178,7 @@ impl ProxyBuilder {
     }
 
     /// Starts a proxy that is expected to exit, and returns its exit code and log.
-    pub(crate) fn start_expecting_exit(&self) -> (i32, String) {
+    pub fn start_expecting_exit(&self) -> (i32, String) {
         self.write();
         let mut proxy = Proxy::spawn(self.clone());
         let code = proxy.wait_exit(DEADLINE);
@@ -185,8 +187,8 @@ impl ProxyBuilder {
 }
 
 /// A running oncegate process, killed on drop.
-pub(crate) struct Proxy {
-    pub(crate) config: ProxyBuilder,
+pub struct Proxy {
+    pub config: ProxyBuilder,
     child: Child,
     log: Arc<Watched<Log>>,
     address: Address,
@@ -201,19 +203,19 @@ struct Log {
 
 impl Proxy {
     /// Returns a builder for a proxy in front of `upstream`, using the memory store.
-    pub(crate) fn builder(upstream: &Upstream) -> ProxyBuilder {
+    pub fn builder(upstream: &Upstream) -> ProxyBuilder {
         ProxyBuilder::new(&upstream.url())
     }
 
     /// Starts the process without waiting for it to listen. The config file must already exist.
-    pub(crate) fn spawn(config: ProxyBuilder) -> Self {
+    pub fn spawn(config: ProxyBuilder) -> Self {
         let mut command = Command::new(&config.binary);
         command.arg("run").args(&config.flags).arg("--config").arg(config.file()).current_dir(config.dir());
         Self::spawn_command(config, command)
     }
 
     /// Starts the process with `args` in the directory of `config`, and waits until it is listening.
-    pub(crate) fn spawn_with(config: &ProxyBuilder, args: &[&str]) -> Self {
+    pub fn spawn_with(config: &ProxyBuilder, args: &[&str]) -> Self {
         let mut command = Command::new(&config.binary);
         command.args(args).current_dir(config.dir());
         let mut proxy = Self::spawn_command(config.clone(), command);
@@ -261,7 +263,7 @@ impl Proxy {
     }
 
     /// Waits until the listeners are bound and reads their addresses from the log.
-    pub(crate) fn find_listeners(&mut self) {
+    pub fn find_listeners(&mut self) {
         self.address = address_of(&self.wait_event("listening"));
         if self.config.toml().contains("listen = \"off\"") {
             return;
@@ -270,52 +272,52 @@ impl Proxy {
     }
 
     /// Returns the address of the client-facing listener.
-    pub(crate) fn address(&self) -> &Address {
+    pub fn address(&self) -> &Address {
         &self.address
     }
 
-    pub(crate) fn admin(&self) -> &Address {
+    pub fn admin(&self) -> &Address {
         &self.admin
     }
 
     /// Returns the admin listener as `HOST:PORT`, the format of `--admin`.
-    pub(crate) fn admin_address(&self) -> String {
+    pub fn admin_address(&self) -> String {
         self.admin.tcp().to_string()
     }
 
     /// Sends a request on a new connection and reads the response.
-    pub(crate) fn send(&self, request: &Req) -> Response {
+    pub fn send(&self, request: &Req) -> Response {
         request.send(&self.address)
     }
 
-    pub(crate) fn connect(&self) -> Client {
+    pub fn connect(&self) -> Client {
         Client::connect(&self.address)
     }
 
     /// Sends `bytes` on a new connection and returns the connection.
-    pub(crate) fn send_raw(&self, bytes: impl AsRef<[u8]>) -> Client {
+    pub fn send_raw(&self, bytes: impl AsRef<[u8]>) -> Client {
         let mut client = self.connect();
         client.send(bytes.as_ref());
         client
     }
 
     /// Sends an unauthenticated GET to the admin listener.
-    pub(crate) fn admin_get(&self, path: &str) -> Response {
+    pub fn admin_get(&self, path: &str) -> Response {
         Req::get(path).send(&self.admin)
     }
 
     /// Waits until `/readyz` returns 200.
-    pub(crate) fn wait_ready(&self) {
+    pub fn wait_ready(&self) {
         self.wait_until("the proxy is ready", || self.admin_get("/readyz").status == 200);
     }
 
     /// Waits until `/readyz` fails.
-    pub(crate) fn wait_not_ready(&self) {
+    pub fn wait_not_ready(&self) {
         self.wait_until("the proxy is not ready", || self.admin_get("/readyz").status != 200);
     }
 
     /// Waits until exactly `n` duplicate requests are waiting for their original request.
-    pub(crate) fn wait_for_waiters(&self, n: u32) {
+    pub fn wait_for_waiters(&self, n: u32) {
         self.wait_until(&format!("{n} duplicates are waiting"), || {
             let metrics = self.admin_get("/metrics").text();
             let series = metrics.lines().filter(|line| line.starts_with("oncegate_waiters{"));
@@ -324,7 +326,7 @@ impl Proxy {
     }
 
     /// Polls `condition` until it holds. Panics after [`DEADLINE`].
-    pub(crate) fn wait_until(&self, description: &str, mut condition: impl FnMut() -> bool) {
+    pub fn wait_until(&self, description: &str, mut condition: impl FnMut() -> bool) {
         let deadline = Instant::now() + DEADLINE;
         while !condition() {
             assert!(Instant::now() < deadline, "timed out waiting until {description}");
@@ -333,7 +335,7 @@ impl Proxy {
     }
 
     /// Retries `request` for as long as it fails with `problem_type`.
-    pub(crate) fn send_until_not(&self, request: &Req, problem_type: &str) -> Response {
+    pub fn send_until_not(&self, request: &Req, problem_type: &str) -> Response {
         let mut response = self.send(request);
         self.wait_until(&format!("the response is no longer {problem_type}"), || {
             if response.problem_type() == problem_type {
@@ -345,7 +347,7 @@ impl Proxy {
     }
 
     /// Retries `request` for as long as it fails with `in-progress` or `store-unavailable`.
-    pub(crate) fn send_until_settled(&self, request: &Req) -> Response {
+    pub fn send_until_settled(&self, request: &Req) -> Response {
         let mut response = self.send(request);
         self.wait_until("the store is available and the first attempt has finished", || {
             let settled = !["in-progress", "store-unavailable"].contains(&response.problem_type().as_str());
@@ -357,27 +359,23 @@ impl Proxy {
         response
     }
 
-    pub(crate) fn log_lines(&self) -> Vec<String> {
+    pub fn log_lines(&self) -> Vec<String> {
         self.log.lock().lines.clone()
     }
 
-    pub(crate) fn log_text(&self) -> String {
+    pub fn log_text(&self) -> String {
         self.log_lines().join("\n")
     }
 
     /// Waits for a JSON log line with exactly this message.
-    pub(crate) fn wait_event(&self, message: &str) -> serde_json::Value {
+    pub fn wait_event(&self, message: &str) -> serde_json::Value {
         self.wait_log(&format!("message {message:?}"), |event| {
             log_field(event, "message").and_then(serde_json::Value::as_str) == Some(message)
         })
     }
 
     /// Waits for a JSON log line that satisfies `predicate`.
-    pub(crate) fn wait_log(
-        &self,
-        description: &str,
-        predicate: impl Fn(&serde_json::Value) -> bool,
-    ) -> serde_json::Value {
+    pub fn wait_log(&self, description: &str, predicate: impl Fn(&serde_json::Value) -> bool) -> serde_json::Value {
         let found = self.log.wait_for(DEADLINE, |log| {
             let line = log.lines.iter().find_map(|line| {
                 let event = serde_json::from_str(line).ok()?;
@@ -389,32 +387,32 @@ impl Proxy {
     }
 
     /// Returns the number of log lines containing `text`.
-    pub(crate) fn log_count(&self, text: &str) -> usize {
+    pub fn log_count(&self, text: &str) -> usize {
         self.log_lines().iter().filter(|line| line.contains(text)).count()
     }
 
     /// Waits until a log line contains `text`.
-    pub(crate) fn wait_log_text(&self, text: &str) {
+    pub fn wait_log_text(&self, text: &str) {
         self.log
             .wait_for(DEADLINE, |log| log.lines.iter().any(|line| line.contains(text)).then_some(()))
             .unwrap_or_else(|| panic!("the proxy did not log {text:?}; log:\n{}", self.log_text()));
     }
 
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
         kill_process(pid, signal).unwrap();
     }
 
-    pub(crate) fn sigterm(&self) {
+    pub fn sigterm(&self) {
         self.signal(Signal::TERM);
     }
 
-    pub(crate) fn sighup(&self) {
+    pub fn sighup(&self) {
         self.signal(Signal::HUP);
     }
 
     /// Writes `config` to this instance's file and sends SIGHUP. Returns the log line if the reload is refused.
-    pub(crate) fn reload(&self, config: &ProxyBuilder) -> Result<(), String> {
+    pub fn reload(&self, config: &ProxyBuilder) -> Result<(), String> {
         let results = || self.log_lines().into_iter().filter(|line| line.contains("reloaded")).collect::<Vec<_>>();
         let before = results().len();
         std::fs::write(self.config.file(), config.toml()).unwrap();
@@ -425,23 +423,23 @@ impl Proxy {
     }
 
     /// Sends SIGSTOP and waits until the process has stopped.
-    pub(crate) fn sigstop(&self) {
+    pub fn sigstop(&self) {
         self.signal(Signal::STOP);
         self.wait_until("the process is stopped", || self.status_field("State").starts_with('T'));
     }
 
-    pub(crate) fn sigcont(&self) {
+    pub fn sigcont(&self) {
         self.signal(Signal::CONT);
     }
 
     /// Sends SIGKILL and waits for the process to exit.
-    pub(crate) fn kill_9(&mut self) {
+    pub fn kill_9(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
     /// Starts a new process with the same configuration. The previous one must have exited.
-    pub(crate) fn restart(&mut self) {
+    pub fn restart(&mut self) {
         assert!(self.exited().is_some(), "the proxy is still running");
         let mut next = Self::spawn(self.config.clone());
         next.find_listeners();
@@ -453,12 +451,12 @@ impl Proxy {
         self.child.try_wait().unwrap()
     }
 
-    pub(crate) fn is_running(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         self.exited().is_none()
     }
 
     /// Waits for the process to exit and returns its exit code, or `128 + signal` if it was killed.
-    pub(crate) fn wait_exit(&mut self, timeout: Duration) -> i32 {
+    pub fn wait_exit(&mut self, timeout: Duration) -> i32 {
         let deadline = Instant::now() + timeout;
         let status = loop {
             if let Some(status) = self.exited() {
@@ -474,25 +472,25 @@ impl Proxy {
     }
 
     /// Returns the peak resident set size in bytes.
-    pub(crate) fn peak_memory(&self) -> u64 {
+    pub fn peak_memory(&self) -> u64 {
         let peak = self.status_field("VmHWM");
         peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() * 1024
     }
 
     /// Sets the file descriptor limit of the running process.
-    pub(crate) fn limit_descriptors(&self, max: u64) {
+    pub fn limit_descriptors(&self, max: u64) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap());
         let limit = rustix::process::Rlimit { current: Some(max), maximum: Some(max) };
         rustix::process::prlimit(pid, rustix::process::Resource::Nofile, limit).unwrap();
     }
 
     /// Returns the number of open file descriptors.
-    pub(crate) fn descriptors(&self) -> usize {
+    pub fn descriptors(&self) -> usize {
         std::fs::read_dir(format!("/proc/{}/fd", self.child.id())).unwrap().count()
     }
 
     /// Returns the user and system CPU time consumed so far.
-    pub(crate) fn cpu_time(&self) -> Duration {
+    pub fn cpu_time(&self) -> Duration {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap();
         // The process name may contain spaces. `utime` and `stime` are the 12th and 13th columns after its closing
         // parenthesis.
@@ -509,7 +507,7 @@ impl Proxy {
     }
 
     /// Returns the port of the client-facing listener.
-    pub(crate) fn port(&self) -> u16 {
+    pub fn port(&self) -> u16 {
         self.address.tcp().port()
     }
 }
@@ -530,7 +528,7 @@ impl Drop for Proxy {
 }
 
 /// Returns a field of a JSON log line, either top-level or nested under `fields`.
-pub(crate) fn log_field<'a>(event: &'a serde_json::Value, name: &str) -> Option<&'a serde_json::Value> {
+pub fn log_field<'a>(event: &'a serde_json::Value, name: &str) -> Option<&'a serde_json::Value> {
     event.get(name).or_else(|| event.get("fields")?.get(name))
 }
 
@@ -545,21 +543,21 @@ fn address_of(event: &serde_json::Value) -> Address {
 
 /// The exit code and output of a command.
 #[derive(Clone, Debug)]
-pub(crate) struct CliOutput {
-    pub(crate) code: i32,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
+pub struct CliOutput {
+    pub code: i32,
+    pub stdout: String,
+    pub stderr: String,
 }
 
 /// Runs `oncegate` to completion in an empty directory.
-pub(crate) fn run_cli(args: &[&str]) -> CliOutput {
+pub fn run_cli(args: &[&str]) -> CliOutput {
     let dir = tempfile::tempdir().unwrap();
     run_cli_in(dir.path(), args)
 }
 
 /// Runs `oncegate` to completion in `dir`.
-pub(crate) fn run_cli_in(dir: &Path, args: &[&str]) -> CliOutput {
-    let mut child = Command::new(BINARY)
+pub fn run_cli_in(dir: &Path, args: &[&str]) -> CliOutput {
+    let mut child = Command::new(binary())
         .args(args)
         .current_dir(dir)
         .env_remove("ONCEGATE_CONFIG")

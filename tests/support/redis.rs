@@ -18,7 +18,7 @@ use super::{
 };
 
 /// A running `redis-server`, killed on drop.
-pub(crate) struct RedisServer {
+pub struct RedisServer {
     child: Child,
     port: ReservedPort,
     dir: TempDir,
@@ -36,17 +36,17 @@ enum Role {
 
 impl RedisServer {
     /// Starts a server whose data survives `kill` and `restart`.
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         // Surviving SIGKILL needs no fsync, and an fsync on a busy disk can stall Redis beyond `store.timeout`.
         Self::start_with(&["--appendonly", "yes", "--appendfsync", "no"])
     }
 
-    pub(crate) fn start_with(args: &[&str]) -> Self {
+    pub fn start_with(args: &[&str]) -> Self {
         Self::start_as(Role::Server, args)
     }
 
     /// Starts a Sentinel with `lines` in its config file.
-    pub(crate) fn start_sentinel(lines: &[&str]) -> Self {
+    pub fn start_sentinel(lines: &[&str]) -> Self {
         Self::start_as(Role::Sentinel, lines)
     }
 
@@ -64,60 +64,60 @@ impl RedisServer {
         server
     }
 
-    pub(crate) fn address(&self) -> Address {
+    pub fn address(&self) -> Address {
         Address::Tcp(SocketAddr::from((Ipv4Addr::LOCALHOST, self.port())))
     }
 
     /// Returns the value for `store.url`.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/0", self.port())
     }
 
-    pub(crate) fn port(&self) -> u16 {
+    pub fn port(&self) -> u16 {
         self.port.address.port()
     }
 
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Sends SIGKILL and waits for the process to exit.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
     /// Restarts the server on the same port, keeping its data.
-    pub(crate) fn restart(&mut self) {
+    pub fn restart(&mut self) {
         self.kill();
         self.child = spawn(self.role, self.port(), &self.dir, &self.args);
         assert!(self.wait_until_up(), "redis-server failed to restart");
     }
 
     /// Restarts the server on the same port with an empty database.
-    pub(crate) fn restart_empty(&mut self) {
+    pub fn restart_empty(&mut self) {
         self.kill();
         std::fs::remove_dir_all(self.dir.path().join("appendonlydir")).unwrap();
         self.restart();
     }
 
     /// Sends SIGSTOP.
-    pub(crate) fn pause(&self) {
+    pub fn pause(&self) {
         self.signal(Signal::STOP);
     }
 
     /// Sends SIGCONT.
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         self.signal(Signal::CONT);
     }
 
     /// Runs a command and returns the raw RESP reply.
-    pub(crate) fn command(&self, args: &[&str]) -> String {
+    pub fn command(&self, args: &[&str]) -> String {
         self.command_with_timeout(args, DEADLINE).unwrap()
     }
 
     /// Like `command`, but returns `None` if the server is down or unresponsive.
-    pub(crate) fn try_command(&self, args: &[&str]) -> Option<String> {
+    pub fn try_command(&self, args: &[&str]) -> Option<String> {
         self.command_with_timeout(args, Duration::from_millis(500)).ok()
     }
 
@@ -160,12 +160,12 @@ impl RedisServer {
     }
 
     /// Sets the password with which later commands authenticate.
-    pub(crate) fn set_password(&mut self, password: Option<&str>) {
+    pub fn set_password(&mut self, password: Option<&str>) {
         self.password = password.map(str::to_owned);
     }
 
     /// Returns the Redis keys of all idempotency records, excluding oncegate's metadata keys.
-    pub(crate) fn record_keys(&self) -> Vec<String> {
+    pub fn record_keys(&self) -> Vec<String> {
         let reply = self.command(&["KEYS", "*"]);
         let is_record_key = |name: &&str| {
             !name.contains('{')
@@ -235,7 +235,7 @@ fn spawn(role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
 
 /// Creates a server's directory, in memory if there is space. Redis stops replying while it writes its append-only file
 /// or its Sentinel or cluster state, so a busy disk causes timeouts and unplanned failovers.
-pub(super) fn data_dir(prefix: &str) -> TempDir {
+pub(crate) fn data_dir(prefix: &str) -> TempDir {
     let has_space = rustix::fs::statvfs("/dev/shm").is_ok_and(|stats| stats.f_bavail * stats.f_frsize >= 2 << 30);
     if has_space && let Ok(dir) = TempDir::with_prefix_in(prefix, "/dev/shm") {
         return dir;

@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polls until `check` returns `Some`. Panics on timeout.
 #[track_caller]
-pub(crate) fn wait_for<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T {
+pub fn wait_for<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         if let Some(found) = check() {
@@ -51,18 +51,18 @@ fn is_primary(server: &RedisServer) -> bool {
 }
 
 /// A primary and its replicas.
-pub(crate) struct Replicated {
-    pub(crate) primary: RedisServer,
-    pub(crate) replicas: Vec<RedisServer>,
+pub struct Replicated {
+    pub primary: RedisServer,
+    pub replicas: Vec<RedisServer>,
 }
 
 impl Replicated {
-    pub(crate) fn start(replicas: usize) -> Self {
+    pub fn start(replicas: usize) -> Self {
         Self::start_with_primary_args(replicas, &[])
     }
 
     /// Like `start`, with extra `redis-server` arguments for the primary.
-    pub(crate) fn start_with_primary_args(replicas: usize, primary: &[&str]) -> Self {
+    pub fn start_with_primary_args(replicas: usize, primary: &[&str]) -> Self {
         let primary = RedisServer::start_with(&[&NODE_ARGS[..], primary].concat());
         let replicas = (0..replicas).map(|_| replica_of(&primary)).collect();
         let replicated = Self { primary, replicas };
@@ -71,12 +71,12 @@ impl Replicated {
     }
 
     /// Returns the primary's URL for `store.url`.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         self.primary.url()
     }
 
     /// Waits until every replica is connected and in sync.
-    pub(crate) fn wait_in_sync(&self) {
+    pub fn wait_in_sync(&self) {
         wait_in_sync(&self.primary, self.replicas.len());
     }
 }
@@ -98,23 +98,23 @@ fn replicas_in_sync(primary: &RedisServer) -> Option<usize> {
 }
 
 /// A primary and its replicas, monitored by three Sentinels as `mymaster`.
-pub(crate) struct Sentinels {
-    pub(crate) servers: Vec<RedisServer>,
-    pub(crate) sentinels: Vec<RedisServer>,
+pub struct Sentinels {
+    pub servers: Vec<RedisServer>,
+    pub sentinels: Vec<RedisServer>,
 }
 
 impl Sentinels {
-    pub(crate) fn start(replicas: usize) -> Self {
+    pub fn start(replicas: usize) -> Self {
         Self::start_with(replicas, &[])
     }
 
     /// Like `start`, with extra Sentinel config lines.
-    pub(crate) fn start_with(replicas: usize, lines: &[&str]) -> Self {
+    pub fn start_with(replicas: usize, lines: &[&str]) -> Self {
         Self::start_with_primary_args(replicas, &[], lines)
     }
 
     /// Like `start_with`, with extra `redis-server` arguments for the initial primary.
-    pub(crate) fn start_with_primary_args(replicas: usize, primary: &[&str], lines: &[&str]) -> Self {
+    pub fn start_with_primary_args(replicas: usize, primary: &[&str], lines: &[&str]) -> Self {
         let Replicated { primary, replicas } = Replicated::start_with_primary_args(replicas, primary);
         let monitor = format!("sentinel monitor mymaster 127.0.0.1 {} 2", primary.port());
         let base_config = [
@@ -149,14 +149,14 @@ impl Sentinels {
     }
 
     /// Returns the value for `store.url`.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         let addresses: Vec<_> =
             self.sentinels.iter().map(|sentinel| format!("127.0.0.1:{}", sentinel.port())).collect();
         format!("redis+sentinel://{}/mymaster/0", addresses.join(","))
     }
 
     /// Waits until the Sentinels agree on a live primary, and returns its index in `servers`.
-    pub(crate) fn primary(&self) -> usize {
+    pub fn primary(&self) -> usize {
         wait_for("the Sentinels to agree", || self.agreed_primary())
     }
 
@@ -171,7 +171,7 @@ impl Sentinels {
     }
 
     /// Waits until all replicas are in sync and each Sentinel has discovered all other nodes.
-    pub(crate) fn wait_healthy(&self) {
+    pub fn wait_healthy(&self) {
         wait_for("the Sentinels to report a healthy topology", || {
             let primary = self.agreed_primary()?;
             let in_sync = replicas_in_sync(&self.servers[primary])? + 1 >= self.servers.len();
@@ -189,7 +189,7 @@ impl Sentinels {
     }
 
     /// Forces a failover and waits for it to complete, retrying if the Sentinels abort it.
-    pub(crate) fn failover(&self) {
+    pub fn failover(&self) {
         let before = self.primary();
         wait_for("a failover", || {
             self.begin_failover();
@@ -205,7 +205,7 @@ impl Sentinels {
     }
 
     /// Starts a failover without waiting for it to complete.
-    pub(crate) fn begin_failover(&self) {
+    pub fn begin_failover(&self) {
         wait_for("a Sentinel to begin a failover", || {
             let begun = |sentinel: &RedisServer| {
                 let reply = sentinel.try_command(&["SENTINEL", "FAILOVER", "mymaster"]).unwrap_or_default();
@@ -216,14 +216,14 @@ impl Sentinels {
     }
 
     /// Waits until a server other than `before` is the primary, and returns its index.
-    pub(crate) fn wait_switched_from(&self, before: usize) -> usize {
+    pub fn wait_switched_from(&self, before: usize) -> usize {
         wait_for("another primary", || self.agreed_primary().filter(|current| *current != before))
     }
 }
 
 /// The nodes of a Redis Cluster.
-pub(crate) struct RedisCluster {
-    pub(crate) nodes: Vec<RedisServer>,
+pub struct RedisCluster {
+    pub nodes: Vec<RedisServer>,
 }
 
 const SLOTS: usize = 16_384;
@@ -231,12 +231,12 @@ const SLOTS: usize = 16_384;
 impl RedisCluster {
     /// Starts `primaries` nodes that share the slots equally, followed by `replicas` replicas per primary, assigned
     /// round-robin.
-    pub(crate) fn start(primaries: usize, replicas: usize) -> Self {
+    pub fn start(primaries: usize, replicas: usize) -> Self {
         Self::start_nodes(primaries, replicas * primaries, true)
     }
 
     /// Starts `primaries` nodes that share the slots equally, followed by `spare` nodes without slots.
-    pub(crate) fn start_with_spare(primaries: usize, spare: usize) -> Self {
+    pub fn start_with_spare(primaries: usize, spare: usize) -> Self {
         Self::start_nodes(primaries, spare, false)
     }
 
@@ -279,18 +279,18 @@ impl RedisCluster {
     }
 
     /// Returns the value for `store.url`.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         let addresses: Vec<_> = self.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port())).collect();
         format!("redis+cluster://{}", addresses.join(","))
     }
 
     /// Returns the cluster node ID.
-    pub(crate) fn id(&self, node: usize) -> String {
+    pub fn id(&self, node: usize) -> String {
         bulk_strings(&self.nodes[node].command(&["CLUSTER", "MYID"]))[0].to_owned()
     }
 
     /// Returns the indexes of the reachable primaries that own slots.
-    pub(crate) fn primaries(&self) -> Vec<usize> {
+    pub fn primaries(&self) -> Vec<usize> {
         let with_slots = |node: &RedisServer| {
             let nodes = node.try_command(&["CLUSTER", "NODES"])?;
             let own_line = nodes.lines().find(|line| line.contains("myself,master"))?;
@@ -300,7 +300,7 @@ impl RedisCluster {
     }
 
     /// Returns the index of the primary that owns `slot`.
-    pub(crate) fn owner(&self, slot: u16) -> usize {
+    pub fn owner(&self, slot: u16) -> usize {
         wait_for("the owner of a slot", || {
             self.primaries().into_iter().find(|index| {
                 let nodes = self.nodes[*index].try_command(&["CLUSTER", "NODES"]).unwrap_or_default();
@@ -314,7 +314,7 @@ impl RedisCluster {
     }
 
     /// Returns the hash slot of `key`.
-    pub(crate) fn slot(&self, key: &str) -> u16 {
+    pub fn slot(&self, key: &str) -> u16 {
         let reply = wait_for("a live node", || {
             self.nodes.iter().find_map(|node| node.try_command(&["CLUSTER", "KEYSLOT", key]))
         });
@@ -322,7 +322,7 @@ impl RedisCluster {
     }
 
     /// Waits until all live nodes report full slot coverage and all live replicas are in sync.
-    pub(crate) fn wait_healthy(&self) {
+    pub fn wait_healthy(&self) {
         wait_for("the cluster to become healthy", || {
             let mut live = 0;
             for node in &self.nodes {
@@ -346,7 +346,7 @@ impl RedisCluster {
 
     /// Waits until any primary can fail over. `wait_healthy` is not enough after a failover, when the old primary may
     /// not have become a replica yet. All nodes must be running.
-    pub(crate) fn wait_replicated(&self) {
+    pub fn wait_replicated(&self) {
         let has_replica = |node: &RedisServer| replicas_in_sync(node).is_some_and(|count| count > 0);
         wait_for("every primary to have a replica", || {
             self.nodes.iter().filter(|node| is_primary(node)).all(has_replica).then_some(())
@@ -355,7 +355,7 @@ impl RedisCluster {
     }
 
     /// Promotes `replica` with a manual failover and waits for it to complete.
-    pub(crate) fn failover(&self, replica: usize) {
+    pub fn failover(&self, replica: usize) {
         wait_for("a replica to take over", || {
             self.nodes[replica].command(&["CLUSTER", "FAILOVER"]);
             thread::sleep(Duration::from_millis(200));
@@ -364,7 +364,7 @@ impl RedisCluster {
     }
 
     /// Waits until a replica has replaced the failed primary `lost`. `before` lists the previous primaries.
-    pub(crate) fn wait_promoted(&self, before: &[usize], lost: usize) {
+    pub fn wait_promoted(&self, before: &[usize], lost: usize) {
         wait_for("a replica to take over", || {
             let current = self.primaries();
             let new = current.iter().any(|primary| !before.contains(primary));
@@ -373,7 +373,7 @@ impl RedisCluster {
     }
 
     /// Starts migrating `slot`. The current owner still serves existing keys, and `to` serves new ones.
-    pub(crate) fn begin_slot_migration(&self, slot: u16, to: usize) {
+    pub fn begin_slot_migration(&self, slot: u16, to: usize) {
         let from = self.owner(slot);
         let slot = slot.to_string();
         let (from_id, to_id) = (self.id(from), self.id(to));
@@ -382,7 +382,7 @@ impl RedisCluster {
     }
 
     /// Moves the remaining keys of a migrating slot and assigns the slot to `to`.
-    pub(crate) fn finish_slot_migration(&self, slot: u16, to: usize) {
+    pub fn finish_slot_migration(&self, slot: u16, to: usize) {
         let from = self.owner(slot);
         let slot = slot.to_string();
         let port = self.nodes[to].port().to_string();
@@ -405,7 +405,7 @@ impl RedisCluster {
     }
 
     /// Assigns `slots` to `to` on a single node, without migrating any keys.
-    pub(crate) fn set_slots(&self, node: usize, slots: &[u16], to: usize) {
+    pub fn set_slots(&self, node: usize, slots: &[u16], to: usize) {
         let id = self.id(to);
         // Pipelined, so that thousands of slots move well within one quarantine.
         for slots in slots.chunks(256) {
@@ -417,7 +417,7 @@ impl RedisCluster {
     }
 
     /// Runs `redis-cli --cluster fix` to reassign the slots of unreachable nodes.
-    pub(crate) fn reassign_orphaned_slots(&self, node: usize) {
+    pub fn reassign_orphaned_slots(&self, node: usize) {
         let address = format!("127.0.0.1:{}", self.nodes[node].port());
         let options = ["--cluster-fix-with-unreachable-masters", "--cluster-yes"];
         let command = &mut Command::new("redis-cli");
@@ -432,7 +432,7 @@ impl RedisCluster {
     }
 
     /// Migrates a slot and its keys.
-    pub(crate) fn move_slot(&self, slot: u16, to: usize) {
+    pub fn move_slot(&self, slot: u16, to: usize) {
         self.begin_slot_migration(slot, to);
         self.finish_slot_migration(slot, to);
     }

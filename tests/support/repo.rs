@@ -1,21 +1,24 @@
 //! Helpers for tests that compare files in the repository with the binary.
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use super::proxy::run_cli;
 
 /// Returns the repository root.
-pub(crate) fn repo_root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+pub fn repo_root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
 }
 
 /// Reads a file relative to the repository root.
-pub(crate) fn read_repo_file(path: &str) -> String {
+pub fn read_repo_file(path: &str) -> String {
     fs::read_to_string(repo_root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 /// Returns the subcommands listed by `oncegate --help`.
-pub(crate) fn subcommands() -> Vec<String> {
+pub fn subcommands() -> Vec<String> {
     let help = run_cli(&["--help"]).stdout;
     let list = help.split("Commands:").nth(1).unwrap().split("Options:").next().unwrap();
     list.lines()
@@ -25,7 +28,7 @@ pub(crate) fn subcommands() -> Vec<String> {
 }
 
 /// Lists the files under `dir` with the given extension, relative to the repository root. Panics if there are none.
-pub(crate) fn list_files(dir: &str, extension: &str) -> Vec<String> {
+pub fn list_files(dir: &str, extension: &str) -> Vec<String> {
     let mut pending = vec![repo_root().join(dir)];
     let mut files = Vec::new();
     while let Some(path) = pending.pop() {
@@ -41,7 +44,7 @@ pub(crate) fn list_files(dir: &str, extension: &str) -> Vec<String> {
 }
 
 /// Returns the contents of a Markdown page's fenced code blocks in the given language.
-pub(crate) fn code_blocks(page: &str, language: &str) -> Vec<String> {
+pub fn code_blocks(page: &str, language: &str) -> Vec<String> {
     let text = read_repo_file(page);
     let blocks = text.split("```").skip(1).step_by(2);
     blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).map(str::to_owned).collect()

@@ -9,30 +9,30 @@ use super::http1::DEADLINE;
 
 /// A mutex-protected value that threads can wait on.
 #[derive(Debug, Default)]
-pub(crate) struct Watched<T> {
+pub struct Watched<T> {
     value: Mutex<T>,
     changed: Condvar,
 }
 
 impl<T> Watched<T> {
-    pub(crate) fn new(value: T) -> Self {
+    pub fn new(value: T) -> Self {
         Self { value: Mutex::new(value), changed: Condvar::new() }
     }
 
     /// Locks the value, ignoring poisoning.
-    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+    pub fn lock(&self) -> MutexGuard<'_, T> {
         self.value.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// Changes the value and wakes all waiters.
-    pub(crate) fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
+    pub fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
         let result = change(&mut self.lock());
         self.changed.notify_all();
         result
     }
 
     /// Waits until `check` returns `Some`. Returns `None` on timeout.
-    pub(crate) fn wait_for<R>(&self, timeout: Duration, mut check: impl FnMut(&mut T) -> Option<R>) -> Option<R> {
+    pub fn wait_for<R>(&self, timeout: Duration, mut check: impl FnMut(&mut T) -> Option<R>) -> Option<R> {
         let deadline = Instant::now() + timeout;
         let mut value = self.lock();
         loop {
@@ -47,7 +47,7 @@ impl<T> Watched<T> {
 
 /// Blocks threads until the test releases them, one at a time or all at once.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Latch(Arc<Watched<LatchState>>);
+pub struct Latch(Arc<Watched<LatchState>>);
 
 #[derive(Debug, Default)]
 struct LatchState {
@@ -57,12 +57,12 @@ struct LatchState {
 }
 
 impl Latch {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self::default()
     }
 
     /// Blocks until released. Eventually times out silently, leaving the test's own assertions to report the failure.
-    pub(crate) fn wait(&self) {
+    pub fn wait(&self) {
         self.0.update(|state| state.waiting += 1);
         self.0.wait_for(DEADLINE * 3, |state| {
             if state.open {
@@ -75,19 +75,19 @@ impl Latch {
     }
 
     /// Waits until `n` threads are blocked on the latch.
-    pub(crate) fn wait_for_waiters(&self, n: usize) {
+    pub fn wait_for_waiters(&self, n: usize) {
         self.0
             .wait_for(DEADLINE, |state| (state.waiting >= n).then_some(()))
             .unwrap_or_else(|| panic!("only {} of {n} threads reached the latch", self.0.lock().waiting));
     }
 
     /// Releases all current and future waiters.
-    pub(crate) fn open(&self) {
+    pub fn open(&self) {
         self.0.update(|state| state.open = true);
     }
 
     /// Releases one current or future waiter.
-    pub(crate) fn release_one(&self) {
+    pub fn release_one(&self) {
         self.0.update(|state| state.permits += 1);
     }
 }

@@ -24,13 +24,13 @@ use super::{
 };
 
 /// A certificate authority that writes `ca.crt` and the certificates it issues to a temporary directory.
-pub(crate) struct TestCa {
+pub struct TestCa {
     dir: TempDir,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl TestCa {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -41,12 +41,12 @@ impl TestCa {
     }
 
     /// Issues a certificate for `name` and writes `{file}.crt` and `{file}.key`.
-    pub(crate) fn issue(&self, file: &str, name: &str) {
+    pub fn issue(&self, file: &str, name: &str) {
         self.issue_with(file, name, |_| {});
     }
 
     /// Like `issue`, but `customize` can change the parameters before signing.
-    pub(crate) fn issue_with(&self, file: &str, name: &str, customize: impl FnOnce(&mut CertificateParams)) {
+    pub fn issue_with(&self, file: &str, name: &str, customize: impl FnOnce(&mut CertificateParams)) {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         customize(&mut params);
         let key = KeyPair::generate().unwrap();
@@ -55,7 +55,7 @@ impl TestCa {
         std::fs::write(self.path(&format!("{file}.key")), key.serialize_pem()).unwrap();
     }
 
-    pub(crate) fn path(&self, file: &str) -> PathBuf {
+    pub fn path(&self, file: &str) -> PathBuf {
         self.dir.path().join(file)
     }
 
@@ -71,7 +71,7 @@ impl TestCa {
     }
 
     /// Returns a server config that presents `{file}.crt` and optionally requires client certificates from this CA.
-    pub(crate) fn server_config(&self, file: &str, alpn: &[&str], require_client_cert: bool) -> Arc<ServerConfig> {
+    pub fn server_config(&self, file: &str, alpn: &[&str], require_client_cert: bool) -> Arc<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
         let builder = if require_client_cert {
             let roots = Arc::new(self.roots());
@@ -97,7 +97,7 @@ fn protocols(alpn: &[&str]) -> Vec<Vec<u8>> {
 }
 
 /// Configures a TLS listener with a certificate from `ca`. `extra_settings` is appended to the `server.tls` table.
-pub(crate) fn tls_proxy(ca: &TestCa, upstream: &Upstream, extra_settings: &str) -> ProxyBuilder {
+pub fn tls_proxy(ca: &TestCa, upstream: &Upstream, extra_settings: &str) -> ProxyBuilder {
     ca.issue("server", HOST);
     let builder = Proxy::builder(upstream);
     install_cert(ca, "server", &builder);
@@ -106,7 +106,7 @@ pub(crate) fn tls_proxy(ca: &TestCa, upstream: &Upstream, extra_settings: &str) 
 }
 
 /// Copies `{file}.crt` and `{file}.key` to the proxy's configured paths.
-pub(crate) fn install_cert(ca: &TestCa, file: &str, builder: &ProxyBuilder) {
+pub fn install_cert(ca: &TestCa, file: &str, builder: &ProxyBuilder) {
     for extension in ["crt", "key"] {
         // Rename, so that the proxy never reads a partial file.
         let new = builder.dir().join(format!("new.{extension}"));
@@ -117,24 +117,24 @@ pub(crate) fn install_cert(ca: &TestCa, file: &str, builder: &ProxyBuilder) {
 
 /// TLS settings for connecting to the proxy.
 #[derive(Clone)]
-pub(crate) struct TlsClient {
+pub struct TlsClient {
     config: ClientConfig,
     name: ServerName<'static>,
 }
 
 impl TlsClient {
     /// Creates a client that trusts `ca` and expects a certificate for [`HOST`].
-    pub(crate) fn trusting(ca: &TestCa) -> Self {
+    pub fn trusting(ca: &TestCa) -> Self {
         Self::build(ca, None, rustls::ALL_VERSIONS)
     }
 
     /// Creates a client restricted to one TLS version.
-    pub(crate) fn with_version(ca: &TestCa, version: &'static SupportedProtocolVersion) -> Self {
+    pub fn with_version(ca: &TestCa, version: &'static SupportedProtocolVersion) -> Self {
         Self::build(ca, None, &[version])
     }
 
     /// Creates a client that presents `{file}.crt`, issued by `signer`.
-    pub(crate) fn with_client_cert(ca: &TestCa, signer: &TestCa, file: &str) -> Self {
+    pub fn with_client_cert(ca: &TestCa, signer: &TestCa, file: &str) -> Self {
         Self::build(ca, Some((signer, file)), rustls::ALL_VERSIONS)
     }
 
@@ -158,17 +158,17 @@ impl TlsClient {
     }
 
     /// Sets the protocols offered through ALPN.
-    pub(crate) fn alpn(mut self, protocols_offered: &[&str]) -> Self {
+    pub fn alpn(mut self, protocols_offered: &[&str]) -> Self {
         self.config.alpn_protocols = protocols(protocols_offered);
         self
     }
 
-    pub(crate) fn into_parts(self) -> (Arc<ClientConfig>, ServerName<'static>) {
+    pub fn into_parts(self) -> (Arc<ClientConfig>, ServerName<'static>) {
         (Arc::new(self.config), self.name)
     }
 
     /// Connects and completes the client side of the handshake.
-    pub(crate) fn try_connect(&self, address: &Address) -> io::Result<Socket> {
+    pub fn try_connect(&self, address: &Address) -> io::Result<Socket> {
         let mut tcp = TcpStream::connect_timeout(&address.tcp(), DEADLINE)?;
         tcp.set_nodelay(true)?;
         tcp.set_read_timeout(Some(DEADLINE))?;
@@ -180,12 +180,12 @@ impl TlsClient {
         Ok(Socket::Tls(Box::new(StreamOwned::new(session, tcp))))
     }
 
-    pub(crate) fn connect(&self, address: &Address) -> Client {
+    pub fn connect(&self, address: &Address) -> Client {
         Client::from_socket(self.try_connect(address).unwrap_or_else(|error| panic!("TLS handshake failed: {error}")))
     }
 
     /// Sends a request on a new connection and reads the response.
-    pub(crate) fn send(&self, address: &Address, request: &Req) -> Response {
+    pub fn send(&self, address: &Address, request: &Req) -> Response {
         let mut client = self.connect(address);
         client.send(&request.bytes());
         client.response()
@@ -193,7 +193,7 @@ impl TlsClient {
 
     /// Returns whether a request gets a response. In TLS 1.3, a rejected client certificate is only reported after the
     /// client's handshake has completed.
-    pub(crate) fn is_served(&self, address: &Address) -> bool {
+    pub fn is_served(&self, address: &Address) -> bool {
         let Ok(socket) = self.try_connect(address) else { return false };
         let mut client = Client::from_socket(socket);
         client.send(&Req::get("/").bytes());
@@ -201,7 +201,7 @@ impl TlsClient {
     }
 
     /// Returns the leaf certificate that the server presents.
-    pub(crate) fn server_cert(&self, address: &Address) -> CertificateDer<'static> {
+    pub fn server_cert(&self, address: &Address) -> CertificateDer<'static> {
         let mut tcp = TcpStream::connect_timeout(&address.tcp(), DEADLINE).unwrap();
         let (config, name) = self.clone().into_parts();
         let mut session = ClientConnection::new(config, name).unwrap();
@@ -213,7 +213,7 @@ impl TlsClient {
 }
 
 /// Performs the server side of the handshake.
-pub(crate) fn accept(config: &Arc<ServerConfig>, mut tcp: TcpStream) -> io::Result<Socket> {
+pub fn accept(config: &Arc<ServerConfig>, mut tcp: TcpStream) -> io::Result<Socket> {
     tcp.set_read_timeout(Some(DEADLINE))?;
     let mut session = ServerConnection::new(Arc::clone(config)).map_err(io::Error::other)?;
     while session.is_handshaking() {

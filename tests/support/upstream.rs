@@ -27,7 +27,7 @@ use super::{
 
 /// A request handler and the point at which it runs.
 #[derive(Clone)]
-pub(crate) struct Script {
+pub struct Script {
     trigger: Trigger,
     run: Arc<dyn Fn(&mut Exchange) + Send + Sync>,
 }
@@ -41,53 +41,53 @@ enum Trigger {
 
 impl Script {
     /// Runs after the complete request has been read.
-    pub(crate) fn on_request(run: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
+    pub fn on_request(run: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
         Self { trigger: Trigger::BodyRead, run: Arc::new(run) }
     }
 
     /// Runs after the request head has been read. The script is responsible for reading the body.
-    pub(crate) fn on_head(run: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
+    pub fn on_head(run: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
         Self { trigger: Trigger::HeadRead, run: Arc::new(run) }
     }
 
     /// Runs when a connection has been accepted.
-    pub(crate) fn on_accept(run: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
+    pub fn on_accept(run: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
         Self { trigger: Trigger::Accepted, run: Arc::new(run) }
     }
 
     /// Handles every request with [`Exchange::pay`].
-    pub(crate) fn pay() -> Self {
+    pub fn pay() -> Self {
         Self::on_request(|exchange| exchange.pay())
     }
 }
 
 /// A request as received by the upstream.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Request {
-    pub(crate) method: String,
-    pub(crate) target: String,
-    pub(crate) head: Head,
-    pub(crate) body: ReadBody,
+pub struct Request {
+    pub method: String,
+    pub target: String,
+    pub head: Head,
+    pub body: ReadBody,
     /// Zero-based index of the connection that carried the request.
-    pub(crate) connection: usize,
+    pub connection: usize,
 }
 
 impl Request {
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+    pub fn header(&self, name: &str) -> Option<&str> {
         self.head.value(name)
     }
 
-    pub(crate) fn headers(&self, name: &str) -> Vec<&str> {
+    pub fn headers(&self, name: &str) -> Vec<&str> {
         self.head.values(name)
     }
 
     /// Returns the header names in their original order and case.
-    pub(crate) fn header_names(&self) -> Vec<&str> {
+    pub fn header_names(&self) -> Vec<&str> {
         self.head.headers.iter().map(|(name, _)| name.as_str()).collect()
     }
 
     /// Returns the name under which executions are counted: the idempotency key, or the target if there is no key.
-    pub(crate) fn operation(&self) -> String {
+    pub fn operation(&self) -> String {
         self.header("idempotency-key").unwrap_or(&self.target).trim_matches('"').to_owned()
     }
 }
@@ -113,7 +113,7 @@ struct Shared {
 }
 
 /// A running upstream. Dropping it closes the listener and all connections.
-pub(crate) struct Upstream {
+pub struct Upstream {
     shared: Arc<Shared>,
     address: Address,
     acceptor: Mutex<Option<JoinHandle<()>>>,
@@ -128,7 +128,7 @@ impl Upstream {
     }
 
     /// Starts an upstream on a free TCP port.
-    pub(crate) fn start(script: Script) -> Self {
+    pub fn start(script: Script) -> Self {
         let port = ReservedPort::new();
         let listener = TcpListener::bind(port.address).unwrap();
         let upstream = Self::new(Address::Tcp(port.address), Some(port), script);
@@ -137,7 +137,7 @@ impl Upstream {
     }
 
     /// Starts an upstream on a Unix socket.
-    pub(crate) fn start_unix(path: PathBuf, script: Script) -> Self {
+    pub fn start_unix(path: PathBuf, script: Script) -> Self {
         let listener = UnixListener::bind(&path).unwrap();
         let upstream = Self::new(Address::Unix(path), None, script);
         let shared = Arc::clone(&upstream.shared);
@@ -153,7 +153,7 @@ impl Upstream {
     }
 
     /// Starts a TLS upstream on a free TCP port.
-    pub(crate) fn start_tls(config: Arc<ServerConfig>, script: Script) -> Self {
+    pub fn start_tls(config: Arc<ServerConfig>, script: Script) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let upstream = Self::new(Address::Tcp(listener.local_addr().unwrap()), None, script);
         let shared = Arc::clone(&upstream.shared);
@@ -172,17 +172,17 @@ impl Upstream {
     }
 
     /// Returns the value for `upstream.url` when using TLS.
-    pub(crate) fn https_url(&self) -> String {
+    pub fn https_url(&self) -> String {
         format!("https://{}", self.address.tcp())
     }
 
     /// Starts a fake payments API that executes every request and responds with 201.
-    pub(crate) fn payments() -> Self {
+    pub fn payments() -> Self {
         Self::start(Script::pay())
     }
 
     /// Like `payments`, but each request blocks on the returned latch before it executes.
-    pub(crate) fn with_latch() -> (Self, Latch) {
+    pub fn with_latch() -> (Self, Latch) {
         let latch = Latch::new();
         let script_latch = latch.clone();
         let upstream = Self::start(Script::on_request(move |exchange| {
@@ -208,24 +208,24 @@ impl Upstream {
     }
 
     /// Returns the value for `upstream.url`.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         match &self.address {
             Address::Tcp(address) => format!("http://{address}"),
             Address::Unix(path) => format!("unix:{}", path.display()),
         }
     }
 
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address.tcp()
     }
 
     /// Replaces the script for subsequent requests.
-    pub(crate) fn set_script(&self, script: Script) {
+    pub fn set_script(&self, script: Script) {
         *self.shared.script.lock().unwrap() = script;
     }
 
     /// Closes the listener and all connections.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         if let Some(acceptor) = self.acceptor.lock().unwrap().take() {
             self.shared.stopping.store(true, Ordering::SeqCst);
             let _ = self.address.connect();
@@ -237,13 +237,13 @@ impl Upstream {
     }
 
     /// Listens on the same port again after `stop`.
-    pub(crate) fn restart(&self) {
+    pub fn restart(&self) {
         self.shared.stopping.store(false, Ordering::SeqCst);
         self.accept_tcp(TcpListener::bind(self.address()).unwrap());
     }
 
     /// Closes idle keep-alive connections and waits until the proxy has closed its side.
-    pub(crate) fn close_idle(&self) {
+    pub fn close_idle(&self) {
         // The client can receive a response before the script that sent it has returned.
         self.wait("all scripts to return", |log| log.connections.iter().all(|c| c.idle || c.closed).then_some(()));
         let ended: Vec<usize> = {
@@ -261,52 +261,52 @@ impl Upstream {
     }
 
     /// Returns the execution count for an idempotency key, or for a request target if no key was sent.
-    pub(crate) fn executions(&self, operation: &str) -> usize {
+    pub fn executions(&self, operation: &str) -> usize {
         self.shared.log.lock().executions.get(operation).copied().unwrap_or(0)
     }
 
     /// Returns the execution count across all requests.
-    pub(crate) fn executions_total(&self) -> usize {
+    pub fn executions_total(&self) -> usize {
         self.shared.log.lock().executions.values().sum()
     }
 
     /// Returns all requests passed to the script, in order.
-    pub(crate) fn requests(&self) -> Vec<Request> {
+    pub fn requests(&self) -> Vec<Request> {
         self.shared.log.lock().requests.clone()
     }
 
-    pub(crate) fn last_request(&self) -> Request {
+    pub fn last_request(&self) -> Request {
         self.requests().pop().expect("the upstream should have received a request")
     }
 
-    pub(crate) fn connections(&self) -> usize {
+    pub fn connections(&self) -> usize {
         self.shared.log.lock().connections.len()
     }
 
     /// Returns all bytes received, concatenated in connection order.
-    pub(crate) fn bytes(&self) -> Vec<u8> {
+    pub fn bytes(&self) -> Vec<u8> {
         let log = self.shared.log.lock();
         log.connections.iter().flat_map(|connection| connection.bytes.lock().unwrap().clone()).collect()
     }
 
     /// Waits until `n` requests have been received in total.
-    pub(crate) fn wait_requests(&self, n: usize) {
+    pub fn wait_requests(&self, n: usize) {
         self.wait(&format!("{n} requests"), |log| (log.requests.len() >= n).then_some(()));
     }
 
     /// Waits until the connection with this index is closed.
-    pub(crate) fn wait_closed(&self, connection: usize) {
+    pub fn wait_closed(&self, connection: usize) {
         self.wait(&format!("connection {connection} to close"), |log| {
             log.connections.get(connection).filter(|c| c.closed).map(|_| ())
         });
     }
 
-    pub(crate) fn is_closed(&self, connection: usize) -> bool {
+    pub fn is_closed(&self, connection: usize) -> bool {
         self.shared.log.lock().connections[connection].closed
     }
 
     /// Waits until the total execution count reaches `n`.
-    pub(crate) fn wait_executions(&self, n: usize) {
+    pub fn wait_executions(&self, n: usize) {
         self.wait(&format!("{n} executions"), |log| (log.executions.values().sum::<usize>() >= n).then_some(()));
     }
 
@@ -372,8 +372,8 @@ fn dead_socket() -> Socket {
 }
 
 /// A script's handle to the current request and its connection.
-pub(crate) struct Exchange<'a> {
-    pub(crate) request: Request,
+pub struct Exchange<'a> {
+    pub request: Request,
     reader: &'a mut MessageReader,
     shared: &'a Shared,
     keep_alive: bool,
@@ -416,7 +416,7 @@ impl Exchange<'_> {
     }
 
     /// Returns the body framing declared by the request headers.
-    pub(crate) fn framing(&self) -> Framing {
+    pub fn framing(&self) -> Framing {
         let head = &self.request.head;
         if head.is_chunked() {
             Framing::Chunked
@@ -426,12 +426,12 @@ impl Exchange<'_> {
     }
 
     /// Reads the whole request body, chunked or not.
-    pub(crate) fn read_body(&mut self) {
+    pub fn read_body(&mut self) {
         self.request.body = self.reader.body(self.framing());
     }
 
     /// Reads a request head, for use with [`Script::on_accept`]. Returns false if none arrives.
-    pub(crate) fn read_head(&mut self) -> bool {
+    pub fn read_head(&mut self) -> bool {
         let Some(head) = self.reader.head() else { return false };
         self.begin_request(head);
         let request = self.request.clone();
@@ -440,18 +440,18 @@ impl Exchange<'_> {
     }
 
     /// Reads exactly `n` bytes.
-    pub(crate) fn read_exactly(&mut self, n: usize) -> Vec<u8> {
+    pub fn read_exactly(&mut self, n: usize) -> Vec<u8> {
         self.reader.read_exactly(n)
     }
 
     /// Reads until the proxy closes the connection.
-    pub(crate) fn read_to_end(&mut self) {
+    pub fn read_to_end(&mut self) {
         while self.reader.fill() {}
         self.keep_alive = false;
     }
 
     /// Returns the next available bytes, or an empty vector at EOF.
-    pub(crate) fn read_some(&mut self) -> Vec<u8> {
+    pub fn read_some(&mut self) -> Vec<u8> {
         let buffered = self.reader.take_buffered();
         if !buffered.is_empty() || !self.reader.fill() {
             return buffered;
@@ -460,13 +460,13 @@ impl Exchange<'_> {
     }
 
     /// Stops recording and returns the buffered bytes and the socket. Use this for very large bodies.
-    pub(crate) fn raw_socket(&mut self) -> (Vec<u8>, &mut Socket) {
+    pub fn raw_socket(&mut self) -> (Vec<u8>, &mut Socket) {
         self.reader.skip_recording = true;
         (self.reader.take_buffered(), self.reader.socket_mut())
     }
 
     /// Counts one execution of this operation and returns the new count.
-    pub(crate) fn execute(&self) -> usize {
+    pub fn execute(&self) -> usize {
         let operation = self.request.operation();
         self.shared.log.update(|log| {
             let count = log.executions.entry(operation).or_default();
@@ -476,21 +476,21 @@ impl Exchange<'_> {
     }
 
     /// Counts an execution and responds with 201 and `{"paid":N}`, where N is this operation's execution count.
-    pub(crate) fn pay(&mut self) {
+    pub fn pay(&mut self) {
         let count = self.execute();
         let body = format!("{{\"paid\":{count}}}");
         self.respond(201, &[("Content-Type", "application/json")], body.as_bytes());
     }
 
     /// Writes `bytes`. Returns false if the proxy has disconnected.
-    pub(crate) fn send(&mut self, bytes: &[u8]) -> bool {
+    pub fn send(&mut self, bytes: &[u8]) -> bool {
         let sent = self.reader.socket_mut().write_all(bytes).is_ok();
         self.keep_alive &= sent;
         sent
     }
 
     /// Sends a complete response with `Content-Length`.
-    pub(crate) fn respond(&mut self, status: u16, headers: &[(&str, &str)], body: &[u8]) {
+    pub fn respond(&mut self, status: u16, headers: &[(&str, &str)], body: &[u8]) {
         let mut message = head(status, headers);
         if !matches!(status, 100..=199 | 204 | 304) {
             message.extend_from_slice(format!("Content-Length: {}\r\n", body.len()).as_bytes());
@@ -503,13 +503,13 @@ impl Exchange<'_> {
     }
 
     /// Sends the head of a chunked response. Continue with `chunk` and `last_chunk`.
-    pub(crate) fn chunked(&mut self, status: u16, headers: &[(&str, &str)]) {
+    pub fn chunked(&mut self, status: u16, headers: &[(&str, &str)]) {
         let mut message = head(status, headers);
         message.extend_from_slice(b"Transfer-Encoding: chunked\r\n\r\n");
         self.send(&message);
     }
 
-    pub(crate) fn chunk(&mut self, bytes: &[u8]) -> bool {
+    pub fn chunk(&mut self, bytes: &[u8]) -> bool {
         let mut chunk = format!("{:x}\r\n", bytes.len()).into_bytes();
         chunk.extend_from_slice(bytes);
         chunk.extend_from_slice(b"\r\n");
@@ -517,12 +517,12 @@ impl Exchange<'_> {
     }
 
     /// Starts a server-sent event stream and sends its first event.
-    pub(crate) fn begin_events(&mut self, first: &[u8]) {
+    pub fn begin_events(&mut self, first: &[u8]) {
         self.chunked(200, &[("content-type", "text/event-stream")]);
         self.chunk(first);
     }
 
-    pub(crate) fn last_chunk(&mut self, trailers: &[(&str, &str)]) {
+    pub fn last_chunk(&mut self, trailers: &[(&str, &str)]) {
         let mut chunk = b"0\r\n".to_vec();
         for (name, value) in trailers {
             chunk.extend_from_slice(format!("{name}: {value}\r\n").as_bytes());
@@ -532,29 +532,29 @@ impl Exchange<'_> {
     }
 
     /// Closes the connection with a TCP FIN once the script returns.
-    pub(crate) fn close(&mut self) {
+    pub fn close(&mut self) {
         self.keep_alive = false;
     }
 
     /// Sends TLS `close_notify` and closes the connection once the script returns.
-    pub(crate) fn close_with_notify(&mut self) {
+    pub fn close_with_notify(&mut self) {
         self.keep_alive = false;
         self.request.method = CLOSE_NOTIFY.to_owned();
     }
 
     /// Closes the connection with a TCP RST once the script returns.
-    pub(crate) fn reset(&mut self) {
+    pub fn reset(&mut self) {
         self.keep_alive = false;
         self.request.method = RESET.to_owned();
     }
 
     /// Shuts down the write half.
-    pub(crate) fn half_close(&self) {
+    pub fn half_close(&self) {
         self.reader.socket().shutdown(Shutdown::Write);
     }
 
     /// Echoes all bytes until EOF, then closes the connection.
-    pub(crate) fn echo(&mut self) {
+    pub fn echo(&mut self) {
         loop {
             let bytes = self.read_some();
             if bytes.is_empty() || !self.send(&bytes) {
@@ -582,18 +582,18 @@ fn reason(status: u16) -> &'static str {
 }
 
 /// Returns a TCP port with no listener. The port stays reserved until the test process exits.
-pub(crate) fn refused_port() -> u16 {
+pub fn refused_port() -> u16 {
     Box::leak(Box::new(ReservedPort::new())).address.port()
 }
 
 /// A TCP listener with a full accept queue, so that connection attempts hang.
-pub(crate) struct BlackHole {
+pub struct BlackHole {
     listener: TcpListener,
     _backlog: Vec<std::net::TcpStream>,
 }
 
 impl BlackHole {
-    pub(crate) fn open() -> Self {
+    pub fn open() -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         rustix::net::listen(&listener, 0).unwrap();
         let address = listener.local_addr().unwrap();
@@ -606,18 +606,18 @@ impl BlackHole {
         Self { listener, _backlog: backlog }
     }
 
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         format!("http://{}", self.listener.local_addr().unwrap())
     }
 }
 
 /// Borrows headers or trailers as string pairs, for use in assertions.
-pub(crate) fn pairs(lines: &Headers) -> Vec<(&str, &str)> {
+pub fn pairs(lines: &Headers) -> Vec<(&str, &str)> {
     lines.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
 /// Returns deterministic pseudo-random bytes, so that compression cannot shrink a stored response.
-pub(crate) fn incompressible_bytes(length: usize, seed: u64) -> Vec<u8> {
+pub fn incompressible_bytes(length: usize, seed: u64) -> Vec<u8> {
     // xorshift, which needs a non-zero state.
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     let mut next = || {

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::{
     client::Req,
     http1::{Address, DEADLINE},
-    proxy::{BINARY, Proxy},
+    proxy::{Proxy, binary},
     upstream::Upstream,
 };
 
@@ -39,7 +39,7 @@ fn overflow_log() -> (KillOnDrop, PipeReader) {
     std::fs::write(config.file(), text).unwrap();
     let (log, pipe) = std::io::pipe().unwrap();
     let proxy = KillOnDrop(
-        Command::new(BINARY)
+        Command::new(binary())
             .arg("run")
             .arg("--config")
             .arg(config.file())

@@ -9,7 +9,7 @@ use std::{
 
 use crate::support::{
     client::Req,
-    proxy::{BINARY, Proxy, ProxyBuilder, run_cli, run_cli_in},
+    proxy::{Proxy, ProxyBuilder, binary, run_cli, run_cli_in},
     upstream::{Upstream, refused_port},
 };
 
@@ -258,14 +258,14 @@ fn config_path_is_read_from_environment() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream).set("server", "listen = \"nonsense\"");
     builder.write();
-    let output = Command::new(BINARY).arg("run").env("ONCEGATE_CONFIG", builder.file()).output().unwrap();
+    let output = Command::new(binary()).arg("run").env("ONCEGATE_CONFIG", builder.file()).output().unwrap();
     assert_eq!(output.status.code(), Some(78));
     assert!(String::from_utf8_lossy(&output.stderr).contains("oncegate.toml:2:"), "{output:?}");
 }
 
 /// Runs `oncegate` with the given stdout and returns its exit code and stderr.
 fn run_with_stdout(stdout: impl Into<Stdio>, args: &[&str]) -> (Option<i32>, String) {
-    let output = Command::new(BINARY).args(args).stdout(stdout).output().unwrap();
+    let output = Command::new(binary()).args(args).stdout(stdout).output().unwrap();
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 

@@ -6,7 +6,7 @@ use toml::de::DeTable;
 use crate::support::{
     client::Req,
     http1::find,
-    proxy::{BINARY, Proxy, run_cli},
+    proxy::{Proxy, binary, run_cli},
     repo::{read_repo_file, repo_root},
     upstream::Upstream,
 };
@@ -33,10 +33,10 @@ fn default_binary_ignores_failpoint_variables() {
 
 #[test]
 fn default_binary_contains_no_failpoint_strings() {
-    let binary = std::fs::read(BINARY).unwrap();
-    assert!(find(&binary, b"ONCEGATE_CONFIG").is_some(), "the search should find a known variable name");
+    let bytes = std::fs::read(binary()).unwrap();
+    assert!(find(&bytes, b"ONCEGATE_CONFIG").is_some(), "the search should find a known variable name");
     for token in VARIABLES.into_iter().chain(["unfenced-completion", "`failpoints` feature", "crashing at"]) {
-        assert!(find(&binary, token.as_bytes()).is_none(), "{token} is in {BINARY}");
+        assert!(find(&bytes, token.as_bytes()).is_none(), "{token} is in the binary");
     }
 }
 

@@ -12,7 +12,7 @@ use oncegate::{
 use serde_json::Value;
 
 use crate::support::{
-    proxy::{BINARY, run_cli},
+    proxy::{binary, run_cli},
     repo::{read_repo_file, repo_root, subcommands},
 };
 
@@ -159,7 +159,7 @@ fn dockerfile_uses_the_manifest_rust_version() {
 fn layout_script_produces_the_files_the_image_copies() {
     let dir = tempfile::tempdir().unwrap();
     let layout = repo_root().join("docker/layout");
-    let status = Command::new(layout).arg(BINARY).arg(dir.path()).status().unwrap();
+    let status = Command::new(layout).arg(binary()).arg(dir.path()).status().unwrap();
     assert!(status.success(), "{status}");
     let copies = final_stage("COPY");
     for (part, destination) in [("root", "/"), ("state", "/var/lib/oncegate")] {
@@ -173,7 +173,7 @@ fn layout_script_produces_the_files_the_image_copies() {
         |path: &str| fs::read(dir.path().join("root").join(path)).unwrap_or_else(|error| panic!("{path}: {error}"));
     assert_eq!(
         read_output(parse_exec_form(&single_instruction("ENTRYPOINT"))[0].trim_start_matches('/')).len() as u64,
-        fs::metadata(BINARY).unwrap().len()
+        fs::metadata(binary()).unwrap().len()
     );
     for (path, expected) in [
         ("usr/share/man/man1/oncegate.1", ".TH oncegate"),

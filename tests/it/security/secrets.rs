@@ -7,7 +7,7 @@ use crate::{
     support::{
         client::Req,
         http1::{DEADLINE, find},
-        proxy::{BINARY, Proxy},
+        proxy::{Proxy, binary},
         upstream::Upstream,
     },
 };
@@ -19,7 +19,7 @@ fn check_and_explain_never_print_the_encryption_key() {
     let file = builder.dir().join("the.key");
     fs::write(&file, format!("{KEY}\n")).unwrap();
     let run = |arguments: &[&str]| {
-        let output = Command::new(BINARY).args(arguments).output().unwrap();
+        let output = Command::new(binary()).args(arguments).output().unwrap();
         [output.stdout, output.stderr].concat()
     };
     for value in [format!("{KEY:?}"), "\"${file:the.key}\"".to_owned(), format!("[{KEY:?}, {:?}]", &KEY[4..])] {

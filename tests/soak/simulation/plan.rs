@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use super::{fault_injector::Fault, upstream_behavior::BehaviorMix};
-use crate::support::proxy::BINARY;
+use crate::support::proxy::binary;
 
 /// The store used in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl Plan {
             workers: 24,
             longest_pause: Duration::from_millis(400),
             lease: Duration::from_secs(1),
-            binary: PathBuf::from(BINARY),
+            binary: binary(),
             env: Vec::new(),
             config: Vec::new(),
             at_most_once: true,

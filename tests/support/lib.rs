@@ -1,0 +1,25 @@
+//! Shared test harness: the oncegate process, scripted upstreams, raw HTTP clients, database servers and network
+//! fault injection.
+
+#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+#![allow(missing_docs, reason = "a helper is documented where its name does not explain it")]
+
+pub mod backend;
+pub mod bystander;
+pub mod client;
+pub mod doctor;
+pub mod fault_relay;
+pub mod h2_client;
+pub mod h2_upstream;
+pub mod http1;
+pub mod jwt;
+pub mod metrics;
+pub mod port;
+pub mod postgres;
+pub mod proxy;
+pub mod redis;
+pub mod redis_topology;
+pub mod repo;
+pub mod sync;
+pub mod tls;
+pub mod upstream;
