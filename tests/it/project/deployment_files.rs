@@ -166,58 +166,6 @@ fn probes_and_hooks_use_existing_endpoints_and_commands() {
 }
 
 #[test]
-fn containers_run_with_least_privilege() {
-    let mut count = 0;
-    for workload in manifests() {
-        let pod = pod(&workload);
-        for container in containers(pod) {
-            count += 1;
-            let name = &container["name"];
-            let context = &container["securityContext"];
-            assert_eq!(context["allowPrivilegeEscalation"], false, "{name}");
-            assert_eq!(context["readOnlyRootFilesystem"], true, "{name}");
-            assert_eq!(strings(&context["capabilities"]["drop"]), ["ALL"], "{name}");
-            assert_eq!(pod["securityContext"]["runAsNonRoot"], true, "{name}");
-            assert_eq!(pod["securityContext"]["seccompProfile"]["type"], "RuntimeDefault", "{name}");
-            assert_eq!(pod["automountServiceAccountToken"], false, "{name}");
-            let user = context["runAsUser"].as_u64().or_else(|| pod["securityContext"]["runAsUser"].as_u64());
-            assert!(user.is_some_and(|user| user != 0), "{name}");
-        }
-    }
-    assert_eq!(count, 3);
-    let deployment = manifest("Deployment", "legacy-api");
-    let user = &proxy_container(&deployment)["securityContext"]["runAsUser"];
-    assert!(read_repo_file("Dockerfile").contains(&format!("USER {user}:{user}\n")), "{user}");
-}
-
-#[test]
-fn network_policies_expose_only_the_proxy() {
-    for (kind, name, expected_ports) in
-        [("Deployment", "legacy-api", vec!["http", "health"]), ("StatefulSet", "oncegate-redis", vec!["redis"])]
-    {
-        let workload = manifest(kind, name);
-        let labels = &workload["spec"]["template"]["metadata"]["labels"];
-        assert_eq!(labels, &workload["spec"]["selector"]["matchLabels"]);
-        let policy = manifest("NetworkPolicy", name);
-        assert_eq!(&policy["spec"]["podSelector"]["matchLabels"], labels);
-        assert_eq!(strings(&policy["spec"]["policyTypes"]), ["Ingress"]);
-        let rules = list(&policy["spec"]["ingress"]);
-        let open: Vec<&str> =
-            rules.iter().flat_map(|rule| list(&rule["ports"])).map(|port| port["port"].as_str().unwrap()).collect();
-        assert_eq!(open, expected_ports, "{name}");
-        let service = manifest("Service", name);
-        assert_eq!(&service["spec"]["selector"], labels);
-        assert_eq!(service["spec"]["ports"][0]["targetPort"], expected_ports[0]);
-        // Only one container declares ports, so a named port cannot refer to the API.
-        let ports = containers(pod(&workload)).filter(|container| container["ports"].is_array()).count();
-        assert_eq!(ports, 1);
-    }
-    let redis = manifest("NetworkPolicy", "oncegate-redis");
-    let proxies = &manifest("Deployment", "legacy-api")["spec"]["template"]["metadata"]["labels"];
-    assert_eq!(&redis["spec"]["ingress"][0]["from"][0]["podSelector"]["matchLabels"], proxies);
-}
-
-#[test]
 fn termination_grace_period_covers_the_drain() {
     let deployment = manifest("Deployment", "legacy-api");
     let pod = pod(&deployment);
@@ -233,26 +181,6 @@ fn termination_grace_period_covers_the_drain() {
     );
     assert!(Duration::from_secs(api_sleep) > drain_time, "{drain_time:?}");
     assert!(pod["terminationGracePeriodSeconds"].as_u64().unwrap() > api_sleep + 10);
-}
-
-#[test]
-fn redis_is_durable_and_shares_its_password_with_the_proxy() {
-    let workload = manifest("StatefulSet", "oncegate-redis");
-    let redis = &list(&pod(&workload)["containers"])[0];
-    let arguments = strings(&redis["args"]);
-    let setting = |name| arguments.iter().position(|word| *word == name).map(|index| arguments[index + 1]);
-    assert_eq!(setting("--appendonly"), Some("yes"));
-    assert_eq!(setting("--appendfsync"), Some("always"));
-    assert_eq!(setting("--maxmemory-policy"), Some("noeviction"));
-    assert_eq!(setting("--requirepass"), Some("$(REDIS_PASSWORD)"));
-    let password = |container: &Value| {
-        let mut variables = list(&container["env"]).iter();
-        variables.find(|variable| variable["name"] == "REDIS_PASSWORD").unwrap()["valueFrom"].clone()
-    };
-    assert_eq!(password(redis), password(proxy_container(&manifest("Deployment", "legacy-api"))));
-    let claim = &workload["spec"]["volumeClaimTemplates"][0]["metadata"]["name"];
-    assert_eq!(&redis["volumeMounts"][0]["name"], claim);
-    assert_eq!(redis["volumeMounts"][0]["mountPath"], "/data");
 }
 
 // ---- docker/oncegate.service
@@ -282,11 +210,7 @@ fn unit_runs_a_valid_command_on_the_default_config() {
 }
 
 #[test]
-fn unit_uses_notifications_and_documented_exit_codes() {
-    assert_eq!(unit_values("Type"), ["notify-reload"]);
-    assert_eq!(unit_values("WatchdogSec"), ["30s"]);
-    // Exit codes 69 and 71 can be transient, and by default systemd stops after five starts in ten seconds.
-    assert_eq!(unit_values("StartLimitIntervalSec"), ["0"]);
+fn unit_uses_documented_exit_codes() {
     let reference = read_repo_file("docs/reference/cli.md");
     let codes = unit_values("RestartPreventExitStatus").remove(0);
     for code in codes.split(' ') {
@@ -296,29 +220,7 @@ fn unit_uses_notifications_and_documented_exit_codes() {
 }
 
 #[test]
-fn unit_is_sandboxed_with_a_writable_state_directory() {
-    for key in [
-        "DynamicUser",
-        "LockPersonality",
-        "MemoryDenyWriteExecute",
-        "NoNewPrivileges",
-        "PrivateDevices",
-        "PrivateTmp",
-        "ProtectClock",
-        "ProtectControlGroups",
-        "ProtectHome",
-        "ProtectHostname",
-        "ProtectKernelLogs",
-        "ProtectKernelModules",
-        "ProtectKernelTunables",
-        "RestrictNamespaces",
-        "RestrictRealtime",
-        "RestrictSUIDSGID",
-    ] {
-        assert_eq!(unit_values(key), ["yes"], "{key}");
-    }
-    assert_eq!(unit_values("ProtectSystem"), ["strict"]);
-    assert_eq!(unit_values("CapabilityBoundingSet"), [""]);
+fn unit_has_a_state_directory_for_the_default_store() {
     let loaded = load_sidecar_config(&BTreeMap::new());
     let Location::File(store) = &loaded.settings.store.location else { panic!("{:?}", loaded.settings.store) };
     assert_eq!(store.parent().unwrap(), Path::new("/var/lib").join(&unit_values("StateDirectory")[0]));

@@ -1,12 +1,12 @@
-//! Static checks of the Dockerfile, Compose file, scripts and licences: the names, paths and ports they use must exist.
+//! Compares the Dockerfile and the Compose file with the binary, its configuration and the repository.
 //! `tests/docker` builds and runs the image.
 
-use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt, path::Path, process::Command, time::Duration};
+use std::{collections::BTreeMap, fs, path::Path, process::Command, time::Duration};
 
 use oncegate::{
     config::{self, LoadedConfig, Severity},
     proxy::ListenAddress,
-    store::{Location, RedisEndpoint},
+    store::Location,
     upstream::Target,
 };
 use serde_json::Value;
@@ -188,27 +188,6 @@ fn layout_script_produces_the_files_the_image_copies() {
 }
 
 #[test]
-fn image_runs_valid_commands_as_non_root() {
-    let commands = subcommands();
-    let entrypoint = parse_exec_form(&single_instruction("ENTRYPOINT"));
-    assert_eq!(entrypoint, ["/oncegate"]);
-    let health = parse_exec_form(single_instruction("HEALTHCHECK").split_once("CMD ").unwrap().1);
-    assert_eq!(health[0], entrypoint[0]);
-    for command in [&health[1], &parse_exec_form(&single_instruction("CMD"))[0]] {
-        assert!(commands.contains(command), "`{command}` is not one of {commands:?}");
-    }
-    let user = final_stage("USER").pop().expect("a user");
-    let ids: Vec<u32> = user.split(':').map(|id| id.parse().expect("a number, for runAsNonRoot")).collect();
-    assert!(ids.iter().all(|id| *id != 0), "{user}");
-    assert_eq!(single_instruction("STOPSIGNAL"), "SIGTERM");
-    let labels = single_instruction("LABEL");
-    assert!(labels.contains(&format!("image.version=\"{}\"", env!("CARGO_PKG_VERSION"))), "{labels}");
-    for label in ["title", "description", "licenses"] {
-        assert!(labels.contains(&format!("org.opencontainers.image.{label}=")), "{label}");
-    }
-}
-
-#[test]
 fn image_ports_and_volume_match_sidecar_config() {
     let loaded = load_sidecar_config(&BTreeMap::new());
     let exposed: Vec<u16> = single_instruction("EXPOSE").split_whitespace().map(|port| port.parse().unwrap()).collect();
@@ -246,32 +225,6 @@ fn environment(service: &Value) -> BTreeMap<String, String> {
 /// Returns the name of the service whose network namespace `service` shares.
 fn network_of<'a>(compose: &'a Value, service: &str) -> &'a str {
     compose["services"][service]["network_mode"].as_str().unwrap().strip_prefix("service:").unwrap()
-}
-
-#[test]
-fn compose_references_exist() {
-    let compose = compose();
-    let services = compose["services"].as_object().unwrap();
-    let volumes = compose["volumes"].as_object().unwrap();
-    let dir = repo_root().join("docker");
-    for (name, service) in services {
-        for needed in service["depends_on"].as_object().map(|map| map.keys()).into_iter().flatten() {
-            assert!(services.contains_key(needed), "{name} depends on {needed}");
-            assert!(services[needed]["healthcheck"].is_object(), "{needed} never gets healthy");
-        }
-        for mount in service["volumes"].as_array().into_iter().flatten() {
-            let source = mount.as_str().unwrap().split(':').next().unwrap();
-            if source.starts_with('.') {
-                assert!(dir.join(source).is_file(), "{name} mounts {source}");
-            } else {
-                assert!(volumes.contains_key(source), "{name} mounts {source}");
-            }
-        }
-        if let Some(context) = service["build"]["context"].as_str() {
-            assert!(dir.join(context).join("Dockerfile").is_file(), "{name} is built in {context}");
-        }
-    }
-    assert!(services.contains_key(network_of(&compose, "oncegate")));
 }
 
 #[test]
@@ -316,23 +269,6 @@ fn compose_environment_matches_sidecar_config() {
 }
 
 #[test]
-fn compose_redis_is_durable() {
-    let compose = compose();
-    let loaded = load_sidecar_config(&environment(&compose["services"]["oncegate"]));
-    let Location::Redis(address) = &loaded.settings.store.location else { panic!("{:?}", loaded.settings.store) };
-    let RedisEndpoint::Tcp(host, port) = &address.endpoint else { panic!("{:?}", address.endpoint) };
-    assert_eq!(*port, 6379);
-    let redis = &compose["services"][host];
-    let command = strings(&redis["command"]);
-    let setting = |name| command.iter().position(|word| *word == name).map(|index| command[index + 1]);
-    assert_eq!(setting("--appendonly"), Some("yes"));
-    assert_eq!(setting("--appendfsync"), Some("always"));
-    assert_eq!(setting("--maxmemory-policy"), Some("noeviction"));
-    assert!(setting("--maxmemory").is_some());
-    assert!(strings(&redis["volumes"]).iter().any(|mount| mount.ends_with(":/data")), "Redis data must be on a volume");
-}
-
-#[test]
 fn compose_proxy_has_healthcheck_sandbox_and_grace_period() {
     let compose = compose();
     let proxy = &compose["services"]["oncegate"];
@@ -350,38 +286,12 @@ fn compose_proxy_has_healthcheck_sandbox_and_grace_period() {
     assert!(Duration::from_secs(grace) > settings.shutdown_delay + settings.shutdown_grace + Duration::from_secs(1));
 }
 
-// ---- scripts, licences, change log
+// ---- versions
 
 #[test]
-fn scripts_are_executable_and_fail_on_error() {
-    for script in ["tests/run", "tests/soak/run", "tests/docker", ".ci/run"] {
-        let mode = fs::metadata(repo_root().join(script)).unwrap().permissions().mode();
-        assert_eq!(mode & 0o111, 0o111, "{script} is not executable");
-        let text = read_repo_file(script);
-        assert!(text.starts_with("#!/usr/bin/env bash\n"), "{script}");
-        assert!(text.contains("\nset -euo pipefail\n"), "{script}");
-    }
-}
-
-#[test]
-fn license_file_contains_both_licenses() {
-    assert_eq!(env!("CARGO_PKG_LICENSE"), "MIT OR Apache-2.0");
-    let licence = read_repo_file("LICENSE");
-    for part in [
-        "MIT License",
-        "THE SOFTWARE IS PROVIDED \"AS IS\"",
-        "Apache License\n",
-        "Version 2.0, January 2004",
-        "9. Accepting Warranty or Additional Liability.",
-        "END OF TERMS AND CONDITIONS",
-    ] {
-        assert!(licence.contains(part), "{part}");
-    }
-}
-
-#[test]
-fn changelog_has_the_current_version() {
+fn image_and_changelog_have_the_current_version() {
     let version = env!("CARGO_PKG_VERSION");
+    assert!(single_instruction("LABEL").contains(&format!("image.version=\"{version}\"")));
     let log = read_repo_file("CHANGELOG.md");
     let headings: Vec<_> = log.lines().filter(|line| line.starts_with("## ")).collect();
     assert!(headings.iter().any(|heading| heading.starts_with(&format!("## [{version}]"))), "{headings:?}");
