@@ -20,6 +20,8 @@ pub struct IdSettings {
     defaults: Values,
     /// The enforcing routes that derive IDs differently from `[defaults]`, by name.
     routes: BTreeMap<String, RouteSettings>,
+    /// The names of the other enforcing routes. These matter only once such a route stops enforcing.
+    like_defaults: BTreeSet<String>,
     /// The names of the routes that do not enforce. They have no records to lose, so they match any settings.
     unprotected: BTreeSet<String>,
     /// Whether `[defaults]` or any route enforces.
@@ -40,17 +42,20 @@ impl IdSettings {
         let digest = hash_key.id().map(|id| format!("digest {id}"));
         let mut settings = Self {
             store: values([("namespace", texts([namespace])), ("hash_key", texts(digest))]),
-            defaults: rules(&table.defaults.policy),
+            defaults: rules(&table.defaults),
             routes: BTreeMap::new(),
+            like_defaults: BTreeSet::new(),
             unprotected: BTreeSet::new(),
             is_enforcing: table.enforcing().next().is_some(),
         };
         for route in &table.routes {
-            let rules = rules(&route.policy);
+            let rules = rules(route);
             if !route.is_enforcing() {
                 settings.unprotected.insert(route.name.to_string());
             } else if rules != settings.defaults {
                 settings.routes.insert(route.name.to_string(), RouteSettings { matcher: matcher(route, table), rules });
+            } else {
+                settings.like_defaults.insert(route.name.to_string());
             }
         }
         settings
@@ -100,24 +105,29 @@ impl IdSettings {
                 next.routes.insert(name.clone(), route.clone());
             }
         }
+        next.like_defaults.extend(old.like_defaults.iter().filter_map(|name| next.unprotected.take(name)));
         next
     }
 
-    /// Returns these settings without the routes that do not enforce.
+    /// Returns these settings without the routes that have no record IDs of their own.
     #[must_use]
     pub fn enforced(&self) -> Self {
-        Self { unprotected: BTreeSet::new(), ..self.clone() }
+        Self { like_defaults: BTreeSet::new(), unprotected: BTreeSet::new(), ..self.clone() }
     }
 }
 
 /// `fingerprint` is included only with `request-hash`. Otherwise a difference causes a 422, not a second execution.
-fn rules(Policy { key, scope, fingerprint, .. }: &Policy) -> Values {
+fn rules(route: &Route) -> Values {
+    let Policy { key, scope, fingerprint, .. } = &route.policy;
     let mut rules = vec![
         ("scope", sorted(&scope.sources)),
         ("key.sources", texts(&key.sources)),
         ("key.per_path", texts([key.per_path])),
         ("key.uniqueness", texts([scope.uniqueness])),
     ];
+    if key.per_path && route.matcher.ignore_case {
+        rules.push(("ignore_case", texts([true])));
+    }
     if let Some(auth) = &scope.forward_auth {
         rules.push(("forward_auth.request", texts([&auth.request])));
         rules.push(("forward_auth.identity", texts([&auth.identity])));
@@ -140,8 +150,7 @@ fn matcher(route: &Route, table: &RouteTable) -> Values {
         format!("{methods} {host}{}{case}", other.matcher.path.as_str())
     };
     let others = table.routes.iter().filter(|other| other.takes_requests_from(route));
-    let others: Vec<_> =
-        others.filter(|other| rules(&other.policy) != rules(policy)).map(|other| describe(other)).collect();
+    let others: Vec<_> = others.filter(|other| rules(other) != rules(route)).map(|other| describe(other)).collect();
     values([
         ("path", texts([matcher.path.as_str()])),
         ("host", texts(&matcher.host)),

@@ -139,6 +139,28 @@ fn route_keeps_its_settings_while_it_is_in_shadow_mode() {
 }
 
 #[test]
+fn route_with_the_default_settings_keeps_them_in_shadow_mode() {
+    let upstream = Upstream::payments();
+    let builder = Backend::Embedded.proxy(&upstream);
+    let (proxy, changed) = (orders(&builder, &[]).start(), orders(&builder, &[PARTNER]));
+    proxy.send(&order("k")).expect(201, "", "executed");
+    proxy.reload(&orders(&builder, &[PARTNER, SHADOW])).unwrap();
+    assert!(proxy.reload(&changed).unwrap_err().contains("route `orders`: `scope`"));
+    drop(proxy);
+    drop(orders(&builder, &["mode = 'off'"]).start());
+    expect_refused(&changed, "route `orders`: `scope`");
+    orders(&builder, &[]).start().send(&order("k")).expect(201, "", "replayed");
+}
+
+#[test]
+fn ignore_case_is_a_change_if_the_path_is_in_the_id() {
+    let upstream = Upstream::payments();
+    let builder = Backend::Embedded.proxy(&upstream).defaults("key.per_path = true");
+    drop(orders(&builder, &[]).start());
+    expect_refused(&orders(&builder, &["ignore_case = true"]), "route `orders`: `ignore_case`");
+}
+
+#[test]
 fn shadow_only_instance_is_checked_when_it_starts_to_enforce() {
     let upstream = Upstream::payments();
     let builder = Backend::Embedded.proxy(&upstream);
