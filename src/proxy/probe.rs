@@ -4,7 +4,7 @@
 //! and replayed. If not, the retry claims the key and is executed, provided that `probe.settle` has passed. A probe
 //! holds no claim, so a crash during it leaves the record unchanged.
 
-use std::{self, collections::HashMap, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
@@ -23,10 +23,12 @@ use crate::{
     idempotency::{
         IdempotencyKey, NotStored, ProbePlan, RecordId, StoredBody, StoredResponse,
         acquire::{Event, ProbeOutcome},
-        extract::Message,
+        caller::is_csrf_header,
+        extract::{FieldSource, Message},
         policy::{AuthorizeRequest, OnUnknown, StatusPattern},
         probe::Placeholder,
         rejection::Overload,
+        request::filter_headers,
         response::{is_replayable, replayable_headers},
     },
     routes::Route,
@@ -182,7 +184,31 @@ impl Lookup<'_> {
         if self.key.is_request_hash() {
             return Err("the request has no idempotency key".to_owned().into());
         }
-        let (plan, values) = (self.plan, |placeholder: &Placeholder| self.value(placeholder));
+        // The upstream has never seen the text of a combined key, so it would report a miss.
+        let key = Some(self.key.as_str()).filter(|_| self.key.parts().count() == 1);
+        let outcome = self.look_up(key, rewrite).await?;
+        match (&outcome, self.quoted_key()) {
+            // The upstream received the quotes, and may have stored them.
+            (ProbeOutcome::NotExecuted, Some(quoted)) => self.look_up(Some(quoted), rewrite).await,
+            _ => Ok(outcome),
+        }
+    }
+
+    /// Returns the key as the client sent it, if that is a quoted string and `probe.path` has `{key}`.
+    fn quoted_key(&self) -> Option<&str> {
+        self.plan.path.0.placeholders().find(|(_, placeholder)| **placeholder == Placeholder::Key)?;
+        let rules = &self.route.policy.key;
+        rules.sources.iter().flat_map(|source| source.fields()).find_map(|field| {
+            let FieldSource::Header(name) = field else { return None };
+            let text = self.head.headers.get(name)?.to_str().ok()?.trim();
+            let is_same = IdempotencyKey::parse(text.as_bytes(), rules).ok()?.as_str() == self.key.as_str();
+            (is_same && text.starts_with('"')).then_some(text)
+        })
+    }
+
+    /// Looks for the operation, with `key` as the value of `{key}`.
+    async fn look_up(&self, key: Option<&str>, rewrite: Rewrite<'_>) -> Result<ProbeOutcome, Failure> {
+        let (plan, values) = (self.plan, |placeholder: &Placeholder| self.value(placeholder, key));
         let Some(mut found) = self.get("probe.path", &plan.path.target(&values)?, rewrite).await? else {
             return Ok(ProbeOutcome::NotExecuted);
         };
@@ -208,11 +234,10 @@ impl Lookup<'_> {
         Ok(ProbeOutcome::Executed(found))
     }
 
-    fn value(&self, placeholder: &Placeholder) -> Option<String> {
+    fn value(&self, placeholder: &Placeholder, key: Option<&str>) -> Option<String> {
         let Parts { headers, uri, .. } = self.head;
         match placeholder {
-            // The upstream has never seen the text of a combined key, so it would report a miss.
-            Placeholder::Key => (self.key.parts().count() == 1).then(|| self.key.as_str().to_owned()),
+            Placeholder::Key => key.map(str::to_owned),
             Placeholder::RecordId => Some(self.record_id.to_string()),
             Placeholder::Parameter(name) => self.route.matcher.path.parameter(name, uri.path()),
             Placeholder::Field(field) => {
@@ -228,7 +253,11 @@ impl Lookup<'_> {
         let fail = |cause: &str| Failure::Inconclusive(format!("{setting}: {cause}"));
         let (policy, limit) = (&self.route.policy, self.upstream.settings().response_timeout);
         let endpoint = AuthorizeRequest { method: Method::GET, target: target.parse().map_err(|_| fail("too long"))? };
-        let head = auth_request::with_credentials(self.head, policy, &endpoint).and_then(rewrite);
+        let head = auth_request::with_credentials(self.head, policy, &endpoint).and_then(|mut head| {
+            // Without its CSRF token, a session can count as anonymous, and the search would then find nothing.
+            head.headers.extend(filter_headers(&self.head.headers, is_csrf_header));
+            rewrite(head)
+        });
         let mut head = head.ok_or_else(|| fail("the client's headers cannot be forwarded"))?;
         // A cached miss would execute the operation again.
         head.headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));

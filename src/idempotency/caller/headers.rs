@@ -90,6 +90,12 @@ pub fn is_credential_header(name: &HeaderName) -> bool {
     classify(name) == Some(Kind::Credential)
 }
 
+/// Returns whether the header may be needed for a session cookie to count, like WordPress's `X-WP-Nonce`.
+#[must_use]
+pub fn is_csrf_header(name: &HeaderName) -> bool {
+    ["antiforgery", "csrf", "nonce", "requesttoken", "xsrf"].iter().any(|word| name.as_str().contains(word))
+}
+
 /// Returns whether the upstream may use the header `name` to determine the caller or tenant.
 #[must_use]
 pub fn is_caller_header(rules: &ScopeRules, name: &HeaderName) -> bool {

@@ -37,6 +37,32 @@ fn concurrent_retries_share_an_inconclusive_probe() {
 }
 
 #[test]
+fn quoted_key_is_looked_up_with_and_without_its_quotes() {
+    // The spelling under which the upstream has stored the key, if it has.
+    for (stored, probes, status) in [("/k1", 1, "replayed"), ("/%22k1%22", 2, "replayed"), ("none", 2, "unknown")] {
+        let upstream = Upstream::start(by_method(lose_response, move |exchange| {
+            exchange.respond(if exchange.request.target.ends_with(stored) { 200 } else { 404 }, &[], b"");
+        }));
+        let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
+        proxy.send(&Req::pay("\"k1\"")).expect(502, "outcome-unknown", "unknown");
+        assert_eq!(proxy.send(&Req::pay("\"k1\"")).idempotency_status(), status);
+        assert_eq!(probe_count(&upstream), probes);
+        assert_eq!(upstream.executions_total(), if status == "replayed" { 1 } else { 2 });
+    }
+}
+
+#[test]
+fn probe_carries_the_csrf_token_of_the_retry() {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| {
+        exchange.respond(if exchange.request.header("x-wp-nonce") == Some("new") { 200 } else { 404 }, &[], b"");
+    }));
+    let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
+    proxy.send(&Req::pay("k1").header("X-WP-Nonce", "old")).expect(502, "outcome-unknown", "unknown");
+    proxy.send(&Req::pay("k1").header("X-WP-Nonce", "new")).expect(200, "", "replayed");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
 fn probe_carries_only_credentials_and_forwarding_headers() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
     let proxy = with_probe(Proxy::builder(&upstream), "0s")
