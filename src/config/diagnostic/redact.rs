@@ -15,7 +15,9 @@ use crate::config::schema::is_public_setting;
 static START: LazyLock<Regex> =
     LazyLock::new(|| regex(r"^\s*(\[+[\w.]+\]*\s*(#|$)|[\w.-]+\s*=\s*[^=\s]|--[a-z-]+ |ONCEGATE_WAIT_REPLICAS )"));
 /// An assignment, or what precedes a comment, a variable's default, or the credentials or query of a URL.
-static BOUNDARY: LazyLock<Regex> = LazyLock::new(|| regex(r#"(?<key>[\w-]*)["']?\s*=\s*|#|\?|:-|(?<url>://)"#));
+static BOUNDARY: LazyLock<Regex> = LazyLock::new(|| regex(r#"(?<key>[\w-]*)["']?\s*=\s*|#|\?|:-|(?<url>:/*)"#));
+/// What follows `://` in a URL that has a password but lacks its `@HOST`.
+static NOT_A_PORT: LazyLock<Regex> = LazyLock::new(|| regex(r#"^[^/:\[\s"']*:\d*[^\d/,$\s"']"#));
 static REFERENCE: LazyLock<Regex> = LazyLock::new(|| regex(r"\$+\{(\w+|file:[^}]*)\}"));
 
 fn regex(pattern: &str) -> Regex {
@@ -56,7 +58,7 @@ fn visible_length(line: &str) -> usize {
         let is_safe = match found.name("key") {
             // The keys of an inline table are checked in turn.
             Some(key) => is_public_setting(key.as_str()) || rest.starts_with('{') && rest.contains('='),
-            None => found.name("url").is_some() && !rest.contains('@'),
+            None => found.name("url").is_some() && !rest.contains('@') && !NOT_A_PORT.is_match(rest),
         };
         (!is_safe).then_some(before.len())
     });
@@ -97,9 +99,19 @@ mod tests {
                 assert!(!redact(&text).contains("S3"), "{}", redact(&text));
             }
         }
-        for url in
-            ["redis://:S3@h", "redis://S3:a@h", "redis://u:a' S3@h", "unix:/x?pass=S3", "http://h/#S3", "${U:-S3}"]
-        {
+        for url in [
+            "redis://:S3@h",
+            "redis:/:S3@h",
+            "postgres:u:S3@h",
+            "u:S3@h/b",
+            "postgres://u:S3/b",
+            "postgres://u:1S3",
+            "redis://S3:a@h",
+            "redis://u:a' S3@h",
+            "unix:/x?pass=S3",
+            "http://h/#S3",
+            "${U:-S3}",
+        ] {
             for text in [format!("url = \"{url}\""), format!("--store {url}")] {
                 assert!(!redact(&text).contains("S3"), "{}", redact(&text));
             }

@@ -286,6 +286,10 @@ fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
             _ => set_option(&mut address, name, value)?,
         }
     }
+    // The server would repeat such a name in its error message.
+    if [&address.credentials.username, &address.database].into_iter().flatten().any(|name| name.contains("password=")) {
+        return Err(malformed());
+    }
     for host in hosts.split(',') {
         let host = match host.rsplit_once(':') {
             _ if !host.starts_with('/') => parse_host_port(host, Some(port)).ok(),
@@ -548,6 +552,8 @@ mod tests {
             "//app:1?hunter2=@db/x",
             "//app:1#hunter2@db/x",
             "//app:hunter2%@db/x",
+            "//db/x?user=app;password=hunter2",
+            "//db/x&password=hunter2",
             "//db?host=hunter2",
             "//db?sslmode=hunter2",
             "//db?sslrootcert=hunter2",
