@@ -49,6 +49,8 @@ impl FromStr for ReleaseRule {
 
 /// Returns whether a response releases the key because it is a 301 or 302 to the request's own URL, except for a
 /// trailing slash. Such a response comes from a router, such as Django's, before any handler has run.
+///
+/// A 302 that removes the slash does not count: Rails handles `POST /orders/` and then redirects to the list `/orders`.
 #[must_use]
 pub fn is_slash_redirect(policy: &Policy, request: &RequestHead<'_>, status: StatusCode, headers: &HeaderMap) -> bool {
     if !policy.outcome.is_default_redirect(status) {
@@ -64,10 +66,11 @@ pub fn is_slash_redirect(policy: &Policy, request: &RequestHead<'_>, status: Sta
     };
     let [(old_path, old_query), (new_path, new_query)] =
         [request.target, target].map(|target| target.split_once('?').unwrap_or((target, "")));
+    let removes_slash = status == StatusCode::MOVED_PERMANENTLY && old_path.strip_suffix('/') == Some(new_path);
     normalize_authority(authority) == normalize_authority(request.authority)
         && old_query == new_query
         && new_path.starts_with('/')
-        && (new_path.strip_suffix('/') == Some(old_path) || old_path.strip_suffix('/') == Some(new_path))
+        && (new_path.strip_suffix('/') == Some(old_path) || removes_slash)
 }
 
 #[cfg(test)]

@@ -44,6 +44,7 @@ fn only_a_redirect_that_differs_by_the_slash_releases_the_key() {
         ("/pay", "302 https://API.test:443/pay/", "released"),
         ("/own", "301 /own/", "released"),
         ("/own", "302 /own/", "executed"),
+        ("/pay/", "302 /pay", "executed"),
         ("/pay", "303 /pay/", "executed"),
         ("/pay", "302 /pay", "executed"),
         ("/pay", "302 /pay/1", "executed"),
