@@ -404,7 +404,7 @@ fn operation(expect: Expect, write: &Write) -> StoreOp {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::{self, time::Duration};
+    use std::time::Duration;
 
     use parking_lot::Mutex;
 

@@ -4,7 +4,6 @@
 //! logged.
 
 use std::{
-    self,
     net::SocketAddr,
     time::{Duration, Instant},
 };

@@ -1,6 +1,6 @@
 //! Asks the upstream who the caller is (`scope = ["forward-auth"]`).
 
-use std::{self, collections::HashMap, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 use http::{HeaderValue, StatusCode, header, request::Parts};
 use parking_lot::Mutex;

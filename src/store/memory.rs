@@ -1,7 +1,6 @@
 //! The in-memory backend (`memory:`), for tests and evaluation. Records are lost when the process exits.
 
 use std::{
-    self,
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
     time::{Duration, Instant},

@@ -3,7 +3,7 @@
 //! Results are also logged with target [`LOG_TARGET`], so that `oncegate report` can add up the results of several
 //! instances and across restarts.
 
-use std::{self, collections::BTreeMap};
+use std::collections::BTreeMap;
 
 use http::StatusCode;
 use parking_lot::{Mutex, MutexGuard};

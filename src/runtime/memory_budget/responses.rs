@@ -1,9 +1,6 @@
 //! Orders the responses that are waiting for their clients, so that the longest wait is shed first.
 
-use std::{
-    self,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;

@@ -1,6 +1,6 @@
 //! Holds the buffers of uploads while they wait for their client, so that any thread can free them immediately.
 
-use std::{self, collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::oneshot, time::Instant};
