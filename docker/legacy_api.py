@@ -1,9 +1,9 @@
 """An example payments API without Idempotency-Key support: every POST creates a payment.
 
-Used by the quick start and docker/compose.yaml. Needs only the Python standard library.
+Used by the quick start, the tutorial and docker/compose.yaml. Needs only the Python standard library.
 
     POST /api/payments     creates a payment and returns 201 (/payments is an alias)
-    GET  /api/payments     lists all payments
+    GET  /api/payments     lists all payments, or with ?order_id=ID those whose request had that "order_id"
 
 Two optional members of the request body simulate failures after the payment is created:
 
@@ -19,6 +19,7 @@ import os
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qs
 
 PATHS = ("/api/payments", "/payments")
 FILE = os.environ.get("LEDGER", "")
@@ -26,9 +27,11 @@ LEDGER = []
 LOCK = threading.Lock()
 
 
-def create_payment(amount):
+def create_payment(amount, order_id):
     with LOCK:
         payment = {"id": f"pay_{len(LEDGER) + 1}", "amount": amount}
+        if order_id is not None:
+            payment["order_id"] = order_id
         if FILE:
             with open(FILE, "a", encoding="ascii") as file:
                 file.write(json.dumps(payment) + "\n")
@@ -52,7 +55,7 @@ class Payments(BaseHTTPRequestHandler):
             seconds = float(order.get("seconds", 0))
         except (ValueError, KeyError, TypeError):
             return self.respond(400, {"error": "amount is missing"})
-        payment = create_payment(amount)
+        payment = create_payment(amount, order.get("order_id"))
         time.sleep(seconds)
         if order.get("drop_response"):
             self.close_connection = True
@@ -60,10 +63,13 @@ class Payments(BaseHTTPRequestHandler):
         return self.respond(201, payment, {"Location": f"/api/payments/{payment['id']}"})
 
     def do_GET(self):
-        if self.path not in PATHS:
+        path, _, query = self.path.partition("?")
+        if path not in PATHS:
             return self.respond(404, {"error": "no such resource"})
         with LOCK:
             ledger = list(LEDGER)
+        if order_ids := parse_qs(query).get("order_id"):
+            ledger = [payment for payment in ledger if str(payment.get("order_id")) in order_ids]
         return self.respond(200, {"count": len(ledger), "payments": ledger})
 
     def respond(self, status, document, headers=None):
