@@ -49,7 +49,7 @@ groups:
           severity: page
         annotations:
           summary: "Retries on route {{ $labels.route }} get a stored server error"
-          description: "The API returned a 5xx, which retries get until the record expires. If the failed requests had no effect, run `oncegate keys purge --route {{ $labels.route }} --status 5xx` so that retries execute (docs/guides/unknown-outcomes.md#stored-server-errors)."
+          description: "The API returned a 5xx, which retries get until the record expires. If the failed requests had no effect, run `oncegate keys purge --route {{ $labels.route }} --status 5xx` so that retries execute (docs/guides/server-errors.md)."
 
       - alert: OncegateMayHaveRunTwice
         expr: sum by (job, instance, route) (increase(oncegate_fence_rejections_total[10m])) > 0

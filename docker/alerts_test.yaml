@@ -140,7 +140,7 @@ tests:
               severity: page
             exp_annotations:
               summary: "Retries on route pay get a stored server error"
-              description: "The API returned a 5xx, which retries get until the record expires. If the failed requests had no effect, run `oncegate keys purge --route pay --status 5xx` so that retries execute (docs/guides/unknown-outcomes.md#stored-server-errors)."
+              description: "The API returned a 5xx, which retries get until the record expires. If the failed requests had no effect, run `oncegate keys purge --route pay --status 5xx` so that retries execute (docs/guides/server-errors.md)."
       - eval_time: 20m
         alertname: OncegateServerErrorReplayed
         exp_alerts: []

@@ -150,7 +150,7 @@ fn idempotency_status_table_matches_source() {
 #[test]
 fn unknown_reason_table_matches_source() {
     assert_eq!(
-        table_column("docs/guides/unknown-outcomes.md", "Unknown reasons", 0),
+        table_column("docs/reference/records.md", "Unknown reasons", 0),
         enum_labels::<oncegate::idempotency::record::UnknownReasonKind>()
     );
 }

@@ -51,7 +51,8 @@ fn release_builds_do_not_enable_failpoints() {
     let mut files = vec![
         "Dockerfile".to_owned(),
         "README.md".to_owned(),
-        "docs/guides/deploy.md".to_owned(),
+        "docs/guides/docker.md".to_owned(),
+        "docs/guides/systemd.md".to_owned(),
         "config/sidecar.toml".to_owned(),
     ];
     for entry in std::fs::read_dir(repo_root().join("docker")).unwrap() {

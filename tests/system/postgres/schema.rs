@@ -11,6 +11,7 @@ use crate::support::{
 };
 
 const GUIDE: &str = "docs/guides/postgresql.md";
+const REFERENCE: &str = "docs/reference/postgresql.md";
 
 #[test]
 fn instances_that_start_together_share_one_schema() {
@@ -62,8 +63,8 @@ fn doctor_creates_nothing_and_counts_unknown_records_without_an_instance() {
         assert_eq!(check_status(&rows, check), "ok", "{rows:?}");
     }
     assert!(row(&rows, "unknown outcomes").contains("1 unresolved"), "{rows:?}");
-    // The guide's query finds the same record.
-    assert!(postgres.sql(code_blocks(GUIDE, "sql").last().unwrap()).contains("_defaults"));
+    // The documented query finds the same record.
+    assert!(postgres.sql(code_blocks(REFERENCE, "sql").last().unwrap()).contains("_defaults"));
 }
 
 #[test]
