@@ -565,7 +565,7 @@ mod tests {
     }
 
     fn id_settings(routes: Vec<Route>) -> IdSettings {
-        IdSettings::new(&table(routes), "ns", &HashKey::PLAIN)
+        IdSettings::new(&table(routes), "ns", &HashKey::PLAIN).enforced()
     }
 
     #[test]

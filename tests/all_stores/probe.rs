@@ -120,7 +120,7 @@ fn found_not_executed(backend: &Backend) {
         response.expect(409, "outcome-unknown", "unknown");
         assert!(response.json()["since"].is_string());
     }
-    assert_eq!(probe_count(&upstream), 2, "each retry should probe");
+    assert_eq!(probe_count(&upstream), 4, "each retry should probe for both spellings of its quoted key");
     upstream.set_script(by_method(pay, not_found));
     let second = proxy.send_until_not(&request, "outcome-unknown");
     second.expect(201, "", "executed");

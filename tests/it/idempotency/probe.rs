@@ -38,14 +38,14 @@ fn concurrent_retries_share_an_inconclusive_probe() {
 
 #[test]
 fn quoted_key_is_looked_up_with_and_without_its_quotes() {
-    // The spelling under which the upstream has stored the key, if it has.
+    // `Req` quotes its key. `stored` is the spelling under which the upstream finds it, if any.
     for (stored, probes, status) in [("/k1", 1, "replayed"), ("/%22k1%22", 2, "replayed"), ("none", 2, "unknown")] {
         let upstream = Upstream::start(by_method(lose_response, move |exchange| {
             exchange.respond(if exchange.request.target.ends_with(stored) { 200 } else { 404 }, &[], b"");
         }));
         let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
-        proxy.send(&Req::pay("\"k1\"")).expect(502, "outcome-unknown", "unknown");
-        assert_eq!(proxy.send(&Req::pay("\"k1\"")).idempotency_status(), status);
+        proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+        assert_eq!(proxy.send(&Req::pay("k1")).idempotency_status(), status);
         assert_eq!(probe_count(&upstream), probes);
         assert_eq!(upstream.executions_total(), if status == "replayed" { 1 } else { 2 });
     }
