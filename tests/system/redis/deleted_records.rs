@@ -197,7 +197,10 @@ fn interrupt_probe(
         if exchange.request.method == "GET" {
             let servers = script_servers.lock().unwrap();
             let (redis, operator) = servers.as_ref().unwrap();
-            action(redis, operator, &redis_key);
+            // After a miss, the probe is repeated for the quoted key.
+            if !exchange.request.target.contains("%22") {
+                action(redis, operator, &redis_key);
+            }
             return exchange.respond(probe_status, &[], b"probe response");
         }
         exchange.pay();
