@@ -46,6 +46,8 @@ pub fn find_key<'r>(
                     match field.extract(&Message::request(head, body.unwrap_or_default())) {
                         Ok(value) => {
                             parsed_body |= field.reads_body();
+                            // Forms often send a field that does not apply as empty.
+                            let value = value.filter(|value| !value.is_empty() || source.fields().len() == 1);
                             value.map(|value| IdempotencyKey::from_field(value, rules)).transpose()?
                         }
                         Err(ExtractError::OtherFormat) => {

@@ -290,7 +290,12 @@ fn combined_key_needs_every_field_and_keeps_them_apart() {
     for keyless in [form("paypal", "txn_id=a"), Req::post("/webhooks/slack").body(r#"{"type":"url_verification"}"#)] {
         proxy.send(&keyless).expect(201, "", "");
     }
-    assert_eq!(upstream.executions_total(), 4);
+    proxy.send(&form("paypal", "txn_id=&payment_status=Completed")).expect(201, "", "");
+    for reason in ["paymentreview", "authorization"] {
+        let pending = form("paypal", &format!("txn_id=d&payment_status=Pending&pending_reason={reason}"));
+        proxy.send(&pending).expect(201, "", "executed");
+    }
+    assert_eq!(upstream.executions_total(), 7);
 }
 
 #[test]
