@@ -112,8 +112,8 @@ struct Execution {
 
 impl Execution {
     async fn run(self, mut guard: Box<ClaimGuard>, request: BufferedRequest, sender: ReplySender) {
-        let running = Some((guard.take_permit(), self.config.route_metrics(&self.route).track_execution()));
-        let mut recipient = Recipient { reply: Some(sender), tail: None, sent: 0, running };
+        let running = (guard.take_permit(), self.config.route_metrics(&self.route).track_execution());
+        let mut recipient = Recipient { reply: Some(sender), tail: None, sent: 0 };
         let (result, upstream, upstream_permit) =
             guard.renew_during(pin!(self.call_upstream(&guard, request, &mut recipient))).await;
         failpoint::hit(Point::ResponseRead);
@@ -130,7 +130,7 @@ impl Execution {
         let timings = Timings { upstream, store: started.elapsed(), ..Timings::default() };
 
         let is_complete = matches!(result, UpstreamResult::Complete { .. });
-        let reply = self.build_reply(result, recipient.sent, status, recipient.running);
+        let reply = self.build_reply(result, recipient.sent, status, running);
         // Sending fails only if the client has disconnected.
         if let Some(sender) = recipient.reply {
             let _ = sender.send((reply, timings));
@@ -266,7 +266,7 @@ impl Execution {
         result: UpstreamResult,
         offset: usize,
         status: IdempotencyStatus,
-        running: Option<RunningGuard>,
+        running: RunningGuard,
     ) -> Result<Executed, ProxyError> {
         let (record_id, route) = (&self.record_id, &self.route.name);
         let response = match result {

@@ -13,11 +13,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{
-    Executed, Execution, ReplySender,
-    streaming::{RunningGuard, StreamingBody},
-    upstream_call::UpstreamResult,
-};
+use super::{Executed, Execution, ReplySender, streaming::StreamingBody, upstream_call::UpstreamResult};
 use crate::{
     idempotency::NotStored,
     proxy::{
@@ -41,8 +37,6 @@ pub(super) struct Recipient {
     pub(super) tail: Option<oneshot::Sender<Body>>,
     /// The number of body bytes that precede the tail.
     pub(super) sent: usize,
-    /// `None` once the client of a recorded response has disconnected.
-    pub(super) running: Option<RunningGuard>,
 }
 
 impl Execution {
@@ -68,7 +62,7 @@ impl Execution {
         // If the client is gone, dropping the reply closes both channels.
         drop(recipient.reply.take().map(move |sender| sender.send((Ok(Executed::Reply(Box::new(reply))), timings))));
         let end = tokio::select! {
-            end = self.relay(&mut buffer, chunks, recipient) => end,
+            end = self.relay(&mut buffer, chunks, &mut recipient.sent) => end,
             // The stream may be endless. It continues without a recording for as long as its client reads.
             () = tokio::time::sleep_until(deadline) => {
                 Err(if tail.is_closed() { NotStored::Broken } else { NotStored::Streamed })
@@ -84,7 +78,7 @@ impl Execution {
         &self,
         buffer: &mut ResponseBuffer<UpstreamBody>,
         chunks: mpsc::Sender<Bytes>,
-        Recipient { sent, running, .. }: &mut Recipient,
+        sent: &mut usize,
     ) -> Result<(), NotStored> {
         let mut drain_permit = None;
         loop {
@@ -99,7 +93,6 @@ impl Execution {
                         );
                         NotStored::Broken
                     })?);
-                    *running = None;
                 }
                 Ok(slot) = chunks.reserve(), if *sent < buffer.before_end().len() => {
                     let unsent = &buffer.before_end()[*sent..];

@@ -65,7 +65,7 @@ impl StreamingBody {
         mut buffer: ResponseBuffer<UpstreamBody>,
         offset: usize,
         reason: NotStored,
-        running: Option<RunningGuard>,
+        running: RunningGuard,
     ) -> Body {
         let Execution { proxy, config, route, record_id, .. } = execution;
         let (shutdown, prefix) = (proxy.shutdown.clone(), buffer.take_bytes().slice(offset..));
@@ -73,7 +73,7 @@ impl StreamingBody {
             prefix: buffer.reservation.attach_to(prefix),
             rest: Some(buffer.body),
             is_slow: reason == NotStored::Streamed,
-            running,
+            running: Some(running),
             record_id: *record_id,
             route: route.name.clone(),
             proxy: Arc::clone(proxy),

@@ -325,7 +325,7 @@ fn streaming_response_releases_request_body_memory() {
 }
 
 #[test]
-fn streaming_execution_counts_until_it_ends_or_client_disconnects() {
+fn recorded_stream_counts_towards_max_executions_until_it_ends() {
     let latch = Latch::new();
     let script_latch = latch.clone();
     let upstream = Upstream::start(Script::on_request(move |exchange| {
@@ -341,18 +341,12 @@ fn streaming_execution_counts_until_it_ends_or_client_disconnects() {
     disconnecting.read_until(b"hello");
     proxy.send(&Req::pay("beyond")).expect(503, "overloaded", "not-executed");
     disconnecting.reset();
-    let mut next = None;
-    proxy.wait_until("the disconnected client's permit is released", || {
-        let mut client = Req::pay("next").begin(proxy.address());
-        let admitted = client.next_head().is_some_and(|head| head.start_line.contains(" 200 "));
-        next = admitted.then_some(client);
-        admitted
-    });
+    proxy.wait_until("the disconnect is logged", || proxy.log_count("\"bytes\":5,") == 1);
     proxy.send(&Req::pay("beyond")).expect(503, "overloaded", "not-executed");
     latch.open();
     connected.read_until(b"0\r\n\r\n");
     assert_eq!(proxy.send_until_not(&Req::pay("beyond"), "overloaded").text(), "hello");
-    assert_eq!(upstream.executions_total(), 4);
+    assert_eq!(upstream.executions_total(), 3);
 }
 
 #[test]

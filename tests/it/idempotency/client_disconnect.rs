@@ -12,7 +12,6 @@ use h2::Reason;
 use crate::support::{
     client::Req,
     h2_client::H2Client,
-    metrics::Scrape,
     proxy::Proxy,
     sync::Latch,
     upstream::{Script, Upstream},
@@ -187,8 +186,7 @@ fn number_of_abandoned_streams_is_bounded() {
         client.read_until(b"hello");
         client.reset();
         // Different threads handle the resets, so their order is not otherwise fixed.
-        let in_flight = || Scrape::fetch(&proxy).get("oncegate_executions_in_flight{route=\"_defaults\"}");
-        proxy.wait_until("the disconnect is detected", || in_flight() == 0.0);
+        proxy.wait_until("the disconnect is logged", || proxy.log_count("\"bytes\":5,") == number + 1);
         if number >= 2 {
             // Only the first `max_connections` abandoned streams keep being recorded.
             upstream.wait_closed(number);
