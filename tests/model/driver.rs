@@ -163,12 +163,15 @@ impl Protocol {
         let is_missing = matches!(result, SwapResult::Conflict { current: None });
         let event = match command.op {
             StoreOp::Claim { .. } if self.mutant == Some(Mutant::LoserRuns) => acquire::Event::Done,
-            StoreOp::Claim { .. } => match acquire::Event::from_claim(self.claim(command.token), result) {
-                acquire::Event::Done if world.suspension.is_some() && self.mutant != Some(Mutant::RunsUnsafeClaim) => {
+            StoreOp::Claim { .. } => {
+                let event = acquire::Event::from_claim(self.claim(command.token), result);
+                let is_unsafe = world.suspension.is_some() && self.mutant != Some(Mutant::RunsUnsafeClaim);
+                if is_unsafe && matches!(event, acquire::Event::Done) {
                     acquire::Event::StoreFailed(StoreFailure::UnsafeClaim)
+                } else {
+                    event
                 }
-                event => event,
-            },
+            }
             StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } if is_conflict => acquire::Event::Conflict,
             StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } => acquire::Event::Done,
             StoreOp::Renew { .. } | StoreOp::Complete | StoreOp::MarkUnknown | StoreOp::Release => {
