@@ -20,7 +20,7 @@ pub struct IdSettings {
     defaults: Values,
     /// The enforcing routes that derive IDs differently from `[defaults]`, by name.
     routes: BTreeMap<String, RouteSettings>,
-    /// The names of the other enforcing routes. These matter only once such a route stops enforcing.
+    /// The names of the enforcing routes that derive IDs like `[defaults]`. See [`Self::replacing`].
     like_defaults: BTreeSet<String>,
     /// The names of the routes that do not enforce. They have no records to lose, so they match any settings.
     unprotected: BTreeSet<String>,
@@ -125,6 +125,7 @@ fn rules(route: &Route) -> Values {
         ("key.per_path", texts([key.per_path])),
         ("key.uniqueness", texts([scope.uniqueness])),
     ];
+    // The ID then contains the path with its case folded.
     if key.per_path && route.matcher.ignore_case {
         rules.push(("ignore_case", texts([true])));
     }

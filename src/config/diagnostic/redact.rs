@@ -16,7 +16,7 @@ static START: LazyLock<Regex> =
     LazyLock::new(|| regex(r"^\s*(\[+[\w.]+\]*\s*(#|$)|[\w.-]+\s*=\s*[^=\s]|--[a-z-]+ |ONCEGATE_WAIT_REPLICAS )"));
 /// An assignment, or what precedes a comment, a variable's default, or the credentials or query of a URL.
 static BOUNDARY: LazyLock<Regex> = LazyLock::new(|| regex(r#"(?<key>[\w-]*)["']?\s*=\s*|#|\?|:-|(?<url>:/*)"#));
-/// What follows `://` in a URL that has a password but lacks its `@HOST`.
+/// `USER:PASSWORD` in a URL that lacks its `@HOST`. It differs from `HOST:PORT` by a character that is not a digit.
 static NOT_A_PORT: LazyLock<Regex> = LazyLock::new(|| regex(r#"^[^/:\[\s"']*:\d*[^\d/,$\s"']"#));
 static REFERENCE: LazyLock<Regex> = LazyLock::new(|| regex(r"\$+\{(\w+|file:[^}]*)\}"));
 
