@@ -35,24 +35,16 @@ pub(super) fn from_operations(operations: &[Operation], source: &str) -> (String
             if let Some(summary) = &operation.summary {
                 let _ = writeln!(text, "# {}", comment_text(summary));
             }
-            if let Err(error) = PathTemplate::parse(&path) {
-                let _ = writeln!(
-                    text,
-                    "# Skipped (unsupported path, [defaults] applies): {} {}",
-                    operation.method,
-                    comment_text(&path)
-                );
-                skipped.push(format!("{} {path}: {error}; [defaults] applies instead", operation.method));
-                continue;
-            }
-            if !seen.insert((operation.method.clone().to_string(), path.clone())) {
-                let _ = writeln!(
-                    text,
-                    "# Skipped (duplicate of an earlier route): {} {}",
-                    operation.method,
-                    comment_text(&path)
-                );
-                skipped.push(format!("{} {path}: duplicate of an earlier route", operation.method));
+            let skip_reason = match PathTemplate::parse(&path) {
+                Err(error) => {
+                    Some(("unsupported path, [defaults] applies", format!("{error}; [defaults] applies instead")))
+                }
+                Ok(_) if seen.insert((operation.method.to_string(), path.clone())) => None,
+                Ok(_) => Some((DUPLICATE, DUPLICATE.to_owned())),
+            };
+            if let Some((comment, message)) = skip_reason {
+                let _ = writeln!(text, "# Skipped ({comment}): {} {}", operation.method, comment_text(&path));
+                skipped.push(format!("{} {path}: {message}", operation.method));
                 continue;
             }
             let name = unique_name(route_name(operation), &mut names);
@@ -83,6 +75,8 @@ pub(super) fn from_operations(operations: &[Operation], source: &str) -> (String
     text.push_str(WEBHOOK_EXAMPLE);
     (text, skipped)
 }
+
+const DUPLICATE: &str = "duplicate of an earlier route";
 
 const PREAMBLE: &str = r##"#:schema ./oncegate.schema.json
 # oncegate configuration. Validate it with `oncegate check oncegate.toml` and start the proxy with
