@@ -2,13 +2,13 @@
 //!
 //! [`App`] connects the store, the proxy and the admin API. [`run`] drives it in response to signals.
 
+mod certificates;
 pub mod config_source;
 pub mod doctor;
+mod error;
 mod fd_limit;
-mod reload;
 mod scrape_metrics;
 mod signals;
-mod startup;
 mod systemd;
 pub(crate) mod trial_probe;
 
@@ -19,24 +19,34 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{sync::Notify, task::JoinHandle};
+use tokio::{net::TcpListener, sync::Notify, task::JoinHandle};
 
-pub use self::{config_source::ConfigSource, startup::AppError};
 use self::{
-    reload::CertificateWatcher,
+    certificates::{CertificateWatcher, certificate_expiry_times},
     signals::{ControlEvent, Signals},
     systemd::SystemdNotifier,
 };
+pub use self::{config_source::ConfigSource, error::AppError};
 use crate::{
     admin::Admin,
-    config::{Diagnostic, LoadedConfig, Settings, Severity},
+    config::{Diagnostic, Diagnostics, LoadedConfig, Settings, Severity, min_lease},
     failpoint,
     jwt::Verifier,
-    proxy::ConfigSnapshot,
-    runtime::shutdown::{Phase, Shutdown},
-    server::Server,
-    store::Store,
-    telemetry::{log::Log, metrics::Metrics, otlp::Tracer},
+    proxy::{ConfigSnapshot, ListenAddress, Proxy},
+    routes::id_settings::IdSettings,
+    runtime::{
+        memory_budget::MemoryBudget,
+        shutdown::{Phase, Shutdown},
+    },
+    server::{Server, listener::Listener},
+    store::{self, OpenError, Store, id_settings::IdCheck, open::check_credentials, unresolved},
+    telemetry::{
+        log::{Log, with_sources},
+        metrics::Metrics,
+        otlp::Tracer,
+        shadow_stats::ShadowRegistry,
+    },
+    tls,
     upstream::Upstream,
 };
 pub use crate::{
@@ -82,7 +92,119 @@ impl App {
     pub async fn start(settings: Settings) -> Result<Self, AppError> {
         let workers =
             Workers::start(1).map_err(|error| AppError::Internal(format!("cannot start worker threads: {error}")))?;
-        startup::start(settings, ConfigChange::Refused, &Arc::new(workers)).await.map(|(app, _)| app)
+        Self::start_on(settings, ConfigChange::Refused, &Arc::new(workers)).await.map(|(app, _)| app)
+    }
+
+    /// Opens the store, binds the listeners, then spawns the server tasks on `workers`.
+    async fn start_on(
+        settings: Settings,
+        change: ConfigChange,
+        workers: &Arc<Workers>,
+    ) -> Result<(Self, IdCheck), AppError> {
+        let metrics = Metrics::new();
+        metrics.set_certificate_expiry(&certificate_expiry_times(&settings));
+        let memory = MemoryBudget::new(settings.proxy.body_memory);
+        let store = open_store(&settings, &memory, workers).await?;
+        let proxy_listener = Listener::bind(&settings.proxy.listen).await.map_err(|source| AppError::Bind {
+            key: "server.listen",
+            address: format_listen_address(&settings.proxy.listen),
+            source,
+        })?;
+        let admin_listener = match &settings.admin.listen {
+            Some(address) => Some(bind_admin(address).await?),
+            None => None,
+        };
+        let admin_address = admin_listener.as_ref().and_then(|listener| listener.local_addr().ok());
+
+        store.start_health_checks(metrics.register_store(settings.store.location.kind())).await;
+        let id_check = IdCheck::start(Arc::clone(&store), settings.id_settings(), change)
+            .await
+            .map_err(AppError::ConfigChanged)?;
+        scrape_metrics::store(&metrics, &store);
+        let shutdown = Shutdown::new();
+        let drain = Arc::new(Notify::new());
+        let stop_admin = Arc::new(Notify::new());
+        let shadow_stats = Arc::new(ShadowRegistry::default());
+        let (admin_stats, admin_drain) = (Arc::clone(&shadow_stats), Arc::clone(&drain));
+        let admin = Admin::new(
+            &settings.admin,
+            Arc::clone(&store),
+            admin_stats,
+            shutdown.clone(),
+            admin_drain,
+            Arc::clone(&metrics),
+        );
+        let upstream = Arc::new(Upstream::new(settings.upstream.clone()));
+        let verifier = settings.jwt.clone().map(Verifier::new);
+        admin.configure_readiness(&settings.routes, verifier.clone());
+        let (routes, pool) = (settings.routes.clone(), Arc::clone(&upstream));
+        let tracer = Tracer::start(&settings.telemetry, &Tracer::default());
+        let snapshot =
+            ConfigSnapshot::new(settings.proxy.clone(), routes, pool, verifier.clone(), tracer.clone(), &metrics);
+        scrape_metrics::shadow_stats(&metrics, &shadow_stats);
+        let proxy = Proxy::new(
+            snapshot,
+            Arc::clone(&store),
+            settings.store.hash_key.clone(),
+            shadow_stats,
+            shutdown.clone(),
+            Arc::clone(&metrics),
+            memory,
+        );
+        let server = Server::new(proxy);
+        scrape_metrics::server(&metrics, &server);
+        unresolved::spawn_watcher(Arc::clone(&store), &metrics, shutdown.clone());
+
+        let address = proxy_listener.local_address().to_owned();
+        let proxy_task = tokio::spawn(Arc::clone(&server).serve(proxy_listener, Arc::clone(workers)));
+        let admin_task = admin_listener.map(|listener| {
+            let stop_admin = Arc::clone(&stop_admin);
+            tokio::spawn(Arc::clone(&admin).serve(listener, async move { stop_admin.notified().await }))
+        });
+        let app = Self {
+            settings,
+            store,
+            upstream,
+            verifier,
+            server,
+            tracer,
+            admin,
+            shutdown,
+            metrics,
+            drain,
+            stop_admin,
+            proxy_task,
+            admin_task,
+            address,
+            admin_address,
+        };
+        Ok((app, id_check))
+    }
+
+    /// Logs the store and listener addresses, and logs "ready" once the store and JWT keys are available.
+    fn log_startup(&self) {
+        let location = &self.settings.store.location;
+        let (kind, address) = (location.kind(), location.address());
+        tracing::info!(kind, address, "store");
+        tracing::info!(address = self.address, "listening");
+        match self.admin_address {
+            Some(address) => tracing::info!(%address, "admin listening"),
+            None => tracing::info!("admin API disabled: health checks, metrics and `oncegate drain` are unavailable"),
+        }
+        if self.settings.admin.listen.is_some() && self.settings.admin.token.is_none() {
+            tracing::info!("admin.token is not set: the admin API serves only /livez, /readyz and /metrics");
+        } else if let Some(address) = self.admin_address {
+            tracing::info!(
+                url = format!("http://{address}/ui/"),
+                "web console; `oncegate token` prints the admin token"
+            );
+        }
+        let routes = self.settings.routes.routes.len();
+        if self.settings.routes.enforcing().next().is_none() {
+            tracing::info!(routes, "ready: no routes are protected");
+            return;
+        }
+        drop(log_when_ready(Arc::clone(&self.store), self.verifier.clone(), self.shutdown.clone(), routes));
     }
 
     /// Returns the proxy's bound address, such as `127.0.0.1:8080` or `unix:/path`.
@@ -110,12 +232,125 @@ impl App {
         result
     }
 
+    /// Reloads `source` and reports the result in the log and metrics. The new file is fully validated before any setting
+    /// is applied.
+    async fn reload(&mut self, source: &ConfigSource, log: &Log, id_check: &mut IdCheck) {
+        let ConfigSource::File(path) = source else {
+            tracing::warn!("nothing to reload: oncegate was started without a configuration file");
+            return;
+        };
+        let file = path.display().to_string();
+        let result = self.try_reload(source, log, id_check).await;
+        self.metrics.record_reload(result.is_ok());
+        match result {
+            Ok(()) => tracing::info!(file, routes = self.settings.routes.routes.len(), "reloaded"),
+            Err(reason) => tracing::error!(file, "not reloaded: {reason}"),
+        }
+    }
+
+    /// Loads and applies `source`. On error, the running configuration is unchanged.
+    async fn try_reload(&mut self, source: &ConfigSource, log: &Log, id_check: &mut IdCheck) -> Result<(), String> {
+        let unchanged = |reason: &str| format!("{reason}; keeping the previous configuration");
+        let loaded = load_config(source.clone()).await.map_err(unchanged)?.map_err(|diagnostics| {
+            log_diagnostics(&diagnostics.0);
+            unchanged("the file is not valid")
+        })?;
+        self.validate_leases(&loaded.settings)?;
+        log_diagnostics(&loaded.warnings);
+        let jwks_error = |()| unchanged("cannot load signing keys from the new `jwt.jwks`");
+        let verifier = self.renew_verifier(&loaded.settings).await.map_err(jwks_error)?;
+        // A reload applies only the credentials of the new `[store]`. Open connections stay authenticated, so a wrong
+        // password would go unnoticed until a reconnect.
+        let store = &self.settings.store;
+        if let Some(changed) = store.with_credentials_of(&loaded.settings.store) {
+            let rejected = |error| unchanged(&format!("cannot log in to the store with the new credentials: {error}"));
+            check_credentials(changed).await.map_err(rejected)?;
+            tracing::info!("the store accepts the new credentials");
+        }
+        let id_settings = IdSettings::new(&loaded.settings.routes, &store.namespace, &store.hash_key);
+        id_check.reload(id_settings).await.map_err(|reason| unchanged(&reason))?;
+        self.verifier = verifier;
+        let needs_restart = self.apply_settings(loaded.settings);
+        log.reload(self.settings.log);
+        if !needs_restart.is_empty() {
+            let keys = needs_restart.join(", ");
+            tracing::warn!(keys, "changes to these settings require a restart; keeping their previous values");
+        }
+        Ok(())
+    }
+
+    /// Checks that each route's new `lease` is long enough for the `store.timeout` currently in use. The file was
+    /// validated against its own `store.timeout`, but that value only takes effect after a restart.
+    fn validate_leases(&self, new: &Settings) -> Result<(), String> {
+        let timeout = self.settings.store.timeout;
+        match new.routes.enforcing().find(|route| route.policy.lease < min_lease(timeout)) {
+            Some(route) => Err(format!(
+                "`lease` of route `{}` must be at least four times `store.timeout`, which stays {timeout:?} until a \
+                 restart; keeping the previous configuration",
+                route.name
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Builds the JWT verifier for `new` and waits for its keys. A verifier without keys would reject every token.
+    async fn renew_verifier(&self, new: &Settings) -> Result<Option<Arc<Verifier>>, ()> {
+        let Some(new) = new.jwt.clone() else { return Ok(None) };
+        let verifier = match &self.verifier {
+            None => Verifier::new(new),
+            Some(old) => old.reconfigure(new),
+        };
+        // If the old verifier has no keys either, the reload cannot make things worse.
+        let has_no_keys = |old: &Arc<Verifier>| old.readiness().is_err();
+        if verifier.wait_for_keys().await || self.verifier.as_ref().is_some_and(has_no_keys) {
+            Ok(Some(verifier))
+        } else {
+            Err(())
+        }
+    }
+
+    /// Applies `new`, except for settings that require a restart. Returns the names of the changed settings that were
+    /// not applied.
+    fn apply_settings(&mut self, mut new: Settings) -> Vec<&'static str> {
+        self.settings.store.reload_credentials(&new.store);
+        let needs_restart = self.settings.needs_restart(&new);
+        // Keep the other `[store]` settings, including those copied into `proxy`. A new namespace would change the
+        // IDs of existing records.
+        new.store = self.settings.store.clone();
+        new.proxy.namespace.clone_from(&self.settings.proxy.namespace);
+        new.proxy.store_timeout = self.settings.proxy.store_timeout;
+        new.proxy.listen = self.settings.proxy.listen.clone();
+        new.admin.listen = self.settings.admin.listen.clone();
+
+        // Keep the pool and its open connections if the upstream settings are unchanged.
+        if new.upstream != self.settings.upstream {
+            self.upstream = Arc::new(Upstream::new(new.upstream.clone()));
+        }
+        // The old tracer exports its remaining spans and stops when its last request finishes.
+        if new.telemetry != self.settings.telemetry {
+            self.tracer = Tracer::start(&new.telemetry, &self.tracer);
+        }
+        self.settings = new;
+        self.publish_settings();
+        self.admin.reload(&self.settings.admin);
+        self.admin.configure_readiness(&self.settings.routes, self.verifier.clone());
+        needs_restart
+    }
+
+    /// Uses the certificate in `server` for new connections.
+    fn replace_certificate(&mut self, server: tls::server::Server) {
+        let until = server.validity().map(|validity| validity.not_after);
+        self.settings.proxy.tls = Some(server);
+        self.publish_settings();
+        tracing::info!(not_after = until, "listener certificate reloaded");
+    }
+
     /// Makes the proxy use the current settings for new connections and requests.
     fn publish_settings(&self) {
         let (proxy, routes) = (self.settings.proxy.clone(), self.settings.routes.clone());
         let (upstream, verifier, tracer) = (Arc::clone(&self.upstream), self.verifier.clone(), self.tracer.clone());
         self.server.reload(ConfigSnapshot::new(proxy, routes, upstream, verifier, tracer, &self.metrics));
-        self.metrics.set_certificate_expiry(&reload::certificate_expiry_times(&self.settings));
+        self.metrics.set_certificate_expiry(&certificate_expiry_times(&self.settings));
     }
 
     /// Starts the shutdown sequence in the background.
@@ -193,7 +428,7 @@ pub async fn run(
     loaded.settings.admin.load_token_file();
     fd_limit::raise(&loaded.settings);
     let (mut app, mut id_check) = tokio::select! {
-        started = startup::start(loaded.settings, change, workers) => started?,
+        started = App::start_on(loaded.settings, change, workers) => started?,
         // No requests have been accepted yet, so exit without draining.
         () = wait_for_stop_signal(&mut signals) => return Ok(()),
     };
@@ -273,6 +508,79 @@ pub async fn run(
     mismatch.map_or(result, |mismatch| Err(AppError::ConfigChanged(mismatch)))
 }
 
+/// Opens the store. An unusable one is fatal only if a route enforces idempotency: shadow mode must not stop traffic.
+async fn open_store(settings: &Settings, memory: &MemoryBudget, workers: &Workers) -> Result<Arc<Store>, OpenError> {
+    let is_required = settings.routes.enforcing().next().is_some();
+    if is_required {
+        store::open_with_budget(&settings.store, memory, &workers.runtimes()).await
+    } else {
+        Ok(store::open_or_retry(&settings.store, memory, &workers.runtimes()).await)
+    }
+}
+
+async fn bind_admin(address: &str) -> Result<TcpListener, AppError> {
+    TcpListener::bind(address).await.map_err(|source| AppError::Bind {
+        key: "admin.listen",
+        address: address.to_owned(),
+        source,
+    })
+}
+
+fn format_listen_address(listen: &ListenAddress) -> String {
+    match listen {
+        ListenAddress::Tcp(address) => address.clone(),
+        ListenAddress::Unix(path) => format!("unix:{}", path.display()),
+    }
+}
+
+/// Spawns a task that logs "ready" once the store and the JWT signing keys are available. Startup does not wait for
+/// them.
+fn log_when_ready(
+    store: Arc<Store>,
+    verifier: Option<Arc<Verifier>>,
+    shutdown: Shutdown,
+    routes: usize,
+) -> JoinHandle<()> {
+    tokio::spawn(async move {
+        let mut warned = false;
+        let has_keys = || verifier.as_ref().is_none_or(|verifier| verifier.readiness().is_ok());
+        while shutdown.phase() == Phase::Running {
+            match store.ping().await {
+                // The JWKS refresh task has already logged its error.
+                Ok(()) if !has_keys() => {}
+                Ok(()) => {
+                    tracing::info!(routes, "ready");
+                    return;
+                }
+                Err(error) if !warned => {
+                    warned = true;
+                    let error = with_sources(&error);
+                    tracing::warn!(error, "not ready: requests with a key get 503 until this store error is resolved");
+                }
+                Err(_) => {}
+            }
+            let _ = tokio::time::timeout(Duration::from_millis(500), shutdown.reached(Phase::NotReady)).await;
+        }
+    })
+}
+
+/// Limits how long a reload waits for a hung file system.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Loads the configuration on the blocking thread pool.
+async fn load_config(source: ConfigSource) -> Result<Result<LoadedConfig, Diagnostics>, &'static str> {
+    let task = tokio::task::spawn_blocking(move || {
+        let mut loaded = source.load()?;
+        loaded.settings.admin.load_token_file();
+        Ok(loaded)
+    });
+    match tokio::time::timeout(LOAD_TIMEOUT, task).await {
+        Ok(Ok(loaded)) => Ok(loaded),
+        Ok(Err(_)) => Err("the task reading the file failed"),
+        Err(_) => Err("reading the file timed out"),
+    }
+}
+
 /// Returns the timeout for the final span export, given the remaining grace period. It is capped so that an unreachable
 /// collector cannot delay the exit for long.
 fn trace_flush_timeout(remaining: Duration) -> Duration {
@@ -304,7 +612,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::{config, store::OpenError};
+    use crate::config;
 
     fn settings(extra_toml: &str) -> Settings {
         let text = format!(
@@ -335,7 +643,7 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = taken.local_addr().expect("an address").to_string();
         let mut proxy = settings("");
-        proxy.proxy.listen = crate::proxy::ListenAddress::Tcp(address.clone());
+        proxy.proxy.listen = ListenAddress::Tcp(address.clone());
         let mut admin = settings("");
         admin.admin.listen = Some(address.clone());
         for (settings, key) in [(proxy, "server.listen"), (admin, "admin.listen")] {
@@ -355,7 +663,7 @@ mod tests {
     async fn reload_skips_and_reports_restart_only_settings() {
         let mut app = App::start(settings("")).await.expect("app starts");
         let mut new = settings("namespace = \"other\"\ntimeout = \"100ms\"\n[defaults]\nretention = \"48h\"");
-        new.proxy.listen = crate::proxy::ListenAddress::Tcp("127.0.0.1:1".to_owned());
+        new.proxy.listen = ListenAddress::Tcp("127.0.0.1:1".to_owned());
         new.admin.listen = None;
         let old = app.settings.clone();
         assert_eq!(app.apply_settings(new), ["server.listen", "admin.listen", "[store]"]);
@@ -378,15 +686,5 @@ mod tests {
         assert!(!Arc::ptr_eq(&pool, &app.upstream));
         assert_eq!(app.upstream.settings().idle_reuse, Duration::from_secs(9));
         app.stop(Duration::ZERO).await.expect("clean shutdown");
-    }
-
-    #[test]
-    fn store_open_errors_map_to_app_errors() {
-        let file = std::path::PathBuf::from("oncegate.db");
-        assert!(matches!(AppError::from(OpenError::Unusable("evicts".to_owned())), AppError::StoreUnusable(_)));
-        assert!(matches!(AppError::from(OpenError::InUse(file.clone())), AppError::StoreFile(_)));
-        let broken = OpenError::File { path: file, source: "broken".into() };
-        let AppError::StoreFile(text) = AppError::from(broken) else { panic!("expected a store file error") };
-        assert_eq!(text, "the store oncegate.db (store.url) cannot be opened: broken");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{fd_limit, reload};
+use super::{certificates, fd_limit};
 pub use crate::store::{
     inspect::{CheckStatus, Finding},
     unresolved::UnknownTotals,
@@ -29,7 +29,7 @@ pub async fn run_checks(settings: &Settings) -> Vec<Finding> {
     }
     let now = i64::try_from(timestamp::now().0 / 1000).unwrap_or(i64::MAX);
     results.extend(
-        reload::configured_certificates(settings)
+        certificates::configured_certificates(settings)
             .into_iter()
             .map(|(role, validity)| check_certificate(role, validity, now)),
     );

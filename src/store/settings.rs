@@ -97,6 +97,28 @@ impl Location {
         }
     }
 
+    /// Returns the address for the log, without credentials.
+    #[must_use]
+    pub fn address(&self) -> String {
+        match self {
+            Self::Memory => String::new(),
+            Self::File(path) => path.display().to_string(),
+            Self::Postgres(postgres) => {
+                format!("{}/{}", format_addresses(&postgres.hosts), postgres.database.as_deref().unwrap_or_default())
+            }
+            Self::Redis(redis) => match &redis.endpoint {
+                RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => {
+                    format!("{}/{}", format_host_port(host, *port), redis.database)
+                }
+                RedisEndpoint::Unix(path) => format!("unix:{}/{}", path.display(), redis.database),
+            },
+            Self::Sentinel(redis) => {
+                format!("{}/{}/{}", format_addresses(&redis.sentinels), redis.master, redis.database)
+            }
+            Self::Cluster(redis) => format_addresses(&redis.seeds),
+        }
+    }
+
     /// Returns the username and password in the URL.
     #[must_use]
     pub fn credentials(&self) -> Credentials {
@@ -121,6 +143,14 @@ impl Location {
         };
         (self, credentials)
     }
+}
+
+fn format_addresses(addresses: &[(String, u16)]) -> String {
+    addresses.iter().map(|(host, port)| format_host_port(host, *port)).collect::<Vec<_>>().join(",")
+}
+
+fn format_host_port(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// The address of a PostgreSQL database, and the options in its URL.

@@ -1,0 +1,90 @@
+//! Reloads the listener's TLS certificate when its files change, and reports certificate expiry times.
+
+use std::time::Duration;
+
+use tokio::time::{Interval, MissedTickBehavior, interval};
+
+use crate::{
+    config::Settings,
+    telemetry::metrics::CertificateRole,
+    tls::{
+        Client, Validity,
+        server::{ReloadError, Server},
+    },
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Polls the files named in `server.tls`.
+///
+/// The file contents are polled. Unlike file system events, polling detects in-place writes, renames and the symlink
+/// swaps that Kubernetes uses.
+#[derive(Debug)]
+pub(super) struct CertificateWatcher {
+    ticks: Interval,
+    /// The error from the previous poll, and whether it has been logged.
+    last_error: Option<(ReloadError, bool)>,
+}
+
+impl CertificateWatcher {
+    pub(super) fn new() -> Self {
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self { ticks, last_error: None }
+    }
+
+    /// Waits until the files differ from `current` and are valid, then returns the new TLS configuration. Cancel-safe.
+    pub(super) async fn changed(&mut self, current: Option<Server>) -> Server {
+        loop {
+            self.ticks.tick().await;
+            let Some(current) = current.clone() else {
+                self.last_error = None;
+                continue;
+            };
+            // Read on a blocking thread, because a network file system can hang. The next poll waits for this read.
+            match tokio::task::spawn_blocking(move || current.reload()).await {
+                Ok(Ok(None)) => self.last_error = None,
+                Ok(Ok(Some(new))) => {
+                    self.last_error = None;
+                    return new;
+                }
+                Ok(Err(error)) => self.report_error(error),
+                Err(error) => tracing::error!(%error, "failed to check the server.tls files for changes"),
+            }
+        }
+    }
+
+    /// Logs an error once it has occurred in two consecutive polls. The certificate and key are separate files, so they
+    /// briefly mismatch during a normal rotation.
+    fn report_error(&mut self, error: ReloadError) {
+        let logged = match &self.last_error {
+            Some((previous, logged)) if *previous == error => {
+                if !logged {
+                    let ReloadError { file, reason } = &error;
+                    tracing::error!(
+                        file = %file.display(), reason,
+                        "the updated server.tls files cannot be used; keeping the previous certificate"
+                    );
+                }
+                true
+            }
+            Some(_) | None => false,
+        };
+        self.last_error = Some((error, logged));
+    }
+}
+
+/// Returns the validity period of each certificate that oncegate presents to a peer.
+pub(super) fn configured_certificates(settings: &Settings) -> Vec<(CertificateRole, Validity)> {
+    let listener = settings.proxy.tls.as_ref().and_then(Server::validity);
+    let upstream = settings.upstream.tls.as_ref().and_then(Client::validity);
+    let store = settings.store.tls.as_ref().and_then(Client::validity);
+    let all =
+        [(CertificateRole::Listener, listener), (CertificateRole::Upstream, upstream), (CertificateRole::Store, store)];
+    all.into_iter().filter_map(|(role, validity)| Some((role, validity?))).collect()
+}
+
+/// Returns the expiry time of each certificate in Unix seconds.
+pub(super) fn certificate_expiry_times(settings: &Settings) -> Vec<(CertificateRole, i64)> {
+    configured_certificates(settings).into_iter().map(|(role, validity)| (role, validity.not_after)).collect()
+}

@@ -1,0 +1,78 @@
+//! The errors that end the process.
+
+use std::io;
+
+use tokio::task::JoinError;
+
+use crate::store::{OpenError, id_settings::Mismatch};
+
+/// A fatal error during startup or while running.
+#[derive(Debug, thiserror::Error)]
+pub enum AppError {
+    /// The store is reachable but failed its startup checks.
+    #[error("{0}")]
+    StoreUnusable(String),
+    /// The store's file is in use or cannot be opened.
+    #[error("{0}")]
+    StoreFile(String),
+    /// The settings that determine record IDs differ from the store's.
+    #[error("{0}. To proceed, {remedy}", remedy = Mismatch::REMEDY)]
+    ConfigChanged(Mismatch),
+    /// A listener cannot be bound.
+    #[error("cannot listen on {address} ({key}): {source}. {}", bind_hint(source))]
+    Bind {
+        /// The configuration key: `server.listen` or `admin.listen`.
+        key: &'static str,
+        /// The configured address.
+        address: String,
+        /// The underlying OS error.
+        source: io::Error,
+    },
+    /// Threads or signal handlers could not be set up, or the proxy task failed.
+    #[error("{0}")]
+    Internal(String),
+}
+
+impl AppError {
+    pub(super) fn from_join_error(error: JoinError) -> Self {
+        Self::Internal(format!("the proxy task failed: {error}"))
+    }
+}
+
+impl From<OpenError> for AppError {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::InUse(_) | OpenError::File { .. } => Self::StoreFile(error.to_string()),
+            OpenError::Unusable(_) => Self::StoreUnusable(error.to_string()),
+        }
+    }
+}
+
+fn bind_hint(error: &io::Error) -> &'static str {
+    let kind = error.kind();
+    if kind == io::ErrorKind::AddrInUse {
+        "Stop the process that is using this address, or choose another address in the configuration file or with \
+         --listen or --admin"
+    } else if kind == io::ErrorKind::PermissionDenied {
+        "Use a port above 1023 or grant CAP_NET_BIND_SERVICE. A Unix socket needs a writable directory"
+    } else if kind == io::ErrorKind::AddrNotAvailable {
+        "Use an address of this machine, or 0.0.0.0 or [::] for all interfaces"
+    } else {
+        "Use HOST:PORT, or unix:PATH in an existing directory"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn store_open_errors_map_to_app_errors() {
+        let file = std::path::PathBuf::from("oncegate.db");
+        assert!(matches!(AppError::from(OpenError::Unusable("evicts".to_owned())), AppError::StoreUnusable(_)));
+        assert!(matches!(AppError::from(OpenError::InUse(file.clone())), AppError::StoreFile(_)));
+        let broken = OpenError::File { path: file, source: "broken".into() };
+        let AppError::StoreFile(text) = AppError::from(broken) else { panic!("expected a store file error") };
+        assert_eq!(text, "the store oncegate.db (store.url) cannot be opened: broken");
+    }
+}
