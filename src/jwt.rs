@@ -48,6 +48,16 @@ pub enum JwksSource {
     Url(Box<JwksUrl>),
 }
 
+impl JwksSource {
+    /// Returns the path or URL for logging.
+    fn location(&self) -> String {
+        match self {
+            Self::File(path) => path.display().to_string(),
+            Self::Url(url) => url.text.clone(),
+        }
+    }
+}
+
 /// A parsed JWKS URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwksUrl {

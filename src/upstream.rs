@@ -117,6 +117,23 @@ impl Settings {
     }
 }
 
+impl Target {
+    /// Returns `host[:port]` with a default port omitted, or `localhost` for a Unix socket.
+    #[must_use]
+    pub fn authority(&self) -> String {
+        match self {
+            Self::Tcp { host, port } => format_authority(host, *port, 80),
+            Self::Tls { host, port } => format_authority(host, *port, 443),
+            Self::Unix(_) => "localhost".to_owned(),
+        }
+    }
+}
+
+fn format_authority(host: &str, port: u16, default_port: u16) -> String {
+    let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+    if port == default_port { host } else { format!("{host}:{port}") }
+}
+
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -27,6 +27,7 @@ use super::{
     digest::Digest,
     extract::{FieldSource, Message},
     key::IdempotencyKey,
+    keyring::HashKey,
     policy::{Anonymous, Policy, ScopeRules, ScopeSource, Uniqueness},
     request::{filter_headers, trim_ows},
 };
@@ -278,6 +279,14 @@ pub fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CallerTag(pub [u8; 32]);
 
+impl CallerTag {
+    /// Returns the HMAC of this credential hash, or the hash unchanged if there is no key.
+    #[must_use]
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
+        Self(hmac_key.apply("oncegate/credential/keyed/v1", self.0))
+    }
+}
+
 impl fmt::Debug for CallerTag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("CallerTag(…)")
@@ -437,6 +446,12 @@ impl RecordId {
             digest.part(path.as_bytes());
         }
         Self(digest.finish())
+    }
+
+    /// Returns the HMAC of this record ID, or the ID unchanged if there is no key.
+    #[must_use]
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
+        Self(hmac_key.apply("oncegate/cell/keyed/v1", self.0))
     }
 }
 

@@ -7,6 +7,7 @@ use super::{
     details::RequestDetails,
     digest::Digest,
     fingerprint::Fingerprint,
+    keyring::HashKey,
     record::{ClaimToken, Record, RouteName, State, UnknownReason, WallMillis},
     response::StoredResponse,
     swap::Write,
@@ -56,6 +57,17 @@ impl ClaimRequest {
             window,
             details,
             previous,
+        }
+    }
+
+    /// Replaces the record ID, fingerprint and credential hash with their HMACs. Apply this only once.
+    #[must_use]
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
+        Self {
+            id: self.id.keyed(hmac_key),
+            fingerprint: self.fingerprint.keyed(hmac_key),
+            caller: self.caller.keyed(hmac_key),
+            ..self
         }
     }
 }

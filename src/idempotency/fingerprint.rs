@@ -17,6 +17,7 @@ use self::content_type::ContentType;
 pub use super::request::RequestHead;
 use super::{
     digest::Digest,
+    keyring::HashKey,
     policy::{BodyFormat, FingerprintRules},
     request::{has_content_encoding, is_same_name, normalize_authority, trim_ows},
 };
@@ -60,6 +61,12 @@ impl Fingerprint {
         hash_headers(&mut digest, head.headers, rules.headers.iter());
         hash_body(&mut digest, rules, head.headers, &content_type, body);
         Self(digest.finish())
+    }
+
+    /// Returns the HMAC of this fingerprint, or the fingerprint unchanged if there is no key.
+    #[must_use]
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
+        Self(hmac_key.apply("oncegate/fingerprint/keyed/v1", self.0))
     }
 }
 

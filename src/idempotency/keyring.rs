@@ -8,12 +8,6 @@ use std::fmt;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
-use super::{
-    caller::{CallerTag, RecordId},
-    claim::ClaimRequest,
-    fingerprint::Fingerprint,
-};
-
 /// A 32-byte random secret, used only to derive other keys. `Debug` shows only its ID.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StoreKey([u8; 32]);
@@ -87,7 +81,7 @@ impl HashKey {
     }
 
     /// Returns the HMAC of `hash`, or `hash` itself if there is no key.
-    fn apply(&self, domain: &str, hash: [u8; 32]) -> [u8; 32] {
+    pub(super) fn apply(&self, domain: &str, hash: [u8; 32]) -> [u8; 32] {
         self.0.as_ref().map_or(hash, |(_, key)| mac(key, domain, &hash))
     }
 }
@@ -97,43 +91,6 @@ impl fmt::Debug for HashKey {
         match self.id() {
             Some(id) => write!(f, "HashKey({id})"),
             None => f.write_str("HashKey(plain)"),
-        }
-    }
-}
-
-impl RecordId {
-    /// Returns the HMAC of this record ID, or the ID unchanged if there is no key.
-    #[must_use]
-    pub fn keyed(self, hmac_key: &HashKey) -> Self {
-        Self(hmac_key.apply("oncegate/cell/keyed/v1", self.0))
-    }
-}
-
-impl Fingerprint {
-    /// Returns the HMAC of this fingerprint, or the fingerprint unchanged if there is no key.
-    #[must_use]
-    pub fn keyed(self, hmac_key: &HashKey) -> Self {
-        Self(hmac_key.apply("oncegate/fingerprint/keyed/v1", self.0))
-    }
-}
-
-impl CallerTag {
-    /// Returns the HMAC of this credential hash, or the hash unchanged if there is no key.
-    #[must_use]
-    pub fn keyed(self, hmac_key: &HashKey) -> Self {
-        Self(hmac_key.apply("oncegate/credential/keyed/v1", self.0))
-    }
-}
-
-impl ClaimRequest {
-    /// Replaces the record ID, fingerprint and credential hash with their HMACs. Apply this only once.
-    #[must_use]
-    pub fn keyed(self, hmac_key: &HashKey) -> Self {
-        Self {
-            id: self.id.keyed(hmac_key),
-            fingerprint: self.fingerprint.keyed(hmac_key),
-            caller: self.caller.keyed(hmac_key),
-            ..self
         }
     }
 }
@@ -198,7 +155,7 @@ fn mac(key: &[u8; 32], domain: &str, message: &[u8]) -> [u8; 32] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::idempotency::samples;
+    use crate::idempotency::{CallerTag, ClaimRequest, Fingerprint, RecordId, samples};
 
     fn key(seed: u8) -> StoreKey {
         StoreKey::new([seed; 32])

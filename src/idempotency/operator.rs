@@ -4,7 +4,7 @@
 //! unreadable record requires `force`.
 
 use super::{
-    record::{ClaimToken, Record, State, StoredRecord},
+    record::{ClaimToken, Record, Resolver, State, StoredRecord},
     response::{NotStored, StoredBody, StoredResponse},
     swap::{Expect, Write},
 };
@@ -150,46 +150,6 @@ fn same_status_and_body(actual: &StoredResponse, resolved: &StoredResponse) -> b
         StoredBody::NotStored(_) | StoredBody::NotLoaded => None,
     };
     actual.status == resolved.status && body(actual) == body(resolved)
-}
-
-/// Whether an operator or a probe determined the result of a request whose outcome was unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
-pub enum Resolver {
-    /// An operator, through the admin API.
-    #[strum(serialize = "an operator")]
-    Operator,
-    /// A probe of the upstream.
-    #[strum(serialize = "a probe")]
-    Probe,
-}
-
-impl Resolver {
-    /// Returns the prefix that marks this resolver's tokens. A random token matches it with probability 2^-32, so it is
-    /// used only for reporting and never for a safety decision.
-    fn token_prefix(self) -> [u8; 4] {
-        match self {
-            Self::Operator => *b"oper",
-            Self::Probe => *b"prob",
-        }
-    }
-}
-
-impl ClaimToken {
-    /// Returns a token for a record resolved by `resolver`. `random` makes it unique.
-    #[must_use]
-    pub fn for_resolver(resolver: Resolver, random: [u8; 12]) -> Self {
-        let mut token = [0; 16];
-        let (prefix, rest) = token.split_at_mut(resolver.token_prefix().len());
-        prefix.copy_from_slice(&resolver.token_prefix());
-        rest.copy_from_slice(&random);
-        Self(token)
-    }
-
-    /// Returns the resolver, if the token was created by [`for_resolver`](Self::for_resolver).
-    #[must_use]
-    pub fn resolver(self) -> Option<Resolver> {
-        [Resolver::Operator, Resolver::Probe].into_iter().find(|resolver| self.0.starts_with(&resolver.token_prefix()))
-    }
 }
 
 #[cfg(test)]

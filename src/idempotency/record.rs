@@ -37,10 +37,50 @@ impl WallMillis {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClaimToken(pub [u8; 16]);
 
+impl ClaimToken {
+    /// Returns a token for a record resolved by `resolver`. `random` makes it unique.
+    #[must_use]
+    pub fn for_resolver(resolver: Resolver, random: [u8; 12]) -> Self {
+        let mut token = [0; 16];
+        let (prefix, rest) = token.split_at_mut(resolver.token_prefix().len());
+        prefix.copy_from_slice(&resolver.token_prefix());
+        rest.copy_from_slice(&random);
+        Self(token)
+    }
+
+    /// Returns the resolver, if the token was created by [`for_resolver`](Self::for_resolver).
+    #[must_use]
+    pub fn resolver(self) -> Option<Resolver> {
+        [Resolver::Operator, Resolver::Probe].into_iter().find(|resolver| self.0.starts_with(&resolver.token_prefix()))
+    }
+}
+
 impl fmt::Debug for ClaimToken {
     /// Shows the first four bytes, which is enough to distinguish claims in a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "token:{}", hex::encode(&self.0[..4]))
+    }
+}
+
+/// Whether an operator or a probe determined the result of a request whose outcome was unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
+pub enum Resolver {
+    /// An operator, through the admin API.
+    #[strum(serialize = "an operator")]
+    Operator,
+    /// A probe of the upstream.
+    #[strum(serialize = "a probe")]
+    Probe,
+}
+
+impl Resolver {
+    /// Returns the prefix that marks this resolver's tokens. A random token matches it with probability 2^-32, so it is
+    /// used only for reporting and never for a safety decision.
+    fn token_prefix(self) -> [u8; 4] {
+        match self {
+            Self::Operator => *b"oper",
+            Self::Probe => *b"prob",
+        }
     }
 }
 
@@ -51,6 +91,15 @@ pub struct RouteName(pub Arc<str>);
 impl RouteName {
     /// The route name for requests that match no `[[route]]` and use `[defaults]`.
     pub const DEFAULTS: &'static str = "_defaults";
+
+    /// The route name stored in shadow records, to distinguish them from enforced records.
+    pub const SHADOW: &'static str = "_shadow";
+
+    /// Returns whether this is the route name of a shadow record.
+    #[must_use]
+    pub fn is_shadow(&self) -> bool {
+        &*self.0 == Self::SHADOW
+    }
 }
 
 impl From<&str> for RouteName {

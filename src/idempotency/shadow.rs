@@ -159,17 +159,6 @@ impl ShadowStats {
     }
 }
 
-impl RouteName {
-    /// The route name stored in shadow records, to distinguish them from enforced records.
-    pub const SHADOW: &'static str = "_shadow";
-
-    /// Returns whether this is the route name of a shadow record.
-    #[must_use]
-    pub fn is_shadow(&self) -> bool {
-        &*self.0 == Self::SHADOW
-    }
-}
-
 /// Derives the ID of a shadow record. Its namespace contains a newline, which no configured namespace can, so enforcing
 /// routes never read shadow records.
 #[must_use]

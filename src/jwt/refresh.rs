@@ -196,7 +196,13 @@ impl Drop for KeyCache {
 impl Shared {
     /// Loads the JWKS once and returns the delay until the next load.
     async fn load(&self, state: &mut RefreshState) -> Duration {
-        let loaded = self.source.load().await.and_then(|loaded| Ok((KeySet::parse(&loaded.document)?, loaded)));
+        let loaded = match &self.source {
+            JwksSource::File(path) => {
+                read_file(path).await.map(|document| LoadedDocument { document, refresh_after: FILE_POLL_INTERVAL })
+            }
+            JwksSource::Url(url) => download(url).await,
+        };
+        let loaded = loaded.and_then(|loaded| Ok((KeySet::parse(&loaded.document)?, loaded)));
         let refresh_after = match loaded {
             Ok((keys, LoadedDocument { document, refresh_after })) => {
                 if state.document != document || state.failures > 0 {
@@ -231,25 +237,6 @@ impl Shared {
         self.failing.store(state.failures > 0, Relaxed);
         self.loads.send_modify(|loads| *loads += 1);
         refresh_after
-    }
-}
-
-impl JwksSource {
-    /// Returns the path or URL for logging.
-    fn location(&self) -> String {
-        match self {
-            Self::File(path) => path.display().to_string(),
-            Self::Url(url) => url.text.clone(),
-        }
-    }
-
-    async fn load(&self) -> Result<LoadedDocument, LoadError> {
-        match self {
-            Self::File(path) => {
-                Ok(LoadedDocument { document: read_file(path).await?, refresh_after: FILE_POLL_INTERVAL })
-            }
-            Self::Url(url) => download(url).await,
-        }
     }
 }
 

@@ -20,8 +20,8 @@ use crate::{
     idempotency::{
         Expect, Record, RecordId, Rejection, StoreFailure, StoredResponse, SwapResult, UnknownReason, Write,
         acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
-        operator::Resolver,
         policy::OnUnknown,
+        record::Resolver,
         rejection::Overload,
     },
     runtime::boot_time::BootTime,

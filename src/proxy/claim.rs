@@ -30,7 +30,7 @@ use super::{
 use crate::{
     idempotency::{
         Claim, ClaimToken, Expect, Settlement, StoreFailure, SwapResult, UnknownReason, Write, acquire::Event,
-        operator::Resolver, rejection::Overload,
+        record::Resolver, rejection::Overload,
     },
     routes::Route,
     runtime::boot_time::BootTime,

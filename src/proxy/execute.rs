@@ -189,7 +189,7 @@ impl Execution {
         // A long stream must not hold the request's body or a connection permit.
         drop(call);
         let timings = Timings { upstream: elapsed, ..Timings::default() };
-        (Box::pin(self.record(result, deadline, recipient, timings)).await, elapsed, None)
+        (Box::pin(recording::record(self, result, deadline, recipient, timings)).await, elapsed, None)
     }
 
     fn settlement(&self, result: &UpstreamResult) -> Settlement {

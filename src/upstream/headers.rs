@@ -20,7 +20,7 @@ use http::{
 
 pub use self::forwarded::is_forwarding;
 use self::forwarded::{HeaderEdit, ViaPseudonym};
-use super::{HeaderFlags, HostPolicy, Settings, Target};
+use super::{HeaderFlags, HostPolicy, Settings};
 use crate::idempotency::{
     RecordId,
     request::{is_same_name, trim_ows},
@@ -396,23 +396,6 @@ fn host_header(hop: &ClientHop<'_>, settings: &Settings) -> Result<HeaderValue, 
     header_value(authority.into_bytes())
 }
 
-impl Target {
-    /// Returns `host[:port]` with a default port omitted, or `localhost` for a Unix socket.
-    #[must_use]
-    pub fn authority(&self) -> String {
-        match self {
-            Self::Tcp { host, port } => format_authority(host, *port, 80),
-            Self::Tls { host, port } => format_authority(host, *port, 443),
-            Self::Unix(_) => "localhost".to_owned(),
-        }
-    }
-}
-
-fn format_authority(host: &str, port: u16, default_port: u16) -> String {
-    let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-    if port == default_port { host } else { format!("{host}:{port}") }
-}
-
 /// Returns the target in origin-form or asterisk-form (RFC 9112 §3.2), with the path and query unchanged.
 fn request_target(parts: &request::Parts) -> Uri {
     match parts.uri.path_and_query() {
@@ -468,6 +451,7 @@ mod tests {
     use http::{Request, Response};
 
     use super::*;
+    use crate::upstream::Target;
     use crate::upstream::{ForwardedStyle, tests::settings};
 
     const STREAMED: RequestKind = RequestKind::Streamed { upgrade: false };

@@ -16,7 +16,8 @@ use crate::{
     idempotency::{
         ClaimToken, Expect, RecordId, RecordSummary, State, StoredBody, StoredResponse, SwapResult, Write,
         claim::Attempt,
-        operator::{self, ActionError, Lookup, OperatorAction, Resolution, Resolver},
+        operator::{self, ActionError, Lookup, OperatorAction, Resolution},
+        record::Resolver,
     },
     store::{
         Store, StoreError,

@@ -11,7 +11,7 @@ use crate::{
         claim::Attempt,
         codec::DecodeError,
         details::{KEPT_PATH, References},
-        operator::Resolver,
+        record::Resolver,
     },
     telemetry::timestamp::rfc3339,
 };

@@ -35,44 +35,42 @@ pub(super) struct Augmented {
     pub(super) notes: Vec<String>,
 }
 
-impl Document {
-    /// Documents the key and error responses of every protected operation. Running it on its own output changes
-    /// nothing. A non-empty `servers` overrides the servers in the document.
-    ///
-    /// # Errors
-    /// Returns a message for the user if the document is invalid.
-    pub(super) fn augment(&self, routes: &RouteTable, servers: &[Server]) -> Result<Augmented, String> {
-        let (mut root, mut notes, mut changed) = (self.root.clone(), Vec::new(), 0);
-        let mut route_by_operation = HashMap::new();
-        for operation in self.operation_nodes()? {
-            let declared_servers = self.servers(&operation);
-            let servers = if servers.is_empty() { &declared_servers } else { servers };
-            let route = find_protected_route(routes, &operation, servers, self, &mut notes);
-            let name = route.map(|route| route.name.to_string());
-            let pointer = &operation.pointer;
-            match (route_by_operation.insert(pointer.clone(), name.clone()), route, root.pointer_mut(pointer)) {
-                (Some(other), ..) if other != name => {
-                    let message = "paths that match different routes share this operation";
-                    return Err(self.message(pointer, message, "define the operation separately for each path"));
-                }
-                (None, Some(route), Some(value)) => {
-                    extend(value, self, &operation, route, &mut notes).ok_or_else(|| {
-                        let message = "`parameters` or `responses` has the wrong structure";
-                        self.message(pointer, message, "check the document with an OpenAPI validator")
-                    })?;
-                    changed += usize::from(value != operation.value);
-                }
-                _ => {}
+/// Documents the key and error responses of every protected operation. Running it on its own output changes
+/// nothing. A non-empty `servers` overrides the servers in the document.
+///
+/// # Errors
+/// Returns a message for the user if the document is invalid.
+pub(super) fn augment(document: &Document, routes: &RouteTable, servers: &[Server]) -> Result<Augmented, String> {
+    let (mut root, mut notes, mut changed) = (document.root.clone(), Vec::new(), 0);
+    let mut route_by_operation = HashMap::new();
+    for operation in document.operation_nodes()? {
+        let declared_servers = document.servers(&operation);
+        let servers = if servers.is_empty() { &declared_servers } else { servers };
+        let route = find_protected_route(routes, &operation, servers, document, &mut notes);
+        let name = route.map(|route| route.name.to_string());
+        let pointer = &operation.pointer;
+        match (route_by_operation.insert(pointer.clone(), name.clone()), route, root.pointer_mut(pointer)) {
+            (Some(other), ..) if other != name => {
+                let message = "paths that match different routes share this operation";
+                return Err(document.message(pointer, message, "define the operation separately for each path"));
             }
+            (None, Some(route), Some(value)) => {
+                extend(value, document, &operation, route, &mut notes).ok_or_else(|| {
+                    let message = "`parameters` or `responses` has the wrong structure";
+                    document.message(pointer, message, "check the document with an OpenAPI validator")
+                })?;
+                changed += usize::from(value != operation.value);
+            }
+            _ => {}
         }
-        if changed > 0 {
-            add_components(&mut root)
-                .ok_or_else(|| self.message("/components", "expected a map of maps", "remove empty members"))?;
-        }
-        let text = if self.is_json { yaml::to_json(&root) } else { yaml::to_yaml(&root) };
-        let protected = route_by_operation.values().flatten().count();
-        Ok(Augmented { text, operations: route_by_operation.len(), protected, changed, notes })
     }
+    if changed > 0 {
+        add_components(&mut root)
+            .ok_or_else(|| document.message("/components", "expected a map of maps", "remove empty members"))?;
+    }
+    let text = if document.is_json { yaml::to_json(&root) } else { yaml::to_yaml(&root) };
+    let protected = route_by_operation.values().flatten().count();
+    Ok(Augmented { text, operations: route_by_operation.len(), protected, changed, notes })
 }
 
 /// Returns the value at `path` below `value`, creating missing maps, and `default` at the end. Returns `None` if a

@@ -39,71 +39,69 @@ pub(super) struct Recipient {
     pub(super) sent: usize,
 }
 
-impl Execution {
-    /// Sends the head of a streaming `result` to the client, and records its body until that ends, exceeds a limit or
-    /// is still incomplete at `deadline`. Returns any other result unchanged.
-    pub(super) async fn record(
-        &self,
-        result: UpstreamResult,
-        deadline: Instant,
-        recipient: &mut Recipient,
-        timings: Timings,
-    ) -> UpstreamResult {
-        let UpstreamResult::Streaming { head, mut buffer, .. } = result else { return result };
-        // A small response always fits, and no connection permit bounds recordings. Reserving the room now makes new
-        // requests fail instead of exceeding the budget later.
-        let limit = self.route.policy.max_response_body;
-        buffer.reservation.ensure_for_response(usize::try_from(limit.min(SMALL_RESPONSE_BYTES)).unwrap_or_default());
-        let largest = buffer.body.size_hint().exact().map_or(limit, |left| left + buffer.before_end().len() as u64);
+/// Sends the head of a streaming `result` to the client, and records its body until that ends, exceeds a limit or
+/// is still incomplete at `deadline`. Returns any other result unchanged.
+pub(super) async fn record(
+    execution: &Execution,
+    result: UpstreamResult,
+    deadline: Instant,
+    recipient: &mut Recipient,
+    timings: Timings,
+) -> UpstreamResult {
+    let UpstreamResult::Streaming { head, mut buffer, .. } = result else { return result };
+    // A small response always fits, and no connection permit bounds recordings. Reserving the room now makes new
+    // requests fail instead of exceeding the budget later.
+    let limit = execution.route.policy.max_response_body;
+    buffer.reservation.ensure_for_response(usize::try_from(limit.min(SMALL_RESPONSE_BYTES)).unwrap_or_default());
+    let largest = buffer.body.size_hint().exact().map_or(limit, |left| left + buffer.before_end().len() as u64);
 
-        let (chunks, chunk_receiver) = mpsc::channel(1);
-        let (tail, tail_receiver) = oneshot::channel();
-        let reply = reply(head.clone(), chunk_receiver, tail_receiver, usize::try_from(largest).unwrap_or_default());
-        // If the client is gone, dropping the reply closes both channels.
-        drop(recipient.reply.take().map(move |sender| sender.send((Ok(Executed::Reply(Box::new(reply))), timings))));
-        let end = tokio::select! {
-            end = self.relay(&mut buffer, chunks, &mut recipient.sent) => end,
-            // The stream may be endless. It continues without a recording for as long as its client reads.
-            () = tokio::time::sleep_until(deadline) => {
-                Err(if tail.is_closed() { NotStored::Broken } else { NotStored::Streamed })
-            }
-            () = self.proxy.shutdown.reached(Phase::GraceExpired) => Err(NotStored::Broken),
-        };
-        recipient.tail = Some(tail);
-        UpstreamResult::new(head, buffer, end)
-    }
+    let (chunks, chunk_receiver) = mpsc::channel(1);
+    let (tail, tail_receiver) = oneshot::channel();
+    let reply = reply(head.clone(), chunk_receiver, tail_receiver, usize::try_from(largest).unwrap_or_default());
+    // If the client is gone, dropping the reply closes both channels.
+    drop(recipient.reply.take().map(move |sender| sender.send((Ok(Executed::Reply(Box::new(reply))), timings))));
+    let end = tokio::select! {
+        end = relay(execution, &mut buffer, chunks, &mut recipient.sent) => end,
+        // The stream may be endless. It continues without a recording for as long as its client reads.
+        () = tokio::time::sleep_until(deadline) => {
+            Err(if tail.is_closed() { NotStored::Broken } else { NotStored::Streamed })
+        }
+        () = execution.proxy.shutdown.reached(Phase::GraceExpired) => Err(NotStored::Broken),
+    };
+    recipient.tail = Some(tail);
+    UpstreamResult::new(head, buffer, end)
+}
 
-    /// Fills `buffer`, and copies from it to `chunks` whenever the client is ready.
-    async fn relay(
-        &self,
-        buffer: &mut ResponseBuffer<UpstreamBody>,
-        chunks: mpsc::Sender<Bytes>,
-        sent: &mut usize,
-    ) -> Result<(), NotStored> {
-        let mut drain_permit = None;
-        loop {
-            tokio::select! {
-                biased;
-                () = chunks.closed(), if drain_permit.is_none() => {
-                    // Abandoned streams have their own limit, so that endless ones cannot use up those of live clients.
-                    drain_permit = Some(self.config.upstream.try_acquire_drain_permit(true).ok_or_else(|| {
-                        tracing::warn!(
-                            record_id = %self.record_id, route = %self.route.name,
-                            "aborted an upstream response after its client disconnected; too many are being recorded"
-                        );
-                        NotStored::Broken
-                    })?);
-                }
-                Ok(slot) = chunks.reserve(), if *sent < buffer.before_end().len() => {
-                    let unsent = &buffer.before_end()[*sent..];
-                    let chunk = Bytes::copy_from_slice(&unsent[..unsent.len().min(MAX_CHUNK_BYTES)]);
-                    *sent += chunk.len();
-                    slot.send(chunk);
-                }
-                has_more = buffer.read_frame() => if !has_more? {
-                    return Ok(());
-                },
+/// Fills `buffer`, and copies from it to `chunks` whenever the client is ready.
+async fn relay(
+    execution: &Execution,
+    buffer: &mut ResponseBuffer<UpstreamBody>,
+    chunks: mpsc::Sender<Bytes>,
+    sent: &mut usize,
+) -> Result<(), NotStored> {
+    let mut drain_permit = None;
+    loop {
+        tokio::select! {
+            biased;
+            () = chunks.closed(), if drain_permit.is_none() => {
+                // Abandoned streams have their own limit, so that endless ones cannot use up those of live clients.
+                drain_permit = Some(execution.config.upstream.try_acquire_drain_permit(true).ok_or_else(|| {
+                    tracing::warn!(
+                        record_id = %execution.record_id, route = %execution.route.name,
+                        "aborted an upstream response after its client disconnected; too many are being recorded"
+                    );
+                    NotStored::Broken
+                })?);
             }
+            Ok(slot) = chunks.reserve(), if *sent < buffer.before_end().len() => {
+                let unsent = &buffer.before_end()[*sent..];
+                let chunk = Bytes::copy_from_slice(&unsent[..unsent.len().min(MAX_CHUNK_BYTES)]);
+                *sent += chunk.len();
+                slot.send(chunk);
+            }
+            has_more = buffer.read_frame() => if !has_more? {
+                return Ok(());
+            },
         }
     }
 }
