@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     Result,
-    report::read_proc_kib,
+    machine::read_proc_kib,
     workload::{self, process_cpu_time},
 };
 

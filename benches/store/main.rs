@@ -4,6 +4,7 @@
 
 mod embedded;
 mod histogram;
+mod machine;
 mod redis_store;
 mod report;
 #[path = "../instructions/redis.rs"]
@@ -106,7 +107,7 @@ async fn run(arguments: Vec<String>) -> Result<()> {
     let text = format!(
         "{}\n{}\n{}",
         report::INTRODUCTION,
-        report::describe_machine(directory.path(), started.elapsed())?,
+        machine::describe(directory.path(), started.elapsed())?,
         tables.join("\n")
     );
     println!("{text}");

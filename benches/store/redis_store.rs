@@ -68,5 +68,5 @@ pub(crate) fn usage(connection: &mut Connection) -> Result<(u64, Duration)> {
 
 /// Returns the machine's available memory in bytes.
 fn available_memory() -> Result<u64> {
-    Ok(crate::report::read_proc_kib("/proc/meminfo", "MemAvailable:")? << 10)
+    Ok(crate::machine::read_proc_kib("/proc/meminfo", "MemAvailable:")? << 10)
 }
