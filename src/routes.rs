@@ -5,6 +5,8 @@
 //!
 //! Paths are [canonicalized](canonical) for matching, so that an alternative spelling cannot bypass a route. The
 //! upstream still receives the path exactly as the client sent it.
+//!
+//! The table also keeps `%2F` and method override headers from bypassing `key.required`, and finds unreachable routes.
 
 mod host;
 pub mod id_settings;
@@ -88,7 +90,8 @@ impl Route {
         }
         match admission {
             Admission::Bypass(reason) if reason != BypassReason::NoKey => Admission::Bypass(reason),
-            // Another handler's response would occupy the key of the real path.
+            // The upstream may give an ambiguous path to another handler, whose response would then be stored under the
+            // key of the canonical path.
             _ if path::is_ambiguous(head.target) && self.policy.mode == Mode::Shadow => {
                 Admission::Shadow(Err(AMBIGUOUS))
             }
@@ -115,10 +118,12 @@ impl Route {
             (None, _) | (_, None) => true,
         };
         let (ours, theirs) = (&self.matcher.path, &other.matcher.path);
+        let has_precedence =
+            ours.is_more_specific_than(theirs) || (self.index < other.index && !theirs.is_more_specific_than(ours));
         hosts
             && ours.overlaps(theirs)
             && self.policy.methods.iter().any(|method| other.policy.methods.contains(method))
-            && (ours.is_more_specific_than(theirs) || self.index < other.index && !theirs.is_more_specific_than(ours))
+            && has_precedence
     }
 }
 
@@ -222,9 +227,10 @@ impl RouteTable {
     ///
     /// The proxy selects a route by the actual method, whereas the upstream may act on the override.
     fn override_bypasses_key(&self, method: &Method, authority: &str, path: &str, overridden: &Method) -> bool {
-        let (own, required) = (self.find(method, authority, path), self.find(overridden, authority, path));
-        let is_still_required = required.index == own.index && requires_key(own, method);
-        requires_key(required, overridden) && !is_still_required
+        let actual_route = self.find(method, authority, path);
+        let override_route = self.find(overridden, authority, path);
+        let is_still_required = override_route.index == actual_route.index && requires_key(actual_route, method);
+        requires_key(override_route, overridden) && !is_still_required
     }
 
     /// Returns the routes that can never be selected, because earlier routes match all their requests.

@@ -15,8 +15,8 @@ use super::{
     swap::{Expect, SwapResult},
 };
 
-/// How many times one request may report [`Event::Start`]. A request starts over if too little of its lease is left to
-/// send it.
+/// How many times one request may report [`Event::Start`]. A request starts over if, by the time it is ready to be
+/// sent, too little of its lease is left.
 const MAX_STARTS: u8 = 4;
 /// The number of write conflicts after which a request is rejected. Prevents an endless loop if the store misbehaves.
 const MAX_CONFLICTS: u8 = 32;
@@ -38,7 +38,7 @@ pub enum Step {
         /// The write's precondition: `Absent` for a new key. Any other value replaces a record whose outcome is
         /// unknown.
         expect: Expect,
-        /// See [`Claim::previous`].
+        /// The record to restore if the claim is released. See [`Claim::previous`].
         previous: Option<Box<Record>>,
     },
     /// Read the record without claiming it, and report `Found`.
@@ -190,10 +190,12 @@ enum AfterRelease {
     Unavailable,
 }
 
-/// How to continue once the key is known to have no earlier record.
+/// How to continue if a [`Step::Read`] finds no record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum IfAbsent {
+    /// Claim the key, provided that the outcome which this request saw earlier may have expired by now.
     Claim,
+    /// This process is executing the key: have that request recreate its record, or else reject this one.
     InProgress,
     Overloaded(Overload),
 }
@@ -209,8 +211,10 @@ impl Acquire {
     pub fn next(&mut self, event: Event, now: &Conditions<'_>) -> Step {
         self.advance_time(now.elapsed);
         match (std::mem::take(&mut self.pending), event) {
-            (_, Event::Start) if try_increment(&mut self.starts, MAX_STARTS) => {
-                // Before a restart, this request may itself have taken over the record and released it.
+            (_, Event::Start) if self.starts < MAX_STARTS => {
+                self.starts += 1;
+                // Forget any outcome seen so far. This request may itself have taken over that record and released it,
+                // so a missing record would not indicate data loss.
                 self.outcome_ttl = Duration::ZERO;
                 self.claim_or_read(now)
             }
@@ -240,9 +244,10 @@ impl Acquire {
             }
             (Pending::Read(then), Event::Found(None)) => self.on_absent(then, now),
 
-            // The first request may have completed, and its record may have expired, while this process was delayed.
+            // The completed record of a `request-hash` key lasts only for `window`. After a wait that long, the first
+            // request may have completed and its record expired unnoticed, so claiming could execute it again.
             (Pending::Wait { started_at }, Event::Done)
-                if now.request.window.is_some_and(|time| now.elapsed >= time) =>
+                if now.request.window.is_some_and(|window| now.elapsed >= window) =>
             {
                 Step::Reject(Rejection::InProgress { started_at })
             }
@@ -259,13 +264,18 @@ impl Acquire {
                 self.retry(now)
             }
 
-            // Bypass the store only for a key with no sign of an earlier attempt. Another request in this process may
-            // have started executing the key while this claim was pending.
-            (Pending::Claim, Event::StoreFailed(failure)) => {
-                on_store_failure(failure, !self.has_seen_record && now.local.is_none(), now)
-            }
-            (Pending::Takeover | Pending::Read(_) | Pending::Resolve, Event::StoreFailed(failure)) => {
-                on_store_failure(failure, false, now)
+            (
+                pending @ (Pending::Claim | Pending::Takeover | Pending::Read(_) | Pending::Resolve),
+                Event::StoreFailed(failure),
+            ) => {
+                // Bypass the store only for a key with no sign of an earlier attempt. Another request in this process
+                // may have started executing the key while this claim was pending.
+                let may_bypass = pending == Pending::Claim && !self.has_seen_record && now.local.is_none();
+                match decide::on_store_failure(now.policy, failure) {
+                    Fallback::Bypass if may_bypass => Step::Bypass,
+                    Fallback::Bypass => Step::Reject(Rejection::StoreUnavailable),
+                    Fallback::Reject(rejection) => Step::Reject(rejection),
+                }
             }
             // The event does not belong to the step, so it is not safe to execute.
             (_, _) => Step::Reject(Rejection::StoreUnavailable),
@@ -287,6 +297,7 @@ impl Acquire {
         } else if let Some(limit) = now.exceeded_limit {
             IfAbsent::Overloaded(limit)
         } else if self.has_seen_outcome() {
+            // A claim would succeed if the store has lost that outcome, so check that it is still there.
             IfAbsent::Claim
         } else {
             return self.issue(Pending::Claim, Step::Claim { expect: Expect::Absent, previous: None });
@@ -294,22 +305,23 @@ impl Acquire {
         self.issue(Pending::Read(if_absent), Step::Read)
     }
 
+    /// Counts a conflict and tries again, unless that was the last attempt.
     fn retry(&mut self, now: &Conditions<'_>) -> Step {
-        self.count_conflict().unwrap_or_else(|| self.claim_or_read(now))
+        self.conflicts = self.conflicts.saturating_add(1);
+        if self.is_exhausted() { Step::Reject(Rejection::StoreUnavailable) } else { self.claim_or_read(now) }
     }
 
     fn release(&mut self, then: AfterRelease) -> Step {
         self.issue(Pending::Release(then), Step::Release)
     }
 
+    /// Claims a key whose outcome is unknown. This counts as a conflict, because it too can fail and be repeated.
     fn take_over(&mut self, expect: Expect, previous: Option<Box<Record>>) -> Step {
-        self.count_conflict().unwrap_or_else(|| self.issue(Pending::Takeover, Step::Claim { expect, previous }))
-    }
-
-    /// Counts a write conflict, and returns a rejection once `MAX_CONFLICTS` is reached.
-    fn count_conflict(&mut self) -> Option<Step> {
         self.conflicts = self.conflicts.saturating_add(1);
-        self.is_exhausted().then_some(Step::Reject(Rejection::StoreUnavailable))
+        if self.is_exhausted() {
+            return Step::Reject(Rejection::StoreUnavailable);
+        }
+        self.issue(Pending::Takeover, Step::Claim { expect, previous })
     }
 
     /// Handles a record that another request wrote.
@@ -324,13 +336,13 @@ impl Acquire {
             Decision::Replay(response) => Step::Replay(response),
             Decision::Reject(rejection) => Step::Reject(rejection),
             Decision::Wait if !self.wait_remaining.is_zero() => {
-                // Read the record several times per window, so that its completion is not missed.
+                // A completed `request-hash` record lasts only for `window`, so read it several times in that period.
                 let limit = now.request.window.map_or(Duration::MAX, |window| window / 4);
                 self.issue(Pending::Wait { started_at }, Step::Wait(self.wait_remaining.min(limit)))
             }
             Decision::Wait => Step::Reject(Rejection::InProgress { started_at }),
-            // Routes share keys. A webhook delivery must not replace the unknown outcome of a different request on
-            // another route, which may not allow executing again.
+            // Only a webhook route takes over the record of a different request. Routes share keys, so it must not do
+            // that to a record of another route, which may not allow executing again.
             Decision::TryClaim(_)
                 if current.record.route != now.request.route
                     && current.record.fingerprint != now.request.fingerprint =>
@@ -342,13 +354,15 @@ impl Acquire {
             Decision::MarkUnknown => {
                 self.issue(Pending::MarkExpired { started_at }, Step::MarkExpired(Box::new(current.record)))
             }
-            Decision::Probe { unknown_for } if try_increment(&mut self.probes, MAX_PROBES) => {
+            Decision::Probe { unknown_for } if self.probes < MAX_PROBES => {
+                self.probes += 1;
                 self.issue(Pending::Probe { record: Box::new(current.record), unknown_for }, Step::Probe)
             }
             Decision::Probe { .. } => outcome_unknown(started_at),
         }
     }
 
+    /// Handles a probe's result. `unknown_for` is `None` if the probe was sent before `probe.settle` had passed.
     fn on_probe(
         &mut self,
         outcome: ProbeOutcome,
@@ -388,7 +402,8 @@ impl Acquire {
         self.is_executed || !self.outcome_ttl.is_zero()
     }
 
-    /// Notes that the key has a record. A claim need not keep existing, because its holder may release it.
+    /// Notes that the key has a record, and how long it must still exist. For a claim that is zero, because its holder
+    /// may release it at any time.
     fn observe(&mut self, current: &StoredRecord, now: &Conditions<'_>) {
         self.has_seen_record = true;
         let ttl = if current.record.has_recorded_outcome() { current.min_time_to_live() } else { Duration::ZERO };
@@ -406,23 +421,8 @@ impl Acquire {
     }
 }
 
-/// Increments `count` and returns `true`, unless it has reached `max`.
-fn try_increment(count: &mut u8, max: u8) -> bool {
-    let is_allowed = *count < max;
-    *count += u8::from(is_allowed);
-    is_allowed
-}
-
 fn outcome_unknown(started_at: WallMillis) -> Step {
     Step::Reject(Rejection::OutcomeUnknown { since: Some(started_at) })
-}
-
-fn on_store_failure(failure: StoreFailure, may_bypass: bool, now: &Conditions<'_>) -> Step {
-    match decide::on_store_failure(now.policy, failure) {
-        Fallback::Bypass if may_bypass => Step::Bypass,
-        Fallback::Bypass => Step::Reject(Rejection::StoreUnavailable),
-        Fallback::Reject(rejection) => Step::Reject(rejection),
-    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,10 @@
 //! the request's credentials, as listed in the route's `scope` setting. Header and cookie values are treated as secrets
 //! and compared without verification. Identities that were verified elsewhere are passed in as a
 //! [`VerifiedIdentity`].
+//!
+//! A [`Caller`] has two hashes. The [`CallerId`] goes into the [`RecordId`], and so selects the record. The
+//! [`CallerTag`] is stored in the record and must match for a replay. They are separate so that a retry with a
+//! refreshed credential finds its record and is refused, instead of executing again.
 
 mod headers;
 mod jwt;
@@ -31,6 +35,13 @@ use super::{
     policy::{Anonymous, Policy, ScopeRules, ScopeSource, Uniqueness},
     request::{filter_headers, trim_ows},
 };
+
+// Domain strings, which keep the three kinds of hash distinct. These and all other literals that are hashed in this
+// file are frozen: changing one makes existing records unreachable or unusable. In them, "credential" means the caller
+// tag and "cell" means the record.
+const CALLER_ID_DOMAIN: &str = "oncegate/caller/v1";
+const TAG_DOMAIN: &str = "oncegate/credential/v1";
+const RECORD_ID_DOMAIN: &str = "oncegate/cell/v1";
 
 /// The client that an idempotency key is scoped to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,16 +83,17 @@ impl Caller {
         verified: &VerifiedIdentity,
     ) -> Result<Self, CallerError> {
         let mut caller = Self { uniqueness: rules.uniqueness, ..Self::from_sources(rules, headers, query, verified)? };
-        // The same ID from another endpoint or field can belong to another user.
+        // With `forward-auth`, the tag also covers where the upstream reported the user ID, because the same ID from
+        // another endpoint or field can belong to another user.
         if let (Some(auth), Some(_)) = (&rules.forward_auth, &verified.upstream) {
-            let mut tag = Digest::new(CREDENTIAL_DOMAIN);
+            let mut tag = Digest::new(TAG_DOMAIN);
             tag.part(b"from endpoint").part(&caller.tag.0);
             tag.part(auth.request.target.as_str().as_bytes()).part(auth.identity.to_string().as_bytes());
             caller.tag = CallerTag(tag.finish());
         }
         let names = compared_headers(rules, headers);
         if !names.is_empty() {
-            let mut tag = Digest::new(CREDENTIAL_DOMAIN);
+            let mut tag = Digest::new(TAG_DOMAIN);
             tag.part(b"with headers").part(&caller.tag.0);
             for name in names {
                 for value in headers.get_all(name) {
@@ -93,6 +105,7 @@ impl Caller {
         Ok(caller)
     }
 
+    /// Identifies the caller by the entries of `scope` alone. `identify` sets the actual `uniqueness`.
     fn from_sources(
         rules: &ScopeRules,
         headers: &HeaderMap,
@@ -137,15 +150,15 @@ impl Caller {
             digest.finish()
         };
         Self {
-            identity: CallerId(digest(IDENTITY_DOMAIN)),
-            tag: CallerTag(digest(CREDENTIAL_DOMAIN)),
+            identity: CallerId(digest(CALLER_ID_DOMAIN)),
+            tag: CallerTag(digest(TAG_DOMAIN)),
             by_unverified_jwt: false,
             uniqueness: Uniqueness::Caller,
         }
     }
 
     fn from_credentials(present: &[(&ScopeSource, Credential<'_>)]) -> Self {
-        let (mut identity, mut tag) = (Digest::new(IDENTITY_DOMAIN), Digest::new(CREDENTIAL_DOMAIN));
+        let (mut identity, mut tag) = (Digest::new(CALLER_ID_DOMAIN), Digest::new(TAG_DOMAIN));
         let mut by_unverified_jwt = false;
         identity.part(b"sources").number(present.len());
         tag.part(b"sources").number(present.len());
@@ -153,50 +166,44 @@ impl Caller {
             for digest in [&mut identity, &mut tag] {
                 digest.part(source.kind().as_bytes()).part(source.name().as_bytes());
             }
-            let credential = match credential {
-                Credential::Raw(credential) => credential,
+            match credential {
+                Credential::Raw(credential) => match jwt::parse_unverified(credential) {
+                    Some(UnverifiedJwt { issuer, subject }) => {
+                        by_unverified_jwt = true;
+                        match &issuer {
+                            Issuer::Text(text) => identity.part(b"jwt").part(text.as_bytes()),
+                            Issuer::Other(json) => identity.part(b"jwt of an issuer in JSON").part(json.as_bytes()),
+                        };
+                        identity.part(subject.as_bytes());
+                        // Ignore the case of `Bearer` and the spaces after it.
+                        tag.part(b"jwt").part(jwt::bearer(credential).unwrap_or(&credential[..]));
+                    }
+                    None => {
+                        identity.part(b"as sent").part(credential);
+                        tag.part(b"as sent").part(credential);
+                    }
+                },
                 Credential::Signed(signer, text) => {
                     identity.part(b"signer").list(signer.iter().map(Vec::as_slice));
                     tag.part(b"as sent").part(text);
-                    continue;
                 }
                 Credential::Upstream(user) => {
                     for digest in [&mut identity, &mut tag] {
                         digest.part(b"upstream").part(&user.0);
                     }
-                    continue;
                 }
+                // Hash the name rather than the certificate, so that renewal does not change the caller.
                 Credential::Certificate(name) => {
-                    // Hash the name rather than the certificate, so that renewal does not change the caller.
                     for digest in [&mut identity, &mut tag] {
                         digest.part(b"certificate").part(&name.0);
                     }
-                    continue;
                 }
+                // Hash the JWT claim rather than the whole token, so that a token refresh does not change the caller.
                 Credential::VerifiedClaim(issuer, claim) => {
-                    // Hash the JWT claim rather than the whole token, so that a token refresh does not change the
-                    // caller.
                     for digest in [&mut identity, &mut tag] {
                         digest.part(b"proved").part(issuer.as_bytes());
                         digest.part(claim.kind().as_bytes()).part(claim.text().as_bytes());
                     }
-                    continue;
-                }
-            };
-            match jwt::parse_unverified(credential) {
-                Some(UnverifiedJwt { issuer, subject }) => {
-                    by_unverified_jwt = true;
-                    match &issuer {
-                        Issuer::Text(text) => identity.part(b"jwt").part(text.as_bytes()),
-                        Issuer::Other(json) => identity.part(b"jwt of an issuer in JSON").part(json.as_bytes()),
-                    };
-                    identity.part(subject.as_bytes());
-                    // Ignore the case of `Bearer` and the spaces after it.
-                    tag.part(b"jwt").part(jwt::bearer(credential).unwrap_or(&credential[..]));
-                }
-                None => {
-                    identity.part(b"as sent").part(credential);
-                    tag.part(b"as sent").part(credential);
                 }
             }
         }
@@ -220,13 +227,14 @@ impl Caller {
         self.tag
     }
 
-    /// Returns the tag for the record of `key`. It includes the cookies if `key` is a request hash and `rules` say so.
+    /// Returns the tag for the record of `key`. For a `request-hash` key it may also cover the cookies, because two
+    /// users whom `scope` does not tell apart can send identical requests.
     #[must_use]
     pub fn tag_for(&self, key: &IdempotencyKey, rules: &ScopeRules, headers: &HeaderMap) -> CallerTag {
         if !rules.caller_headers.compares_cookies || !key.is_request_hash() {
             return self.tag;
         }
-        let mut tag = Digest::new(CREDENTIAL_DOMAIN);
+        let mut tag = Digest::new(TAG_DOMAIN);
         tag.part(b"with cookies").part(&self.tag.0).optional(all_cookies(headers).as_deref());
         CallerTag(tag.finish())
     }
@@ -247,7 +255,7 @@ pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
         filter_headers(headers, |name| is_caller_header(rules, name) && policy.key.headers().all(|key| key != name));
     let mut cookies: Vec<Vec<u8>> = Vec::new();
     for source in &rules.sources {
-        // A request with a duplicate cookie is rejected.
+        // The error for a duplicate cookie can be ignored, because identifying the caller rejects such a request.
         if let ScopeSource::Cookie(name) = source
             && let Ok(Some(value)) = single_cookie(headers, name.as_bytes())
         {
@@ -280,7 +288,7 @@ pub fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> 
 pub struct CallerTag(pub [u8; 32]);
 
 impl CallerTag {
-    /// Returns the HMAC of this credential hash, or the hash unchanged if there is no key.
+    /// Returns the HMAC of this tag, or the tag unchanged if there is no key.
     #[must_use]
     pub fn keyed(self, hmac_key: &HashKey) -> Self {
         Self(hmac_key.apply("oncegate/credential/keyed/v1", self.0))
@@ -303,13 +311,9 @@ impl fmt::Debug for CallerId {
     }
 }
 
-/// Prefixes that keep the three kinds of hash distinct. Changing them makes existing records unreachable or unusable.
-const IDENTITY_DOMAIN: &str = "oncegate/caller/v1";
-const CREDENTIAL_DOMAIN: &str = "oncegate/credential/v1";
-const RECORD_ID_DOMAIN: &str = "oncegate/cell/v1";
-
 /// The request's value for one entry of the `scope` setting.
 enum Credential<'a> {
+    /// A header, cookie or query value that is not a request signature. It may be an unverified JWT.
     Raw(Cow<'a, [u8]>),
     /// The signer of a request, and the whole signature.
     Signed(Signer, Cow<'a, [u8]>),
@@ -349,7 +353,7 @@ fn credential<'a>(
             value.map_err(|_| CallerError::DuplicateCredential)?.map(|value| Cow::Owned(value.into_bytes()))
         }
     };
-    let is_blank = |value: &[u8]| value.is_empty() || is_authorization(source) && is_lone_scheme(value);
+    let is_blank = |value: &[u8]| value.is_empty() || (is_authorization(source) && is_lone_scheme(value));
     Ok(value.filter(|value| !is_blank(value)).map(|value| match signed::signer(&value) {
         Some(signer) => Credential::Signed(signer, value),
         None => Credential::Raw(value),
@@ -405,9 +409,10 @@ fn single_cookie<'a>(headers: &'a HeaderMap, name: &[u8]) -> Result<Option<&'a [
         if trim_ows(left) != name {
             continue;
         }
-        if found.replace(right.get(1..).unwrap_or_default()).is_some() {
+        if found.is_some() {
             return Err(CallerError::DuplicateCredential);
         }
+        found = Some(right.strip_prefix(b"=").unwrap_or_default());
     }
     Ok(found)
 }

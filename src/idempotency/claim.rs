@@ -1,4 +1,5 @@
 //! A claim on an idempotency key, and the store writes that acquire, renew and end it.
+//! Operators refer to a claim by its [`Attempt`].
 
 use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
@@ -60,7 +61,7 @@ impl ClaimRequest {
         }
     }
 
-    /// Replaces the record ID, fingerprint and credential hash with their HMACs. Apply this only once.
+    /// Replaces the record ID, fingerprint and caller tag with their HMACs. Apply this only once.
     #[must_use]
     pub fn keyed(self, hmac_key: &HashKey) -> Self {
         Self {
@@ -81,7 +82,7 @@ pub struct Claim {
     pub token: ClaimToken,
     /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
-    /// The hash of the credentials that the request carried.
+    /// The caller tag: a hash of the credentials that the request carried.
     pub caller: CallerTag,
     /// The route that the request matched.
     pub route: RouteName,

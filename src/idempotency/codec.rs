@@ -22,9 +22,9 @@
 //! and trailers. Fixed-size integers are big-endian; lengths and counts are LEB128. Each record has exactly one
 //! encoding.
 //!
-//! This module implements version 1. Versions 2 and 3 differ only in that the response is encrypted or compressed,
-//! which `store::encrypt` and `store::compress` handle. Versions 4 to 6 are versions 1 to 3 with request details. Each
-//! store tracks the time of the last write separately.
+//! Version 1 is the plain format. Versions 2 and 3 differ only in that the response is encrypted or compressed, which
+//! `store::encrypt` and `store::compress` handle. Versions 4 to 6 are these three *base versions* with request details.
+//! The time of the last write is not encoded: each backend tracks it separately.
 
 use std::{sync::Arc, time::Duration};
 
@@ -264,7 +264,8 @@ pub fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, DecodeError>
     if fields.starts_with(id_prefix(id)) { Ok(header) } else { Err(DecodeError::WrongId) }
 }
 
-/// Returns the record as it was when claimed, the kind of its current state, and a reader for the remaining bytes.
+/// Decodes the fields before the response. Returns the record with `State::Claimed` as a placeholder, the kind of its
+/// actual state, and a reader for the remaining bytes.
 fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, Reader), DecodeError> {
     let Header { phase, token, lease, retention } = decode_header(id, bytes)?;
     let mut reader = Reader { rest: bytes.slice(FINGERPRINT_OFFSET..) };
@@ -304,7 +305,7 @@ const REASON_LEASE_EXPIRED: u8 = 4;
 const REASON_SHUTDOWN: u8 = 5;
 const REASON_INTERNAL_ERROR: u8 = 6;
 
-/// Estimates the encoded size of `state` in bytes, for preallocating buffers.
+/// Estimates the encoded size of `state` in bytes, for preallocating buffers. The constants allow for length prefixes.
 fn payload_size(state: &State) -> usize {
     let response = match state {
         State::Claimed => None,
@@ -400,6 +401,7 @@ impl Reader {
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
             let bits = u64::from(byte & 0x7F);
+            // Reject bits beyond the 64th, and a redundant final zero byte.
             if (bits << shift) >> shift != bits || (byte == 0 && shift > 0) {
                 return Err(INVALID_LENGTH);
             }
@@ -497,6 +499,7 @@ const INVALID_DETAILS: DecodeError = DecodeError::Corrupt("invalid request detai
 const REFERENCES_PLAIN: u8 = 0;
 const REFERENCES_ENCRYPTED: u8 = 1;
 
+/// Appends the request details:
 /// ```text
 /// method │ request ID │ trace ID │ 0 (plain) or 1 (encrypted) │ references
 /// ```

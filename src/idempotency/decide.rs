@@ -1,6 +1,6 @@
 //! The idempotency rules, as pure functions whose results the proxy carries out.
 //!
-//! - [`admit`] decides whether a request is protected.
+//! - [`admit`] decides whether a request is protected. Other modules share its header tests, such as [`is_grpc`].
 //! - [`on_existing`] handles a request whose key already has a record.
 //! - [`settle`] maps the result of the upstream call to a change of the record.
 //! - [`on_store_failure`] handles a claim attempt that failed in the store.
@@ -190,13 +190,13 @@ pub enum Decision {
 
 /// Decides the next step for a request that found another request's record.
 ///
-/// The credential is compared first, then the fingerprint. The record's state matters only if both match, except
+/// The caller tag is compared first, then the fingerprint. The record's state matters only if both match, except
 /// with `outcome = "webhook"`.
 #[must_use]
 pub fn on_existing(policy: &Policy, caller: CallerTag, fingerprint: Fingerprint, current: &StoredRecord) -> Decision {
     let record = &current.record;
     if (record.caller != caller || record.fingerprint != fingerprint)
-        && let Some(decision) = on_unaccepted_delivery(policy, current)
+        && let Some(decision) = on_differing_webhook(policy, current)
     {
         return decision;
     }
@@ -226,10 +226,11 @@ pub fn on_existing(policy: &Policy, caller: CallerTag, fingerprint: Fingerprint,
     }
 }
 
-/// Handles a webhook delivery that differs from an earlier one with its key, unless the upstream accepted that one.
+/// Handles a webhook delivery whose caller or fingerprint differs from that of the record. Returns `None` if the
+/// difference must be rejected as usual, as on other routes or once the upstream has responded to the earlier delivery.
 ///
-/// The earlier delivery may be forged, so the difference is no reason to reject this one. Nothing is replayed here.
-fn on_unaccepted_delivery(policy: &Policy, current: &StoredRecord) -> Option<Decision> {
+/// Until then the earlier delivery may be forged, and must not block the real one. Nothing is replayed here.
+fn on_differing_webhook(policy: &Policy, current: &StoredRecord) -> Option<Decision> {
     let record = &current.record;
     match &record.state {
         State::Completed(_) | State::Unknown { response: Some(_), .. } => None,
@@ -253,8 +254,8 @@ impl Decision {
     /// Adjusts how a duplicate is handled while this instance is still executing the original request, whose lease may
     /// have expired during a store outage.
     ///
-    /// The duplicate never replaces the original's claim. `outcome_known` means that the original only has to store its
-    /// result, in which case it is reported as in progress rather than unknown.
+    /// The duplicate never takes over the original's claim. `outcome_known` means that the original only has to store
+    /// its result, in which case it is reported as in progress rather than unknown.
     #[must_use]
     pub fn with_local_execution(self, policy: &Policy, current: &StoredRecord, outcome_known: bool) -> Self {
         let is_in_progress = match &self {

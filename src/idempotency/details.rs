@@ -15,8 +15,8 @@ pub const MAX_SOURCE_LEN: usize = 128;
 /// The maximum length in bytes of [`Reference::value`].
 pub const MAX_VALUE_LEN: usize = 255;
 
-/// The [`Reference::source`] of the path that `keep_path` stores until the record is completed. No setting has this
-/// name.
+/// The [`Reference::source`] of the path that `keep_path` stores until the record is completed. It is empty, so that it
+/// differs from every entry of the `reference` setting.
 pub const KEPT_PATH: &str = "";
 
 /// Describes the request that claimed a record.

@@ -1,4 +1,4 @@
-//! Reads one named value from the headers, query or body of an HTTP message.
+//! Reads one named value, such as a key, credential or reference, from the headers, query or body of an HTTP message.
 //!
 //! A value is reported as absent only if the message was parsed and does not contain it. `Content-Type` alone does not
 //! decide how a body is parsed, because many applications ignore that header.
@@ -215,12 +215,13 @@ fn find_in_form(body: &Body<'_>, name: &str) -> Result<Option<String>, ExtractEr
     }
     if body.media_type.starts_with(b"multipart/") {
         let boundary = body.parameter("boundary")?.filter(|boundary| (1..=MAX_BOUNDARY).contains(&boundary.len()));
-        return multipart(body.content, &boundary.ok_or(ExtractError::Malformed)?, name);
+        return find_in_multipart(body.content, &boundary.ok_or(ExtractError::Malformed)?, name);
     }
     // This may be a form with the wrong `Content-Type`. A URL inside another format must not be mistaken for one.
     if body.resembles_json() || !body.content.iter().all(|&byte| byte.is_ascii_graphic() && byte != b'<') {
         return Err(ExtractError::OtherFormat);
     }
+    // Without the field, nothing shows that the body is a form.
     url_encoded(body.content, name)?.map(Some).ok_or(ExtractError::OtherFormat)
 }
 
@@ -237,19 +238,24 @@ fn url_encoded(input: &[u8], name: &str) -> Result<Option<String>, ExtractError>
     }
 }
 
-fn multipart(content: &[u8], boundary: &str, name: &str) -> Result<Option<String>, ExtractError> {
+fn find_in_multipart(content: &[u8], boundary: &str, name: &str) -> Result<Option<String>, ExtractError> {
     // multer copies its input. Small chunks avoid a second copy of the whole body.
     let chunks = content.chunks(64 << 10).map(Bytes::copy_from_slice).map(Ok::<Bytes, Infallible>);
     let mut parser = multer::Multipart::new(stream::iter(chunks), boundary);
-    let (mut value, mut parts) = (None, 0_usize);
+    let (mut value, mut parts) = (None::<Bytes>, 0_usize);
     while let Some(field) = ready(parser.next_field())? {
         parts += 1;
         // Another parser may find a name where multer does not, for example in `name*=`.
-        if field.name().ok_or(ExtractError::Malformed)? == name && value.replace(ready(field.bytes())?).is_some() {
-            return Err(ExtractError::Ambiguous);
+        if field.name().ok_or(ExtractError::Malformed)? == name {
+            let bytes = ready(field.bytes())?;
+            if value.is_some() {
+                return Err(ExtractError::Ambiguous);
+            }
+            value = Some(bytes);
         }
     }
-    // Lenient parsers also find parts after a bare line feed and after the closing delimiter.
+    // Lenient parsers also find parts after a bare line feed and after the closing delimiter, so require exactly one
+    // delimiter per part that multer found, plus the closing one.
     let delimiters = memchr::memmem::find_iter(content, format!("\n--{boundary}").as_bytes()).count()
         + usize::from(content.starts_with(format!("--{boundary}").as_bytes()));
     if delimiters != parts + 1 {
@@ -314,8 +320,11 @@ impl JsonPointer {
     /// Returns whether the pointer selects the string `expected`, or a number or boolean that is written that way.
     pub(super) fn has_text(&self, document: &RawValue, expected: &str) -> bool {
         let Ok(Some(value)) = self.select(document) else { return false };
-        let is_literal = || value.get() == expected && !expected.starts_with(['{', '[', 'n']);
-        serde_json::from_str::<String>(value.get()).map_or_else(|_| is_literal(), |text| text == expected)
+        match serde_json::from_str::<String>(value.get()) {
+            Ok(text) => text == expected,
+            // Objects, arrays and `null` never match.
+            Err(_) => value.get() == expected && !expected.starts_with(['{', '[', 'n']),
+        }
     }
 }
 

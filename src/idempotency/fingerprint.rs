@@ -78,7 +78,7 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// Headers that some frameworks use in place of the request method.
+/// Headers that some frameworks use in place of the request method. They are part of every fingerprint.
 static METHOD_OVERRIDES: [HeaderName; 3] = [
     HeaderName::from_static("x-http-method-override"),
     HeaderName::from_static("x-http-method"),
@@ -129,44 +129,43 @@ fn hash_body(
     content_type: &ContentType<'_>,
     body: &[u8],
 ) {
-    let parsed = match rules.body {
+    // An arm that does not return falls back to the raw bytes.
+    match rules.body {
         BodyFormat::None => {
             digest.part(b"none");
             return;
         }
-        BodyFormat::Raw => None,
+        BodyFormat::Raw => {}
         // Compressed bodies are not decoded, so they cannot be parsed.
         BodyFormat::Auto | BodyFormat::Json | BodyFormat::Form | BodyFormat::Multipart
-            if has_content_encoding(headers) =>
-        {
-            None
-        }
-        BodyFormat::Json => json::canonical(body, &rules.ignore).map(|canonical| {
-            digest.part(b"json").part(&canonical);
-        }),
-        BodyFormat::Form if !content_type.may_be_form() => None,
-        BodyFormat::Form => form::pairs(body, &rules.ignore).map(|pairs| {
-            digest.part(b"form").number(pairs.len());
-            for pair in &pairs {
-                digest.part(&pair.name).optional(pair.value.as_deref());
+            if has_content_encoding(headers) => {}
+        BodyFormat::Json => {
+            if let Some(canonical) = json::canonical(body, &rules.ignore) {
+                digest.part(b"json").part(&canonical);
+                return;
             }
-        }),
-        BodyFormat::Auto | BodyFormat::Multipart => {
-            content_type.boundary().and_then(|boundary| multipart::parse(body, boundary)).map(|multipart| {
-                digest
-                    .part(b"multipart")
-                    .optional(multipart.preamble)
-                    .list(multipart.parts.iter().copied())
-                    .part(multipart.epilogue);
-            })
         }
-    };
-    if parsed.is_none() {
-        digest.part(b"raw");
-        // Hash the multipart boundary too if it occurs in the body, because it determines how the body is split.
-        let boundary = content_type.boundary().filter(|boundary| multipart::contains_delimiter(body, boundary));
-        digest.optional(boundary).part(body);
+        BodyFormat::Form if !content_type.may_be_form() => {}
+        BodyFormat::Form => {
+            if let Some(pairs) = form::pairs(body, &rules.ignore) {
+                digest.part(b"form").number(pairs.len());
+                for pair in &pairs {
+                    digest.part(&pair.name).optional(pair.value.as_deref());
+                }
+                return;
+            }
+        }
+        BodyFormat::Auto | BodyFormat::Multipart => {
+            if let Some(parsed) = content_type.boundary().and_then(|boundary| multipart::parse(body, boundary)) {
+                digest.part(b"multipart").optional(parsed.preamble);
+                digest.list(parsed.parts.iter().copied()).part(parsed.epilogue);
+                return;
+            }
+        }
     }
+    // Hash the multipart boundary too if it occurs in the body, because it determines how the body is split.
+    let boundary = content_type.boundary().filter(|boundary| multipart::contains_delimiter(body, boundary));
+    digest.part(b"raw").optional(boundary).part(body);
 }
 
 /// Returns whether the request has a multipart content type with a valid boundary.

@@ -1,4 +1,6 @@
-//! Parsing and validation of idempotency keys.
+//! Idempotency keys: their parsing and validation, and the route's `key` settings ([`KeyRules`]).
+//!
+//! A key is one value from the client, several *combined* values, or the request's fingerprint (`request-hash`).
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -198,7 +200,7 @@ impl KeyRules {
         self.sources.iter().flat_map(KeySource::fields)
     }
 
-    /// Lists the sources for a reader, as in `a or b and c`.
+    /// Lists the sources for a message, as in `a or b and c`, naming each field with `describe`. Omits `request-hash`.
     pub fn describe(&self, describe: impl Fn(&FieldSource) -> String) -> String {
         let sources = self.sources.iter().map(KeySource::fields).filter(|fields| !fields.is_empty());
         let sources = sources.map(|fields| fields.iter().map(&describe).collect::<Vec<_>>().join(" and "));

@@ -18,8 +18,8 @@ pub enum KeyLookup<'r> {
     NeedsBody,
 }
 
-/// Returns the key from the first source that is present. `body` is `None` if the body has not been read yet.
-/// `fingerprint` is used only by `request-hash`.
+/// Returns the key from the first source that is present. A source is one field, a combination of fields, or
+/// `request-hash`, which alone uses `fingerprint`. `body` is `None` if the body has not been read yet.
 ///
 /// # Errors
 /// Fails if that key is invalid or ambiguous, or if the body may contain a key but cannot be parsed.
@@ -29,15 +29,16 @@ pub fn find_key<'r>(
     head: &RequestHead<'_>,
     body: Option<&[u8]>,
 ) -> Result<KeyLookup<'r>, KeyError> {
+    // Whether any body field was looked up in a body of its own format, and whether any met a body of another format.
     let (mut parsed_body, mut skipped_body) = (false, false);
-    'sources: for source in &rules.sources {
-        let mut key = match (source, body) {
-            (KeySource::RequestHash, None) => return Ok(KeyLookup::NeedsBody),
-            (KeySource::RequestHash, Some(body)) => {
-                Some(IdempotencyKey::request_hash(&Fingerprint::compute(fingerprint, head, body).0))
-            }
-            (KeySource::Field(_) | KeySource::Combined(_), _) => None,
-        };
+    for source in &rules.sources {
+        if matches!(source, KeySource::RequestHash) {
+            let Some(body) = body else { return Ok(KeyLookup::NeedsBody) };
+            let key = IdempotencyKey::request_hash(&Fingerprint::compute(fingerprint, head, body).0);
+            return Ok(KeyLookup::Found(key, source));
+        }
+        let is_combined = source.fields().len() > 1;
+        let mut key: Option<IdempotencyKey> = None;
         for field in source.fields() {
             let part = match field {
                 FieldSource::Header(name) => IdempotencyKey::from_header(head.headers, name, rules)?,
@@ -46,9 +47,13 @@ pub fn find_key<'r>(
                     match field.extract(&Message::request(head, body.unwrap_or_default())) {
                         Ok(value) => {
                             parsed_body |= field.reads_body();
-                            // Forms often send a field that does not apply as empty.
-                            let value = value.filter(|value| !value.is_empty() || source.fields().len() == 1);
-                            value.map(|value| IdempotencyKey::from_field(value, rules)).transpose()?
+                            match value {
+                                // Forms often send a field that does not apply as empty, so an empty part of a
+                                // combination counts as absent. An empty single field is an invalid key.
+                                Some(value) if value.is_empty() && is_combined => None,
+                                Some(value) => Some(IdempotencyKey::from_field(value, rules)?),
+                                None => None,
+                            }
                         }
                         Err(ExtractError::OtherFormat) => {
                             skipped_body = true;
@@ -58,8 +63,12 @@ pub fn find_key<'r>(
                     }
                 }
             };
-            let Some(part) = part else { continue 'sources };
-            key = key.into_iter().chain([part]).reduce(IdempotencyKey::combine);
+            let Some(part) = part else {
+                // A source is present only if all of its fields are.
+                key = None;
+                break;
+            };
+            key = Some(if let Some(earlier) = key { earlier.combine(part) } else { part });
         }
         if let Some(key) = key {
             return Ok(KeyLookup::Found(key, source));

@@ -97,8 +97,8 @@ impl fmt::Debug for HashKey {
 
 /// The secrets in `store.encryption_key`, in order. The first encrypts new responses, and all are used for decryption.
 ///
-/// An entry may be `None`, which accepts unencrypted records. This allows encryption to be
-/// enabled or disabled on a store that is in use.
+/// An entry may be `None`, which accepts unencrypted records. This allows encryption to be enabled or disabled on a
+/// store that is in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyring(Vec<Option<StoreKey>>);
 
@@ -142,7 +142,8 @@ impl Keyring {
     }
 }
 
-/// Computes HMAC-SHA-256 over the length-prefixed `domain` and `message`.
+/// Computes HMAC-SHA-256 over the length-prefixed `domain` and `message`. Domain strings are frozen: changing one makes
+/// existing records unusable.
 fn mac(key: &[u8; 32], domain: &str, message: &[u8]) -> [u8; 32] {
     let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("invariant: HMAC takes a key of any length");
     for part in [domain.as_bytes(), message] {

@@ -1,7 +1,7 @@
 //! Rules for resolving and releasing records by hand, and for requests that finish after their record was resolved.
 //!
-//! Only an unknown outcome can be resolved. Completed and unknown records can be released. Releasing a live claim or an
-//! unreadable record requires `force`.
+//! To *resolve* an unknown outcome is to state whether the operation was executed. To *release* a record is to delete
+//! it. Completed and unknown records can be released, but a live claim or an unreadable record requires `force`.
 
 use super::{
     record::{ClaimToken, Record, Resolver, State, StoredRecord},
@@ -122,6 +122,7 @@ pub enum LateOutcome {
 /// Compares a claim holder's final `write` with the `current` record that it conflicted with.
 #[must_use]
 pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
+    // `Some` if an operator or probe completed the record as executed, and `None` if it belongs to a request.
     let resolver = current.token.resolver();
     match (write, resolver) {
         (Write::Delete, Some(resolver)) => LateOutcome::WronglyMarkedExecuted(resolver),

@@ -191,7 +191,7 @@ impl Ord for HeaderNameOrd {
 }
 
 impl ScopeSource {
-    /// Returns the part before the colon in the configuration, such as `header`.
+    /// Returns the part before the colon in the configuration, such as `header`. It is hashed into record IDs.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {

@@ -158,6 +158,7 @@ impl ProbePath {
     /// Returns a message if `text` is not an absolute path with a placeholder.
     pub fn parse(text: &str) -> Result<Self, String> {
         let template = Template::parse(text)?;
+        // Validate the literal text by filling the placeholders with a harmless value.
         let sample = template.fill(&|_| Some("x".to_owned()), |value| value)?;
         // RFC 3986 §3.3 and §3.4.
         let is_allowed = |c: &char| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(*c);

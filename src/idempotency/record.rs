@@ -1,4 +1,4 @@
-//! The idempotency record and its three states.
+//! The idempotency record, its three states, the types of its fields, and the summary that listings show.
 //!
 //! See [`swap`](super::swap) for the allowed transitions and [`codec`](super::codec) for the storage format.
 
@@ -122,7 +122,7 @@ pub struct Record {
     pub token: ClaimToken,
     /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
-    /// The hash of the credentials that the request carried.
+    /// The caller tag: a hash of the credentials that the request carried.
     pub caller: CallerTag,
     /// How long the claim stays valid without renewal. Other instances use this value, not their own setting.
     pub lease: Duration,
@@ -235,11 +235,11 @@ impl Record {
     /// Returns the time since the record was marked unknown or its lease expired, or `None` if neither has happened.
     #[must_use]
     pub fn unknown_for(&self, idle: Duration) -> Option<Duration> {
-        let since = match self.state {
-            State::Claimed => self.lease,
-            State::Completed(_) | State::Unknown { .. } => Duration::ZERO,
-        };
-        self.is_outcome_unknown_after(idle).then(|| idle.saturating_sub(since))
+        match self.state {
+            State::Claimed if idle > self.lease => Some(idle - self.lease),
+            State::Unknown { .. } => Some(idle),
+            State::Claimed | State::Completed(_) => None,
+        }
     }
 
     /// Returns whether an outcome was stored, so that the record remains until it expires or an operator releases it.

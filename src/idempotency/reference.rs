@@ -31,7 +31,7 @@ pub fn collect(
 ) -> Vec<Reference> {
     let read = |source: &ReferenceSource| {
         let value = match source {
-            ReferenceSource::Field(field) => field.extract(&Message::request(head, body)).ok()??,
+            ReferenceSource::Field(field) => field.extract(&Message::request(head, body)).ok().flatten()?,
             ReferenceSource::Path => head.target.split('?').next()?.to_owned(),
             ReferenceSource::Key if key.is_request_hash() => return None,
             ReferenceSource::Key => key.parts().collect::<Vec<_>>().join(" "),

@@ -1,4 +1,7 @@
 //! The reasons for rejecting a request. `proxy::error` converts them to HTTP responses.
+//!
+//! Two parts of those responses are computed here: the `Retry-After` value, and the Stripe-style `error` member that
+//! the proxy and the admin API both add to a problem's JSON body.
 
 use std::time::Duration;
 
@@ -128,7 +131,7 @@ pub(crate) struct SdkError<'a> {
     message: &'a str,
 }
 
-/// Returns `{"type", "code", "message"}`. `code` is the problem type without its prefix.
+/// Returns the `error` member of a problem response. `code` is the problem type without its prefix.
 ///
 /// It repeats the problem in the shape of [Stripe's errors](https://docs.stripe.com/api/errors). stripe-node treats any
 /// JSON body without this member as a success, whatever its status.

@@ -29,7 +29,8 @@ impl ReleaseRule {
         if let FieldSource::Json(pointer) = &self.source {
             return json.is_some_and(|json| pointer.has_text(json, &self.value));
         }
-        self.source.extract(&Message { headers, query: "", body: &[] }).ok().flatten().as_ref() == Some(&self.value)
+        let found = self.source.extract(&Message { headers, query: "", body: &[] });
+        matches!(found, Ok(Some(value)) if value == self.value)
     }
 }
 
@@ -58,7 +59,7 @@ pub fn is_slash_redirect(policy: &Policy, request: &RequestHead<'_>, status: Sta
     }
     let mut lines = headers.get_all(header::LOCATION).iter();
     let (Some(Ok(location)), None) = (lines.next().map(|line| line.to_str()), lines.next()) else { return false };
-    // Behind a TLS terminator, the request's scheme is not known.
+    // Ignore the scheme of an absolute URL: behind a TLS terminator, the request's own scheme is not known.
     let (authority, target) = match ["http://", "https://", "//"].iter().find_map(|start| location.strip_prefix(start))
     {
         Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),

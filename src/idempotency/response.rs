@@ -1,4 +1,7 @@
 //! Stored responses, and the rules for which headers are replayed.
+//!
+//! oncegate also stores its own metadata among a response's headers, such as [`TRACE_LINK_HEADER`]. It uses names that
+//! are never stored from the upstream and never replayed.
 
 use std::fmt;
 
@@ -157,8 +160,7 @@ pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
 /// The header name under which a record stores the original request's `traceparent`, so that a replay's span can link
 /// to that trace. If present, it is the first stored header.
 ///
-/// It reuses a name that is never stored from the upstream and never replayed, so every version of oncegate omits it
-/// from replays.
+/// It reuses an existing name, so that every version of oncegate omits it from replays.
 pub const TRACE_LINK_HEADER: &str = REPLAYED_HEADER;
 
 /// Inserts [`TRACE_LINK_HEADER`] as the first header.
@@ -172,12 +174,12 @@ pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
     headers.first().filter(|(name, _)| name == TRACE_LINK_HEADER).map(|(_, value)| value)
 }
 
-/// Stores a short hash of the request body, on a route that does not compare bodies. Like [`TRACE_LINK_HEADER`], it
-/// reuses a name that is never replayed.
+/// The header name under which a record stores a short hash of the request body, on a route that does not compare
+/// bodies. It is used only to report replays to a request with a different body.
 pub const BODY_HASH_HEADER: &str = STATUS_HEADER;
 
-/// Marks a response whose content coding the first request did not accept, and which is therefore never decoded. Like
-/// [`TRACE_LINK_HEADER`], it reuses a name that is never replayed.
+/// The header name that marks a stored response whose content coding the first request did not accept. The upstream
+/// sends that coding regardless of `Accept-Encoding`, so a replay never decodes it.
 pub const UNREQUESTED_CODING_HEADER: &str = "te";
 
 /// The response header that reports how a request with an idempotency key was handled.

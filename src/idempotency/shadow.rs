@@ -120,8 +120,8 @@ pub struct ShadowStats {
 const MAX_STATUS_PAIRS: usize = 64;
 
 impl ShadowStats {
-    /// Counts one request. `decision` is a [`ShadowDecision::label`] or [`NOT_OBSERVED`], and `status` is the
-    /// upstream's response status.
+    /// Counts one request. `decision` is a [`ShadowDecision::label`] or [`NOT_OBSERVED`]. `reason` and `first_outcome`
+    /// come from the decision's methods of those names, and `status` is the upstream's response status.
     ///
     /// Returns `false` and counts nothing if `decision` is not recognized.
     pub fn add(&mut self, decision: &str, reason: &str, first_outcome: &str, status: Option<u16>) -> bool {
@@ -202,7 +202,7 @@ impl BodyHasher {
     }
 }
 
-/// Returns the response stored in a shadow record, which has a status but no headers or body.
+/// Returns the response stored in a shadow record: a status without headers or body. `TooLarge` is only a placeholder.
 #[must_use]
 pub fn status_only(status: StatusCode) -> StoredResponse {
     StoredResponse { status: Some(status), headers: Vec::new(), body: StoredBody::NotStored(NotStored::TooLarge) }
@@ -239,6 +239,7 @@ impl UnmatchedPaths {
         if self.0.len() < MAX_COUNTED || self.0.contains_key(&request) {
             *self.0.entry(request).or_default() += 1;
         } else {
+            // The map is full. Drop this request and one of each counted path, which evicts the rare paths.
             self.0.retain(|_, count| {
                 *count -= 1;
                 *count > 0

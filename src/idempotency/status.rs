@@ -29,8 +29,11 @@ pub struct StatusClasses {
     table: Box<[StatusClass; STATUS_COUNT]>,
     /// Whether a 503 with `Retry-After` releases the key. True unless the route uses a preset or classifies 503 itself.
     default_503: bool,
-    /// Whether the route classifies 301 and 302 itself, with a preset or a list.
-    has_own_redirects: [bool; 2],
+    /// Whether a 301 that only corrects a trailing slash releases the key. True unless the route uses a preset or
+    /// classifies 301 itself.
+    default_301: bool,
+    /// The same for 302.
+    default_302: bool,
 }
 
 /// A set of statuses in the configuration. If patterns overlap, the most specific one wins.
@@ -136,9 +139,9 @@ impl StatusClasses {
         for status in MIN_STATUS..=MAX_STATUS {
             let Some(class) = configured_class(lists, status)? else { continue };
             classes.table[usize::from(status - MIN_STATUS)] = class;
+            classes.default_301 &= status != 301;
+            classes.default_302 &= status != 302;
             classes.default_503 &= status != 503;
-            classes.has_own_redirects[0] |= status == 301;
-            classes.has_own_redirects[1] |= status == 302;
         }
         Ok(classes)
     }
@@ -146,7 +149,7 @@ impl StatusClasses {
     /// Returns the `stripe` preset: 401, 403, 409 and 429 release the key, and all other responses are stored.
     #[must_use]
     pub fn stripe() -> Self {
-        Self::from_fn(false, |status| match status {
+        Self::from_fn(|status| match status {
             401 | 403 | 409 | 429 => StatusClass::Release,
             _ => StatusClass::Store,
         })
@@ -155,7 +158,7 @@ impl StatusClasses {
     /// Returns the `success-only` preset: 2xx and 3xx are stored, 4xx releases the key, and all others are unknown.
     #[must_use]
     pub fn success_only() -> Self {
-        Self::from_fn(false, |status| match status {
+        Self::from_fn(|status| match status {
             200..=399 => StatusClass::Store,
             400..=499 => StatusClass::Release,
             _ => StatusClass::Unknown,
@@ -165,7 +168,7 @@ impl StatusClasses {
     /// Returns the `webhook` preset: 2xx is stored, and every other status releases the key.
     #[must_use]
     pub fn webhook() -> Self {
-        Self::from_fn(false, |status| match status {
+        Self::from_fn(|status| match status {
             200..=299 => StatusClass::Store,
             _ => StatusClass::Release,
         })
@@ -174,6 +177,7 @@ impl StatusClasses {
     /// Returns whether statuses are classified as in the `webhook` preset.
     #[must_use]
     pub fn is_webhook(&self) -> bool {
+        // The first test only avoids building the preset's table for most routes.
         !self.default_503 && *self == Self::webhook()
     }
 
@@ -190,15 +194,16 @@ impl StatusClasses {
     /// Returns whether `status` is a 301 or 302 that the route does not classify itself.
     #[must_use]
     pub fn is_default_redirect(&self, status: StatusCode) -> bool {
-        matches!((status.as_u16(), self.has_own_redirects), (301, [false, _]) | (302, [_, false]))
+        (status.as_u16() == 301 && self.default_301) || (status.as_u16() == 302 && self.default_302)
     }
 
-    fn from_fn(is_default: bool, class: impl Fn(u16) -> StatusClass) -> Self {
+    /// Builds a table without the special cases for 301, 302 and 503.
+    fn from_fn(class: impl Fn(u16) -> StatusClass) -> Self {
         let mut table = Box::new([StatusClass::Unknown; STATUS_COUNT]);
         for (status, slot) in (MIN_STATUS..=MAX_STATUS).zip(table.iter_mut()) {
             *slot = class(status);
         }
-        Self { table, default_503: is_default, has_own_redirects: [!is_default; 2] }
+        Self { table, default_503: false, default_301: false, default_302: false }
     }
 }
 
@@ -221,16 +226,18 @@ impl Default for StatusClasses {
     /// Releases the key for statuses that are sent before processing, treats gateway errors as unknown, and stores the
     /// rest.
     fn default() -> Self {
-        Self::from_fn(true, |status| match status {
+        let classes = Self::from_fn(|status| match status {
             307 | 308 | 401 | 403..=405 | 407..=409 | 411..=415 | 417 | 421 | 423 | 425 | 426 | 428 | 429 | 431 => {
                 StatusClass::Release
             }
+            // Cloudflare could not connect to the origin.
             521 | 523 | 525 | 526 => StatusClass::Release,
             502 | 503 | 504 | 520 | 522 | 524 | 530 | 600.. => StatusClass::Unknown,
             // Not a final response.
             ..=199 => StatusClass::Unknown,
             _ => StatusClass::Store,
-        })
+        });
+        Self { default_503: true, default_301: true, default_302: true, ..classes }
     }
 }
 

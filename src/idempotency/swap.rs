@@ -1,7 +1,8 @@
 //! The compare-and-swap operation, which is the only way to change a record.
 //!
-//! [`Transition::new`] is the state transition table. It reduces each swap to a [`Condition`], which is all that a
-//! backend evaluates. Route policy is applied separately, in [`decide`](super::decide).
+//! A swap is a precondition ([`Expect`]) and a change ([`Write`]). [`Transition::new`] is the state transition table.
+//! It reduces each swap to a [`Condition`], which is all that a backend evaluates. [`RecordSlot`] is the reference
+//! implementation of a backend. Route policy is applied separately, in [`decide`](super::decide).
 
 use std::time::Duration;
 
@@ -201,7 +202,8 @@ impl Condition {
     /// Returns whether the write is allowed if there is no record.
     #[must_use]
     pub fn matches_absent(&self, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
-        self.phases.contains(if self.token.is_some_and(has_tombstone) { &Phase::Released } else { &Phase::Absent })
+        let phase = if self.token.is_some_and(has_tombstone) { Phase::Released } else { Phase::Absent };
+        self.phases.contains(&phase)
     }
 }
 
@@ -247,8 +249,8 @@ impl Transition {
         let (phases, tombstone): (&[Phase], _) = match (expect, write) {
             (Expect::Absent, Write::Claim(_)) => (&[Absent], false),
 
-            // A holder recreates a record that the store has lost. After a release it may only store the response,
-            // since that is the real outcome.
+            // `Absent` lets a holder recreate a record that the store has lost. If someone else released the claim
+            // (`Released`), the holder may only store the response, since that is the real outcome.
             (Expect::HeldBy(_), Write::Renew(_)) => (&[Running, Absent], false),
             (Expect::HeldBy(_), Write::MarkUnknown(_)) => (&[Running, LeaseExpired, Unknown, Absent], false),
             (Expect::HeldBy(_), Write::Complete(_)) => (&[Running, LeaseExpired, Unknown, Absent, Released], false),
@@ -309,7 +311,9 @@ impl RecordSlot {
         if !is_allowed {
             return SwapResult::refused(expect, write, current);
         }
-        self.tombstones.extend(when.token.filter(|_| tombstone));
+        if tombstone && let Some(token) = when.token {
+            self.tombstones.push(token);
+        }
         self.entry = write.record().map(|record| (record.clone(), now));
         SwapResult::applied(expect, current.is_none())
     }

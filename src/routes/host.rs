@@ -41,18 +41,18 @@ impl HostPattern {
         if name.contains('*') {
             return Err(HostError::Wildcard);
         }
-        let bare = from_authority(name);
-        if name.strip_prefix(bare).is_some_and(|rest| rest.starts_with(':') || rest.starts_with(".:")) {
+        let without_port = from_authority(name);
+        if name.strip_prefix(without_port).is_some_and(|rest| rest.starts_with(':') || rest.starts_with(".:")) {
             return Err(HostError::Port);
         }
-        let name = bare.to_ascii_lowercase();
-        let label = |label: &str| {
+        let name = without_port.to_ascii_lowercase();
+        let is_valid_label = |label: &str| {
             !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
         };
-        let literal = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
-        let valid = match literal {
+        let ipv6 = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
+        let valid = match ipv6 {
             Some(address) => !wildcard && address.parse::<std::net::Ipv6Addr>().is_ok(),
-            None => name.split('.').all(label),
+            None => name.split('.').all(is_valid_label),
         };
         if valid { Ok(Self { name, wildcard }) } else { Err(HostError::Malformed(text.to_owned())) }
     }

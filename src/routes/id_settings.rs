@@ -39,9 +39,9 @@ impl IdSettings {
     /// Describes `table`, `store.namespace` and `store.hash_key`.
     #[must_use]
     pub fn new(table: &RouteTable, namespace: &str, hash_key: &HashKey) -> Self {
-        let digest = hash_key.id().map(|id| format!("digest {id}"));
+        let hash_key_id = hash_key.id().map(|id| format!("digest {id}"));
         let mut settings = Self {
-            store: values([("namespace", texts([namespace])), ("hash_key", texts(digest))]),
+            store: values([("namespace", texts([namespace])), ("hash_key", texts(hash_key_id))]),
             defaults: rules(&table.defaults),
             routes: BTreeMap::new(),
             like_defaults: BTreeSet::new(),
@@ -89,6 +89,7 @@ impl IdSettings {
             if let (Some(before), Some(after)) = (before, after) {
                 changes.extend(compare(&place, &before.matcher, &after.matcher));
             }
+            // A route that is not in `routes` derives its IDs like `[defaults]`.
             let before = before.map_or(&old.defaults, |route| &route.rules);
             changes.extend(compare(&place, before, after.map_or(&self.defaults, |route| &route.rules)));
         }
@@ -105,7 +106,11 @@ impl IdSettings {
                 next.routes.insert(name.clone(), route.clone());
             }
         }
-        next.like_defaults.extend(old.like_defaults.iter().filter_map(|name| next.unprotected.take(name)));
+        for name in &old.like_defaults {
+            if next.unprotected.remove(name) {
+                next.like_defaults.insert(name.clone());
+            }
+        }
         next
     }
 
@@ -116,6 +121,7 @@ impl IdSettings {
     }
 }
 
+/// Returns the settings from which `route` derives record IDs.
 /// `fingerprint` is included only with `request-hash`. Otherwise a difference causes a 422, not a second execution.
 fn rules(route: &Route) -> Values {
     let Policy { key, scope, fingerprint, .. } = &route.policy;
@@ -142,7 +148,8 @@ fn rules(route: &Route) -> Values {
     values(rules)
 }
 
-/// Includes the routes with other rules that take precedence, because adding one changes the IDs of its requests.
+/// Returns the settings that determine which requests `route` receives. They include the overlapping routes that take
+/// precedence and have other rules, because adding one changes the IDs of the requests that it takes.
 fn matcher(route: &Route, table: &RouteTable) -> Values {
     let Route { matcher, policy, .. } = route;
     let describe = |other: &Route| {

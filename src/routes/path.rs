@@ -19,7 +19,7 @@ pub fn canonical(path: &str) -> Cow<'_, str> {
     if path == "*" || is_canonical(path) {
         return Cow::Borrowed(path);
     }
-    Cow::Owned(normalize_segments(&decode(path, true)))
+    Cow::Owned(normalize_segments(&decode(path, EncodedSlash::Decode)))
 }
 
 /// Like [`canonical`], but leaves `%2F` inside its segment, as an upstream does if it splits before decoding. Returns
@@ -27,13 +27,13 @@ pub fn canonical(path: &str) -> Cow<'_, str> {
 pub(super) fn canonical_with_encoded_slashes(path: &str) -> Option<String> {
     let path = without_query(path);
     let has_slash = path.as_bytes().windows(3).any(|window| window.eq_ignore_ascii_case(b"%2f"));
-    has_slash.then(|| normalize_segments(&decode(path, false)))
+    has_slash.then(|| normalize_segments(&decode(path, EncodedSlash::Keep)))
 }
 
 /// Returns whether `path` has a dot segment or `%2F` in any spelling. An upstream that does not resolve them may give
 /// the request to another handler than that of the canonical path.
 pub(super) fn is_ambiguous(path: &str) -> bool {
-    let decoded = decode(without_query(path), false);
+    let decoded = decode(without_query(path), EncodedSlash::Keep);
     decoded.contains("%2F") || decoded.split('/').any(|segment| matches!(segment.split(';').next(), Some("." | "..")))
 }
 
@@ -70,9 +70,16 @@ fn is_canonical(path: &str) -> bool {
         && bytes.windows(2).all(|pair| pair[0] != b'/' || !matches!(pair[1], b'/' | b'.'))
 }
 
+/// How [`decode`] treats `%2F`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EncodedSlash {
+    Decode,
+    Keep,
+}
+
 /// Decodes unreserved characters (RFC 3986 §2.3) and optionally `%2F`. Uppercases other escapes and encodes non-ASCII
 /// bytes.
-fn decode(path: &str, decode_slashes: bool) -> String {
+fn decode(path: &str, slashes: EncodedSlash) -> String {
     let bytes = path.as_bytes();
     let mut decoded = String::with_capacity(bytes.len());
     let mut at = 0;
@@ -84,16 +91,17 @@ fn decode(path: &str, decode_slashes: bool) -> String {
         }
         match hex_byte(&bytes[at..]) {
             Some(byte) => {
-                push_byte(&mut decoded, byte, (decode_slashes && byte == b'/') || is_unreserved(byte));
+                push_byte(&mut decoded, byte, (slashes == EncodedSlash::Decode && byte == b'/') || is_unreserved(byte));
                 at += 2;
             }
             // Encode a stray `%`, so that it cannot form a new escape with the characters decoded after it.
-            None => push_byte(&mut decoded, b'%', false),
+            None => decoded.push_str("%25"),
         }
     }
     decoded
 }
 
+/// Appends `byte` as it is if `plain`, and percent-encoded otherwise.
 fn push_byte(text: &mut String, byte: u8, plain: bool) {
     if plain {
         text.push(char::from(byte));
@@ -134,6 +142,7 @@ pub(super) fn fold_case(canonical: &str) -> String {
         }
     }
     match String::from_utf8(bytes) {
+        // Going through uppercase also merges letters that share only their uppercase form, such as `ſ` and `s`.
         Ok(text) => text.chars().flat_map(char::to_uppercase).flat_map(char::to_lowercase).collect(),
         Err(_) => lower,
     }
@@ -241,7 +250,7 @@ impl PathTemplate {
         let path = canonical(source);
         let mut segments = segments(&path);
         while let Some(segment) = segments.next() {
-            let Some((prefix, name, suffix)) = parameter(segment)? else {
+            let Some((prefix, name, suffix)) = split_parameter(segment)? else {
                 template.segments.push(Segment::Literal(Text::new(segment)));
                 continue;
             };
@@ -277,11 +286,11 @@ impl PathTemplate {
     /// Returns whether the template has the one-segment parameter `{name}`.
     #[must_use]
     pub fn has_parameter(&self, name: &str) -> bool {
-        self.position(name).is_some()
+        self.segment_index_of(name).is_some()
     }
 
-    fn position(&self, name: &str) -> Option<usize> {
-        let has_name = |text: &str| matches!(parameter(text), Ok(Some((_, found, _))) if found == name);
+    fn segment_index_of(&self, name: &str) -> Option<usize> {
+        let has_name = |text: &str| matches!(split_parameter(text), Ok(Some((_, found, _))) if found == name);
         segments(&canonical(&self.source)).position(has_name).filter(|_| !name.starts_with('*'))
     }
 
@@ -289,16 +298,17 @@ impl PathTemplate {
     /// if upstreams could disagree about it because the path matches only after canonicalization changed its segments.
     #[must_use]
     pub fn parameter(&self, name: &str, path: &str) -> Option<String> {
-        let decoded = decode(path, false);
+        let decoded = decode(path, EncodedSlash::Keep);
         if normalize_segments(&decoded) != decoded.trim_end_matches('/') || !self.matches(&fold_case(&decoded), true) {
             return None;
         }
-        let position = self.position(name)?;
+        let position = self.segment_index_of(name)?;
         let Segment::Parameter(prefix, suffix) = self.segments.get(position)? else { return None };
         let [found, prefix, suffix] = [segments(path).nth(position)?, &prefix.exact, &suffix.exact]
             .map(|text| percent_decode_str(text).collect::<Vec<_>>());
         let (start, rest) = found.split_at_checked(prefix.len())?;
         let (value, end) = rest.split_at(rest.len().checked_sub(suffix.len())?);
+        // The match above used canonical text. After full decoding, the prefix and suffix may no longer fit.
         let has_affixes = start.eq_ignore_ascii_case(&prefix) && end.eq_ignore_ascii_case(&suffix);
         String::from_utf8(value.to_vec()).ok().filter(|_| has_affixes)
     }
@@ -321,12 +331,13 @@ impl PathTemplate {
         self.ranks().gt(other.ranks())
     }
 
+    /// Returns the precedence of each segment, followed by that of the template's end: 1, or 0 for `{*rest}`.
     fn ranks(&self) -> impl Iterator<Item = usize> + '_ {
         let segments = self.segments.iter().map(|segment| match segment {
             Segment::Literal(_) => usize::MAX,
             Segment::Parameter(prefix, suffix) => 2 + prefix.exact.len() + suffix.exact.len(),
         });
-        segments.chain(std::iter::once(usize::from(!self.rest)))
+        segments.chain(std::iter::once(if self.rest { 0 } else { 1 }))
     }
 
     /// Returns whether a path could match both templates, ignoring case.
@@ -335,9 +346,9 @@ impl PathTemplate {
         let lengths_fit = (ours == theirs) || if ours < theirs { self.rest } else { other.rest };
         let compatible = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
             (Segment::Literal(text), other) | (other, Segment::Literal(text)) => other.matches(&text.folded, true),
-            (Segment::Parameter(a, y), Segment::Parameter(b, z)) => {
-                (a.folded.starts_with(&b.folded) || b.folded.starts_with(&a.folded))
-                    && (y.folded.ends_with(&z.folded) || z.folded.ends_with(&y.folded))
+            (Segment::Parameter(prefix_a, suffix_a), Segment::Parameter(prefix_b, suffix_b)) => {
+                (prefix_a.folded.starts_with(&prefix_b.folded) || prefix_b.folded.starts_with(&prefix_a.folded))
+                    && (suffix_a.folded.ends_with(&suffix_b.folded) || suffix_b.folded.ends_with(&suffix_a.folded))
             }
         };
         lengths_fit && self.segments.iter().zip(&other.segments).all(compatible)
@@ -348,7 +359,7 @@ impl PathTemplate {
         let equal = |a: &Text, b: &Text| a.get(ignore_case) == b.get(ignore_case);
         let same = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
             (Segment::Literal(a), Segment::Literal(b)) => equal(a, b),
-            (Segment::Parameter(a, y), Segment::Parameter(b, z)) => equal(a, b) && equal(y, z),
+            (Segment::Parameter(a, a_end), Segment::Parameter(b, b_end)) => equal(a, b) && equal(a_end, b_end),
             (Segment::Literal(_) | Segment::Parameter(..), _) => false,
         };
         self.rest == other.rest
@@ -375,7 +386,7 @@ fn segments(path: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the text before, inside and after a segment's braces, or `None` for a literal segment.
-fn parameter(segment: &str) -> Result<Option<(&str, &str, &str)>, TemplateError> {
+fn split_parameter(segment: &str) -> Result<Option<(&str, &str, &str)>, TemplateError> {
     let braces = segment.matches(['{', '}']).count();
     let parts = segment.split_once('{').and_then(|(prefix, rest)| Some((prefix, rest.split_once('}')?)));
     let (prefix, name, suffix) = match parts {

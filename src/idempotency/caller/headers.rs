@@ -62,7 +62,7 @@ fn classify(name: &HeaderName) -> Option<Kind> {
     let mut letters = name.to_owned();
     letters.retain(|letter| letter.is_ascii_alphanumeric());
     let name = &letters[letters.len().saturating_sub(MAX_NAME)..];
-    // The ending may be followed by one qualifier.
+    // Look for the ending both before a trailing qualifier and at the very end of the name.
     let has_ending = |endings: &'static [&'static str]| {
         stems(name, QUALIFIERS).chain([name]).any(|stem| stems(stem, endings).next().is_some())
     };
@@ -73,7 +73,7 @@ fn classify(name: &HeaderName) -> Option<Kind> {
     } else {
         return None;
     };
-    (!PER_REQUEST_WORDS.iter().any(|word| name.contains(*word))).then_some(kind)
+    if PER_REQUEST_WORDS.iter().any(|word| name.contains(*word)) { None } else { Some(kind) }
 }
 
 /// Returns what precedes each of `endings` that `name` ends with.
@@ -90,7 +90,8 @@ pub fn is_credential_header(name: &HeaderName) -> bool {
     classify(name) == Some(Kind::Credential)
 }
 
-/// Returns whether the header may be needed for a session cookie to count, like WordPress's `X-WP-Nonce`.
+/// Returns whether the header is a CSRF token, such as WordPress's `X-WP-Nonce`, without which the upstream may ignore
+/// a session cookie.
 #[must_use]
 pub fn is_csrf_header(name: &HeaderName) -> bool {
     ["antiforgery", "csrf", "nonce", "requesttoken", "xsrf"].iter().any(|word| name.as_str().contains(word))
@@ -113,7 +114,7 @@ pub fn compared_headers<'a>(rules: &ScopeRules, headers: &'a HeaderMap) -> Vec<&
         if is_in_scope(rules, name) {
             return false;
         }
-        // The lookup carries this header, and two hosts may report the same ID for different users.
+        // The `forward-auth` request carries this header, and two hosts may report the same ID for different users.
         let selects_host = rules.forward_auth.is_some() && name.as_str() == "x-forwarded-host";
         let kind = if selects_host { Some(Kind::Tenant) } else { classify(name) };
         rules.caller_headers.include.contains(name)
@@ -133,7 +134,8 @@ fn is_in_scope(rules: &ScopeRules, name: &HeaderName) -> bool {
         .any(|source| matches!(source, ScopeSource::Header(own) | ScopeSource::TrustedHeader(own) if own.0 == *name))
 }
 
-/// Returns whether `name` is a credential for which `scope` provides a verified identity, or that `scope = []` ignores.
+/// Returns whether the header `name` may differ in a retry. A credential may, if `scope` is empty or provides a
+/// verified identity in its place. A tenant header may only if it is listed in `forward_auth.headers`.
 fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: Kind) -> bool {
     if rules.forward_auth.as_ref().is_some_and(|auth| auth.headers.contains(name)) {
         return true;
@@ -142,7 +144,7 @@ fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: 
         |other: &HeaderName| other != name && (*other == header::COOKIE || classify(other) == Some(Kind::Credential));
     let is_verified_by = |source: &ScopeSource| match source {
         ScopeSource::Jwt(_) => *name == header::AUTHORIZATION,
-        // With several credentials, it is unknown which one the upstream checked.
+        // The upstream is assumed to check `Authorization`, or else the request's only credential.
         ScopeSource::ForwardAuth => *name == header::AUTHORIZATION || !headers.keys().any(is_other_credential),
         ScopeSource::TrustedHeader(trusted) => {
             headers.get(&trusted.0).is_some_and(|value| !value.as_bytes().trim_ascii().is_empty())
@@ -154,16 +156,15 @@ fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: 
 
 /// Returns `headers` without the identity headers that this peer may not set, or `None` if there are none to remove.
 ///
-/// The headers in `names` are removed unless the peer is `trusted`. Aliases that differ only in `_` and `-` are always
-/// removed: many servers treat them as the same header, and a trusted proxy may forward them from a client.
-///
-/// Prevents clients from spoofing a header that `scope` lists as `trusted-header:NAME`. Only the peers in
-/// `server.trusted_proxies` may set such a header.
+/// `names` are the headers that `scope` lists as `trusted-header:NAME`. To prevent spoofing, they are removed unless
+/// the peer is in `server.trusted_proxies`. Aliases that differ only in `_` and `-` are always removed: many servers
+/// treat them as the same header, and a trusted proxy may forward them from a client.
 #[must_use]
-pub fn strip_untrusted_headers(headers: &HeaderMap, names: &[HeaderName], trusted: bool) -> Option<HeaderMap> {
+pub fn strip_untrusted_headers(headers: &HeaderMap, names: &[HeaderName], is_trusted_peer: bool) -> Option<HeaderMap> {
     let is_untrusted = |name: &HeaderName| {
-        names.iter().any(|trusted_name| {
-            is_same_name(name.as_str(), trusted_name.as_str()) && !(trusted && name == trusted_name)
+        names.iter().any(|listed| {
+            let is_allowed = is_trusted_peer && name == listed;
+            is_same_name(name.as_str(), listed.as_str()) && !is_allowed
         })
     };
     if names.is_empty() || !headers.keys().any(is_untrusted) {

@@ -46,6 +46,7 @@ pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
     if parts.next().is_some() || !is_base64url(signature) {
         return None;
     }
+    // Drop whatever precedes the token, such as the scheme.
     let header = start.rsplit(|byte| matches!(byte, b' ' | b'\t' | b'=' | b'"')).next()?;
     // Cookie values are often percent-encoded.
     let AnyObject {} = decode_object(header.strip_prefix(b"Bearer%20").unwrap_or(header))?;
@@ -125,8 +126,8 @@ fn decode_object<T: for<'de> Deserialize<'de>>(part: &[u8]) -> Option<T> {
     let json = BASE64URL.decode(part).ok()?;
     let json = std::str::from_utf8(&json).ok()?;
     // serde would also deserialize a struct from an array.
-    json.trim_start_matches([' ', '\t', '\n', '\r']).starts_with('{').then_some(())?;
-    serde_json::from_str(json).ok()
+    let is_object = json.trim_start_matches([' ', '\t', '\n', '\r']).starts_with('{');
+    if is_object { serde_json::from_str(json).ok() } else { None }
 }
 
 /// Checks the syntax without decoding. An empty part is valid, because an unsigned token has an empty signature.
@@ -167,7 +168,7 @@ const WRAPPERS: &[&str] = &["data", "payload", "claims", "context", "sub", "iden
 const MAX_CLAIMS: usize = 128;
 const MAX_NAME: usize = 64;
 
-/// Returns a text that is equal for all tokens of one user. It is empty if no claim is recognized.
+/// Returns a substitute for `sub` that is equal for all tokens of one user. It is empty if no claim is recognized.
 ///
 /// Only claims with known names are used. An unknown claim may change with every token, which would execute a retry
 /// again, whereas omitting one only refuses a second user of the same key.
@@ -180,7 +181,8 @@ fn subject_from_claims(payload: &Value) -> String {
     }
 }
 
-/// Collects the strings and numbers in `value`. A name consists of the lowercase letters and digits of its path.
+/// Appends the strings and numbers in `value` to `claims`, as names and values. A name consists of the lowercase
+/// letters and digits of its path, so `{"user": {"id": 7}}` and `{"user_id": 7}` both yield `userid`.
 fn flatten(path: &str, value: &Value, claims: &mut Vec<(String, String)>) {
     match value {
         _ if claims.len() >= MAX_CLAIMS || path.len() > MAX_NAME => {}
@@ -199,7 +201,8 @@ fn flatten(path: &str, value: &Value, claims: &mut Vec<(String, String)>) {
     }
 }
 
-/// Returns the value of the most preferred claim. The order of the claims in the token is irrelevant.
+/// Returns the value of the claim that consists of the earliest of `names` and the earliest of `QUALIFIERS`. Ties go to
+/// the smallest value, so the order of the claims in the token is irrelevant.
 fn find<'a>(claims: &'a [(String, String)], names: &[&str]) -> Option<&'a str> {
     names.iter().find_map(|name| {
         let ranked = claims.iter().filter_map(|(claim, value)| {

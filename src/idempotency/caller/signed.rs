@@ -36,11 +36,12 @@ pub(super) type Signer = Vec<Vec<u8>>;
 /// Returns the signer of a credential in `Authorization` syntax, or `None` if it is not a known signing scheme.
 pub(super) fn signer(credential: &[u8]) -> Option<Signer> {
     let (scheme, rest) = credential.split_at(credential.iter().position(u8::is_ascii_whitespace)?);
-    if equals(scheme, "bearer") || equals(scheme, "basic") {
+    if eq_ignore_case(scheme, "bearer") || eq_ignore_case(scheme, "basic") {
         return None;
     }
     let parameters = Parameters::parse(rest);
-    let signer = if let Some((_, names)) = PARAMETER_SCHEMES.iter().find(|(name, _)| equals(scheme, name)) {
+    let known_scheme = PARAMETER_SCHEMES.iter().find(|(name, _)| eq_ignore_case(scheme, name));
+    let signer: Signer = if let Some((_, names)) = known_scheme {
         names.iter().map(|name| parameters.get(name).unwrap_or_default()).collect()
     } else if SIGNATURE_PARAMETERS.iter().any(|name| parameters.get(name).is_some()) {
         let (name, mut value) = SIGNER_PARAMETERS.iter().find_map(|name| Some((*name, parameters.get(name)?)))?;
@@ -49,18 +50,15 @@ pub(super) fn signer(credential: &[u8]) -> Option<Signer> {
             value.truncate(memchr::memchr(b'/', &value).unwrap_or(value.len()));
         }
         vec![value]
-    } else if COLON_SCHEMES.iter().any(|name| equals(scheme, name))
-        || scheme.windows(4).any(|part| equals(part, "hmac"))
+    } else if COLON_SCHEMES.iter().any(|name| eq_ignore_case(scheme, name))
+        || scheme.windows(4).any(|part| eq_ignore_case(part, "hmac"))
     {
-        vec![trim_ows(rest.get(..memchr::memchr(b':', rest)?)?).to_vec()]
+        let colon = memchr::memchr(b':', rest)?;
+        vec![trim_ows(rest.get(..colon)?).to_vec()]
     } else {
         return None;
     };
-    has_value(&signer).then_some(signer)
-}
-
-fn has_value(signer: &[Vec<u8>]) -> bool {
-    signer.iter().any(|value| !value.is_empty())
+    if signer.iter().all(Vec::is_empty) { None } else { Some(signer) }
 }
 
 /// Returns whether `name` is one of the headers that [`message_signature`] reads.
@@ -94,12 +92,12 @@ impl<'a> Parameters<'a> {
     fn get(&self, name: &str) -> Option<Vec<u8>> {
         self.0.iter().find_map(|pair| {
             let (left, right) = pair.split_at(memchr::memchr(b'=', pair)?);
-            if equals(trim_ows(left), name) { unquote(trim_ows(right.get(1..)?)) } else { None }
+            if eq_ignore_case(trim_ows(left), name) { unquote(trim_ows(right.get(1..)?)) } else { None }
         })
     }
 }
 
-fn equals(text: &[u8], name: &str) -> bool {
+fn eq_ignore_case(text: &[u8], name: &str) -> bool {
     text.eq_ignore_ascii_case(name.as_bytes())
 }
 

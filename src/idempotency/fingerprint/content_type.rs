@@ -72,11 +72,11 @@ impl<'a> Multipart<'a> {
         if rest.iter().any(|piece| is_boundary(piece)) {
             return None;
         }
-        // Whitespace around `=` is invalid, and parsers handle it inconsistently.
         let equals = piece.iter().position(|&byte| byte == b'=')?;
         let (name, value) = (piece.get(..equals)?, piece.get(equals + 1..)?);
         let boundary = unquote(value)?;
-        (name.len() == BOUNDARY.len() && is_valid_boundary(&boundary)).then_some(Self { rest, boundary })
+        // `is_boundary` ignores whitespace before `=`, but that is invalid, and parsers handle it inconsistently.
+        (name.eq_ignore_ascii_case(BOUNDARY) && is_valid_boundary(&boundary)).then_some(Self { rest, boundary })
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) fn pairs<'a>(body: &'a [u8], ignore: &[String]) -> Option<Vec<Pair<'a
     for field in body.split(|&byte| byte == b'&').filter(|field| !field.is_empty()) {
         let mut halves = field.splitn(2, |&byte| byte == b'=');
         let name = decode(halves.next()?)?;
-        let value = halves.next().map(|value| decode(value).ok_or(())).transpose().ok()?;
+        let value = if let Some(value) = halves.next() { Some(decode(value)?) } else { None };
         if !ignore.iter().any(|ignored| ignored.as_bytes() == &*name) {
             pairs.push(Pair { name, value });
         }
@@ -30,10 +30,10 @@ pub(super) fn pairs<'a>(body: &'a [u8], ignore: &[String]) -> Option<Vec<Pair<'a
 
 /// Decodes `+` and `%XX`. Returns `None` on a malformed escape.
 fn decode(text: &[u8]) -> Option<Cow<'_, [u8]>> {
-    let Some(plain) = text.iter().position(|byte| matches!(byte, b'+' | b'%')) else {
+    let Some(first_escape) = text.iter().position(|byte| matches!(byte, b'+' | b'%')) else {
         return Some(Cow::Borrowed(text));
     };
-    let (plain, encoded) = text.split_at(plain);
+    let (plain, encoded) = text.split_at(first_escape);
     let mut decoded = Vec::with_capacity(text.len());
     decoded.extend_from_slice(plain);
     let mut bytes = encoded.iter();

@@ -21,6 +21,7 @@ pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     let mut reader = Canonicalizer { rest: body, out: Vec::with_capacity(body.len() + 1), pointers: &pointers };
     let all: Vec<usize> = (0..pointers.len()).collect();
     reader.value(0, &all)?;
+    // The empty pointer selects the whole document.
     if pointers.iter().any(|pointer| pointer.0.is_empty()) {
         reader.out.clear();
     }
@@ -67,7 +68,7 @@ impl Token {
     }
 }
 
-/// Reads JSON and writes its canonical form.
+/// Reads JSON from `rest` and writes its canonical form to `out`. Methods return `None` if there is no canonical form.
 struct Canonicalizer<'a> {
     rest: &'a [u8],
     out: Vec<u8>,
@@ -229,14 +230,12 @@ impl Canonicalizer<'_> {
     /// Consumes a low surrogate escape, if there is one, and returns its ten payload bits.
     fn low_surrogate(&mut self) -> Option<u32> {
         let before = self.rest;
-        let low = self.rest.strip_prefix(b"\\u").and_then(|rest| {
-            self.rest = rest;
-            self.code_unit().filter(|code| (0xDC00..=0xDFFF).contains(code))
-        });
-        if low.is_none() {
-            self.rest = before;
+        self.rest = before.strip_prefix(b"\\u")?;
+        if let Some(code @ 0xDC00..=0xDFFF) = self.code_unit() {
+            return Some(code - 0xDC00);
         }
-        low.map(|low| low - 0xDC00)
+        self.rest = before;
+        None
     }
 
     /// Reads four hexadecimal digits.
@@ -293,18 +292,18 @@ fn match_pointers(
     active: &[usize],
     matches_token: impl Fn(&Token) -> bool,
 ) -> (bool, Vec<usize>) {
-    let (mut ends, mut nested) = (false, Vec::new());
+    let (mut is_selected, mut nested) = (false, Vec::new());
     for &at in active {
         let Some(Pointer(tokens)) = pointers.get(at) else { continue };
         if tokens.get(depth).is_some_and(&matches_token) {
             if tokens.len() == depth + 1 {
-                ends = true;
+                is_selected = true;
             } else {
                 nested.push(at);
             }
         }
     }
-    (ends, nested)
+    (is_selected, nested)
 }
 
 /// Returns the length of the number at the start of `text` (RFC 8259 §6).

@@ -22,31 +22,25 @@ pub(super) fn parse<'a>(body: &'a [u8], boundary: &[u8]) -> Option<MultipartBody
     let mut parts = Vec::new();
     // Offset of the current section: first the preamble, then each part.
     let mut start = 0;
-    let mut after_preamble = false;
     loop {
         let at = start + find(body.get(start..)?, &delimiter)?;
-        let before = match at {
-            0 => None,
+        if at > 0 {
             // Each delimiter needs its own leading CRLF, separate from the CRLF that ends the previous delimiter.
-            _ => Some(body.get(start..at)?.strip_suffix(b"\r\n")?),
-        };
-        match before {
-            Some(part) if after_preamble => parts.push(part),
-            Some(_) | None => preamble = before,
+            let section = body.get(start..at)?.strip_suffix(b"\r\n")?;
+            if start == 0 {
+                preamble = Some(section);
+            } else {
+                parts.push(section);
+            }
         }
-        after_preamble = true;
         let after = body.get(at + delimiter.len()..)?;
         if after.starts_with(b"\r\n") {
             start = at + delimiter.len() + 2;
             continue;
         }
         let epilogue = after.strip_prefix(b"--")?;
-        let is_valid = epilogue.is_empty() || epilogue.starts_with(b"\r\n");
-        return (is_valid && find(epilogue, &delimiter).is_none()).then_some(MultipartBody {
-            preamble,
-            parts,
-            epilogue,
-        });
+        let is_valid = (epilogue.is_empty() || epilogue.starts_with(b"\r\n")) && find(epilogue, &delimiter).is_none();
+        return is_valid.then_some(MultipartBody { preamble, parts, epilogue });
     }
 }
 
