@@ -2,6 +2,9 @@
 //!
 //! A store provides compare-and-swap on records with expiry. It contains no policy: [`crate::idempotency`] decides what
 //! to write and how to respond when the store fails.
+//!
+//! To *bypass* the store is to forward a request unprotected (`store_down = "bypass"`). Whether that is allowed depends
+//! on the [`StoreError`] that a claim fails with, so the choice of error matters for safety.
 
 pub mod backend;
 mod compress;
@@ -84,8 +87,9 @@ pub struct Store {
     metrics: OnceLock<StoreMetrics>,
     /// Triggers an immediate health check.
     recheck: Arc<Notify>,
-    /// These two are from the latest [`Health`].
+    /// The latest [`Health::data_losses`].
     data_losses: AtomicU64,
+    /// The latest [`Health::is_sharded`].
     is_sharded: AtomicBool,
 }
 
@@ -118,16 +122,17 @@ impl Store {
         if let (Expect::Unreadable, Write::Delete) = (expect, write) {
             return Box::pin(self.delete_unreadable(id)).await;
         }
-        let claim = if let Write::Claim(record) = write { Some(record.token) } else { None };
-        let result = match claim.and_then(|_| self.suspensions.reason()) {
+        let claim_token = if let Write::Claim(record) = write { Some(record.token) } else { None };
+        let suspension = if claim_token.is_some() { self.suspensions.reason() } else { None };
+        let result = match suspension {
             Some(reason) => Err(StoreError::Suspended(reason)),
             None => {
                 let started = Instant::now();
                 let result = self.write(id, expect, write).await;
-                self.record(operation(expect, write), started, result)
+                self.record_metrics(operation(expect, write), started, result)
             }
         };
-        let Some(token) = claim else { return result };
+        let Some(token) = claim_token else { return result };
         match result {
             Ok(swapped) => self.verify_claim(token, swapped),
             Err(error @ (StoreError::Suspended(_) | StoreError::Refused(_))) if expect == Expect::Absent => {
@@ -138,9 +143,11 @@ impl Store {
     }
 
     async fn write(&self, id: &RecordId, expect: Expect, write: &Write) -> Result<SwapResult, StoreError> {
-        let (backend, Transition { when, tombstone }) = (self.backend()?, Transition::new(expect, write));
+        let backend = self.backend()?;
+        let Transition { when, tombstone } = Transition::new(expect, write);
         let size = write.response_size();
-        let pending = (size >= MIN_ESTIMATED_BYTES).then(|| self.usage.begin_write(size as u64));
+        let is_estimated = size >= MIN_ESTIMATED_BYTES;
+        let pending = is_estimated.then(|| self.usage.begin_write(size as u64));
         let change = Change {
             row: match write.record() {
                 Some(record) => Some(self.rows.encode(id, record, size).await?),
@@ -152,8 +159,10 @@ impl Store {
             tombstone,
         };
         let written = backend.write(id, When::Matches(&when), &change).await;
+        // Let the next large write start, and count this one as finished.
         drop(change);
-        if pending.map(drop).is_some() && self.usage.is_check_due() {
+        drop(pending);
+        if is_estimated && self.usage.is_check_due() {
             self.recheck.notify_one();
         }
         let current = match written.inspect_err(|error| self.adopt_suspension(error))? {
@@ -170,8 +179,9 @@ impl Store {
     /// Suspends all claims after the backend has refused one, unless only a shard is affected.
     fn adopt_suspension(&self, error: &StoreError) {
         // Without health checks, nothing would end the suspension.
+        let has_health_checks = self.metrics.get().is_some();
         if let StoreError::Suspended(reason) | StoreError::UnsafeClaim(reason) = error
-            && self.metrics.get().is_some()
+            && has_health_checks
             && !self.is_sharded.load(Relaxed)
         {
             self.suspensions.suspend_silently(*reason);
@@ -181,22 +191,19 @@ impl Store {
 
     /// Checks the result of a claim against a suspension that began while it was being written.
     fn verify_claim(&self, token: ClaimToken, swapped: SwapResult) -> Result<SwapResult, StoreError> {
-        // A lack of space does not affect a claim that is already stored.
+        // Only a lack of space allows a bypass, and it does not affect a claim that is already stored.
         let Some(reason) = self.suspensions.reason().filter(|reason| !reason.allows_bypass()) else {
             return Ok(swapped);
         };
-        match &swapped {
-            SwapResult::Conflict { current } if current.as_ref().is_none_or(|found| found.record.token != token) => {
-                if reason.allows_replay() {
-                    Ok(swapped)
-                } else {
-                    Err(StoreError::Suspended(reason))
-                }
-            }
-            SwapResult::Applied | SwapResult::Recreated | SwapResult::Conflict { .. } => {
-                Err(StoreError::UnsafeClaim(reason))
-            }
+        let is_stored = match &swapped {
+            SwapResult::Applied | SwapResult::Recreated => true,
+            // A conflict with the same token means that an earlier attempt stored this claim.
+            SwapResult::Conflict { current } => current.as_ref().is_some_and(|found| found.record.token == token),
+        };
+        if is_stored {
+            return Err(StoreError::UnsafeClaim(reason));
         }
+        if reason.allows_replay() { Ok(swapped) } else { Err(StoreError::Suspended(reason)) }
     }
 
     /// Returns the existing record after a claim was refused with `refusal`, so that replays work while the store is
@@ -220,12 +227,13 @@ impl Store {
                 Err(reason.map_or_else(|| refusal.for_existing_record(), StoreError::UnsafeClaim))
             }
             (Ok(current @ Some(_)), _) if allows_replay => Ok(SwapResult::Conflict { current }),
+            // A record was found, but it could not be loaded.
             (Err(error @ (StoreError::Corrupt(_) | StoreError::MemoryLimit | StoreError::Disappeared)), _)
                 if allows_replay =>
             {
                 Err(error)
             }
-            // The checks are failing because the store is down. Report an outage, so that `store_down` applies.
+            // The store is unverified only because it is down. Report an outage, so that `store_down` applies.
             (
                 Err(StoreError::NotSent(error) | StoreError::Indeterminate(error)),
                 Some(SuspendReason::ConfigUnverified | SuspendReason::DataUnverified),
@@ -245,10 +253,12 @@ impl Store {
         let changed = || StoreError::Indeterminate("the record changed while it was being released".into());
         let backend = self.backend()?;
         let Some(row) = backend.read(id, Part::Head).await? else { return Ok(SwapResult::Conflict { current: None }) };
-        // The head can be valid while the response is corrupt.
+        // Decode the response too, because it can be corrupt even if the first bytes are valid.
         match self.rows.decode(backend, id, row.clone(), |_| true).await {
             Err(StoreError::Corrupt(_)) => {}
-            decoded => return Ok(SwapResult::Conflict { current: Some(decoded?.ok_or_else(changed)?) }),
+            Err(error) => return Err(error),
+            Ok(None) => return Err(changed()),
+            Ok(Some(readable)) => return Ok(SwapResult::Conflict { current: Some(readable) }),
         }
         match backend.write(id, When::HasHead(&row.bytes), &Change::default()).await? {
             Written::Created | Written::Changed => Ok(SwapResult::Applied),
@@ -264,7 +274,7 @@ impl Store {
         let when = Condition { phases: &[Phase::Completed], token: Some(token), min_unknown_for: Default::default() };
         let (started, delete) = (Instant::now(), Change::default());
         let written = self.backend()?.write(id, When::Matches(&when), &delete).await;
-        Ok(self.record(StoreOp::Release, started, written)? == Written::Changed)
+        Ok(self.record_metrics(StoreOp::Release, started, written)? == Written::Changed)
     }
 
     /// Returns the record, if it exists and has not expired.
@@ -280,17 +290,17 @@ impl Store {
             }
             Err(StoreError::Indeterminate("the record kept changing while it was being read".into()))
         });
-        self.record(StoreOp::Get, started, read.await)
+        self.record_metrics(StoreOp::Get, started, read.await)
     }
 
     /// Returns a page of up to `limit` records, capped at [`MAX_PAGE_SIZE`], or `None` if the cursor is not from this
     /// store. The work per call is bounded regardless of the store's size.
     pub async fn list(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<Page>, StoreError> {
         let started = Instant::now();
-        self.record(StoreOp::List, started, self.list_unmetered(which, from, limit).await)
+        self.record_metrics(StoreOp::List, started, self.list_unmetered(which, from, limit).await)
     }
 
-    /// Keeps background counts out of the latency and error metrics.
+    /// Like [`list`](Self::list), for background work, which must not appear in the latency and error metrics.
     async fn list_unmetered(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<Page>, StoreError> {
         let page = self.backend()?.scan(which, from, limit.clamp(1, MAX_PAGE_SIZE)).await?;
         Ok(page.map(|Page { records, next, is_complete }| {
@@ -316,7 +326,7 @@ impl Store {
     /// Checks that the store is reachable and can accept claims. Used for readiness.
     pub async fn ping(&self) -> Result<(), StoreError> {
         let started = Instant::now();
-        self.record(StoreOp::Ping, started, self.backend()?.ping().await)?;
+        self.record_metrics(StoreOp::Ping, started, self.backend()?.ping().await)?;
         self.suspensions.reason().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
     }
 
@@ -342,8 +352,10 @@ impl Store {
     async fn check_health(&self, tracker: &mut HealthTracker) {
         let started = Instant::now();
         self.usage.begin_check();
-        let result = self.record(StoreOp::Health, started, async { self.backend()?.health().await }.await);
-        self.metrics.get().inspect(|metrics| metrics.set_up(result.is_ok()));
+        let result = self.record_metrics(StoreOp::Health, started, async { self.backend()?.health().await }.await);
+        if let Some(metrics) = self.metrics.get() {
+            metrics.set_up(result.is_ok());
+        }
         // After a failure, claims stay as they are. A backend that can lose data also checks for that in each claim.
         let Ok(health) = result else { return };
         self.usage.finish_check(health.space);
@@ -382,7 +394,7 @@ impl Store {
     }
 
     /// Adds an operation that began at `started` to the metrics, and returns its result.
-    fn record<T>(&self, op: StoreOp, started: Instant, result: Result<T, StoreError>) -> Result<T, StoreError> {
+    fn record_metrics<T>(&self, op: StoreOp, started: Instant, result: Result<T, StoreError>) -> Result<T, StoreError> {
         if let Some(metrics) = self.metrics.get() {
             metrics.record_operation(op, started.elapsed(), result.as_ref().err().map(StoreError::kind));
         }

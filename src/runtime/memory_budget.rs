@@ -6,6 +6,9 @@
 //!
 //! Responses that wait for their clients are shed too. Only their own tasks can free them, so they are shed before the
 //! budget is exhausted.
+//!
+//! A transfer is *stalled* after two seconds without progress. Its *overhead* is the memory that it uses
+//! besides its body, such as its task and connection buffers.
 
 mod responses;
 mod uploads;
@@ -21,10 +24,11 @@ use tokio::{sync::Notify, time::Instant};
 pub(crate) use self::responses::UnreadResponse;
 use self::{responses::WaitingResponses, uploads::WaitingUploads};
 
-/// Small requests may exceed the limit by this fraction of it. Uploads that are not stalled are not shed while they use
-/// less than the same fraction, because other bodies are then the cause of the shortage.
+/// Small requests may exceed the limit by the limit divided by this. While all uploads together use less than that
+/// share, only stalled ones are shed, because other bodies are then the cause of the shortage.
 const SMALL_SHARE_DIVISOR: u64 = 16;
-/// Shed uploads may always hold this much memory, so that one upload can displace several from a small budget.
+/// Uploads that were shed but have not closed yet may always hold this much memory, so that one upload can displace
+/// several from a small budget.
 const MIN_CLOSING_BYTES: u64 = 4 << 20;
 /// Small replays may exceed the limit by this fraction of it. Small requests get a smaller fraction, so that an
 /// admitted retry has room for its response.
@@ -35,7 +39,7 @@ const MIN_REPLAY_SHARE: u64 = 1 << 20;
 const HEADROOM_DIVISOR: u64 = 4;
 /// One request's overhead is capped at this fraction of the limit, so that a very small budget remains usable.
 const MAX_OVERHEAD_DIVISOR: u64 = 32;
-/// The task and store command of a write that is retried in the background.
+/// The memory for the task and store command of a write that is retried in the background.
 const RETRY_OVERHEAD: usize = 16 << 10;
 /// The largest body of a small request.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
@@ -160,8 +164,8 @@ impl MemoryBudget {
         input: F,
     ) -> Option<(PartialUpload, F::Output)> {
         // A shed upload keeps its connection buffers until its task runs. During a burst, thousands of other tasks can
-        // run first, so stop admitting uploads until that memory is free.
-        let share = (self.usage().1 / SMALL_SHARE_DIVISOR).max(MIN_CLOSING_BYTES);
+        // run first, so stop admitting uploads until that memory is free. Small uploads are refused last.
+        let share = (self.counters.limit.load(Relaxed) / SMALL_SHARE_DIVISOR).max(MIN_CLOSING_BYTES);
         let max_closing = if length <= SMALL_REQUEST_BYTES { 3 * share } else { share };
         if self.counters.uploads.closing_bytes() > max_closing {
             return None;
@@ -173,6 +177,7 @@ impl MemoryBudget {
 
     /// Sheds every stalled upload, regardless of memory usage.
     pub(crate) fn shed_stalled_uploads(&self) {
+        // With an unlimited allowance, only stalled uploads qualify.
         while self.counters.uploads.shed_one(u64::MAX, |_| true) {}
     }
 
@@ -187,7 +192,7 @@ impl MemoryBudget {
         let mut reservation = self.reserve();
         reservation.grow_beyond_limit(self.cap_overhead(overhead));
         // Without the cap, a response that is larger than the allowance could never be delivered.
-        let bytes = (reserved as u64 + reservation.bytes).min(self.usage().1 / 2);
+        let bytes = (reserved as u64 + reservation.bytes).min(self.counters.limit.load(Relaxed) / 2);
         let id = self.counters.responses.insert(Box::new(response), bytes);
         self.counters.shed_excess_responses();
         WaitingResponse { id, overhead: reservation }
@@ -203,7 +208,7 @@ impl MemoryBudget {
 
     /// Returns how many bytes of one request's `overhead` to reserve.
     pub(crate) fn cap_overhead(&self, overhead: usize) -> usize {
-        overhead.min(usize::try_from(self.usage().1 / MAX_OVERHEAD_DIVISOR).unwrap_or(usize::MAX))
+        overhead.min(usize::try_from(self.counters.limit.load(Relaxed) / MAX_OVERHEAD_DIVISOR).unwrap_or(usize::MAX))
     }
 
     /// Returns an empty reservation, to be extended with [`Reservation::grow`].
@@ -237,8 +242,10 @@ impl Reservation {
     /// limit slightly, so that large ones cannot block it.
     pub(crate) fn ensure_for_request(&mut self, bytes: usize, length: usize) -> bool {
         let share = self.counters.limit.load(Relaxed) / SMALL_SHARE_DIVISOR;
-        (length as u64 <= LARGE_REQUEST_BYTES || self.ensure_large(length as u64))
-            && self.ensure(bytes, (length <= SMALL_REQUEST_BYTES).then_some(share))
+        if length as u64 > LARGE_REQUEST_BYTES && !self.ensure_large(length as u64) {
+            return false;
+        }
+        self.ensure(bytes, (length <= SMALL_REQUEST_BYTES).then_some(share))
     }
 
     /// Counts a body of `length` bytes towards the share of large requests. Sheds other large uploads if necessary.
@@ -261,7 +268,8 @@ impl Reservation {
         self.ensure(bytes, (length <= SMALL_RESPONSE_BYTES).then_some(share))
     }
 
-    /// Grows the reservation to at least `bytes`. If shedding does not make room, exceeds the limit by up to `excess`.
+    /// Grows the reservation to at least `bytes`, and returns whether it could. If shedding does not make room, exceeds
+    /// the limit by up to `excess`.
     fn ensure(&mut self, bytes: usize, excess: Option<u64>) -> bool {
         let missing = bytes.saturating_sub(self.bytes());
         let limit = self.counters.limit.load(Relaxed);
@@ -270,6 +278,7 @@ impl Reservation {
             || excess.is_some_and(|excess| self.grow_within(missing, limit.saturating_add(excess)))
     }
 
+    /// Reserves `additional` bytes if the total stays within `limit`, and returns whether it did. Sheds nothing.
     fn grow_within(&mut self, additional: usize, limit: u64) -> bool {
         let additional = additional as u64;
         let reserved = self

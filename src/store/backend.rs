@@ -3,6 +3,8 @@
 //! A backend moves opaque bytes and evaluates one predicate. [`Store`](super::Store) does the rest: it chooses the
 //! predicate, encodes, encrypts, charges the memory budget, retries, records metrics and suspends claims.
 //! `tests/conformance` checks the contract.
+//!
+//! A *row* is an encoded record. Its *head* is its first bytes: enough for everything except a large response.
 
 use std::{collections::VecDeque, pin::Pin, time::Duration};
 
@@ -80,7 +82,7 @@ pub enum When<'a> {
 }
 
 impl When<'_> {
-    /// Evaluates the precondition, for a backend that holds a lock on `current`.
+    /// Evaluates the precondition in this process. The backend must keep `current` from changing until it has written.
     #[must_use]
     pub fn holds(self, id: &RecordId, current: Option<&Row>, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
         match (self, current) {
@@ -103,7 +105,7 @@ impl When<'_> {
     }
 }
 
-/// The effect of [`Backend::write`].
+/// The effect of [`Backend::write`]. The default deletes the row and leaves no tombstone.
 #[derive(Clone, Debug, Default)]
 pub struct Change<'a> {
     /// The row to store, which restarts its lease and retention. `None` deletes the row.
@@ -125,7 +127,7 @@ pub struct NewRow<'a> {
     /// The source of any columns that the backend wants. It is not encrypted, so its response and request details must
     /// not be stored.
     pub record: &'a Record,
-    /// The encoded record. Holding a large one delays other large writes, so copy it to keep it.
+    /// The encoded record. A large one holds a permit that other large writes wait for, so copy it to keep it.
     pub bytes: Bytes,
 }
 
@@ -143,7 +145,8 @@ pub enum Written {
 /// A stored row, or its first bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The whole row, or its *head*: from [`codec::summary_len`] to [`HEAD_LEN`] bytes, always the same for one row.
+    /// The whole row, or its head. A backend chooses one head length per row, between [`codec::summary_len`] and
+    /// [`HEAD_LEN`].
     pub bytes: Bytes,
     /// The length of the whole row in bytes.
     pub length: usize,

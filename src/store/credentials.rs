@@ -5,7 +5,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// During a rotation, the nodes of one deployment may accept either the old or the new credentials.
 const MAX_ACCEPTED: usize = 2;
@@ -63,8 +63,9 @@ struct State {
     reloaded: Option<Credentials>,
     /// The credentials that a server has accepted, most recent first.
     accepted: Vec<Credentials>,
-    /// The latest warnings, which are not repeated for every connection.
+    /// The error of the latest read, kept so that it is logged only once.
     read_error: Option<String>,
+    /// The latest credentials whose rejection was logged.
     rejected: Option<Credentials>,
 }
 
@@ -73,39 +74,40 @@ impl CredentialSource {
     #[must_use]
     pub fn new(reader: CredentialReader) -> Self {
         let source = Self::default();
-        source.state().reader = Some(reader);
+        source.state.lock().reader = Some(reader);
         source
     }
 
     /// Switches to the value and the files of a reloaded configuration.
     pub(super) fn reload(&self, credentials: Credentials, new: &Self) {
-        let reader = new.state().reader.clone();
-        let mut state = self.state();
+        let reader = new.state.lock().reader.clone();
+        let mut state = self.state.lock();
         (state.reloaded, state.reader) = (Some(credentials), reader);
     }
 
     /// Returns the credentials to try, in order: at least one, without duplicates. `initial` is the value at startup.
     pub(super) async fn candidates(&self, initial: &Credentials, timeout: Duration) -> Vec<Credentials> {
         let mut candidates = Vec::from_iter(self.read(timeout).await);
-        let state = self.state();
+        let state = self.state.lock();
         for known in [state.reloaded.as_ref().unwrap_or(initial)].into_iter().chain(&state.accepted) {
             if !candidates.contains(known) {
                 candidates.push(known.clone());
             }
         }
-        // Without a password, as from a truncated file, there is no `AUTH` for the server to reject.
+        // Try those without a password, as from a truncated file, last. They send no `AUTH` for the server to reject.
         candidates.sort_by_key(|credentials| credentials.password.is_none());
         candidates
     }
 
     /// Records that a server accepted `credentials`. `preferred` is the first candidate that was tried.
     pub(super) fn record_accepted(&self, credentials: &Credentials, preferred: &Credentials) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.accepted.retain(|known| known != credentials);
         state.accepted.insert(0, credentials.clone());
         state.accepted.truncate(MAX_ACCEPTED);
         let is_fallback = credentials != preferred && credentials.password.is_some();
-        if is_fallback && state.rejected.replace(preferred.clone()).as_ref() != Some(preferred) {
+        if is_fallback && state.rejected.as_ref() != Some(preferred) {
+            state.rejected = Some(preferred.clone());
             tracing::warn!(
                 "the store rejected the current credentials and accepted earlier ones: correct store.url or \
                  store.sentinel_auth before you retire the old password"
@@ -115,7 +117,7 @@ impl CredentialSource {
 
     /// Returns `None` if the setting refers to no file, or after logging why it cannot be read.
     async fn read(&self, timeout: Duration) -> Option<Credentials> {
-        let reader = self.state().reader.clone()?;
+        let reader = self.state.lock().reader.clone()?;
         let read = async {
             let guard = Arc::clone(&self.reading).lock_owned().await;
             let task = tokio::task::spawn_blocking(move || {
@@ -126,17 +128,13 @@ impl CredentialSource {
         };
         let result = tokio::time::timeout(timeout, read).await;
         let result = result.unwrap_or_else(|_| Err("reading the file timed out".to_owned()));
-        let previous = std::mem::replace(&mut self.state().read_error, result.as_ref().err().cloned());
+        let previous = std::mem::replace(&mut self.state.lock().read_error, result.as_ref().err().cloned());
         if let Err(error) = &result
             && previous.as_ref() != Some(error)
         {
             tracing::warn!("cannot re-read the store credentials, using the previous ones: {error}");
         }
         result.ok()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 

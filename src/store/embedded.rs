@@ -52,7 +52,7 @@ pub struct EmbeddedBackend {
     /// `None` only during drop.
     queue: Option<SyncSender<Command>>,
     timeout: Duration,
-    /// Disconnects once the writer has closed the files.
+    /// Carries no messages. It disconnects once the writer has closed the files.
     closed: Mutex<mpsc::Receiver<()>>,
 }
 

@@ -1,4 +1,5 @@
-//! Encryption of stored responses and references with XChaCha20-Poly1305.
+//! Encryption of stored responses and references with XChaCha20-Poly1305. Every record passes through
+//! [`RecordEncoder`], which compresses the response instead if encryption is off. An encrypted record looks like this:
 //!
 //! ```text
 //! record up to the response │ key ID (8) │ nonce (24) │ encrypted response │ tag (16)
@@ -27,16 +28,18 @@ const TAG_LEN: usize = 16;
 
 const TRUNCATED: DecodeError = DecodeError::Corrupt("the encrypted response is truncated");
 
-/// Domain separator at the start of the associated data.
-const DOMAIN: &[u8] = b"oncegate/sealed-answer/v1";
+/// Domain separators at the start of the associated data. Changing one makes stored records undecryptable.
+const RESPONSE_DOMAIN: &[u8] = b"oncegate/sealed-answer/v1";
+const REFERENCES_DOMAIN: &[u8] = b"oncegate/references/v1";
 
 /// Converts records to and from stored bytes, adding encryption or compression to [`codec`]. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct RecordEncoder(Arc<Keys>);
 
 struct Keys {
-    /// The first cipher encrypts; all of them decrypt.
+    /// All of them decrypt.
     ciphers: Vec<(KeyId, XChaCha20Poly1305)>,
+    /// Whether new records are encrypted, with the first cipher.
     encrypts: bool,
     /// Whether unencrypted responses are accepted when reading.
     accepts_plaintext: bool,
@@ -59,8 +62,8 @@ impl RecordEncoder {
     /// Panics if the OS random number generator fails.
     pub(crate) fn encode(&self, id: &RecordId, record: &Record) -> Vec<u8> {
         let cipher = self.0.ciphers.first().filter(|_| self.0.encrypts);
-        let encrypted = cipher.and_then(|(key_id, cipher)| encrypt_references(*key_id, cipher, id, record));
-        let plain = codec::encode(id, encrypted.as_ref().unwrap_or(record));
+        let encrypted_copy = cipher.and_then(|(key_id, cipher)| encrypt_references(*key_id, cipher, id, record));
+        let plain = codec::encode(id, encrypted_copy.as_ref().unwrap_or(record));
         if cipher.is_none() && !may_compress(plain.len()) {
             return plain;
         }
@@ -119,6 +122,7 @@ impl RecordEncoder {
         if codec::base_version(prefix) == Some(codec::VERSION_ENCRYPTED) {
             let offset = codec::response_offset(id, prefix)?.unwrap_or(prefix.len());
             let key_id = prefix.get(offset..).and_then(|encrypted| encrypted.first_chunk()).ok_or(TRUNCATED)?;
+            // Fail now if the response could not be decrypted later.
             self.cipher(KeyId(*key_id))?;
         } else if !self.0.accepts_plaintext {
             return Err(DecodeError::NotEncrypted);
@@ -189,10 +193,8 @@ fn append_encrypted(out: &mut Vec<u8>, key_id: KeyId, cipher: &XChaCha20Poly1305
 
 /// Returns the authenticated data: the record ID and all bytes before the response, including the version.
 fn associated_data(id: &RecordId, head: &[u8]) -> Vec<u8> {
-    [DOMAIN, &id.0, head].concat()
+    [RESPONSE_DOMAIN, &id.0, head].concat()
 }
-
-const REFERENCES_DOMAIN: &[u8] = b"oncegate/references/v1";
 
 /// Returns a copy of `record` with encrypted references, or `None` if it has no readable references.
 ///
@@ -214,13 +216,13 @@ fn encrypt_references(key_id: KeyId, cipher: &XChaCha20Poly1305, id: &RecordId, 
 fn decrypt_references(encoder: &RecordEncoder, id: &RecordId, details: &mut Option<Arc<RequestDetails>>) {
     if let Some(details) = details
         && let References::Encrypted(encrypted) = &details.references
-        && let Some(references) = try_decrypt(encoder, id, encrypted)
+        && let Some(references) = try_decrypt_references(encoder, id, encrypted)
     {
         Arc::make_mut(details).references = References::Plain(references);
     }
 }
 
-fn try_decrypt(encoder: &RecordEncoder, id: &RecordId, encrypted: &[u8]) -> Option<Vec<Reference>> {
+fn try_decrypt_references(encoder: &RecordEncoder, id: &RecordId, encrypted: &[u8]) -> Option<Vec<Reference>> {
     let (key_id, encrypted) = encrypted.split_first_chunk()?;
     let (nonce, encrypted) = encrypted.split_first_chunk::<NONCE_LEN>()?;
     let (encrypted, tag) = encrypted.split_last_chunk::<TAG_LEN>()?;

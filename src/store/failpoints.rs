@@ -82,6 +82,7 @@ impl Failpoints {
         mut when: Condition,
         change: Change<'_>,
     ) -> Result<Written, StoreError> {
+        // `change` is rebound after `short_lived`, so that it can borrow from it.
         let (short_lived, mut change) = (change.row.as_ref().map(|row| with_lease_as_ttl(row.record)), change);
         match (operation, &change.row, &short_lived) {
             (Operation::Claim | Operation::Takeover | Operation::Renewal, _, Some(record))
@@ -118,6 +119,7 @@ fn with_lease_as_ttl(record: &Record) -> Record {
     Record { retention: record.lease, ..record.clone() }
 }
 
+/// Infers the kind of write. A tombstone means that the write ends someone else's claim.
 fn operation(when: &Condition, change: &Change<'_>) -> Operation {
     let record = change.row.as_ref().map(|row| row.record);
     let is_by_holder = record.is_some_and(|record| when.token == Some(record.token));

@@ -52,6 +52,7 @@ pub struct LowCapacity {
 pub(super) struct HealthTracker {
     /// When claims may start on a store that was found empty.
     grace_until: Option<Instant>,
+    /// When claims may resume after a data loss.
     quarantine_until: Option<Instant>,
 }
 
@@ -66,8 +67,9 @@ impl HealthTracker {
     pub(super) fn apply(&mut self, health: &Health, suspensions: &Suspensions) {
         let now = Instant::now();
         let data_loss = health.data_loss.as_ref();
+        // A report can extend a timed suspension, but not shorten it. `max` prefers any time to `None`.
         self.quarantine_until = self.quarantine_until.max(data_loss.map(|loss| now + loss.quarantine_left));
-        if self.quarantine_until > Some(now) {
+        if self.quarantine_until.is_some_and(|end| end > now) {
             suspensions.suspend(SuspendReason::DataLoss, data_loss.map_or("the store lost data", |loss| &loss.message));
         } else {
             suspensions.resume(SuspendReason::DataLoss);
@@ -82,7 +84,7 @@ impl HealthTracker {
 
         // Last, so that claims are not admitted before the other reasons are set.
         self.grace_until = self.grace_until.max(Some(now + health.grace_period));
-        if self.grace_until > Some(now) {
+        if self.grace_until.is_some_and(|end| end > now) {
             let message = "the store is empty; waiting for other instances to report whether it had records";
             suspensions.suspend(SuspendReason::DataUnverified, message);
         } else {

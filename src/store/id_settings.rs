@@ -1,7 +1,8 @@
-//! The check at startup that this instance derives record IDs like the instances that used the store before it.
+//! The check that this instance derives record IDs like the instances that used the store before it.
 //!
 //! The store remembers the accepted [`IdSettings`] and the ones before those. No key is claimed or replayed until the
-//! check has passed. Afterwards an instance does not look again, so no deploy can disturb it.
+//! check at startup has passed. Afterwards an instance compares again only when it reloads its own file, so a deploy of
+//! other instances cannot disturb it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -51,6 +52,7 @@ struct Stored {
 
 /// How an instance's settings relate to the stored ones.
 enum Verdict {
+    /// The store has no settings yet.
     New,
     Same,
     /// They are the previous settings.
@@ -78,6 +80,7 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
         Verdict::Changed(Mismatch(changes.join("; ")))
     };
     let next = own.replacing(&accepted);
+    // Keep the rollback target unless the settings of enforced routes change.
     let previous = if next.enforced() == accepted.enforced() { previous } else { Some(accepted.enforced()) };
     (verdict, Stored { accepted: next, previous })
 }
@@ -118,7 +121,7 @@ pub struct IdCheck {
     pending: Option<ConfigChange>,
     /// The stored value when a check last passed.
     last_seen: Option<Bytes>,
-    /// The store's count of data losses when it last had a value.
+    /// The store's count of data losses when `last_seen` was last restored.
     data_losses: u64,
 }
 
@@ -135,7 +138,7 @@ impl IdCheck {
 
     /// Completes the check at startup, and returns only if that finds a mismatch. Cancel-safe.
     ///
-    /// Also restores the value after the store has lost it, so that the next deploy is still checked.
+    /// After a data loss, also writes the settings back if they are missing, so that the next deploy is still checked.
     pub async fn watch(&mut self) -> Mismatch {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -143,9 +146,11 @@ impl IdCheck {
                 return mismatch;
             }
             let data_losses = self.store.data_loss_count();
-            if data_losses > self.data_losses && self.store.swap_settings(None, self.last_seen.as_deref()).await.is_ok()
-            {
-                self.data_losses = data_losses;
+            if data_losses > self.data_losses {
+                let restored = self.store.swap_settings(None, self.last_seen.as_deref()).await;
+                if restored.is_ok() {
+                    self.data_losses = data_losses;
+                }
             }
         }
     }
@@ -160,9 +165,10 @@ impl IdCheck {
         if !changes.is_empty() {
             return Err(refuse(Mismatch(changes.join("; "))));
         }
-        // Also tell the store about a new shadow route, which may then start to enforce without the flag.
-        if new != self.own
-            && let Err(error) = self.check(&new, ConfigChange::Refused).await
+        // Save every change, so that a new shadow route can later start to enforce without --accept-config-change.
+        // A failure matters only if more routes enforce now.
+        let checked = if new == self.own { Ok(()) } else { self.check(&new, ConfigChange::Refused).await };
+        if let Err(error) = checked
             && new.enforces_more_than(&self.own)
         {
             return Err(match error {
@@ -197,6 +203,7 @@ impl IdCheck {
         if !own.is_enforcing() {
             return Ok(());
         }
+        // Without a new value, the swap only reads.
         let mut stored = self.store.swap_settings(None, None).await.map_err(CheckError::Store)?;
         for _ in 0..MAX_ATTEMPTS {
             let (verdict, next) = match compare(own, stored.as_deref()) {

@@ -1,5 +1,5 @@
-//! The findings that a backend reports to `oncegate doctor`. Its checks modify no records and are safe to run on a
-//! store in use.
+//! The findings that each backend's checks report to `oncegate doctor`. The checks modify no records and are safe to
+//! run on a store in use.
 
 /// The result of one diagnostic check.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -32,7 +32,8 @@ pub enum Cursor {
 }
 
 impl Cursor {
-    /// For a backend that lists in ID order: returns the ID to continue after, or `None` if it is a foreign cursor.
+    /// For a backend that lists in ID order: returns the ID to continue after, which is `Some(None)` at the start.
+    /// Returns `None` for the cursor of another kind of backend.
     #[must_use]
     pub fn in_id_order(&self) -> Option<Option<RecordId>> {
         match self {

@@ -63,7 +63,7 @@ pub async fn open_with_budget(
 }
 
 /// Like [`open_with_budget`], but logs a locked, damaged or misconfigured store and keeps trying in the background
-/// until the store is dropped. Operations fail until it is usable.
+/// until the store is dropped. Operations fail until it is usable, so call this only if no route enforces idempotency.
 pub async fn open_or_retry(settings: &Settings, budget: &MemoryBudget, workers: &Arc<[Handle]>) -> Arc<Store> {
     let mut last_error = match open_with_budget(settings, budget, workers).await {
         Ok(store) => return store,
@@ -109,19 +109,20 @@ pub async fn inspect(settings: &Settings) -> Vec<Finding> {
     }
 }
 
-/// Logs in to each primary with exactly the credentials in `settings`. Does nothing for a store without a server.
+/// Logs in to each primary with the credentials in `settings`, without falling back to earlier ones.
 ///
 /// # Errors
 /// Returns a message without secrets if a server rejects the credentials or cannot be reached.
 pub async fn check_credentials(settings: Settings) -> Result<(), String> {
     let settings = Settings { rotation: Rotation::default(), ..settings };
-    if let Location::Postgres(address) = &settings.location {
-        return postgres::check_credentials(&settings, address).await;
+    match &settings.location {
+        Location::Memory | Location::File(_) => Ok(()),
+        Location::Postgres(address) => postgres::check_credentials(&settings, address).await,
+        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => redis::check_credentials(&settings).await,
     }
-    redis::check_credentials(&settings).await
 }
 
-/// Returns the value of [`Store::swap_settings`](super::Store::swap_settings) without opening the store.
+/// Returns the encoded [ID settings](super::id_settings) that the store holds, without opening it.
 ///
 /// # Errors
 /// Fails if the store cannot be read.

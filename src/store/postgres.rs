@@ -17,7 +17,7 @@ use tokio_postgres::types::{FromSql, Type};
 pub(super) use self::inspect::{check_credentials, inspect, read_settings};
 use self::{
     connect::{ConnectError, Connector, Schema},
-    pool::{Params, Pool},
+    pool::{Params, Pool, SMALL_TRANSFER},
 };
 use super::{
     Cursor, Health, OpenError, Page, PostgresAddress, Settings, StoreError,
@@ -35,6 +35,7 @@ const ROW: &str = "CASE WHEN expires_at > clock_timestamp() THEN substring(coale
     coalesce(octet_length(record), 0) AS length, \
     (extract(epoch FROM clock_timestamp() - written_at) * 1000000)::bigint AS idle_us";
 
+// The ID settings: `$2` is the new value and `$3` the expected one. `set_config` makes only this commit synchronous.
 const READ_SETTINGS: &str = "SELECT value FROM oncegate.settings WHERE namespace = $1";
 const INSERT_SETTINGS: &str = "INSERT INTO oncegate.settings SELECT $1, $2 \
     WHERE $3 IS NULL AND set_config('synchronous_commit', 'on', true) = 'on' ON CONFLICT DO NOTHING RETURNING value";
@@ -93,7 +94,7 @@ impl PostgresBackend {
 impl Backend for PostgresBackend {
     fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
         Box::pin(async move {
-            let (phases, min_unknown_for, head): (Vec<&str>, _, _) = match when {
+            let (phases, min_unknown_for, expected_head): (Vec<&str>, _, _) = match when {
                 When::Matches(when) => (when.phases.iter().map(Into::into).collect(), when.min_unknown_for, None),
                 When::HasHead(head) => (Vec::new(), Duration::ZERO, Some(head)),
             };
@@ -104,13 +105,14 @@ impl Backend for PostgresBackend {
                 State::Unknown { .. } => "unknown",
                 State::Completed(_) => "completed",
             });
+            // The arguments of `oncegate.write`: the row's key, the condition, the new row, and two options.
             let params: &Params<'_> = &[
                 (&self.namespace, Type::TEXT),
                 (&&id.0[..], Type::BYTEA),
                 (&phases, Type::TEXT_ARRAY),
                 (&token.as_ref().map(|token| &token.0[..]), Type::BYTEA),
                 (&micros(min_unknown_for), Type::INT8),
-                (&head, Type::BYTEA),
+                (&expected_head, Type::BYTEA),
                 (&state, Type::TEXT),
                 (&record.map(|record| &*record.route.0), Type::TEXT),
                 (&record.map(|record| &record.token.0[..]), Type::BYTEA),
@@ -121,7 +123,7 @@ impl Backend for PostgresBackend {
                 (&change.replicate, Type::BOOL),
                 (&change.tombstone, Type::BOOL),
             ];
-            let rows = self.pool.query(WRITE, params, bytes.map_or(0, <[u8]>::len)).await?;
+            let rows = self.pool.query(WRITE, params, bytes.map_or(SMALL_TRANSFER, <[u8]>::len)).await?;
             let row = rows.first().ok_or_else(unexpected_reply)?;
             match column(row, "result")? {
                 "created" => Ok(Written::Created),
@@ -167,7 +169,7 @@ impl Backend for PostgresBackend {
                 (&int4(MAX_SUMMARY_LEN), Type::INT4),
                 (&int4(limit), Type::INT4),
             ];
-            let rows = self.pool.query(&sql, params, 0).await?;
+            let rows = self.pool.query(&sql, params, SMALL_TRANSFER).await?;
             let mut page = Page { records: Vec::new(), next: None, is_complete: true };
             for row in rows.iter().take(limit) {
                 let id = RecordId(column::<&[u8]>(row, "id")?.try_into().map_err(|_| unexpected_reply())?);
@@ -188,16 +190,17 @@ impl Backend for PostgresBackend {
             let mut rows = Vec::new();
             if new.is_some() {
                 let sql = if expected.is_some() { UPDATE_SETTINGS } else { INSERT_SETTINGS };
-                rows = self.pool.query(sql, params, 0).await?;
+                rows = self.pool.query(sql, params, SMALL_TRANSFER).await?;
             }
             // Only a later statement can see the row of a concurrent writer.
             if rows.is_empty() {
-                rows = self.pool.query(READ_SETTINGS, &params[..1], 0).await?;
+                rows = self.pool.query(READ_SETTINGS, &params[..1], SMALL_TRANSFER).await?;
             }
             rows.first().map(|row| column(row, "value").map(Bytes::copy_from_slice)).transpose()
         })
     }
 
+    /// Also starts the deletion of expired rows, because a running proxy calls this about once per second.
     fn health(&self) -> BackendFuture<'_, Health> {
         Box::pin(async {
             self.ping().await?;
@@ -208,7 +211,7 @@ impl Backend for PostgresBackend {
 
     fn ping(&self) -> BackendFuture<'_, ()> {
         Box::pin(async {
-            let rows = self.pool.query(server::QUERY, &[], 0).await?;
+            let rows = self.pool.query(server::QUERY, &[], SMALL_TRANSFER).await?;
             let server = server::Server::decode(rows.first().ok_or_else(unexpected_reply)?)?;
             let problem = server.refusal().or_else(|| server.schema_refusal());
             if problem.is_some() || server.is_read_only {

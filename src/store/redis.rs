@@ -4,7 +4,7 @@
 //! is therefore `retention - PTTL`, so leases depend only on the Redis clock. A new claim is a pipelined `SET NX PX`;
 //! other writes run a Lua script. Indeterminate writes are never retried here; the caller decides whether to retry.
 //!
-//! - `record`, `scan`, `settings`: the commands for one record, for listings and for the ID settings.
+//! - `record`, `scan`, `id_settings`: the commands for one record, for listings and for the ID settings.
 //! - `scripts`: the Lua scripts.
 //! - `index`: the advisory index of unresolved records.
 //! - `conn`: connections to one node, and replica acknowledgement.
@@ -13,6 +13,7 @@
 //! - `monitor`: detection of data loss and low memory.
 
 mod conn;
+mod id_settings;
 mod index;
 mod info;
 mod inspect;
@@ -21,7 +22,6 @@ mod preflight;
 mod record;
 mod scan;
 mod scripts;
-mod settings;
 mod topology;
 
 use std::{sync::Arc, time::Duration};
@@ -45,8 +45,8 @@ use self::{
     topology::{Preflight, Topology},
 };
 pub(super) use self::{
+    id_settings::read_settings,
     inspect::{check_credentials, inspect},
-    settings::read_settings,
 };
 use super::{
     Health, OpenError, Settings, StoreError,
@@ -99,6 +99,7 @@ impl RedisBackend {
         self.topology.run(redis_key, preflight, Instant::now() + self.timeout, operation)
     }
 
+    /// Makes a conditional write and, if `change.replicate` requires it, waits for the replicas.
     async fn write_on_node(
         &self,
         conns: &NodeConnections,
@@ -106,8 +107,10 @@ impl RedisBackend {
         when: &Condition,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        // The claim could not be replicated, so skip the write.
-        if let Some(text) = change.is_claim.then(|| conns.replica_error()).flatten() {
+        // The last wait for replicas failed, so do not write a claim that could not be replicated.
+        if change.is_claim
+            && let Some(text) = conns.replica_error()
+        {
             return Err(StoreError::Refused(text));
         }
         let new_claim = change.row.as_ref().filter(|_| change.is_claim && when.phases == [Phase::Absent]);
@@ -143,6 +146,7 @@ impl RedisBackend {
             Some(Record { state: State::Completed(_), retention, .. }) => {
                 self.monitor.recent_claims().complete(id, *retention);
             }
+            // A takeover starts an execution, so it is suspended like a new claim.
             Some(_) if change.is_claim => drop(Box::pin(self.monitor.admit_claim(conns, redis_key)).await?),
             Some(_) => {}
         }
@@ -153,11 +157,13 @@ impl RedisBackend {
         let is_resolved = record.is_none_or(|record| matches!(record.state, State::Completed(_)));
         match (&written, record, when.token) {
             (Written::Changed, _, Some(token)) if is_resolved && !is_purge => {
-                self.index.shard_of(conns).inspect(|shard| shard.queue_removal(Member::new(id, token)));
+                if let Some(shard) = self.index.shard_of(conns) {
+                    shard.queue_removal(Member::new(id, token));
+                }
             }
             (Written::Created, Some(record), _) => {
                 Box::pin(self.check_recreated(conns, (id, redis_key), record)).await;
-                // The entry may have been pruned while the record was missing.
+                // The index entry may have been pruned while the record was missing.
                 if !is_resolved {
                     Box::pin(self.index.add(id, redis_key)).await;
                 }
@@ -172,7 +178,7 @@ impl RedisBackend {
         if self.monitor.recent_claims().may_have_expired(id) {
             return;
         }
-        let ttl = async |key: String| Cmd::pttl(key).query_async(&mut conns.connection(false)).await.unwrap_or(MISSING);
+        let ttl = async |key: String| Cmd::pttl(key).query_async(&mut conns.connection()).await.unwrap_or(MISSING);
         if ttl(record::tombstone_key(redis_key)).await != MISSING {
             return;
         }
@@ -187,7 +193,7 @@ impl RedisBackend {
     }
 
     fn purge_marker_key(&self, redis_key: &str) -> String {
-        record::marker_key(&self.namespace, redis_key, self.topology.is_cluster())
+        record::purge_marker_key(&self.namespace, redis_key, self.topology.is_cluster())
     }
 
     /// Lists the records of each primary in turn.
@@ -204,15 +210,15 @@ impl RedisBackend {
         let timed_out = |_| StoreError::Indeterminate("no reply within store.timeout".into());
         let (records, rest) = listed.await.map_err(timed_out)??;
         let next = match rest {
-            Some((position, pending)) => Some(Cursor::Scan { node, position, pending }),
+            Some(scan::Remainder { position, pending }) => Some(Cursor::Scan { node, position, pending }),
             None if is_last_node => None,
             None => Some(Cursor::Scan { node: node.saturating_add(1), position: 0, pending: Vec::new() }),
         };
         Ok(Some(Page { records, next, is_complete: true }))
     }
 
-    /// See [`Part::Full`]. The record is read in chunks over a separate
-    /// connection, so that it does not delay claims. Each chunk has its own timeout.
+    /// Reads the rest of the record that starts with `head`, or the first bytes of its replacement. It is read in
+    /// chunks over a separate connection, so that it does not delay claims. Each chunk has its own timeout.
     ///
     /// A record can change between chunks, so its first bytes are read again *after* each chunk. An outcome is final
     /// and a token is never reused after deletion, so unchanged bytes prove that the chunk belongs to the same record.
@@ -222,15 +228,15 @@ impl RedisBackend {
         bytes.extend_from_slice(&head.bytes);
         while bytes.len() < head.length {
             let offset = bytes.len().cast_signed();
-            let read_chunk = |conns| async move {
+            let read_chunk = |conns: NodeConnections| async move {
                 let mut commands = pipe();
                 commands.getrange(redis_key, offset, offset + CHUNK_SIZE.cast_signed() - 1);
                 commands.getrange(redis_key, 0, start.len().cast_signed() - 1).strlen(redis_key);
-                query::<(Vec<u8>, Vec<u8>, usize)>(&conns, true, commands).await
+                query::<(Vec<u8>, Vec<u8>, usize)>(conns.large_connection(), commands).await
             };
-            let (chunk, found, length) = self.run_on_node(redis_key, Preflight::NotRequired, read_chunk).await?;
-            if found != start || length != head.length || chunk.is_empty() {
-                return Ok((!found.is_empty()).then(|| Row { bytes: found.into(), length, idle: head.idle }));
+            let (chunk, new_start, length) = self.run_on_node(redis_key, Preflight::NotRequired, read_chunk).await?;
+            if new_start != start || length != head.length || chunk.is_empty() {
+                return Ok((!new_start.is_empty()).then(|| Row { bytes: new_start.into(), length, idle: head.idle }));
             }
             bytes.extend_from_slice(&chunk);
         }
@@ -250,8 +256,9 @@ impl RedisBackend {
     ) -> Result<Written, StoreError> {
         let expected = self.monitor.admit_claim(conns, redis_key).await?;
         let mut commands = Pipeline::with_capacity(8);
-        let command = |name: &str, capacity| {
-            let mut command = Cmd::with_capacity(6, redis_key.len() + capacity + 32);
+        // Sized for `SET`'s six arguments, so that building a command does not reallocate.
+        let command = |name: &str, value_len| {
+            let mut command = Cmd::with_capacity(6, redis_key.len() + value_len + 32);
             command.arg(name).arg(redis_key);
             command
         };
@@ -263,14 +270,16 @@ impl RedisBackend {
         if let Some(expected) = &expected {
             expected.add_reads(&mut commands);
         }
-        let (shard, member, index_at) = (self.index.shard_of(conns), Member::new(id, record.token), commands.len());
+        let first_index_command = commands.len();
+        let (shard, member) = (self.index.shard_of(conns), Member::new(id, record.token));
         if let Some(shard) = &shard {
             shard.add_commands(&member, &mut commands);
         }
-        let mut connection = conns.connection(false).with_routed_commands(1);
+        // Only a redirect of the `SET` reroutes the claim. The metadata and the index are in other slots.
+        let mut connection = conns.connection().with_routed_commands(1);
         let mut replies: Vec<Reply> =
             commands.ignore_errors().query_async(&mut connection).await.map_err(to_store_error)?;
-        let Some(([set, head, ttl, metadata @ ..], index)) = replies.split_at_mut_checked(index_at) else {
+        let Some(([set, head, ttl, metadata @ ..], index)) = replies.split_at_mut_checked(first_index_command) else {
             return Err(unexpected_reply());
         };
 
@@ -287,8 +296,10 @@ impl RedisBackend {
                 Err(if is_full { self.monitor.report_full(conns) } else { error })
             }
         };
-        // If the token is ours, an earlier attempt succeeded but its reply was lost. It still needs the checks below.
-        if !written.as_ref().is_ok_and(|written| is_held_by(id, written, record.token)) {
+        // A conflict with our own token means that an earlier attempt succeeded and its reply was lost.
+        let holds_claim = written.as_ref().is_ok_and(|written| is_held_by(id, written, record.token));
+        if !holds_claim {
+            // The pipeline indexed this attempt although it lost to an existing record.
             if let (Some(shard), Ok(_)) = (&shard, &written) {
                 shard.queue_removal(member);
             }
@@ -306,6 +317,7 @@ impl RedisBackend {
                 Err(error) => return Err(error.for_existing_record()),
             }
         }
+        // The node was not known to serve any slot, so the pipeline had no index update.
         if shard.is_none() {
             Box::pin(self.index.add(id, redis_key)).await;
         }
@@ -365,7 +377,7 @@ impl Backend for RedisBackend {
         expected: Option<&'a [u8]>,
         new: Option<&'a [u8]>,
     ) -> BackendFuture<'a, Option<Bytes>> {
-        Box::pin(settings::swap(&self.topology, &self.namespace, expected, new, Instant::now() + self.timeout))
+        Box::pin(id_settings::swap(&self.topology, &self.namespace, expected, new, Instant::now() + self.timeout))
     }
 
     fn health(&self) -> BackendFuture<'_, Health> {
@@ -406,7 +418,7 @@ async fn existing_row(
         (Ok(Value::BulkString(head)), Ok(Value::Int(pttl))) => {
             let mut length = head.len();
             if length == HEAD_LEN {
-                let (command, mut connection) = (Cmd::strlen(redis_key), conns.connection(false));
+                let (command, mut connection) = (Cmd::strlen(redis_key), conns.connection());
                 length = Box::pin(command.query_async(&mut connection)).await.map_err(to_store_error)?;
             }
             Ok(Some(to_row(id, std::mem::take(head), *pttl, length)))

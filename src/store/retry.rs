@@ -32,9 +32,10 @@ pub async fn swap_with_retry(
     timeout: Duration,
 ) -> Result<RetriedSwap, StoreError> {
     let deadline = Instant::now() + timeout * MAX_TIMEOUTS;
+    // The latest error that left a write in doubt.
     let mut indeterminate = None;
     loop {
-        let error = match store.swap(id, expect, write).await {
+        match store.swap(id, expect, write).await {
             Ok(swapped) => return Ok(RetriedSwap { swapped, delayed_write: indeterminate.is_some() }),
             Err(error @ (StoreError::Corrupt(_) | StoreError::UnsafeClaim(_))) => return Err(error),
             // A record was found, so stop. The caller releases any claim that an earlier attempt wrote.
@@ -44,7 +45,7 @@ pub async fn swap_with_retry(
             Err(StoreError::Busy) if Instant::now() >= deadline => {
                 return Err(indeterminate.unwrap_or(StoreError::Busy));
             }
-            Err(StoreError::Busy) => None,
+            Err(StoreError::Busy) => {}
             // Definitely not applied. Fail fast instead of queueing requests for a store that is down.
             Err(
                 error @ (StoreError::NotSent(_)
@@ -52,12 +53,11 @@ pub async fn swap_with_retry(
                 | StoreError::Suspended(_)
                 | StoreError::Frozen(_)),
             ) if indeterminate.is_none() => return Err(error),
+            // An earlier attempt is still in doubt, so keep trying to learn its result.
             Err(StoreError::NotSent(_) | StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_)) => {
-                None
             }
-            Err(error @ StoreError::Indeterminate(_)) => Some(error),
-        };
-        indeterminate = error.or(indeterminate);
+            Err(error @ StoreError::Indeterminate(_)) => indeterminate = Some(error),
+        }
         if Instant::now() >= deadline
             && let Some(error) = indeterminate
         {

@@ -1,4 +1,4 @@
-//! Converts between records and a backend's rows, within the memory budget.
+//! Converts between records and a backend's rows, within the memory budget. A row is *large* above [`HEAD_LEN`] bytes.
 //!
 //! A large response is the only part of a record that can exhaust memory or a slow link, so reads and writes of those
 //! are limited here for every backend. A response that was read counts against `limits.body_memory` until the last
@@ -35,8 +35,8 @@ use crate::{
 const MAX_LARGE_READS: usize = 4;
 /// How long a read of a large row waits for its turn.
 const READ_QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of large rows that are being written. Each write makes several copies of its record, which are outside
-/// `limits.body_memory`. On an 8 MB/s link, this much arrives within the default `store.timeout`.
+/// The most bytes of large rows that are written at once. Each write makes several copies of its record, which are
+/// outside `limits.body_memory`. On an 8 MB/s link, this much arrives within the default `store.timeout`.
 const MAX_LARGE_WRITE_BYTES: u32 = 2 << 20;
 
 pub(super) struct RowCodec {
@@ -99,6 +99,7 @@ impl RowCodec {
         needs_response: impl FnOnce(&Record) -> bool,
     ) -> Result<Option<StoredRecord>, StoreError> {
         let idle = row.idle.map_err(StoreError::Corrupt)?;
+        // A short row can decompress to a large response, so decode that only if it is needed.
         let is_small = row.is_whole() && compress::decoded_len(&row.bytes) <= HEAD_LEN;
         let record =
             if is_small { self.encoder.decode(id, &row.bytes) } else { self.encoder.decode_prefix(id, &row.bytes) };
@@ -131,14 +132,15 @@ impl RowCodec {
             Some(record) => record.get_or_try_init(read).await.cloned(),
             None => read().await,
         };
-        let is_missing = match result {
+        let is_outcome_gone = match result {
             Ok(record) => return Ok(Some(StoredRecord { record, idle: stored.idle })),
             Err(ReadError::Store(error)) => return Err(error.for_existing_record()),
             // A completed record is never overwritten, so any change means that it was deleted first.
             Err(ReadError::Changed) => is_completed,
             Err(ReadError::Gone) => stored.record.has_recorded_outcome(),
         };
-        if is_missing && started.elapsed() < stored.min_time_to_live() {
+        // If it is too early for expiry, the outcome was deleted.
+        if is_outcome_gone && started.elapsed() < stored.min_time_to_live() {
             Err(StoreError::Disappeared)
         } else {
             Ok(None)
@@ -215,6 +217,7 @@ type ReadKey = (RecordId, ClaimToken);
 struct SharedRead<'a> {
     reads: &'a SharedReads,
     read_key: ReadKey,
+    /// `None` only during drop, which must release it under the map's lock.
     record: Option<Arc<OnceCell<Record>>>,
 }
 

@@ -1,4 +1,4 @@
-//! The validated `[store]` settings.
+//! The validated `[store]` settings, and the parsed forms of `store.url`.
 
 use std::{path::PathBuf, time::Duration};
 

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Longer than the default `store.quarantine`, so that each data loss is logged only once.
@@ -83,6 +83,7 @@ impl SuspendReason {
         }
     }
 
+    /// Returns whether the suspension is logged as an error rather than a warning.
     fn is_error(self) -> bool {
         match self {
             Self::DataLoss | Self::Full | Self::LowDisk => true,
@@ -118,7 +119,7 @@ impl Suspensions {
     /// Suspends claims for `reason`. Logs `message` on the first call and periodically on repeated calls.
     pub fn suspend(&self, reason: SuspendReason, message: &str) {
         let now = Instant::now();
-        let mut reasons = self.reasons();
+        let mut reasons = self.reasons.lock();
         let last_logged = reasons.entry(reason).or_default();
         let logged_recently = last_logged.is_some_and(|when| now - when < LOG_REPEAT_INTERVAL);
         if !logged_recently {
@@ -126,28 +127,31 @@ impl Suspensions {
         }
         self.suspended.store(true, Ordering::SeqCst);
         drop(reasons);
-        match (logged_recently, reason.is_error()) {
-            (true, _) => {}
-            (false, true) => tracing::error!(reason = reason.description(), "new claims suspended: {message}"),
-            (false, false) => tracing::warn!(reason = reason.description(), "new claims suspended: {message}"),
+        if logged_recently {
+            return;
+        }
+        if reason.is_error() {
+            tracing::error!(reason = reason.description(), "new claims suspended: {message}");
+        } else {
+            tracing::warn!(reason = reason.description(), "new claims suspended: {message}");
         }
     }
 
     /// Suspends claims without logging. The next health check logs the details.
     pub(super) fn suspend_silently(&self, reason: SuspendReason) {
-        let mut reasons = self.reasons();
+        let mut reasons = self.reasons.lock();
         reasons.entry(reason).or_default();
         self.suspended.store(true, Ordering::SeqCst);
     }
 
     /// Clears the suspension for `reason`. Claims resume if no other reason is active.
     pub fn resume(&self, reason: SuspendReason) {
-        let mut reasons = self.reasons();
-        let removed = reasons.remove(&reason);
+        let mut reasons = self.reasons.lock();
+        let last_logged = reasons.remove(&reason).flatten();
         let accepting_claims = reasons.is_empty();
         self.suspended.store(!accepting_claims, Ordering::SeqCst);
         drop(reasons);
-        if let Some(Some(_)) = removed {
+        if last_logged.is_some() {
             tracing::info!(reason = reason.description(), accepting_claims, "claim suspension cleared");
         }
     }
@@ -158,16 +162,12 @@ impl Suspensions {
         if !self.suspended.load(Ordering::SeqCst) {
             return None;
         }
-        self.reasons().keys().next().copied()
+        self.reasons.lock().keys().next().copied()
     }
 
     /// Returns whether `reason` is among the active reasons.
     #[must_use]
     pub fn is_suspended_for(&self, reason: SuspendReason) -> bool {
-        self.reasons().contains_key(&reason)
-    }
-
-    fn reasons(&self) -> MutexGuard<'_, BTreeMap<SuspendReason, LastLogged>> {
-        self.reasons.lock()
+        self.reasons.lock().contains_key(&reason)
     }
 }

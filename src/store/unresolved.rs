@@ -1,8 +1,7 @@
-//! Counts the records whose outcome is unknown, using the store's index of unresolved records.
+//! Counts the records whose outcome is unknown, using the store's index of *unresolved* (claimed or unknown) records.
 //!
-//! Nothing is written when a lease expires, so the claims of a dead instance can only be found by polling.
-//!
-//! A background task maintains the index, and reports unknown records as metrics and log events.
+//! Nothing is written when a lease expires, so the claims of a dead instance can only be found by polling. A background
+//! task does that, reports unknown records as metrics and log events, and rebuilds the index if it is incomplete.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -128,7 +127,8 @@ pub async fn count(store: &Store) -> (UnknownTotals, bool) {
 
 /// The pause between two counts.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// A slow count lengthens the pause up to this limit.
+/// After a slow count, the pause is this many times as long as the count took, up to [`MAX_INTERVAL`].
+const PAUSE_FACTOR: u32 = 20;
 const MAX_INTERVAL: Duration = Duration::from_secs(15);
 /// Keeps the events of one count from overflowing the log queue.
 const MAX_EVENTS_PER_COUNT: usize = 1024;
@@ -168,20 +168,24 @@ pub fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdo
 
 impl Watcher {
     async fn run(mut self) {
-        let mut pause = POLL_INTERVAL;
+        let mut rebuild_time = POLL_INTERVAL;
         loop {
-            let progress = self.maintain_until(Instant::now() + pause).await;
+            let progress = self.maintain_until(Instant::now() + rebuild_time).await;
             let started = Instant::now();
             self.count().await;
-            pause = (started.elapsed() * 20).clamp(POLL_INTERVAL, MAX_INTERVAL);
+            let pause = (started.elapsed() * PAUSE_FACTOR).clamp(POLL_INTERVAL, MAX_INTERVAL);
             if progress == IndexProgress::Idle {
                 sleep(pause).await;
-                pause = POLL_INTERVAL;
+                rebuild_time = POLL_INTERVAL;
+            } else {
+                // Spend the pause on the unfinished rebuild.
+                rebuild_time = pause;
             }
         }
     }
 
-    /// Runs rebuild steps for a quarter of the time, until none remains or `deadline` passes.
+    /// Runs rebuild steps until none remains or `deadline` passes. To limit the load on the store, each step is
+    /// followed by a sleep three times as long as the step.
     async fn maintain_until(&mut self, deadline: Instant) -> IndexProgress {
         while Instant::now() < deadline {
             let started = Instant::now();
@@ -209,15 +213,17 @@ impl Watcher {
         }
     }
 
+    /// Reads the index, logs what has changed since the previous count, and updates the gauges.
     async fn count(&mut self) {
         let (previous, mut events) = (std::mem::take(&mut self.previous), 0);
         let mut snapshot = Snapshot::read(&self.store, |id, summary, record| {
             let known = previous.records.get(id).filter(|known| known.started_at == record.started_at);
-            // An instance that stores any other reason also logs it.
-            let is_new =
+            // Only an expired lease needs logging here. Other unknown outcomes are logged when they are stored.
+            let is_new_expired_claim =
                 known.is_none() && summary.effective_state() == StateKind::Unknown(UnknownReason::LeaseExpired);
             let starts_expiring = record.is_expiring && !known.is_some_and(|known| known.is_expiring);
-            for (_, message) in [(is_new, EXPIRED_CLAIM), (starts_expiring, EXPIRING)].iter().filter(|event| event.0) {
+            let messages = [is_new_expired_claim.then_some(EXPIRED_CLAIM), starts_expiring.then_some(EXPIRING)];
+            for message in messages.into_iter().flatten() {
                 events += 1;
                 if events <= MAX_EVENTS_PER_COUNT {
                     log_record(id, record, message);
@@ -235,7 +241,7 @@ impl Watcher {
         let mut gauges = Gauges { routes: BTreeMap::new(), is_complete: snapshot.is_complete };
         let (labels, no_route) = (self.metrics.route_labels(), Arc::<str>::from(NO_ROUTE));
         for record in snapshot.records.values() {
-            // Stored data must not create new series.
+            // Use only the labels of known routes, so that stored data cannot create new metric series.
             let label = labels.get(&record.route.0).unwrap_or(&no_route);
             gauges.routes.entry(Arc::clone(label)).or_default().add(record, now);
         }

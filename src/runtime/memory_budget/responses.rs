@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 use super::uploads::STALLED_AFTER;
 
-/// Even a fast client makes a large response wait briefly, so a very small budget would abort ordinary downloads.
+/// Responses that are not stalled may always hold this much. Even a fast client makes a large response wait briefly, so
+/// a very small budget would otherwise abort ordinary downloads.
 const MIN_ALLOWANCE: u64 = 12 << 20;
 
 /// A response that its client has not read yet.
@@ -72,8 +73,10 @@ impl WaitingResponses {
     /// Sheds the longest-waiting response if `condition(total_bytes, is_stalled)` holds, and returns its bytes.
     fn shed_oldest_if(&self, condition: impl Fn(u64, bool) -> bool) -> Option<u64> {
         let mut queue = self.queue();
-        let (_, id) =
-            queue.oldest().filter(|&(progress, _)| condition(queue.bytes, progress.elapsed() >= STALLED_AFTER))?;
+        let (last_progress, id) = queue.oldest()?;
+        if !condition(queue.bytes, last_progress.elapsed() >= STALLED_AFTER) {
+            return None;
+        }
         let entry = queue.remove(id)?;
         // Shedding can drop the response, which calls `remove`.
         drop(queue);
@@ -87,6 +90,7 @@ impl WaitingResponses {
 }
 
 impl Queue {
+    /// Returns the last progress and ID of the longest-waiting entry. Reorders entries that have progressed meanwhile.
     fn oldest(&mut self) -> Option<(Instant, u64)> {
         loop {
             let &(known_progress, id) = self.order.first()?;

@@ -1,4 +1,5 @@
-//! Holds the buffers of uploads while they wait for their client, so that any thread can free them immediately.
+//! Holds the buffers of uploads while they wait for their client, so that any thread can *shed* an upload: free its
+//! buffer immediately and make it fail.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -109,6 +110,7 @@ struct RemoveOnDrop<'a, T> {
 impl<T> Drop for RemoveOnDrop<'_, T> {
     fn drop(&mut self) {
         let mut queue = self.uploads.queue();
+        // A missing entry was either shed, which added its overhead to `closing_bytes`, or taken back by its upload.
         if queue.remove(self.key).is_none() {
             queue.closing_bytes -= self.overhead;
         }

@@ -1,6 +1,7 @@
 //! Opens, recovers, checkpoints and closes the SQLite database.
 //!
-//! Opening checks that the database and its write-ahead log (WAL) are complete and belong together.
+//! Opening checks that the database and its write-ahead log (WAL) are complete and belong together. A counter that both
+//! contain, the [`Generation`], links them.
 //!
 //! SQLite treats a missing WAL as empty, applies any WAL that it finds, and stops reading one at the first damaged
 //! frame. Each of these would silently lose claims. The checks never write. For the offsets they use, see
@@ -51,7 +52,7 @@ pub(super) struct Database {
 impl Database {
     /// Opens or creates the database, and changes the previous process's claims to unknown outcomes. An existing file
     /// is not written until all checks have passed.
-    pub(super) fn open(path: &Path, now: StartupTime) -> Result<Self, FileError> {
+    pub(super) fn open(path: &Path, startup: StartupTime) -> Result<Self, FileError> {
         let files = Files::lock(path)?;
         if is_missing_or_empty(path)? {
             tracing::info!(file = %path.display(), "creating a new, empty store");
@@ -62,7 +63,7 @@ impl Database {
         let generation = header.check_contents(&connection, &files.wal_path)?;
         let has_tables = connection.prepare("SELECT 1 FROM sqlite_schema")?.exists([])?;
         let last_commit = has_tables.then(|| tables::clock(&connection)).transpose()?;
-        let clock = Clock::new(now, last_commit);
+        let clock = Clock::new(startup, last_commit);
         let now = clock.now();
         let (settings, claims) = if has_tables {
             (tables::settings(&connection)?, tables::open_claims(&connection, now)?)
@@ -70,6 +71,7 @@ impl Database {
             (None, Vec::new())
         };
 
+        // All checks have passed, so writing may begin.
         connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         connection.pragma_update(None, "journal_mode", "WAL")?;
         // After a change of mode, as for a copy made by `VACUUM INTO`, checkpoints fail until a read opens the WAL.
@@ -80,14 +82,15 @@ impl Database {
         database.checkpoint()?;
         database.files.track_wal()?;
 
-        // An unreadable row stays and blocks its key until it expires. Neither state contains a response, and encrypted
-        // references are copied, so no key is needed.
+        // An unreadable claim stays and blocks its key until it expires. No encryption key is needed here, because
+        // neither the claim nor its replacement contains a response, and encrypted references are only copied.
         let mark_unknown = |(id, row): (RecordId, Option<Row>)| {
-            Some((id, codec::encode(&id, &codec::decode(&id, &row?.bytes).ok()?.with_lease_expired())))
+            let claim = codec::decode(&id, &row?.bytes).ok()?;
+            Some((id, codec::encode(&id, &claim.with_lease_expired())))
         };
         let unknown: Vec<_> = claims.into_iter().filter_map(mark_unknown).collect();
         database.commit(|transaction| {
-            if last_commit.is_none() {
+            if !has_tables {
                 transaction.execute_batch(tables::SCHEMA)?;
             }
             unknown.iter().try_for_each(|(id, row)| tables::put(transaction, id, Some(row), now))
@@ -250,12 +253,13 @@ impl Header {
     fn check_contents(&self, connection: &Connection, wal: &Path) -> Result<Generation, FileError> {
         let current = Generation(connection.pragma_query_one(None, "user_version")?);
         let needs_wal = self.generation.needs_wal();
-        // The counters are equal during a checkpoint, which may not have extended the file yet.
-        if current.with_needs_wal(needs_wal) != self.generation {
-            if !needs_wal || current.with_needs_wal(true) != self.generation.next() {
-                return Err(FileError::WrongWal(wal.to_owned()));
-            }
+        // A WAL in use is one generation ahead of the file. The two are also allowed to be equal, as they are during a
+        // checkpoint. The length is not checked then, because the checkpoint may not have extended the file yet.
+        let is_wal_ahead = needs_wal && current.with_needs_wal(true) == self.generation.next();
+        if is_wal_ahead {
             self.check_length()?;
+        } else if current.with_needs_wal(needs_wal) != self.generation {
+            return Err(FileError::WrongWal(wal.to_owned()));
         }
         if needs_wal && is_wal_damaged(&File::open(wal)?, wal_frames(connection)?)? {
             return Err(FileError::Damaged(format!("its write-ahead log {} is corrupt", wal.display())));
@@ -301,6 +305,7 @@ fn is_wal_damaged(wal: &File, valid_frames: u32) -> io::Result<bool> {
 
 /// Verifies the magic number and the checksum. SQLite ignores the whole WAL if either is wrong.
 fn is_wal_header_valid(header: &[u8; WAL_HEADER_LEN]) -> bool {
+    // The last bit of the magic number selects the byte order of the checksummed words.
     let decode = if header[3] & 1 == 1 { u32::from_be_bytes } else { u32::from_le_bytes };
     let (words, checksum) = header.as_chunks::<4>().0.split_at(6);
     let (mut first, mut second) = (0_u32, 0_u32);

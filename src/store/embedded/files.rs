@@ -140,7 +140,7 @@ impl Drop for Files {
     }
 }
 
-/// Returns `false` if `path` is missing or is a different file.
+/// Returns whether `file` is still at `path`. An error other than "not found" proves nothing, so it counts as yes.
 fn is_at(file: &Metadata, path: &Path) -> bool {
     match fs::metadata(path) {
         Ok(found) => (found.dev(), found.ino()) == (file.dev(), file.ino()),
@@ -233,7 +233,7 @@ pub(super) fn parent_directory(path: &Path) -> io::Result<&Path> {
     }
 }
 
-/// A fraction of the disk, within these bounds, is reserved for storing the responses of requests in flight.
+/// The disk's size divided by this, within the bounds below, is reserved for the responses of requests in flight.
 const RESERVE_DIVISOR: u64 = 20;
 const MIN_RESERVE: u64 = 16 << 20;
 const MAX_RESERVE: u64 = 256 << 20;

@@ -75,7 +75,7 @@ pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
     findings
 }
 
-/// Returns the settings saved in the store at `path`, if it has any.
+/// Returns the encoded ID settings saved in the store at `path`, if it has any.
 pub(in crate::store) fn read_settings(path: &Path) -> Result<Option<Bytes>, BoxError> {
     if is_missing_or_empty(path)? {
         return Ok(None);

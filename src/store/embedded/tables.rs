@@ -36,7 +36,7 @@ pub(super) const SCHEMA: &str = "
     CREATE TABLE settings (value BLOB NOT NULL) STRICT;
 ";
 
-/// SQLite uses a partial index only if the query repeats its condition.
+/// Selects the claimed rows. The first condition is redundant, but SQLite needs it to use the partial index.
 pub(super) const OPEN_CLAIMS: &str =
     "SELECT id, updated_at, head, length(tail), NULL FROM records WHERE state != 'completed' AND state = 'claimed'";
 
@@ -86,6 +86,7 @@ pub(super) fn open_claims(connection: &Connection, now: StoreTime) -> Result<Vec
     connection.prepare(OPEN_CLAIMS)?.query_map([], |row| to_entry(row, now))?.collect()
 }
 
+/// Decodes the columns `id, updated_at, head, length(tail), tail`. A query that skips the tail selects `NULL` for it.
 fn to_entry(row: &rusqlite::Row<'_>, now: StoreTime) -> Result<Entry> {
     let (id, idle) = (RecordId(row.get(0)?), now.since(StoreTime(from_nanos(row.get(1)?))));
     let (head, tail) = (row.get_ref(2)?.as_blob()?, row.get_ref(4)?.as_blob_or_null()?.unwrap_or_default());
@@ -97,7 +98,7 @@ fn to_entry(row: &rusqlite::Row<'_>, now: StoreTime) -> Result<Entry> {
 
 /// Returns the IDs of up to `limit` expired records, including unreadable ones.
 pub(super) fn expired(connection: &Connection, now: StoreTime, limit: usize) -> Result<Vec<RecordId>> {
-    // With a plain parameter, the query planner would recompile the statement for each new value.
+    // Without `+ 0`, the query planner would recompile the statement for each new value.
     let sql = "SELECT id, ifnull(length(tail), 0) FROM records WHERE expires_at <= ? + 0 ORDER BY expires_at";
     let mut statement = connection.prepare_cached(sql)?;
     let mut rows = statement.query([to_seconds(now)])?;
@@ -156,7 +157,7 @@ pub(super) fn set_clock(connection: &Connection, sample: ClockSample) -> Result<
     connection.prepare_cached(sql)?.execute(values).map(drop)
 }
 
-/// Returns the value of [`Store::swap_settings`](crate::store::Store::swap_settings).
+/// Returns the encoded [ID settings](crate::store::id_settings).
 pub(super) fn settings(connection: &Connection) -> Result<Option<Bytes>> {
     connection.query_row("SELECT value FROM settings", [], |row| row.get::<_, Vec<u8>>(0).map(Bytes::from)).optional()
 }

@@ -93,7 +93,7 @@ pub(super) struct Writer {
     database: Database,
     tombstones: Tombstones,
     space: SpaceLimits,
-    /// Whether there may be expired records to delete.
+    /// Whether there may be expired records to *sweep* (delete). While set, the writer does not wait for commands.
     is_sweeping: bool,
     /// The first I/O error. Nothing is written after it: the file's contents are unknown, and a repeated sync may
     /// falsely succeed because the kernel has dropped the dirty pages.
@@ -109,12 +109,13 @@ impl Writer {
 
     /// Processes commands until the store handle is dropped, then closes the database.
     pub(super) fn run(mut self, queue: &Receiver<Command>) {
-        let mut next = VecDeque::new();
+        // Commands that were taken from `queue` but have not been evaluated.
+        let mut backlog = VecDeque::new();
         let mut last_maintenance = Instant::now();
         loop {
-            if next.is_empty() {
+            if backlog.is_empty() {
                 match queue.recv_timeout(if self.is_sweeping { Duration::ZERO } else { MAINTENANCE_INTERVAL }) {
-                    Ok(command) => next.push_back(command),
+                    Ok(command) => backlog.push_back(command),
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => break,
                 }
@@ -126,7 +127,7 @@ impl Writer {
                 last_maintenance = Instant::now();
             }
             // Callers whose reply channels are dropped by a failure get an indeterminate result.
-            match catch_unwind(AssertUnwindSafe(|| self.run_batch(&mut next, queue))) {
+            match catch_unwind(AssertUnwindSafe(|| self.run_batch(&mut backlog, queue))) {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => self.freeze(&error.to_string()),
                 Err(_) => self.freeze("the writer thread panicked"),
@@ -140,11 +141,11 @@ impl Writer {
         }
     }
 
-    /// Evaluates the commands in `next` and `queue` without waiting for more, then commits their changes.
-    fn run_batch(&mut self, next: &mut VecDeque<Command>, queue: &Receiver<Command>) -> rusqlite::Result<()> {
+    /// Evaluates the commands in `backlog` and `queue` without waiting for more, then commits their changes.
+    fn run_batch(&mut self, backlog: &mut VecDeque<Command>, queue: &Receiver<Command>) -> rusqlite::Result<()> {
         let mut batch = Batch::default();
         for _ in 0..MAX_BATCH_COMMANDS {
-            let Some(command) = next.pop_front().or_else(|| queue.try_recv().ok()) else { break };
+            let Some(command) = backlog.pop_front().or_else(|| queue.try_recv().ok()) else { break };
             match command {
                 Command::Write(ref request) if batch.rows.contains_key(&request.id) => batch.postponed.push(command),
                 Command::Write(request) => self.stage_write(*request, &mut batch),
@@ -160,7 +161,7 @@ impl Writer {
                 break;
             }
         }
-        batch.postponed.drain(..).rev().for_each(|command| next.push_front(command));
+        batch.postponed.drain(..).rev().for_each(|command| backlog.push_front(command));
         self.commit(batch)
     }
 
@@ -211,6 +212,7 @@ impl Writer {
         }
     }
 
+    /// Returns the result that the write would have, without applying it. A claim also needs space, and time left.
     fn evaluate(&mut self, request: &WriteRequest, now: StoreTime) -> Result<Written, StoreError> {
         let WriteRequest { id, condition, head, claim_deadline, .. } = request;
         let current = tables::get(&self.database.connection, id, Load::Head, now).map_err(|error| {
@@ -218,8 +220,8 @@ impl Writer {
             // Only a claim can lead to a bypass. `Frozen` tells other callers not to retry.
             if claim_deadline.is_some() { indeterminate } else { frozen(&error.to_string()) }
         })?;
-        let written =
-            self.tombstones.evaluate(id, condition.as_ref().map_or(When::HasHead(head), When::Matches), current);
+        let when = condition.as_ref().map_or(When::HasHead(head), When::Matches);
+        let written = self.tombstones.evaluate(id, when, current);
         if let (Some(deadline), Written::Created | Written::Changed) = (claim_deadline, &written) {
             if let Some(low_capacity) = self.space.low_capacity(self.database.used_bytes) {
                 return Err(StoreError::Suspended(low_capacity.reason));

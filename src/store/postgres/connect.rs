@@ -27,7 +27,7 @@ use crate::{
     tls,
 };
 
-/// The least default for `connect_timeout`. A login takes many round trips and starts a server process.
+/// The default `connect_timeout`, unless `store.timeout` is longer. A login takes many round trips and a new process.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why no connection was opened. The messages contain no secrets.
@@ -146,18 +146,19 @@ impl Connector {
         let mut login = Err(ConnectError::Rejected("no credentials".to_owned()));
         for credentials in candidates {
             login = self.log_in(host, port, credentials, Arc::clone(&warning)).await.map_err(|error| classify(&error));
-            match login {
-                Ok(_) => self.credentials.record_accepted(credentials, &candidates[0]),
-                Err(ConnectError::Rejected(_)) => continue,
-                Err(_) => {}
+            if login.is_ok() {
+                self.credentials.record_accepted(credentials, &candidates[0]);
             }
-            break;
+            if !matches!(login, Err(ConnectError::Rejected(_))) {
+                break;
+            }
         }
         let (client, task) = login?;
         let server = self.check(&client).await?;
         Ok(Connection { client, server, warning, _task: task })
     }
 
+    /// Returns the client, and the task that drives its connection and saves the server's warnings in `warning`.
     async fn log_in(
         &self,
         host: &str,
@@ -216,7 +217,9 @@ impl Connector {
             // If instances start together, the catalog's unique indexes let one succeed. The others find its schema.
             let created = client.batch_execute(&server.create_schema()).await;
             server = describe().await?;
-            if let (Err(error), false) = (created, server.has_tables()) {
+            if let Err(error) = created
+                && !server.has_tables()
+            {
                 let message = format!("cannot create the schema oncegate: {}; see {GUIDE}", describe_error(&error));
                 return Err(ConnectError::Unusable(message));
             }
@@ -234,12 +237,13 @@ fn classify(error: &Error) -> ConnectError {
         return ConnectError::Rejected(advice);
     }
     let is_rejected = match error.as_db_error() {
-        // Authorization, an unknown database and missing privileges. PgBouncer uses one code for all of its errors.
+        // The SQLSTATE classes for authorization, an unknown database and missing privileges. PgBouncer uses one code
+        // for all of its errors, so only its message can tell.
         Some(error) => {
             matches!(error.code().code().get(..2), Some("28" | "3D" | "42"))
                 || error.message().contains("authentication failed")
         }
-        // For example, the server wants a password and there is none, or it does not offer TLS.
+        // Anything but a network failure. For example, the server wants a missing password, or does not offer TLS.
         None => !error.is_closed() && !std::error::Error::source(error).is_some_and(|source| source.is::<io::Error>()),
     };
     let message = describe_error(error);

@@ -64,7 +64,7 @@ pub(in crate::store) async fn check_credentials(settings: &Settings, address: &P
     connect(settings, address).await.map(drop).map_err(|error| error.to_string())
 }
 
-/// Returns the stored settings of the namespace, or `None` if there are none or the schema does not exist yet.
+/// Returns the encoded ID settings of the namespace, or `None` if there are none or the schema does not exist yet.
 pub(in crate::store) async fn read_settings(
     settings: &Settings,
     address: &PostgresAddress,

@@ -11,7 +11,7 @@ use deadpool::{
     Runtime,
     managed::{self, Metrics, Object, PoolError, QueueMode, RecycleError, RecycleResult},
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{runtime::Handle, time::timeout};
 use tokio_postgres::{
     Error, Row,
@@ -32,8 +32,10 @@ const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The least time between two log lines about failed statements.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A statement gets one more `store.timeout` for each of these that it transfers.
+/// A statement gets one more `store.timeout` for every so many bytes that it transfers.
 const LARGE_TRANSFER: usize = 2 << 20;
+/// The `size` for [`Pool::query`] of a statement that transfers no whole record.
+pub(super) const SMALL_TRANSFER: usize = 0;
 
 /// The parameters of a statement. Giving their types saves the round trip that would prepare it.
 pub(super) type Params<'a> = [(&'a (dyn ToSql + Sync), Type)];
@@ -56,11 +58,11 @@ impl Pool {
 
     /// Waits up to `store.timeout` for a connection, and then runs a statement that transfers about `size` bytes.
     pub(super) async fn query(&self, sql: &str, params: &Params<'_>, size: usize) -> Result<Vec<Row>, StoreError> {
-        let steps = u32::try_from(1 + size / LARGE_TRANSFER).unwrap_or(u32::MAX);
+        let timeouts = u32::try_from(1 + size / LARGE_TRANSFER).unwrap_or(u32::MAX);
         let mut session = self.get().await?;
-        let rows = session.query(sql, params, self.0.manager().connector.timeout.saturating_mul(steps)).await?;
+        let rows = session.query(sql, params, self.0.manager().connector.timeout.saturating_mul(timeouts)).await?;
         if size >= LARGE_TRANSFER {
-            // A connection's buffers never shrink, and they are outside `limits.body_memory`.
+            // Close the connection, because its buffers never shrink and are outside `limits.body_memory`.
             drop(session.connection.take().map(Object::take));
         }
         Ok(rows)
@@ -79,7 +81,7 @@ impl Pool {
             Ok(_) | Err(_) => "timed out connecting to PostgreSQL".into(),
         };
         // The store must not be bypassed while other connections are open, or because a login is merely slow.
-        let is_down = self.0.status().size == 0 && self.0.manager().latest().error.is_some();
+        let is_down = self.0.status().size == 0 && self.0.manager().latest.lock().error.is_some();
         Err(if is_down { StoreError::NotSent(error) } else { StoreError::Busy })
     }
 
@@ -106,10 +108,12 @@ impl Session {
         params: &Params<'_>,
         limit: Duration,
     ) -> Result<Vec<Row>, StoreError> {
-        let (connection, _) = &**self.connection.as_ref().ok_or(StoreError::Busy)?;
+        let (connection, _generation) = &**self.connection.as_ref().ok_or(StoreError::Busy)?;
+        // Discard any warning from before this statement.
         connection.take_warning();
         self.is_running = true;
         let result = timeout(limit, connection.client.query_typed(sql, params)).await;
+        // After a timeout, the server may still be running the statement.
         self.is_running = result.is_err();
         let error = match (result, connection.take_warning()) {
             (Ok(Ok(rows)), None) => return Ok(rows),
@@ -124,7 +128,7 @@ impl Session {
             }
             (Err(_), _) => StoreError::Indeterminate(format!("no reply within {limit:?}").into()),
         };
-        let mut latest = self.pool.0.manager().latest();
+        let mut latest = self.pool.0.manager().latest.lock();
         if latest.failure_logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
             latest.failure_logged = Some(Instant::now());
             tracing::warn!("a PostgreSQL statement failed: {}", with_sources(&error));
@@ -139,8 +143,10 @@ impl Drop for Session {
     /// Closing it would not do. A server process that waits for a lock or a standby does not notice, so each timeout
     /// would use up another of the database's `max_connections`.
     fn drop(&mut self) {
+        // Dropping an `Object` returns its connection to the pool. `Object::take` removes it from the pool instead.
         let Some(object) = self.connection.take().filter(|_| self.is_running) else { return };
-        let (pool, Ok(runtime)) = (self.pool.clone(), Handle::try_current()) else { return drop(Object::take(object)) };
+        let Ok(runtime) = Handle::try_current() else { return drop(Object::take(object)) };
+        let pool = self.pool.clone();
         runtime.spawn(async move {
             let client = &object.0.client;
             if let Ok(Ok(())) = timeout(CANCEL_AFTER, client.check_connection()).await {
@@ -158,7 +164,7 @@ impl Drop for Session {
 }
 
 /// Only an `ERROR` from PostgreSQL itself proves a rollback. A `FATAL` one can follow the commit, and a pooler reports
-/// a lost server connection as an `ERROR` of class 08.
+/// a lost server connection as an `ERROR` of class 08. The class is the first two characters of the SQLSTATE code.
 fn classify(error: &Error) -> StoreError {
     let rolled_back = error.as_db_error().filter(|error| error.parsed_severity() == Some(Severity::Error));
     match rolled_back.and_then(|error| error.code().code().get(..2)) {
@@ -177,28 +183,23 @@ struct Manager {
     latest: Mutex<Latest>,
 }
 
-impl Manager {
-    fn latest(&self) -> MutexGuard<'_, Latest> {
-        self.latest.lock()
-    }
-}
-
-/// What was logged last, so that it is not repeated for every connection or request.
+/// The latest problems, kept so that they are not logged again for every connection or request.
 #[derive(Default)]
 struct Latest {
-    /// The error of the latest attempt to connect.
+    /// The error of the latest attempt to connect, or `None` if it succeeded.
     error: Option<String>,
     has_failover_risk: bool,
     failure_logged: Option<Instant>,
 }
 
 impl managed::Manager for Manager {
+    /// A connection, and the `generation` in which it was opened.
     type Type = (Connection, u64);
     type Error = ConnectError;
 
     async fn create(&self) -> Result<Self::Type, ConnectError> {
         let result = self.connector.connect().await;
-        let mut latest = self.latest();
+        let mut latest = self.latest.lock();
         let previous = std::mem::replace(&mut latest.error, result.as_ref().err().map(ToString::to_string));
         match &latest.error {
             error if *error == previous => {}
@@ -207,7 +208,8 @@ impl managed::Manager for Manager {
         }
         let connection = result?;
         let has_risk = connection.server.has_failover_risk(self.connector.address.hosts.len());
-        if !std::mem::replace(&mut latest.has_failover_risk, has_risk) && has_risk {
+        let had_risk = std::mem::replace(&mut latest.has_failover_risk, has_risk);
+        if has_risk && !had_risk {
             tracing::warn!("{FAILOVER_RISK}; {FAILOVER_REMEDY}");
         }
         Ok((connection, self.generation.load(Relaxed)))

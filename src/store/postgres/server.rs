@@ -60,6 +60,7 @@ pub(super) struct Server {
     pub(super) may_create: bool,
     /// The comment on `oncegate.records`, or `None` if there is no such table.
     comment: Option<String>,
+    /// Whether the table `oncegate.settings` and the function `oncegate.write` both exist.
     is_complete: bool,
     is_unlogged: bool,
     has_privileges: bool,

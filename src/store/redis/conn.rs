@@ -1,11 +1,12 @@
-//! The connections to one Redis node. The submodules open them, classify errors and wait for replicas.
+//! The connections to one Redis node. The submodules open them, batch writes, classify errors and wait for replicas.
 //!
 //! There is a shared connection for small commands, one more per worker thread, one for large records, and one for
 //! `WAIT` if `store.wait_replicas` is set.
 //!
-//! All must report the same `run_id`. An address can switch to another server at any time, and a replica
-//! acknowledgement from that server would not cover earlier writes.
+//! All must report the same `run_id`, which identifies the server process. An address can switch to another server at
+//! any time, and a replica acknowledgement from that server would not cover earlier writes.
 
+mod batching;
 pub(super) mod connect;
 pub(super) mod errors;
 pub(super) mod replica_wait;
@@ -33,7 +34,8 @@ use tokio::{
 };
 
 use self::{
-    connect::{ConnectOptions, Drivers, HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, WriteBatcher, open, open_batched},
+    batching::WriteBatcher,
+    connect::{ConnectOptions, Drivers, open, open_batched},
     errors::to_store_error,
     replica_wait::{Confirmation, ReplicaWaitQueue},
     routed::{RedirectTracker, RoutedConnection},
@@ -43,6 +45,10 @@ use crate::{
     runtime::workers,
     store::{RedisEndpoint, StoreError},
 };
+
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// A node's connections are replaced after this many consecutive timeouts on one of them.
+pub(super) const MAX_MISSED_HEARTBEATS: u32 = 3;
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 
@@ -99,6 +105,7 @@ impl SharedConnection {
         store_timeout: Duration,
         run_id: &str,
     ) -> Option<(Self, Drivers)> {
+        // An empty task shows whether the worker is responsive.
         timeout(store_timeout / 2, worker.spawn(async {})).await.ok()?.ok()?;
         let (endpoint, options) = (endpoint.clone(), options.clone());
         // The `JoinSet` aborts the task if this future is dropped.
@@ -113,8 +120,9 @@ impl SharedConnection {
             },
             worker,
         );
-        let (shared, drivers, actual_run_id) =
-            timeout(store_timeout * 8, opening.join_next()).await.ok()??.ok()?.ok()?;
+        // Each step of connecting has its own timeout, so allow for all of them.
+        let Ok(Some(Ok(opened))) = timeout(store_timeout * 8, opening.join_next()).await else { return None };
+        let (shared, drivers, actual_run_id) = opened.ok()?;
         (actual_run_id == run_id).then_some((shared, drivers))
     }
 }
@@ -201,16 +209,22 @@ impl NodeConnections {
         self.asking
     }
 
-    /// Returns a handle for one operation, and a tracker that records the redirects it receives.
+    /// Returns a handle for one operation, and a tracker of its redirects. Set `asking` after an `ASK` redirect.
     pub(super) fn for_operation(&self, asking: bool) -> (Self, RedirectTracker) {
         let redirects = RedirectTracker::default();
         (Self { connections: Arc::clone(&self.connections), asking, redirects: redirects.clone() }, redirects)
     }
 
-    /// Returns the connection for large records if `large` is set, and the current thread's connection otherwise.
-    pub(crate) fn connection(&self, large: bool) -> RoutedConnection {
-        let own = || self.connections.per_worker.get(workers::current_index().checked_sub(1)?)?.as_ref();
-        self.routed(if large { &self.connections.large } else { own().unwrap_or(&self.connections.small) })
+    /// Returns the current worker's connection for small commands, or the shared one if this thread has none.
+    pub(crate) fn connection(&self) -> RoutedConnection {
+        let worker = workers::current_index().checked_sub(1);
+        let own = worker.and_then(|index| self.connections.per_worker.get(index)?.as_ref());
+        self.routed(own.unwrap_or(&self.connections.small))
+    }
+
+    /// Returns the connection for large records, whose transfer would delay small commands.
+    pub(super) fn large_connection(&self) -> RoutedConnection {
+        self.routed(&self.connections.large)
     }
 
     /// Returns the same connection on every thread, for commands that must arrive in order.

@@ -1,4 +1,4 @@
-//! The index of unresolved records: one sorted set on each primary.
+//! The index of unresolved (claimed or unknown) records: one sorted set, called a *shard*, on each primary.
 //!
 //! Each claim pipeline adds a member after its `SET`, so the index costs no round trip and contains the claims of an
 //! instance that dies. A member names the record and the attempt. Removing it can therefore wait for a later pipeline,
@@ -51,7 +51,14 @@ use crate::{
     },
 };
 
-/// Tracks which index belongs to which primary.
+static SWAP_MARKER: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap_index_marker.lua")));
+
+/// Keeps each script to a millisecond or two, during which Redis serves no claims.
+const KEYS_PER_STEP: usize = 500;
+/// Longer than the slot map's polling interval, so that all instances write to the new index before its scan starts.
+const DELAY_AFTER_RESHARDING: Duration = Duration::from_secs(3);
+
+/// Tracks which shard belongs to which primary, and lists and rebuilds the shards.
 #[derive(Debug)]
 pub(super) struct Index {
     topology: Arc<Topology>,
@@ -106,9 +113,10 @@ impl Index {
             let (primaries, covers_all_keys) = self.topology.primaries();
             let with_shard = |primary: Primary| {
                 let keyspace = self.topology.known_keyspace(primary.endpoint.as_ref());
+                let is_resharded = !layout.shards.is_empty();
                 let shard = match layout.shards.iter().find(|(_, shard)| shard.keyspace.slots() == keyspace.slots()) {
                     Some((_, shard)) => Arc::clone(shard),
-                    None => Arc::new(Shard::new(&self.namespace, keyspace, !layout.shards.is_empty())),
+                    None => Arc::new(Shard::new(&self.namespace, keyspace, is_resharded)),
                 };
                 (primary, shard)
             };
@@ -118,11 +126,12 @@ impl Index {
         layout
     }
 
-    /// See [`Selection::Unresolved`](crate::store::backend::Selection). A primary that fails makes the page
-    /// incomplete, so that the records on the others are still counted.
+    /// Returns up to `limit` unresolved records that follow `after`, in ID order. A primary that fails only makes the
+    /// page incomplete, so that the records on the others are still counted.
     pub(crate) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
         let layout = self.layout().clone();
         let mut reads = Vec::new();
+        // One more member than needed shows whether there is a next page.
         for (primary, shard) in &layout.shards {
             reads.push(self.read_entries(primary, shard, after, limit + 1));
         }
@@ -211,7 +220,7 @@ impl Index {
         self.topology.run(&redis_key_for(&self.namespace, &id), Preflight::NotRequired, self.deadline(), read).await
     }
 
-    /// Runs one step on each primary. Errors are returned only once no primary makes progress.
+    /// Runs one rebuild step on each primary. Errors are returned only once no primary makes progress.
     pub(super) async fn maintain(&self) -> Result<IndexProgress, StoreError> {
         let layout = self.layout().clone();
         let mut steps = Vec::new();
@@ -252,12 +261,13 @@ impl Index {
         if shard.resharded_at.is_some_and(|at| at.elapsed() < DELAY_AFTER_RESHARDING) {
             return Ok(IndexProgress::Idle);
         }
-        let step = |conns: Arc<NodeConnections>| async move { self.step(&conns, shard).await };
+        let step = |conns: Arc<NodeConnections>| async move { self.rebuild_step(&conns, shard).await };
         on_node(&primary.supervised, self.deadline(), step).await
     }
 
-    async fn step(&self, conns: &NodeConnections, shard: &Shard) -> Result<IndexProgress, StoreError> {
-        let marker = match shard.read_marker().query_async::<Vec<String>>(&mut conns.connection(false)).await {
+    /// Starts a rebuild, or indexes the next batch of keys. Does nothing if the shard is complete.
+    async fn rebuild_step(&self, conns: &NodeConnections, shard: &Shard) -> Result<IndexProgress, StoreError> {
+        let marker = match shard.read_marker().query_async::<Vec<String>>(&mut conns.connection()).await {
             Ok(mut markers) => markers.pop().unwrap_or_default(),
             Err(error) if error.code() == Some("WRONGTYPE") => String::new(),
             Err(error) => return Err(to_store_error(error)),
@@ -300,20 +310,14 @@ where
     result.unwrap_or_else(|_| Err(StoreError::Indeterminate("no reply within store.timeout".into())))
 }
 
-static SWAP_MARKER: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap_index_marker.lua")));
-
-/// Keeps each script to a millisecond or two, during which Redis serves no claims.
-const KEYS_PER_STEP: usize = 500;
-/// Longer than the slot map's polling interval, so that all instances write to the new index before its scan starts.
-const DELAY_AFTER_RESHARDING: Duration = Duration::from_secs(3);
-
 /// Returns the nonce and the `SCAN` cursor of a marker that starts with `prefix`.
 fn parse_progress(marker: &str, prefix: &str) -> Option<(u32, u64)> {
     let (nonce, position) = marker.strip_prefix(prefix)?.split_once(':')?;
     Some((nonce.parse().ok()?, position.parse().ok()?))
 }
 
+/// Replaces the marker if it is `expected`, and returns whether it did. `""` means no marker, and `"*"` matches any.
 async fn swap_marker(conns: &NodeConnections, shard: &Shard, expected: &str, new: &str) -> Result<bool, StoreError> {
     let arguments = vec![expected.to_owned(), new.to_owned()];
-    SWAP_MARKER.query(&mut conns.connection(false), std::slice::from_ref(&shard.key), arguments).await
+    SWAP_MARKER.query(&mut conns.connection(), std::slice::from_ref(&shard.key), arguments).await
 }

@@ -1,4 +1,4 @@
-//! Redis diagnostics for `oncegate doctor`: discovers the nodes and inspects each one.
+//! Redis diagnostics for `oncegate doctor`: discovers the nodes and inspects each one. Also tests new credentials.
 
 mod node;
 
@@ -51,7 +51,7 @@ pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
     findings
 }
 
-/// See [`crate::store::open::check_credentials`].
+/// Logs in to each primary with the credentials in `settings`, and returns the first failure.
 pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(), String> {
     let (endpoints, _, options, requirements) = match discover(settings).await {
         Ok(found) => found,
@@ -72,9 +72,10 @@ pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(
     Ok(())
 }
 
+/// The primaries, the findings from discovering them, and the settings to connect to them and to check them against.
 type Discovered = (Vec<RedisEndpoint>, Vec<Finding>, ConnectOptions, Requirements);
 
-/// Finds the primaries and builds the settings for connecting to them.
+/// Finds the primaries, or returns the findings that explain why there are none.
 async fn discover(settings: &Settings) -> Result<Discovered, Vec<Finding>> {
     let node_options = ConnectOptions::for_redis(settings);
     let requirements = Requirements::new(settings, node_options.kind);
@@ -140,12 +141,8 @@ async fn inspect_sentinels(
         Finding::problem(CheckStatus::Warning, check, message, remedy)
     } else if flags != "master" {
         let message = format!("{message}; the primary's flags are {flags}");
-        Finding::problem(
-            CheckStatus::Warning,
-            check,
-            message,
-            "check the primary and its network path to the Sentinels",
-        )
+        let remedy = "check the primary and its network path to the Sentinels";
+        Finding::problem(CheckStatus::Warning, check, message, remedy)
     } else {
         Finding::ok(check, message)
     };

@@ -22,8 +22,8 @@ pub(super) mod capacity;
 mod metadata;
 mod node_state;
 mod recent_claims;
+mod shared;
 mod slot_markers;
-mod state;
 mod task;
 
 use std::{
@@ -44,8 +44,8 @@ use self::{
     metadata::{Epochs, current_epoch},
     node_state::{Epoch, LossCause, Observation, Status},
     recent_claims::RecentClaims,
+    shared::{Scan, Shared},
     slot_markers::{SlotMarker, SlotStatus},
-    state::{Scan, Shared},
     task::{NodeMonitor, Trigger},
 };
 use super::{
@@ -125,7 +125,8 @@ impl Monitor {
         let node = self.node_for(conns);
         if node.health().loss.needs_poll(conns.id()) {
             match Box::pin(node.poll(conns, Trigger::Claim)).await {
-                // The key may have a record, so this must not count as an outage that permits a bypass.
+                // Returning `Refused` would permit a bypass, although the key may have a record. The connection
+                // stays unverified, so the claim fails below as suspended instead.
                 Err(StoreError::Refused(text)) if errors::is_cluster_down(&text) => {}
                 result => result?,
             }
@@ -133,6 +134,7 @@ impl Monitor {
         self.expected_metadata(&node, conns, redis_key).map(Some).map_err(StoreError::Suspended)
     }
 
+    /// Returns what a claim on `conns` must read back, or the reason that the node or slot accepts no claims.
     fn expected_metadata(
         &self,
         node: &NodeMonitor,
@@ -166,10 +168,10 @@ impl Monitor {
         let node = self.node_for(conns);
         if let Some(marker) = &expected.marker {
             let status = match replies {
-                [_, Ok(Value::Int(marker_ms)), Ok(Value::Int(quarantine_ms))] if !conns.is_asking() => {
+                [_epoch, Ok(Value::Int(marker_ms)), Ok(Value::Int(quarantine_ms))] if !conns.is_asking() => {
                     SlotStatus::from_ttls(*marker_ms, *quarantine_ms)
                 }
-                // The slot is migrating. The claim stays in place during the read.
+                // The slot is migrating, so its marker may be on either node. The claim stays in place meanwhile.
                 _ => self.read_slot(marker).await?,
             };
             if status != SlotStatus::Intact {
@@ -246,21 +248,26 @@ impl Monitor {
             return None;
         }
         let lost = self.shared.slots.lock().is_any_quarantined().then_some(SuspendReason::DataLoss);
-        let ((primaries, _), now) = (self.shared.topology.primaries(), Instant::now());
+        let (primaries, _) = self.shared.topology.primaries();
+        let now = Instant::now();
         let nodes = self.nodes.lock();
         let serving = nodes.iter().filter(|node| primaries.iter().any(|primary| primary.endpoint == node.endpoint));
         serving.filter_map(|node| node.health().suspend_reason(now)).chain(lost).min()
     }
 
-    /// Polls all primaries. An unreachable one blocks only its own slots.
+    /// Polls all primaries and returns the store's health. An unreachable primary blocks only its own slots.
     pub(super) async fn check(&self) -> Result<Health, StoreError> {
         let Shared { topology, settings, .. } = &*self.shared;
-        let may_be_new =
-            !topology.is_cluster() || (!self.is_started() && slot_markers::initialize(topology, settings).await?);
+        // An empty store is either new or has lost its data, so a poll that finds one may delay claims. In a cluster,
+        // the slot markers reveal any loss, unless this first check has only just created them.
+        let mut may_be_new = !topology.is_cluster();
+        if topology.is_cluster() && !self.is_started() {
+            may_be_new = slot_markers::initialize(topology, settings).await?;
+        }
         self.is_started.store(true, SeqCst);
         let (primaries, _) = topology.primaries();
         self.remove_other_nodes(&primaries);
-        Ok(self.status(&self.poll_all(&primaries, Trigger::Check { may_be_new }).await?))
+        Ok(self.store_health(&self.poll_all(&primaries, Trigger::Check { may_be_new }).await?))
     }
 
     /// Returns the nodes that replied within `store.timeout`, or an error if none did.
@@ -283,21 +290,21 @@ impl Monitor {
     }
 
     /// Returns the conditions that apply to the whole store. Those of a cluster node affect only its own claims.
-    fn status(&self, polled: &[Arc<NodeMonitor>]) -> Health {
+    fn store_health(&self, polled: &[Arc<NodeMonitor>]) -> Health {
         let now = Instant::now();
         let grace_period = polled.iter().map(|node| node.health().grace_left(now)).min().unwrap_or_default();
         let spaces = polled.iter().filter_map(|node| node.health().space);
         let space = spaces.max_by(|one, other| one.ratio().total_cmp(&other.ratio()));
         let (data_losses, is_sharded) = (self.shared.losses.lock().count, self.shared.topology.is_cluster());
-        let mut status = Health { grace_period, space, data_losses, is_sharded, ..Health::default() };
-        if let Some(node) = polled.iter().find(|node| node.endpoint.is_none()) {
-            let health = node.health();
-            status.low_capacity.clone_from(&health.low_capacity);
-            if let Status::Quarantined { until, cause } = health.loss.status(now) {
-                status.data_loss = Some(DataLoss { message: cause.message().to_owned(), quarantine_left: until - now });
+        let mut store = Health { grace_period, space, data_losses, is_sharded, ..Health::default() };
+        if !is_sharded && let Some(only_primary) = polled.first() {
+            let node = only_primary.health();
+            store.low_capacity.clone_from(&node.low_capacity);
+            if let Status::Quarantined { until, cause } = node.loss.status(now) {
+                store.data_loss = Some(DataLoss { message: cause.message().to_owned(), quarantine_left: until - now });
             }
         }
-        status
+        store
     }
 
     fn is_started(&self) -> bool {
@@ -316,7 +323,7 @@ impl Monitor {
         self.node(self.shared.topology.is_cluster().then(|| conns.endpoint()))
     }
 
-    /// Returns a primary's monitor, starting it if needed.
+    /// Returns a primary's monitor, starting it if needed. `endpoint` is `None` outside a cluster.
     fn node(&self, endpoint: Option<&RedisEndpoint>) -> Arc<NodeMonitor> {
         let mut nodes = self.nodes.lock();
         if let Some(node) = nodes.iter().find(|node| node.endpoint.as_ref() == endpoint) {

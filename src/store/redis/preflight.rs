@@ -149,7 +149,7 @@ pub(super) async fn check_server(
     conns: &NodeConnections,
     requirements: &Requirements,
 ) -> Result<Vec<SettingWarning>, NodeError> {
-    let mut connection = conns.connection(false);
+    let mut connection = conns.connection();
     let info: String =
         cmd("INFO").query_async(&mut connection).await.map_err(|error| classify_error(&error, requirements))?;
     check_primary_info(&info, requirements)
@@ -253,7 +253,7 @@ pub(super) fn eviction_policy(info: &str) -> Option<&str> {
     info_field(info, "maxmemory_policy").filter(|policy| !policy.is_empty())
 }
 
-/// Writes, reads and deletes a test record, to find missing permissions before a request needs them.
+/// Runs the commands that requests need, to find missing permissions before a request does.
 ///
 /// Returns a message if Redis is temporarily rejecting writes. That is not an error, because replays still work.
 pub(super) async fn check_commands(
@@ -263,9 +263,26 @@ pub(super) async fn check_commands(
     check_result(conns.ping().await, requirements)?;
     if requirements.kind == TopologyKind::Cluster {
         // `ASKING` is needed during slot migration. It applies to the next command, so `PING` consumes it.
-        let reply = pipe().cmd("ASKING").cmd("PING").query_async::<()>(&mut conns.connection(false)).await;
+        let reply = pipe().cmd("ASKING").cmd("PING").query_async::<()>(&mut conns.connection()).await;
         check_result(reply.map_err(first_error).map_err(errors::to_store_error), requirements)?;
     }
+    // A node that appears to serve no slots will receive no claims.
+    let Some(redis_key) = find_test_key(conns, requirements).await? else { return Ok(None) };
+    let write_error = check_record_commands(conns, &redis_key, requirements).await?;
+    match conns.wait_for_replicas().await {
+        // Missing replicas are transient and are logged separately.
+        Err(StoreError::Indeterminate(_)) => Ok(write_error),
+        confirmed => check_result(confirmed, requirements).map(|()| write_error),
+    }
+}
+
+/// Writes, reads and deletes a test record. Returns the error message if Redis is temporarily rejecting writes.
+async fn check_record_commands(
+    conns: &NodeConnections,
+    redis_key: &str,
+    requirements: &Requirements,
+) -> Result<Option<String>, NodeError> {
+    let id = RecordId([0; 32]);
     let token = ClaimToken([0; 16]);
     let record = Record {
         token,
@@ -278,31 +295,26 @@ pub(super) async fn check_commands(
         route: RouteName::from("_rehearsal"),
         state: State::Claimed,
     };
-    // A node that appears to serve no slots will receive no claims.
-    let Some(redis_key) = find_test_key(conns, requirements).await? else { return Ok(None) };
-    let id = RecordId([0; 32]);
-    let phases = &[Phase::Absent, Phase::Running, Phase::LeaseExpired];
-    let when = &Condition { phases, token: Some(token), min_unknown_for: Duration::ZERO };
     let row = Some(NewRow { record: &record, bytes: codec::encode(&id, &record).into() });
     let (put, delete) = (Change { row, ..Change::default() }, Change::default());
-    let write = |change, when| ConditionalWrite { id: &id, redis_key: &redis_key, when, change, purge_marker: None };
-    let claimed = write(&put, when).run(conns, EvalMode::BySource).await;
+    let phases = &[Phase::Absent, Phase::Running, Phase::LeaseExpired];
+    let if_absent_or_claimed = Condition { phases, token: Some(token), min_unknown_for: Duration::ZERO };
+    let if_claimed = Condition { phases: &[Phase::Running, Phase::LeaseExpired], ..if_absent_or_claimed };
+    let write = |change, when| ConditionalWrite { id: &id, redis_key, when, change, purge_marker: None };
+
+    // The write tests the `EVAL` permission, and the deletion tests `EVALSHA`.
+    let claimed = write(&put, &if_absent_or_claimed).run(conns, EvalMode::BySource).await;
     let write_error = match &claimed {
         Err(StoreError::Refused(text)) if errors::is_write_blocked(text) => Some(text.clone()),
         Ok(_) | Err(_) => None,
     };
     check_result(claimed, requirements)?;
-    check_result(record::head(conns, &id, &redis_key).await, requirements)?;
+    check_result(record::head(conns, &id, redis_key).await, requirements)?;
     // The claim pipeline also uses `GET`. The script covers the remaining commands.
-    let read = cmd("GET").arg(&redis_key).query_async::<()>(&mut conns.connection(false)).await;
+    let read = cmd("GET").arg(redis_key).query_async::<()>(&mut conns.connection()).await;
     check_result(read.map_err(errors::to_store_error), requirements)?;
-    let when = &Condition { phases: &phases[1..], ..*when };
-    check_result(write(&delete, when).run(conns, EvalMode::ByHash).await, requirements)?;
-    match conns.wait_for_replicas().await {
-        // Missing replicas are transient and are logged separately.
-        Err(StoreError::Indeterminate(_)) => Ok(write_error),
-        confirmed => check_result(confirmed, requirements).map(|()| write_error),
-    }
+    check_result(write(&delete, &if_claimed).run(conns, EvalMode::ByHash).await, requirements)?;
+    Ok(write_error)
 }
 
 /// Returns a key that the node serves and that is never listed as a record. It is random, to avoid collisions with
@@ -318,7 +330,7 @@ async fn find_test_key(conns: &NodeConnections, requirements: &Requirements) -> 
         for number in 0..count {
             commands.pttl(key(number));
         }
-        let replies = commands.ignore_errors().query_async(&mut conns.connection(false)).await;
+        let replies = commands.ignore_errors().query_async(&mut conns.connection()).await;
         let replies: Vec<Result<i64, RedisError>> = replies.map_err(|error| classify_error(&error, requirements))?;
         let local = (0..).zip(replies).find(|(_, reply)| !reply.as_ref().is_err_and(errors::is_redirect));
         if let Some((number, reply)) = local {

@@ -1,6 +1,6 @@
 //! The commands that read, write and delete one record. Every write except a new claim runs a Lua script.
 //!
-//! `write.lua` also writes two kinds of key that distinguish a deliberately deleted record from a lost one.
+//! `write.lua` also writes two kinds of key that tell the monitor that a missing record was deleted and not lost.
 //!
 //! A *tombstone* lists the tokens of a record's claims that were ended by someone other than their holder. It lasts as
 //! long as the record would have, which is longer than any instance expects to find that record.
@@ -14,7 +14,7 @@ use std::{sync::LazyLock, time::Duration};
 use redis::{Cmd, FromRedisValue, Pipeline, RedisError, Value, pipe};
 
 use super::{
-    conn::{NodeConnections, errors::to_store_error},
+    conn::{NodeConnections, errors::to_store_error, routed::RoutedConnection},
     scripts::{EvalMode, Script},
     topology::slots::{hash_tag_for, slot},
 };
@@ -32,8 +32,10 @@ use crate::{
 
 /// The `PTTL` of a key that does not exist.
 pub(super) const MISSING: i64 = -2;
-/// Small enough that, on a 1 MB/s link, all concurrent readers receive a chunk within about 250 ms.
+/// Bytes per read of a large record. On a 1 MB/s link, all concurrent readers receive a chunk within about 250 ms.
 pub(super) const CHUNK_SIZE: usize = 64 << 10;
+/// The TTL of a purge marker, and therefore the longest time for which an instance may track a claim.
+pub(super) const PURGE_MARKER_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Builds a row from its first bytes and the replies to `PTTL` and `STRLEN`.
 ///
@@ -45,7 +47,8 @@ pub(super) fn to_row(id: &RecordId, head: Vec<u8>, pttl: i64, length: usize) -> 
         Err(_) if pttl == MISSING => Ok(Duration::ZERO),
         Err(_) => Err(DecodeError::Corrupt("the Redis key has no expiry")),
     });
-    // If the length is that of another write, reading the rest finds the change.
+    // A short head is the whole record. If a full head is longer than `length`, the record was replaced in between.
+    // Report that there is more to read, because reading the rest detects the change.
     let length = match head.len() {
         HEAD_LEN if length < HEAD_LEN => HEAD_LEN + 1,
         HEAD_LEN => length,
@@ -70,7 +73,7 @@ pub(super) fn non_string_row() -> Row {
 pub(crate) async fn head(conns: &NodeConnections, id: &RecordId, redis_key: &str) -> Result<Option<Row>, StoreError> {
     let mut commands = pipe();
     commands.getrange(redis_key, 0, HEAD_LEN.cast_signed() - 1).pttl(redis_key).strlen(redis_key);
-    match query::<(Vec<u8>, i64, usize)>(conns, false, commands).await {
+    match query::<(Vec<u8>, i64, usize)>(conns.connection(), commands).await {
         // An empty head means that the key was missing at that moment, unless it holds an empty string.
         Ok((head, pttl, length)) if head.is_empty() && (pttl == MISSING || length > 0) => Ok(None),
         Ok((head, pttl, length)) => Ok(Some(to_row(id, head, pttl, length))),
@@ -81,11 +84,10 @@ pub(crate) async fn head(conns: &NodeConnections, id: &RecordId, redis_key: &str
 
 /// Runs a pipeline on one key, and fails with its first error.
 pub(super) async fn query<T: FromRedisValue>(
-    conns: &NodeConnections,
-    is_large: bool,
+    connection: RoutedConnection,
     mut commands: Pipeline,
 ) -> Result<T, StoreError> {
-    let mut connection = conns.connection(is_large).with_routed_commands(commands.len());
+    let mut connection = connection.with_routed_commands(commands.len());
     let replies: Vec<Result<Value, RedisError>> =
         commands.ignore_errors().query_async(&mut connection).await.map_err(to_store_error)?;
     let replies = replies.into_iter().collect::<Result<_, _>>().map_err(to_store_error)?;
@@ -111,12 +113,14 @@ pub(super) struct ConditionalWrite<'a> {
 impl ConditionalWrite<'_> {
     pub(crate) async fn run(&self, conns: &NodeConnections, mode: EvalMode) -> Result<Written, StoreError> {
         let is_large = self.change.row.as_ref().is_some_and(|row| row.bytes.len() > HEAD_LEN);
-        let mut connection = conns.connection(is_large);
+        let mut connection = if is_large { conns.large_connection() } else { conns.connection() };
+        // Most writes replace the caller's own claim. Try the cheaper script for that case first.
         if let (Some(row), Some(token), EvalMode::ByHash) = (&self.change.row, self.when.token, mode)
             && [Phase::Running, Phase::LeaseExpired].iter().all(|phase| self.when.phases.contains(phase))
             && self.when.min_unknown_for.is_zero()
             && !self.change.tombstone
         {
+            // Bytes 1..18 of the claim's header.
             let mut state_and_token = [codec::STATE_CLAIMED; 17];
             state_and_token[1..].copy_from_slice(&token.0);
             let arguments = |command: &mut Cmd| {
@@ -128,10 +132,10 @@ impl ConditionalWrite<'_> {
             }
         }
         // Boxed because it is rare.
-        parse(self.id, Box::pin(WRITE.call(&mut connection, mode, 1, |command| self.add_to(command))).await?)
+        parse(self.id, Box::pin(WRITE.call(&mut connection, mode, 1, |command| self.add_arguments(command))).await?)
     }
 
-    fn add_to(&self, command: &mut Cmd) {
+    fn add_arguments(&self, command: &mut Cmd) {
         let Self { id, redis_key, when, change, purge_marker } = self;
         let phases = when.phases.iter().map(<&str>::from).collect::<Vec<_>>().join(",");
         let token = when.token.as_ref().map_or(&[][..], |token| &token.0);
@@ -143,7 +147,7 @@ impl ConditionalWrite<'_> {
 
         let min_unknown_ms = if when.min_unknown_for.is_zero() { 0 } else { codec::millis(when.min_unknown_for) };
         if let Some(marker_key) = purge_marker {
-            command.arg(min_unknown_ms).arg("purge_marker").arg(marker_key).arg(codec::millis(MARKER_TTL));
+            command.arg(min_unknown_ms).arg("purge_marker").arg(marker_key).arg(codec::millis(PURGE_MARKER_TTL));
         } else if change.tombstone || min_unknown_ms > 0 {
             command.arg(min_unknown_ms).arg(if change.tombstone { "tombstone" } else { "nothing" });
         }
@@ -158,8 +162,8 @@ pub(crate) async fn delete_unreadable(
     expected_head: &[u8],
 ) -> Result<Written, StoreError> {
     // The value may have no TTL, so its retention is unknown.
-    let arguments = (expected_head, tombstone_key(redis_key), codec::millis(MARKER_TTL));
-    parse(id, DELETE_UNREADABLE.query(&mut conns.connection(false), &[redis_key.to_owned()], arguments).await?)
+    let arguments = (expected_head, tombstone_key(redis_key), codec::millis(PURGE_MARKER_TTL));
+    parse(id, DELETE_UNREADABLE.query(&mut conns.connection(), &[redis_key.to_owned()], arguments).await?)
 }
 
 /// Parses a script reply. An unexpected reply is indeterminate, because it may come from a proxy in front of Redis.
@@ -177,9 +181,6 @@ fn parse(id: &RecordId, reply: Value) -> Result<Written, StoreError> {
     Ok(Written::Conflict(Some(to_row(id, head, pttl, length))))
 }
 
-/// The TTL of a purge marker, and therefore the longest time for which an instance may track a claim.
-pub(super) const MARKER_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
-
 /// Returns the tombstone's Redis key. Its hash tag is the record's key, so both are in the same cluster slot.
 pub(super) fn tombstone_key(record_key: &str) -> String {
     let namespace = record_key.rsplit_once(':').map_or(record_key, |(namespace, _)| namespace);
@@ -187,7 +188,7 @@ pub(super) fn tombstone_key(record_key: &str) -> String {
 }
 
 /// Returns the key of the purge marker that covers the record at `redis_key`.
-pub(super) fn marker_key(namespace: &str, redis_key: &str, is_cluster: bool) -> String {
+pub(super) fn purge_marker_key(namespace: &str, redis_key: &str, is_cluster: bool) -> String {
     if is_cluster {
         format!("{namespace}:{{{}}}:purged", hash_tag_for(slot(redis_key)).unwrap_or_default())
     } else {
@@ -198,7 +199,8 @@ pub(super) fn marker_key(namespace: &str, redis_key: &str, is_cluster: bool) -> 
 /// Returns whether a purge marker with this `PTTL` was written within the last `period`.
 pub(super) fn is_purged_within(marker_ms: i64, period: Duration) -> bool {
     // Redis rounds to milliseconds.
-    u64::try_from(marker_ms).is_ok_and(|left| MARKER_TTL.saturating_sub(Duration::from_millis(left + 1)) <= period)
+    let marker_age = |left_ms: u64| PURGE_MARKER_TTL.saturating_sub(Duration::from_millis(left_ms + 1));
+    u64::try_from(marker_ms).is_ok_and(|left_ms| marker_age(left_ms) <= period)
 }
 
 #[cfg(test)]

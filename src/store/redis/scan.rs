@@ -29,20 +29,29 @@ pub(crate) type Rows = Vec<(RecordId, Row)>;
 
 const MAX_SCANS_PER_PAGE: usize = 16;
 
-/// Returns up to `limit` records, starting with `pending` and continuing the scan at `position`. Also returns
-/// those two for the next page, unless the scan has ended.
-pub(crate) async fn page(
+/// Where the next page continues.
+pub(super) struct Remainder {
+    /// The `SCAN` cursor.
+    pub(super) position: u64,
+    /// IDs that were scanned but did not fit on the page.
+    pub(super) pending: Vec<RecordId>,
+}
+
+/// Returns up to `limit` records, starting with `pending` and continuing the scan at `position`. The remainder is
+/// `None` on the last page.
+pub(super) async fn page(
     conns: &NodeConnections,
     namespace: &str,
     mut position: u64,
     mut pending: Vec<RecordId>,
     limit: usize,
     deadline: Instant,
-) -> Result<(Rows, Option<(u64, Vec<RecordId>)>), StoreError> {
+) -> Result<(Rows, Option<Remainder>), StoreError> {
     // Stop scanning halfway to the deadline, to leave time to return a partial page.
     let soft_deadline = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
     let mut records: Rows = Vec::new();
     let mut seen: BTreeSet<RecordId> = pending.iter().copied().collect();
+    // The cursor is 0 at both the start and the end of a scan, but IDs can be pending only at the end.
     let mut ended = position == 0 && !pending.is_empty();
     for _ in 0..MAX_SCANS_PER_PAGE {
         // Repeat until the page is full, because some scanned records may no longer exist.
@@ -58,6 +67,7 @@ pub(crate) async fn page(
         }
         // `COUNT` is only a hint: `SCAN` returns whole hash buckets.
         let (next, found) = scan(conns, namespace, position, limit - records.len()).await?;
+        // `SCAN` can return a key more than once.
         pending.extend(found.into_iter().filter(|id| seen.insert(*id)));
         (position, ended) = (next, next == 0);
     }
@@ -67,7 +77,7 @@ pub(crate) async fn page(
     if ended && pending.is_empty() {
         return Ok((records, None));
     }
-    Ok((records, Some((position, pending))))
+    Ok((records, Some(Remainder { position, pending })))
 }
 
 /// Runs one `SCAN` and returns the next position and the record IDs found.
@@ -80,7 +90,7 @@ pub(crate) async fn scan(
     let mut command = cmd("SCAN");
     // A valid namespace contains no glob characters.
     command.arg(position).arg("MATCH").arg(format!("{namespace}:*")).arg("COUNT").arg(count);
-    let reply: Result<(u64, Vec<Vec<u8>>), _> = command.query_async(&mut conns.connection(false)).await;
+    let reply: Result<(u64, Vec<Vec<u8>>), _> = command.query_async(&mut conns.connection()).await;
     let (next, redis_keys) = reply.map_err(|error| match error.code() {
         Some("NOPERM") => StoreError::Refused(
             "the Redis user in store.url is not allowed to list keys: run ACL SETUSER <user> +scan".to_owned(),
@@ -96,7 +106,7 @@ pub(crate) async fn scan(
 
 /// Reads record summaries in one round trip, skipping records that no longer exist.
 async fn read_summaries(conns: &NodeConnections, namespace: &str, ids: &[RecordId]) -> Result<Rows, StoreError> {
-    Ok(locate_summaries(conns, namespace, ids).await?.0)
+    locate_summaries(conns, namespace, ids).await.map(|(records, _moved)| records)
 }
 
 /// Returns the summaries of the records on this node, and the IDs that Redis redirected to another node.
@@ -115,7 +125,7 @@ pub(crate) async fn locate_summaries(
         pipeline.add_command(command).arg(1).arg(redis_key_for(namespace, id)).arg(codec::SUMMARY_LEN - 1);
     }
     let replies: Vec<Result<Value, RedisError>> =
-        pipeline.ignore_errors().query_async(&mut conns.connection(false)).await.map_err(to_store_error)?;
+        pipeline.ignore_errors().query_async(&mut conns.connection()).await.map_err(to_store_error)?;
     if replies.len() != ids.len() {
         return Err(unexpected_reply());
     }
@@ -147,12 +157,13 @@ pub(crate) async fn locate_summaries(
     Ok((records, moved))
 }
 
+/// Reads one summary with `ASKING`, which lets a node serve a key in a slot that it is importing.
 async fn read_migrated(conns: &NodeConnections, namespace: &str, id: &RecordId) -> Result<Value, RedisError> {
     let mut pipeline = redis::pipe();
     pipeline.cmd("ASKING");
     pipeline.add_command(READ_SUMMARY.by_source()).arg(1).arg(redis_key_for(namespace, id)).arg(codec::SUMMARY_LEN - 1);
     let mut replies: Vec<Result<Value, RedisError>> =
-        pipeline.ignore_errors().query_async(&mut conns.connection(false)).await?;
+        pipeline.ignore_errors().query_async(&mut conns.connection()).await?;
     replies.pop().unwrap_or(Ok(Value::Nil))
 }
 

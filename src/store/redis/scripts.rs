@@ -60,17 +60,17 @@ impl Script {
         redis::from_redis_value(reply).map_err(|_| StoreError::Indeterminate("unexpected Redis reply to script".into()))
     }
 
-    /// Runs the script. `arguments` appends the `keys` key names and then the arguments.
+    /// Runs the script. `arguments` appends `key_count` key names and then the script's arguments.
     pub(crate) fn call<'a>(
         &'a self,
         connection: &'a mut RoutedConnection,
         mode: EvalMode,
-        keys: usize,
+        key_count: usize,
         arguments: impl Fn(&mut Cmd) + Send + 'a,
     ) -> impl Future<Output = Result<Value, StoreError>> + Send + 'a {
         // Not an `async fn`, whose future would store the arguments twice.
         let with_arguments = move |mut command: Cmd| {
-            command.arg(keys);
+            command.arg(key_count);
             arguments(&mut command);
             command
         };

@@ -1,4 +1,6 @@
 //! Routes each operation to the node that serves its key, following redirects and failovers.
+//!
+//! A `supervisor` keeps each primary connected. `sentinel` and `cluster` find the primaries, using `discovery`.
 
 pub(super) mod cluster;
 pub(super) mod discovery;
@@ -114,16 +116,13 @@ impl Topology {
         let mut hops = 0;
         loop {
             // Rare paths are boxed to keep this future small.
-            let node = match self {
-                Self::Single(..) => None,
+            let cluster_node;
+            let (supervised, endpoint) = match self {
+                Self::Single(_, supervised) => (supervised, None),
                 Self::Cluster(cluster) => {
-                    Some(Box::pin(resolve_node(cluster, redis_key, &destination, deadline)).await?)
+                    cluster_node = Box::pin(resolve_node(cluster, redis_key, &destination, deadline)).await?;
+                    (&cluster_node.supervised, Some(&cluster_node.endpoint))
                 }
-            };
-            let (supervised, endpoint) = match (&node, self) {
-                (Some(node), _) => (&node.supervised, Some(&node.endpoint)),
-                (None, Self::Single(_, supervised)) => (supervised, None),
-                (None, Self::Cluster(_)) => return Err(StoreError::NotSent("no cluster node is known".into())),
             };
             let conns = match (supervised.try_get(), preflight) {
                 (Some(conns), _) => conns,
@@ -139,14 +138,12 @@ impl Topology {
                 self.refresh();
                 return Err(StoreError::Indeterminate("no reply within store.timeout".into()));
             };
+            // Only a refused operation is known not to have been applied, so nothing else is retried.
             let Err(StoreError::Refused(text)) = result else { return result };
             supervised.report_rejection(&text);
             let Some(redirect) = redirects.take() else { return Err(StoreError::Refused(text)) };
-            destination = match (self, self.follow(redirect.clone(), endpoint)) {
-                // A standalone server has no other node to retry on.
-                (Self::Single(TopologyKind::Standalone, _), _) | (_, None) => return Err(StoreError::Refused(text)),
-                (_, Some(destination)) => destination,
-            };
+            let Some(next) = self.follow(redirect.clone(), endpoint) else { return Err(StoreError::Refused(text)) };
+            destination = next;
             hops += 1;
             let immediate =
                 hops <= MAX_IMMEDIATE_REDIRECTS && matches!(redirect, Redirect::Moved(..) | Redirect::Ask(_));
@@ -169,6 +166,8 @@ impl Topology {
     /// Returns the next destination after a redirect from `endpoint`, or `None` if it cannot be followed.
     fn follow(&self, redirect: Redirect, endpoint: Option<&RedisEndpoint>) -> Option<Destination> {
         match (self, redirect) {
+            // A standalone server has no other node to retry on.
+            (Self::Single(TopologyKind::Standalone, _), _) => None,
             (Self::Single(..), Redirect::Demoted) => Some(Destination::Owner),
             (Self::Single(..), Redirect::Moved(..) | Redirect::Ask(_) | Redirect::TryAgain) => None,
             (Self::Cluster(cluster), Redirect::Moved(slot, node)) => {
@@ -194,7 +193,7 @@ impl Topology {
         match self {
             Self::Single(_, supervised) => (vec![Primary { endpoint: None, supervised: Arc::clone(supervised) }], true),
             Self::Cluster(cluster) => {
-                let (nodes, all_slots_served) = cluster.serving();
+                let (nodes, all_slots_served) = cluster.known_primaries();
                 let to_primary = |node: Node| Primary { endpoint: Some(node.endpoint), supervised: node.supervised };
                 (nodes.into_iter().map(to_primary).collect(), all_slots_served)
             }
@@ -243,7 +242,7 @@ impl Topology {
             (Self::Single(_, supervised), 0) => Ok(Some((supervised.get(deadline).await?, true))),
             (Self::Single(..), _) => Ok(None),
             (Self::Cluster(cluster), index) => {
-                let mut nodes = cluster.primaries()?;
+                let mut nodes = cluster.all_primaries()?;
                 nodes.sort_by_key(|node| connect::format_endpoint(&node.endpoint));
                 let Some(node) = nodes.get(usize::from(index)) else { return Ok(None) };
                 Ok(Some((node.supervised.get(deadline).await?, usize::from(index) + 1 == nodes.len())))
@@ -256,7 +255,7 @@ impl Topology {
         match self {
             Self::Single(_, supervised) => ping(supervised, deadline).await,
             Self::Cluster(cluster) => {
-                for node in cluster.primaries()? {
+                for node in cluster.all_primaries()? {
                     ping(&node.supervised, deadline).await?;
                 }
                 Ok(())

@@ -113,6 +113,7 @@ pub(crate) fn redirect_timeout_message(kind: TopologyKind, redirect: &Redirect, 
 pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
     match error.code() {
         Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" | "NOPROTO" | "READONLY" | "MOVED") => true,
+        // The first prefix, for too many clients, is the only transient one.
         Some("ERR") => error
             .detail()
             .is_some_and(|detail| REJECTION_PREFIXES[1..].iter().any(|(prefix, _)| detail.starts_with(prefix))),

@@ -15,7 +15,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{connect::MAX_MISSED_HEARTBEATS, errors};
+use super::{MAX_MISSED_HEARTBEATS, errors};
 use crate::store::redis::info::info_field;
 
 /// The TTL of the dummy key written before each `WAIT`. Longer than any wait.
@@ -116,15 +116,12 @@ impl Waiter {
         let mut timeouts = 0;
         loop {
             let mut batch = Vec::new();
-            let failing = self.last_error.lock().is_some();
-            if failing {
-                // Claims are rejected while replicas are missing, so recheck even if the queue stays empty.
-                if let Ok(None) =
-                    timeout(RECHECK_INTERVAL, requests.recv_many(&mut batch, usize::MAX)).await.map(nonzero)
-                {
-                    return;
-                }
-            } else if requests.recv_many(&mut batch, usize::MAX).await == 0 {
+            let is_failing = self.last_error.lock().is_some();
+            let receive = requests.recv_many(&mut batch, usize::MAX);
+            // Claims are rejected while replicas are missing, so recheck then even if the queue stays empty.
+            let received = if is_failing { timeout(RECHECK_INTERVAL, receive).await.ok() } else { Some(receive.await) };
+            let is_queue_closed = received == Some(0);
+            if is_queue_closed {
                 return;
             }
             let confirmed = self.confirm().await;
@@ -169,6 +166,7 @@ impl Waiter {
         }
     }
 
+    /// Writes the current dummy key, waits for it to replicate, and checks that the server is still the primary.
     async fn attempt(&mut self) -> Result<(), WaitError> {
         let unconfirmed = |text: String| Err(WaitError::Unconfirmed(text));
         // Cannot collide with a record key, whose suffix is hexadecimal.
@@ -244,11 +242,6 @@ impl Waiter {
             }
         }
     }
-}
-
-/// Maps the result of `recv_many` to `None` if the channel is closed.
-fn nonzero(received: usize) -> Option<usize> {
-    (received > 0).then_some(received)
 }
 
 /// Converts an error reply into a [`WaitError`].

@@ -11,7 +11,7 @@ use redis::{
     cmd,
 };
 
-use super::{connect::WriteBatcher, errors::Redirect};
+use super::{batching::WriteBatcher, errors::Redirect};
 
 /// A handle to a shared connection, used for one operation.
 #[derive(Clone)]
@@ -103,6 +103,7 @@ impl ConnectionLike for RoutedConnection {
                     asking.add_command(cmd("ASKING")).add_command(command.clone());
                 }
                 let values = self.connection.send_packed_commands(&asking, 0, asking.len()).await?;
+                // Drop the replies to `ASKING`.
                 values.into_iter().skip(1).step_by(2).collect()
             } else {
                 self.connection.send_packed_commands(pipeline, offset, count).await?

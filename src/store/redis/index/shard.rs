@@ -1,7 +1,8 @@
 //! The index of one primary, and the commands that update its entries.
 //!
-//! Members start with a hex record ID and have a score of 0, so they sort by ID. In a cluster, the key is in the
-//! primary's highest slot. One key per slot would move with its records, but every listing would read 16,384 keys.
+//! The index is a sorted set. Members start with a hex record ID and have a score of 0, so they sort by ID. One special
+//! member, the *marker*, says whether the index is complete. In a cluster, the key is in the primary's highest slot.
+//! One key per slot would move with its records, but every listing would read 16,384 keys.
 
 use std::{
     sync::{
@@ -11,7 +12,7 @@ use std::{
     time::Instant,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use redis::{Cmd, Pipeline};
 use sha2::{Digest, Sha256};
 
@@ -108,16 +109,18 @@ impl Shard {
         let mut add = Cmd::with_capacity(4, self.key.len() + member.0.len() + 8);
         add.arg("ZADD").arg(&self.key).arg("0").arg(&member.0[..]);
         commands.add_command(add);
-        let mut removals = self.removals();
+        let mut removals = self.removals.lock();
         if let Some(kept) = removals.len().checked_sub(REMOVALS_PER_COMMAND) {
             commands.cmd("ZREM").arg(&self.key);
-            removals.drain(kept..).for_each(|member| _ = commands.arg(&member.0[..]));
+            for member in removals.drain(kept..) {
+                commands.arg(&member.0[..]);
+            }
         }
     }
 
     /// Makes a later claim remove `member`.
     pub(crate) fn queue_removal(&self, member: Member) {
-        let mut removals = self.removals();
+        let mut removals = self.removals.lock();
         if removals.len() < MAX_QUEUED_REMOVALS {
             removals.push(member);
         }
@@ -140,7 +143,7 @@ impl Shard {
         }
         let arguments = (if remote == Remote::Add { "add" } else { "remove" }, members);
         let failure: Option<String> =
-            UPDATE.query(&mut conns.connection(false), std::slice::from_ref(&self.key), arguments).await?;
+            UPDATE.query(&mut conns.connection(), std::slice::from_ref(&self.key), arguments).await?;
         failure.map_or(Ok(()), |text| Err(StoreError::Refused(text)))
     }
 
@@ -163,7 +166,7 @@ impl Shard {
         commands.add_command(self.zrange("BYSCORE", "-inf", "(0", 1));
         commands.add_command(self.zrange("BYSCORE", "(0", "+inf", 1));
         let (marker_before, members, marker_after, below_zero, above_zero) = commands
-            .query_async::<(Members, Members, Members, Members, Members)>(&mut conns.connection(false))
+            .query_async::<(Members, Members, Members, Members, Members)>(&mut conns.connection())
             .await
             .map_err(to_store_error)?;
 
@@ -180,7 +183,7 @@ impl Shard {
 
     /// Deletes all members, including the marker.
     pub(super) async fn delete(&self, conns: &NodeConnections) -> Result<(), StoreError> {
-        redis::cmd("DEL").arg(&self.key).query_async(&mut conns.connection(false)).await.map_err(to_store_error)
+        redis::cmd("DEL").arg(&self.key).query_async(&mut conns.connection()).await.map_err(to_store_error)
     }
 
     /// Returns the command that reads the marker. Markers start with `~`, so they sort after all IDs.
@@ -193,10 +196,6 @@ impl Shard {
         let mut command = redis::cmd("ZRANGE");
         command.arg(&self.key).arg(from).arg(to).arg(order).arg("LIMIT").arg(0).arg(limit);
         command
-    }
-
-    fn removals(&self) -> MutexGuard<'_, Vec<Member>> {
-        self.removals.lock()
     }
 }
 

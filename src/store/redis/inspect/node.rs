@@ -36,6 +36,7 @@ const MAX_KEY_ATTEMPTS: usize = 500;
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(2);
 /// Warning threshold for replication lag. Promoting a lagging replica loses records.
 const MAX_LAG_SECONDS: u64 = 5;
+const MEMORY_WARNING_PERCENT: u64 = 60;
 
 /// The role that a node is expected to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +79,7 @@ impl NodeInspector<'_> {
             }
         };
         let elapsed = started.elapsed().unwrap_or_default();
-        let clock = started + elapsed / 2;
+        let info_ran_at = started + elapsed / 2;
         let value = |name| info_field(&info, name).unwrap_or("?");
         let checked = match self.role {
             Role::Primary => preflight::check_primary_info(&info, self.requirements),
@@ -115,7 +116,7 @@ impl NodeInspector<'_> {
             Role::Primary => self.replicas(&info),
             Role::Replica => Some(self.replication(&info)),
         });
-        findings.extend(self.clock(&info, clock));
+        findings.extend(self.clock(&info, info_ran_at));
         findings.push(self.permissions(&mut connection).await);
         findings.push(self.latency(&mut connection).await);
         if self.role == Role::Primary {
@@ -172,12 +173,8 @@ impl NodeInspector<'_> {
         }
         if evicted > 0 {
             let message = format!("{evicted} keys were evicted, possibly including oncegate records");
-            return Finding::problem(
-                CheckStatus::Error,
-                check,
-                message,
-                "set maxmemory-policy noeviction and raise maxmemory",
-            );
+            let remedy = "set maxmemory-policy noeviction and raise maxmemory";
+            return Finding::problem(CheckStatus::Error, check, message, remedy);
         }
         let Some(MemoryUsage { used, max }) = memory_usage(info) else {
             return Finding::problem(CheckStatus::Warning, check, "INFO does not report memory usage", "");
@@ -192,7 +189,7 @@ impl NodeInspector<'_> {
                 let message = format!("{message}: new keys get 503 above {SUSPEND_PERCENT} %");
                 Finding::problem(CheckStatus::Error, check, message, "raise maxmemory or shorten `retention`")
             }
-            60.. => Finding::problem(
+            MEMORY_WARNING_PERCENT.. => Finding::problem(
                 CheckStatus::Warning,
                 check,
                 message,
@@ -227,12 +224,8 @@ impl NodeInspector<'_> {
         );
         let check = self.check_name("replicas");
         Some(if (online as u64) < u64::from(required) {
-            Finding::problem(
-                CheckStatus::Error,
-                check,
-                message,
-                "new keys get 503: restore the replicas, or lower store.wait_replicas",
-            )
+            let remedy = "new keys get 503: restore the replicas, or lower store.wait_replicas";
+            Finding::problem(CheckStatus::Error, check, message, remedy)
         } else if lag > MAX_LAG_SECONDS {
             Finding::problem(CheckStatus::Warning, check, message, "check the replicas' network and load")
         } else {
@@ -254,12 +247,8 @@ impl NodeInspector<'_> {
         let count = |name| info_number(info, name).unwrap_or_default();
         if info_field(info, "master_link_status") != Some("up") {
             let message = format!("no connection to its primary for {} s", count("master_link_down_since_seconds"));
-            return Finding::problem(
-                CheckStatus::Error,
-                check,
-                message,
-                "check the network to the primary, masterauth, and the replica's log",
-            );
+            let remedy = "check the network to the primary, masterauth, and the replica's log";
+            return Finding::problem(CheckStatus::Error, check, message, remedy);
         }
         let idle_seconds = count("master_last_io_seconds_ago");
         // Bytes received but not yet applied.
@@ -267,12 +256,8 @@ impl NodeInspector<'_> {
         let message = format!("last contact with the primary {idle_seconds} s ago, {behind} bytes to apply");
         // An idle primary pings every ten seconds by default (`repl-ping-replica-period`).
         if idle_seconds > 10 + MAX_LAG_SECONDS {
-            return Finding::problem(
-                CheckStatus::Warning,
-                check,
-                message,
-                "check the network to the primary, and the primary's load",
-            );
+            let remedy = "check the network to the primary, and the primary's load";
+            return Finding::problem(CheckStatus::Warning, check, message, remedy);
         }
         Finding::ok(check, message)
     }
@@ -386,11 +371,9 @@ impl NodeInspector<'_> {
                 "",
             ));
         }
-        let (message, max) = summarize(times);
-        let mut message = format!("{message}, including any fsync required by appendfsync");
-        if info_field(info, "aof_enabled") != Some("1") {
-            message = message.replace(", including any fsync required by appendfsync", ", without fsync");
-        }
+        let (mut message, max) = summarize(times);
+        let has_aof = info_field(info, "aof_enabled") == Some("1");
+        message += if has_aof { ", including any fsync required by appendfsync" } else { ", without fsync" };
         if required > 0 {
             message += &format!(", confirmed by {required} replicas");
         }

@@ -1,9 +1,10 @@
-//! The metadata keys that oncegate stores on each primary, and the epoch that they hold.
+//! The metadata keys on each primary, which reveal a flush or rollback.
+//!
+//! They hold an *epoch*, a random ID that is replaced after each data loss, and a *counter* per instance, which each
+//! poll raises. `check_epoch.lua` compares both with what this instance last saw, and documents the values.
 //!
 //! A standalone server has one set of keys. A cluster node has two, in its highest and lowest slots, so that one set
-//! remains when the other's slot migrates. `check_epoch.lua` documents the values.
-//!
-//! That script detects a flush or rollback by comparing Redis with what this instance last read.
+//! remains when the other's slot migrates.
 
 use std::{
     collections::HashMap,
@@ -30,7 +31,7 @@ use crate::{
     },
 };
 
-/// One set of metadata keys. They share a hash tag and cannot collide with record keys.
+/// One set of metadata keys. They share a hash tag and cannot collide with record keys. The names are frozen.
 #[derive(Debug)]
 pub(super) struct MetadataKeys {
     /// `None` outside a cluster.
@@ -49,7 +50,7 @@ impl MetadataKeys {
         self.key("record")
     }
 
-    /// Returns the `KEYS` of `check_epoch.lua`.
+    /// Returns the `KEYS` of `check_epoch.lua`: the epoch, the cause of a quarantine and this instance's counter.
     fn for_epoch(&self, instance_id: u64) -> [String; 3] {
         [self.metadata(), self.key("loss"), self.key(&format!("gate:{instance_id:016x}"))]
     }
@@ -64,13 +65,13 @@ impl MetadataKeys {
     }
 }
 
-/// Returns the current epoch in a metadata value.
+/// Returns the current epoch in a metadata value, which lists 16-byte epochs from newest to oldest.
 pub(super) fn current_epoch(metadata: &[u8]) -> Option<&[u8]> {
     metadata.get(..16)
 }
 
 /// Returns a node's highest and lowest slots that have not `moved`. All instances use this rule, so they share the same
-/// metadata keys.
+/// metadata keys. Outside a cluster, returns a single `None`.
 pub(super) fn metadata_slots(keyspace: &Keyspace, moved: &[u16]) -> Vec<Option<u16>> {
     let Keyspace::Slots(slots) = keyspace else { return vec![None] };
     let mut remaining = slots.iter().copied().filter(|slot| !moved.contains(slot));
@@ -111,6 +112,7 @@ pub(super) struct EpochReply {
     pub(super) is_new_loss: bool,
     /// The cause and remaining time of the quarantine.
     pub(super) quarantine: Option<(LossCause, Duration)>,
+    /// The counter value that this call wrote.
     count: u64,
 }
 
@@ -135,11 +137,12 @@ impl Epochs {
         let expected_count =
             known.confirmed_count.filter(|(_, when)| when.elapsed() < COUNTER_VALIDITY && !settings.allow_eviction);
         let count = self.next_count.fetch_add(1, Relaxed);
+        let is_other_node = known.node != node;
         let arguments = (
             &new_epoch[..],
             &known.epoch[..],
             expected_count.map_or(0, |(count, _)| count),
-            known.node != node,
+            is_other_node,
             count,
             loss.map_or("", LossCause::script_code),
             codec::millis(settings.quarantine),

@@ -1,5 +1,5 @@
 //! The detectable causes of data loss, and the state machine that decides whether one primary may have lost data. It
-//! performs no I/O and reads no clock.
+//! performs no I/O and reads no clock. A `connection` is the ID of a node's connections, which changes on reconnect.
 
 use std::{
     sync::Arc,
@@ -87,7 +87,9 @@ impl NodeState {
             Observation::Polled { connection, epoch, reported } => {
                 self.verified = Some((connection, Arc::new(epoch)));
                 // A different loss, detected during the poll, is left for the next one.
-                self.unreported_loss.take_if(|cause| Some(*cause) == reported);
+                if self.unreported_loss == reported {
+                    self.unreported_loss = None;
+                }
             }
             Observation::WrongEpoch(cause) => {
                 self.verified = None;
@@ -126,18 +128,19 @@ impl NodeState {
         self.quarantine = Some((self.quarantine.map_or(until, |(current, _)| current.max(until)), cause));
     }
 
-    /// Returns `None` on the first poll, or if `info` lacks the field.
+    /// Returns whether the Redis clock jumped forward, or `None` on the first poll or if `info` lacks the time.
     fn detect_clock_jump(&mut self, info: &str, local: Duration) -> Option<bool> {
         let server = Duration::from_micros(info_number(info, "server_time_usec")?);
         let (server_before, local_before) = self.clocks.replace((server, local))?;
         Some(server.saturating_sub(server_before) > local.saturating_sub(local_before) + MAX_CLOCK_JUMP)
     }
 
-    /// Returns `None` if `info` lacks the count, and on the first poll: evictions from before startup are ignored.
+    /// Returns whether keys were evicted since the last poll, or `None` on the first poll or if `info` lacks the count.
     fn detect_eviction(&mut self, info: &str) -> Option<bool> {
         let (run_id, count) = (info_field(info, "run_id").unwrap_or_default(), info_number(info, "evicted_keys")?);
         let (run_before, before) = self.evictions.replace((run_id.to_owned(), count))?;
-        Some(count > if run_before == run_id { before } else { 0 })
+        // A restart resets the count.
+        Some(if run_before == run_id { count > before } else { count > 0 })
     }
 }
 

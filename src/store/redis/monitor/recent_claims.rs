@@ -1,11 +1,12 @@
 //! Tracks this instance's recent claims. If the latest is missing after a reconnect or failover, Redis lost data.
+//! A `connection` is the ID of a node's connections, which changes on every reconnect.
 
 use std::{
     collections::VecDeque,
     time::{Duration, Instant},
 };
 
-use crate::{idempotency::RecordId, store::redis::record::MARKER_TTL};
+use crate::{idempotency::RecordId, store::redis::record::PURGE_MARKER_TTL};
 
 /// Enough to include a claim on every primary of a large cluster.
 const MAX_CLAIMS: usize = 512;
@@ -35,7 +36,8 @@ impl RecentClaims {
             self.claims.pop_front();
         }
         let now = Instant::now();
-        let exists_until = now + (retention / 2).min(MARKER_TTL);
+        // Half the retention leaves a margin for delayed replies and for drift of the Redis clock.
+        let exists_until = now + (retention / 2).min(PURGE_MARKER_TTL);
         self.claims.push_back(RecentClaim {
             id: *id,
             connection,

@@ -129,6 +129,7 @@ pub(super) async fn initialize(topology: &Topology, settings: &Settings) -> Resu
     if ttls.iter().flatten().any(|ttl| *ttl != MISSING) {
         return Ok(false);
     }
+    // A node that did not reply may have metadata.
     ttls.into_iter().try_for_each(|ttl| ttl.map(drop))?;
     if !all_slots_served {
         return Err(StoreError::NotSent("some cluster slots are not served by any known node".into()));
@@ -221,7 +222,7 @@ async fn query_routed<T: FromRedisValue>(
 ) -> Result<T, StoreError> {
     let command = &command;
     let query = |conns: NodeConnections| async move {
-        command.query_async(&mut conns.connection(false)).await.map_err(to_store_error)
+        command.query_async(&mut conns.connection()).await.map_err(to_store_error)
     };
     topology.run(key, Preflight::NotRequired, tokio::time::Instant::now() + timeout, query).await
 }

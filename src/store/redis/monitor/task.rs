@@ -2,6 +2,8 @@
 //!
 //! Polls run one at a time, and finish even if the requester stops waiting, so a detected loss is never discarded. A
 //! check that Redis does not answer fails the whole poll, which leaves the connection unverified.
+//!
+//! In a cluster, each poll is followed by a *scan* of the node's slot markers, which finds slots that lost their keys.
 
 use std::{
     sync::Arc,
@@ -21,8 +23,8 @@ use super::{
     capacity,
     metadata::{EpochReply, MetadataKeys, metadata_slots},
     node_state::{LossCause, Observation},
+    shared::{NodeHealth, Scan, Shared},
     slot_markers::{self, BATCH_SIZE, SlotStatus},
-    state::{NodeHealth, Scan, Shared},
 };
 use crate::{
     runtime::boot_time::since_boot,
@@ -48,8 +50,8 @@ use crate::{
 const EMPTY_STORE_GRACE: Duration = Duration::from_secs(4);
 /// A first contact later than this after startup suggests an outage, in which the store may have lost data.
 const LATE_CONNECT_THRESHOLD: Duration = Duration::from_secs(1);
-/// The smallest `connected_clients` that suggests a second instance, excluding this instance's worker and cluster
-/// discovery connections.
+/// The smallest `connected_clients` that suggests a second instance. This one opens up to three connections, not
+/// counting those for workers and cluster discovery.
 const SHARED_CLIENT_COUNT: u64 = 4;
 /// Maximum number of slots to try in one poll while slots are migrating away from the node.
 const MAX_SLOT_ATTEMPTS: usize = 24;
@@ -87,7 +89,8 @@ impl NodeMonitor {
     /// Polls the node through `conns` and updates its health. The caller must apply a timeout.
     pub(super) async fn poll(&self, conns: &NodeConnections, trigger: Trigger) -> Result<(), StoreError> {
         // Track redirects separately: one for a metadata key must not reroute the caller's claim.
-        let (conns, _) = conns.for_operation(false);
+        let asking = false;
+        let (conns, _) = conns.for_operation(asking);
         let (reply, result) = oneshot::channel();
         // A failed send drops `reply`, which is reported below.
         let _ = self.requests.send((conns, trigger, reply)).await;
@@ -165,7 +168,8 @@ impl Task {
             }
         }
 
-        // The wait is bounded, so that missing replicas do not fail the poll.
+        // Later polls may rely on the counters only once they are replicated. The wait ends before the requester's
+        // timeout, so that missing replicas do not fail the poll.
         if conns.replica_error().is_none()
             && let Ok(Ok(())) = timeout_at(replica_deadline, conns.wait_for_replicas()).await
         {
@@ -219,11 +223,13 @@ impl Task {
             if let Some(marker) = self.shared.marker_for(&redis_key) {
                 marker.add_reads(&mut commands);
             }
-            commands.pttl(record::marker_key(&settings.namespace, &redis_key, self.endpoint.is_some()));
+            commands.pttl(record::purge_marker_key(&settings.namespace, &redis_key, self.endpoint.is_some()));
             let mut ttls = slot_markers::query_local::<i64>(conns, commands).await?;
             let purge_marker = ttls.pop().flatten().unwrap_or(MISSING);
             let mut claims = claims.lock();
+            // The record, its tombstone and, with slot markers, the slot's two keys. `None` is a redirect.
             let is_lost = match ttls[..] {
+                // Redis loses the newest writes first, so the older claims exist too.
                 [Some(record), ..] if record != MISSING => {
                     claims.set_verified(&candidates[index..], conns.id());
                     break;
@@ -248,6 +254,7 @@ impl Task {
         Ok(())
     }
 
+    /// Checks one set of metadata keys, and stores `loss` in them. With `delay_if_new`, an empty store delays claims.
     async fn check_epoch(
         &self,
         conns: &NodeConnections,
@@ -296,9 +303,10 @@ impl Task {
         let (mut connection, mut checked) = (None, Vec::new());
         while let Some(conns) = scans.recv().await {
             let scan = std::mem::take(&mut self.health.lock().next_scan);
-            if connection.replace(conns.id()) != Some(conns.id()) || scan != Scan::NewSlots {
+            if connection != Some(conns.id()) || scan != Scan::NewSlots {
                 checked.clear();
             }
+            connection = Some(conns.id());
             if let Err(error) = self.scan_markers(&conns, scan, &mut checked).await {
                 self.health.lock().request_scan(scan);
                 tracing::debug!(redis = format_endpoint(conns.endpoint()), %error, "failed to check slot markers");

@@ -1,5 +1,5 @@
 #!lua flags=allow-oom
--- Compare-and-swap on the marker of the index at KEYS[1]. See index/rebuild.rs.
+-- Compare-and-swap on the marker of the index at KEYS[1]. See index.rs.
 --
 -- ARGV[1]  the expected marker: '' for none, or '*' for any
 -- ARGV[2]  the new marker, or '' for none

@@ -148,6 +148,7 @@ impl Cluster {
     /// Returns the node at `endpoint`, connecting to it if it is new.
     pub(crate) fn node(&self, endpoint: &RedisEndpoint) -> Node {
         let mut found = None;
+        // Returning `false` changes the map without waking its watchers, which wait only for polls.
         self.map.send_if_modified(|map| {
             let index = map.find_or_insert(endpoint, &self.factory);
             found = map.nodes.get(index).cloned();
@@ -175,7 +176,7 @@ impl Cluster {
     }
 
     /// Returns the known primaries and whether they cover all slots.
-    pub(crate) fn serving(&self) -> (Vec<Node>, bool) {
+    pub(crate) fn known_primaries(&self) -> (Vec<Node>, bool) {
         let map = self.map.borrow();
         (map.serving().cloned().collect(), map.owners.iter().all(Option::is_some))
     }
@@ -201,7 +202,7 @@ impl Cluster {
     }
 
     /// Returns all primaries, or an error if the cluster is unusable or a slot has no primary.
-    pub(crate) fn primaries(&self) -> Result<Vec<Node>, StoreError> {
+    pub(crate) fn all_primaries(&self) -> Result<Vec<Node>, StoreError> {
         let map = self.map.borrow();
         if let Some(NodeError::Unusable(text)) = &map.error {
             return Err(StoreError::Refused(text.clone()));
@@ -239,6 +240,7 @@ impl SlotMap {
     fn update(&mut self, view: &ClusterView, factory: &NodeFactory) {
         let mut owners = vec![None; usize::from(SLOTS)];
         let mut nodes: Vec<Node> = Vec::new();
+        // A node that loses its slots now stays connected for a while.
         for owner in self.owners.iter().flatten() {
             self.nodes[*owner].last_used = Instant::now();
         }
@@ -253,12 +255,9 @@ impl SlotMap {
             };
             owners[usize::from(*from)..=usize::from(*to)].fill(Some(index));
         }
-        let should_keep = |node: &Node| {
-            node.last_used.elapsed() < if node.supervised.is_up() { UNUSED_NODE_TTL } else { UNUSED_DOWN_NODE_TTL }
-        };
-        let retained = self.nodes.iter().filter(|node| should_keep(node));
-        for node in retained {
-            if !nodes.iter().any(|known| known.endpoint == node.endpoint) {
+        for node in &self.nodes {
+            let ttl = if node.supervised.is_up() { UNUSED_NODE_TTL } else { UNUSED_DOWN_NODE_TTL };
+            if node.last_used.elapsed() < ttl && !nodes.iter().any(|known| known.endpoint == node.endpoint) {
                 nodes.push(node.clone());
             }
         }
@@ -341,7 +340,7 @@ fn best_view(replies: Vec<(RedisEndpoint, PeerReply)>, requirements: &Requiremen
     let mut errors = Vec::new();
     for (node, reply) in replies {
         match parse_view(&node, reply, requirements) {
-            Ok(view) => best = Some(best.map_or_else(|| view.clone(), |best| best.better(view.clone()))),
+            Ok(view) => best = Some(if let Some(best) = best { best.better(view) } else { view }),
             Err(NodeError::Unusable(text)) => {
                 errors.push(NodeError::Unusable(format!("Redis at {}: {text}", format_endpoint(&node))))
             }

@@ -52,7 +52,7 @@ impl Discovery {
             let reply = peer.query(options, query, store_timeout).await;
             // After a rejected command, a new connection may have newer credentials.
             let is_rejected = |value: &Result<Value, RedisError>| value.as_ref().is_err_and(is_misconfiguration);
-            if !reply.as_ref().is_ok_and(|values| !values.iter().any(is_rejected)) {
+            if reply.is_err() || reply.iter().flatten().any(is_rejected) {
                 peer.connection = None;
             }
             (peer.endpoint.clone(), reply)

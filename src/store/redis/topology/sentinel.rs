@@ -175,6 +175,7 @@ fn parse_reply(reply: Vec<Result<Value, RedisError>>) -> Result<Option<(u64, Red
     let Some((host, port)) = address else { return Ok(None) };
     // The primary may have been removed between the two commands.
     let details: Vec<String> = details.ok().and_then(|value| from_redis_value(value).ok()).unwrap_or_default();
+    // The details alternate field names and values.
     let epoch = details.iter().zip(details.iter().skip(1)).find(|(name, _)| *name == "config-epoch");
     let epoch = epoch.and_then(|(_, epoch)| epoch.parse().ok()).unwrap_or(0);
     Ok(Some((epoch, RedisEndpoint::Tcp(host, port))))

@@ -24,8 +24,8 @@ use crate::store::{
     RedisEndpoint, StoreError,
     redis::{
         conn::{
-            NodeConnections,
-            connect::{self, ConnectOptions, Drivers, HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, format_endpoint},
+            HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, NodeConnections,
+            connect::{self, ConnectOptions, Drivers, format_endpoint},
             errors::{self, TopologyKind},
         },
         preflight::{self, NodeError, Requirements, SettingWarning},
@@ -46,6 +46,7 @@ pub(crate) struct SupervisedNode {
     /// Names the node in messages.
     description: String,
     state: Arc<watch::Sender<ConnectionState>>,
+    /// Makes the next heartbeat run the preflight checks.
     recheck_requested: Arc<AtomicBool>,
     /// When a rejected write was last logged.
     write_error_logged: Mutex<Option<Instant>>,
@@ -157,7 +158,8 @@ impl SupervisedNode {
     pub(crate) fn report_rejection(&self, message: &str) {
         if !errors::needs_immediate_recheck(message) {
             // Only the first rejection per heartbeat takes the logging lock.
-            if !self.recheck_requested.swap(true, Ordering::Relaxed) && errors::is_write_blocked(message) {
+            let was_requested = self.recheck_requested.swap(true, Ordering::Relaxed);
+            if !was_requested && errors::is_write_blocked(message) {
                 self.log_write_error(message);
             }
             return;
@@ -175,9 +177,7 @@ impl SupervisedNode {
             true
         });
     }
-}
 
-impl SupervisedNode {
     /// Logs a rejected write, at most once per [`LOG_REPEAT_INTERVAL`].
     fn log_write_error(&self, message: &str) {
         let mut last_logged = self.write_error_logged.lock();
@@ -327,8 +327,10 @@ impl Supervisor {
     async fn wait_for_failure(&mut self, conns: &NodeConnections, drivers: &mut Drivers) -> NodeError {
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The first tick is immediate.
         heartbeat.tick().await;
         let mut changes = self.state.subscribe();
+        // A rejection may have been reported before this subscription.
         changes.mark_changed();
         let (mut missed, mut beats) = (0, 0);
         loop {
@@ -358,7 +360,7 @@ impl Supervisor {
                 }
             }
             if needs_preflight {
-                let before = self.state.borrow().rejection_count();
+                let rejections_before = self.state.borrow().rejection_count();
                 alive = match self.run_preflight(conns).await {
                     Ok(warnings) => {
                         self.log_warnings(warnings);
@@ -368,7 +370,7 @@ impl Supervisor {
                     Err(NodeError::Unreachable(_)) => false,
                 };
                 if alive {
-                    self.finish_recheck(before);
+                    self.finish_recheck(rejections_before);
                 }
             }
             missed = if alive { 0 } else { missed + 1 };
@@ -379,9 +381,9 @@ impl Supervisor {
     }
 
     /// Sets the state back to `Up`, unless Redis rejected more commands during the preflight check.
-    fn finish_recheck(&self, count: u64) {
+    fn finish_recheck(&self, rejections_before: u64) {
         self.state.send_if_modified(|state| match state {
-            ConnectionState::Rechecking(conns, rejections) if rejections.count == count => {
+            ConnectionState::Rechecking(conns, rejections) if rejections.count == rejections_before => {
                 *state = ConnectionState::Up(Arc::clone(conns));
                 true
             }

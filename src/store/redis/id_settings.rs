@@ -1,4 +1,5 @@
-//! Reads and replaces the value of [`Store::swap_settings`](crate::store::Store::swap_settings): one key without a TTL.
+//! Stores the ID settings, which determine record IDs and must be the same on all instances. Here they are opaque
+//! bytes in one key without a TTL. `store::id_settings` encodes and compares them.
 
 use std::sync::{Arc, LazyLock};
 
@@ -15,6 +16,7 @@ use crate::store::{BoxError, Settings, StoreError};
 
 static SWAP_SETTINGS: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap_settings.lua")));
 
+/// Stores `new`, if given, provided that the stored value equals `expected`. Returns the value stored afterwards.
 pub(super) async fn swap(
     topology: &Topology,
     namespace: &str,
@@ -24,7 +26,7 @@ pub(super) async fn swap(
 ) -> Result<Option<Bytes>, StoreError> {
     let keys = &[format!("{namespace}:settings")];
     let operation = |conns: NodeConnections| async move {
-        let mut connection = conns.connection(false);
+        let mut connection = conns.connection();
         let stored: Option<Vec<u8>> = match new {
             // Without a script, so that it also works while Redis refuses writes.
             None => cmd("GET").arg(&keys[0]).query_async(&mut connection).await.map_err(to_store_error)?,
@@ -35,10 +37,11 @@ pub(super) async fn swap(
     topology.run(&keys[0], Preflight::NotRequired, deadline, operation).await
 }
 
-/// Connects to Redis and returns the value, without writing anything.
+/// Connects to Redis and returns the stored ID settings, without writing anything.
 pub(in crate::store) async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxError> {
     // Waiting for replicas writes a key, and reads do not need it.
     let topology = Topology::start(&Settings { wait_replicas: 0, ..settings.clone() }, &Arc::default())?;
     topology.wait_for_first_connect().await?;
-    Ok(swap(&topology, &settings.namespace, None, None, Instant::now() + settings.timeout).await?)
+    let (expected, new) = (None, None);
+    Ok(swap(&topology, &settings.namespace, expected, new, Instant::now() + settings.timeout).await?)
 }

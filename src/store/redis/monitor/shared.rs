@@ -1,4 +1,5 @@
-//! The state that the monitor tasks share with each other and with the claim path.
+//! The state that the monitor tasks share with the claim path: [`Shared`] for the whole store, and a [`NodeHealth`]
+//! for each primary, which also logs that node's suspensions.
 
 use std::{
     sync::Arc,
@@ -31,14 +32,18 @@ pub(super) struct Shared {
     pub(super) topology: Arc<Topology>,
     pub(super) settings: Settings,
     pub(super) opened_at: Instant,
+    /// The metadata that this instance last read. A change reveals a flush or rollback.
     pub(super) epochs: Epochs,
+    /// This instance's latest claims, which must still exist after a reconnect.
     pub(super) claims: Mutex<RecentClaims>,
+    /// The cluster slots in which claims are suspended after data loss.
     pub(super) slots: Mutex<SlotQuarantines>,
+    /// Counts the data losses since startup.
     pub(super) losses: Mutex<LossCounter>,
 }
 
 impl Shared {
-    /// A missing marker key shows that a cluster slot lost data, but only if Redis cannot evict keys.
+    /// Returns whether each slot has a marker key, whose absence shows data loss. Eviction would also remove markers.
     pub(super) fn uses_markers(&self) -> bool {
         self.topology.is_cluster() && !self.settings.allow_eviction
     }
@@ -123,11 +128,12 @@ impl NodeHealth {
     pub(super) fn log_suspension(&mut self, endpoint: &RedisEndpoint) {
         let (redis, now) = (format_endpoint(endpoint), Instant::now());
         // An unverified node is normal at startup, so it is not logged.
-        let Some(current) =
-            self.suspend_reason(now).filter(|reason| self.is_polled || *reason != SuspendReason::DataUnverified)
-        else {
+        let is_starting = |reason: &SuspendReason| !self.is_polled && *reason == SuspendReason::DataUnverified;
+        let Some(current) = self.suspend_reason(now).filter(|reason| !is_starting(reason)) else {
             if let Some((cleared, _)) = self.suspension_logged.take() {
-                self.loss_logged.take_if(|_| cleared == SuspendReason::DataLoss);
+                if cleared == SuspendReason::DataLoss {
+                    self.loss_logged = None;
+                }
                 tracing::info!(redis, reason = cleared.description(), "claim suspension cleared on a cluster node");
             }
             return;
@@ -171,7 +177,7 @@ impl NodeHealth {
 }
 
 /// Rate-limits a message: returns `true` at most once per [`LOG_REPEAT_INTERVAL`].
-pub(super) fn should_log(last_logged: &mut Option<Instant>) -> bool {
+fn should_log(last_logged: &mut Option<Instant>) -> bool {
     let is_due = last_logged.is_none_or(|when| when.elapsed() >= LOG_REPEAT_INTERVAL);
     if is_due {
         *last_logged = Some(Instant::now());
