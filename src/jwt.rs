@@ -3,6 +3,8 @@
 //! [`Verifier`] is the entry point. It checks the signature, issuer, audience and validity period. `key_set` parses
 //! the issuer's keys, `refresh` keeps them up to date, and `verify` checks a token against them.
 //! [`crate::idempotency::caller`] derives the caller from the verified claims.
+//!
+//! For the CLI, [`unverified_claims`] and [`certificate_name`] read a caller's token or certificate without any check.
 
 mod key_set;
 mod refresh;
@@ -143,6 +145,7 @@ impl Verifier {
         let cached = self.cache.cached().ok_or(VerifyError::KeysUnavailable)?;
         self.verify_with(token, &cached).map_err(|rejection| {
             if rejection.needs_key_refresh() {
+                // Dropping the handle detaches the refresh task.
                 drop(self.cache.refresh_on_demand(&cached));
             }
             VerifyError::Rejected(rejection)

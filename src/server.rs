@@ -1,7 +1,8 @@
 //! The HTTP server that clients connect to.
 //!
 //! `listener` accepts connections, `connection` drives hyper on each one, and `request` passes each request to the
-//! [`Proxy`]. The other modules handle sockets, timeouts and safe connection closing.
+//! [`Proxy`]. The other modules handle sockets, timeouts and safe connection closing. This file holds the state that
+//! they share, and *drains* the server at shutdown: it waits for running requests, then for their connections.
 
 mod backlog;
 mod client;
@@ -79,13 +80,14 @@ impl Server {
         let proxy = &self.proxy;
         accept_loop(&self, &listener, &workers).await;
         drop(listener);
+        // `TaskTracker::wait` completes only on a closed tracker. Closing does not prevent new tasks.
         for tracker in [&proxy.requests, &proxy.outcome_tasks, &self.connections] {
             tracker.close();
         }
         let drain = async {
             proxy.requests.wait().await;
             proxy.outcome_tasks.wait().await;
-            // Wait again: a finished execution may have spawned a task to drain an abandoned response.
+            // Wait again: a finished execution may have spawned a task to read the rest of an abandoned response.
             proxy.requests.wait().await;
             proxy.config.load_full().upstream.wait_for_uploads().await;
             self.drained.cancel();

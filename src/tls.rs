@@ -127,7 +127,7 @@ impl Client {
             .with_safe_default_protocol_versions()
             .map_err(|error| invalid(Setting::Ca, error.to_string()))?;
         let builder = if settings.unverified {
-            accept_any(builder, provider())
+            without_verification(builder, provider())
         } else {
             builder.with_root_certificates(roots(settings.ca.as_deref())?)
         };
@@ -200,8 +200,8 @@ impl Client {
         let started = Instant::now();
         let protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
         let mut stream = connector.with_alpn(protocols).connect(name, stream).await?;
-        if self.cert_requested.load(Relaxed) && stream.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_3)
-        {
+        let is_tls13 = stream.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_3);
+        if is_tls13 && self.cert_requested.load(Relaxed) {
             // A certificate rejection arrives after one round trip, about the duration of the handshake. Allow twice
             // that.
             let timeout = MIN_CERT_ACCEPTANCE_WAIT.max(started.elapsed().saturating_mul(2));
@@ -218,7 +218,7 @@ impl Client {
 const MIN_CERT_ACCEPTANCE_WAIT: Duration = Duration::from_millis(100);
 
 /// Waits for a session ticket or application data, either of which implies that the server accepted the client
-/// certificate.
+/// certificate. Passes TLS records to the session directly, so that application data stays unread for the caller.
 async fn wait_for_cert_acceptance<S: AsyncRead + Unpin>(stream: &mut TlsStream<S>) -> io::Result<()> {
     let (io, session) = stream.get_mut();
     let mut buffer = [0; 4096];
@@ -264,6 +264,7 @@ fn server_name(text: &str) -> Result<ServerName<'static>, InvalidDnsNameError> {
     ServerName::try_from(text.to_owned())
 }
 
+/// Returns the CA certificates in the PEM text `ca`, or the system's if it is `None`.
 fn roots(ca: Option<&[u8]>) -> Result<RootCertStore, SettingsError> {
     let mut roots = RootCertStore::empty();
     let invalid = |reason: String| SettingsError { setting: Setting::Ca, reason };
@@ -311,6 +312,7 @@ fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 /// Fails if `pem` contains no parsable certificate.
 pub fn identity(pem: &[u8]) -> Result<Option<Identity>, String> {
     let certificates = certificates(pem)?;
+    // `validity` fails only if the certificate cannot be parsed, which `identity` would report as having no name.
     let leaf = certificates.first().filter(|leaf| certificate::validity(leaf).is_some());
     Ok(certificate::identity(leaf.ok_or("the PEM data is not a valid X.509 certificate")?))
 }
@@ -385,7 +387,7 @@ pub(crate) fn find_tls_error<'e>(mut error: &'e (dyn std::error::Error + 'static
 }
 
 /// Disables the issuer, host name and expiry checks on `builder`.
-fn accept_any(
+fn without_verification(
     builder: ConfigBuilder<ClientConfig, WantsVerifier>,
     provider: Arc<CryptoProvider>,
 ) -> ConfigBuilder<ClientConfig, WantsClientCert> {

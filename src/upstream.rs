@@ -5,6 +5,7 @@
 //! failure, [`SendError::state`] reports how much of the request the upstream may have received, which determines
 //! whether a retry is safe.
 //!
+//! Each URL in `upstream.url` is a [`Target`]. Each address that it resolves to is a [`Backend`] with its own pools.
 //! [`headers`] rewrites messages for forwarding. The caller is responsible for retries and for all timeouts except
 //! `connect_timeout`.
 
@@ -189,7 +190,7 @@ pub struct Upstream {
     backends: Backends,
     uploads: Arc<Uploads>,
     permits: Arc<Semaphore>,
-    /// See [`Self::try_acquire_drain_permit`].
+    /// See [`Self::try_acquire_drain_permit`] for these two.
     slow_drain_permits: Arc<Semaphore>,
     drain_permits: Arc<Semaphore>,
 }
@@ -347,37 +348,39 @@ impl Upstream {
     /// If that address is unreachable, tries the others.
     pub async fn checkout(&self, freshness: Freshness, purpose: Purpose) -> Result<Connection, ConnectError> {
         let started = Instant::now();
-        let max_idle = match freshness {
+        let reuse_within = match freshness {
             Freshness::Any => Some(http1::IDLE_TIMEOUT),
             Freshness::Recent => Some(self.settings.idle_reuse),
             Freshness::New => None,
         };
         let first = self.backends.next(started);
-        if let (Some(backend), Some(max_idle)) = (&first, max_idle)
+        if let (Some(backend), Some(max_idle)) = (&first, reuse_within)
             && !backend.is_down()
             && let Some(inner) = backend.take_idle(purpose, started, max_idle)
         {
             return Ok(Connection { inner, reused: true, backend: Arc::clone(backend) });
         }
         // Boxed to keep this future small: most requests reuse a connection.
-        Box::pin(self.connect(first, purpose, started, max_idle)).await
+        Box::pin(self.connect(first, purpose, started, reuse_within)).await
     }
 
     /// Opens a new connection to `backend` only, for a request that may already have reached it.
     pub async fn reconnect(&self, backend: &Arc<Backend>, purpose: Purpose) -> Result<Connection, ConnectError> {
-        let connecting = backend.connect(&self.settings, &self.uploads, purpose, Instant::now(), None);
-        let inner =
-            timeout(self.settings.connect_timeout, connecting).await.or(Err(ConnectError::ConnectTimeout))??;
+        let reuse_within = None;
+        let connecting = backend.connect(&self.settings, &self.uploads, purpose, Instant::now(), reuse_within);
+        let result = timeout(self.settings.connect_timeout, connecting).await;
+        let inner = result.unwrap_or(Err(ConnectError::ConnectTimeout))?;
         Ok(Connection { inner, reused: false, backend: Arc::clone(backend) })
     }
 
     /// Tries each address until one provides a connection, starting with `first`. Connecting sends no request bytes.
+    /// `reuse_within` is how long a pooled connection may have been idle, or `None` to reuse none.
     async fn connect(
         &self,
         first: Option<Arc<Backend>>,
         purpose: Purpose,
         started: Instant,
-        max_idle: Option<Duration>,
+        reuse_within: Option<Duration>,
     ) -> Result<Connection, ConnectError> {
         let deadline = tokio::time::Instant::from_std(started) + self.settings.connect_timeout;
         let candidates = timeout_at(deadline, self.backends.candidates(first.as_ref())).await;
@@ -388,24 +391,26 @@ impl Upstream {
             if left.is_zero() {
                 break;
             }
-            // Only a new connection shows that an address has recovered.
+            // If `first` is down, it was chosen because it is due for a retry. Only a new connection shows recovery.
             let is_retry = index == 0 && first.is_some() && backend.is_down();
-            let max_idle = max_idle.filter(|_| !is_retry);
-            if let Some(inner) = max_idle.and_then(|max_idle| backend.take_idle(purpose, Instant::now(), max_idle)) {
+            let reuse_within = if is_retry { None } else { reuse_within };
+            if let Some(max_idle) = reuse_within
+                && let Some(inner) = backend.take_idle(purpose, Instant::now(), max_idle)
+            {
                 return Ok(Connection { inner, reused: true, backend: Arc::clone(backend) });
             }
-            // An unresponsive address must leave time for the next one, unless that is less likely to work.
-            let is_last_hope = candidates.get(index + 1).is_none_or(|next| next.is_down() && !backend.is_down());
-            let connecting = backend.connect(&self.settings, &self.uploads, purpose, started, max_idle);
-            let result = timeout(if is_last_hope { left } else { left / 2 }, connecting).await;
+            // Leave half of the time for the next address, unless it is known to be down and this one is not.
+            let has_fallback = candidates.get(index + 1).is_some_and(|next| !next.is_down() || backend.is_down());
+            let connecting = backend.connect(&self.settings, &self.uploads, purpose, started, reuse_within);
+            let result = timeout(if has_fallback { left / 2 } else { left }, connecting).await;
             let result = result.unwrap_or(Err(ConnectError::ConnectTimeout));
-            // A sole address is never skipped.
+            // Never mark the only address as down, but do record its recovery.
             if candidates.len() > 1 || backend.is_down() {
                 backend.record_attempt(result.as_ref().err(), Instant::now());
             }
             match result {
                 Ok(inner) => return Ok(Connection { inner, reused: false, backend: Arc::clone(backend) }),
-                // Any other error says more than a refusal, such as that of an unused IPv6 address.
+                // Keep the earlier error. A refusal says little, because it may come from an unused IPv6 address.
                 Err(ConnectError::Connect(_)) if failure.is_some() => {}
                 Err(error) => failure = Some(error),
             }

@@ -105,6 +105,7 @@ fn public_key(parameters: &AlgorithmParameters) -> Option<(DecodingKey, Vec<Algo
     let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).ok();
     match parameters {
         AlgorithmParameters::EllipticCurve(key) => {
+            // Both coordinates must have the curve's size, in bytes.
             let algorithm = match (&key.curve, decode(&key.x)?.len(), decode(&key.y)?.len()) {
                 (EllipticCurve::P256, 32, 32) => ES256,
                 (EllipticCurve::P384, 48, 48) => ES384,
@@ -121,8 +122,83 @@ fn public_key(parameters: &AlgorithmParameters) -> Option<(DecodingKey, Vec<Algo
             // Some issuers include the leading zero byte of the DER encoding.
             let modulus: Vec<u8> = decode(&key.n)?.into_iter().skip_while(|&byte| byte == 0).collect();
             let key = DecodingKey::from_rsa_raw_components(&modulus, &decode(&key.e)?);
-            (256..=1024).contains(&modulus.len()).then(|| (key, vec![RS256, PS256]))
+            let modulus_bits = modulus.len() * 8;
+            (2048..=8192).contains(&modulus_bits).then(|| (key, vec![RS256, PS256]))
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::{KeySet, KeySetError};
+
+    fn encode(bytes: impl AsRef<[u8]>) -> String {
+        URL_SAFE_NO_PAD.encode(bytes)
+    }
+
+    #[test]
+    fn key_set_skips_unusable_keys() {
+        let good = json!({"kty": "OKP", "crv": "Ed25519", "x": encode([7; 32])});
+        let with = |name: &str, value: serde_json::Value| {
+            let mut key = good.clone();
+            key[name] = value;
+            key
+        };
+        let unusable = [
+            with("x", json!(encode([7; 31]))),
+            with("x", json!("=")),
+            with("crv", json!("X25519")),
+            with("kty", json!("oct")),
+            with("use", json!("enc")),
+            with("use", json!(1)),
+            with("key_ops", json!(["sign"])),
+            with("key_ops", json!("verify")),
+            with("alg", json!("ES256")),
+            with("alg", json!("HS256")),
+            with("alg", json!(1)),
+            with("kid", json!(1)),
+            json!({"kty": "EC", "crv": "P-256", "x": encode([1; 32]), "y": encode([1; 31])}),
+            json!({"kty": "EC", "crv": "P-384", "x": encode([1; 32]), "y": encode([1; 32])}),
+            json!({"kty": "RSA", "n": encode([255; 128]), "e": "AQAB"}),
+            json!({"kty": "RSA", "n": encode([255; 1025]), "e": "AQAB"}),
+            json!({"kty": "RSA", "n": encode([255; 256])}),
+            json!({}),
+            json!(7),
+        ];
+        for key in &unusable {
+            let parsed = KeySet::parse(json!({"keys": [key]}).to_string().as_bytes());
+            assert_eq!(parsed.map(drop), Err(KeySetError::NoUsableKeys), "{key}");
+        }
+        let mut all = unusable.to_vec();
+        all.extend([
+            good.clone(),
+            with("use", json!("sig")),
+            with("key_ops", json!(["verify"])),
+            with("alg", json!("EdDSA")),
+            with("alg", json!("Ed25519")),
+        ]);
+        all.push(json!({"kty": "RSA", "n": encode([&[0][..], &[255; 256]].concat()), "e": "AQAB"}));
+        let keys = KeySet::parse(json!({"keys": all}).to_string().as_bytes()).unwrap();
+        assert_eq!((keys.count(), keys.skipped), (6, unusable.len()));
+        for document in ["", "[]", "{}", "{\"keys\":{}}", "null"] {
+            assert_eq!(KeySet::parse(document.as_bytes()).map(drop), Err(KeySetError::Malformed), "{document}");
+        }
+        let many = vec![good; 101];
+        assert_eq!(
+            KeySet::parse(json!({"keys": many}).to_string().as_bytes()).map(drop),
+            Err(KeySetError::TooManyKeys)
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn key_set_parser_never_panics(text in r#"\{"keys":\[\{("(kty|crv|x|y|n|e|use|alg|kid)":("(EC|RSA|OKP|P-256|Ed25519|sig|AQAB|[A-Za-z0-9_-]{0,50})"|[0-9]),?){0,6}\}\]\}"#) {
+            let _ = KeySet::parse(text.as_bytes());
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Caches the JWKS and refreshes it in a background task.
+//! Caches the issuer's JSON Web Key Set (JWKS) for the `Verifier`, and refreshes it in a background task.
 //!
 //! Only one load runs at a time. If a refresh fails, the cached keys stay in use for up to [`MAX_KEY_AGE`]. A
 //! well-formed JWKS without usable keys is the exception: the issuer has revoked its keys, so the cache is cleared.
@@ -79,9 +79,10 @@ pub(super) struct KeyCache {
 struct Shared {
     source: JwksSource,
     cached: ArcSwapOption<CachedKeys>,
+    /// Whether the last load failed. Unlike `state`, it can be read during a load.
     failing: AtomicBool,
     state: Mutex<RefreshState>,
-    wake: Notify,
+    refresh_requested: Notify,
     /// Number of finished loads, including failures.
     loads: watch::Sender<u64>,
 }
@@ -130,7 +131,7 @@ impl KeyCache {
             cached: ArcSwapOption::empty(),
             failing: AtomicBool::new(false),
             state: Mutex::default(),
-            wake: Notify::new(),
+            refresh_requested: Notify::new(),
             loads: watch::Sender::new(0),
         });
         let task_shared = Arc::clone(&shared);
@@ -139,7 +140,7 @@ impl KeyCache {
                 let refresh_after = task_shared.load(&mut *task_shared.state.lock().await).await;
                 tokio::select! {
                     () = sleep(refresh_after) => {}
-                    () = task_shared.wake.notified() => {}
+                    () = task_shared.refresh_requested.notified() => {}
                 }
             }
         });
@@ -158,7 +159,7 @@ impl KeyCache {
 
     /// Wakes the refresh task without waiting for the result.
     pub(super) fn refresh_now(&self) {
-        self.shared.wake.notify_one();
+        self.shared.refresh_requested.notify_one();
     }
 
     /// Reloads the JWKS after a token's signing key was not found in `previous`.
@@ -170,9 +171,8 @@ impl KeyCache {
         tokio::spawn(async move {
             let mut state = shared.state.lock().await;
             let already_refreshed = shared.cached.load().as_ref().is_some_and(|cached| !Arc::ptr_eq(cached, &previous));
-            if already_refreshed
-                || state.last_on_demand.is_some_and(|last_on_demand| last_on_demand.elapsed() < ON_DEMAND_INTERVAL)
-            {
+            let is_too_soon = state.last_on_demand.is_some_and(|last| last.elapsed() < ON_DEMAND_INTERVAL);
+            if already_refreshed || is_too_soon {
                 return;
             }
             state.last_on_demand = Some(Instant::now());
@@ -214,8 +214,12 @@ impl Shared {
                 refresh_after
             }
             Err(error) => {
-                if matches!(error, LoadError::Parse(KeySetError::NoUsableKeys)) && self.cached.swap(None).is_some() {
-                    state.last_error_log = None;
+                if matches!(error, LoadError::Parse(KeySetError::NoUsableKeys)) {
+                    // The issuer has revoked its keys. Stop using them, and log that even if an error was just logged.
+                    let had_keys = self.cached.swap(None).is_some();
+                    if had_keys {
+                        state.last_error_log = None;
+                    }
                 }
                 if state.last_error_log.is_none_or(|last_error_log| last_error_log.elapsed() >= ERROR_LOG_INTERVAL) {
                     state.last_error_log = Some(Instant::now());
@@ -254,7 +258,8 @@ async fn download(url: &JwksUrl) -> Result<LoadedDocument, LoadError> {
     }
 }
 
-/// Returns the response's `max-age` (RFC 9111 §5.2.2.1), clamped to the allowed range.
+/// Returns the response's lowest `max-age` (RFC 9111 §5.2.2.1), clamped to the allowed range. `no-cache` and `no-store`
+/// count as zero.
 fn cache_ttl(headers: &HeaderMap) -> Duration {
     let lines = headers.get_all(header::CACHE_CONTROL).iter().filter_map(|line| line.to_str().ok());
     let directives = lines.flat_map(|line| line.split(',')).map(|directive| directive.trim().to_ascii_lowercase());

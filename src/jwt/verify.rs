@@ -145,6 +145,7 @@ pub fn verify(token: &[u8], keys: &KeySet, rules: &ClaimRules) -> Result<Verifie
 }
 
 /// Returns the claims of `token` without verifying it. Use them only to compute a record ID, never to grant access.
+/// The result is a [`VerifiedToken`] only because the CLI derives record IDs with the same code as the proxy.
 ///
 /// # Errors
 /// Fails if the token cannot be parsed.
@@ -228,10 +229,7 @@ mod tests {
     use serde_json::json;
 
     use super::{ClaimRules, TokenError, unverified_claims, verify};
-    use crate::{
-        idempotency::caller::ClaimValue,
-        jwt::key_set::{KeySet, KeySetError},
-    };
+    use crate::{idempotency::caller::ClaimValue, jwt::key_set::KeySet};
 
     /// An expiry time in the year 2286.
     const FUTURE: u64 = 10_000_000_000;
@@ -388,60 +386,6 @@ mod tests {
         assert!(TokenError::NoMatchingKey.needs_key_refresh() && !TokenError::InvalidSignature.needs_key_refresh());
     }
 
-    #[test]
-    fn key_set_skips_unusable_keys() {
-        let good = json!({"kty": "OKP", "crv": "Ed25519", "x": encode([7; 32])});
-        let with = |name: &str, value: serde_json::Value| {
-            let mut key = good.clone();
-            key[name] = value;
-            key
-        };
-        let unusable = [
-            with("x", json!(encode([7; 31]))),
-            with("x", json!("=")),
-            with("crv", json!("X25519")),
-            with("kty", json!("oct")),
-            with("use", json!("enc")),
-            with("use", json!(1)),
-            with("key_ops", json!(["sign"])),
-            with("key_ops", json!("verify")),
-            with("alg", json!("ES256")),
-            with("alg", json!("HS256")),
-            with("alg", json!(1)),
-            with("kid", json!(1)),
-            json!({"kty": "EC", "crv": "P-256", "x": encode([1; 32]), "y": encode([1; 31])}),
-            json!({"kty": "EC", "crv": "P-384", "x": encode([1; 32]), "y": encode([1; 32])}),
-            json!({"kty": "RSA", "n": encode([255; 128]), "e": "AQAB"}),
-            json!({"kty": "RSA", "n": encode([255; 1025]), "e": "AQAB"}),
-            json!({"kty": "RSA", "n": encode([255; 256])}),
-            json!({}),
-            json!(7),
-        ];
-        for key in &unusable {
-            let parsed = KeySet::parse(json!({"keys": [key]}).to_string().as_bytes());
-            assert_eq!(parsed.map(drop), Err(KeySetError::NoUsableKeys), "{key}");
-        }
-        let mut all = unusable.to_vec();
-        all.extend([
-            good.clone(),
-            with("use", json!("sig")),
-            with("key_ops", json!(["verify"])),
-            with("alg", json!("EdDSA")),
-            with("alg", json!("Ed25519")),
-        ]);
-        all.push(json!({"kty": "RSA", "n": encode([&[0][..], &[255; 256]].concat()), "e": "AQAB"}));
-        let keys = KeySet::parse(json!({"keys": all}).to_string().as_bytes()).unwrap();
-        assert_eq!((keys.count(), keys.skipped), (6, unusable.len()));
-        for document in ["", "[]", "{}", "{\"keys\":{}}", "null"] {
-            assert_eq!(KeySet::parse(document.as_bytes()).map(drop), Err(KeySetError::Malformed), "{document}");
-        }
-        let many = vec![good; 101];
-        assert_eq!(
-            KeySet::parse(json!({"keys": many}).to_string().as_bytes()).map(drop),
-            Err(KeySetError::TooManyKeys)
-        );
-    }
-
     /// Generates token-shaped strings with corrupted JSON and separators.
     fn token_like() -> impl Strategy<Value = String> {
         let json = r#"\{?("(alg|kid|crit|exp|aud|iss|sub)"|"EdDSA"|"k"|[:,{}"\[\]0-9a-z\\.e-]){0,12}\}?"#;
@@ -477,11 +421,6 @@ mod tests {
             prop_assume!(token[index] != replacement);
             token[index] = replacement;
             prop_assert!(verify(&token, &keys, &ClaimRules::default()).is_err());
-        }
-
-        #[test]
-        fn key_set_parser_never_panics(text in r#"\{"keys":\[\{("(kty|crv|x|y|n|e|use|alg|kid)":("(EC|RSA|OKP|P-256|Ed25519|sig|AQAB|[A-Za-z0-9_-]{0,50})"|[0-9]),?){0,6}\}\]\}"#) {
-            let _ = KeySet::parse(text.as_bytes());
         }
     }
 

@@ -1,8 +1,11 @@
-//! Lets the memory budget abort protected responses that their clients do not read.
+//! Lets the memory budget *shed* (abort) protected responses that their clients do not read.
 //!
 //! A response's *backlog* is the data that has been passed to hyper but not written to the socket. hyper can hold that
 //! data long after it has dropped the body, so the data itself keeps the [`Backlog`] alive. Most backlogs are gone by
 //! the time hyper yields, and the budget never learns of them.
+//!
+//! Each response has a [`BacklogTracker`], which creates its backlogs. [`Backlogs::monitor`] registers those that
+//! remain with the budget, which sheds one through its [`BacklogHandle`].
 
 use std::{
     collections::VecDeque,
@@ -14,7 +17,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use http::Response;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{task::coop, time::Instant};
 
 use super::{stall_timeout::StreamProgress, timeouts::Activity};
@@ -58,6 +61,7 @@ struct Backlog {
     overhead: usize,
     /// `None` if only closing the connection frees the backlog.
     stream: Option<Arc<StreamProgress>>,
+    /// The registration with the budget, which ends when the backlog is dropped.
     waiting: OnceLock<WaitingResponse>,
 }
 
@@ -68,10 +72,11 @@ impl Backlogs {
     pub(super) async fn monitor(self: &Arc<Self>, proxy: &Arc<Proxy>, activity: &Arc<Activity>) {
         poll_fn(|cx| {
             self.connection_task.register(cx.waker());
-            // If tokio forced hyper to yield, a remaining backlog says nothing about the client.
+            // If the task has used up its cooperative scheduling budget, tokio may have forced hyper to yield. A
+            // remaining backlog then says nothing about the client, so wait for the next poll.
             drop(ready!(coop::poll_proceed(cx)));
             if !activity.is_blocked() {
-                self.lists().heads.clear();
+                self.lists.lock().heads.clear();
             }
             while let Some(backlog) = self.take_new() {
                 let handle = BacklogHandle {
@@ -89,6 +94,7 @@ impl Backlogs {
         .await;
     }
 
+    /// Adds a backlog for the head of an HTTP/2 response. Keeps at most one head per possible stream.
     fn add_head(&self, bytes: usize) {
         let backlog = Arc::new(Backlog {
             reserved: 0,
@@ -96,7 +102,7 @@ impl Backlogs {
             stream: None,
             waiting: OnceLock::new(),
         });
-        let mut lists = self.lists();
+        let mut lists = self.lists.lock();
         if lists.heads.len() == usize::from(MAX_STREAMS) {
             lists.heads.pop_front();
         }
@@ -106,13 +112,14 @@ impl Backlogs {
     }
 
     fn take_new(&self) -> Option<Arc<Backlog>> {
-        let mut lists = self.lists();
+        let mut lists = self.lists.lock();
         std::iter::from_fn(|| lists.new.pop()).find_map(|backlog| backlog.upgrade())
     }
 
-    /// A shed backlog remains after its stream was reset if the socket is blocked, and on HTTP/1, which has no reset.
+    /// Returns `Ready` if a shed backlog is still in memory and has no stream left to reset. This happens on HTTP/1,
+    /// which has no streams, and on HTTP/2 if the socket is blocked.
     fn poll_must_close(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut lists = self.lists();
+        let mut lists = self.lists.lock();
         lists.shed.retain(|backlog| backlog.strong_count() > 0);
         for backlog in lists.shed.iter().filter_map(Weak::upgrade) {
             if backlog.stream.as_ref().is_none_or(|stream| stream.is_finished()) {
@@ -122,10 +129,6 @@ impl Backlogs {
             cx.waker().wake_by_ref();
         }
         Poll::Pending
-    }
-
-    fn lists(&self) -> MutexGuard<'_, Lists> {
-        self.lists.lock()
     }
 }
 
@@ -149,7 +152,7 @@ impl UnreadResponse for BacklogHandle {
             stream.reset();
         }
         if let Some(backlogs) = self.backlogs.upgrade() {
-            backlogs.lists().shed.push(Weak::clone(&self.backlog));
+            backlogs.lists.lock().shed.push(Weak::clone(&self.backlog));
             backlogs.connection_task.wake();
         }
     }
@@ -158,12 +161,12 @@ impl UnreadResponse for BacklogHandle {
 /// Ties the data of one response to its backlog.
 pub(super) struct BacklogTracker {
     backlogs: Arc<Backlogs>,
-    /// `None` on HTTP/1.
+    /// The response's HTTP/2 stream, or `None` on HTTP/1.
     stream: Option<Arc<StreamProgress>>,
     /// Counted for as long as the body waits, because a stored response's headers and body share a buffer.
     head_bytes: usize,
     streaming: StreamingMemory,
-    /// Dangling while all data has been written, so that a response that waits for the upstream is never shed.
+    /// The backlog of the unwritten data. It is weak, so that a response that only waits for the upstream is not shed.
     current: Weak<Backlog>,
 }
 
@@ -184,7 +187,8 @@ impl BacklogTracker {
         with_guard(data, backlog)
     }
 
-    /// A buffered body is a single frame, and so is the buffered prefix of a streaming body.
+    /// Creates a backlog. Only the size of its first frame is counted, because a buffered body is a single frame, and
+    /// so is the buffered prefix of a streaming body.
     fn start_backlog(&mut self, first_frame_bytes: usize) -> Arc<Backlog> {
         let is_h2 = self.stream.is_some();
         let transport = if is_h2 { STREAM_OVERHEAD } else { CONNECTION_OVERHEAD };
@@ -195,8 +199,8 @@ impl BacklogTracker {
             waiting: OnceLock::new(),
         });
         self.current = Arc::downgrade(&backlog);
-        self.backlogs.lists().new.push(Arc::downgrade(&backlog));
-        // An HTTP/1 body is polled by the connection's own task.
+        self.backlogs.lists.lock().new.push(Arc::downgrade(&backlog));
+        // HTTP/1 needs no wake-up, because the connection's own task polls the body.
         if is_h2 {
             self.backlogs.connection_task.wake();
         }

@@ -1,4 +1,7 @@
-//! Client sockets, with or without TLS, and disconnect detection.
+//! A client connection's socket, with or without TLS, and disconnect detection.
+//!
+//! One [`Socket`] has two users. hyper reads and writes it through [`Transport`]. Requests see it as a [`Client`],
+//! which peeks at it to notice a disconnect while hyper is not reading.
 
 use std::{
     io,
@@ -170,11 +173,10 @@ impl Socket {
     async fn close_state(&self) -> io::Result<CloseState> {
         let both = Interest::READABLE | Interest::WRITABLE;
         let ready = with_stream!(self, |stream| stream.ready(both).await)?;
-        Ok(match (ready.is_read_closed(), ready.is_write_closed()) {
-            (_, true) => CloseState::Reset,
-            (true, false) => CloseState::HalfClosed,
-            (false, false) => CloseState::Open,
-        })
+        if ready.is_write_closed() {
+            return Ok(CloseState::Reset);
+        }
+        Ok(if ready.is_read_closed() { CloseState::HalfClosed } else { CloseState::Open })
     }
 
     /// Returns whether data or an end-of-stream is waiting. Makes a system call only if the socket is marked readable.
@@ -212,13 +214,14 @@ impl AsyncRead for SocketIo {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             ready!(with_stream!(&*self.0, |stream| stream.poll_read_ready(cx)))?;
-            let mut drained = false;
+            let mut is_short_read = false;
             let read = with_stream!(&*self.0, |stream| {
-                stream.try_io(Interest::READABLE, || read_once(buf, &mut drained, |buf| stream.try_read_buf(buf)))
+                stream.try_io(Interest::READABLE, || read_once(buf, &mut is_short_read, |buf| stream.try_read_buf(buf)))
             });
             match read {
                 Ok(()) => return Poll::Ready(Ok(())),
-                Err(_) if drained => return Poll::Ready(Ok(())),
+                // The read succeeded. The error only made tokio clear the readiness.
+                Err(_) if is_short_read => return Poll::Ready(Ok(())),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Poll::Ready(Err(error)),
             }
@@ -226,17 +229,17 @@ impl AsyncRead for SocketIo {
     }
 }
 
-/// Reads once. After a short read, sets `drained` and returns `WouldBlock` so that tokio clears the socket's readiness.
-/// This saves a system call, as in tokio's own `poll_read`.
+/// Reads once. A read that does not fill `buf` has emptied the socket, so this sets `is_short_read` and returns
+/// `WouldBlock`, which makes tokio clear the socket's readiness. That saves a system call.
 fn read_once(
     buf: &mut ReadBuf<'_>,
-    drained: &mut bool,
+    is_short_read: &mut bool,
     read: impl FnOnce(&mut ReadBuf<'_>) -> io::Result<usize>,
 ) -> io::Result<()> {
     let capacity = buf.remaining();
     let length = read(buf)?;
-    *drained = (1..capacity).contains(&length);
-    if *drained { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+    *is_short_read = length > 0 && length < capacity;
+    if *is_short_read { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
 }
 
 impl SocketIo {

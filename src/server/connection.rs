@@ -28,7 +28,7 @@ use crate::{
 type Io = ActivityIo<Transport>;
 
 enum ServeResult {
-    /// The connection has closed or must be closed.
+    /// The connection has closed or must be closed. `Idle` means that shutdown closed it with no output pending.
     Closed(StopReason),
     /// The connection is idle and hyper has returned its I/O.
     Parked(Io),
@@ -46,11 +46,10 @@ pub(super) async fn serve_http1(
         // Boxed so that hyper's state is freed while the connection is idle. Buffers are three quarters of a
         // connection's memory.
         match Box::pin(serve_until_idle(server, settings, io, &client, &activity)).await {
-            Some(ServeResult::Parked(parked)) => io = parked,
-            Some(ServeResult::Closed(reason)) => break reason,
-            None => break StopReason::Idle,
+            ServeResult::Parked(parked) => io = parked,
+            ServeResult::Closed(reason) => break reason,
         }
-        // Part of a pipelined request has already been read.
+        // Resume at once if part of a pipelined request has already been read.
         if io.has_buffered_bytes() {
             continue;
         }
@@ -64,17 +63,19 @@ pub(super) async fn serve_http1(
         }
     };
     if activity.is_close_delimited() {
-        // After an error or a blocked write, the response may be incomplete. Close with a TCP reset, so that the
-        // truncated body does not appear complete.
+        // `request::handle` has set the socket to close with a TCP reset, so that a truncated body does not appear
+        // complete. Keep that setting after an error or a blocked write, when the response may be incomplete.
         if matches!(reason, StopReason::Closed { cleanly: false }) || activity.is_blocked() {
-            return tracing::debug!("reset a client connection because its response was incomplete");
+            tracing::debug!("reset a client connection because its response was incomplete");
+            return;
         }
         client.socket.set_reset_on_close(false);
     }
     match reason {
         StopReason::TimedOut => tracing::debug!("closed a client connection after a timeout"),
+        // The client may still be sending. Closing now would cause a TCP reset, which could destroy the response.
         StopReason::Closed { .. }
-            if !activity.has_http_ended() && (activity.is_in_request() || client.socket.has_unread_input()) =>
+            if !activity.has_http_ended() && (activity.has_partial_request() || client.socket.has_unread_input()) =>
         {
             // Boxed to keep this rare path out of the connection future.
             let lingering =
@@ -88,14 +89,14 @@ pub(super) async fn serve_http1(
     }
 }
 
-/// Serves requests until the connection closes or becomes idle. Returns `None` if shutdown closes it.
+/// Serves requests until the connection closes or becomes idle.
 async fn serve_until_idle(
     server: &Server,
     settings: &Settings,
     io: Io,
     client: &Arc<Client>,
     activity: &Arc<Activity>,
-) -> Option<ServeResult> {
+) -> ServeResult {
     let service =
         service_fn(|request| handle(Arc::clone(&server.proxy), client.clone(), activity.begin_request(), request));
     let connection = http1::Builder::new()
@@ -119,20 +120,20 @@ async fn serve_until_idle(
         // instead of a closed connection.
         () = server.drained.cancelled() => {
             if !activity.is_blocked() {
-                return None;
+                return ServeResult::Closed(StopReason::Idle);
             }
             timed.connection().graceful_shutdown();
             (&mut timed).await
         }
     };
     if !matches!(reason, StopReason::Idle) {
-        return Some(ServeResult::Closed(reason));
+        return ServeResult::Closed(reason);
     }
     // `into_parts` returns `None` only after an upgrade, and an upgraded connection is never reported as idle.
-    let parts = timed.into_inner().into_parts()?;
+    let Some(parts) = timed.into_inner().into_parts() else { return ServeResult::Closed(StopReason::Idle) };
     let mut io = parts.io.into_inner();
     io.put_back(&parts.read_buf);
-    Some(ServeResult::Parked(io))
+    ServeResult::Parked(io)
 }
 
 /// Serves an HTTP/2 connection until it closes. Sends GOAWAY when draining starts.
@@ -164,6 +165,7 @@ pub(super) async fn serve_http2(
         _ = &mut timed => return,
         () = server.drained.cancelled() => {}
     }
+    // All requests have ended. Stay open only to flush output that the client has not read yet.
     if activity.is_blocked() {
         let _ = timed.await;
     }

@@ -31,7 +31,7 @@ impl KeepAliveCheck {
     }
 }
 
-/// A request body that updates a [`KeepAliveCheck`] when it ends.
+/// A request body that reports its end to a [`KeepAliveCheck`] and, for the timeouts, to an [`UploadGuard`].
 #[derive(Debug)]
 pub(super) struct KeepAliveBody<B> {
     body: B,
@@ -63,10 +63,8 @@ impl<B: Body<Data = Bytes> + Unpin> Body for KeepAliveBody<B> {
             (Some(Err(_)) | None, _) => {}
         }
         // hyper does not poll a body of known length again after its last byte.
-        if self.uploading.is_some()
-            && (polled.is_none() || self.body.is_end_stream())
-            && let Some(uploading) = self.uploading.take()
-        {
+        let has_ended = polled.is_none() || self.body.is_end_stream();
+        if has_ended && let Some(uploading) = self.uploading.take() {
             uploading.finish();
         }
         Poll::Ready(polled)

@@ -1,4 +1,6 @@
-//! Accepts connections, performs the TLS handshake, and detects the HTTP version.
+//! Accepts client connections, up to `server.max_connections`, and starts a task for each on a worker thread.
+//!
+//! The task performs the TLS handshake, detects the HTTP version, and passes the connection to `connection`.
 
 use std::{
     io,
@@ -69,9 +71,9 @@ impl Listener {
         match listen {
             ListenAddress::Tcp(address) => {
                 let listener = TcpListener::bind(address.as_str()).await?;
-                // Raise tokio's default backlog, if the OS allows it. A full queue drops SYNs, which clients resend
-                // only after a second.
-                let _ = rustix::net::listen(&listener, BACKLOG);
+                // Lengthen tokio's default accept queue, if the OS allows it. A full queue drops SYNs, which clients
+                // resend only after a second.
+                let _ = rustix::net::listen(&listener, ACCEPT_QUEUE_LENGTH);
                 limit_unsent_bytes(&listener);
                 let local_address = listener.local_addr()?.to_string();
                 Ok(Self { acceptor: Acceptor::Tcp(listener), local_address, _file: None })
@@ -94,8 +96,10 @@ impl Listener {
         &self.local_address
     }
 
-    /// Returns a connection and, on TCP, its peer. `peer_addr` would fail once the client has reset the connection,
-    /// although its request is still readable, and a peer without an address is trusted as a Unix socket client.
+    /// Returns a connection and, on TCP, its peer's address.
+    ///
+    /// The address must come from `accept`. `peer_addr` fails once the client has reset the connection, although its
+    /// request is still readable, and a peer without an address would be trusted as a Unix socket client.
     async fn accept(&self) -> io::Result<(Socket, Option<IpAddr>)> {
         match &self.acceptor {
             Acceptor::Tcp(listener) => {
@@ -114,7 +118,7 @@ impl Listener {
 const SHED_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Requested length of the accept queue. Linux caps it at `net.core.somaxconn`.
-const BACKLOG: i32 = 16 * 1024;
+const ACCEPT_QUEUE_LENGTH: i32 = 16 * 1024;
 
 /// Accepts connections and spawns each on a worker, until draining starts.
 pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, workers: &Workers) {
@@ -131,9 +135,9 @@ pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, worke
         match accepted {
             Ok((socket, peer)) => {
                 let (task_server, assignment) = (Arc::clone(server), workers.assign());
+                let runtime = assignment.runtime.clone().unwrap_or_else(Handle::current);
                 // Create the connection future inside the task. A future moved into an async block is stored twice.
-                let worker = assignment.runtime.clone();
-                worker.unwrap_or_else(Handle::current).spawn(server.connections.track_future(async move {
+                runtime.spawn(server.connections.track_future(async move {
                     let socket =
                         if assignment.runtime.is_some() { socket.move_to_current_runtime() } else { Ok(socket) };
                     match socket {
@@ -264,6 +268,7 @@ async fn negotiate(tls: Option<&tls::server::Server>, socket: Arc<Socket>, clien
         return Some(Negotiated { h2: sniffed == H2_PREFACE, sniffed, io: Transport::Plain(io), client });
     };
     let first = socket.peek_first_byte().await.ok()??;
+    // An HTTP request starts with a method name, and a TLS handshake with the byte 0x16.
     if first.is_ascii_uppercase() {
         reject_plaintext(socket).await;
         return None;

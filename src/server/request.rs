@@ -1,4 +1,6 @@
-//! Passes one request to the proxy, and decides whether its connection stays open after the response.
+//! Passes one request from hyper to the proxy, and decides whether its connection stays open after the response.
+//!
+//! The response body is wrapped so that the access log, timeouts, memory budget and shutdown can follow it to its end.
 
 use std::{
     convert::Infallible,
@@ -41,7 +43,7 @@ pub(super) fn handle(
     let mut guard = RequestGuard { access, active, _running: proxy.requests.token() };
     // Only HTTP/1.0 responses can be close-delimited and need the socket option set below.
     let socket = (version == Version::HTTP_10).then(|| Arc::clone(&client.socket));
-    // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2.
+    // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2, so `track_progress` drops them.
     let wants_trailers = version != Version::HTTP_2 || response::wants_trailers(request.headers());
     let draining = proxy.shutdown.phase() >= Phase::Draining;
     let (parts, body) = request.into_parts();
@@ -76,7 +78,8 @@ pub(super) fn handle(
             socket.set_reset_on_close(true);
         }
         guard.access.record_response(response.status());
-        // A Unix socket has no reset, so an aborted close-delimited body would appear complete.
+        // The memory budget may shed (abort) a protected response that the client does not read. The exception is a
+        // close-delimited body on a Unix socket, which has no reset: the aborted body would appear complete.
         let may_shed = guard.access.is_protected() && (is_tcp || !close_delimited);
         let backlog = may_shed.then(|| BacklogTracker::start(backlogs, &response));
         let response = response.map(|body| GuardedBody { body, backlog, deferred_error: None, guard }.boxed_unsync());

@@ -3,6 +3,10 @@
 //! A client that keeps its flow-control window closed would otherwise hold the response's memory for the life of the
 //! connection. hyper polls a body only when the previous chunk can be sent, so the time between polls measures the
 //! stall. A stall of the whole socket is handled in `timeouts`.
+//!
+//! [`StreamExecutor`] runs each stream's task under the timeout, and [`track_progress`] wraps the response body to time
+//! its polls. They share a task-local [`StreamProgress`]. The wrapper also drops trailers that the client did not ask
+//! for, because hyper does that only on HTTP/1.
 
 use std::{
     future::Future,
@@ -33,10 +37,7 @@ use crate::{
 /// Bodies are split into chunks of one HTTP/2 frame, so that a slow reader still shows regular progress.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// A frame larger than this has its last byte sent separately.
-///
-/// hyper accepts a chunk as soon as part of it fits the window, and the stream task ends after the last chunk. Holding
-/// back one byte keeps the task and its stall timeout running until the rest fits. Small frames nearly always fit.
+/// A frame of at most this size nearly always fits the flow-control window, so it is passed on whole.
 const MAX_UNSPLIT_BYTES: usize = 1 << 10;
 
 tokio::task_local! {
@@ -45,16 +46,19 @@ tokio::task_local! {
 }
 
 /// Tracks how long a stream has been waiting for the client to accept a chunk.
+///
+/// `backlog` also uses it, to choose and reset a stream when the memory budget must free an unread response.
 #[derive(Debug)]
 pub(super) struct StreamProgress {
+    /// Whether hyper has taken a chunk and not yet asked for the next one.
     is_waiting: AtomicBool,
-    since: AtomicInstant,
+    last_chunk: AtomicInstant,
     task: OnceLock<AbortHandle>,
 }
 
 impl StreamProgress {
     fn new() -> Arc<Self> {
-        Arc::new(Self { is_waiting: AtomicBool::new(false), since: AtomicInstant::now(), task: OnceLock::new() })
+        Arc::new(Self { is_waiting: AtomicBool::new(false), last_chunk: AtomicInstant::now(), task: OnceLock::new() })
     }
 
     /// Returns the stream that the current task serves, or `None` on HTTP/1.
@@ -64,7 +68,7 @@ impl StreamProgress {
 
     /// Returns when hyper took the latest chunk.
     pub(super) fn last_chunk(&self) -> Instant {
-        self.since.last()
+        self.last_chunk.last()
     }
 
     /// Aborts the stream's task, which resets the stream unless its last chunk is already queued.
@@ -84,12 +88,12 @@ impl StreamProgress {
     }
 
     fn chunk_offered(&self) {
-        self.since.touch();
+        self.last_chunk.touch();
         self.is_waiting.store(true, Relaxed);
     }
 
     fn deadline(&self, timeout: Duration) -> Option<Instant> {
-        self.is_waiting.load(Relaxed).then(|| self.since.last() + timeout)
+        self.is_waiting.load(Relaxed).then(|| self.last_chunk.last() + timeout)
     }
 }
 
@@ -171,6 +175,7 @@ pub(super) fn track_progress(body: Body, wants_trailers: bool) -> Body {
 
 struct ProgressBody {
     body: Body,
+    /// The part of the current frame that has not been passed to hyper.
     rest: Bytes,
     progress: Arc<StreamProgress>,
     wants_trailers: bool,
@@ -192,10 +197,11 @@ impl http_body::Body for ProgressBody {
                 end => return Poll::Ready(end),
             }
         }
-        let length = match self.rest.len() {
-            small @ ..=MAX_UNSPLIT_BYTES if is_new_frame => small,
-            remaining => (remaining - 1).clamp(1, CHUNK_BYTES),
-        };
+        // hyper accepts a chunk as soon as part of it fits the window, and the stream task ends after the last chunk.
+        // Sending a frame's last byte separately keeps the task and its stall timeout running until the rest fits.
+        let remaining = self.rest.len();
+        let send_all = remaining == 1 || (is_new_frame && remaining <= MAX_UNSPLIT_BYTES);
+        let length = if send_all { remaining } else { (remaining - 1).min(CHUNK_BYTES) };
         let chunk = self.rest.split_to(length);
         self.progress.chunk_offered();
         Poll::Ready(Some(Ok(Frame::data(chunk))))

@@ -1,5 +1,8 @@
 //! Enforces the header, idle and write-stall timeouts of a client connection.
 //!
+//! [`ActivityIo`] and each [`ActiveRequest`] record what the connection is doing in a shared [`Activity`].
+//! [`TimedConnection`] polls hyper, and stops when the deadline for that activity has passed.
+//!
 //! `header_timeout` starts at the first byte of a request head, and `idle_timeout` applies between requests. hyper's
 //! `header_read_timeout` cannot separate the two, because it also runs while a keep-alive connection is idle.
 
@@ -30,7 +33,7 @@ pub(super) fn stall_timeout(idle_timeout: Duration) -> Duration {
     idle_timeout.saturating_mul(STALL_TIMEOUT_FACTOR)
 }
 
-/// The state of a connection. Updated by [`ActivityIo`] and by requests, and read by [`TimedConnection`].
+/// What a connection is doing. Other modules also use it to decide how to close the connection.
 #[derive(Debug)]
 pub(super) struct Activity(Mutex<State>);
 
@@ -41,12 +44,12 @@ struct State {
     is_h2: bool,
     active_requests: usize,
     /// When the connection last made progress. The header and idle timeouts start here.
-    since: Instant,
+    last_progress: Instant,
 
     head: Head,
     upload: Upload,
-    /// Whether the last read returned `Pending`.
-    is_drained: bool,
+    /// Whether the last read returned `Pending`, which shows that no input was left unread.
+    is_read_pending: bool,
     /// Whether the client has closed its write side or the connection was upgraded to another protocol.
     has_http_ended: bool,
 
@@ -81,7 +84,7 @@ enum Upload {
 }
 
 impl State {
-    fn is_in_request(&self) -> bool {
+    fn has_partial_request(&self) -> bool {
         self.upload != Upload::Done || self.head == Head::Partial
     }
 
@@ -92,10 +95,10 @@ impl State {
 
     /// Returns when to free the buffers of an idle HTTP/1.1 keep-alive connection, or `None` for any other connection.
     fn park_deadline(&self) -> Option<Instant> {
-        let is_busy = self.active_requests > 0 || self.is_in_request() || self.is_blocked || self.has_http_ended;
-        // Require `is_drained`: hyper sometimes yields to other tasks while unread input remains.
-        let is_idle = self.head == Head::Complete && self.is_drained && !self.is_h2 && !is_busy;
-        is_idle.then(|| self.since + PARK_AFTER)
+        let is_busy = self.active_requests > 0 || self.has_partial_request() || self.is_blocked || self.has_http_ended;
+        // Require a pending read, because hyper sometimes yields to other tasks while unread input remains.
+        let is_idle = self.head == Head::Complete && self.is_read_pending && !self.is_h2 && !is_busy;
+        is_idle.then(|| self.last_progress + PARK_AFTER)
     }
 
     /// Returns when the connection times out in its current state, or `None` while a request is being served.
@@ -110,7 +113,7 @@ impl State {
             Head::Partial => header_timeout,
             Head::Complete => idle_timeout,
         };
-        (self.active_requests == 0).then(|| self.since + timeout)
+        (self.active_requests == 0).then(|| self.last_progress + timeout)
     }
 }
 
@@ -120,10 +123,10 @@ impl Activity {
         Arc::new(Self(Mutex::new(State {
             is_h2: false,
             active_requests: 0,
-            since: now,
+            last_progress: now,
             head: Head::None,
             upload: Upload::Done,
-            is_drained: false,
+            is_read_pending: false,
             has_http_ended: false,
             is_blocked: false,
             blocked_since: now,
@@ -159,8 +162,8 @@ impl Activity {
 
     /// Returns whether a request was only partly read: its body is unfinished, or its head is incomplete or was
     /// rejected.
-    pub(super) fn is_in_request(&self) -> bool {
-        self.state().is_in_request()
+    pub(super) fn has_partial_request(&self) -> bool {
+        self.state().has_partial_request()
     }
 
     /// Returns whether a write is waiting for the client to read.
@@ -174,17 +177,17 @@ impl Activity {
         if state.is_blocked { Instant::now() } else { state.blocked_since }
     }
 
-    /// Returns when a blocked socket last accepted data.
+    /// Returns when a blocked socket last accepted data, which is when the current write started waiting.
     pub(super) fn last_write_progress(&self) -> Instant {
         self.state().blocked_since
     }
 
     fn record_write<T>(&self, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         let mut state = self.state();
-        match (state.is_blocked, written.is_pending()) {
-            (true, false) => state.since = Instant::now(),
-            (false, true) => state.blocked_since = Instant::now(),
-            (true, true) | (false, false) => {}
+        if state.is_blocked && written.is_ready() {
+            state.last_progress = Instant::now();
+        } else if !state.is_blocked && written.is_pending() {
+            state.blocked_since = Instant::now();
         }
         state.is_blocked = written.is_pending();
         written
@@ -195,14 +198,14 @@ impl Activity {
         let mut state = self.state();
         let awaits_head = !state.is_h2 && state.active_requests == 0 && state.head != Head::Partial;
         if state.upload == Upload::Receiving {
-            state.since = Instant::now();
+            state.last_progress = Instant::now();
         } else if awaits_head && bytes.iter().any(|byte| !is_cr_or_lf(*byte)) {
             state.head = Head::Partial;
-            state.since = Instant::now();
+            state.last_progress = Instant::now();
         }
     }
 
-    /// Waits until an idle connection times out.
+    /// Waits until a parked connection times out. Later activity does not move the deadline.
     pub(super) async fn timed_out(&self, header_timeout: Duration, idle_timeout: Duration) {
         let deadline = self.state().deadline(header_timeout, idle_timeout);
         match deadline {
@@ -234,14 +237,14 @@ impl ActiveRequest {
 
     pub(super) fn begin_upload(&self) -> UploadGuard {
         self.0.state().upload = Upload::Receiving;
-        UploadGuard { activity: Arc::clone(&self.0), result: Upload::Abandoned }
+        UploadGuard { activity: Arc::clone(&self.0), state_on_drop: Upload::Abandoned }
     }
 }
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
         let mut state = self.0.state();
-        state.since = Instant::now();
+        state.last_progress = Instant::now();
         state.active_requests -= 1;
     }
 }
@@ -250,18 +253,18 @@ impl Drop for ActiveRequest {
 #[derive(Debug)]
 pub(super) struct UploadGuard {
     activity: Arc<Activity>,
-    result: Upload,
+    state_on_drop: Upload,
 }
 
 impl UploadGuard {
     pub(super) fn finish(mut self) {
-        self.result = Upload::Done;
+        self.state_on_drop = Upload::Done;
     }
 }
 
 impl Drop for UploadGuard {
     fn drop(&mut self) {
-        self.activity.state().upload = self.result;
+        self.activity.state().upload = self.state_on_drop;
     }
 }
 
@@ -298,7 +301,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for ActivityIo<I> {
         if self.buffered.is_empty() {
             let before = buf.filled().len();
             let read = Pin::new(&mut self.io).poll_read(cx, buf);
-            self.activity.state().is_drained = read.is_pending();
+            self.activity.state().is_read_pending = read.is_pending();
             ready!(read)?;
             match &buf.filled()[before..] {
                 [] => self.activity.state().has_http_ended = true,
@@ -404,7 +407,7 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
         // Check deadlines after the poll above, which updates `activity`. The timer is reset only when it fires or the
         // deadline moves earlier, so most requests never touch it.
         loop {
-            // No timeout applies while a request is being served, so return unless the timer fired and needs a reset.
+            // Fast path: no timeout applies while a request is being served. Continue only to reset a timer that fired.
             if self.activity.state().is_serving() {
                 ready!(self.timer.as_mut().poll(cx));
             }
@@ -417,8 +420,9 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
             if park_at.is_some_and(|park_at| park_at <= now) {
                 return Poll::Ready(StopReason::Idle);
             }
+            // Without a deadline, check again after the shortest timeout.
             let next_check = now + self.header_timeout.min(self.idle_timeout);
-            let next = deadline.into_iter().chain(park_at).min().unwrap_or(next_check);
+            let next = [deadline, park_at].into_iter().flatten().min().unwrap_or(next_check);
             if self.timer.is_elapsed() || next < self.timer.deadline() {
                 self.timer.as_mut().reset(next);
             }

@@ -1,4 +1,4 @@
-//! One address of the upstream, with its pooled connections and its reachability.
+//! One address of the upstream, with its pooled connections, its choice of HTTP version and its reachability.
 
 use std::{
     fmt,
@@ -12,7 +12,7 @@ use std::{
 };
 
 use http::HeaderValue;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{
     ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Settings, Target,
@@ -32,7 +32,8 @@ pub struct Backend {
     pub(super) target: Target,
     /// `None` for a Unix socket.
     pub(super) address: Option<SocketAddr>,
-    /// Replaces the `Host` header, which is built for the first URL before an address is chosen.
+    /// The `Host` header for this address, if each URL has its own. It replaces the one in the request, which is built
+    /// for the first URL before an address is chosen.
     pub(super) host: Option<HeaderValue>,
     http: HttpVersion,
     /// Idle HTTP/1.1 connections.
@@ -73,7 +74,7 @@ impl Backend {
 
     /// Returns whether the caller should try this unreachable address again. Only one caller gets `true` per delay.
     pub(super) fn claim_retry(&self, now: Instant) -> bool {
-        let mut outage = self.outage();
+        let mut outage = self.outage.lock();
         let Some(outage) = outage.as_mut().filter(|outage| outage.end <= now) else { return false };
         outage.end = now + now.duration_since(outage.start).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         true
@@ -81,7 +82,7 @@ impl Backend {
 
     /// Records the result of an attempt to connect, and logs a change.
     pub(super) fn record_attempt(&self, error: Option<&ConnectError>, now: Instant) {
-        let mut outage = self.outage();
+        let mut outage = self.outage.lock();
         match (error, outage.is_some()) {
             (Some(error), false) => {
                 *outage = Some(now..now + MIN_RETRY_DELAY);
@@ -96,66 +97,66 @@ impl Backend {
         self.is_down.store(error.is_some(), Relaxed);
     }
 
-    fn outage(&self) -> MutexGuard<'_, Option<Range<Instant>>> {
-        self.outage.lock()
-    }
-
     /// Returns a pooled connection that has been idle for at most `max_idle`.
     pub(super) fn take_idle(&self, purpose: Purpose, now: Instant, max_idle: Duration) -> Option<ConnectionKind> {
-        let (http1, http2) = self.allowed_versions(purpose);
-        let stream = if http2 { self.http2_pool(purpose).take(now, max_idle, None) } else { None };
-        match stream {
-            Some(stream) => Some(ConnectionKind::Http2(stream)),
-            None if http1 => {
-                Some(ConnectionKind::Http1(Box::new(Http1Checkout::new(self.pool.take(now, max_idle)?, &self.pool))))
-            }
-            None => None,
+        if self.allows_http2(purpose)
+            && let Some(stream) = self.http2_pool(purpose).take(now, max_idle, None)
+        {
+            return Some(ConnectionKind::Http2(stream));
         }
+        if !self.allows_http1() {
+            return None;
+        }
+        let connection = self.pool.take(now, max_idle)?;
+        Some(ConnectionKind::Http1(Box::new(Http1Checkout::new(connection, &self.pool))))
     }
 
     fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
         if purpose == Purpose::Protected { &self.http2_protected } else { &self.http2_streamed }
     }
 
-    /// Opens a connection, or shares an HTTP/2 connection that another task is opening. `max_idle` is `None` if the
-    /// connection must be new. The caller must apply a timeout.
+    /// Opens a connection, or shares an HTTP/2 connection that another task is opening. The caller applies the timeout.
+    ///
+    /// A shared connection must have been active within `reuse_within` or, if that is `None`, opened after `started`.
     pub(super) async fn connect(
         &self,
         settings: &Settings,
         uploads: &Arc<Uploads>,
         purpose: Purpose,
         started: Instant,
-        max_idle: Option<Duration>,
+        reuse_within: Option<Duration>,
     ) -> Result<ConnectionKind, ConnectError> {
         let http2_pool = self.http2_pool(purpose);
-        let (http1, http2) = self.allowed_versions(purpose);
         // When HTTP/2 is expected, connect one at a time so that concurrent requests share a connection.
-        let _connect_guard = if http2 && !(http1 && self.prefers_http1.load(Relaxed)) {
+        let _connect_guard = if self.expects_http2(purpose) {
             let guard = http2_pool.connect_lock.lock().await;
-            // A connection opened while this task waited for the lock counts as new.
-            let created_after = max_idle.is_none().then_some(started);
-            if let Some(stream) =
-                http2_pool.take(Instant::now(), max_idle.unwrap_or(http1::IDLE_TIMEOUT), created_after)
-            {
+            let (max_idle, created_after) = match reuse_within {
+                Some(max_idle) => (max_idle, None),
+                None => (http1::IDLE_TIMEOUT, Some(started)),
+            };
+            if let Some(stream) = http2_pool.take(Instant::now(), max_idle, created_after) {
                 return Ok(ConnectionKind::Http2(stream));
             }
             // If the previous lock holder negotiated HTTP/1.1, unlock so that the other tasks connect in parallel.
-            Some(guard).filter(|_| !(http1 && self.prefers_http1.load(Relaxed)))
+            self.expects_http2(purpose).then_some(guard)
         } else {
             None
         };
-        let alpn: &[&[u8]] = match (http1, http2) {
+        let (allows_http1, allows_http2) = (self.allows_http1(), self.allows_http2(purpose));
+        let alpn: &[&[u8]] = match (allows_http1, allows_http2) {
             (true, true) => &[tls::ALPN_H2, tls::ALPN_H1],
             (false, true) => &[tls::ALPN_H2],
             (_, false) => &[tls::ALPN_H1],
         };
         let ConnectedSocket { socket, negotiated_http2 } = connect::dial(self, settings, alpn).await?;
-        let encrypted = matches!(self.target, Target::Tls { .. });
-        if negotiated_http2 || (http2 && !encrypted) {
+        // Without TLS there is no negotiation, and HTTP/2 is allowed only if the configuration requires it.
+        if negotiated_http2 || (allows_http2 && !self.is_encrypted()) {
             self.prefers_http1.store(false, Relaxed);
             Ok(ConnectionKind::Http2(http2_pool.put(Http2Connection::handshake(socket).await?)))
-        } else if http1 {
-            self.prefers_http1.fetch_or(http2, Relaxed);
+        } else if allows_http1 {
+            if allows_http2 {
+                self.prefers_http1.store(true, Relaxed);
+            }
             let connection = connect::handshake_http1(socket, uploads).await?;
             Ok(ConnectionKind::Http1(Box::new(Http1Checkout::new(connection, &self.pool))))
         } else {
@@ -163,14 +164,25 @@ impl Backend {
         }
     }
 
-    /// Returns whether HTTP/1.1 and HTTP/2, in that order, are allowed for `purpose`.
-    fn allowed_versions(&self, purpose: Purpose) -> (bool, bool) {
-        let encrypted = matches!(self.target, Target::Tls { .. });
+    fn is_encrypted(&self) -> bool {
+        matches!(self.target, Target::Tls { .. })
+    }
+
+    fn allows_http1(&self) -> bool {
+        self.http != HttpVersion::Http2
+    }
+
+    fn allows_http2(&self, purpose: Purpose) -> bool {
         match self.http {
-            HttpVersion::Http1 => (true, false),
-            HttpVersion::Http2 => (false, true),
-            HttpVersion::Auto => (true, encrypted && purpose != Purpose::Upgrade),
+            HttpVersion::Http1 => false,
+            HttpVersion::Http2 => true,
+            HttpVersion::Auto => self.is_encrypted() && purpose != Purpose::Upgrade,
         }
+    }
+
+    /// Returns whether a new connection will probably use HTTP/2.
+    fn expects_http2(&self, purpose: Purpose) -> bool {
+        self.http == HttpVersion::Http2 || (self.allows_http2(purpose) && !self.prefers_http1.load(Relaxed))
     }
 }
 

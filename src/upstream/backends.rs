@@ -31,14 +31,16 @@ const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Backends {
     table: Arc<Table>,
+    /// The round-robin counter.
     turn: AtomicUsize,
-    lookups: Vec<AbortOnDropHandle<()>>,
+    lookup_tasks: Vec<AbortOnDropHandle<()>>,
 }
 
+/// The addresses, shared with the lookup tasks that update them.
 #[derive(Debug, Default)]
 struct Table {
     backends: ArcSwap<Vec<Arc<Backend>>>,
-    /// For each name that has been looked up, the error of its last lookup.
+    /// For each name that has been looked up, the error of its last lookup, or `None` if that succeeded.
     errors: watch::Sender<Vec<(Target, Option<String>)>>,
 }
 
@@ -58,9 +60,9 @@ impl Backends {
         let table = Arc::new(Table { backends: ArcSwap::from_pointee(fixed), ..Table::default() });
         let lookups = names.into_iter().map(|(target, name)| {
             let lookup = move || lookup_host(name.clone());
-            AbortOnDropHandle::new(tokio::spawn(Arc::clone(&table).follow(target, settings.clone(), lookup)))
+            AbortOnDropHandle::new(tokio::spawn(Arc::clone(&table).keep_resolved(target, settings.clone(), lookup)))
         });
-        Self { lookups: lookups.collect(), table, turn: AtomicUsize::new(0) }
+        Self { lookup_tasks: lookups.collect(), table, turn: AtomicUsize::new(0) }
     }
 
     /// Returns the next address in turn that is reachable or due for a retry.
@@ -69,31 +71,39 @@ impl Backends {
         if let [only] = backends.as_slice() {
             return Some(Arc::clone(only));
         }
-        let mut turns = (0..backends.len()).map(|_| &backends[self.turn.fetch_add(1, Relaxed) % backends.len()]);
-        turns.find(|backend| !backend.is_down() || backend.claim_retry(now)).cloned()
+        for _ in 0..backends.len() {
+            let backend = &backends[self.turn.fetch_add(1, Relaxed) % backends.len()];
+            if !backend.is_down() || backend.claim_retry(now) {
+                return Some(Arc::clone(backend));
+            }
+        }
+        None
     }
 
     /// Returns all addresses in the order to try them: `first`, the reachable ones, then the others. If there is none
     /// yet, waits for the first lookups.
     pub(super) async fn candidates(&self, first: Option<&Arc<Backend>>) -> Result<Vec<Arc<Backend>>, ConnectError> {
-        let (Table { backends, errors }, names) = (&*self.table, self.lookups.len());
+        let Table { backends, errors } = &*self.table;
+        let name_count = self.lookup_tasks.len();
         // The sender is alive, so waiting cannot fail.
-        let _ = errors.subscribe().wait_for(|errors| errors.len() == names || !backends.load().is_empty()).await;
+        let _ = errors.subscribe().wait_for(|errors| errors.len() == name_count || !backends.load().is_empty()).await;
         let mut all = Vec::clone(&backends.load());
-        let Some(start) = self.turn.load(Relaxed).checked_rem(all.len()) else {
+        if all.is_empty() {
             let error = errors.borrow().iter().find_map(|(_, error)| error.clone());
             return Err(ConnectError::Resolve(error.unwrap_or_else(|| "no addresses".to_owned())));
-        };
+        }
+        let start = self.turn.load(Relaxed) % all.len();
         all.rotate_left(start);
-        // The flags can change during the sort, so each is read once.
-        all.sort_by_cached_key(|backend| (first.is_none_or(|first| !Arc::ptr_eq(first, backend)), backend.is_down()));
+        let is_first = |backend: &Arc<Backend>| first.is_some_and(|first| Arc::ptr_eq(first, backend));
+        // `false` sorts before `true`. The keys are cached because `is_down` can change during the sort.
+        all.sort_by_cached_key(|backend| (!is_first(backend), backend.is_down()));
         Ok(all)
     }
 }
 
 impl Table {
     /// Keeps the addresses of `target` up to date.
-    async fn follow<F, A>(self: Arc<Self>, target: Target, settings: Settings, lookup: impl Fn() -> F)
+    async fn keep_resolved<F, A>(self: Arc<Self>, target: Target, settings: Settings, lookup: impl Fn() -> F)
     where
         F: Future<Output = io::Result<A>>,
         A: Iterator<Item = SocketAddr>,
@@ -184,8 +194,8 @@ mod tests {
             let addresses = |octets: Vec<u8>| octets.into_iter().map(|octet| SocketAddr::from(([10, 0, 0, octet], 80)));
             std::future::ready(octets.map(addresses))
         };
-        let task = tokio::spawn(Arc::clone(&table).follow(target("api"), settings(target("api")), lookup));
-        let backends = Backends { table, turn: AtomicUsize::new(0), lookups: vec![AbortOnDropHandle::new(task)] };
+        let task = tokio::spawn(Arc::clone(&table).keep_resolved(target("api"), settings(target("api")), lookup));
+        let backends = Backends { table, turn: AtomicUsize::new(0), lookup_tasks: vec![AbortOnDropHandle::new(task)] };
         let names = |all: &[Arc<Backend>]| all.iter().map(ToString::to_string).collect::<Vec<_>>();
 
         let before = backends.candidates(None).await.unwrap();

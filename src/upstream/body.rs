@@ -23,6 +23,7 @@ pub(super) struct TrackedBody {
     inner: RequestBody,
     /// `None` on HTTP/2, where writes are not tracked per request.
     end_guard: Option<EndGuard>,
+    /// Names that the request's `Connection` header listed, to remove from the trailers.
     nominated: NominatedHeaders,
 }
 
@@ -66,15 +67,14 @@ impl Body for TrackedBody {
         if frame.is_none() || self.inner.is_end_stream() {
             self.mark_ended();
         }
-        Poll::Ready(frame.map(|frame| {
-            frame.map(|frame| match frame.into_trailers() {
-                Ok(trailers) => {
-                    self.mark_ended();
-                    Frame::trailers(trailers::filter_request(trailers, &self.nominated))
-                }
-                Err(data) => data,
-            })
-        }))
+        let Some(Ok(frame)) = frame else { return Poll::Ready(frame) };
+        Poll::Ready(Some(Ok(match frame.into_trailers() {
+            Ok(trailers) => {
+                self.mark_ended();
+                Frame::trailers(trailers::filter_request(trailers, &self.nominated))
+            }
+            Err(data) => data,
+        })))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -177,8 +177,8 @@ impl Body for UpstreamBody {
             }
             None => {
                 // If `held` is `None`, the body has already ended and is not checked for truncation again.
-                if let Err(error) = check_complete(&self.inner, self.held.as_ref().is_some_and(|held| held.is_http2()))
-                {
+                let is_http2 = self.held.as_ref().is_some_and(|held| held.is_http2());
+                if let Err(error) = check_complete(&self.inner, is_http2) {
                     self.held = None;
                     return Poll::Ready(Some(Err(error)));
                 }

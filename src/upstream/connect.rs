@@ -48,6 +48,7 @@ pub(super) async fn dial(
     let plaintext = |socket| ConnectedSocket { socket, negotiated_http2: false };
     let stream = match (&backend.target, backend.address) {
         (Target::Unix(path), _) => return connect_unix(path).await.map(plaintext),
+        // A TCP or TLS backend always has an address.
         (_, address) => TcpStream::connect(address.as_slice()).await.map_err(ConnectError::Connect)?,
     };
     set_socket_options(&stream);

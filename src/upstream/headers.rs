@@ -1,7 +1,8 @@
 //! Rewrites request and response headers for forwarding.
 //!
-//! Hop-by-hop headers are removed (RFC 9110 §7.6.1). Other headers keep their order and case, except that repeated
-//! headers are grouped at the first occurrence. Values are handled as bytes and need not be UTF-8.
+//! Hop-by-hop headers are removed (RFC 9110 §7.6.1): the standard ones, and those that `Connection` *nominates* by
+//! listing their names. Other headers keep their order and case, except that repeated headers are grouped at the first
+//! occurrence. Values are handled as bytes and need not be UTF-8.
 //!
 //! To remove headers, these functions build a new `HeaderMap`, because `HeaderMap::remove` changes the order.
 
@@ -122,18 +123,20 @@ pub fn rewrite_request(
     kind: RequestKind,
     settings: &Settings,
 ) -> Result<request::Parts, RewriteError> {
+    let mut needs_via = true;
     if can_keep_request_headers(&parts, flags, hop, kind) {
         parts.headers.try_insert(header::HOST, host_header(hop, settings)?)?;
-        return finish_request(parts, flags, true, hop, settings);
+        return finish_request(parts, flags, needs_via, hop, settings);
     }
     let received = std::mem::take(&mut parts.headers);
     let nominated = nominated(&received);
+    // `upgrade`, `connection` and `host` replace the received headers in place. Each is taken when it is added.
     let mut upgrade = upgrade_header(&received, hop, kind);
     let trailers = accepts_trailers(&received);
     let mut connection = connection_header(trailers, upgrade.is_some());
     let mut host = Some(host_header(hop, settings)?);
-    let mut needs_via = true;
 
+    // Leave room for the headers that the proxy adds.
     let mut rewritten = HeaderMap::try_with_capacity(received.keys_len() + 8)?;
     if !received.contains_key(header::HOST)
         && let Some(host) = host.take()
@@ -142,6 +145,7 @@ pub fn rewrite_request(
     }
     for name in received.keys() {
         let values = received.get_all(name);
+        // `into` converts `Some(value)` to `Set(value)`, and `None` to `Drop`.
         let edit = match *name {
             header::HOST => host.take().into(),
             header::CONNECTION => connection.take().into(),
@@ -168,10 +172,14 @@ pub fn rewrite_request(
                     rewritten.try_append(name, trim_http2_value(value, hop)?)?;
                 }
             }
-            HeaderEdit::Set(value) => append_if_some(&mut rewritten, name, Some(value))?,
+            HeaderEdit::Set(value) => {
+                rewritten.try_append(name, value)?;
+            }
         }
     }
-    append_if_some(&mut rewritten, &header::CONNECTION, connection.take())?;
+    if let Some(connection) = connection {
+        rewritten.try_append(header::CONNECTION, connection)?;
+    }
     parts.headers = rewritten;
     if !nominated.names.is_empty() {
         parts.extensions.insert(nominated);
@@ -188,11 +196,14 @@ fn finish_request(
     settings: &Settings,
 ) -> Result<request::Parts, RewriteError> {
     if needs_via {
-        append_if_some(&mut parts.headers, &header::VIA, Some(hop.pseudonym.via(hop.version).clone()))?;
+        parts.headers.try_append(header::VIA, hop.pseudonym.via(hop.version).clone())?;
     }
     forwarded::add_forwarding_headers(hop, settings.forwarded, |name, value| {
         let is_present = flags.has_any(HeaderFlags::FORWARDING) && parts.headers.contains_key(name);
-        if is_present { Ok(()) } else { append_if_some(&mut parts.headers, name, Some(value)) }
+        if !is_present {
+            parts.headers.try_append(name, value)?;
+        }
+        Ok(())
     })?;
     parts.uri = request_target(&parts);
     parts.version = Version::HTTP_11;
@@ -234,11 +245,8 @@ pub(super) fn rewrite_response(
     // Most servers send `Connection` last, where removing it does not reorder the map.
     let ends_with_connection =
         flags.has_any(HeaderFlags::CONNECTION) && parts.headers.keys().last() == Some(&header::CONNECTION);
-    if can_keep_response_headers(
-        &parts.headers,
-        if ends_with_connection { flags.without(HeaderFlags::CONNECTION) } else { flags },
-        nominated,
-    ) {
+    let remaining_flags = if ends_with_connection { flags.without(HeaderFlags::CONNECTION) } else { flags };
+    if can_keep_response_headers(&parts.headers, remaining_flags, nominated) {
         if ends_with_connection {
             parts.headers.remove(header::CONNECTION);
         }
@@ -351,13 +359,6 @@ fn is_hop_by_hop(name: &HeaderName) -> bool {
     is_one_of(name, &HOP_BY_HOP)
 }
 
-fn append_if_some(headers: &mut HeaderMap, name: &HeaderName, value: Option<HeaderValue>) -> Result<(), RewriteError> {
-    if let Some(value) = value {
-        headers.try_append(name, value)?;
-    }
-    Ok(())
-}
-
 /// Trims surrounding whitespace, which can arrive over HTTP/2 but cannot be represented in HTTP/1.1.
 fn trim_http2_value(value: &HeaderValue, hop: &ClientHop<'_>) -> Result<HeaderValue, RewriteError> {
     let padded = hop.version == Version::HTTP_2 && trim_ows(value.as_bytes()).len() != value.len();
@@ -379,6 +380,7 @@ fn upgrade_header(headers: &HeaderMap, hop: &ClientHop<'_>, kind: RequestKind) -
     if offered.is_empty() { None } else { HeaderValue::from_bytes(&offered.join(&b", "[..])).ok() }
 }
 
+/// Returns the `Connection` value, which must list the hop-by-hop headers that the proxy itself sends.
 fn connection_header(trailers: bool, upgrade: bool) -> Option<HeaderValue> {
     match (trailers, upgrade) {
         (false, false) => None,
@@ -427,16 +429,15 @@ fn decrement_max_forwards(value: &HeaderValue) -> HeaderValue {
     }
 }
 
+/// The `Idempotency-Record-Id` request header. The upstream can trust it, because only the proxy sets it.
 const RECORD_ID: &str = "idempotency-record-id";
 
-/// Returns whether `name` is this header, including spellings with underscores.
+/// Returns whether `name` is [`RECORD_ID`], including spellings with underscores.
 fn is_record_id(name: &HeaderName) -> bool {
     is_same_name(name.as_str(), RECORD_ID)
 }
 
-/// Adds the header to a rewritten request. Returns `None` if `headers` is full.
-///
-/// The `Idempotency-Record-Id` request header. The upstream can trust it, because only the proxy sets it.
+/// Adds `Idempotency-Record-Id` to a rewritten request. Returns `None` if `headers` is full.
 pub(crate) fn insert_record_id(headers: &mut HeaderMap, id: &RecordId) -> Option<()> {
     let mut digits = [0; 64];
     hex::encode_to_slice(id.0, &mut digits).ok()?;

@@ -24,7 +24,7 @@ use hyper::{
     body::Incoming,
     client::conn::{TrySendError, http1::SendRequest},
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
@@ -52,7 +52,7 @@ const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to check the progress of a request body that is still being sent after the upstream has responded.
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Uploads that outlast their response, over all addresses of the upstream.
+/// Uploads (request bodies) that outlast their response, over all addresses of the upstream.
 #[derive(Debug, Default)]
 pub(super) struct Uploads {
     /// Request bodies still being sent after the upstream has already responded.
@@ -152,6 +152,7 @@ impl Http1Checkout {
         }
     }
 
+    /// Determines the [`SendState`] of a failed send. hyper returns the request only if it never started writing it.
     async fn handle_send_error(self: Box<Self>, mut error: TrySendError<Request<TrackedBody>>) -> SendError {
         match error.take_message() {
             Some(request) => SendError {
@@ -195,14 +196,19 @@ impl Http1Checkout {
         let connection_auth =
             request_info.connection_auth || uses_connection_auth(&head.headers, flags, &header::WWW_AUTHENTICATE);
         let is_error = head.status.is_client_error() || head.status.is_server_error();
-        connection.after_response = match (is_persistent(&head, flags), connection.tracker.is_sent()) {
-            (true, true) if !connection_auth => AfterResponse::Reuse,
-            // An upstream may respond first and read the body afterwards. For a protected request, this successful
-            // response will be replayed to retries, so the rest of the body must still be delivered. For other
-            // requests, the upload stops when the response ends.
-            (true, false) if connection.tracker.has_permit() && !is_error => AfterResponse::FinishUpload,
-            _any => AfterResponse::Close,
+        let is_sent = connection.tracker.is_sent();
+        let stays_open = is_persistent(&head, flags);
+        connection.after_response = if stays_open && is_sent && !connection_auth {
+            AfterResponse::Reuse
+        } else if stays_open && !is_sent && connection.tracker.has_permit() && !is_error {
+            // An upstream may respond first and read the body afterwards. A protected request holds a permit, and its
+            // successful response will be replayed to retries, so the rest of the body must still be delivered. Without
+            // a permit, the upload stops when the response ends.
+            AfterResponse::FinishUpload
+        } else {
+            AfterResponse::Close
         };
+        // The `HOP_BY_HOP` flag covers `Keep-Alive`.
         let advertised = if flags.has_any(HeaderFlags::HOP_BY_HOP) { parse_keep_alive(&head.headers) } else { None };
         connection.keep_alive = advertised.unwrap_or(IDLE_TIMEOUT);
         let head = headers::rewrite_response(head, flags, &nominated);
@@ -262,11 +268,9 @@ fn unsent_error(request: Box<Request<RequestBody>>, reason: &'static str) -> Sen
 
 /// Returns whether the response allows the connection to be reused.
 fn is_persistent(head: &response::Parts, flags: HeaderFlags) -> bool {
-    let closes = || {
-        let mut options = head.headers.get_all(header::CONNECTION).iter().flat_map(headers::list_members);
-        options.any(|option| option.eq_ignore_ascii_case(b"close"))
-    };
-    head.version == Version::HTTP_11 && !(flags.has_any(HeaderFlags::CONNECTION) && closes())
+    let options = || head.headers.get_all(header::CONNECTION).iter().flat_map(headers::list_members);
+    let closes = flags.has_any(HeaderFlags::CONNECTION) && options().any(|name| name.eq_ignore_ascii_case(b"close"));
+    head.version == Version::HTTP_11 && !closes
 }
 
 /// Returns whether header `name` uses NTLM or Negotiate. These schemes authenticate the connection, so it must not be
@@ -287,10 +291,11 @@ fn parse_keep_alive(headers: &HeaderMap) -> Option<Duration> {
     let value = headers.get(KEEP_ALIVE)?.to_str().ok()?;
     let seconds = value.split(',').find_map(|parameter| {
         let (name, value) = parameter.trim().split_once('=')?;
-        name.trim().eq_ignore_ascii_case("timeout").then(|| value.trim().parse::<u32>().ok())?
+        if name.trim().eq_ignore_ascii_case("timeout") { value.trim().parse::<u32>().ok() } else { None }
     })?;
     let announced = Duration::from_secs(seconds.into());
-    Some((announced - (announced / 2).min(Duration::from_secs(1))).min(IDLE_TIMEOUT))
+    let margin = (announced / 2).min(Duration::from_secs(1));
+    Some((announced - margin).min(IDLE_TIMEOUT))
 }
 
 impl Http1Connection {
@@ -309,15 +314,6 @@ impl Http1Connection {
             worker: workers::current_index(),
             uploads,
         }
-    }
-
-    fn keep_alive(&self) -> Duration {
-        self.keep_alive
-    }
-
-    /// Returns the index of the worker thread that drives this connection.
-    fn worker(&self) -> usize {
-        self.worker
     }
 
     /// Returns whether the connection task has exited.
@@ -363,7 +359,9 @@ impl Http1Connection {
         // hyper has no notification for a fully written request, so poll. Stay connected afterwards: the upstream may
         // still be processing the request and could abort it on disconnect.
         while !self.sender.is_closed() && progress.last_write().max(responded_at).elapsed() < UPLOAD_STALL_TIMEOUT {
-            if self.tracker.is_sent() && upload_token.take().is_some() {
+            if self.tracker.is_sent() && upload_token.is_some() {
+                // Shutdown no longer has to wait for this upload. The connection lingers, unless too many already do.
+                upload_token = None;
                 if self.uploads.lingering.len() >= MAX_IDLE_CONNECTIONS {
                     return;
                 }
@@ -453,12 +451,12 @@ impl Pool {
     /// Removes and returns a usable connection that has been idle for at most `max_idle`.
     pub(super) fn take(&self, now: Instant, max_idle: Duration) -> Option<Http1Connection> {
         loop {
-            let mut idle = self.lock();
+            let mut idle = self.idle.lock();
             let candidate = select_connection(&idle, now, max_idle).and_then(|index| idle.remove(index));
             // Unlock first, so that an unusable connection is dropped outside the lock.
             drop(idle);
             let candidate = candidate?;
-            if candidate.age(now) <= candidate.connection.keep_alive() && candidate.connection.is_usable() {
+            if candidate.age(now) <= candidate.connection.keep_alive && candidate.connection.is_usable() {
                 return Some(candidate.connection);
             }
         }
@@ -466,7 +464,7 @@ impl Pool {
 
     /// Adds an idle connection, starting the sweeper task if necessary.
     pub(super) fn put(self: &Arc<Self>, connection: Http1Connection, now: Instant) {
-        let mut idle = self.lock();
+        let mut idle = self.idle.lock();
         if !self.sweeper_running.swap(true, Relaxed) {
             tokio::spawn(sweep_periodically(Arc::downgrade(self)));
         }
@@ -478,11 +476,7 @@ impl Pool {
 
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.lock().len()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<IdleConnection>> {
-        self.idle.lock()
+        self.idle.lock().len()
     }
 }
 
@@ -491,7 +485,7 @@ async fn sweep_periodically(pool: Weak<Pool>) {
     loop {
         sleep(IDLE_TIMEOUT / 4).await;
         let Some(pool) = pool.upgrade() else { return };
-        let mut idle = pool.lock();
+        let mut idle = pool.idle.lock();
         let now = tokio::time::Instant::now().into_std();
         let is_stale = |entry: &IdleConnection| entry.age(now) > IDLE_TIMEOUT || entry.connection.is_closed();
         let (stale, retained): (VecDeque<_>, _) = mem::take(&mut *idle).into_iter().partition(is_stale);
@@ -511,11 +505,13 @@ async fn sweep_periodically(pool: Weak<Pool>) {
 /// the newest overall. Either must be within `max_idle`.
 fn select_connection(idle: &VecDeque<IdleConnection>, now: Instant, max_idle: Duration) -> Option<usize> {
     let current_worker = workers::current_index();
-    let within = |max_idle: Duration| move |index: &usize| idle[*index].age(now) <= max_idle;
-    idle.iter()
-        .rposition(|entry| entry.connection.worker() == current_worker)
-        .filter(within(WORKER_AFFINITY_WINDOW.min(max_idle)))
-        .or_else(|| idle.len().checked_sub(1).filter(within(max_idle)))
+    if let Some(own) = idle.iter().rposition(|entry| entry.connection.worker == current_worker)
+        && idle[own].age(now) <= WORKER_AFFINITY_WINDOW.min(max_idle)
+    {
+        return Some(own);
+    }
+    let newest = idle.len().checked_sub(1)?;
+    (idle[newest].age(now) <= max_idle).then_some(newest)
 }
 
 impl IdleConnection {

@@ -1,7 +1,8 @@
 //! HTTP/2 upstream connections and their pool.
 //!
 //! A connection gets new requests only if it has received data recently, so that a hung connection does not accumulate
-//! requests with unknown outcomes.
+//! requests with unknown outcomes. [`Http2Io`] wraps the socket to record the time of each read, and to parse the
+//! server's *preface*, its first SETTINGS frame, which proves that it speaks HTTP/2 and holds its stream limit.
 
 use std::{
     io,
@@ -17,7 +18,7 @@ use std::{
 use http::{Request, Response, Uri, Version, header, request, uri::PathAndQuery};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::oneshot,
@@ -92,8 +93,8 @@ impl Http2Pool {
     /// Reserves a stream on the newest connection that has capacity, received data within `max_idle` and was opened
     /// after `created_after`.
     pub(super) fn take(&self, now: Instant, max_idle: Duration, created_after: Option<Instant>) -> Option<Http2Stream> {
-        let mut connections = self.lock();
-        let (retained, dropped) =
+        let mut connections = self.connections.lock();
+        let (retained, dropped): (Vec<_>, Vec<_>) =
             std::mem::take(&mut *connections).into_iter().partition(|connection| connection.should_retain(now));
         *connections = retained;
         let usable = |connection: &&Arc<Http2Connection>| {
@@ -101,8 +102,9 @@ impl Http2Pool {
                 && created_after.is_none_or(|created_after| connection.read_times.created().into_std() > created_after)
         };
         let stream = connections.iter().rev().filter(usable).find_map(Http2Connection::reserve_stream);
+        // Close the removed connections outside the lock.
         drop(connections);
-        drop::<Vec<_>>(dropped);
+        drop(dropped);
         stream
     }
 
@@ -111,7 +113,7 @@ impl Http2Pool {
     pub(super) fn put(&self, connection: Http2Connection) -> Http2Stream {
         connection.active_streams.store(1, Relaxed);
         let connection = Arc::new(connection);
-        let mut connections = self.lock();
+        let mut connections = self.connections.lock();
         let (retained, dropped): (Vec<_>, Vec<_>) = std::mem::take(&mut *connections)
             .into_iter()
             .partition(|connection| connection.active_streams.load(Relaxed) > 0);
@@ -120,10 +122,6 @@ impl Http2Pool {
         drop(connections);
         drop(dropped);
         Http2Stream { connection, permit: None }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Arc<Http2Connection>>> {
-        self.connections.lock()
     }
 }
 
@@ -162,8 +160,8 @@ impl Http2Connection {
     }
 
     fn should_retain(&self, now: Instant) -> bool {
-        let idle = self.active_streams.load(Relaxed) == 0 && self.time_since_read(now) > IDLE_TIMEOUT;
-        !self.sender.is_closed() && !idle
+        let is_expired = self.active_streams.load(Relaxed) == 0 && self.time_since_read(now) > IDLE_TIMEOUT;
+        !self.sender.is_closed() && !is_expired
     }
 
     /// Reserves a stream if there is capacity. The caller must hold the pool lock, which makes the check and increment
@@ -205,6 +203,7 @@ impl Http2Stream {
                 let head = headers::rewrite_response(head, flags, &nominated);
                 Ok(Response::from_parts(head, UpstreamBody::new(body, Box::new(self), nominated)))
             }
+            // hyper returns the request only if it never started sending it.
             Err(mut error) => Err(match error.take_message() {
                 Some(request) => unsent_error(request.into_body().into_inner(), error.into_error().into()),
                 None => {
@@ -339,17 +338,18 @@ fn parse_preface(buffer: &[u8]) -> ParsedPreface {
     let Some((header, payload)) = buffer.split_first_chunk::<FRAME_HEADER_LEN>() else {
         return ParsedPreface::Incomplete;
     };
-    if header[3] != SETTINGS_FRAME {
+    let [length_high, length_middle, length_low, frame_type, ..] = *header;
+    if frame_type != SETTINGS_FRAME {
         return ParsedPreface::NotHttp2;
     }
-    let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
+    let length = u32::from_be_bytes([0, length_high, length_middle, length_low]);
     let length = usize::try_from(length).unwrap_or(usize::MAX);
     match payload.get(..length) {
         Some(settings) => {
             let (settings, _) = settings.as_chunks::<6>();
             // If the setting is repeated, the last value applies.
-            let max_streams = settings.iter().rev().find_map(|[a, b, value @ ..]| {
-                ([*a, *b] == MAX_CONCURRENT_STREAMS).then(|| u32::from_be_bytes(*value))
+            let max_streams = settings.iter().rev().find_map(|[id_high, id_low, value @ ..]| {
+                ([*id_high, *id_low] == MAX_CONCURRENT_STREAMS).then(|| u32::from_be_bytes(*value))
             });
             ParsedPreface::Complete(ServerPreface { max_streams })
         }

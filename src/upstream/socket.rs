@@ -1,4 +1,4 @@
-//! A connected TCP, Unix or TLS socket.
+//! A TCP, Unix or TLS socket connected to the upstream, and a TCP option that the client listener also sets.
 
 use std::{
     io,

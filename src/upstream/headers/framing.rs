@@ -10,7 +10,7 @@ use http_body::Body;
 use crate::upstream::{HeaderFlags, RequestBody};
 
 /// Replaces any `Content-Length` and `Transfer-Encoding` with the one header that matches the body, keeping its
-/// position. Without this, hyper would drop a GET body of unknown length.
+/// position. Without this, hyper would drop a GET body of unknown length. `flags` must describe the request's headers.
 ///
 /// # Errors
 /// Returns an error if the header map is full.

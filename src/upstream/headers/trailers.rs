@@ -1,4 +1,5 @@
-//! Removes trailers that are unsafe to forward.
+//! Removes trailers that are unsafe to forward. `upstream::body` calls these filters with the *nominated* names, which
+//! are hop-by-hop because the message's `Connection` header listed them.
 
 use http::HeaderMap;
 

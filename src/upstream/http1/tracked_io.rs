@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf},
     time::{Instant, sleep},
@@ -39,14 +39,15 @@ pub(in crate::upstream) struct WriteTracker {
     /// Bytes of the current request accepted by the kernel or buffered by TLS.
     written: AtomicU64,
     /// How many bytes of [`HEAD_END`] the written data ends with. Stays at the full length once the head is complete.
-    matched: AtomicU8,
+    head_end_matched: AtomicU8,
     body_ended: AtomicBool,
     /// Whether all bytes written so far have been flushed.
     flushed: AtomicBool,
     /// Once set, later writes are discarded.
     write_failed: AtomicBool,
     /// The time of the last write, not counting the first write of each request.
-    write_times: AtomicInstant,
+    last_write: AtomicInstant,
+    /// Stored here so that closing the socket releases it.
     permit: Mutex<Option<UpstreamPermit>>,
 }
 
@@ -63,7 +64,7 @@ impl WriteProgress {
     /// the current request.
     #[must_use]
     pub fn last_write(&self) -> Instant {
-        self.0.write_times.last()
+        self.0.last_write.last()
     }
 
     /// Returns `true` if a cancelled request is certain never to reach the upstream: the socket is closed and no byte
@@ -73,7 +74,7 @@ impl WriteProgress {
     /// `false` if it stays open.
     pub async fn is_unwritten(&self) -> bool {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while self.0.lock().is_some() {
+        while self.0.socket.lock().is_some() {
             if Instant::now() >= deadline {
                 return false;
             }
@@ -86,6 +87,7 @@ impl WriteProgress {
 /// Continues a search for [`HEAD_END`] of which `matched` bytes have matched so far. Returns the full length if it is
 /// found, and otherwise the length of the partial match at the end of `bytes`.
 fn match_head_end(bytes: &[u8], mut matched: usize) -> usize {
+    // Complete or rule out the partial match from the previous write.
     let mut rest = bytes.iter();
     while matched > 0 {
         let Some(byte) = rest.next() else { return matched };
@@ -99,7 +101,8 @@ fn match_head_end(bytes: &[u8], mut matched: usize) -> usize {
     if rest.ends_with(HEAD_END) || memchr::memmem::find(rest, HEAD_END).is_some() {
         return HEAD_END.len();
     }
-    rest[rest.len().saturating_sub(HEAD_END.len() - 1)..].iter().fold(0, |matched, byte| advance_match(matched, *byte))
+    let tail = &rest[rest.len().saturating_sub(HEAD_END.len() - 1)..];
+    tail.iter().fold(0, |matched, byte| advance_match(matched, *byte))
 }
 
 /// Returns the match length after `byte`. `matched` must be less than the full length.
@@ -124,7 +127,7 @@ impl WriteTracker {
     /// Resets the counters for a new request.
     pub(super) fn start_request(&self, is_body_empty: bool) {
         self.written.store(0, Ordering::Release);
-        self.matched.store(0, Ordering::Release);
+        self.head_end_matched.store(0, Ordering::Release);
         self.flushed.store(false, Ordering::Release);
         self.body_ended.store(is_body_empty, Ordering::Release);
     }
@@ -146,7 +149,7 @@ impl WriteTracker {
     pub(super) fn send_state(&self) -> SendState {
         if self.written.load(Ordering::Acquire) == 0 {
             SendState::NeverWritten
-        } else if usize::from(self.matched.load(Ordering::Acquire)) < HEAD_END.len() {
+        } else if usize::from(self.head_end_matched.load(Ordering::Acquire)) < HEAD_END.len() {
             SendState::HeadIncomplete
         } else {
             SendState::ResponseLost
@@ -158,7 +161,7 @@ impl WriteTracker {
         *self.permit.lock() = Some(permit);
     }
 
-    /// Returns whether the request holds an `upstream.max_connections` permit. Only protected requests do.
+    /// Returns whether the request holds an `upstream.max_connections` permit, as every protected request does.
     pub(super) fn has_permit(&self) -> bool {
         self.permit.lock().is_some()
     }
@@ -169,15 +172,11 @@ impl WriteTracker {
 
     /// See [`Socket::is_open_and_idle`].
     pub(super) fn is_open_and_idle(&self) -> bool {
-        self.lock().as_mut().is_some_and(Socket::is_open_and_idle)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Socket>> {
-        self.socket.lock()
+        self.socket.lock().as_mut().is_some_and(Socket::is_open_and_idle)
     }
 
     fn with_socket<T>(&self, operation: impl FnOnce(Pin<&mut Socket>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        match self.lock().as_mut() {
+        match self.socket.lock().as_mut() {
             Some(socket) => operation(Pin::new(socket)),
             None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
@@ -193,10 +192,11 @@ impl WriteTracker {
             Ok(written) => {
                 self.flushed.store(false, Ordering::Release);
                 self.scan_for_head_end(slices, written);
-                if self.written.fetch_add(written as u64, Ordering::AcqRel) == 0 {
+                let written_before = self.written.fetch_add(written as u64, Ordering::AcqRel);
+                if written_before == 0 {
                     failpoint::hit(Point::Dispatched);
                 } else {
-                    self.write_times.touch();
+                    self.last_write.touch();
                 }
                 Ok(written)
             }
@@ -204,6 +204,7 @@ impl WriteTracker {
         }
     }
 
+    /// Returns `Ok` if the error is to be hidden from hyper, as [`Self::record_write`] describes.
     fn record_write_error(&self, error: io::Error) -> io::Result<()> {
         self.write_failed.store(true, Ordering::Release);
         let peer_closed = matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset);
@@ -211,7 +212,7 @@ impl WriteTracker {
     }
 
     fn scan_for_head_end(&self, slices: &[IoSlice<'_>], written: usize) {
-        let mut matched = usize::from(self.matched.load(Ordering::Acquire));
+        let mut matched = usize::from(self.head_end_matched.load(Ordering::Acquire));
         if matched == HEAD_END.len() {
             return;
         }
@@ -225,7 +226,7 @@ impl WriteTracker {
             }
         }
         // `matched` is at most 4.
-        self.matched.store(u8::try_from(matched).unwrap_or(u8::MAX), Ordering::Release);
+        self.head_end_matched.store(u8::try_from(matched).unwrap_or(u8::MAX), Ordering::Release);
     }
 }
 
@@ -235,7 +236,7 @@ fn total_len(slices: &[IoSlice<'_>]) -> usize {
 
 impl AsyncRead for Http1Io {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // hyper doubles its buffer whenever a read fills it, and a slow client keeps several such buffers allocated.
+        // Never fill a 64 KiB buffer: hyper would double it, and a slow client keeps several such buffers allocated.
         const MAX_READ_BYTES: u64 = (64 << 10) - 1;
         self.0.with_socket(|stream| Pin::new(&mut stream.take(MAX_READ_BYTES)).poll_read(cx, buf))
     }
@@ -286,7 +287,7 @@ impl AsyncWrite for Http1Io {
 
 impl Drop for Http1Io {
     fn drop(&mut self) {
-        self.0.lock().take();
+        self.0.socket.lock().take();
         self.0.take_permit();
     }
 }
