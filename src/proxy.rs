@@ -7,7 +7,8 @@
 //! 2. `acquire` claims the record, or finds that the request must be replayed or rejected.
 //! 3. `execute` calls the upstream and stores the outcome, in a task that the client cannot cancel.
 //!
-//! `replay`, `response`, `error` and `problem` build the response for the client.
+//! `replay`, `response`, `error` and `problem` build the response for the client. This file defines what requests
+//! share: the long-lived [`Proxy`], and the [`ConfigSnapshot`] that a reload replaces.
 
 pub(crate) mod access_log;
 mod acquire;
@@ -177,6 +178,7 @@ impl ConfigSnapshot {
 pub struct Proxy {
     pub(crate) config: ArcSwap<ConfigSnapshot>,
     store: Arc<Store>,
+    /// The optional HMAC key for record IDs, fingerprints and caller tags.
     hash_key: HashKey,
     pub(crate) shutdown: Shutdown,
     pub(crate) metrics: Arc<Metrics>,
@@ -185,7 +187,7 @@ pub struct Proxy {
     in_flight: Arc<inflight::InFlightTable>,
     probes: probe::ProbeTable,
     executions: Arc<limits::ExecutionLimiter>,
-    /// Counts the waiting duplicates of each route.
+    /// Counts the waiting duplicates of each route, separately from its `executions`.
     waiting: Arc<limits::ExecutionLimiter>,
     new_keys: limits::NewKeyLimiter,
     pub(crate) memory: MemoryBudget,
@@ -244,7 +246,6 @@ impl Proxy {
     #[must_use]
     pub(crate) fn samples(&self) -> Vec<Sample> {
         let (used, limit) = self.memory.usage();
-        let count = |count: usize| u64::try_from(count).unwrap_or(u64::MAX);
         let config = self.config.load();
         let gauge = |name, help, value: u64| Sample::gauge(name, help, value as f64);
         let mut samples = vec![
@@ -253,7 +254,7 @@ impl Proxy {
             gauge(
                 "oncegate_waiters_limit",
                 "Maximum number of waiting duplicate requests (limits.waiters)",
-                count(config.settings.waiters),
+                u64::try_from(config.settings.waiters).unwrap_or(u64::MAX),
             ),
         ];
         let is_failing = config.verifier.as_ref().is_some_and(|verifier| verifier.is_failing());

@@ -26,7 +26,8 @@ use crate::{
     upstream::HeaderFlags,
 };
 
-/// The access log entry for one request. Written on drop: after the last response byte, or when the client disconnects.
+/// The access log entry, request metrics and server span of one request. Each stage of the request adds what it knows.
+/// All three are completed on drop: after the last response byte, or when the client disconnects.
 #[derive(Debug)]
 pub(crate) struct AccessLog {
     started: Instant,
@@ -247,7 +248,8 @@ fn request_id(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<String> {
     const MAX_LENGTH: usize = 128;
     let id = headers.get(REQUEST_ID)?.to_str().ok()?;
     let is_valid = !id.is_empty() && id.len() <= MAX_LENGTH && id.bytes().all(|byte| byte.is_ascii_graphic());
-    (is_valid && !reveals_key(id, 0, keys)).then(|| id.to_owned())
+    let min_key_length = 0;
+    (is_valid && !reveals_key(id, min_key_length, keys)).then(|| id.to_owned())
 }
 
 /// Returns the client's trace context, unless logging it would reveal the idempotency key.
@@ -256,8 +258,9 @@ fn trace(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<TraceContext> {
     const MIN_KEY_LENGTH: usize = 8;
     let context = TraceContext::from_headers(headers)?;
     let text = context.to_string();
-    let mut ids = text.split('-').filter(|part| part.len() > MIN_KEY_LENGTH);
-    (!ids.any(|id| reveals_key(id, MIN_KEY_LENGTH, keys))).then_some(context)
+    // The format is `version-traceid-parentid-flags`. Only the two IDs can hold a key.
+    let mut ids = text.split('-').skip(1).take(2);
+    if ids.any(|id| reveals_key(id, MIN_KEY_LENGTH, keys)) { None } else { Some(context) }
 }
 
 /// Returns whether `value` is part of the key, or contains a key of at least `min_key_length` characters. Ignores case

@@ -1,6 +1,7 @@
 //! Claims a request's record, or finds that the request must be replayed or rejected.
 //!
-//! The pure state machine [`Acquire`] chooses the steps. This module performs them.
+//! The pure state machine [`Acquire`] chooses each [`Step`]. `protect` runs it through an [`Acquirer`], which performs
+//! the step with [`RecordIo`] and reports the result to the state machine as an [`Event`].
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use super::{
     context::RequestContext,
     error::ProxyError,
     inflight::{ClaimKind, Waiter},
-    limits::{self, ExecutionPermit},
+    limits::{self, ExecutionPermit, UNLIMITED},
     operation::Operation,
     probe::{self, ProbeGuard},
 };
@@ -39,10 +40,12 @@ pub(super) enum Acquired {
     Bypass,
 }
 
-/// Drives the state machine for one request, including its restarts.
+/// Drives the state machine for one request. The request restarts, by calling [`Self::acquire`] again, if its claim
+/// became too old to use before the request was sent.
 pub(super) struct Acquirer<'a> {
     operation: &'a Operation<'a>,
     machine: Acquire,
+    /// When `machine` last chose a step.
     last_transition: BootTime,
     /// Whether the key was already counted towards `limits.new_keys_per_caller`.
     is_key_counted: bool,
@@ -60,9 +63,11 @@ impl<'a> Acquirer<'a> {
 
     /// Runs the state machine to a result. Dropping this future releases any claim that it has written.
     pub(super) async fn acquire(&mut self, access: &mut AccessLog) -> Result<Acquired, ProxyError> {
-        let (started, external) = (Instant::now(), access.timings.external());
+        let (started, external_before) = (Instant::now(), access.timings.external());
         let result = self.run(access).await;
-        access.timings.store += started.elapsed().saturating_sub(access.timings.external() - external);
+        // Waits and probes record their own time. The remainder was spent on the store.
+        let waits_and_probes = access.timings.external() - external_before;
+        access.timings.store += started.elapsed().saturating_sub(waits_and_probes);
         let label = match &result {
             Ok(Acquired::Claim(_)) => "won",
             Ok(Acquired::Stored(_)) => "replay",
@@ -93,7 +98,7 @@ impl<'a> Acquirer<'a> {
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
                 Step::Probe => Box::pin(io.probe(access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
-                Step::Execute => match io.admit(&mut self.is_key_counted) {
+                Step::Execute => match io.take_claim(&mut self.is_key_counted) {
                     Ok(guard) => return Ok(Acquired::Claim(guard)),
                     Err(refusal) => refusal,
                 },
@@ -158,6 +163,7 @@ struct RecordIo<'a> {
     read_started: BootTime,
     /// A claim that is in the store, and the precondition that it was written under.
     held: Option<(Box<ClaimGuard>, Expect)>,
+    /// Set by the first wait. The permit counts this request among the waiters of its route.
     waiter: Option<(Waiter<'a>, ExecutionPermit)>,
     /// Held until the next claim or read, so that requests waiting for the probe find its result in the store.
     probe_guard: Option<ProbeGuard<'a>>,
@@ -177,6 +183,7 @@ impl RecordIo<'_> {
         if expect != Expect::Absent {
             guard.ensure_permit(route)?;
         }
+        // Only a takeover after a probe has this precondition.
         if let Expect::UnknownFor(..) = expect {
             tracing::info!(
                 record_id = %self.id(), route = %route.name,
@@ -185,6 +192,7 @@ impl RecordIo<'_> {
         }
         self.read_started = BootTime::now();
         let event = guard.write(expect).await;
+        // An unsafe claim was written but must not be used. It is kept for the `Release` step that follows.
         let is_written = matches!(event, Event::Done | Event::StoreFailed(StoreFailure::UnsafeClaim));
         self.held = is_written.then_some((guard, expect));
         self.probe_guard = None;
@@ -212,24 +220,12 @@ impl RecordIo<'_> {
         Event::Done
     }
 
+    /// Waits for the record to change. The first call only registers the waiter: the execution may have finished before
+    /// that, so the state machine must check the record once more before waiting.
     async fn wait(&mut self, timeout: Duration, access: &mut AccessLog) -> Result<Event, ProxyError> {
         let RequestContext { proxy, config, client, .. } = self.operation.context;
         let route = self.operation.route;
-        let Some((waiter, _)) = &mut self.waiter else {
-            let settings = &config.settings;
-            // Once half of `limits.waiters` is in use, the rest is for routes with fewer waiters than `max_executions`.
-            let route_limit =
-                if proxy.in_flight.waiters() < settings.waiters / 2 { 0 } else { route.policy.max_executions };
-            self.waiter = proxy.waiting.try_acquire(&route.name, route_limit).and_then(|permit| {
-                Some((proxy.in_flight.add_waiter(*self.id(), settings.waiters_per_key, settings.waiters)?, permit))
-            });
-            if self.waiter.is_none() {
-                proxy.metrics.record_limit_reached(Limit::Waiters);
-                return Ok(Event::WaitRefused);
-            }
-            // The execution may have finished before this waiter was registered, so check once more before waiting.
-            return Ok(Event::Done);
-        };
+        let Some((waiter, _)) = &mut self.waiter else { return Ok(self.register_waiter()) };
         let _gauge = config.route_metrics(route).track_waiter();
         let wait_started = Instant::now();
         tokio::select! {
@@ -244,6 +240,22 @@ impl RecordIo<'_> {
         }
         access.timings.waited += wait_started.elapsed();
         Ok(Event::Done)
+    }
+
+    fn register_waiter(&mut self) -> Event {
+        let RequestContext { proxy, config, .. } = self.operation.context;
+        let (route, settings) = (self.operation.route, &config.settings);
+        // Once half of `limits.waiters` is in use, the rest is for routes with fewer waiters than `max_executions`.
+        let route_limit =
+            if proxy.in_flight.waiters() < settings.waiters / 2 { UNLIMITED } else { route.policy.max_executions };
+        if let Some(permit) = proxy.waiting.try_acquire(&route.name, route_limit)
+            && let Some(waiter) = proxy.in_flight.add_waiter(*self.id(), settings.waiters_per_key, settings.waiters)
+        {
+            self.waiter = Some((waiter, permit));
+            return Event::Done;
+        }
+        proxy.metrics.record_limit_reached(Limit::Waiters);
+        Event::WaitRefused
     }
 
     async fn mark_expired(&self, record: &Record) -> Event {
@@ -299,17 +311,15 @@ impl RecordIo<'_> {
         }
     }
 
-    /// Returns the claim, ready to execute, or the event that says why it must not be.
-    fn admit(&mut self, is_key_counted: &mut bool) -> Result<Box<ClaimGuard>, Event> {
+    /// Returns the held claim, ready to execute. If it must not be executed, keeps it for the `Release` step and
+    /// returns the event that says why.
+    fn take_claim(&mut self, is_key_counted: &mut bool) -> Result<Box<ClaimGuard>, Event> {
         let (mut guard, expect) = self.held.take().ok_or(Event::Conflict)?;
-        let refusal = match self.register(&mut guard, expect, is_key_counted) {
-            Ok(true) => return Ok(guard),
-            // This process is already executing the key, so the store has lost its record.
-            Ok(false) => Event::Conflict,
-            Err(limit) => Event::LimitReached(limit),
-        };
-        self.held = Some((guard, expect));
-        Err(refusal)
+        if let Err(refusal) = self.register_claim(&mut guard, expect, is_key_counted) {
+            self.held = Some((guard, expect));
+            return Err(refusal);
+        }
+        Ok(guard)
     }
 
     async fn release(&mut self) -> Event {
@@ -321,28 +331,33 @@ impl RecordIo<'_> {
 
     /// Adds the claim to the in-flight table. Checks the execution and new-key limits again first, because other
     /// requests may have reached them while the claim was being written.
-    fn register(&self, guard: &mut ClaimGuard, expect: Expect, is_key_counted: &mut bool) -> Result<bool, Overload> {
+    fn register_claim(&self, guard: &mut ClaimGuard, expect: Expect, is_key_counted: &mut bool) -> Result<(), Event> {
         let Operation { context: RequestContext { proxy, config, .. }, route, .. } = *self.operation;
         let caller = self.operation.claim_request.caller;
-        guard.ensure_permit(route)?;
+        guard.ensure_permit(route).map_err(Event::LimitReached)?;
         let was_counted = std::mem::replace(is_key_counted, true);
-        if expect != Expect::Absent {
+        let kind = if expect == Expect::Absent {
+            let limit = config.settings.new_keys_per_caller;
+            if !was_counted && !proxy.new_keys.try_consume(caller, limit, Instant::now()) {
+                return Err(Event::LimitReached(Overload::NewKeys));
+            }
+            ClaimKind::New
+        } else {
             let resolver = if let Expect::UnknownFor(..) = expect { ResolvedBy::Probe } else { ResolvedBy::Retry };
             config.route_metrics(route).record_resolved(resolver);
-            Ok(guard.register(ClaimKind::Takeover))
-        } else if was_counted || proxy.new_keys.try_consume(caller, config.settings.new_keys_per_caller, Instant::now())
-        {
-            Ok(guard.register(ClaimKind::New))
-        } else {
-            Err(Overload::NewKeys)
-        }
+            ClaimKind::Takeover
+        };
+        // This fails if this process is already executing the key, which means that the store has lost its record.
+        if guard.register(kind) { Ok(()) } else { Err(Event::Conflict) }
     }
 
-    /// `unknown_for` is how long the outcome had been unknown at the latest read.
+    /// Converts the final rejection. `unknown_for` is how long the outcome had been unknown at the latest read.
     fn reject(&mut self, rejection: Rejection, unknown_for: Option<Duration>) -> ProxyError {
         if let (Rejection::OutcomeUnknown { .. }, Some(probe_guard)) = (&rejection, self.probe_guard.take()) {
             probe_guard.finish_inconclusive();
         }
+        // The upstream may still be processing the first request until `probe.settle` has passed, so a probe that finds
+        // nothing cannot allow an execution before then. Tell the client how long to wait.
         match (&rejection, &self.operation.route.policy.unknown, unknown_for) {
             (Rejection::OutcomeUnknown { .. }, OnUnknown::Probe(plan), Some(time)) if time < plan.settle => {
                 ProxyError::Settling(rejection, plan.settle.saturating_sub(time + self.read_started.elapsed()))

@@ -57,7 +57,8 @@ impl AuthResponse {
         let Self { mut head, body, reservation } = self;
         head.headers = response::strip_idempotency_headers(head.headers);
         let body = reservation.attach_to(body);
-        let response = response::buffered(head, body, &Vec::new(), false, &context.inbound.parts.method);
+        let (trailers, wants_trailers) = (Vec::new(), false);
+        let response = response::buffered(head, body, &trailers, wants_trailers, &context.inbound.parts.method);
         Reply { response, status: IdempotencyStatus::NotExecuted, outcome: RequestOutcome::Denied }
     }
 }
@@ -116,6 +117,7 @@ pub(super) async fn send(
     }
 }
 
+/// Buffers up to `limit` bytes of the body, or discards the body if `limit` is `None`.
 async fn read(
     context: &RequestContext,
     response: Response<UpstreamBody>,

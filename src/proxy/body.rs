@@ -1,4 +1,7 @@
 //! HTTP body types, and functions that buffer a body within size, time and memory limits.
+//!
+//! An *upload* is a client's request body. When memory is short, the budget *sheds* incomplete uploads: it frees their
+//! buffers, and their requests are rejected.
 
 mod buffer;
 
@@ -86,7 +89,7 @@ pub(crate) trait Upload: http_body::Body<Data = Bytes, Error = BoxError> + Send 
 #[derive(Debug)]
 pub(crate) struct CheckedBody<B> {
     body: B,
-    h2: bool,
+    is_http2: bool,
     ended: bool,
     head_bytes: usize,
     /// The chunk that completes `Content-Length`. It is withheld until the stream ends properly, because the upstream
@@ -96,7 +99,7 @@ pub(crate) struct CheckedBody<B> {
 
 impl<B> CheckedBody<B> {
     pub(crate) fn new(body: B, version: Version) -> Self {
-        Self { body, h2: version == Version::HTTP_2, ended: false, head_bytes: 0, final_chunk: None }
+        Self { body, is_http2: version == Version::HTTP_2, ended: false, head_bytes: 0, final_chunk: None }
     }
 
     /// Wraps the body of the request with this head.
@@ -136,8 +139,9 @@ where
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => {
-                        let is_last = self.h2 && self.body.size_hint().exact() == Some(0);
-                        if !is_last || self.body.is_end_stream() {
+                        let completes_length = self.is_http2 && self.body.size_hint().exact() == Some(0);
+                        let is_withheld = completes_length && !self.body.is_end_stream();
+                        if !is_withheld {
                             return Poll::Ready(Some(Ok(Frame::data(data))));
                         }
                         self.final_chunk = Some(data);
@@ -152,7 +156,7 @@ where
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 None => {
-                    if let Err(error) = upstream::check_complete(&self.body, self.h2) {
+                    if let Err(error) = upstream::check_complete(&self.body, self.is_http2) {
                         return Poll::Ready(Some(Err(error)));
                     }
                     self.ended = true;
@@ -192,22 +196,24 @@ pub(super) async fn buffer_request(
     }
     let started = Instant::now();
     let mut buffer = RequestBuffer::new(memory, body.head_bytes(), started);
-    let (mut deadline, mut credited) = (started + timeout, 0);
+    let (mut deadline, mut credited_bytes) = (started + timeout, 0);
     loop {
         let frame = if let Some(frame) = poll_immediate(body.frame()).await {
             frame
         } else {
-            // The cap keeps a fast start from paying for a long stall.
-            let credit = MAX_TIME_PER_BYTE * u32::try_from(buffer.length() - credited).unwrap_or(u32::MAX);
-            (deadline, credited) = ((deadline + credit).min(Instant::now() + timeout), buffer.length());
+            // Each byte received since the last wait extends the deadline. The deadline is never more than `timeout`
+            // away, so that a fast start does not allow a long stall.
+            let credit = MAX_TIME_PER_BYTE * u32::try_from(buffer.length() - credited_bytes).unwrap_or(u32::MAX);
+            deadline = (deadline + credit).min(Instant::now() + timeout);
+            credited_bytes = buffer.length();
             let next = if body.is_end_stream() {
                 // All data has arrived, so the upload must not be shed.
                 timeout_at(deadline, body.frame()).await
             } else {
                 // Boxed because most bodies arrive together with their head.
-                let waited = Box::pin(buffer.wait(timeout_at(deadline, body.frame()))).await.ok_or(NO_MEMORY)?;
-                buffer = waited.0;
-                waited.1
+                let (kept, next) = Box::pin(buffer.wait(timeout_at(deadline, body.frame()))).await.ok_or(NO_MEMORY)?;
+                buffer = kept;
+                next
             };
             next.map_err(|_| Rejection::RequestTimeout)?
         };
@@ -262,7 +268,7 @@ pub(super) fn trailer_names(trailers: &HeaderList) -> Option<HeaderValue> {
             names.push(name.as_str());
         }
     }
-    (!names.is_empty()).then(|| HeaderValue::from_str(&names.join(", ")).ok()).flatten()
+    if names.is_empty() { None } else { HeaderValue::from_str(&names.join(", ")).ok() }
 }
 
 #[cfg(test)]

@@ -2,6 +2,9 @@
 //!
 //! A claim is the exclusive right to execute one operation. However its request ends, including by cancellation or
 //! panic, dropping the guard leaves the record in a safe state.
+//!
+//! A *delayed write* is a store write that was never acknowledged. It may still be applied, even after the claim was
+//! released, and would then recreate the claim. This file also generates the random tokens that identify claims.
 
 mod lease;
 mod persist;
@@ -142,6 +145,7 @@ impl ClaimGuard {
     #[must_use]
     pub(super) fn dispatch(&self) -> bool {
         let may_send = self.in_flight.is_some() && self.lease.is_fresh();
+        // Never reset the flag: a refused second attempt does not undo the first dispatch.
         self.is_dispatched.fetch_or(may_send, Relaxed);
         may_send
     }
@@ -217,8 +221,8 @@ impl ClaimGuard {
     /// Retries `write` in a background task. The key stays in the in-flight table until that task ends, so that
     /// `store_down = "bypass"` does not forward a duplicate request.
     fn persist_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
-        let counted = reservation.as_deref().map_or(0, Reservation::bytes);
-        let overhead = self.proxy.memory.reserve_for_retry(write.response_size().saturating_sub(counted));
+        let already_reserved = reservation.as_deref().map_or(0, Reservation::bytes);
+        let overhead = self.proxy.memory.reserve_for_retry(write.response_size().saturating_sub(already_reserved));
         let guards = (reservation, overhead, self.in_flight.take());
         persist::retry_in_background(&self.proxy, self.claim.clone(), write, guards);
     }

@@ -39,13 +39,13 @@ const ENCODED_ONLY: [&str; 6] =
 /// Marks the `headers` of a new response if its own `request` does not accept its coding. The client receives it
 /// encoded nevertheless, so an identical retry must too.
 pub(super) fn mark_unrequested(headers: &mut HeaderList, request: &HeaderMap) {
-    if unaccepted(headers, request).is_some() {
+    if to_remove(headers, request).is_some() {
         headers.push((HeaderName::from_static(UNREQUESTED_CODING_HEADER), HeaderValue::from_static("1")));
     }
 }
 
 /// Returns the coding in the `stored` headers if it is supported, may be removed, and the request does not accept it.
-pub(super) fn unaccepted(stored: &HeaderList, request: &HeaderMap) -> Option<Coding> {
+pub(super) fn to_remove(stored: &HeaderList, request: &HeaderMap) -> Option<Coding> {
     let members = |wanted: HeaderName| {
         stored.iter().filter(move |(name, _)| *name == wanted).flat_map(|(_, value)| list_members(value))
     };
@@ -58,8 +58,8 @@ pub(super) fn unaccepted(stored: &HeaderList, request: &HeaderMap) -> Option<Cod
     (may_transform && !accepts(request, coding)).then_some(coding)
 }
 
-/// Returns the content of a response without its coding, or `None` if it cannot be decoded. Decoding runs on the
-/// calling thread, so it fails beyond 64 KiB.
+/// Returns the decoded content of a new response, for `outcome.release_if`, or `None` if it cannot be decoded. Decoding
+/// runs on the calling thread, so it fails beyond 64 KiB.
 pub(super) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
     const LIMIT: u64 = 64 << 10;
     let mut codings = headers.get_all(header::CONTENT_ENCODING).iter().flat_map(list_members);
@@ -70,7 +70,8 @@ pub(super) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
     (length as u64 <= LIMIT).then(|| decoded.into())
 }
 
-/// RFC 9110 permits any coding if `Accept-Encoding` is absent, but such clients, including curl, decode none.
+/// Returns whether `Accept-Encoding` allows `coding`. An absent header allows none: RFC 9110 permits any coding in that
+/// case, but such clients, including curl, do not decode.
 fn accepts(request: &HeaderMap, coding: Coding) -> bool {
     let mut by_wildcard = false;
     for member in request.get_all(header::ACCEPT_ENCODING).iter().flat_map(list_members) {
@@ -232,7 +233,7 @@ impl Coding {
     }
 }
 
-/// RFC 1950 §2.2.
+/// Returns whether the first two bytes have a valid zlib checksum and name method 8, deflate (RFC 1950 §2.2).
 fn has_zlib_header(encoded: &[u8]) -> bool {
     encoded.first_chunk().is_some_and(|&header| u16::from_be_bytes(header).is_multiple_of(31) && header[0] & 0x0f == 8)
 }

@@ -1,4 +1,5 @@
-//! The per-request context: the validated head, the client, and the configuration snapshot.
+//! The per-request context: the validated head, the client, and the configuration snapshot. It also rewrites the
+//! *inbound* head, as the client sent it, into the *outbound* head for the upstream.
 
 use std::{
     net::IpAddr,
@@ -92,8 +93,8 @@ impl RequestContext {
         self.inbound.rewrite_for_upstream(&self.proxy, &self.config, head, header_flags, kind)
     }
 
-    /// Counts a lookup, probe or bypassed request towards the `max_executions` of `route`, so that it cannot use up the
-    /// upstream connections or memory of other routes.
+    /// Counts a credential check, probe or bypassed request towards the `max_executions` of `route`, so that it cannot
+    /// use up the upstream connections or memory of other routes.
     pub(super) fn route_permit(&self, route: &Route) -> Result<ExecutionPermit, Overload> {
         self.proxy.executions.try_acquire(&route.name, route.policy.max_executions).ok_or(Overload::Executions)
     }
@@ -134,7 +135,10 @@ impl InboundHead {
             pseudonym: &proxy.pseudonym,
             version: self.parts.version,
         };
-        if let (Some(peer), false, true) = (self.peer, hop.trusted, header_flags.has_any(HeaderFlags::FORWARDING)) {
+        if let Some(peer) = self.peer
+            && !hop.trusted
+            && header_flags.has_any(HeaderFlags::FORWARDING)
+        {
             warn_about_untrusted_peer(config, peer, &head);
         }
         let outbound = headers::rewrite_request(head, header_flags, &hop, kind, config.upstream.settings());
@@ -180,7 +184,7 @@ fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, head: &Parts
     });
 }
 
-/// Returns the parts of the request head that are fingerprinted. The path and query are not normalized.
+/// Returns the view of the request head that is routed and fingerprinted. The path and query are not normalized.
 pub(crate) fn request_head(InboundHead { parts, validated, .. }: &InboundHead) -> RequestHead<'_> {
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
     RequestHead { method: &parts.method, authority: &validated.authority, target, headers: &parts.headers }

@@ -1,6 +1,7 @@
 //! Lets scripts on the origins in `[cors]` send an idempotency key and read the proxy's own responses (Fetch §3.2).
 //!
-//! The upstream remains responsible for the CORS headers of its responses, and for approving preflights.
+//! The upstream remains responsible for the CORS headers of its responses, and for approving preflights. The proxy
+//! hides the key headers from a preflight, and adds them to the allowed headers if the upstream approves it.
 
 use bytes::Bytes;
 use http::{
@@ -85,8 +86,8 @@ impl CorsRequest {
             return None;
         }
         let mut origins = request.headers().get_all(ORIGIN).iter();
-        let origin = origins.next().filter(|_| origins.next().is_none()).cloned();
-        let origin = origin.filter(|origin| settings.allow_origins.iter().any(|allowed| origin == allowed));
+        let only_origin = origins.next().filter(|_| origins.next().is_none()).cloned();
+        let origin = only_origin.filter(|origin| settings.allow_origins.iter().any(|allowed| origin == allowed));
         let preflight = if origin.is_some() && is_preflight(request.method(), request.headers()) {
             Preflight::take(settings, request.headers_mut())
         } else {
@@ -106,9 +107,10 @@ impl CorsRequest {
                 *response = preflight.temporary_approval();
             }
             self.allow_origin(response.headers_mut());
-        } else if responds_to_another_request(response.headers()) {
+        } else if is_replay_or_denial(response.headers()) {
             self.allow_origin(response.headers_mut());
         }
+        // If the preflight was approved for this origin, also allow the key headers that were removed from it.
         if let Some(preflight) = &self.preflight
             && response.status().is_success()
             && let Some(allowed) = response.headers().get(ACCESS_CONTROL_ALLOW_ORIGIN)
@@ -134,9 +136,9 @@ impl CorsRequest {
     }
 }
 
-/// Returns whether the upstream produced this response without receiving this request's `Origin`. That applies to a
-/// replay, and to a denial by `forward_auth` or `replay.authorize`.
-fn responds_to_another_request(headers: &HeaderMap) -> bool {
+/// Returns whether the response is a replay, or a denial by `forward_auth` or `replay.authorize`. The upstream produced
+/// those without receiving this request's `Origin`, so it could not add the right CORS headers.
+fn is_replay_or_denial(headers: &HeaderMap) -> bool {
     headers.get(STATUS_HEADER).is_some_and(|status| {
         status == IdempotencyStatus::Replayed.as_str() || status == IdempotencyStatus::NotExecuted.as_str()
     })

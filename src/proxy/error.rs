@@ -34,7 +34,8 @@ pub(super) enum ProxyError {
     ClientDisconnected {
         started_at: WallMillis,
     },
-    /// The outcome is unknown, and a probe's miss counts only after the rest of `probe.settle`.
+    /// The outcome is unknown, and the upstream may still be processing the first request. The duration is what remains
+    /// of `probe.settle`, after which a probe that finds nothing allows a new execution.
     Settling(Rejection, Duration),
     /// The request provably was not sent.
     UpstreamUnreachable,
@@ -97,7 +98,7 @@ impl ProxyError {
             Self::ClientDisconnected { started_at } => {
                 (Problem::rejection(&Rejection::InProgress { started_at }, policy, now), RequestOutcome::Abandoned)
             }
-            Self::UpstreamUnreachable => (Problem::upstream_unreachable(true), RequestOutcome::Unreachable),
+            Self::UpstreamUnreachable => (Problem::upstream_unreachable(), RequestOutcome::Unreachable),
             Self::StillRunning => {
                 let seconds = retry_after(policy.response_timeout);
                 (Problem::still_running(seconds), RequestOutcome::Executed)
@@ -133,11 +134,12 @@ pub(super) async fn problem_reply(
     Reply { response, status, outcome }
 }
 
-/// Drains an unread request body, or else adds `Connection: close` to the response's `headers`.
+/// Drains an unread request body so that the connection can be reused. If that is skipped or fails, adds
+/// `Connection: close` to the response's `headers`.
 pub(super) async fn discard_upload(parts: &Parts, upload: &mut impl Upload, skip_drain: bool, headers: &mut HeaderMap) {
-    let skip_drain = skip_drain || body::expects_continue(&parts.headers);
-    let close = !upload.is_fully_read() && (skip_drain || !body::drain(upload).await);
-    if close && parts.version != Version::HTTP_2 {
+    let may_drain = !skip_drain && !body::expects_continue(&parts.headers);
+    let is_consumed = upload.is_fully_read() || (may_drain && body::drain(upload).await);
+    if !is_consumed && parts.version != Version::HTTP_2 {
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
 }

@@ -2,6 +2,12 @@
 //!
 //! Each execution runs in its own task. A client disconnect, response timeout or reload therefore cannot cancel it
 //! between sending the request and storing the outcome.
+//!
+//! `upstream_call` sends the request. The response then reaches the client in one of three ways:
+//!
+//! - Normally it is buffered, stored, and then sent.
+//! - If it is slow, `recording` sends it while it is being buffered. Only its end, the *tail*, waits for the store.
+//! - If it cannot be buffered, the outcome is stored without a body, and `streaming` then forwards the body.
 
 mod recording;
 mod streaming;
@@ -86,14 +92,14 @@ pub(super) async fn execute(
     let (mut result, timings) = receiver.await.map_err(|_| ProxyError::NoResponse(UnknownReason::InternalError))?;
     access.timings.upstream += timings.upstream;
     access.timings.store += timings.store;
-    if let Ok(Executed::Reply(reply)) = &result {
+    if let Ok(Executed::Reply(reply)) = &mut result {
         key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
-    }
-    if let Ok(Executed::Reply(reply)) = &mut result
-        && reply.response.body().size_hint().exact().is_none()
-    {
         let body = reply.response.body_mut();
-        *body = context.abort_on_disconnect(std::mem::take(body), true);
+        // A body of unknown length may still be streaming, and may never be stored for replay.
+        if body.size_hint().exact().is_none() {
+            let is_unrepeatable = true;
+            *body = context.abort_on_disconnect(std::mem::take(body), is_unrepeatable);
+        }
     }
     result
 }
@@ -114,12 +120,13 @@ impl Execution {
     async fn run(self, mut guard: Box<ClaimGuard>, request: BufferedRequest, sender: ReplySender) {
         let running = (guard.take_permit(), self.config.route_metrics(&self.route).track_execution());
         let mut recipient = Recipient { reply: Some(sender), tail: None, sent: 0 };
-        let (result, upstream, upstream_permit) =
+        let (result, upstream_time, upstream_permit) =
             guard.renew_during(pin!(self.call_upstream(&guard, request, &mut recipient))).await;
         failpoint::hit(Point::ResponseRead);
 
         let mut settlement = self.settlement(&result);
-        if limits::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement) {
+        let is_omitted = limits::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement);
+        if is_omitted {
             self.proxy.metrics.record_limit_reached(metrics::Limit::StoredResponse);
         }
         let started = Instant::now();
@@ -127,11 +134,12 @@ impl Execution {
         // Held until now, so that responses cannot pile up in memory when the store is slower than the upstream.
         drop(upstream_permit);
         self.parent_span.record_step("settle", started, status.as_str());
-        let timings = Timings { upstream, store: started.elapsed(), ..Timings::default() };
+        let timings = Timings { upstream: upstream_time, store: started.elapsed(), ..Timings::default() };
 
         let is_complete = matches!(result, UpstreamResult::Complete { .. });
         let reply = self.build_reply(result, recipient.sent, status, running);
-        // Sending fails only if the client has disconnected.
+        // The client has so far received nothing, the start of a recorded response, or a 504. Sending fails only if it
+        // has disconnected.
         if let Some(sender) = recipient.reply {
             let _ = sender.send((reply, timings));
         } else if let Some(tail) = recipient.tail {
@@ -151,7 +159,7 @@ impl Execution {
     }
 
     /// Returns the upstream's result, the time it took, and the call's permit. If `response_timeout` passes first,
-    /// sends the client a 504 and keeps waiting. Sends it a slow response as that arrives.
+    /// sends the client a 504 and keeps waiting. If the response is slow, records it while streaming it to the client.
     async fn call_upstream(
         &self,
         guard: &ClaimGuard,
@@ -179,7 +187,8 @@ impl Execution {
         let elapsed = started.elapsed();
         result.record_on_span(&mut call.span);
         self.record_upstream_metrics(&result, elapsed);
-        // Any other settlement is written before the head is sent, since the client may act on it at once.
+        // Record a slow response only if it completes the operation. A release or an unknown outcome must be written
+        // before the head is sent, since the client may act on the head at once.
         let is_recorded = matches!(result, UpstreamResult::Streaming { reason: NotStored::Streamed, .. })
             && matches!(self.settlement(&result), Settlement::Complete(_));
         if !is_recorded {
@@ -192,6 +201,7 @@ impl Execution {
         (Box::pin(recording::record(self, result, deadline, recipient, timings)).await, elapsed, None)
     }
 
+    /// Decides how the claim ends: completed, released or unknown.
     fn settlement(&self, result: &UpstreamResult) -> Settlement {
         let settlement = decide::settle(&self.route.policy, self.outcome(result));
         let is_released = matches!(settlement, Settlement::Complete(_)) && self.matches_release_rule(result);
@@ -229,6 +239,7 @@ impl Execution {
         {
             headers.push((header::CONTENT_LENGTH, length.clone()));
         }
+        // The remaining entries are notes for `replay`, stored under header names that are never sent to a client.
         content_coding::mark_unrequested(&mut headers, &self.inbound.parts.headers);
         headers.extend(self.body_hash.clone().map(|hash| (header::HeaderName::from_static(BODY_HASH_HEADER), hash)));
         if let Some(Ok(origin)) =
@@ -251,16 +262,16 @@ impl Execution {
             UpstreamResult::Complete { head, bytes, .. } => (head, Some(bytes)),
             UpstreamResult::Streaming { head, .. } | UpstreamResult::Truncated { head } => (head, None),
         };
-        let body = body.filter(|_| rules.iter().any(|rule| rule.source.reads_body()));
-        let body = body.and_then(|body| content_coding::decode_small(&head.headers, body));
-        let json = body.as_deref().and_then(|body| serde_json::from_slice(body).ok());
+        let needed_body = body.filter(|_| rules.iter().any(|rule| rule.source.reads_body()));
+        let decoded = needed_body.and_then(|body| content_coding::decode_small(&head.headers, body));
+        let json = decoded.as_deref().and_then(|body| serde_json::from_slice(body).ok());
         rules.iter().any(|rule| rule.matches(&head.headers, json))
             || is_slash_redirect(&self.route.policy, &request_head(&self.inbound), head.status, &head.headers)
     }
 
-    /// Builds the client's reply, without the first `offset` bytes of its body. The `max_executions` permit in
-    /// `running` is released here, before the client can send its next request. A streaming response instead holds the
-    /// permit until its body ends.
+    /// Builds the client's reply, without the first `offset` bytes of its body, which `recording` has already sent. The
+    /// `max_executions` permit in `running` is released here, before the client can send its next request. A streaming
+    /// response instead holds the permit until its body ends.
     fn build_reply(
         &self,
         result: UpstreamResult,

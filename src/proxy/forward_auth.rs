@@ -1,4 +1,5 @@
-//! Asks the upstream who the caller is (`scope = ["forward-auth"]`).
+//! Asks the upstream who the caller is (`scope = ["forward-auth"]`), on behalf of `identify`. The lookup sends the
+//! client's credentials to `forward_auth.request`, reads the caller's ID from the response, and caches it briefly.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -59,7 +60,7 @@ pub(super) async fn look_up(
 
     let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
     let sent_at = BootTime::now();
-    let needs_body = move |status: StatusCode| is_denial(status) || status.is_success() && reads_body;
+    let needs_body = move |status: StatusCode| is_denial(status) || (status.is_success() && reads_body);
     let response = auth_request::send(context, head, MAX_BODY_BYTES, needs_body).await.map_err(unavailable)?;
     if is_denial(response.head.status) {
         return Ok(Lookup::Denied(Box::new(response)));
@@ -102,9 +103,8 @@ fn cache_key(head: &Parts, settings: &ForwardAuth) -> [u8; 32] {
 
 const MAX_ENTRIES: usize = 10_000;
 
-/// Maps the hash of a lookup request to its result and the time at which it was sent.
-///
-/// Caches the IDs that `forward-auth` has obtained. The cache holds only hashes.
+/// Maps the hash of a lookup request to the caller's ID and the time at which the request was sent. The ID is a hash
+/// too, so the cache holds no credentials.
 #[derive(Debug, Default)]
 pub(super) struct IdentityCache(Mutex<HashMap<[u8; 32], (UpstreamIdentity, BootTime)>>);
 

@@ -30,7 +30,7 @@ pub(super) struct InFlightTable {
 
 #[derive(Debug, Default)]
 struct RecordEntry {
-    /// Created when the first waiter is added.
+    /// Wakes the waiters when an execution ends or loses its claim. Created when the first waiter is added.
     finished: Option<watch::Sender<()>>,
     /// Has more than one element only if an earlier execution's claim was taken over or released.
     executions: Vec<Arc<InFlightState>>,
@@ -110,6 +110,7 @@ impl InFlightTable {
         if kind == ClaimKind::New && executions.iter().any(|execution| execution.holds_claim()) {
             return None;
         }
+        // The store has just granted this claim, so no earlier execution can still hold one.
         for other in executions.iter() {
             other.mark_claim_lost();
         }
@@ -159,7 +160,8 @@ impl RecordEntry {
 }
 
 impl Waiter<'_> {
-    /// Waits up to `timeout` until a local execution finishes or the next store poll is due.
+    /// Waits up to `timeout` until a local execution finishes. If no local execution holds the claim, also returns when
+    /// the next store poll is due. The poll interval doubles from 50 ms to 800 ms.
     pub(super) async fn changed(&mut self, timeout: Duration) {
         let poll_interval = Duration::from_millis(50 << self.polls.min(4));
         self.polls += 1;

@@ -23,6 +23,9 @@ use crate::{
     store::Store,
 };
 
+/// The value of `max_executions` that disables the limit.
+pub(super) const UNLIMITED: usize = 0;
+
 /// Enforces `max_executions`. Routes without a limit are counted too, because a reload may add one.
 #[derive(Debug, Default)]
 pub(super) struct ExecutionLimiter {
@@ -37,12 +40,12 @@ pub(super) struct ExecutionPermit {
 }
 
 impl ExecutionLimiter {
-    /// Returns a permit unless `route` already has `limit` executions. A limit of 0 means unlimited.
+    /// Returns a permit unless `route` already has `limit` executions.
     pub(super) fn try_acquire(self: &Arc<Self>, route: &RouteName, limit: usize) -> Option<ExecutionPermit> {
         let mut running = self.running.lock();
         let count = running.entry(route.clone()).or_default();
         // A new entry has count 0 and never takes this branch, so no empty entry is leaked.
-        if limit > 0 && *count >= limit {
+        if limit != UNLIMITED && *count >= limit {
             return None;
         }
         *count += 1;
@@ -51,7 +54,7 @@ impl ExecutionLimiter {
 
     /// Returns whether `try_acquire` would currently fail.
     pub(super) fn is_full(&self, route: &RouteName, limit: usize) -> bool {
-        if limit == 0 {
+        if limit == UNLIMITED {
             return false;
         }
         let running = self.running.lock();
@@ -71,9 +74,10 @@ impl Drop for ExecutionPermit {
     }
 }
 
-/// Enforces `limits.new_keys_per_caller` with one token bucket per caller. A bucket holds one second's worth of tokens.
+/// Enforces `limits.new_keys_per_caller`, unless it is 0. Each caller has a bucket with one second's worth of tokens.
 ///
-/// Buckets belong to full credentials. Anyone could empty a bucket named by the subject of an unverified JWT.
+/// Buckets are keyed by caller tag, a hash of the full credentials. If they were keyed by the subject of an unverified
+/// JWT, anyone could empty another caller's bucket.
 #[derive(Debug, Default)]
 pub(super) struct NewKeyLimiter {
     callers: Mutex<HashMap<CallerTag, Bucket>>,
@@ -158,7 +162,7 @@ pub(super) fn log_overload(overload: Overload, route: &RouteName) {
     }
 }
 
-/// From this usage ratio, large error responses are stored as their status only.
+/// Once this fraction of the store is in use, large error responses are stored as their status only.
 const OMIT_ERRORS_RATIO: f64 = 0.6;
 /// From this ratio, requests that match no route cannot claim new keys.
 const RESERVE_RATIO: f64 = 0.7;

@@ -32,7 +32,7 @@ pub(super) struct Operation<'a> {
     pub(super) key: &'a IdempotencyKey,
     pub(super) claim_request: ClaimRequest,
     pub(super) body: Bytes,
-    /// Set if the fingerprint ignores the body. Only a metric uses it.
+    /// Set if the fingerprint ignores the body. It is stored with the response, to count replays to a different body.
     pub(super) body_hash: Option<HeaderValue>,
 }
 
@@ -97,12 +97,13 @@ pub(super) async fn read_body(
     body
 }
 
-/// The largest body that is parsed on the worker thread. Each source parses the body again.
+/// The largest body from which references are read on the worker thread. Each reference parses the body again.
 const MAX_INLINE_REFERENCE_BYTES: usize = 64 << 10;
 
 /// Longer methods are omitted, so that the details fit in a record's summary.
 const MAX_METHOD_LEN: usize = 64;
 
+/// Returns what is stored so that operators can identify the request: its method, correlation IDs and references.
 async fn collect_details(
     context: &RequestContext,
     route: &Arc<Route>,
@@ -128,7 +129,7 @@ async fn collect_details(
     })
 }
 
-/// The largest body that is hashed on the worker thread.
+/// The largest body that is hashed, or searched for a key, on the worker thread.
 pub(super) const MAX_INLINE_BYTES: usize = 1 << 20;
 
 /// Returns a short hash of the request that includes its body, for a route whose fingerprint does not.

@@ -1,5 +1,5 @@
 //! Forwards unprotected requests. Bodies stream in both directions, and the request is cancelled if the client
-//! disconnects.
+//! disconnects. Probes and credential checks, which also need no claim, share [`send`].
 
 use std::{
     future::Future,
@@ -81,6 +81,13 @@ pub(super) enum ForwardOutcome {
     Lost,
 }
 
+/// What to do if an HTTP/1 client disconnects before the response head. On HTTP/2, a stream reset drops the request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnDisconnect {
+    Cancel,
+    KeepWaiting,
+}
+
 /// Forwards an unprotected request and starts a tunnel if the upstream accepts an upgrade.
 pub(super) async fn forward(
     context: &mut RequestContext,
@@ -98,22 +105,21 @@ pub(super) async fn forward(
         }
     };
     access.outcome = RequestOutcome::Passthrough;
-    let (mut response, forward_outcome) = Box::pin(call_upstream(context, head, body, false, access)).await;
+    let (mut response, outcome) = Box::pin(call_upstream(context, head, body, OnDisconnect::Cancel, access)).await;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
         && let Some(upgrade) = upgrade
     {
         tunnel(context, upgrade, hyper::upgrade::on(&mut response));
     }
-    (response, forward_outcome)
+    (response, outcome)
 }
 
-/// Sends a request without a claim and streams the response. Set `is_bypass` for a request forwarded by
-/// `store_down = "bypass"`. Such a request is not cancelled when an HTTP/1 client disconnects.
+/// Sends a request without a claim and streams the response.
 pub(super) fn call_upstream<'a>(
     context: &'a RequestContext,
     mut head: Parts,
     body: RequestBody,
-    is_bypass: bool,
+    on_disconnect: OnDisconnect,
     access: &'a mut AccessLog,
 ) -> impl Future<Output = (Response<Body>, ForwardOutcome)> + Send + 'a {
     let span = access.span.as_parent().start_upstream(&head.method, || context.config.upstream.settings().address());
@@ -122,7 +128,7 @@ pub(super) fn call_upstream<'a>(
     let body = TrackedUpload { body, upload: Arc::clone(&upload) }.boxed_unsync();
     // Boxed before entering the async function, to keep the request out of its future.
     let request = Box::new(Request::from_parts(head, body));
-    await_response(context, request, upload, span, is_bypass, access)
+    await_response(context, request, upload, span, on_disconnect, access)
 }
 
 async fn await_response(
@@ -130,21 +136,20 @@ async fn await_response(
     request: Box<Request<RequestBody>>,
     upload: Arc<UploadProgress>,
     mut span: UpstreamSpan,
-    is_bypass: bool,
+    on_disconnect: OnDisconnect,
     access: &mut AccessLog,
 ) -> (Response<Body>, ForwardOutcome) {
     let started = Instant::now();
     let sending =
         async { send_tracked(&context.config.upstream, None, request, &upload).await.map_err(NoResponse::Failed) };
     let timed_out = upload.idle_for(context.response_timeout);
+    let watches_client = on_disconnect == OnDisconnect::Cancel && context.inbound.parts.version != Version::HTTP_2;
     let sent = tokio::select! {
         // A response that has arrived is sent even if the client has half-closed.
         biased;
         sent = sending => sent,
         () = timed_out => Err(NoResponse::TimedOut),
-        () = context.client.disconnected(), if !is_bypass && context.inbound.parts.version != Version::HTTP_2 => {
-            Err(NoResponse::ClientDisconnected)
-        }
+        () = context.client.disconnected(), if watches_client => Err(NoResponse::ClientDisconnected),
     };
     match &sent {
         Ok(response) => span.end_with_status(response.status()),
@@ -181,7 +186,8 @@ async fn await_response(
                 }
                 error
             });
-            let body = context.abort_on_disconnect(body.boxed_unsync(), false);
+            let is_unrepeatable = false;
+            let body = context.abort_on_disconnect(body.boxed_unsync(), is_unrepeatable);
             (Response::from_parts(head, body), ForwardOutcome::Responded { status, retry_after })
         }
     }
@@ -200,7 +206,8 @@ pub(super) async fn send(
     send_tracked(upstream, Some(permit), request, &UploadProgress::now()).await
 }
 
-/// Like [`send`], and reports write progress to `upload`.
+/// Like [`send`], and reports write progress to `upload`. Forwarded client requests have no `permit`, because they do
+/// not count towards `upstream.max_connections`.
 async fn send_tracked(
     upstream: &Upstream,
     permit: Option<&UpstreamPermit>,
@@ -208,7 +215,7 @@ async fn send_tracked(
     upload: &UploadProgress,
 ) -> Result<Response<UpstreamBody>, ForwardError> {
     let safe = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
-    let copy = (safe && request.body().is_end_stream()).then(|| Box::new(clone_head(&request)));
+    let head_for_retry = (safe && request.body().is_end_stream()).then(|| Box::new(clone_head(&request)));
     // An unsafe request cannot be retried, so avoid long-idle connections that the upstream may be about to close.
     let freshness = if safe { Freshness::Any } else { Freshness::Recent };
     let purpose = if request.headers().contains_key(header::UPGRADE) { Purpose::Upgrade } else { Purpose::Streamed };
@@ -230,15 +237,15 @@ async fn send_tracked(
     if !request.body().is_end_stream() {
         upload.track_connection(&connection);
     }
-    let (error, request) = match connection.send(request).await {
+    let (error, unsent_request) = match connection.send(request).await {
         Ok(response) => return Ok(response),
         Err(SendError { state, request, source }) => {
             (ForwardError { state, phase: upstream_call::failure_phase(state), source }, request)
         }
     };
-    let retry = match (error.state, request) {
+    let retry = match (error.state, unsent_request) {
         (SendState::NeverWritten, Some(request)) => request,
-        (state, _) => match copy {
+        (state, _) => match head_for_retry {
             Some(head) if reused || state == SendState::Refused => {
                 Box::new(Request::from_parts(*head, body::full(Bytes::new())))
             }
@@ -339,7 +346,7 @@ impl NoResponse {
                     ));
                 }
                 proxy.metrics.record_upstream_failure(error.phase);
-                Problem::upstream_unreachable(false)
+                Problem::forwarding_failed()
             }
         }
     }

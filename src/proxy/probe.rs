@@ -45,6 +45,7 @@ pub(super) struct ProbeTable(Mutex<Entries>);
 
 #[derive(Debug, Default)]
 struct Entries {
+    /// The receiver for each probe's [`ProbeGuard::inconclusive`].
     running: HashMap<RecordId, watch::Receiver<bool>>,
     recently_finished: Vec<(RecordId, BootTime)>,
 }
@@ -62,8 +63,9 @@ pub(super) struct ProbeGuard<'a> {
 }
 
 impl ProbeTable {
-    /// Reserves the right to probe the record. If another probe is running, or has finished since `read_started`,
-    /// returns a receiver for that probe's result instead.
+    /// Reserves the right to probe the record. If another probe is running, returns a receiver for its result instead.
+    /// If one has finished since `read_started`, the caller's copy of the record may be stale, and the returned
+    /// receiver is already closed.
     fn try_begin(&self, record_id: RecordId, read_started: BootTime) -> Result<ProbeGuard<'_>, watch::Receiver<bool>> {
         let mut entries = self.0.lock();
         if let Some(receiver) = entries.running.get(&record_id) {
@@ -180,12 +182,13 @@ impl Lookup<'_> {
 
     /// Returns [`ProbeOutcome::Executed`] or [`ProbeOutcome::NotExecuted`].
     async fn run(&self, rewrite: Rewrite<'_>) -> Result<ProbeOutcome, Failure> {
-        // The same hash can belong to an earlier, intentional repeat, which a probe would take for this operation.
+        // A `request-hash` key is shared by identical requests, so a probe could mistake an earlier one for this one.
         if self.key.is_request_hash() {
             return Err("the request has no idempotency key".to_owned().into());
         }
-        // The upstream has never seen the text of a combined key, so it would report a miss.
-        let key = Some(self.key.as_str()).filter(|_| self.key.parts().count() == 1);
+        // A key that is combined from several fields cannot fill `{key}`. The upstream has never seen that text, so it
+        // would wrongly report that the operation was not executed.
+        let key = (self.key.parts().count() == 1).then_some(self.key.as_str());
         let outcome = self.look_up(key, rewrite).await?;
         match (&outcome, self.quoted_key()) {
             // The upstream received the quotes, and may have stored them.
@@ -206,7 +209,8 @@ impl Lookup<'_> {
         })
     }
 
-    /// Looks for the operation, with `key` as the value of `{key}`.
+    /// Looks for the operation, with `key` as the value of `{key}`. The response to replay is that of `probe.path` or,
+    /// if that is a search, the matching element or the response that `probe.fetch` gets for it.
     async fn look_up(&self, key: Option<&str>, rewrite: Rewrite<'_>) -> Result<ProbeOutcome, Failure> {
         let (plan, values) = (self.plan, |placeholder: &Placeholder| self.value(placeholder, key));
         let Some(mut found) = self.get("probe.path", &plan.path.target(&values)?, rewrite).await? else {
@@ -251,7 +255,7 @@ impl Lookup<'_> {
     /// is in `probe.executed`, and `None` if it is in `probe.not_executed`. Messages refer to the target as `setting`.
     async fn get(&self, setting: &str, target: &str, rewrite: Rewrite<'_>) -> Result<Option<StoredResponse>, Failure> {
         let fail = |cause: &str| Failure::Inconclusive(format!("{setting}: {cause}"));
-        let (policy, limit) = (&self.route.policy, self.upstream.settings().response_timeout);
+        let (policy, max_wait) = (&self.route.policy, self.upstream.settings().response_timeout);
         let endpoint = AuthorizeRequest { method: Method::GET, target: target.parse().map_err(|_| fail("too long"))? };
         let head = auth_request::with_credentials(self.head, policy, &endpoint).and_then(|mut head| {
             // Without its CSRF token, a session can count as anonymous, and the search would then find nothing.
@@ -278,7 +282,7 @@ impl Lookup<'_> {
                 return Err(fail(&format!("status {} is not in probe.executed", head.status.as_u16())));
             }
             let mut buffer = ResponseBuffer::new(body, policy.max_response_body, self.memory);
-            match (buffer.read_to_end(limit).await, buffer.take_bytes(), buffer.trailers) {
+            match (buffer.read_to_end(max_wait).await, buffer.take_bytes(), buffer.trailers) {
                 (Ok(()), bytes, mut trailers) => {
                     let headers =
                         replayable_headers(&response::strip_idempotency_headers(head.headers), &policy.replay);
@@ -299,7 +303,7 @@ impl Lookup<'_> {
                 }
             }
         };
-        let result = timeout(limit, call).await.map_err(|_| fail("no complete response within response_timeout"))?;
+        let result = timeout(max_wait, call).await.map_err(|_| fail("no complete response within response_timeout"))?;
         failpoint::hit(Point::ProbeResponse);
         result
     }

@@ -28,6 +28,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(super) struct Problem {
     status: StatusCode,
+    /// The end of the `type` URI, such as `key-missing`.
     slug: &'static str,
     title: &'static str,
     detail: Cow<'static, str>,
@@ -312,16 +313,17 @@ impl Problem {
         }
     }
 
-    /// Returns a 502 for an unreachable upstream. For unprotected requests this also covers a connection lost after
-    /// sending.
-    pub(super) fn upstream_unreachable(protected: bool) -> Self {
-        let detail = if protected {
-            "The upstream server could not be reached. This request was not executed; retry with the same \
-             idempotency key."
-        } else {
-            "The upstream server could not be reached, or closed the connection without responding."
-        };
+    /// Returns a 502 for a protected request that provably was not sent.
+    pub(super) fn upstream_unreachable() -> Self {
+        let detail = "The upstream server could not be reached. This request was not executed; retry with the same \
+                      idempotency key.";
         Self::new(StatusCode::BAD_GATEWAY, "upstream-unreachable", "Upstream unreachable", detail)
+    }
+
+    /// Returns a 502 for an unprotected request that got no response, whether or not it was sent.
+    pub(super) fn forwarding_failed() -> Self {
+        let detail = "The upstream server could not be reached, or closed the connection without responding.";
+        Self { detail: detail.into(), ..Self::upstream_unreachable() }
     }
 
     /// Returns a 504 for an unprotected request that exceeded `response_timeout`.
@@ -499,19 +501,5 @@ mod tests {
         assert_eq!(document(Problem::execution_aborted(&samples::policy())).await.0.headers.get("retry-after"), None);
         let (parts, _) = document(Problem::protocol_error(ProtocolError::MethodNotAllowed { close: false })).await;
         assert_eq!(parts.headers["allow"], ALLOWED_METHODS);
-    }
-
-    #[test]
-    fn times_are_rfc_3339() {
-        for (seconds, text) in [
-            (0, "1970-01-01T00:00:00Z"),
-            (951_782_399, "2000-02-28T23:59:59Z"),
-            (951_782_400, "2000-02-29T00:00:00Z"),
-            (1_709_164_800, "2024-02-29T00:00:00Z"),
-            (1_735_689_599, "2024-12-31T23:59:59Z"),
-            (4_107_542_400, "2100-03-01T00:00:00Z"),
-        ] {
-            assert_eq!(rfc3339_seconds(WallMillis(seconds * 1000 + 999)), text);
-        }
     }
 }

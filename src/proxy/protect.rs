@@ -14,7 +14,7 @@ use super::{
     execute::{Executed, execute},
     identify::{Identified, identify},
     operation::Operation,
-    passthrough,
+    passthrough::{self, OnDisconnect},
     replay::replay,
     response::{self, IdempotencyStatus, Reply},
 };
@@ -22,7 +22,8 @@ use crate::{
     idempotency::IdempotencyKey, routes::Route, telemetry::metrics::RequestOutcome, upstream::headers::RequestKind,
 };
 
-/// Executes the request at most once, or replays the response of an earlier execution.
+/// Executes the request at most once, or replays the response of an earlier execution. `buffered` is the body, if it
+/// was already read from `upload` to find the key.
 pub(super) async fn protect(
     context: &RequestContext,
     route: &Arc<Route>,
@@ -53,7 +54,8 @@ pub(super) async fn protect(
 /// Passes on the upstream's refusal to identify the caller.
 async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut impl Upload) -> Reply {
     let mut reply = response.into_denial(context);
-    discard_upload(&context.inbound.parts, upload, false, reply.response.headers_mut()).await;
+    let skip_drain = false;
+    discard_upload(&context.inbound.parts, upload, skip_drain, reply.response.headers_mut()).await;
     reply
 }
 
@@ -62,7 +64,8 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     let _permit = operation.context.route_permit(operation.route)?;
     let head = operation.context.outbound_head(RequestKind::Protected)?;
     let body = body::full(operation.body.clone());
-    let (mut response, _) = passthrough::call_upstream(operation.context, head, body, true, access).await;
+    let (mut response, _) =
+        passthrough::call_upstream(operation.context, head, body, OnDisconnect::KeepWaiting, access).await;
     *response.headers_mut() = response::strip_idempotency_headers(std::mem::take(response.headers_mut()));
     Ok(Reply { response, status: IdempotencyStatus::Unprotected, outcome: RequestOutcome::Bypassed })
 }

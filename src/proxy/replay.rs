@@ -41,12 +41,16 @@ pub(super) async fn replay(
     if let Some(trace) = response::original_trace(&stored) {
         access.span.link_to(&trace);
     }
-    if let Some(own) = &operation.body_hash
-        && stored.headers.iter().any(|(name, first)| name == BODY_HASH_HEADER && first != own)
+    // With `fingerprint.body = "none"`, a request with a different body is replayed too. Count it, because it may be a
+    // separate operation that shares the key by mistake.
+    if let Some(body_hash) = &operation.body_hash
+        && stored.headers.iter().any(|(name, stored_hash)| name == BODY_HASH_HEADER && stored_hash != body_hash)
     {
         operation.context.config.route_metrics(operation.route).record_replayed_other_body();
     }
-    let decoded = match content_coding::unaccepted(&stored.headers, &operation.context.inbound.parts.headers) {
+    // Decompress the body if this client does not accept the stored `Content-Encoding`. The body is then taken out of
+    // `stored`, and attached to the response in decoded form.
+    let decoded = match content_coding::to_remove(&stored.headers, &operation.context.inbound.parts.headers) {
         Some(coding) => Box::pin(DecodedBody::take(&mut stored, coding, &operation.context.proxy.memory)).await?,
         None => None,
     };

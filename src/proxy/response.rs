@@ -106,12 +106,12 @@ pub(super) fn buffered(
     let mut headers = parts.headers;
     match (headers.keys().filter(|name| is_framing(name)).count(), headers.keys().last()) {
         (0, _) => {}
-        // Fast path: removing the last header preserves the order of the others.
+        // `HeaderMap::remove` reorders the other headers, unless it removes the last one.
         (1, Some(last)) if is_framing(last) => {
             let last = last.clone();
             headers.remove(last);
         }
-        _any => headers = filter_headers(&headers, |name| !is_framing(name)),
+        _ => headers = filter_headers(&headers, |name| !is_framing(name)),
     }
     assemble(parts.status, headers, bytes, trailers, wants_trailers)
 }

@@ -1,5 +1,5 @@
-//! The entry point for requests: validates the head, matches a route, and selects the protected, shadow or passthrough
-//! path.
+//! The entry point for requests. `server` calls [`prepare`] to validate the head, and then [`respond`], which matches a
+//! route and acts on the route's [`Admission`]: the decision to protect, shadow, pass through or reject the request.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ use crate::{
     upstream::HeaderFlags,
 };
 
-/// A request after HTTP validation.
+/// A request after HTTP validation. `U` is its unread body, the upload.
 pub(crate) enum Prepared<U> {
     Valid(Box<(RequestContext, U, Option<passthrough::Upgrade>)>),
     Invalid(Arc<ConfigSnapshot>, Box<(Parts, U, ProtocolError)>),
@@ -86,6 +86,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
 
     let config = Arc::clone(&context.config);
     let parts = &context.inbound.parts;
+    // Route by the head alone. If an enforcing route needs the body to find the key, buffer it and route again.
     let (route, mut admission) = config.routes.admit(&request_head(&context.inbound), None);
     let (mut route, mut buffered) = (Arc::clone(route), None);
     access.set_route(&route, &config, &context.inbound, &admission);
@@ -93,19 +94,23 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     if matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce && !is_draining {
         (route, admission, buffered) = Box::pin(admit_with_body(&context, route, &mut upload, access)).await;
     }
+
+    // The shadow report lists the paths that match no route. Paths may contain secrets, so this requires `log.path`.
     if config.settings.log_path && route.template().is_none() {
         context.proxy.shadow.report.unmatched().add(parts.method.as_str(), parts.uri.path());
     }
     context.inbound.apply_key_forwarding(&route);
     context.response_timeout = route.policy.response_timeout;
-    let mut has_status = is_enforced(&route, &admission);
-    if has_status {
+
+    let mut adds_idempotency_headers = is_enforced(&route, &admission);
+    if adds_idempotency_headers {
         access.start_span(&route, &config, parts, context.client.is_encrypted());
     }
     if context.inbound.validated.header_flags.has_any(HeaderFlags::METHOD_OVERRIDE) {
         admission = config.routes.check_method_override(&request_head(&context.inbound), admission);
-        has_status |= matches!(admission, Admission::Reject(_));
+        adds_idempotency_headers |= matches!(admission, Admission::Reject(_));
     }
+
     // The protected and shadow futures are boxed, so that passthrough requests do not reserve memory for them.
     let result = match admission {
         Admission::Reject(rejection) => Err(rejection.into()),
@@ -122,7 +127,8 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
             shadow::count_unkeyed(&context, &route, reason);
             count_ignored_key(&context, &route, reason);
             let upload = buffered.map_or_else(|| upload.boxed_unsync(), body::full);
-            return passthrough::forward(&mut context, upload, upgrade, access).await.0;
+            let (response, _) = passthrough::forward(&mut context, upload, upgrade, access).await;
+            return response;
         }
     };
     let reply = match result {
@@ -131,7 +137,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
             Box::pin(problem_reply(error.report(&context, &route), &config, parts, &mut upload, access)).await
         }
     };
-    finish(reply, has_status, parts, access)
+    finish(reply, adds_idempotency_headers, parts, access)
 }
 
 /// Counts an unprotected request that has a key header, and warns about the first of each method. Its client expects
@@ -156,11 +162,11 @@ fn count_ignored_key(context: &RequestContext, route: &Route, reason: BypassReas
     }
 }
 
-/// Records the reply in the access log, and adds the idempotency headers if `has_status` is set.
-fn finish(reply: Reply, has_status: bool, parts: &Parts, access: &mut AccessLog) -> Response<Body> {
+/// Records the reply in the access log and returns its response, with `Idempotency-Status` if requested.
+fn finish(reply: Reply, adds_idempotency_headers: bool, parts: &Parts, access: &mut AccessLog) -> Response<Body> {
     let Reply { mut response, status, outcome } = reply;
     access.outcome = outcome;
-    if has_status {
+    if adds_idempotency_headers {
         add_idempotency_headers(response.headers_mut(), status, parts.headers.contains_key(header::ORIGIN));
         access.set_idempotency_status(status);
     }

@@ -1,7 +1,8 @@
 //! Shadow mode: forwards requests unprotected, and reports how enforcement would have handled them.
 //!
-//! Observation must not change or delay the traffic. The body is hashed as it streams, and the store is accessed from a
-//! detached task. Requests that cannot be observed are counted separately.
+//! Observation must not change or delay the traffic. [`ObservedUpload`] hashes the body as it streams. A detached
+//! [`Observer`] task then claims a *shadow record*, which is separate from the real one and keeps only a status, and
+//! reports its prediction: execute, replay or reject. Requests that cannot be observed are counted separately.
 
 use std::{
     pin::Pin,
@@ -45,6 +46,8 @@ use crate::{
 
 /// Maximum number of concurrent observations. Further requests are forwarded without one.
 const MAX_OBSERVED_REQUESTS: usize = 1024;
+/// Shadow mode's memory budget is `limits.body_memory` divided by this.
+const MEMORY_DIVISOR: u64 = 4;
 /// Attempts per store operation.
 const STORE_ATTEMPTS: u32 = 3;
 
@@ -62,12 +65,12 @@ impl ShadowState {
         Self {
             report,
             permits: Arc::new(Semaphore::new(MAX_OBSERVED_REQUESTS)),
-            memory: MemoryBudget::new(body_memory / 4),
+            memory: MemoryBudget::new(body_memory / MEMORY_DIVISOR),
         }
     }
 
     pub(super) fn resize(&self, body_memory: u64) {
-        self.memory.resize(body_memory / 4);
+        self.memory.resize(body_memory / MEMORY_DIVISOR);
     }
 }
 
@@ -78,7 +81,8 @@ pub(super) fn count_unkeyed(context: &RequestContext, route: &Route, reason: Byp
     }
 }
 
-/// Forwards a request unprotected and observes it in the background. `key` is `None` if it depends on the body.
+/// Forwards a request unprotected and observes it in the background. `key` is `None` if it depends on the body, and an
+/// error if enforcement would reject the request.
 pub(super) async fn forward(
     context: &mut RequestContext,
     route: Arc<Route>,
@@ -91,6 +95,7 @@ pub(super) async fn forward(
     let upload = start_observer(context, Arc::clone(&route), key, upload, forward_outcome);
     let inbound = Arc::clone(&context.inbound);
     let (response, mut forward_outcome) = passthrough::forward(context, upload, upgrade, access).await;
+    // Enforcement releases the key after a redirect that only corrects a trailing slash, as if nothing had been sent.
     if is_slash_redirect(&route.policy, &context::request_head(&inbound), response.status(), response.headers()) {
         forward_outcome = ForwardOutcome::NotSent;
     }
@@ -118,10 +123,11 @@ fn start_observer(
         return upload.boxed_unsync();
     };
     // A caller that cannot be identified matters only if the request turns out to have a key.
-    let pending = key.transpose().and_then(|key| match (key, identify(context, &route)) {
-        (Some(_), Err(rejection)) => Err(rejection),
-        (key, caller) => Ok(PendingRequest { key, caller }),
-    });
+    let pending = match key {
+        Some(Err(rejection)) => Err(rejection),
+        Some(Ok(key)) => identify(context, &route).map(|caller| PendingRequest { key: Some(key), caller: Ok(caller) }),
+        None => Ok(PendingRequest { key: None, caller: identify(context, &route) }),
+    };
     let (upload, request) = match pending {
         Ok(pending) => {
             let (upload, observed_body) = ObservedUpload::new(upload, context, &route);
@@ -133,7 +139,7 @@ fn start_observer(
         proxy: Arc::clone(proxy),
         config: Arc::clone(&context.config),
         inbound: Arc::clone(&context.inbound),
-        timeout: context.config.settings.store_timeout * 4,
+        claim_timeout: context.config.settings.store_timeout * 4,
         route,
     };
     tokio::spawn(async move {
@@ -184,7 +190,8 @@ struct Observer {
     route: Arc<Route>,
     config: Arc<ConfigSnapshot>,
     inbound: Arc<InboundHead>,
-    timeout: Duration,
+    /// The time for all claim attempts, which is the same as on an enforcing route.
+    claim_timeout: Duration,
 }
 
 impl Observer {
@@ -206,8 +213,8 @@ impl Observer {
             Err(NoClaim::NoKey) => return self.proxy.shadow.report.record_without_key(&self.route.name),
             Err(NoClaim::Skipped(reason)) => return self.report_skipped(reason),
         };
-        let Ok(Some((prediction, owns_claim))) = tokio::time::timeout(self.timeout, self.attempt_claim(&claim)).await
-        else {
+        let attempt = tokio::time::timeout(self.claim_timeout, self.attempt_claim(&claim)).await;
+        let Ok(Some((prediction, owns_claim))) = attempt else {
             return self.report_skipped("the store is unavailable or is not accepting new keys");
         };
         let forward_outcome = forward_outcome.await.ok();
@@ -226,7 +233,7 @@ impl Observer {
         self.proxy.shadow.report.record_not_observed(&self.route.name, reason);
     }
 
-    /// Builds the shadow claim from the observed body and the current encryption key.
+    /// Builds the shadow claim, once the observed body provides the fingerprint and any key that depends on it.
     async fn build_claim(
         &self,
         pending: PendingRequest,
@@ -277,8 +284,8 @@ impl Observer {
             retention: policy.retention,
             window: policy.key.window_for(&key),
         };
-        let unkeyed = shadow::claim_request(claim_request, policy, self.config.upstream.settings().max_execution);
-        Ok(unkeyed.keyed(&self.proxy.hash_key).to_claim(claim::random_token(), None))
+        let request = shadow::claim_request(claim_request, policy, self.config.upstream.settings().max_execution);
+        Ok(request.keyed(&self.proxy.hash_key).to_claim(claim::random_token(), None))
     }
 
     /// Claims the shadow record. Returns the prediction and whether the claim succeeded, or `None` if every attempt

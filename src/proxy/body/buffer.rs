@@ -27,6 +27,7 @@ const HEAD_BUFFER_FACTOR: usize = 3;
 /// The framing of one chunk, which also passes through the read buffer.
 const FRAMING_BYTES: usize = 16;
 
+/// A request body that is being read. Its reservation covers the body and an estimate of the connection's buffers.
 pub(super) struct RequestBuffer<'a> {
     memory: &'a MemoryBudget,
     reservation: Reservation,
@@ -83,7 +84,8 @@ impl<'a> RequestBuffer<'a> {
         true
     }
 
-    /// Waits for `input`. Returns `None` if the budget has no room for the upload, or sheds it in the meantime.
+    /// Waits for `input`, and lends the blocks to the budget meanwhile, so that it can shed the upload by freeing them.
+    /// Returns `None` if the budget has no room for the upload, or sheds it.
     pub(super) async fn wait<F: Future>(mut self, input: F) -> Option<(Self, F::Output)> {
         if !self.reserve_with_overhead() {
             return None;
@@ -137,7 +139,11 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
         if self.body.size_hint().lower() > self.limit {
             return Err(NotStored::TooLarge);
         }
-        while tokio::time::timeout(stall_timeout, self.read_frame()).await.map_err(|_| NotStored::Broken)?? {}
+        let mut has_more = true;
+        while has_more {
+            has_more =
+                tokio::time::timeout(stall_timeout, self.read_frame()).await.map_err(|_| NotStored::Broken)??;
+        }
         Ok(())
     }
 
@@ -154,6 +160,7 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
                     // If the allocation fails, the buffer grows as the data arrives.
                     let _ = self.bytes.try_reserve_exact(length - self.bytes.len());
                 }
+                // Keep the data even if it does not fit, because the response may still be streamed to the client.
                 self.bytes.extend_from_slice(&data);
                 if !fits {
                     return Err(NotStored::TooLarge);

@@ -56,7 +56,7 @@ pub(super) struct Renewer<'a> {
 }
 
 impl Renewer<'_> {
-    /// Until `work` completes, renews three times per lease period, and whenever another request calls `renew_now`.
+    /// Until `work` completes, renews three times per lease period, and whenever a duplicate finds the record missing.
     pub(super) async fn renew_during<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
         let interval = self.claim.lease / 3;
         let mut delay = interval;

@@ -23,6 +23,7 @@ const MIN_DELAY: Duration = Duration::from_millis(50);
 /// If the store rejects the write or is busy, the lease is renewed instead so that retries still get `in-progress`.
 pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, mut write: Write, guards: impl Send + 'static) {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+    // Copy the response, so that a long retry does not keep the upstream connection's buffers allocated.
     if let Write::Complete(record) | Write::MarkUnknown(record) = &mut write {
         record.detach_response();
     }
@@ -45,7 +46,7 @@ pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, mut write: W
 }
 
 async fn retry_write(store: &Store, claim: &Claim, write: Write) {
-    let holder = Expect::HeldBy(claim.token);
+    let expect = Expect::HeldBy(claim.token);
     // Retry several times per lease. Once it expires, other instances treat the outcome as unknown.
     let max_delay = (claim.lease / 3).min(Duration::from_secs(1));
     let mut delay = MIN_DELAY;
@@ -53,7 +54,7 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
     loop {
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(max_delay);
-        match store.swap(&claim.id, holder, &write).await {
+        match store.swap(&claim.id, expect, &write).await {
             Ok(SwapResult::Applied) => return tracing::info!(record_id = %claim.id, "outcome stored after retrying"),
             Ok(SwapResult::Recreated) => return log_recreated(claim),
             // This claim was already completed or released, for example before its task panicked.
@@ -67,7 +68,7 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
             // A store that is too full or too busy for a response may still accept a renewal.
             Err(error @ (StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Busy)) => {
                 let now = Instant::now();
-                if now >= next_renewal && store.swap(&claim.id, holder, &claim.renew()).await.is_ok() {
+                if now >= next_renewal && store.swap(&claim.id, expect, &claim.renew()).await.is_ok() {
                     next_renewal = now + claim.lease / 3;
                 }
                 // A busy store is making progress. Backing off would leave it idle once its queue is empty.
@@ -162,6 +163,7 @@ fn describe(record: Option<&Record>) -> String {
 pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
     let release = PendingRelease { proxy: Arc::clone(proxy), claim };
+    // A release has no response, so only the task's overhead is reserved.
     let memory = proxy.memory.reserve_for_retry(0);
     let shutdown = proxy.shutdown.clone();
     let tracker = proxy.outcome_tasks.clone();
@@ -183,7 +185,7 @@ struct PendingRelease {
 
 impl PendingRelease {
     async fn retry_until_acknowledged(&self) {
-        let mut delay = Duration::from_millis(50);
+        let mut delay = MIN_DELAY;
         loop {
             let store = &self.proxy.store;
             match store.swap(&self.claim.id, Expect::HeldBy(self.claim.token), &self.claim.release()).await {

@@ -1,7 +1,8 @@
 //! Streams a slow response to its client while it is recorded for replay.
 //!
-//! The execution's task reads the upstream at the upstream's pace, and the client gets copies from the recording at its
-//! own pace. The end of the message is not among them: it follows once the outcome is stored.
+//! The execution's task reads the body into a buffer, the *recording*, as fast as the upstream sends it. The client
+//! gets copied chunks of the recording at its own pace. The *tail*, which is whatever has not been copied and the end
+//! of the message, is withheld until `execute` has stored the outcome.
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, stream};
@@ -26,14 +27,14 @@ use crate::{
     upstream::UpstreamBody,
 };
 
-/// Bounds the copies, which are outside the memory budget.
+/// The size limit of a copied chunk, which is outside the memory budget.
 const MAX_CHUNK_BYTES: usize = 16 << 10;
 
 /// The client of an execution, and how much of the response it has received.
 pub(super) struct Recipient {
     /// `None` once a response head or a 504 has been sent.
     pub(super) reply: Option<ReplySender>,
-    /// Takes the rest of a recorded response. Dropping it aborts the response, so that it does not appear complete.
+    /// Set once a recording has ended. Dropping it aborts the response, so that it does not appear complete.
     pub(super) tail: Option<oneshot::Sender<Body>>,
     /// The number of body bytes that precede the tail.
     pub(super) sent: usize,
@@ -49,17 +50,20 @@ pub(super) async fn record(
     timings: Timings,
 ) -> UpstreamResult {
     let UpstreamResult::Streaming { head, mut buffer, .. } = result else { return result };
-    // A small response always fits, and no connection permit bounds recordings. Reserving the room now makes new
-    // requests fail instead of exceeding the budget later.
+    // A small response may exceed the memory budget, and nothing limits the number of recordings. Reserve that much
+    // now, so that new requests are rejected before the recordings grow beyond the budget.
     let limit = execution.route.policy.max_response_body;
     buffer.reservation.ensure_for_response(usize::try_from(limit.min(SMALL_RESPONSE_BYTES)).unwrap_or_default());
-    let largest = buffer.body.size_hint().exact().map_or(limit, |left| left + buffer.before_end().len() as u64);
+    let max_bytes = buffer.body.size_hint().exact().map_or(limit, |unread| unread + buffer.before_end().len() as u64);
 
     let (chunks, chunk_receiver) = mpsc::channel(1);
     let (tail, tail_receiver) = oneshot::channel();
-    let reply = reply(head.clone(), chunk_receiver, tail_receiver, usize::try_from(largest).unwrap_or_default());
-    // If the client is gone, dropping the reply closes both channels.
-    drop(recipient.reply.take().map(move |sender| sender.send((Ok(Executed::Reply(Box::new(reply))), timings))));
+    let reply = reply(head.clone(), chunk_receiver, tail_receiver, usize::try_from(max_bytes).unwrap_or_default());
+    // If the client is gone or already got a 504, dropping the reply closes both channels.
+    match recipient.reply.take() {
+        Some(sender) => drop(sender.send((Ok(Executed::Reply(Box::new(reply))), timings))),
+        None => drop(reply),
+    }
     let end = tokio::select! {
         end = relay(execution, &mut buffer, chunks, &mut recipient.sent) => end,
         // The stream may be endless. It continues without a recording for as long as its client reads.
@@ -72,7 +76,8 @@ pub(super) async fn record(
     UpstreamResult::new(head, buffer, end)
 }
 
-/// Fills `buffer`, and copies from it to `chunks` whenever the client is ready.
+/// Fills `buffer` until the body ends, and copies from it to `chunks` whenever the client is ready. Counts the copied
+/// bytes in `sent`. If the client disconnects, recording continues so that a retry can be replayed.
 async fn relay(
     execution: &Execution,
     buffer: &mut ResponseBuffer<UpstreamBody>,
@@ -85,13 +90,15 @@ async fn relay(
             biased;
             () = chunks.closed(), if drain_permit.is_none() => {
                 // Abandoned streams have their own limit, so that endless ones cannot use up those of live clients.
-                drain_permit = Some(execution.config.upstream.try_acquire_drain_permit(true).ok_or_else(|| {
+                let is_slow = true;
+                drain_permit = execution.config.upstream.try_acquire_drain_permit(is_slow);
+                if drain_permit.is_none() {
                     tracing::warn!(
                         record_id = %execution.record_id, route = %execution.route.name,
                         "aborted an upstream response after its client disconnected; too many are being recorded"
                     );
-                    NotStored::Broken
-                })?);
+                    return Err(NotStored::Broken);
+                }
             }
             Ok(slot) = chunks.reserve(), if *sent < buffer.before_end().len() => {
                 let unsent = &buffer.before_end()[*sent..];
@@ -106,12 +113,12 @@ async fn relay(
     }
 }
 
-/// Returns a reply whose body consists of `chunks` and then `tail`. Its recording has at most `largest` bytes.
-fn reply(mut head: Parts, mut chunks: mpsc::Receiver<Bytes>, tail: oneshot::Receiver<Body>, largest: usize) -> Reply {
+/// Returns a reply whose body consists of `chunks` and then `tail`. Its recording can grow to `max_bytes`.
+fn reply(mut head: Parts, mut chunks: mpsc::Receiver<Bytes>, tail: oneshot::Receiver<Body>, max_bytes: usize) -> Reply {
     let chunks = stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(|chunk| Ok(Frame::data(chunk)));
     let tail = tail.map_ok(BodyStream::new).map_err(|_| BoxError::from("the response was truncated or not stored"));
     head.extensions.clear();
-    head.extensions.insert(StreamingBody::memory(largest));
+    head.extensions.insert(StreamingBody::memory(max_bytes));
     let response = Response::from_parts(head, StreamBody::new(chunks.chain(tail.try_flatten_stream())).boxed_unsync());
     Reply { response, status: IdempotencyStatus::Executed, outcome: metrics::RequestOutcome::Executed }
 }

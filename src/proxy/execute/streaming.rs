@@ -39,6 +39,7 @@ pub(super) struct StreamingBody {
     prefix: Bytes,
     /// `None` once the body has ended or failed.
     rest: Option<UpstreamBody>,
+    /// Whether the body was too slow to store, rather than too large. Selects the drain limit.
     is_slow: bool,
     /// Released when the body ends or the client disconnects, so that an abandoned endless stream does not hold a
     /// permit.
@@ -52,7 +53,8 @@ pub(super) struct StreamingBody {
 }
 
 impl StreamingBody {
-    /// Estimates the memory of a response that waits for its client, and has `reserved` bytes besides its frames.
+    /// Estimates the memory that a streaming response holds while its client is not reading. `reserved` is what it
+    /// already holds in the memory budget, apart from the frames that it yields.
     pub(super) fn memory(reserved: usize) -> StreamingMemory {
         /// A download fills three upstream read buffers.
         const READ_AHEAD_BYTES: usize = 192 << 10;

@@ -64,7 +64,7 @@ pub(crate) enum UpstreamResult {
 }
 
 impl UpstreamResult {
-    /// `end` is why reading into `buffer` stopped.
+    /// Classifies a response by why reading into `buffer` stopped. `end` is `Ok` if the body was read to its end.
     pub(super) fn new(head: Parts, mut buffer: ResponseBuffer<UpstreamBody>, end: Result<(), NotStored>) -> Self {
         match end {
             Err(NotStored::Broken) => Self::Truncated { head },
@@ -157,6 +157,8 @@ impl UpstreamCall<'_> {
         }
     }
 
+    /// Makes one attempt: checks out a connection, checks the lease, and sends. `on_response_timeout` becomes `None`
+    /// when it is called, so that it runs at most once for both attempts.
     async fn send(
         &mut self,
         permit: &UpstreamPermit,
@@ -261,8 +263,9 @@ impl UpstreamCall<'_> {
         let has_content = body.size_hint().exact() != Some(0)
             && !matches!(head.status.as_u16(), 204 | 304)
             && self.outgoing.inbound.parts.method != Method::HEAD;
+        // A release rule that reads the body needs all of it before the client gets the head.
         let may_stream = has_content && !self.policy.release_if.iter().any(|rule| rule.source.reads_body());
-        let (deadline, at_deadline) = if may_stream {
+        let (deadline, reason_at_deadline) = if may_stream {
             (Instant::now() + STREAM_AFTER, NotStored::Streamed)
         } else {
             (self.execution_deadline.unwrap_or_else(Instant::now), NotStored::Broken)
@@ -272,7 +275,7 @@ impl UpstreamCall<'_> {
         let end = tokio::select! {
             biased;
             end = buffer.read_to_end(stall_timeout) => end,
-            () = tokio::time::sleep_until(deadline) => Err(at_deadline),
+            () = tokio::time::sleep_until(deadline) => Err(reason_at_deadline),
             () = self.proxy.shutdown.reached(Phase::GraceExpired) => Err(NotStored::Broken),
         };
         UpstreamResult::new(head, buffer, end)
@@ -288,11 +291,9 @@ async fn wait_for_response(
     shutdown: &Shutdown,
 ) -> WaitResult {
     // One timer serves both deadlines, since nearly all responses arrive before either.
-    let mut timer = std::pin::pin!(tokio::time::sleep_until(if on_response_timeout.is_some() {
-        response_deadline.min(execution_deadline)
-    } else {
-        execution_deadline
-    }));
+    let first_deadline =
+        if on_response_timeout.is_some() { response_deadline.min(execution_deadline) } else { execution_deadline };
+    let mut timer = std::pin::pin!(tokio::time::sleep_until(first_deadline));
     let mut grace_expired = std::pin::pin!(shutdown.reached(Phase::GraceExpired));
     loop {
         tokio::select! {
@@ -332,6 +333,7 @@ enum SendResult {
 
 enum WaitResult {
     Response(Result<Box<Response<UpstreamBody>>, Box<SendError>>),
+    /// `max_execution` or the shutdown grace period expired, and the request may have been sent.
     Aborted(UnknownReason),
     /// The wait was aborted before any byte was written.
     Unwritten(NotSent),
