@@ -1,12 +1,14 @@
 //! Loads and validates the TOML configuration, producing [`Settings`].
 //!
-//! Loading has five steps:
+//! [`parse`] takes these steps:
 //!
-//! 1. Parse the TOML, recovering from syntax errors.
-//! 2. Expand `${…}` references (`interpolate`).
-//! 3. Check the tree for unknown keys and wrong types (`schema`).
-//! 4. Apply defaults and deserialize (`de`) into the structs declared in `file`.
-//! 5. Check constraints between keys and collect warnings (`validate`).
+//! 1. Parse the TOML into a tree, recovering from syntax errors.
+//! 2. Save the store's credentials unexpanded, so that their files can be read again later (`rotation`).
+//! 3. Expand `${…}` references (`interpolate`).
+//! 4. Check the tree for unknown keys and wrong types (`schema`).
+//! 5. Split comma-separated strings into lists (`comma_list`).
+//! 6. Apply defaults and deserialize (`de`) into the structs declared in `file`.
+//! 7. Check constraints between keys and collect warnings (`validate`).
 //!
 //! Each step continues after an error, so one run reports many [`Diagnostic`]s, each with its line and column.
 
@@ -92,7 +94,7 @@ pub fn load(path: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
 /// # Errors
 /// Returns all errors and warnings if the configuration is invalid.
 pub fn parse(text: &str, name: &str, base_dir: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
-    let text = text.strip_prefix('\u{FEFF}').unwrap_or(text);
+    let text = text.strip_prefix('\u{FEFF}').unwrap_or(text); // Byte order mark.
     let mut report = Report::new(redact::source(name, text));
     let (root, syntax_errors) = DeTable::parse_recoverable(text);
     let mut root = Spanned::new(root.span(), DeValue::Table(root.into_inner()));
@@ -101,8 +103,9 @@ pub fn parse(text: &str, name: &str, base_dir: &Path, env: Env<'_>) -> Result<Lo
     interpolate::interpolate(&mut root, &context, &mut report);
     schema::check_structure(&root, &schema::SCHEMA, "", &mut report);
     comma_list::expand(root.get_mut());
+    let file = de::deserialize_file(root.get_ref(), &mut report);
     // Skip validation after a syntax error, because it would report unparsed keys as missing.
-    if let Some(file) = de::deserialize_file(root.get_ref(), &mut report)
+    if let Some(file) = file
         && syntax_errors.is_empty()
     {
         de::check_required(root.get_ref(), &mut report);

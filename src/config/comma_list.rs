@@ -21,7 +21,8 @@ pub(super) fn split(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|element| !element.is_empty())
 }
 
-/// Replaces such strings with lists. Each element gets the string's span, which keeps `${…}` values out of errors.
+/// Replaces a string at any of [`KEYS`] with a list. Each element gets the string's span, by which error reporting
+/// recognizes a value that came from `${…}` and must not be quoted.
 pub(super) fn expand(root: &mut DeValue<'_>) {
     for (section, key) in KEYS {
         if let DeValue::Table(root) = root

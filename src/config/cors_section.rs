@@ -1,4 +1,4 @@
-//! The `[cors]` section, declared like those in `file`.
+//! Declares and validates the `[cors]` section. As in `file`, the doc comment of a field is its user documentation.
 
 use http::{HeaderName, Uri};
 use schemars::JsonSchema;
@@ -65,6 +65,6 @@ fn serialize_origin(text: &str) -> Option<String> {
     let without_port = format!("{scheme}://{host}");
     let origin = uri.port_u16().map_or_else(|| without_port.clone(), |port| format!("{without_port}:{port}"));
     let has_default_port = matches!((scheme, uri.port_u16()), ("http", Some(80)) | ("https", Some(443)));
-    // A difference means that the text has more than these three parts.
+    // A difference means that `text` has more than a scheme, host and port.
     (origin == text).then_some(if has_default_port { without_port } else { origin })
 }

@@ -3,8 +3,8 @@
 //! Defaults and inheritance are applied to the tree: the file is merged over the built-in defaults, and each route over
 //! `[defaults]`. An inherited value therefore keeps the span where it was written.
 //!
-//! serde stops at the first error. To find the others, the invalid value is excluded and the table is deserialized
-//! again.
+//! serde stops at the first error. To find the others, the invalid value is *rejected*: its span is added to
+//! `Report::rejected`, and the table is merged and deserialized again without it.
 
 use std::sync::LazyLock;
 
@@ -84,7 +84,8 @@ fn deserializer<'i>(table: &DeTable<'i>) -> ValueDeserializer<'i> {
     Spanned::new(NO_SPAN, DeValue::Table(table.clone())).into_deserializer()
 }
 
-/// Merges `table` over `base` and deserializes it. Also returns the merged table.
+/// Merges `table` over `base` and deserializes it, rejecting one invalid value per attempt. Also returns the merged
+/// table. Returns `None` if an error has no span or persists after its value was rejected.
 fn deserialize_table<'i, T>(
     table: &DeTable<'i>,
     base: &DeTable<'i>,
@@ -96,12 +97,14 @@ fn deserialize_table<'i, T>(
         let merged = merge(table, base, lists, report);
         match deserialize(&merged) {
             Ok(value) if report.rejected.is_empty() || lists == InvalidLists::Replace => return Some((value, merged)),
+            // All errors have been found. Repeat once more, so that the result has no partial lists.
             Ok(_) => lists = InvalidLists::Replace,
             Err(error) => {
                 let error = ValueError::from_serde(&error);
-                let is_new = error.span.clone().is_some_and(|span| report.rejected.insert(span));
+                let span = error.span.clone();
                 report.value_error(error);
-                if !is_new {
+                let is_newly_rejected = report.rejected.insert(span?);
+                if !is_newly_rejected {
                     return None;
                 }
             }

@@ -65,10 +65,7 @@ impl Diagnostic {
         message: impl Into<String>,
         hint: Option<String>,
     ) -> Self {
-        let (line, column) = span.as_ref().map_or((1, 1), |span| {
-            let position = source.position(span.start);
-            (position.line, position.column)
-        });
+        let Position { line, column } = source.position(span.as_ref().map_or(0, |span| span.start));
         let source = Arc::clone(source);
         Self { file: source.name.clone(), line, column, severity, message: message.into(), hint, span, source }
     }
@@ -202,8 +199,8 @@ impl Source {
         let line = line.strip_suffix('\r').unwrap_or(line);
         let offset_in_line =
             |offset: usize| floor_boundary(line, floor_boundary(&self.redacted, offset).saturating_sub(line_start));
-        let start = offset_in_line(span.start);
-        (line, start..offset_in_line(span.end).max(start))
+        let start_in_line = offset_in_line(span.start);
+        (line, start_in_line..offset_in_line(span.end).max(start_in_line))
     }
 
     /// Returns the redacted text of `span`.

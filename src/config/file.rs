@@ -62,6 +62,11 @@ pub(super) struct ConfigFile {
 }
 
 impl ConfigFile {
+    /// Returns the rules of every route and of `[defaults]`.
+    pub(super) fn all_rules(&self) -> impl Iterator<Item = &Rules> {
+        self.routes.iter().map(|route| &route.rules).chain([&self.defaults])
+    }
+
     /// Returns the `scope` entries of `[defaults]` and of every route.
     pub(super) fn scope_sources(&self) -> impl Iterator<Item = &Located<ScopeSource>> {
         self.defaults.scope.value.iter().chain(self.routes.iter().flat_map(|route| &route.rules.scope.value))

@@ -1,4 +1,6 @@
 //! Builds a configuration from the flags of `oncegate run --upstream URL`, without a file.
+//!
+//! Diagnostics need source text, so the flags are first written to a [`FlagText`] and then parsed from their spans.
 
 use std::path::Path;
 
@@ -102,6 +104,7 @@ impl FlagText {
         span
     }
 
+    /// Parses the value at `span`. Returns `None` after reporting an error.
     fn parse<T: FromText>(&self, span: Span, report: &mut Report) -> Option<Located<T>> {
         let value = parse_value(&self.text[span.clone()], Some(span.clone()));
         value.map(|value| Located::new(value, span)).map_err(|error| report.value_error(error)).ok()
@@ -113,6 +116,7 @@ impl FlagText {
         list.map(|list| Located::new(list, span)).map_err(|error| report.value_error(error)).ok()
     }
 
+    /// Overwrites the default in `into` if the flag was given, that is, if it has a `span`.
     fn parse_into<T: FromText>(&self, span: Option<Span>, into: &mut Located<T>, report: &mut Report) {
         let Some(span) = span else { return };
         match self.parse(span.clone(), report) {

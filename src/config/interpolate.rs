@@ -26,22 +26,22 @@ pub(super) struct Context<'a> {
     pub(super) base_dir: &'a Path,
 }
 
-/// Expands every string in `value`. A string that fails to expand is rejected, so that it causes no further errors.
+/// Expands every string in `value`. A string that fails to expand is reported once and skipped by later steps.
 pub(super) fn interpolate(value: &mut toml::Spanned<DeValue<'_>>, context: &Context<'_>, report: &mut Report) {
     let span = value.span();
     match value.get_mut() {
         DeValue::String(text) if text.contains("${") => match expand(text, context) {
-            Ok(Expanded { text: expanded, first_expression }) => {
+            Ok(Expanded { text: expanded, first_reference }) => {
                 *text = expanded.into();
-                if let Some(first_expression) = first_expression {
-                    report.expanded.insert(span, first_expression);
+                if let Some(first_reference) = first_reference {
+                    report.expanded.insert(span, first_reference);
                 }
             }
-            Err((expression, error)) => {
-                // Point at the expression if it appears verbatim in the source, otherwise at the whole value.
-                let offset = report.source.slice(&span).find(&expression);
+            Err((reference, error)) => {
+                // Point at the reference if it appears verbatim in the source, otherwise at the whole value.
+                let offset = report.source.slice(&span).find(&reference);
                 let error_span =
-                    offset.map_or(span.clone(), |offset| span.start + offset..span.start + offset + expression.len());
+                    offset.map_or(span.clone(), |offset| span.start + offset..span.start + offset + reference.len());
                 report.error(Some(error_span), error.message).hint = error.hint;
                 report.rejected.insert(span);
             }
@@ -83,11 +83,12 @@ impl Template {
 struct Expanded {
     text: String,
     /// The first `${…}` reference, used in error messages. `None` if every `${` was escaped as `$${`.
-    first_expression: Option<String>,
+    first_reference: Option<String>,
 }
 
+/// Expands the references in `text`. An error is returned with the reference that caused it.
 fn expand(text: &str, context: &Context<'_>) -> Result<Expanded, (String, ParseError)> {
-    let mut expanded = Expanded { text: String::with_capacity(text.len()), first_expression: None };
+    let mut expanded = Expanded { text: String::with_capacity(text.len()), first_reference: None };
     let mut rest = text;
     while let Some(start) = rest.find("${") {
         if let Some(before) = rest[..start].strip_suffix('$') {
@@ -101,12 +102,12 @@ fn expand(text: &str, context: &Context<'_>) -> Result<Expanded, (String, ParseE
             let hint = "write `$${` for a literal `${`";
             return Err((rest[start..].to_owned(), ParseError::new("`${` has no closing brace").hint(hint)));
         };
-        let expression = &rest[start..=end];
-        let value = evaluate(&rest[start + 2..end], context).map_err(|error| (expression.to_owned(), error))?;
+        let reference = &rest[start..=end];
+        let value = evaluate(&rest[start + 2..end], context).map_err(|error| (reference.to_owned(), error))?;
         expanded.text.push_str(&value);
         // Omit the default value, which may be a secret.
-        let source = expression.split(":-").next().unwrap_or_default().trim_end_matches('}');
-        expanded.first_expression.get_or_insert_with(|| format!("{source}}}"));
+        let before_default = reference.split(":-").next().unwrap_or_default().trim_end_matches('}');
+        expanded.first_reference.get_or_insert_with(|| format!("{before_default}}}"));
         rest = &rest[end + 1..];
     }
     expanded.text.push_str(rest);
@@ -182,7 +183,7 @@ mod tests {
             _ => None,
         };
         let context = Context { env: &env, base_dir };
-        expand(text, &context).map(|expanded| expanded.text).map_err(|(expression, error)| (expression, error.message))
+        expand(text, &context).map(|expanded| expanded.text).map_err(|(reference, error)| (reference, error.message))
     }
 
     fn expanded(text: &str) -> String {
@@ -228,8 +229,8 @@ mod tests {
         assert_eq!(expand_error("${A} ${NONE}"), ("${NONE}".to_owned(), unset("NONE")));
         assert_eq!(expand_error("x ${A"), ("${A".to_owned(), "`${` has no closing brace".to_owned()));
         for name in ["", " A", "1A", "A B", "A-B", "A:B", "é"] {
-            let expression = format!("${{{name}}}");
-            assert_eq!(expand_error(&expression), (expression, format!("`{name}` is not a valid variable name")));
+            let reference = format!("${{{name}}}");
+            assert_eq!(expand_error(&reference), (reference, format!("`{name}` is not a valid variable name")));
         }
         assert_eq!(expand_error("${A:-${B}}").1, "the default value of `A` cannot contain `${`");
     }
@@ -241,7 +242,7 @@ mod tests {
             std::fs::File::create(dir.path().join(name)).unwrap().write_all(content).unwrap();
             format!("${{file:{name}}}")
         };
-        let read = |expression: &str| expand_with(expression, dir.path());
+        let read = |reference: &str| expand_with(reference, dir.path());
         assert_eq!(read(&write("unix", b"s3cret\n")).unwrap(), "s3cret");
         assert_eq!(read(&write("dos", b"s3cret\r\n")).unwrap(), "s3cret");
         assert_eq!(read(&write("more", b" a\nb\n\n")).unwrap(), " a\nb\n");
@@ -268,7 +269,7 @@ mod tests {
     #[test]
     fn reported_expression_omits_default_value() {
         let context = Context { env: &|_| None, base_dir: Path::new("") };
-        let first = |text: &str| expand(text, &context).map_err(|(expression, _)| expression).unwrap().first_expression;
+        let first = |text: &str| expand(text, &context).map_err(|(reference, _)| reference).unwrap().first_reference;
         assert_eq!(first("${A:-hunter2} ${B:-x}").as_deref(), Some("${A}"));
         assert_eq!(first("$${A}"), None);
     }

@@ -99,8 +99,7 @@ pub(super) fn resolve(
             jwt::JwksSource::File(path)
         }
         JwksLocation::Url { secure, uri } => {
-            let tls = if *secure { Some(tls::Client::new(tls::ClientSettings::default())) } else { None };
-            let tls = match tls.transpose() {
+            let tls = match secure.then(|| tls::Client::new(tls::ClientSettings::default())).transpose() {
                 Ok(tls) => tls,
                 Err(error) => {
                     let message = format!("cannot set up TLS for `jwt.jwks`: {}", error.reason);

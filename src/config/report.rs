@@ -14,7 +14,8 @@ use super::{
 pub(super) struct Report {
     pub(super) source: Arc<Source>,
     pub(super) diagnostics: Vec<Diagnostic>,
-    /// The first `${…}` reference of each expanded string. Diagnostics show it in place of the value.
+    /// The first `${…}` reference of each expanded string, by the string's span. Diagnostics show it in place of the
+    /// value, which may be a secret.
     pub(super) expanded: HashMap<Span, String>,
     /// The values that deserialization skips because an error has been reported for them.
     pub(super) rejected: HashSet<Span>,

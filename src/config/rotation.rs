@@ -1,4 +1,5 @@
-//! Lets the store re-read the `${file:…}` references in `store.url` and `store.sentinel_auth` when it connects.
+//! Credential rotation: lets the store re-read the `${file:…}` references in `store.url` and `store.sentinel_auth`
+//! when it connects, so that a changed password needs no restart.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use super::{
 };
 use crate::store::{CredentialSource, Credentials, Location, Rotation};
 
-/// The store settings that hold credentials and refer to files.
+/// The unexpanded store settings that hold credentials. A field is `None` unless its setting refers to a file.
 pub(super) struct CredentialTemplates {
     url: Option<Template>,
     sentinel_auth: Option<Template>,
@@ -24,6 +25,7 @@ impl CredentialTemplates {
         Self { url: template("url"), sentinel_auth: template("sentinel_auth") }
     }
 
+    /// Builds the store's credential sources. `store` is the section as it was loaded.
     pub(super) fn into_rotation(self, store: &file::Store) -> Rotation {
         let loaded = store.url.value.clone();
         let url = source("store.url", self.url, move |location: Location| {
@@ -41,6 +43,7 @@ impl CredentialTemplates {
     }
 }
 
+/// Returns a source that expands `template` and parses it as `T` on each read, or an empty one without a template.
 /// `T` must set [`FromText::ERRORS_OMIT_INPUT`], because errors are logged.
 fn source<T: FromText + 'static>(
     key: &'static str,

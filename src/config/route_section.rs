@@ -1,4 +1,4 @@
-//! The keys of `[defaults]` and `[[route]]`, declared like those in `file`.
+//! The keys of `[defaults]` and `[[route]]`. As in `file`, the doc comment of a field is its user documentation.
 
 use std::collections::BTreeMap;
 

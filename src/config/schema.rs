@@ -51,6 +51,7 @@ fn adapt_for_editors(schema: &mut Schema) {
         schema.insert("required".to_owned(), required);
         schema.ensure_object().entry("additionalProperties").or_insert(json!(false));
     } else if is_integer_or_boolean(value) || value.get("enum").is_some() || value.get("pattern").is_some() {
+        // Also accept a `${…}` reference. The annotations move to the outer schema, where editors look for them.
         let annotations = ["description", "default"].map(|name| Some((name.to_owned(), schema.remove(name)?)));
         *schema = json_schema!({ "anyOf": [schema, { "type": "string", "pattern": r"\$\{.*\}" }] });
         schema.ensure_object().extend(annotations.into_iter().flatten());
@@ -69,7 +70,7 @@ fn is_required(schema: &Value) -> bool {
     }
 }
 
-/// Returns `schema`, or the one of its alternatives, that has the given JSON type.
+/// Returns the first `anyOf` alternative of `schema` that has the JSON type `name`, or `schema` itself if it does.
 fn with_type<'s>(schema: &'s Value, name: &str) -> Option<&'s Value> {
     schema["anyOf"].as_array().into_iter().flatten().chain([schema]).find(|schema| schema["type"] == name)
 }
@@ -95,16 +96,18 @@ pub(super) fn defaults_toml(schema: &Value) -> String {
     nested_keys(schema).iter().filter_map(|(name, key)| Some(format!("{name} = {}\n", key.get("default")?))).collect()
 }
 
-/// Rejects unknown keys and values of the wrong type. `path` is the dotted name of `value`, or empty for the root.
+/// Reports unknown keys and values of the wrong type, and marks them as rejected so that deserialization skips them.
+/// `path` is the dotted name of `value`, or empty for the root.
 ///
 /// serde would detect both, but its messages can quote secrets and do not say where a misplaced key belongs.
 pub(super) fn check_structure(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, report: &mut Report) {
     let (span, found) = (value.span(), value.get_ref().type_str());
-    // A reference has to be written as a string, even if it expands to an integer or boolean.
+    // A `${…}` reference, whether or not it could be expanded, is a string even if it stands for an integer or boolean.
     if is_integer_or_boolean(schema) && (report.expanded.contains_key(&span) || report.rejected.contains(&span)) {
         return;
     }
-    let Some(schema) = with_type(schema, if found == "table" { "object" } else { found }) else {
+    let json_type = if found == "table" { "object" } else { found };
+    let Some(schema) = with_type(schema, json_type) else {
         if found == "table" && schema["items"]["type"] == "object" {
             let hint = format!("use double brackets: `[[{path}]]`");
             report.reject(span, format!("`{path}` must be an array of tables")).hint(hint);

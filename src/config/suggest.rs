@@ -2,17 +2,18 @@
 
 /// Returns the known name that `name` most likely misspells: one within a small edit distance, or a prefix of `name`.
 pub(crate) fn closest_match<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
-    let normalized = name.to_ascii_lowercase().replace('-', "_");
     // Edit distance takes quadratic time, so skip long input.
     if name.len() > 64 {
         return None;
     }
-    let distance =
-        |known: &str| strsim::damerau_levenshtein(&normalized, &known.to_ascii_lowercase().replace('-', "_"));
+    let normalize = |text: &str| text.to_ascii_lowercase().replace('-', "_");
+    let normalized = normalize(name);
+    let distance = |known: &str| strsim::damerau_levenshtein(&normalized, &normalize(known));
     let is_similar = |known: &str| {
-        let edits = distance(known);
+        let (edits, max_edits) = (distance(known), known.chars().count().div_ceil(3).min(3));
         let is_prefix = known.len() >= 4 && normalized.starts_with(known);
-        is_prefix || (edits <= known.chars().count().div_ceil(3).min(3) && edits < normalized.chars().count())
+        // A name in which every character would have to change is not a misspelling.
+        is_prefix || (edits <= max_edits && edits < normalized.chars().count())
     };
     known.into_iter().filter(|known| is_similar(known)).min_by_key(|known| distance(known))
 }

@@ -117,7 +117,7 @@ impl ClientTls {
         ClientOptions { ca, cert, key, server_name, skip_verify: false }
     }
 
-    /// Returns the span of the first non-default key, or `None` if the section is unused.
+    /// Returns `None` if every key has its default. Otherwise returns the `span` field of the first key that does not.
     pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
         self.options().first_set_span()
     }
@@ -134,7 +134,7 @@ impl UpstreamTls {
         ClientOptions { ca, cert, key, server_name, skip_verify: !verify.value }
     }
 
-    /// Returns the span of the first non-default key, or `None` if the section is unused.
+    /// Returns `None` if every key has its default. Otherwise returns the `span` field of the first key that does not.
     pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
         self.options().first_set_span().or_else(|| (!self.verify.value).then(|| self.verify.span.clone()))
     }
@@ -151,12 +151,14 @@ impl UpstreamTls {
 
 impl ClientOptions<'_> {
     fn first_set_span(&self) -> Option<Option<Span>> {
-        let pem = [self.ca, self.cert, self.key].into_iter().find(|pem| pem.value != PemSource::None);
-        let name = self.server_name.value.is_some().then(|| self.server_name.span.clone());
-        pem.map(|pem| pem.span.clone()).or(name)
+        match [self.ca, self.cert, self.key].into_iter().find(|pem| pem.value != PemSource::None) {
+            Some(pem) => Some(pem.span.clone()),
+            None => self.server_name.value.is_some().then(|| self.server_name.span.clone()),
+        }
     }
 
     fn build_client(&self, section: &str, base_dir: &Path, report: &mut Report) -> Option<Client> {
+        // Load all three before returning, so that each reports its own error.
         let ca = load_pem(self.ca, section, "ca", base_dir, report);
         let cert = load_pem(self.cert, section, "cert", base_dir, report);
         let key = load_pem(self.key, section, "key", base_dir, report);

@@ -1,4 +1,7 @@
 //! Checks constraints between configuration keys, resolves relative paths and builds [`Settings`].
+//!
+//! Here and in the submodules, `check` functions only report problems, and `resolve` functions also build settings. A
+//! value that failed to parse has been replaced by its default, so `Report::is_invalid` guards against false errors.
 
 mod key_sources;
 mod probe;
@@ -200,7 +203,7 @@ fn resolve_upstream(section: &file::Upstream, base_dir: &Path, report: &mut Repo
     })
 }
 
-/// Reports an admin or upstream address that equals `server.listen`.
+/// Reports an admin or upstream address that equals `server.listen`. Both listeners may use port 0 (any free port).
 fn check_addresses(listen: &ListenAddress, targets: &[Target], file: &ConfigFile, report: &mut Report) {
     let ConfigFile { server, upstream, admin, .. } = file;
     if report.is_invalid(&server.listen) || report.is_invalid(&admin.listen) {
@@ -227,6 +230,7 @@ fn check_addresses(listen: &ListenAddress, targets: &[Target], file: &ConfigFile
     }
 }
 
+/// Checks every route. Returns `None` if one has no valid `name` or `path`, which has already been reported.
 fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> {
     let mut names: HashSet<&str> = HashSet::new();
     let mut routes = Vec::with_capacity(file.routes.len());
@@ -253,8 +257,8 @@ fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> 
     complete.then_some(routes)
 }
 
-/// Validates `rules` and builds their policy. Inherited rules are checked once per route; duplicate diagnostics are
-/// removed later.
+/// Validates `rules` and builds their policy. `path` is the route's, or `None` for `[defaults]`. Inherited rules are
+/// checked once per route; `Report::finish` removes the duplicate diagnostics.
 fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile, report: &mut Report) -> Policy {
     key_sources::check(rules, file, report);
     route_rules::check(rules, file, report);
@@ -297,6 +301,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
             authorize: rules.replay.authorize.value.clone(),
         },
         reference: reference::resolve(rules, file, report),
+        // The path is stored as a reference, so it needs a free slot.
         keep_path: rules.keep_path.value && rules.reference.value.len() < MAX_REFERENCES,
         max_executions: rules.max_executions.value.as_usize(),
         store_down: rules.store_down.value,

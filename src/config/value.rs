@@ -42,7 +42,7 @@ impl ParseError {
     }
 }
 
-/// A value with its source span. Built-in defaults have no span.
+/// A value with its span. A built-in default has none, and an inherited value has the span where it was written.
 #[derive(Clone)]
 pub(super) struct Located<T> {
     pub(super) value: T,
@@ -97,8 +97,9 @@ impl<T: FromText> FromText for Option<T> {
 
     fn schema() -> Schema {
         let mut schema = T::schema();
-        let pattern = (!T::PATTERN.is_empty()).then(|| ("pattern".to_owned(), format!("^$|{}", T::PATTERN).into()));
-        schema.ensure_object().extend(pattern);
+        if !T::PATTERN.is_empty() {
+            schema.insert("pattern".to_owned(), format!("^$|{}", T::PATTERN).into());
+        }
         schema
     }
 }
@@ -188,10 +189,11 @@ impl<T: FromText> JsonSchema for List<T> {
     }
 }
 
-/// Precedes each element in the text of a list. Only a type whose schema allows a list is given one.
+/// Encodes a nested list as text for [`FromText::parse`], by preceding each element: `["a", "b"]` is `"\na\nb"`. Only
+/// a type whose schema allows a list receives one, such as a combined key in `key.sources`.
 pub(super) const LIST_MARK: &str = "\n";
 
-/// The text of a string, integer, boolean or list.
+/// A TOML string, integer, boolean or list, converted to the text that [`FromText::parse`] receives.
 struct Text(String);
 
 impl<'de> Deserialize<'de> for Text {

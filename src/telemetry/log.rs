@@ -150,10 +150,9 @@ fn log_panics() {
 
 /// Selects tracing-subscriber's text or JSON format for each event.
 ///
-/// Escapes and truncates the values in tracing-subscriber's output, so that any value is safe to log.
-///
-/// The stock text format writes line feeds unchanged, which would let a client forge log lines. Neither format limits
-/// the size of a value or escapes all terminal control characters.
+/// [`write_text_field`] and [`write_json_line`] escape and truncate the values, so that any value is safe to log. The
+/// stock text format writes line feeds unchanged, which would let a client forge log lines. Neither format limits the
+/// size of a value or escapes all terminal control characters.
 struct TextOrJson {
     json: Arc<AtomicBool>,
 }
@@ -185,7 +184,8 @@ fn write_text_field(out: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug)
         write!(out, "{field}=")?;
     }
     let mut value = format!("{value:?}");
-    if truncate(field.name(), &mut value) && value.starts_with('"') {
+    let was_truncated = truncate(field.name(), &mut value);
+    if was_truncated && value.starts_with('"') {
         value.push('"');
     }
     write_escaped(out, &value)
@@ -206,7 +206,7 @@ fn write_json_line(out: &mut Writer<'_>, mut line: String) -> fmt::Result {
     writeln!(out)
 }
 
-/// Returns whether the value was truncated.
+/// Shortens the value of the field `name` to [`MAX_FIELD_BYTES`]. Returns whether it was too long.
 fn truncate(name: &str, value: &mut String) -> bool {
     // Backtraces are rare and not client-controlled.
     let is_too_long = value.len() > MAX_FIELD_BYTES && name != "backtrace";
@@ -243,7 +243,7 @@ fn start_writer(out: impl Write + Send + 'static) -> (NonBlocking, FlushGuard) {
     let (acknowledge, flushed) = mpsc::channel();
     let dropped = Arc::new(OnceLock::new());
     let out = BufWriter::with_capacity(BATCH_BYTES, out);
-    let output = Output { out, acknowledge, dropped: Arc::clone(&dropped), reported: 0, written: 0 };
+    let output = Output { out, acknowledge, dropped: Arc::clone(&dropped), reported: 0, lines_written: 0 };
     let (queue, guard) =
         NonBlockingBuilder::default().buffered_lines_limit(QUEUE_CAPACITY).thread_name("log").finish(output);
     dropped.get_or_init(|| queue.error_counter());
@@ -272,20 +272,24 @@ impl Drop for FlushGuard {
     }
 }
 
-/// The writer thread calls `write_all` for each line, and `flush` whenever the queue is empty. It ignores errors.
+/// The writer thread's destination, which also reports dropped lines. The thread calls `write_all` for each line and
+/// `flush` whenever the queue is empty, and ignores errors.
 struct Output<W: Write> {
     out: BufWriter<W>,
+    /// Tells [`FlushGuard`] that the flush it requested with an empty line is done.
     acknowledge: mpsc::Sender<()>,
+    /// The queue's count of dropped lines. It is set later, because the queue is built from this `Output`.
     dropped: Arc<OnceLock<ErrorCounter>>,
     /// The number of dropped lines at the last warning.
     reported: usize,
-    written: usize,
+    lines_written: usize,
 }
 
 impl<W: Write> Output<W> {
     fn report_dropped_lines(&mut self) {
         let total = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
-        let lost = total - std::mem::replace(&mut self.reported, total);
+        let lost = total - self.reported;
+        self.reported = total;
         if lost > 0 {
             // This warning uses the same queue. If it is dropped too, the next one still has the correct total.
             tracing::warn!(lost, total, "log lines were dropped: standard error is read too slowly");
@@ -304,9 +308,9 @@ impl<W: Write> Write for Output<W> {
             let _ = self.acknowledge.send(());
             return flushed;
         }
-        // Under sustained overload the queue is never empty.
-        self.written = self.written.wrapping_add(1);
-        if self.written.is_multiple_of(QUEUE_CAPACITY) {
+        // Also report periodically, because under sustained overload the queue is never empty and `flush` never runs.
+        self.lines_written = self.lines_written.wrapping_add(1);
+        if self.lines_written.is_multiple_of(QUEUE_CAPACITY) {
             self.report_dropped_lines();
         }
         self.out.write_all(line)
@@ -320,8 +324,6 @@ impl<W: Write> Write for Output<W> {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of `telemetry::log`.
-
     use std::io::{BufRead, BufReader, Write};
 
     use tracing::subscriber::with_default;

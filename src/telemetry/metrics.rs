@@ -44,10 +44,10 @@ pub struct Metrics {
     /// Keyed by route name and mode. Entries outlive a reload that removes the route, because its requests may still be
     /// running and the route may be added again.
     routes: Mutex<HashMap<(RouteName, &'static str), Arc<RouteMetrics>>>,
-    failures: PerLabel<UpstreamPhase, Counter>,
-    limits: PerLabel<Limit, Counter>,
+    upstream_failures: PerLabel<UpstreamPhase, Counter>,
+    limits_reached: PerLabel<Limit, Counter>,
     ignored_keys: [Counter; METHODS.len()],
-    certificates: Family<Labels, Gauge>,
+    certificate_expiry: Family<Labels, Gauge>,
     pending_writes: Gauge,
     reload_successful: Gauge,
     reloaded_at: Gauge<f64, AtomicU64>,
@@ -82,10 +82,10 @@ impl Metrics {
             started_at: timestamp::now(),
             routes: Mutex::default(),
             // All routes share one upstream, so the `upstream` label is constant.
-            failures: PerLabel::new(|phase| series(&failures, &[("upstream", "default"), ("phase", phase)])),
-            limits: PerLabel::new(|limit| series(&limits, &[("limit", limit)])),
+            upstream_failures: PerLabel::new(|phase| series(&failures, &[("upstream", "default"), ("phase", phase)])),
+            limits_reached: PerLabel::new(|limit| series(&limits, &[("limit", limit)])),
             ignored_keys: METHODS.map(|method| series(&ignored_keys, &[("method", method)])),
-            certificates: register(
+            certificate_expiry: register(
                 &mut registry,
                 "oncegate_tls_certificate_expiry_timestamp_seconds",
                 "Unix time at which a certificate presented to clients, the upstream or the store expires",
@@ -177,18 +177,20 @@ impl Metrics {
 
     /// Counts an upstream request that failed in `phase`.
     pub fn record_upstream_failure(&self, phase: UpstreamPhase) {
-        self.failures.get(phase).inc();
+        self.upstream_failures.get(phase).inc();
     }
 
-    /// Counts a request whose key was ignored. Returns its `method` label if it is the first with that label.
+    /// Counts a request whose key was ignored. Returns its `method` label if it is the first with that label, so that
+    /// the caller can warn once per method.
     pub fn record_ignored_key(&self, method: &http::Method) -> Option<&'static str> {
         let index = METHODS.iter().position(|name| method == name).unwrap_or(METHODS.len() - 1);
-        (self.ignored_keys[index].inc() == 0).then_some(METHODS[index])
+        let previous_count = self.ignored_keys[index].inc();
+        (previous_count == 0).then_some(METHODS[index])
     }
 
     /// Counts a request that was rejected because of `limit`.
     pub fn record_limit_reached(&self, limit: Limit) {
-        self.limits.get(limit).inc();
+        self.limits_reached.get(limit).inc();
     }
 
     /// Increments the gauge of outcomes still waiting to be written to the store, until the guard is dropped.
@@ -208,9 +210,9 @@ impl Metrics {
 
     /// Replaces all certificate expiry gauges. Times are in Unix seconds.
     pub fn set_certificate_expiry(&self, expiry_times: &[(CertificateRole, i64)]) {
-        self.certificates.clear();
+        self.certificate_expiry.clear();
         for (role, expires_at) in expiry_times {
-            series(&self.certificates, &[("certificate", role.into())]).set(*expires_at);
+            series(&self.certificate_expiry, &[("certificate", role.into())]).set(*expires_at);
         }
     }
 

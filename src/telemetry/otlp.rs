@@ -43,8 +43,7 @@ pub const ENDPOINT_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTE
 
 /// Returns the first of [`ENDPOINT_VARS`] that is set, unless export is disabled.
 fn endpoint_variable() -> Option<&'static str> {
-    let is_set = |name: &str| env_var(name).is_some();
-    (!is_disabled()).then(|| ENDPOINT_VARS.into_iter().find(|name| is_set(name))).flatten()
+    if is_disabled() { None } else { ENDPOINT_VARS.into_iter().find(|name| env_var(name).is_some()) }
 }
 
 /// Whether the environment turns export off.

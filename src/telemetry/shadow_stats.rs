@@ -61,7 +61,7 @@ impl ShadowRegistry {
     /// Returns the time at which counting started and the counts per route.
     #[must_use]
     pub fn snapshot(&self) -> (WallMillis, BTreeMap<String, ShadowStats>) {
-        (self.since, self.routes().clone())
+        (self.since, self.routes.lock().clone())
     }
 
     /// Locks the counts of requests that matched no route.
@@ -70,14 +70,11 @@ impl ShadowRegistry {
     }
 
     fn update(&self, route: &RouteName, change: impl FnOnce(&mut ShadowStats)) {
-        let mut routes = self.routes();
+        let mut routes = self.routes.lock();
+        // `entry` alone would allocate the name for every request.
         match routes.get_mut(&*route.0) {
             Some(stats) => change(stats),
             None => change(routes.entry(route.to_string()).or_default()),
         }
-    }
-
-    fn routes(&self) -> MutexGuard<'_, BTreeMap<String, ShadowStats>> {
-        self.routes.lock()
     }
 }

@@ -31,8 +31,6 @@ fn clamp(at: WallMillis) -> SystemTime {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of `telemetry::timestamp`.
-
     use super::*;
 
     #[test]

@@ -51,6 +51,7 @@ impl TraceContext {
     /// more dash-separated fields, which are ignored.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
+        // Byte ranges: version 0..2, trace ID 3..35, parent ID 36..52, flags 53..55, with a dash between each.
         let (fixed, rest) = text.split_at_checked(55)?;
         let [version] = decode_hex(&fixed[..2])?;
         let valid_suffix = rest.is_empty() || (version > 0 && rest.starts_with(b"-"));

@@ -11,13 +11,15 @@ use regex::Regex;
 use super::Source;
 use crate::config::schema::is_public_setting;
 
-/// The start of a line that is a table header, an assignment, or a flag of `oncegate run`.
-static START: LazyLock<Regex> =
+/// Matches a table header, an assignment, or a flag of `oncegate run`. Any other line is masked from its start.
+static RECOGNIZED_LINE: LazyLock<Regex> =
     LazyLock::new(|| regex(r"^\s*(\[+[\w.]+\]*\s*(#|$)|[\w.-]+\s*=\s*[^=\s]|--[a-z-]+ |ONCEGATE_WAIT_REPLICAS )"));
-/// An assignment, or what precedes a comment, a variable's default, or the credentials or query of a URL.
+/// Text that a secret could follow: `NAME =` (group `key`), the `#` of a comment, the `?` of a query, the `:-` of a
+/// variable's default, or a colon that may precede a URL's credentials (group `url`).
 static BOUNDARY: LazyLock<Regex> = LazyLock::new(|| regex(r#"(?<key>[\w-]*)["']?\s*=\s*|#|\?|:-|(?<url>:/*)"#));
-/// `USER:PASSWORD` in a URL that lacks its `@HOST`. It differs from `HOST:PORT` by a character that is not a digit.
-static NOT_A_PORT: LazyLock<Regex> = LazyLock::new(|| regex(r#"^[^/:\[\s"']*:\d*[^\d/,$\s"']"#));
+/// `USER:PASSWORD` in a URL that lacks its `@HOST`. Unlike `HOST:PORT`, it has a non-digit after the colon.
+static USER_AND_PASSWORD: LazyLock<Regex> = LazyLock::new(|| regex(r#"^[^/:\[\s"']*:\d*[^\d/,$\s"']"#));
+/// `${VAR}` or `${file:PATH}`. Also matches the escaped form `$${…}`, which is literal text and may be a secret.
 static REFERENCE: LazyLock<Regex> = LazyLock::new(|| regex(r"\$+\{(\w+|file:[^}]*)\}"));
 
 fn regex(pattern: &str) -> Regex {
@@ -50,19 +52,21 @@ fn redact(text: &str) -> String {
 
 /// Returns the length in bytes of the part of `line` that cannot contain a secret.
 fn visible_length(line: &str) -> usize {
-    if !START.is_match(line) {
+    if !RECOGNIZED_LINE.is_match(line) {
         return 0;
     }
-    let secret_start = BOUNDARY.captures_iter(line).find_map(|found| {
+    for found in BOUNDARY.captures_iter(line) {
         let (before, rest) = line.split_at(found.get_match().end());
         let is_safe = match found.name("key") {
-            // The keys of an inline table are checked in turn.
-            Some(key) => is_public_setting(key.as_str()) || rest.starts_with('{') && rest.contains('='),
-            None => found.name("url").is_some() && !rest.contains('@') && !NOT_A_PORT.is_match(rest),
+            // An inline table is safe so far, because each of its keys is a later boundary.
+            Some(key) => is_public_setting(key.as_str()) || (rest.starts_with('{') && rest.contains('=')),
+            None => found.name("url").is_some() && !rest.contains('@') && !USER_AND_PASSWORD.is_match(rest),
         };
-        (!is_safe).then_some(before.len())
-    });
-    secret_start.unwrap_or(line.len())
+        if !is_safe {
+            return before.len();
+        }
+    }
+    line.len()
 }
 
 #[cfg(test)]

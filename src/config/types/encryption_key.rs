@@ -1,9 +1,8 @@
-//! Parses the base64-encoded 32-byte keys in `store.encryption_key` and `store.hash_key`. Errors
-//! never include the value.
+//! Parses the base64-encoded 32-byte keys in `store.encryption_key` and `store.hash_key`. Errors never quote a key.
 
 use std::fmt;
 
-use base64::{Engine as _, engine::GeneralPurpose, prelude::BASE64_STANDARD_NO_PAD};
+use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD};
 use schemars::JsonSchema;
 use serde::{
     Deserialize, Deserializer,
@@ -28,13 +27,12 @@ impl FromText for SecretKey {
 
     /// Accepts standard and URL-safe base64, with or without padding. Ignores surrounding whitespace.
     fn parse(text: &str) -> Result<Self, ParseError> {
-        const ENGINE: GeneralPurpose = BASE64_STANDARD_NO_PAD;
         let text = text.trim().trim_end_matches('=');
         if text.is_empty() {
             return Ok(Self(None));
         }
         let standard = text.replace('-', "+").replace('_', "/");
-        let bytes = ENGINE
+        let bytes = BASE64_STANDARD_NO_PAD
             .decode(standard)
             .map_err(|_| ParseError::new("the key is not valid base64").hint(GENERATE_KEY_HINT))?;
         let length = bytes.len();

@@ -101,6 +101,7 @@ impl OutcomeSetting {
 }
 
 impl StatusLists {
+    /// `StatusClasses::new` stops at the first conflict, so each one is reported and removed until none is left.
     fn classes(&self, report: &mut Report) -> StatusClasses {
         let lists = [
             (&self.store, StatusClass::Store),
@@ -120,15 +121,14 @@ impl StatusLists {
                 Err(conflict) => conflict,
             };
             let is_conflicting = |(pattern, class, _): &(StatusPattern, StatusClass, Option<Span>)| {
-                let (first, last) = pattern.bounds();
-                (*class == conflict.first || *class == conflict.second) && (first..=last).contains(&conflict.status)
+                (*class == conflict.first || *class == conflict.second) && pattern.covers(conflict.status)
             };
-            let highest_rank =
-                entries.iter().filter(|entry| is_conflicting(entry)).map(|(pattern, ..)| pattern.specificity()).max();
-            let last =
-                entries.iter().rposition(|entry| is_conflicting(entry) && Some(entry.0.specificity()) == highest_rank);
-            // Unreachable: a conflict always involves at least one entry.
-            let Some(last) = last else { return StatusClasses::default() };
+            // Only the most specific patterns for a status can conflict. `max_by_key` returns the last of them.
+            let conflicting = entries.iter().enumerate().filter(|(_, entry)| is_conflicting(entry));
+            let Some((last, _)) = conflicting.max_by_key(|(_, (pattern, ..))| pattern.specificity()) else {
+                // Unreachable: a conflict always involves at least one entry.
+                return StatusClasses::default();
+            };
             let (_, class, span) = entries.remove(last);
             let other = if class == conflict.first { conflict.second } else { conflict.first };
             let message = format!("{} is in both `{}` and `{}`", conflict.status, list_name(other), list_name(class));

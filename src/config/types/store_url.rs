@@ -62,6 +62,7 @@ impl FromText for Location {
 /// Suggests a supported scheme. If `scheme` appears to ask for TLS, so does every suggestion.
 fn scheme_hint(scheme: &str) -> String {
     let scheme = scheme.to_ascii_lowercase();
+    // `ss` is in both `rediss` and `ssl`. The others append an `s` for TLS, as `https` does.
     let wants_tls = ["ss", "tls", "valkeys", "clusters", "sentinels"].into_iter().any(|marker| scheme.contains(marker));
     let candidates = || SCHEMES.into_iter().filter(|known| !wants_tls || uses_tls(known));
     let same_topology = |known: &&str| known.split_once('+').is_some_and(|(_, topology)| scheme.contains(topology));
@@ -129,7 +130,7 @@ fn parse_cluster(scheme: &str, rest: &str) -> Result<ClusterAddress, ParseError>
     Ok(ClusterAddress { seeds: parse_addresses(addresses, 6379, syntax)?, tls: uses_tls(scheme), credentials: login })
 }
 
-/// Splits the `//[user:pass@]` prefix from the text after the scheme.
+/// Splits the `//[user:pass@]` prefix from the text after the scheme. `syntax` is the hint for a malformed URL.
 fn split_login<'t>(scheme: &str, rest: &'t str, syntax: &str) -> Result<(Credentials, &'t str), ParseError> {
     let Some(rest) = rest.strip_prefix("//") else {
         return Err(ParseError::new(format!("`{scheme}:` must be followed by `//`")).hint(syntax));
@@ -246,8 +247,8 @@ fn percent_decode(text: &str) -> Result<String, ParseError> {
 const POSTGRES_SYNTAX: &str = "use `postgres://USER:PASSWORD@HOST:PORT/DATABASE`, or for a Unix socket \
     `postgres:///DATABASE?host=/run/postgresql`. Percent-encode `@`, `/`, `?`, `#` and `%` in a password";
 
-/// Several instances fit in PostgreSQL's default `max_connections` of 100.
-const MAX_CONNECTIONS: usize = 16;
+/// The default `pool_max_conns`. Several instances fit in PostgreSQL's default `max_connections` of 100.
+const DEFAULT_POOL_SIZE: usize = 16;
 
 /// Parses `//[user[:password]@][host[:port],…][/database][?name=value&…]`.
 fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
@@ -270,7 +271,7 @@ fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
         requires_writes: false,
         application_name: "oncegate".to_owned(),
         connect_timeout: None,
-        max_connections: MAX_CONNECTIONS,
+        max_connections: DEFAULT_POOL_SIZE,
     };
     let (mut hosts, mut port) = (percent_decode(authority)?, 5432);
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -286,13 +287,14 @@ fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
             _ => set_option(&mut address, name, value)?,
         }
     }
-    // The server would repeat such a name in its error message.
+    // A mistyped separator can put `password=…` into the user or database name, which the server's errors would quote.
     if [&address.credentials.username, &address.database].into_iter().flatten().any(|name| name.contains("password=")) {
         return Err(malformed());
     }
     for host in hosts.split(',') {
+        let is_socket_directory = host.starts_with('/');
         let host = match host.rsplit_once(':') {
-            _ if !host.starts_with('/') => parse_host_port(host, Some(port)).ok(),
+            _ if !is_socket_directory => parse_host_port(host, Some(port)).ok(),
             Some((directory, port)) => port.parse().ok().map(|port| (directory.to_owned(), port)),
             None => Some((host.to_owned(), port)),
         };

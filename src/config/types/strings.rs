@@ -1,4 +1,4 @@
-//! Parsers for structured string values: addresses, URLs, paths, `scope` entries and names.
+//! [`FromText`] parsers for structured string values: addresses, URLs, paths, patterns, `scope` entries and names.
 
 use std::{net::IpAddr, path::PathBuf};
 
@@ -193,6 +193,7 @@ impl FromText for IpNet {
                 .hint("for example `10.0.0.0/8`, `fd00::/8` or `10.1.2.3`")
         })?;
         // Peer addresses are canonicalized before matching, so convert `::ffff:10.0.0.0/104` to `10.0.0.0/8`.
+        // The IPv4 address follows a 96-bit prefix.
         let v4 = match (network.addr().to_canonical(), network.prefix_len().checked_sub(96)) {
             (IpAddr::V4(address), Some(length)) => Ipv4Net::new(address, length).ok(),
             (IpAddr::V4(_) | IpAddr::V6(_), _) => None,
@@ -392,7 +393,7 @@ impl FromText for ValidRouteName {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         const MAX_LEN: usize = 100;
-        let is_valid = text.bytes().all(|byte| (0x20..0x7F).contains(&byte)) && text.trim() == text;
+        let is_valid = text.bytes().all(|byte| matches!(byte, b' '..=b'~')) && text.trim() == text;
         if text.is_empty() || text.len() > MAX_LEN || !is_valid {
             let hint = format!("use 1 to {MAX_LEN} printable ASCII characters, without leading or trailing spaces");
             return Err(ParseError::new("invalid route name").hint(hint));

@@ -13,6 +13,7 @@ use crate::config::{suggest::quoted_list, value::ParseError};
 /// Ten years. A longer duration is probably a typo and could overflow time arithmetic.
 pub(in crate::config) const MAX_DURATION: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 
+/// Each unit's name and factor, from smallest to largest. Durations count milliseconds, and sizes count bytes.
 const DURATION_UNITS: [(&str, u64); 5] =
     [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 60 * 60_000), ("d", 24 * 60 * 60_000)];
 const SIZE_UNITS: [(&str, u64); 4] = [("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
@@ -52,8 +53,8 @@ fn format_amount(amount: u64, units: &[(&str, u64)], zero_unit: &str) -> String 
     largest_unit.map_or_else(|| format!("0{zero_unit}"), |(unit, factor)| format!("{}{unit}", amount / factor))
 }
 
-/// Checks that `text` is an integer followed by one of `units`. `factor_of` recognizes other spellings of a unit, such
-/// as `sec`, for the hint.
+/// Checks that `text` is an integer followed by one of `units`. The other arguments are for hints: `suggested_unit`
+/// completes a bare number, and `factor_of` returns the factor of another spelling of a unit, such as `sec`.
 fn check_syntax(
     text: &str,
     units: &[(&str, u64)],

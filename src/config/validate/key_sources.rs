@@ -18,24 +18,24 @@ use crate::{
 
 /// Where a value is set. A later variant overrides an earlier one.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Level {
+enum SetIn {
     BuiltIn,
     Defaults,
     Route,
 }
 
-fn level<T>(value: &Located<T>, in_defaults: &Located<T>) -> Level {
+fn set_in<T>(value: &Located<T>, in_defaults: &Located<T>) -> SetIn {
     match (&value.span, value.span_if_overridden(in_defaults)) {
-        (None, _) => Level::BuiltIn,
-        (Some(_), None) => Level::Defaults,
-        (Some(_), Some(_)) => Level::Route,
+        (None, _) => SetIn::BuiltIn,
+        (Some(_), None) => SetIn::Defaults,
+        (Some(_), Some(_)) => SetIn::Route,
     }
 }
 
 /// Returns the sources that apply. Either setting on a route replaces both settings of `[defaults]`.
 pub(super) fn effective(rules: &Rules, file: &ConfigFile) -> List<KeySource> {
     let (key, defaults) = (&rules.key, &file.defaults.key);
-    if level(&key.sources, &defaults.sources) > level(&key.header, &defaults.header) {
+    if set_in(&key.sources, &defaults.sources) > set_in(&key.header, &defaults.header) {
         return key.sources.clone();
     }
     let source = Located { value: KeySource::header(key.header.value.clone()), span: key.header.span.clone() };
@@ -48,8 +48,8 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     if report.is_invalid(&key.sources) || report.is_invalid(&key.header) {
         return;
     }
-    let agree = matches!(&key.sources.value[..], [only] if only.value.as_header() == Some(&key.header.value));
-    if !agree && level(&key.sources, &defaults.sources) == level(&key.header, &defaults.header) {
+    let are_equivalent = matches!(&key.sources.value[..], [only] if only.value.as_header() == Some(&key.header.value));
+    if !are_equivalent && set_in(&key.sources, &defaults.sources) == set_in(&key.header, &defaults.header) {
         let hint = "remove `header`, and list the header in `sources` as `header:NAME`";
         let span = later_span(key.header.span.as_ref(), key.sources.span.as_ref());
         report.error(span, "`key.header` and `key.sources` are both set").hint(hint);
@@ -64,7 +64,7 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
             KeySource::Field(_) | KeySource::Combined(_) => {
                 source.value.fields().iter().for_each(|field| check_field(field, source.span.as_ref(), rules, report));
             }
-            KeySource::RequestHash if level(&key.sources, &defaults.sources) != Level::Route => {
+            KeySource::RequestHash if set_in(&key.sources, &defaults.sources) != SetIn::Route => {
                 let hint = "it merges intentional repeats, so list it on each `[[route]]` where that is harmless";
                 report.error(source.span.clone(), "`request-hash` is not allowed in `[defaults]`").hint(hint);
             }
@@ -72,7 +72,10 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
                 let hint = "move it to the end: every request has a hash, so later sources would never be used";
                 report.error(source.span.clone(), "`request-hash` must be the last key source").hint(hint);
             }
-            KeySource::RequestHash => check_request_hash(source.span.as_ref(), index == 0, rules, report),
+            KeySource::RequestHash => {
+                let is_only_source = sources.value.len() == 1;
+                check_request_hash(source.span.as_ref(), is_only_source, rules, report);
+            }
         }
     }
     check_window_is_used(rules, file, report);
@@ -81,9 +84,9 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
 /// A credential cannot be the key, and the key cannot be in `scope`: it is not secret and does not identify a caller.
 fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: &mut Report) {
     let text = field.to_string();
-    if let Some(entry) =
-        rules.scope.value.iter().find(|entry| entry.value.to_string().trim_start_matches("trusted-") == text)
-    {
+    // Both are written as `KIND:NAME`, and `trusted-header:NAME` reads the same header as `header:NAME`.
+    let listed = rules.scope.value.iter().find(|entry| entry.value.to_string().trim_start_matches("trusted-") == text);
+    if let Some(entry) = listed {
         let place = if matches!(field, FieldSource::Header(_)) { "key header" } else { "key" };
         let message = format!("`{}` cannot be both the {place} and an entry in `scope`", entry.value.name());
         let hint = "in `scope`, list a credential that identifies the caller";
@@ -131,12 +134,12 @@ fn check_request_hash(span: Option<&Span>, is_only_source: bool, rules: &Rules, 
 /// Warns about a changed `key.window` if no route that has or inherits it lists `request-hash`.
 fn check_window_is_used(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     let window = &rules.key.window;
+    // Equal spans mean that `other` has this very setting, written there or inherited.
     let uses_window = |other: &Rules| {
         other.key.window.span == window.span
             && effective(other, file).value.iter().any(|source| source.value == KeySource::RequestHash)
     };
-    let mut all_rules = file.routes.iter().map(|route| &route.rules).chain([&file.defaults]);
-    if window.value.0 != KeyRules::default().window && !all_rules.any(uses_window) {
+    if window.value.0 != KeyRules::default().window && !file.all_rules().any(uses_window) {
         let hint = "add `request-hash` to `key.sources`, or use `retention` for keys that clients send";
         report.warning(window.span.clone(), "`key.window` has no effect without `request-hash`").hint(hint);
     }

@@ -1,5 +1,5 @@
-//! Checks the `probe` settings. A probe that can give a wrong answer loses or repeats an operation, so these are errors
-//! rather than warnings.
+//! Parses and checks the `probe` settings, and builds a route's `unknown` policy. A probe that can give a wrong answer
+//! loses or repeats an operation, so the checks report errors rather than warnings.
 
 use http::StatusCode;
 
@@ -10,7 +10,7 @@ use crate::{
         report::Report,
         route_section::{Probe, Rules},
         types::WhenUnknown,
-        value::{FromText, List, Located, ParseError, Span, later_span},
+        value::{FromText, List, ParseError, Span, later_span},
     },
     idempotency::{
         ProbePlan,
@@ -94,6 +94,8 @@ pub(super) fn resolve(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
     })
 }
 
+/// Returns how to find the operation in a list of results, or `None` if `probe.results` is not set. `target` is the
+/// value of `probe.path`.
 fn resolve_search(probe: &Probe, target: &ProbePath, report: &mut Report) -> Option<Box<Search>> {
     let Probe { path, results, conditions, fetch, trust_status, .. } = probe;
     let Some(pointer) = results.value.clone() else {
@@ -115,25 +117,29 @@ fn resolve_search(probe: &Probe, target: &ProbePath, report: &mut Report) -> Opt
         let span = later_span(results.span.as_ref(), trust_status.span.as_ref());
         report.error(span, "`probe.results` and `probe.trust_status` are both set").hint("remove `trust_status`");
     }
-    if conditions.values().all(|value| value.value.placeholders().next().is_none()) && !report.has_errors() {
+    let has_placeholder = conditions.values().any(|value| value.value.placeholders().next().is_some());
+    // An invalid `match` entry has been dropped, so an earlier error could be the cause.
+    if !has_placeholder && !report.has_errors() {
         let hint = "APIs ignore unknown filters, so add for example `match = { \"/order_id\" = \"{json:/order_id}\" }`";
         report.error(results.span.clone(), "`probe.results` requires a `probe.match` with a placeholder").hint(hint);
     }
-    let parse = |(member, value): (&String, &Located<Template>)| {
-        let pointer = JsonPointer::parse(member).map_err(|_| {
+    let mut parsed = Vec::new();
+    for (member, template) in conditions {
+        if let Ok(member_pointer) = JsonPointer::parse(member) {
+            parsed.push((member_pointer, template.value.clone()));
+        } else {
             let message = format!("`{member}` in `probe.match` is not a JSON Pointer");
-            report.error(value.span.clone(), message).hint("start with `/`, as in \"/order_id\"");
-        });
-        Some((pointer.ok()?, value.value.clone()))
-    };
-    let conditions = conditions.iter().filter_map(parse).collect();
-    Some(Box::new(Search { results: pointer, conditions, fetch: fetch.value.clone() }))
+            report.error(template.span.clone(), message).hint("start with `/`, as in \"/order_id\"");
+        }
+    }
+    Some(Box::new(Search { results: pointer, conditions: parsed, fetch: fetch.value.clone() }))
 }
 
 /// Checks that each placeholder has the same value in a retry as in the request that the upstream received.
 fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile, report: &mut Report) {
     let Probe { path: target, conditions, fetch, .. } = &rules.probe;
     let sources = key_sources::effective(rules, file).value;
+    // The key headers that `key.forward = false` removes from the upstream request.
     let withheld = || {
         sources
             .iter()
@@ -141,9 +147,11 @@ fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
             .filter(|field| matches!(field, FieldSource::Header(_)) && !rules.key.forward.value)
     };
     let is_parameter = |name| path.is_some_and(|path| path.has_parameter(name));
+    // A field of the only key source cannot differ in a retry, because that would be another key.
     let is_in_key = |field| matches!(&sources[..], [only] if only.value.fields().contains(field));
-    let mut templates: Vec<(&Template, &Option<Span>)> = conditions.values().map(|at| (&at.value, &at.span)).collect();
-    templates.extend([target, fetch].into_iter().filter_map(|at| Some((&at.value.as_ref()?.0, &at.span))));
+    let mut templates: Vec<(&Template, &Option<Span>)> =
+        conditions.values().map(|condition| (&condition.value, &condition.span)).collect();
+    templates.extend([target, fetch].into_iter().filter_map(|path| Some((&path.value.as_ref()?.0, &path.span))));
     for (template, span) in templates {
         for (name, placeholder) in template.placeholders() {
             let is_withheld = match placeholder {

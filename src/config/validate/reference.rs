@@ -21,10 +21,10 @@ const CREDENTIAL_SUFFIXES: &str = "accesskey apikey appkey assertion auth authen
     cardnumber cookie credential credentials cvc cvv functionskey jwt masterkey passcode passphrase passwd password \
     privatekey pwd secret secretkey sessionkey signature subscriptionkey token";
 
-/// Names of credentials that are also the endings of harmless names, such as `checkout_session_id`.
+/// Credentials that must match a whole name, because harmless names such as `checkout_session_id` end with them.
 const CREDENTIAL_NAMES: &str = "jsessionid otp pass phpsessid pin session sessionid sig xsession xsessionid";
 
-/// Common names of idempotency keys.
+/// Common names of idempotency keys. They end in `token`, but are not credentials.
 const KEY_NAMES: [&str; 3] = ["clienttoken", "clientrequesttoken", "idempotencytoken"];
 
 impl FromText for ReferenceSource {
@@ -76,10 +76,11 @@ fn credential_cause(field: &FieldSource, file: &ConfigFile) -> Option<&'static s
     };
     if let FieldSource::Header(header) = field {
         // Clients often send the same headers to every route, so the settings of all routes count.
-        let scope = file.scope_sources().filter(|source| source.value.kind().ends_with("header"));
-        let all_rules = file.routes.iter().map(|route| &route.rules).chain([&file.defaults]);
-        let verified = all_rules.flat_map(|rules| &rules.forward_auth.headers.value).map(|entry| entry.value.as_str());
-        if scope.map(|source| source.value.name()).chain(verified).any(|listed| is_same_name(listed, name)) {
+        let in_scope = file.scope_sources().filter(|source| source.value.kind().ends_with("header"));
+        let in_forward_auth = file.all_rules().flat_map(|rules| &rules.forward_auth.headers.value);
+        let mut credentials =
+            in_scope.map(|source| source.value.name()).chain(in_forward_auth.map(|entry| entry.value.as_str()));
+        if credentials.any(|credential| is_same_name(credential, name)) {
             return Some("`scope` or `forward_auth.headers` lists it as a credential");
         }
         if is_credential_header(header) {
@@ -92,12 +93,14 @@ fn credential_cause(field: &FieldSource, file: &ConfigFile) -> Option<&'static s
     is_credential_name(name).then_some(CREDENTIAL_NAME)
 }
 
+/// `name` can have several segments, as in the JSON Pointer `/card/cvc` or the form field `card[cvc]`.
 fn is_credential_name(name: &str) -> bool {
     let letters = |text: &str| text.replace(|c: char| !c.is_ascii_alphabetic(), "").to_ascii_lowercase();
-    let (whole, last) = (letters(name), letters(name.rsplit(['/', '[']).next().unwrap_or(name)));
+    let (whole, last_segment) = (letters(name), letters(name.rsplit(['/', '[']).next().unwrap_or(name)));
+    // A wrapper such as `/token/value` is judged by the name before it.
     let whole = whole.trim_end_matches("value");
     let has_suffix = CREDENTIAL_SUFFIXES.split(' ').any(|suffix| whole.ends_with(suffix));
-    (has_suffix && !KEY_NAMES.contains(&last.as_str()))
+    (has_suffix && !KEY_NAMES.contains(&last_segment.as_str()))
         || whole.contains("password")
-        || CREDENTIAL_NAMES.split(' ').any(|known| last == known)
+        || CREDENTIAL_NAMES.split(' ').any(|known| last_segment == known)
 }

@@ -58,7 +58,9 @@ fn check_durations(rules: &Rules, file: &ConfigFile, report: &mut Report) {
         let span = retention.span.clone().or_else(|| execution.span.clone());
         report.error(span, message).hint(hint);
     }
-    if let Some(timeout) = rules.response_timeout.value.filter(|_| rules.mode.value != Mode::Off) {
+    if let Some(timeout) = rules.response_timeout.value
+        && rules.mode.value != Mode::Off
+    {
         check_response_timeout(timeout.0, rules.response_timeout.span.clone(), &file.upstream, report);
     }
 }
@@ -230,10 +232,11 @@ fn resolve_caller_headers(rules: &Rules, key_sources: &[KeySource], report: &mut
         let message = format!("`{}` is in both `caller_headers.include` and `caller_headers.exclude`", name.value);
         report.error(name.span.clone(), message).hint("remove it from one list");
     }
-    // These are already compared as part of the request.
+    // Fingerprint headers and key headers are already compared as part of the request.
     exclude.extend(values(&rules.fingerprint.headers));
     exclude.extend(KeyRules { sources: key_sources.to_vec(), ..KeyRules::default() }.headers().cloned());
-    // A hash is not secret like a key, so a cookie may be all that distinguishes two users of one API key.
+    // Two users of one API key can send identical requests, which have the same `request-hash`. Unless `scope` tells
+    // users apart, their cookies may be the only difference.
     let identifies_user =
         |source: &Located<ScopeSource>| !matches!(source.value, ScopeSource::Header(_) | ScopeSource::Query(_));
     let compares_cookies = key_sources.contains(&KeySource::RequestHash)

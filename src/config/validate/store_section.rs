@@ -9,8 +9,9 @@ use crate::{
     tls,
 };
 
-/// Builds the store's settings, even if there are errors.
+/// Builds the store's settings, even if there are errors. `config::parse` sets `rotation` afterwards.
 pub(super) fn resolve(store: &file::Store, base_dir: &Path, report: &mut Report) -> Settings {
+    check_redis_only_keys(store, report);
     Settings {
         location: resolve_location(&store.url.value, base_dir),
         namespace: store.namespace.value.0.clone(),
@@ -39,7 +40,7 @@ fn resolve_hash_key(store: &file::Store, report: &mut Report) -> HashKey {
     secret.map_or(HashKey::PLAIN, StoreKey::hash_key)
 }
 
-/// Deployments with automatic failover have no default: 0 allows duplicates, and any other value may block all claims.
+/// Sentinel and Cluster have no default: 0 allows duplicates after a failover, and more may block all claims.
 fn resolve_wait_replicas(store: &file::Store, report: &mut Report) -> u32 {
     let has_failover = matches!(store.url.value, Location::Sentinel(_) | Location::Cluster(_));
     if has_failover && store.wait_replicas.value.0.is_none() && !report.is_invalid(&store.wait_replicas) {
@@ -67,55 +68,58 @@ fn resolve_location(location: &Location, base_dir: &Path) -> Location {
     }
 }
 
-/// Returns the store's TLS client if it uses TLS, and reports settings that do not apply to the store type.
+/// Reports the keys that are set although they apply only to Redis, or only to Sentinel.
+fn check_redis_only_keys(store: &file::Store, report: &mut Report) {
+    if report.is_invalid(&store.url) {
+        return;
+    }
+    let is_redis = matches!(store.url.value, Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_));
+    for (key, span, differs_from_default) in [
+        ("wait_replicas", &store.wait_replicas.span, store.wait_replicas.value.0.is_some_and(|count| count > 0)),
+        ("assume_noeviction", &store.assume_noeviction.span, store.assume_noeviction.value),
+        ("quarantine", &store.quarantine.span, store.quarantine.value.0 != QUARANTINE),
+    ] {
+        if differs_from_default && !is_redis {
+            report_unused(span.clone(), key, "remove it, or use Redis: `redis://HOST:PORT/DB`", report);
+        }
+    }
+    if store.sentinel_auth.value.is_some() && !matches!(store.url.value, Location::Sentinel(_)) {
+        let hint = "remove it, or use a `redis+sentinel://` or `rediss+sentinel://` URL";
+        report_unused(store.sentinel_auth.span.clone(), "sentinel_auth", hint, report);
+    }
+}
+
+/// Returns the store's TLS client if it uses TLS. Otherwise reports a `[store.tls]` that would have no effect.
 fn resolve_store_tls(store: &file::Store, base_dir: &Path, report: &mut Report) -> Option<tls::Client> {
     if report.is_invalid(&store.url) {
         return None;
     }
     let tls_span = store.tls.first_set_span();
-    let (is_redis, is_sentinel, uses_tls) = match &store.url.value {
-        Location::Memory | Location::File(_) => (false, false, false),
+    let has_tls_keys = tls_span.is_some();
+    let uses_tls = match &store.url.value {
+        Location::Memory | Location::File(_) => false,
         Location::Postgres(address) => {
+            // A host that starts with `/` is the directory of a Unix socket.
             let has_tcp = address.hosts.iter().any(|(host, _)| !host.starts_with('/'));
-            let is_wanted =
-                address.tls == PostgresTls::Verify || address.tls == PostgresTls::Prefer && tls_span.is_some();
-            (false, false, has_tcp && is_wanted)
+            has_tcp && (address.tls == PostgresTls::Verify || (address.tls == PostgresTls::Prefer && has_tls_keys))
         }
-        Location::Redis(address) => (true, false, matches!(address.endpoint, RedisEndpoint::Tls(..))),
-        Location::Sentinel(address) => (true, true, address.tls || tls_span.is_some()),
-        Location::Cluster(address) => (true, false, address.tls || tls_span.is_some()),
+        Location::Redis(address) => matches!(address.endpoint, RedisEndpoint::Tls(..)),
+        Location::Sentinel(address) => address.tls || has_tls_keys,
+        Location::Cluster(address) => address.tls || has_tls_keys,
     };
-    let mut report_unused = |span: Option<Span>, key: &str, hint: &str| {
-        let message = format!("`store.{key}` does not apply to this store URL");
-        report.error(span, message).hint(hint);
-    };
-    for (key, span, is_set) in [
-        ("wait_replicas", &store.wait_replicas.span, store.wait_replicas.value.0.is_some_and(|count| count > 0)),
-        ("assume_noeviction", &store.assume_noeviction.span, store.assume_noeviction.value),
-        ("quarantine", &store.quarantine.span, store.quarantine.value.0 != QUARANTINE),
-    ] {
-        if is_set && !is_redis {
-            report_unused(span.clone(), key, "remove it, or use Redis: `redis://HOST:PORT/DB`");
-        }
-    }
-    if store.sentinel_auth.value.is_some() && !is_sentinel {
-        report_unused(
-            store.sentinel_auth.span.clone(),
-            "sentinel_auth",
-            "remove it, or use a `redis+sentinel://` or `rediss+sentinel://` URL",
-        );
-    }
     if uses_tls {
         return store.tls.build_client("store.tls", base_dir, report);
     }
     if let Some(span) = tls_span {
-        report_unused(
-            span,
-            "tls",
-            "remove it, or connect with TLS: `rediss://HOST:PORT/DB` or `postgres://HOST/DB?sslmode=verify-full`",
-        );
+        let hint =
+            "remove it, or connect with TLS: `rediss://HOST:PORT/DB` or `postgres://HOST/DB?sslmode=verify-full`";
+        report_unused(span, "tls", hint, report);
     }
     None
+}
+
+fn report_unused(span: Option<Span>, key: &str, hint: &str, report: &mut Report) {
+    report.error(span, format!("`store.{key}` does not apply to this store URL")).hint(hint);
 }
 
 #[cfg(test)]

@@ -45,7 +45,10 @@ pub(super) fn report_warnings(file: &ConfigFile, settings: &Settings, env: Env<'
     note_opaque_credentials(file, settings, report);
 }
 
-/// Checks `[defaults]` or one route. Values inherited from `base` were already checked there.
+/// Checks `[defaults]` or one route, which inherits from `base`.
+///
+/// A check's `span` is `None` if `rules` inherits all the keys involved. The warning is then skipped, because it was
+/// considered for `base`.
 fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
     let span =
         rules.lease.span_if_overridden(&base.lease).or_else(|| rules.retention.span_if_overridden(&base.retention));
@@ -61,10 +64,9 @@ fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
         report.warning(span, message).hint("remove `anonymous`, or add a credential to `scope`");
     }
     let post_method = rules.methods.value.iter().find(|method| method.value == Method::POST);
-    let span = rules.unknown.span_if_overridden(&base.unknown).or_else(|| {
-        rules.methods.span_if_overridden(&base.methods)?;
-        post_method.and_then(|post| post.span.clone())
-    });
+    let overrides_methods = rules.methods.span_if_overridden(&base.methods).is_some();
+    let post_span = if overrides_methods { post_method.and_then(|post| post.span.clone()) } else { None };
+    let span = rules.unknown.span_if_overridden(&base.unknown).or(post_span);
     if rules.unknown.value == WhenUnknown::Retry && post_method.is_some() && span.is_some() {
         let message = "`unknown = \"retry\"` can execute a POST twice when its outcome is unknown";
         report.warning(span, message).hint("use `hold` or `probe` unless the upstream tolerates duplicate requests");
@@ -83,6 +85,7 @@ fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
     }
     check_probe(rules, base, settings, report);
     let memory = settings.proxy.body_memory;
+    // Request bodies over `LARGE_REQUEST_BYTES` may use only half of the memory.
     let request_room = (memory / 2).max(memory.min(LARGE_REQUEST_BYTES));
     for (key, limit, room) in [
         ("max_request_body", &rules.max_request_body, request_room),
@@ -97,7 +100,7 @@ fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
     }
 }
 
-/// Warns about probe settings that could misreport whether a request was executed.
+/// Warns about probe settings that could misreport whether a request was executed. Uses `span` like [`check_rules`].
 fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
     if rules.unknown.value != WhenUnknown::Probe {
         return;
@@ -135,10 +138,12 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
     }
     // These statuses come from authentication, rate limiting or a failure, not from a lookup of the operation.
     let is_inconclusive = |status: &u16| matches!(status, 401 | 403 | 407 | 408 | 425 | 429 | 500..);
-    for (name, list) in [("executed", &probe.executed), ("not_executed", &probe.not_executed)] {
+    for (name, list, base_list) in [
+        ("executed", &probe.executed, &base.probe.executed),
+        ("not_executed", &probe.not_executed, &base.probe.not_executed),
+    ] {
         let is_listed = |status: &u16| list.value.iter().any(|pattern| pattern.value.covers(*status));
-        let base = if name == "executed" { &base.probe.executed } else { &base.probe.not_executed };
-        let span = list.span_if_overridden(base).or_else(unknown_span);
+        let span = list.span_if_overridden(base_list).or_else(unknown_span);
         if span.is_some()
             && let Some(status) = (200..=999).filter(is_inconclusive).find(is_listed)
         {
@@ -316,9 +321,9 @@ fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut
 
 /// Warns about each `forward_auth.request` that no `scope` uses, directly or through inheritance.
 fn check_forward_auth(file: &ConfigFile, report: &mut Report) {
-    let all_rules = || file.routes.iter().map(|route| &route.rules).chain([&file.defaults]);
-    for request in all_rules().map(|rules| &rules.forward_auth.request).filter(|request| request.value.is_some()) {
-        let sharing = all_rules().filter(|rules| rules.forward_auth.request.span == request.span);
+    for request in file.all_rules().map(|rules| &rules.forward_auth.request).filter(|request| request.value.is_some()) {
+        // An inherited value has the same span as the original.
+        let sharing = file.all_rules().filter(|rules| rules.forward_auth.request.span == request.span);
         if !sharing.flat_map(|rules| &rules.scope.value).any(|source| source.value == ScopeSource::ForwardAuth) {
             let message = "`forward_auth` has no effect: `scope` does not list `forward-auth`";
             report.warning(request.span.clone(), message).hint("set `scope = [\"forward-auth\"]`");

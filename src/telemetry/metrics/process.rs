@@ -14,10 +14,10 @@ pub(super) fn samples() -> Vec<Sample> {
         samples.push(Sample::counter(
             "process_cpu_seconds",
             "Total user and system CPU time spent in seconds",
-            stat.ticks as f64 / ticks_per_second(),
+            stat.cpu_ticks as f64 / ticks_per_second(),
         ));
-        samples.push(gauge("process_resident_memory_bytes", "Resident memory size in bytes", stat.resident));
-        samples.push(gauge("process_virtual_memory_bytes", "Virtual memory size in bytes", stat.virtual_size));
+        samples.push(gauge("process_resident_memory_bytes", "Resident memory size in bytes", stat.resident_bytes));
+        samples.push(gauge("process_virtual_memory_bytes", "Virtual memory size in bytes", stat.virtual_bytes));
         if let Some(boot) = boot_time() {
             samples.push(Sample::gauge(
                 "process_start_time_seconds",
@@ -53,13 +53,11 @@ fn boot_time() -> Option<f64> {
 #[derive(Debug, PartialEq, Eq)]
 struct Stat {
     /// User and system time, in ticks.
-    ticks: u64,
+    cpu_ticks: u64,
     /// The process start time, in ticks since boot.
     started: u64,
-    /// In bytes.
-    virtual_size: u64,
-    /// In bytes.
-    resident: u64,
+    virtual_bytes: u64,
+    resident_bytes: u64,
 }
 
 impl Stat {
@@ -68,10 +66,10 @@ impl Stat {
         let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
         let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
         Some(Self {
-            ticks: field(14)? + field(15)?,
+            cpu_ticks: field(14)? + field(15)?,
             started: field(22)?,
-            virtual_size: field(23)?,
-            resident: field(24)? * rustix::param::page_size() as u64,
+            virtual_bytes: field(23)?,
+            resident_bytes: field(24)? * rustix::param::page_size() as u64,
         })
     }
 }

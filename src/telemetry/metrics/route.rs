@@ -17,7 +17,7 @@ use super::{
 };
 use crate::idempotency::{UnknownReason, record::UnknownReasonKind};
 
-/// The metric families that have a `route` label.
+/// The metric families that have a `route` label. The help texts in [`Self::register`] describe them.
 #[derive(Debug)]
 pub(super) struct RouteFamilies {
     requests: Family<Labels, Counter>,
@@ -104,7 +104,7 @@ impl RouteFamilies {
     }
 }
 
-/// A summary of one route's counters since startup.
+/// A summary of one route's counters since startup, for the admin API.
 #[derive(Debug, serde::Serialize)]
 pub struct RouteTotals {
     executed: u64,

@@ -1,4 +1,6 @@
 //! Helpers for registering metric families, holding their series, and collecting values at scrape time.
+//!
+//! A *family* is a metric name, and a *series* is its counter, gauge or histogram for one set of label values.
 
 use std::{fmt, marker::PhantomData};
 
@@ -90,7 +92,7 @@ impl Drop for GaugeGuard {
     }
 }
 
-/// The current value of one series.
+/// The current value of one series that is computed at scrape time instead of being kept in the registry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
     /// The metric name, without `_total`. Samples with the same name must be adjacent.

@@ -44,6 +44,7 @@ pub(super) struct Exporter {
     /// The timeout for one batch, including retries.
     timeout: Duration,
     counts: Arc<Counts>,
+    /// Why the current batch's last attempt failed. Set by [`Transport`].
     last_error: Arc<ArcSwapOption<RequestError>>,
     last_warning: ArcSwapOption<Instant>,
 }

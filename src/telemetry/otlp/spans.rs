@@ -208,7 +208,8 @@ impl UpstreamSpan {
 fn to_span_context(context: &TraceContext) -> SpanContext {
     let flags = if context.sampled { TraceFlags::SAMPLED } else { TraceFlags::default() };
     let (trace, span) = (OtelTraceId::from_bytes(context.trace.0), SpanId::from_bytes(context.parent));
-    SpanContext::new(trace, span, flags, true, TraceState::default())
+    let is_remote = true;
+    SpanContext::new(trace, span, flags, is_remote, TraceState::default())
 }
 
 fn to_trace_context(span: &SpanContext) -> TraceContext {

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{telemetry::metrics::Sample, tls};
 
-/// Creates and exports spans. Cheap to clone. Dropping the last clone exports the remaining spans.
+/// Creates and exports spans, unless export is off. Cheap to clone. Dropping the last clone exports queued spans.
 #[derive(Clone, Default)]
 pub struct Tracer(Option<Arc<Inner>>);
 
@@ -37,23 +37,25 @@ struct Inner {
 }
 
 impl Tracer {
-    /// Starts exporting if an endpoint is configured, and logs the result. Span counters carry over from `previous`.
+    /// Starts exporting if an endpoint is configured, and logs the result. Span counters carry over from `previous`,
+    /// the tracer before a reload.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
     #[must_use]
     pub fn start(settings: &Settings, previous: &Self) -> Self {
         let counts = previous.0.as_ref().map(|inner| Arc::clone(&inner.counts)).unwrap_or_default();
-        let base = settings.endpoint.as_deref().filter(|_| !is_disabled());
-        let (endpoint, source) = match (endpoint_variable(), base) {
-            (None, None) => return Self(None),
-            (Some(name), _) => (
-                env_var(name).map(|value| if name == super::ENDPOINT_VARS[0] { value } else { traces_url(&value) }),
-                name,
-            ),
-            (None, Some(base)) => (Some(traces_url(base)), "telemetry.otlp_endpoint"),
+        let (endpoint, source) = if let Some(name) = endpoint_variable() {
+            let value = env_var(name).unwrap_or_default();
+            let is_full_url = name == super::ENDPOINT_VARS[0];
+            (if is_full_url { value } else { traces_url(&value) }, name)
+        } else if let Some(base) = &settings.endpoint
+            && !is_disabled()
+        {
+            (traces_url(base), "telemetry.otlp_endpoint")
+        } else {
+            return Self(None);
         };
-        let endpoint = endpoint.unwrap_or_default();
         match Self::try_start(&endpoint, &counts) {
             Ok(tracer) => {
                 // Log only the host, because the URL path may contain a secret.
@@ -167,8 +169,8 @@ impl SpanProcessor for NonBlockingShutdown {
     }
 }
 
-/// Reads the `OTEL_BSP_*` variables. The SDK accepts any number, but a delay of zero causes a busy loop, and the whole
-/// queue is allocated at startup.
+/// Reads the batch span processor's `OTEL_BSP_*` variables, within bounds. The SDK accepts any number, but a delay of
+/// zero causes a busy loop, and the whole queue is allocated at startup.
 fn batch_config() -> BatchConfig {
     const MAX: usize = 1 << 20;
     let number = |name: &str, default: usize| {
@@ -211,8 +213,6 @@ fn resource() -> Resource {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of `otlp::tracer`.
-
     use std::time::Instant;
 
     use opentelemetry::trace::Tracer as _;
