@@ -4,11 +4,12 @@
 //! `/metrics` and static files are unauthenticated. All other endpoints require the admin token and are disabled
 //! without one.
 
-pub(crate) mod api;
+pub(crate) mod api_types;
 mod audit;
 pub mod auth;
 mod console;
 mod error;
+mod extract;
 mod readiness;
 mod records;
 mod server;
@@ -26,12 +27,7 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::json;
 use tokio::{net::TcpListener, sync::Notify};
 
-use self::{
-    api::ShadowCounts,
-    auth::Auth,
-    error::{ApiError, Json},
-    readiness::ReadinessCheck,
-};
+use self::{api_types::ShadowCounts, auth::Auth, error::ApiError, extract::Json, readiness::ReadinessCheck};
 use crate::{
     jwt::Verifier,
     routes::RouteTable,
@@ -52,7 +48,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Sets a missing `token` from `token_file`, creating the file if necessary. Blocks on file I/O.
+    /// If the API is enabled, sets a missing `token` from `token_file`, creating that if necessary. Blocks on file I/O.
     ///
     /// A failure is only logged, because the proxy can serve requests without the admin API.
     pub fn load_token_file(&mut self) {
@@ -125,7 +121,7 @@ impl Admin {
 
     /// Returns all routes. Each request must have the client's [`SocketAddr`] as an extension.
     fn router(self: &Arc<Self>) -> Router {
-        let protected: Router = Router::new()
+        let token_routes: Router = Router::new()
             .merge(records::router(Arc::clone(&self.store), Arc::clone(&self.metrics)))
             .route("/drain", post(drain))
             .route("/overview", get(overview))
@@ -133,9 +129,9 @@ impl Admin {
             .method_not_allowed_fallback(method_not_allowed)
             .fallback(async || ApiError::new(StatusCode::NOT_FOUND, "The admin API has no endpoint at this path."))
             .with_state(Arc::clone(self));
-        // A layer on `protected` itself would run after routing, and axum would add an `Allow` header to a 401.
+        // A layer on `token_routes` itself would run after routing, and axum would add an `Allow` header to a 401.
         let authenticated: Router = Router::new()
-            .fallback_service(protected)
+            .fallback_service(token_routes)
             .layer(middleware::map_request_with_state(Arc::clone(&self.auth), auth::require_token));
         Router::new()
             .merge(console::router())
@@ -174,7 +170,8 @@ async fn drain(State(admin): State<Arc<Admin>>, Extension(peer): Extension<Socke
 }
 
 async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
-    let reasons = admin.readiness_check.reasons(false).await;
+    let exclude_store = false;
+    let reasons = admin.readiness_check.reasons(exclude_store).await;
     Json(json!({
         "version": env!("CARGO_PKG_VERSION"),
         "since": timestamp::rfc3339(admin.metrics.started_at()),

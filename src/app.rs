@@ -95,7 +95,8 @@ impl App {
         Self::start_on(settings, ConfigChange::Refused, &Arc::new(workers)).await.map(|(app, _)| app)
     }
 
-    /// Opens the store, binds the listeners, then spawns the server tasks on `workers`.
+    /// Opens the store, binds the listeners, then spawns the server tasks on `workers`. `change` states whether the ID
+    /// settings may differ from the store's. If the store is unreachable, the returned [`IdCheck`] compares them later.
     async fn start_on(
         settings: Settings,
         change: ConfigChange,
@@ -204,7 +205,7 @@ impl App {
             tracing::info!(routes, "ready: no routes are protected");
             return;
         }
-        drop(log_when_ready(Arc::clone(&self.store), self.verifier.clone(), self.shutdown.clone(), routes));
+        log_when_ready(Arc::clone(&self.store), self.verifier.clone(), self.shutdown.clone(), routes);
     }
 
     /// Returns the proxy's bound address, such as `127.0.0.1:8080` or `unix:/path`.
@@ -258,7 +259,7 @@ impl App {
         self.validate_leases(&loaded.settings)?;
         log_diagnostics(&loaded.warnings);
         let jwks_error = |()| unchanged("cannot load signing keys from the new `jwt.jwks`");
-        let verifier = self.renew_verifier(&loaded.settings).await.map_err(jwks_error)?;
+        let verifier = self.verifier_for(&loaded.settings).await.map_err(jwks_error)?;
         // A reload applies only the credentials of the new `[store]`. Open connections stay authenticated, so a wrong
         // password would go unnoticed until a reconnect.
         let store = &self.settings.store;
@@ -269,6 +270,7 @@ impl App {
         }
         let id_settings = IdSettings::new(&loaded.settings.routes, &store.namespace, &store.hash_key);
         id_check.reload(id_settings).await.map_err(|reason| unchanged(&reason))?;
+        // Nothing below fails or awaits, so the reload is applied completely or not at all.
         self.verifier = verifier;
         let needs_restart = self.apply_settings(loaded.settings);
         log.reload(self.settings.log);
@@ -293,20 +295,18 @@ impl App {
         }
     }
 
-    /// Builds the JWT verifier for `new` and waits for its keys. A verifier without keys would reject every token.
-    async fn renew_verifier(&self, new: &Settings) -> Result<Option<Arc<Verifier>>, ()> {
+    /// Builds the JWT verifier for `new`, if it has one, and waits for its keys. Fails if they cannot be loaded,
+    /// because a verifier without keys would reject every token.
+    async fn verifier_for(&self, new: &Settings) -> Result<Option<Arc<Verifier>>, ()> {
         let Some(new) = new.jwt.clone() else { return Ok(None) };
         let verifier = match &self.verifier {
             None => Verifier::new(new),
             Some(old) => old.reconfigure(new),
         };
+        let has_keys = verifier.wait_for_keys().await;
         // If the old verifier has no keys either, the reload cannot make things worse.
-        let has_no_keys = |old: &Arc<Verifier>| old.readiness().is_err();
-        if verifier.wait_for_keys().await || self.verifier.as_ref().is_some_and(has_no_keys) {
-            Ok(Some(verifier))
-        } else {
-            Err(())
-        }
+        let old_has_no_keys = || self.verifier.as_ref().is_some_and(|old| old.readiness().is_err());
+        if has_keys || old_has_no_keys() { Ok(Some(verifier)) } else { Err(()) }
     }
 
     /// Applies `new`, except for settings that require a restart. Returns the names of the changed settings that were
@@ -337,10 +337,10 @@ impl App {
         needs_restart
     }
 
-    /// Uses the certificate in `server` for new connections.
-    fn replace_certificate(&mut self, server: tls::server::Server) {
-        let until = server.validity().map(|validity| validity.not_after);
-        self.settings.proxy.tls = Some(server);
+    /// Uses the certificate in `tls_server` for new connections.
+    fn replace_certificate(&mut self, tls_server: tls::server::Server) {
+        let until = tls_server.validity().map(|validity| validity.not_after);
+        self.settings.proxy.tls = Some(tls_server);
         self.publish_settings();
         tracing::info!(not_after = until, "listener certificate reloaded");
     }
@@ -438,8 +438,11 @@ pub async fn run(
     let watchdog = systemd.spawn_watchdog();
 
     let drain = Arc::clone(&app.drain);
-    let mut draining = None;
-    let mut signalled = false;
+    let mut drain_started: Option<Instant> = None;
+    // How long the drain may take, once it has started.
+    let mut drain_budget = Duration::ZERO;
+    let mut has_stop_signal = false;
+    // Set if the store's ID settings turn out to differ. The process then drains and exits with an error.
     let mut mismatch = None;
     let mut certificates = CertificateWatcher::new();
     // A signal that interrupted a reload, to be handled in the next iteration.
@@ -463,7 +466,7 @@ pub async fn run(
             },
         };
         match event {
-            ControlEvent::Reload if draining.is_some() => tracing::warn!("not reloaded: shutdown is in progress"),
+            ControlEvent::Reload if drain_started.is_some() => tracing::warn!("not reloaded: shutdown is in progress"),
             ControlEvent::Reload => {
                 systemd.reloading();
                 tokio::select! {
@@ -474,28 +477,28 @@ pub async fn run(
             }
             // A second stop signal ends the grace period immediately. `POST /drain` does not count as a signal, because
             // orchestrators call it from a preStop hook and then send SIGTERM.
-            ControlEvent::Stop if signalled => {
+            ControlEvent::Stop if has_stop_signal => {
                 tracing::warn!("second signal received, stopping now; running executions are recorded as unknown");
                 app.shutdown.advance(Phase::GraceExpired);
             }
             ControlEvent::Stop | ControlEvent::Drain => {
-                signalled |= event == ControlEvent::Stop;
-                if draining.is_none() {
+                has_stop_signal |= event == ControlEvent::Stop;
+                if drain_started.is_none() {
                     let (delay, grace) = (app.settings.proxy.shutdown_delay, app.settings.proxy.shutdown_grace);
-                    draining = Some((Instant::now(), delay.saturating_add(grace)));
+                    drain_started = Some(Instant::now());
+                    drain_budget = delay.saturating_add(grace);
                     tracing::info!(
                         delay_seconds = delay.as_secs_f64(),
                         grace_seconds = grace.as_secs_f64(),
                         "draining"
                     );
-                    systemd.stopping(delay.saturating_add(grace).saturating_add(EXIT_MARGIN));
+                    systemd.stopping(drain_budget.saturating_add(EXIT_MARGIN));
                     app.begin_shutdown(delay, grace);
                 }
             }
         }
     };
-    let remaining =
-        draining.map_or(Duration::ZERO, |(since, budget): (Instant, Duration)| budget.saturating_sub(since.elapsed()));
+    let remaining = drain_started.map_or(Duration::ZERO, |since| drain_budget.saturating_sub(since.elapsed()));
     tokio::select! {
         () = app.tracer.flush(trace_flush_timeout(remaining)) => {}
         () = wait_for_stop_signal(&mut signals) => {}
@@ -504,7 +507,7 @@ pub async fn run(
     if let Some(watchdog) = watchdog {
         watchdog.abort();
     }
-    tracing::info!(drain_seconds = draining.map(|(since, _)| since.elapsed().as_secs_f64()), "oncegate stopped");
+    tracing::info!(drain_seconds = drain_started.map(|since| since.elapsed().as_secs_f64()), "oncegate stopped");
     mismatch.map_or(result, |mismatch| Err(AppError::ConfigChanged(mismatch)))
 }
 
@@ -535,12 +538,7 @@ fn format_listen_address(listen: &ListenAddress) -> String {
 
 /// Spawns a task that logs "ready" once the store and the JWT signing keys are available. Startup does not wait for
 /// them.
-fn log_when_ready(
-    store: Arc<Store>,
-    verifier: Option<Arc<Verifier>>,
-    shutdown: Shutdown,
-    routes: usize,
-) -> JoinHandle<()> {
+fn log_when_ready(store: Arc<Store>, verifier: Option<Arc<Verifier>>, shutdown: Shutdown, routes: usize) {
     tokio::spawn(async move {
         let mut warned = false;
         let has_keys = || verifier.as_ref().is_none_or(|verifier| verifier.readiness().is_ok());
@@ -561,13 +559,14 @@ fn log_when_ready(
             }
             let _ = tokio::time::timeout(Duration::from_millis(500), shutdown.reached(Phase::NotReady)).await;
         }
-    })
+    });
 }
 
 /// Limits how long a reload waits for a hung file system.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Loads the configuration on the blocking thread pool.
+/// Loads the configuration on the blocking thread pool. The outer error means that loading did not finish, and the
+/// inner one that the file is not valid.
 async fn load_config(source: ConfigSource) -> Result<Result<LoadedConfig, Diagnostics>, &'static str> {
     let task = tokio::task::spawn_blocking(move || {
         let mut loaded = source.load()?;

@@ -11,12 +11,13 @@ use std::{
 use http::StatusCode;
 use parking_lot::Mutex;
 
-use super::api::PurgeRequest;
+use super::api_types::PurgeRequest;
 use crate::{idempotency::RecordId, telemetry::log::AUDIT_TARGET};
 
 /// How many unauthorized requests are logged per [`WINDOW`]. The rest are only counted.
 const MAX_REJECTIONS_PER_WINDOW: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(1);
+const MAX_LOGGED_PATH_BYTES: usize = 200;
 
 /// An operator's attempt to change a record.
 pub(super) struct AuditEntry<'a> {
@@ -82,7 +83,8 @@ pub(super) struct RejectionLog {
 #[derive(Debug, Default)]
 struct RejectionLimiter {
     window_start: Option<Instant>,
-    logged: u32,
+    logged_in_window: u32,
+    /// Rejections that were not logged. The next line reports and resets this count.
     suppressed: u64,
 }
 
@@ -91,16 +93,17 @@ impl RejectionLog {
         let now = Instant::now();
         let mut limiter = self.limiter.lock();
         if limiter.window_start.is_none_or(|window_start| now.duration_since(window_start) >= WINDOW) {
-            *limiter = RejectionLimiter { window_start: Some(now), logged: 0, suppressed: limiter.suppressed };
+            limiter.window_start = Some(now);
+            limiter.logged_in_window = 0;
         }
-        if limiter.logged >= MAX_REJECTIONS_PER_WINDOW {
+        if limiter.logged_in_window >= MAX_REJECTIONS_PER_WINDOW {
             limiter.suppressed += 1;
             return;
         }
-        limiter.logged += 1;
+        limiter.logged_in_window += 1;
         let suppressed_lines = std::mem::take(&mut limiter.suppressed);
         drop(limiter);
-        let path = path.get(..path.floor_char_boundary(200)).unwrap_or_default();
+        let path = path.get(..path.floor_char_boundary(MAX_LOGGED_PATH_BYTES)).unwrap_or_default();
         tracing::info!(
             target: AUDIT_TARGET, audit = true, %peer, %method, path, status = status.as_u16(), suppressed_lines,
             "unauthorized admin request"

@@ -58,14 +58,15 @@ impl Auth {
 }
 
 /// Prefers `Sec-Fetch-Site`, which stays correct behind a proxy that rewrites `Host`. Browsers send that header only
-/// to HTTPS and loopback addresses.
+/// to HTTPS and loopback addresses, so the fallback compares `Origin` with `Host`.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(header::ORIGIN) else { return false };
     if let Some(site) = headers.get("sec-fetch-site") {
         return site != "same-origin";
     }
     let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, authority)| authority);
-    authority.zip(headers.get(header::HOST)).is_none_or(|(authority, host)| host != authority)
+    let (Some(authority), Some(host)) = (authority, headers.get(header::HOST)) else { return true };
+    host != authority
 }
 
 /// Middleware that rejects and logs requests that fail [`Auth::check`].

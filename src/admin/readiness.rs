@@ -29,11 +29,13 @@ const PING_CACHE_TTL: Duration = Duration::from_millis(250);
 /// time out after 1 to 3 seconds.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
+const STORE_NO_RESPONSE: &str = "store: no response";
+
 /// Evaluates readiness on demand from the shutdown phase, the store and the JWT keys.
 pub(super) struct ReadinessCheck {
     store: Arc<Store>,
     shutdown: Shutdown,
-    /// The cached ping result. The lock is held during a ping so that only one runs at a time.
+    /// The time and result of the last ping. The lock is held during a ping so that only one runs at a time.
     last_ping: Mutex<Option<(Instant, Result<(), &'static str>)>>,
     /// The JWT verifier, if one is configured.
     verifier: ArcSwapOption<Verifier>,
@@ -77,6 +79,7 @@ impl ReadinessCheck {
         reasons
     }
 
+    /// Returns the reason if the store is not ready. Logs only when the result changes.
     async fn ping_store(&self) -> Result<(), &'static str> {
         let mut last_ping = self.last_ping.lock().await;
         if let Some((at, result)) = *last_ping
@@ -113,16 +116,15 @@ impl ReadinessCheck {
 
 /// Parses the query of `/readyz`. Anything but `exclude=store` is an error, so that a typo is found before an outage.
 pub(super) fn excludes_store(query: Option<&str>) -> Result<bool, ApiError> {
-    form_urlencoded::parse(query.unwrap_or_default().as_bytes()).try_fold(false, |_, (name, value)| {
-        if name == "exclude" && value == "store" {
-            Ok(true)
-        } else {
-            Err(ApiError::bad_request("The only query that /readyz accepts is `exclude=store`."))
+    let mut excludes_store = false;
+    for (name, value) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
+        if name != "exclude" || value != "store" {
+            return Err(ApiError::bad_request("The only query that /readyz accepts is `exclude=store`."));
         }
-    })
+        excludes_store = true;
+    }
+    Ok(excludes_store)
 }
-
-const STORE_NO_RESPONSE: &str = "store: no response";
 
 fn not_ready_reason(error: &StoreError) -> &'static str {
     match error {

@@ -1,7 +1,8 @@
-//! The `/records` endpoints: list, show, resolve and release.
+//! The routes and handlers of the `/records` endpoints: list, show, resolve, release, purge and reindex.
 //!
-//! Responses never include the caller, fingerprint, fencing token, or stored headers and body. They include the key
-//! only if it is a reference. The rules for which changes are allowed are in `idempotency::operator`.
+//! Responses never include credentials, the fingerprint, the fencing token, or stored headers and body. The caller
+//! appears only as a hash, and the key only if it is a reference. The rules for which changes are allowed are in
+//! `idempotency::operator`.
 
 mod list;
 mod purge;
@@ -19,9 +20,10 @@ use axum::{
 
 use self::resolve_release::Change;
 use super::{
-    api::{ListQuery, PurgePage, PurgeRequest, RecordPage, ReleaseRequest, ResolveRequest, Transition},
+    api_types::{ListQuery, PurgePage, PurgeRequest, RecordPage, ReleaseRequest, ResolveRequest, StateChange},
     audit,
-    error::{ApiError, Json, RecordPath},
+    error::ApiError,
+    extract::{Json, RecordPath},
 };
 use crate::{
     idempotency::operator::ActionError,
@@ -29,6 +31,7 @@ use crate::{
     telemetry::{metrics::Metrics, timestamp},
 };
 
+/// The state that the handlers share.
 #[derive(Clone)]
 struct Records {
     store: Arc<Store>,
@@ -42,8 +45,8 @@ pub(super) fn router<S>(store: Arc<Store>, metrics: Arc<Metrics>) -> Router<S> {
         .route("/records/reindex", post(reindex))
         .route("/records/purge", post(purge))
         .route("/records/{id}", get(show))
-        .route("/records/{id}/resolve", post(change::<ResolveRequest>))
-        .route("/records/{id}/release", post(change::<ReleaseRequest>))
+        .route("/records/{id}/resolve", post(resolve_or_release::<ResolveRequest>))
+        .route("/records/{id}/release", post(resolve_or_release::<ReleaseRequest>))
         .with_state(Records { store, metrics })
 }
 
@@ -60,7 +63,8 @@ async fn reindex(
     Extension(peer): Extension<SocketAddr>,
 ) -> Result<Json<serde_json::Value>, ApiError> {
     audit::reindex_requested(peer);
-    let rebuilding = records.store.rebuild_index(true).await? == IndexProgress::Rebuilding;
+    let restart = true;
+    let rebuilding = records.store.rebuild_index(restart).await? == IndexProgress::Rebuilding;
     Ok(Json(serde_json::json!({ "rebuilding": rebuilding })))
 }
 
@@ -89,12 +93,12 @@ async fn purge(
     task.await.map_err(|error| ApiError::internal(format!("The purge failed: {error}.")))?.map(Json)
 }
 
-async fn change<R: TryInto<Change, Error = String>>(
+async fn resolve_or_release<R: TryInto<Change, Error = String>>(
     State(records): State<Records>,
     Extension(peer): Extension<SocketAddr>,
     RecordPath(id): RecordPath,
     Json(request): Json<R>,
-) -> Result<Json<Transition>, ApiError> {
+) -> Result<Json<StateChange>, ApiError> {
     let change = request.try_into().map_err(ApiError::bad_request)?;
     change.apply(&records.store, &records.metrics, peer, id).await.map(Json)
 }

@@ -83,7 +83,8 @@ async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker:
             }
         };
         open.retain(|connection| connection.strong_count() > 0);
-        // If no connection can be evicted, all are already being served, so one will close soon anyway.
+        // At the limit, evict the oldest connection that is still receiving its request. `swap` clears its flag, so it
+        // is chosen only once. If there is none, all are already being served, so one will close soon anyway.
         if permits.available_permits() == 0
             && let Some(oldest) = open.iter().filter_map(Weak::upgrade).find(|open| open.evictable.swap(false, Relaxed))
         {
@@ -146,7 +147,7 @@ impl Connection {
     }
 }
 
-/// Reads the whole body. Fails if it is incomplete or exceeds `limit` bytes.
+/// Reads the whole body. Fails if it is incomplete or exceeds `limit` bytes, after discarding some of the excess.
 async fn read_body(body: Incoming, limit: usize) -> Result<Vec<u8>, BoxError> {
     let mut body = Limited::new(body, limit * BODY_DISCARD_FACTOR);
     let (mut collected, mut length) = (Vec::new(), 0);

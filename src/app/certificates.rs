@@ -33,7 +33,8 @@ impl CertificateWatcher {
         Self { ticks, last_error: None }
     }
 
-    /// Waits until the files differ from `current` and are valid, then returns the new TLS configuration. Cancel-safe.
+    /// Waits until the files differ from `current` and are valid, then returns the new TLS configuration. Never
+    /// completes if `current` is `None`, which means that the listener does not use TLS. Cancel-safe.
     pub(super) async fn changed(&mut self, current: Option<Server>) -> Server {
         loop {
             self.ticks.tick().await;
@@ -57,20 +58,19 @@ impl CertificateWatcher {
     /// Logs an error once it has occurred in two consecutive polls. The certificate and key are separate files, so they
     /// briefly mismatch during a normal rotation.
     fn report_error(&mut self, error: ReloadError) {
-        let logged = match &self.last_error {
+        match &mut self.last_error {
             Some((previous, logged)) if *previous == error => {
-                if !logged {
+                if !*logged {
+                    *logged = true;
                     let ReloadError { file, reason } = &error;
                     tracing::error!(
                         file = %file.display(), reason,
                         "the updated server.tls files cannot be used; keeping the previous certificate"
                     );
                 }
-                true
             }
-            Some(_) | None => false,
-        };
-        self.last_error = Some((error, logged));
+            Some(_) | None => self.last_error = Some((error, false)),
+        }
     }
 }
 

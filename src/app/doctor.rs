@@ -21,17 +21,17 @@ use crate::{
 pub async fn run_checks(settings: &Settings) -> Vec<Finding> {
     // Run sequentially: the checks measure latency, and the store's disk sync would distort concurrent measurements.
     let mut results = vec![check_upstream(settings).await];
-    let store = open::inspect(&settings.store).await;
-    let is_reachable = store.iter().all(|finding| finding.severity != CheckStatus::Unreachable);
-    results.extend(store);
+    let store_findings = open::inspect(&settings.store).await;
+    let is_reachable = store_findings.iter().all(|finding| finding.severity != CheckStatus::Unreachable);
+    results.extend(store_findings);
     if is_reachable && settings.store.location != Location::Memory {
         results.push(id_settings::diagnose(&settings.id_settings(), open::read_settings(&settings.store).await));
     }
-    let now = i64::try_from(timestamp::now().0 / 1000).unwrap_or(i64::MAX);
+    let now_seconds = i64::try_from(timestamp::now().0 / 1000).unwrap_or(i64::MAX);
     results.extend(
         certificates::configured_certificates(settings)
             .into_iter()
-            .map(|(role, validity)| check_certificate(role, validity, now)),
+            .map(|(role, validity)| check_certificate(role, validity, now_seconds)),
     );
     results.push(check_fd_limit(settings));
     results.push(check_admin(settings));
@@ -42,8 +42,8 @@ pub async fn run_checks(settings: &Settings) -> Vec<Finding> {
 async fn check_upstream(settings: &Settings) -> Finding {
     let (started, targets) = (Instant::now(), &settings.upstream.targets);
     for target in targets {
-        let one = upstream::Settings { targets: vec![target.clone()], ..settings.upstream.clone() };
-        if let Err(error) = upstream::check_connectivity(&one).await {
+        let single_target = upstream::Settings { targets: vec![target.clone()], ..settings.upstream.clone() };
+        if let Err(error) = upstream::check_connectivity(&single_target).await {
             let message = if targets.len() > 1 { format!("{target}: {error}") } else { error.to_string() };
             let remedy = "check upstream.url and that your API is running; clients get 502 while it is unreachable";
             return Finding::problem(CheckStatus::Unreachable, "upstream", message, remedy);
@@ -52,13 +52,13 @@ async fn check_upstream(settings: &Settings) -> Finding {
     Finding::ok("upstream", format!("connected in {:.1} ms", started.elapsed().as_secs_f64() * 1000.0))
 }
 
-fn check_certificate(role: CertificateRole, validity: Validity, now: i64) -> Finding {
+fn check_certificate(role: CertificateRole, validity: Validity, now_seconds: i64) -> Finding {
     let check = format!("certificate {}", role.config_section());
     // Dates before 1970 are clamped.
     let date = |seconds: i64| timestamp::rfc3339_seconds(WallMillis(u64::try_from(seconds).unwrap_or_default() * 1000));
     let until = date(validity.not_after);
     let remedy = format!("replace {0}.cert and {0}.key", role.config_section());
-    match validity.status_at(now) {
+    match validity.status_at(now_seconds) {
         ExpiryStatus::Valid => Finding::ok(check, format!("valid until {until}")),
         ExpiryStatus::NotYetValid => Finding::problem(
             CheckStatus::Error,
@@ -106,36 +106,32 @@ fn check_admin(settings: &Settings) -> Finding {
         },
         (Some(_), None) => {
             let message = "no token: `oncegate keys` and `oncegate drain` will not work";
-            Finding::problem(
-                CheckStatus::Warning,
-                check,
-                message,
-                "set admin.token, for example to \"${file:/run/secrets/oncegate-admin}\"",
-            )
+            let remedy = "set admin.token, for example to \"${file:/run/secrets/oncegate-admin}\"";
+            Finding::problem(CheckStatus::Warning, check, message, remedy)
         }
         (Some(address), Some(_)) => Finding::ok(check, format!("{address}, token configured")),
     }
 }
 
-/// Reads the index on the server, which works even if no instance is running. Returns `None` if the server is unusable,
-/// and for the stores that only the running instance can open.
-pub async fn check_store(settings: &store::Settings) -> Option<Finding> {
+/// Counts the unknown records in the index of a PostgreSQL or Redis store, which works even if no instance is running.
+/// Returns `None` if the server is unusable, and for the stores that only the running instance can open.
+pub async fn check_unknown_in_store(settings: &store::Settings) -> Option<Finding> {
     match settings.location {
         Location::Memory | Location::File(_) => None,
-        // Opening it would create the schema. Without stored settings, no instance has enforced a key.
+        // Opening an unused database would create the schema. Without stored ID settings, it has no records to count.
         Location::Postgres(_) if !matches!(open::read_settings(settings).await, Ok(Some(_))) => None,
         Location::Postgres(_) | Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
             // Nothing needs to be replicated, and waiting for replicas would leave a key behind.
             let store = open(&store::Settings { wait_replicas: 0, ..settings.clone() }).await.ok()?;
             let (totals, is_complete) = unresolved::count(&store).await;
-            Some(finding(totals, is_complete))
+            Some(describe_unknown_totals(totals, is_complete))
         }
     }
 }
 
 /// Describes `totals`. `is_complete` states whether they include every unknown record.
 #[must_use]
-pub fn finding(totals: UnknownTotals, is_complete: bool) -> Finding {
+pub fn describe_unknown_totals(totals: UnknownTotals, is_complete: bool) -> Finding {
     let check = "unknown outcomes";
     match (totals.count, is_complete) {
         (0, true) => Finding::ok(check, "none"),

@@ -10,6 +10,9 @@ const RESERVED_FDS: u64 = 128;
 /// Descriptors for one worker's runtime and its store connections.
 const FDS_PER_WORKER: usize = 8;
 
+/// An allowance for idle upstream connections and for connections used by unprotected requests.
+const UPSTREAM_POOL_FDS: usize = 512;
+
 /// Raises the soft limit to the hard limit. Warns if the configured connections could still exhaust it, because that
 /// would also make health checks fail.
 pub(super) fn raise(settings: &Settings) {
@@ -44,6 +47,3 @@ pub(super) fn needed(settings: &Settings) -> u64 {
 pub(super) fn hard_limit() -> Option<u64> {
     getrlimit(Resource::Nofile).maximum
 }
-
-/// An allowance for idle upstream connections and for connections used by unprotected requests.
-const UPSTREAM_POOL_FDS: usize = 512;

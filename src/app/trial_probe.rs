@@ -11,7 +11,7 @@ use crate::{
     upstream::Upstream,
 };
 
-/// A sample request, and its operation.
+/// The sample request to probe for, with the key and record ID that were derived from it.
 pub(crate) struct TrialProbe<'a> {
     pub(crate) route: &'a Route,
     /// The host and port, or empty to use those of the upstream.
@@ -37,7 +37,8 @@ impl TrialProbe<'_> {
         let head = &mut Request::get(target).body(()).map_err(|error| error.to_string())?.into_parts().0;
         head.headers.clone_from(headers);
         let (upstream, memory) = (&Upstream::new(settings.upstream.clone()), &MemoryBudget::new(u64::MAX));
-        match (Lookup { upstream, memory, route, plan, head, body, key, record_id }).run_for_operator(authority).await {
+        let lookup = Lookup { upstream, memory, route, plan, head, body, key, record_id };
+        match lookup.run_for_operator(authority).await {
             Ok(ProbeOutcome::Executed(StoredResponse {
                 status: Some(status),
                 body: StoredBody::Full { bytes, .. },

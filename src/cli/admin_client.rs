@@ -49,19 +49,25 @@ pub(super) struct AdminClient {
 }
 
 impl AdminArgs {
-    /// Creates a client. Set `needs_config` to load the configuration even if the address and token were both given.
-    pub(super) fn client(&self, needs_config: bool) -> Result<AdminClient, CliError> {
-        let explicit_token = self.token.clone().filter(|token| !token.is_empty());
-        // Skip the file if it is not needed, so that an invalid one does not block the command.
-        let settings = if self.config.is_none() && self.admin.is_some() && explicit_token.is_some() && !needs_config {
-            None
-        } else {
-            let file = config_lookup::locate(self.config.as_deref());
-            file.as_deref().map(config_lookup::read).transpose()?.map(|loaded| loaded.settings)
-        };
+    /// Creates a client. Skips the configuration file if it is not needed, so that an invalid one does not block the
+    /// command.
+    pub(super) fn client(&self) -> Result<AdminClient, CliError> {
+        if let (None, Some(address), Some(token)) = (&self.config, &self.admin, self.explicit_token()) {
+            return Ok(AdminClient { address: connect_address(address), token, settings: None });
+        }
+        self.client_with_config()
+    }
+
+    /// Creates a client, and loads the configuration file if there is one.
+    pub(super) fn client_with_config(&self) -> Result<AdminClient, CliError> {
+        let settings = config_lookup::read_if_present(self.config.as_deref())?;
         let address = select_address(self.admin.as_deref(), settings.as_ref())?;
-        let token = explicit_token.map_or_else(|| configured_token(settings.as_ref()), Ok)?;
+        let token = self.explicit_token().map_or_else(|| configured_token(settings.as_ref()), Ok)?;
         Ok(AdminClient { address, token, settings })
+    }
+
+    fn explicit_token(&self) -> Option<String> {
+        self.token.clone().filter(|token| !token.is_empty())
     }
 }
 
@@ -124,8 +130,9 @@ pub(super) struct AddressArgs {
 
 impl AddressArgs {
     pub(super) fn resolve(&self) -> Result<String, CliError> {
-        let file = if self.admin.is_some() { None } else { config_lookup::locate(self.config.as_deref()) };
-        let settings = match file.as_deref().map(config_lookup::read).transpose() {
+        let loaded =
+            if self.admin.is_some() { Ok(None) } else { config_lookup::read_if_present(self.config.as_deref()) };
+        let settings = match loaded {
             // A running instance keeps its last valid configuration. Failing its health check because of a bad edit
             // would trigger a restart, which would then fail on the same file.
             Err(CliError { text, .. }) if self.config.is_none() => {
@@ -134,7 +141,7 @@ impl AddressArgs {
                 ));
                 None
             }
-            result => result?.map(|loaded| loaded.settings),
+            result => result?,
         };
         select_address(self.admin.as_deref(), settings.as_ref())
     }
@@ -182,6 +189,7 @@ impl AdminClient {
         }
     }
 
+    /// Sends a request with the token. Returns the status, and the body if it is JSON.
     fn exchange(
         &self,
         method: Method,
@@ -203,7 +211,7 @@ impl AdminClient {
     }
 }
 
-/// Runs `future` on a new single-threaded runtime.
+/// Runs `future` on a new single-threaded runtime. Commands are synchronous, and use this for any async code.
 pub(super) fn block_on<T>(future: impl Future<Output = T>) -> Result<T, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CliError::failed(format!("cannot start the async runtime: {error}")))?;

@@ -37,18 +37,18 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     if files.is_empty() {
         files.push(config_lookup::require(None, "check")?);
     }
-    let mut all: Vec<Diagnostic> = Vec::new();
+    let mut json_diagnostics: Vec<Diagnostic> = Vec::new();
     let mut exit = Exit::Ok;
     for file in &files {
         let (diagnostics, routes) = match ConfigSource::File(file.clone()).load() {
             Ok(loaded) => (loaded.warnings, Some(loaded.settings.routes.routes.len())),
-            Err(diagnostics) => (diagnostics.0, None),
+            Err(diagnostics) => {
+                exit = Exit::Config;
+                (diagnostics.0, None)
+            }
         };
-        if routes.is_none() {
-            exit = Exit::Config;
-        }
         match args.format {
-            Format::Json => all.extend(diagnostics),
+            Format::Json => json_diagnostics.extend(diagnostics),
             Format::Text => {
                 output::print_stderr(&config::render(&diagnostics, output::stderr_has_color()));
                 let printed = output::print(&format!("{}: {}\n", file.display(), summary(routes, &diagnostics)));
@@ -57,11 +57,12 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         }
     }
     Ok(match args.format {
-        Format::Json => exit.or(output::print(&format!("{:#}\n", config::to_json(&all)))),
+        Format::Json => exit.or(output::print(&format!("{:#}\n", config::to_json(&json_diagnostics)))),
         Format::Text => exit,
     })
 }
 
+/// `routes` is the number of routes, or `None` if the file is not valid.
 fn summary(routes: Option<usize>, diagnostics: &[Diagnostic]) -> String {
     let count = |severity| diagnostics.iter().filter(|diagnostic| diagnostic.severity == severity).count();
     let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));

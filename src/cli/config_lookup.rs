@@ -6,7 +6,10 @@ use std::{
 };
 
 use super::{Exit, error::CliError};
-use crate::{app::ConfigSource, config::LoadedConfig};
+use crate::{
+    app::ConfigSource,
+    config::{LoadedConfig, Settings},
+};
 
 pub(super) const ENV_VAR: &str = "ONCEGATE_CONFIG";
 const LOCAL_PATH: &str = "oncegate.toml";
@@ -28,22 +31,17 @@ pub(super) fn require(flag: Option<&Path>, purpose: &str) -> Result<PathBuf, Cli
     })
 }
 
-/// Finds the configuration file with [`require`] and loads it.
-///
-/// # Errors
-/// Fails if the file is missing or invalid.
+/// Finds the configuration file with [`require`] and loads it. Fails if it is missing or invalid.
 pub(super) fn load(flag: Option<&Path>, purpose: &str) -> Result<(PathBuf, LoadedConfig), CliError> {
     let file = require(flag, purpose)?;
-    let loaded = read(&file)?;
+    let loaded = ConfigSource::File(file.clone()).load()?;
     Ok((file, loaded))
 }
 
-/// Loads and validates `file`.
-///
-/// # Errors
-/// Returns the rendered diagnostics if the file is unreadable or invalid.
-pub(super) fn read(file: &Path) -> Result<LoadedConfig, CliError> {
-    Ok(ConfigSource::File(file.to_owned()).load()?)
+/// Finds the configuration file with [`locate`] and returns its settings, or `None` if there is no file.
+pub(super) fn read_if_present(flag: Option<&Path>) -> Result<Option<Settings>, CliError> {
+    let Some(file) = locate(flag) else { return Ok(None) };
+    Ok(Some(ConfigSource::File(file).load()?.settings))
 }
 
 fn find(flag: Option<&Path>, variable: Option<OsString>, defaults: &[&Path]) -> Option<PathBuf> {

@@ -30,9 +30,9 @@ pub(super) struct Args {
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let runtime = tokio::runtime::Runtime::new().map_err(demo_failed)?;
-    let outcome = runtime.block_on(run_demo(args.keep_running));
+    let all_passed = runtime.block_on(run_demo(args.keep_running));
     runtime.shutdown_timeout(Duration::from_secs(1));
-    Ok(if outcome.map_err(demo_failed)? { Exit::Ok } else { Exit::Failed })
+    Ok(if all_passed.map_err(demo_failed)? { Exit::Ok } else { Exit::Failed })
 }
 
 /// An error that prevented the demo from running, as opposed to a failed check.
@@ -122,6 +122,7 @@ struct Step {
 struct Printer {
     color: bool,
     passed: bool,
+    /// The result of the last write to standard output.
     printed: Exit,
 }
 
@@ -227,8 +228,6 @@ fn next_steps(running: Option<(SocketAddr, &str)>) -> String {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of `cli::demo`.
-
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -47,10 +47,10 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let mut results = check_config(&file.display().to_string(), &loaded.warnings);
     admin_client::block_on(async {
         results.extend(run_checks(&loaded.settings).await);
-        if !results
+        let is_store_unreachable = results
             .iter()
-            .any(|result| result.check.starts_with("store") && result.severity == CheckStatus::Unreachable)
-        {
+            .any(|result| result.check.starts_with("store") && result.severity == CheckStatus::Unreachable);
+        if !is_store_unreachable {
             results.extend(check_unknown_records(&loaded.settings).await);
         }
         results.extend(check_running_instance(&loaded.settings).await);
@@ -76,19 +76,20 @@ fn check_config(name: &str, warnings: &[Diagnostic]) -> Vec<Finding> {
     results
 }
 
-/// Counts unknown records in a shared store, or else through the running instance. Returns `None` if neither works.
+/// Counts unknown records in a shared store, or else from a running instance's metrics. Returns `None` if both fail.
 async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
-    if let Some(finding) = doctor::check_store(&settings.store).await {
+    if let Some(finding) = doctor::check_unknown_in_store(&settings.store).await {
         return Some(finding);
     }
     let address = admin_client::connect_address(settings.admin.listen.as_deref()?);
     let (StatusCode::OK, metrics) = admin_client::get(&address, "/metrics", LIMITS).await.ok()? else { return None };
-    // Yields the labels and value of each sample of a gauge.
+    // Yields the labels and value of each sample of the gauge `oncegate_unknown_{name}`. The labels name the route.
     let samples = |name: &'static str| {
         let lines = metrics.lines().filter_map(move |line| line.strip_prefix("oncegate_unknown_")?.strip_prefix(name));
         lines.filter_map(|line| line.rsplit_once(' ').and_then(|(labels, value)| Some((labels, value.parse().ok()?))))
     };
     let sum = |name| samples(name).map(|(_, value): (_, f64)| value).sum::<f64>();
+    // Yields the durations in a gauge, except for routes without unknown records, whose values have no meaning.
     let times = |name| {
         let has_records = |route| samples("records").any(|(labels, count)| labels == route && count > 0.0);
         let times = samples(name).filter(move |(route, _)| has_records(*route));
@@ -100,7 +101,7 @@ async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
         oldest_age: times("oldest_age_seconds").max().unwrap_or_default(),
         earliest_expiry: times("earliest_expiry_seconds").min().unwrap_or_default(),
     };
-    Some(doctor::finding(totals, sum("index_complete") > 0.0))
+    Some(doctor::describe_unknown_totals(totals, sum("index_complete") > 0.0))
 }
 
 /// Queries `/readyz`. Returns `None` if the admin API is disabled.
@@ -111,12 +112,8 @@ async fn check_running_instance(settings: &Settings) -> Option<Finding> {
         Ok((StatusCode::OK, _)) => Finding::ok(check, format!("ready (admin API at {address})")),
         Ok((status, body)) => {
             let message = format!("not ready (admin API at {address}): {} {}", status.as_u16(), body.trim());
-            Finding::problem(
-                CheckStatus::Error,
-                check,
-                message,
-                "see \"Readiness reasons\" in docs/reference/admin-api.md",
-            )
+            let remedy = "see \"Readiness reasons\" in docs/reference/admin-api.md";
+            Finding::problem(CheckStatus::Error, check, message, remedy)
         }
         Err(RequestError::Connect(_)) => Finding::ok(check, format!("not running (cannot connect to {address})")),
         Err(error) => Finding::problem(

@@ -42,9 +42,10 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let client = args.connection.client(false)?;
+    let client = args.connection.client()?;
     client.post::<IgnoredAny>("/drain", None)?;
     let address = client.address();
+    // `timeout` is `None` for a bare `--wait`, which waits indefinitely.
     let Some(timeout) = args.wait else { return Ok(output::print(&format!("oncegate at {address} is draining\n"))) };
     let started = Instant::now();
     loop {

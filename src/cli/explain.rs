@@ -70,15 +70,16 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let request = ExplainRequest { certificate, identity, ..request };
     let (text, protected) = report::explain(&loaded.settings, &request);
     let printed = output::print(&text);
-    if args.probe { Ok(printed.or(try_probe(&loaded.settings, &request, protected)?)) } else { Ok(printed) }
+    let probed = if args.probe { send_probe(&loaded.settings, &request, protected)? } else { Exit::Ok };
+    Ok(printed.or(probed))
 }
 
 /// Sends the probe for `request` and prints its result.
-fn try_probe(settings: &Settings, request: &ExplainRequest, found: Option<Protected<'_>>) -> Result<Exit, CliError> {
-    let (route, ref key, record_id) =
+fn send_probe(settings: &Settings, request: &ExplainRequest, found: Option<Protected<'_>>) -> Result<Exit, CliError> {
+    let Protected { route, key, record_id } =
         found.ok_or_else(|| CliError::failed("cannot probe: the request has no record ID; see the lines above"))?;
     let ExplainRequest { authority, target, headers, body, .. } = request;
-    let probe = TrialProbe { route, authority, target, headers, body, key, record_id };
+    let probe = TrialProbe { route, authority, target, headers, body, key: &key, record_id };
     let result = admin_client::block_on(probe.run(settings))?.map_err(CliError::failed)?;
     Ok(output::print(&format!("probe        {result}\n")))
 }
@@ -105,7 +106,7 @@ impl ExplainRequest {
         self.target.split_once('?').map_or("", |(_, query)| query)
     }
 
-    fn parse(method: &str, target: &str, lines: &[String], data: Option<&str>) -> Result<Self, CliError> {
+    fn parse(method: &str, target: &str, header_lines: &[String], data: Option<&str>) -> Result<Self, CliError> {
         let wrong_target =
             || CliError::usage(format!("invalid target `{target}`: expected a URL or a path such as /payments?x=1"));
         let method = Method::from_bytes(method.as_bytes())
@@ -115,7 +116,7 @@ impl ExplainRequest {
         if uri.authority().is_some() != uri.scheme().is_some() {
             return Err(wrong_target());
         }
-        let headers = parse_headers(lines, "header")?;
+        let headers = parse_headers(header_lines, "header")?;
         let authority = match (uri.authority(), headers.get(header::HOST)) {
             (Some(authority), _) => authority.as_str().to_owned(),
             (None, Some(host)) => String::from_utf8_lossy(host.as_bytes()).into_owned(),

@@ -65,8 +65,6 @@ async fn probe(address: &str, path: &str) -> Health {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of `cli::healthcheck`.
-
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::{TcpListener, TcpSocket},

@@ -65,8 +65,6 @@ fn escape_non_ascii(page: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of `cli::man`.
-
     use super::*;
 
     #[test]

@@ -79,7 +79,7 @@ pub(super) struct Args {
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let source = source(args)?;
+    let source = config_source(args)?;
     let loaded = source.load()?;
     // The guard also flushes the log if this thread panics.
     let (log, _flush_guard) = log::install(loaded.settings.log)
@@ -113,7 +113,7 @@ fn close(runtime: Runtime, workers: Arc<Workers>) {
     let _ = closed.recv_timeout(CLOSE_TIMEOUT);
 }
 
-fn source(args: &Args) -> Result<ConfigSource, CliError> {
+fn config_source(args: &Args) -> Result<ConfigSource, CliError> {
     if let Some(upstream) = &args.upstream {
         return Ok(ConfigSource::Flags(ConfigFlags {
             upstream: upstream.clone(),

@@ -19,7 +19,7 @@ use super::{
     output::{self, Format},
 };
 use crate::{
-    admin::api::ShadowCounts,
+    admin::api_types::ShadowCounts,
     idempotency::{
         RouteName,
         shadow::{LOG_TARGET, ShadowStats, UnmatchedPaths},
@@ -60,7 +60,7 @@ struct Report {
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let mut report = if args.log.is_empty() {
-        let ShadowCounts { since, routes, unmatched } = args.connection.client(false)?.get("/shadow")?;
+        let ShadowCounts { since, routes, unmatched } = args.connection.client()?.get("/shadow")?;
         Report { since: Some(since), until: None, routes, unmatched }
     } else {
         read_logs(&args.log)?
@@ -166,6 +166,7 @@ fn reason_hint(reason: &str) -> &'static str {
 }
 
 /// Returns whether the duplicate got a 2xx while the original had succeeded, was running, or had an unknown outcome.
+/// `pair` is the original's outcome and the duplicate's status, such as `running -> 201`.
 fn is_probable_double_execution(pair: &str) -> bool {
     let Some((first, duplicate)) = pair.split_once(" -> ") else { return false };
     duplicate.starts_with('2') && (first.starts_with('2') || matches!(first, "running" | "unknown"))
@@ -185,6 +186,7 @@ struct Line<'a> {
     verdict: &'a str,
     #[serde(borrow)]
     reason: std::borrow::Cow<'a, str>,
+    /// For a duplicate, the outcome of the original request.
     first: &'a str,
     status: Option<u16>,
     method: &'a str,
@@ -216,8 +218,8 @@ fn read_logs(files: &[PathBuf]) -> Result<Report, CliError> {
     Ok(Report { unmatched: unmatched.busiest(), ..report })
 }
 
-/// Adds the shadow events in `log` to `report`, and its unmatched requests to `unmatched`. Returns
-/// whether any line came from oncegate.
+/// Adds the shadow events in `log` to `report`, and its unmatched requests to `unmatched`. Returns whether any line
+/// came from oncegate.
 fn add_log(mut log: impl BufRead, report: &mut Report, unmatched: &mut UnmatchedPaths) -> io::Result<bool> {
     let mut line = Vec::new();
     let mut has_oncegate_lines = false;
@@ -229,20 +231,20 @@ fn add_log(mut log: impl BufRead, report: &mut Report, unmatched: &mut Unmatched
         let Some(json) = line.iter().position(|&byte| byte == b'{').map(|start| &line[start..]) else { continue };
         // After the first oncegate line, save time by parsing only lines that may be counted.
         let contains = |text: &str| memchr::memmem::find(json, text.as_bytes()).is_some();
-        if (!has_oncegate_lines || contains(LOG_TARGET) || contains(RouteName::DEFAULTS))
-            && let Ok(parsed) = serde_json::from_slice::<Line<'_>>(json)
-        {
-            has_oncegate_lines |= parsed.target.starts_with(concat!(env!("CARGO_CRATE_NAME"), "::"));
-            if parsed.target == LOG_TARGET {
-                count(&parsed, report);
-            } else if let (Some(path), RouteName::DEFAULTS) = (&parsed.path, &*parsed.route) {
-                unmatched.add(parsed.method, path);
-            }
+        if has_oncegate_lines && !contains(LOG_TARGET) && !contains(RouteName::DEFAULTS) {
+            continue;
+        }
+        let Ok(parsed) = serde_json::from_slice::<Line<'_>>(json) else { continue };
+        has_oncegate_lines |= parsed.target.starts_with(concat!(env!("CARGO_CRATE_NAME"), "::"));
+        if parsed.target == LOG_TARGET {
+            add_shadow_event(&parsed, report);
+        } else if let (Some(path), RouteName::DEFAULTS) = (&parsed.path, &*parsed.route) {
+            unmatched.add(parsed.method, path);
         }
     }
 }
 
-fn count(line: &Line<'_>, report: &mut Report) {
+fn add_shadow_event(line: &Line<'_>, report: &mut Report) {
     // Fixed-width UTC timestamps sort correctly as strings.
     if report.since.as_deref().is_none_or(|since| line.timestamp < since) {
         report.since = Some(line.timestamp.to_owned());

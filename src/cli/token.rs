@@ -16,7 +16,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let loaded = config_lookup::locate(args.config.as_deref()).as_deref().map(config_lookup::read).transpose()?;
-    let token = admin_client::configured_token(loaded.as_ref().map(|loaded| &loaded.settings))?;
+    let settings = config_lookup::read_if_present(args.config.as_deref())?;
+    let token = admin_client::configured_token(settings.as_ref())?;
     Ok(output::print(&format!("{token}\n")))
 }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::view;
 use crate::{
     admin::{
-        api::{ListQuery, MAX_PAGE_SIZE, RecordPage, RecordState},
+        api_types::{ListQuery, MAX_PAGE_SIZE, RecordPage, RecordState},
         error::ApiError,
     },
     store::{Cursor, ListedRecord, Page, Store, StoreError, backend::Selection},
@@ -31,10 +31,12 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
             Err(_) if !records.is_empty() => break,
             result => result?.ok_or_else(invalid_cursor)?,
         };
-        records.extend(page.records.iter().filter(|entry| matches(query, entry)).map(|entry| match &entry.summary {
-            Ok(summary) => view::info(&entry.id, summary, now),
-            Err(error) => view::unreadable(&entry.id, *error),
-        }));
+        records.extend(page.records.iter().filter(|entry| matches_query(query, entry)).map(
+            |entry| match &entry.summary {
+                Ok(summary) => view::info(&entry.id, summary, now),
+                Err(error) => view::unreadable(&entry.id, *error),
+            },
+        ));
         let Some(next) = page.next else { return Ok(RecordPage { records, cursor: None }) };
         cursor = next;
         // Stop once half of the requested records have been found. Each read fetches only the number still missing, so
@@ -47,7 +49,7 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
 }
 
 /// Reads from the index if it covers the query. If the index turns out to be incomplete, the listing restarts as a
-/// scan, which may repeat records but omits none.
+/// scan, which may repeat records but omits none. Returns `None` if the cursor is not valid for this store.
 async fn read_page(
     store: &Store,
     query: &ListQuery,
@@ -55,7 +57,9 @@ async fn read_page(
     limit: usize,
 ) -> Result<Option<Page>, StoreError> {
     let is_indexed = matches!(query.state, Some(RecordState::Unknown | RecordState::Claimed));
-    if !is_indexed || cursor.in_id_order().is_none() {
+    // The index is in ID order. Any other cursor belongs to a scan that an earlier page started.
+    let continues_scan = cursor.in_id_order().is_none();
+    if !is_indexed || continues_scan {
         return store.list(Selection::All, cursor, limit).await;
     }
     match store.list(Selection::Unresolved, cursor, limit).await? {
@@ -76,7 +80,7 @@ pub(super) fn invalid_cursor() -> ApiError {
     ApiError::bad_request("`cursor` is not valid for this store. Use the cursor from the previous page.")
 }
 
-fn matches(query: &ListQuery, entry: &ListedRecord) -> bool {
+fn matches_query(query: &ListQuery, entry: &ListedRecord) -> bool {
     let (state, route) = match &entry.summary {
         // Shadow mode records never need resolving, and `/shadow` summarizes them.
         Ok(summary) if summary.route.is_shadow() => return false,

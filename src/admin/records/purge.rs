@@ -8,20 +8,21 @@ use tokio::time::Instant;
 use super::{list::invalid_cursor, resolve_release::check_reason};
 use crate::{
     admin::{
-        api::{PurgePage, PurgeRequest},
+        api_types::{PurgePage, PurgeRequest},
         audit,
         error::ApiError,
     },
-    idempotency::{RecordSummary, RouteName, State, policy::StatusPattern, record::StateKind},
+    idempotency::{RecordSummary, RouteName, State, StoredResponse, policy::StatusPattern, record::StateKind},
     store::{Cursor, ListedRecord, Store, StoreError, backend::Selection},
 };
 
 const PAGE_SIZE: usize = 128;
-/// Reading a record loads its response, which competes with replays for memory.
+/// How many records are read at once. A read loads the stored response, which competes with replays for memory.
 const CONCURRENT_RECORDS: usize = 16;
 /// A request starts no further page after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
 
+/// Handles one request. Unless it is a dry run, the deletions are audited even if the scan then fails.
 pub(super) async fn page(store: &Store, peer: SocketAddr, request: &PurgeRequest) -> Result<PurgePage, ApiError> {
     validate(request).map_err(ApiError::bad_request)?;
     let cursor = request.cursor.as_deref().unwrap_or_default().parse().map_err(|_| invalid_cursor())?;
@@ -56,7 +57,8 @@ fn validate(request: &PurgeRequest) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the cursor to continue from. `progress` is accurate even after an error.
+/// Purges until [`TIME_BUDGET`] is used up, and returns the cursor to continue from, or `None` at the end of the store.
+/// `progress` is accurate even after an error.
 async fn scan(
     store: &Store,
     request: &PurgeRequest,
@@ -69,7 +71,9 @@ async fn scan(
         progress.scanned += page.records.len();
         for entries in page.records.chunks(CONCURRENT_RECORDS) {
             let results = join_all(entries.iter().map(|entry| purge_if_selected(store, request, entry))).await;
-            for route in results.iter().flatten().flatten() {
+            // Count every deletion in this chunk before returning an error.
+            for result in &results {
+                let Ok(Some(route)) = result else { continue };
                 *progress.purged.entry(route.0.to_string()).or_default() += 1;
             }
             if let Some(error) = results.into_iter().find_map(Result::err) {
@@ -93,24 +97,26 @@ async fn purge_if_selected(
     }
     let stored = match store.read(&entry.id).await {
         Ok(Some(stored)) => stored,
-        // An unreadable record counts as an unknown outcome.
+        // Keep an unreadable record, because its outcome may be unknown.
         Ok(None) | Err(StoreError::Corrupt(_) | StoreError::Disappeared) => return Ok(None),
         Err(error) => return Err(error),
     };
     // Check again, because the record may have been replaced since it was listed.
     let State::Completed(response) = &stored.record.state else { return Ok(None) };
-    let has_status = request.status.is_empty()
-        || response.status.is_some_and(|status| {
-            request
-                .status
-                .iter()
-                .any(|text| text.parse::<StatusPattern>().is_ok_and(|pattern| pattern.covers(status.into())))
-        });
-    let is_selected = has_status && matches_summary(request, &RecordSummary::from(&stored));
-    let is_purged = is_selected && (request.dry_run || store.purge(&entry.id, stored.record.token).await?);
+    if !matches_status(request, response) || !matches_summary(request, &RecordSummary::from(&stored)) {
+        return Ok(None);
+    }
+    let is_purged = request.dry_run || store.purge(&entry.id, stored.record.token).await?;
     Ok(is_purged.then_some(stored.record.route))
 }
 
+fn matches_status(request: &PurgeRequest, response: &StoredResponse) -> bool {
+    let mut patterns = request.status.iter().filter_map(|text| text.parse::<StatusPattern>().ok());
+    request.status.is_empty()
+        || response.status.is_some_and(|status| patterns.any(|pattern| pattern.covers(status.into())))
+}
+
+/// Checks every filter except `status`, which a summary does not contain. `idle` is the time since completion.
 fn matches_summary(request: &PurgeRequest, summary: &RecordSummary) -> bool {
     summary.state == StateKind::Completed
         && !summary.route.is_shadow()

@@ -9,7 +9,7 @@ use http::{HeaderValue, StatusCode, header};
 
 use crate::{
     admin::{
-        api::{ReleaseRequest, ResolveRequest, Transition},
+        api_types::{ReleaseRequest, ResolveRequest, StateChange},
         audit::AuditEntry,
         error::ApiError,
     },
@@ -26,8 +26,8 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Limits the retries of a store write. They stop after four times this duration, before the admin connection times
-/// out.
+/// The `timeout` for [`swap_with_retry`], which retries for four times as long. That is still shorter than the lifetime
+/// of an admin connection.
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_REASON_CHARS: usize = 500;
 
@@ -47,7 +47,7 @@ impl Change {
         metrics: &Metrics,
         peer: SocketAddr,
         record_id: RecordId,
-    ) -> Result<Transition, ApiError> {
+    ) -> Result<StateChange, ApiError> {
         let audit = AuditEntry {
             peer,
             action: if matches!(self.action, OperatorAction::Resolve(_)) { "resolve" } else { "release" },
@@ -93,10 +93,11 @@ impl Change {
                 "store error"
             });
         })?;
+        // `apply_write` follows `MarkUnknown` with a delete, so only `Complete` leaves a record.
         let deletes_record = !matches!(write, Write::Complete(_));
         match result.swapped {
             SwapResult::Applied | SwapResult::Recreated => {}
-            // In these two cases an earlier attempt was applied, but its reply was lost.
+            // In these two cases an earlier try of this write was applied, but its reply was lost.
             SwapResult::Conflict { current: None } if result.delayed_write && deletes_record => {}
             SwapResult::Conflict { current: Some(stored) } if stored.record.token == token => {}
             SwapResult::Conflict { current } => {
@@ -113,7 +114,7 @@ impl Change {
             metrics.record_operator_resolution(audit.route);
         }
         let after = if deletes_record { "free" } else { "completed" };
-        Ok(Transition { id: record_id.to_string(), before: audit.before.to_owned(), after: after.to_owned() })
+        Ok(StateChange { id: record_id.to_string(), before: audit.before.to_owned(), after: after.to_owned() })
     }
 }
 
@@ -129,6 +130,7 @@ async fn apply_write(
     let Write::MarkUnknown(record) = write else { return Ok(result) };
     let marked_unknown = match &result.swapped {
         SwapResult::Applied | SwapResult::Recreated => true,
+        // An earlier try was applied but its reply was lost, or the outcome has become unknown by itself.
         SwapResult::Conflict { current: stored } => {
             stored.as_ref().is_some_and(|stored| stored.record.token == record.token && stored.is_outcome_unknown())
         }
@@ -233,6 +235,7 @@ fn stored_response(status: u16, body: Option<String>, content_type: Option<Strin
     Ok(StoredResponse { status: Some(status), headers, body })
 }
 
+/// Returns the operator's justification without surrounding whitespace. Fails if it is missing or too long.
 pub(super) fn check_reason(reason: Option<String>) -> Result<String, String> {
     let reason = reason.unwrap_or_default().trim().to_owned();
     if reason.is_empty() {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::Serialize;
 
 use crate::{
-    admin::api::{RecordInfo, RecordState},
+    admin::api_types::{RecordInfo, RecordState},
     idempotency::{
         RecordId, RecordSummary, State, StateKind, StoredBody, StoredRecord, StoredResponse, UnknownReason, WallMillis,
         claim::Attempt,
@@ -34,6 +34,7 @@ struct ResponseInfo {
     status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     bytes: Option<usize>,
+    /// Why the body was not stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
 }
@@ -58,8 +59,8 @@ pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> 
 /// reported by the store with this instance's wall clock.
 pub(super) fn info(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> RecordInfo {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let changed = now.0.saturating_sub(millis(summary.idle));
-    let after_change = |offset| rfc3339(WallMillis(changed.saturating_add(millis(offset))));
+    let changed_at = now.0.saturating_sub(millis(summary.idle));
+    let after_change = |offset| rfc3339(WallMillis(changed_at.saturating_add(millis(offset))));
     let reason = if let StateKind::Unknown(reason) = summary.effective_state() { Some(reason) } else { None };
     let details = summary.details.as_deref();
     let references = details.into_iter().flat_map(|details| details.references.readable());
@@ -74,6 +75,7 @@ pub(super) fn info(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> R
         attempt: Some(Attempt::new(summary.token, summary.started_at).to_string()),
         caller: Some(hex::encode(&summary.caller.0[..16])),
         method: details.and_then(|details| details.method.as_ref()).map(ToString::to_string),
+        // `keep_path` stores the path as a reference with a reserved source name.
         path: references.remove(KEPT_PATH),
         request_id: details.and_then(|details| details.request_id.as_deref()).map(printable),
         trace_id: details.and_then(|details| details.trace_id).map(hex::encode),

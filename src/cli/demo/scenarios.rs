@@ -1,6 +1,7 @@
 //! The demo's scenarios and their checks.
 //!
-//! The API withholds its response until the scenario releases it, so timeouts and overlaps are deterministic.
+//! The API withholds its response until the scenario releases it, so timeouts and overlaps are deterministic. A
+//! response of `None` means that the client received none.
 
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ pub(super) async fn run_all(printer: &mut Printer, api: &PaymentApi, proxy: &str
 
 /// The API ignores the key, so a retry after a lost response charges twice.
 async fn lost_response_without_proxy(printer: &mut Printer, api: &PaymentApi) -> Result<(), DemoError> {
-    let payment = PaymentRequest { address: api.address().to_string(), key: Some("order-1001"), amount: 4200 };
+    let payment = PaymentRequest { address: api.address().to_string(), key: "order-1001", amount: 4200 };
     let before = api.charge_count();
     api.set_behavior(Behavior::Stall);
     let first = payment.send_until(time_out_after_charge(api, before + 1)).await?;
@@ -55,7 +56,7 @@ async fn lost_response_without_proxy(printer: &mut Printer, api: &PaymentApi) ->
 
 /// Through oncegate, the retry receives the stored response.
 async fn lost_response(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
-    let payment = PaymentRequest { address: proxy.to_owned(), key: Some("order-1002"), amount: 4200 };
+    let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1002", amount: 4200 };
     let before = api.charge_count();
     api.set_behavior(Behavior::Stall);
     let first = payment.send_until(time_out_after_charge(api, before + 1)).await?;
@@ -90,7 +91,7 @@ async fn lost_response(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> 
 
 /// Reusing a key with a different amount is rejected with 422.
 async fn reused_key(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
-    let payment = PaymentRequest { address: proxy.to_owned(), key: Some("order-1002"), amount: 9900 };
+    let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1002", amount: 9900 };
     let before = api.charge_count();
     let response = payment.send().await?;
     printer.step(&Step {
@@ -105,24 +106,21 @@ async fn reused_key(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Res
 
 /// Sends identical requests concurrently. The API stalls the first until all the others have received 409.
 async fn concurrent_duplicates(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
-    let payment = PaymentRequest { address: proxy.to_owned(), key: Some("order-1003"), amount: 4200 };
+    let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1003", amount: 4200 };
     let before = api.charge_count();
     api.set_behavior(Behavior::Stall);
-    let mut first: JoinSet<Result<Option<PaymentResponse>, DemoError>> = JoinSet::new();
+    let mut requests: JoinSet<Result<Option<PaymentResponse>, DemoError>> = JoinSet::new();
     for _ in 0..CONCURRENT_REQUESTS {
         let payment = payment.clone();
-        first.spawn(async move { payment.send().await });
+        requests.spawn(async move { payment.send().await });
     }
     let mut rejected = Vec::new();
     while rejected.len() < CONCURRENT_REQUESTS - 1 {
-        let Some(response) = first.join_next().await else { break };
+        let Some(response) = requests.join_next().await else { break };
         rejected.push(response??);
     }
     api.set_behavior(Behavior::Respond);
-    let winner = match first.join_next().await {
-        Some(response) => response??,
-        None => None,
-    };
+    let winner = if let Some(response) = requests.join_next().await { response?? } else { None };
     let conflicts = rejected.iter().filter(|response| has_summary(response.as_ref(), "409 in-progress")).count();
     printer.step(&Step {
         action: "Send a new payment 50 times at once",
@@ -156,7 +154,7 @@ async fn concurrent_duplicates(printer: &mut Printer, api: &PaymentApi, proxy: &
 
 /// The API crashes after charging but before responding. The outcome is unknown, so oncegate blocks the retry.
 async fn api_crash(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
-    let payment = PaymentRequest { address: proxy.to_owned(), key: Some("order-1004"), amount: 4200 };
+    let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1004", amount: 4200 };
     let before = api.charge_count();
     api.set_behavior(Behavior::Crash);
     let first = payment.send().await?;
@@ -189,7 +187,7 @@ pub(super) async fn leave_unknown_payments(api: &PaymentApi, proxy: &str) -> Res
         ("order-1009", Behavior::CrashBeforeCharge),
     ] {
         api.set_behavior(behavior);
-        PaymentRequest { address: proxy.to_owned(), key: Some(key), amount: 4200 }.send().await?;
+        PaymentRequest { address: proxy.to_owned(), key, amount: 4200 }.send().await?;
     }
     api.set_behavior(Behavior::Respond);
     Ok(())
@@ -242,16 +240,16 @@ const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), max_body_bytes
 #[derive(Clone, Debug)]
 struct PaymentRequest {
     /// The address of the API or of the proxy.
-    pub(super) address: String,
+    address: String,
     /// The `Idempotency-Key` header, which is also the order ID.
-    key: Option<&'static str>,
+    key: &'static str,
     /// In cents.
-    pub(super) amount: u64,
+    amount: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PaymentResponse {
-    pub(super) status: StatusCode,
+    status: StatusCode,
     /// The `Idempotency-Status` header, empty if absent.
     idempotency_status: String,
     /// The problem type of an oncegate error, such as `key-reused`. Empty for other responses.
@@ -260,18 +258,16 @@ struct PaymentResponse {
     replayed: bool,
     /// The `Retry-After` header, in seconds.
     retry_after: Option<u64>,
-    pub(super) body: Bytes,
+    body: Bytes,
 }
 
 impl PaymentRequest {
     /// Sends the request on a new connection. Returns `None` on timeout or if the connection closes without a response.
     async fn send(&self) -> Result<Option<PaymentResponse>, DemoError> {
-        let mut request = Request::post(format!("http://{}/payments", self.address))
+        let request = Request::post(format!("http://{}/payments", self.address))
             .header(header::AUTHORIZATION, "Bearer the-shop")
-            .header(header::CONTENT_TYPE, "application/json");
-        if let Some(key) = self.key {
-            request = request.header("Idempotency-Key", key);
-        }
+            .header(header::CONTENT_TYPE, "application/json")
+            .header("Idempotency-Key", self.key);
         let body = serde_json::json!({ "order_id": self.key, "amount": self.amount });
         let request = request.body(Bytes::from(body.to_string()))?;
         match HttpClient::new(None, LIMITS).send(request).await {
@@ -304,7 +300,7 @@ impl PaymentResponse {
     }
 
     /// Returns a short description, such as `201 replayed` or `422 key-reused`.
-    pub(super) fn summary(&self) -> String {
+    fn summary(&self) -> String {
         let label = if self.problem_type.is_empty() { &self.idempotency_status } else { &self.problem_type };
         format!("{} {label}", self.status.as_u16()).trim_end().to_owned()
     }

@@ -24,11 +24,16 @@ use crate::{
 
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";
 
-/// The route, key and record ID of a protected request.
-pub(super) type Protected<'s> = (&'s Route, IdempotencyKey, RecordId);
+/// What `--probe` needs to know about a protected request.
+pub(super) struct Protected<'s> {
+    pub(super) route: &'s Route,
+    pub(super) key: IdempotencyKey,
+    pub(super) record_id: RecordId,
+}
 
-/// Returns the report for `request` as text, and the request's operation if it has one.
+/// Returns the report for `request` as text. Also returns [`Protected`] if a record ID could be derived.
 pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> (String, Option<Protected<'s>>) {
+    // Like the proxy, try without the body first, and again with it only if the key may be in the body.
     let (mut route, mut admission) = settings.routes.admit(&request.head(), None);
     if admission == Admission::NeedsBody && request.body.len() as u64 <= route.policy.max_request_body {
         (route, admission) = settings.routes.admit(&request.head(), Some(&request.body[..]));
@@ -59,7 +64,7 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> (
         }
         Admission::Protect(key) => report.protected(settings, request, policy, &key),
     }
-    (report.text, report.operation.map(|(key, record_id)| (&**route, key, record_id)))
+    (report.text, report.operation.map(|(key, record_id)| Protected { route, key, record_id }))
 }
 
 /// Returns the path and query. Omits a query that may contain the key or a credential.
@@ -102,9 +107,11 @@ fn describe_route(route: &Route) -> String {
     format!("{} ({host}{})", route.name.0, route.matcher.path)
 }
 
+/// The text so far. Each method appends lines, and an empty label continues the previous section.
 #[derive(Default)]
 struct Report {
     text: String,
+    /// Set once the record ID has been derived.
     operation: Option<(IdempotencyKey, RecordId)>,
 }
 
@@ -141,8 +148,8 @@ impl Report {
             let (executed, not_executed) = (statuses(&plan.executed), statuses(&plan.not_executed));
             self.line("", format!("probe GET {}, executed {executed}", plan.path.0));
             let results = plan.search.as_ref().map(|search| format!("results json:{}", search.results.as_str()));
-            let miss = results.unwrap_or_else(|| format!("not_executed {not_executed}"));
-            self.line("", format!("{miss}, settle {}", format_duration(plan.settle)));
+            let absence_rule = results.unwrap_or_else(|| format!("not_executed {not_executed}"));
+            self.line("", format!("{absence_rule}, settle {}", format_duration(plan.settle)));
         }
         self.line(
             "",
@@ -181,6 +188,7 @@ impl Report {
         }
     }
 
+    /// Explains a request that has a valid key. It can still be rejected because of its caller or its size.
     fn protected(&mut self, settings: &Settings, request: &ExplainRequest, policy: &Policy, key: &IdempotencyKey) {
         let (credentials, token_note) = match authenticate(settings, policy, request) {
             Ok(authenticated) => authenticated,
@@ -378,10 +386,7 @@ fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
         parts.push(list(&rules.headers));
     }
     let bytes = pluralize(request.body.len(), "byte");
-    let ignored = match rules.ignore.len() {
-        0 => String::new(),
-        _ => format!(" without {}", list(&rules.ignore)),
-    };
+    let ignored = if rules.ignore.is_empty() { String::new() } else { format!(" without {}", list(&rules.ignore)) };
     parts.push(match rules.body {
         BodyFormat::Auto => format!("body ({bytes}, raw unless multipart)"),
         BodyFormat::Raw => format!("body ({bytes}, raw)"),
@@ -414,8 +419,6 @@ fn list(items: &[impl ToString]) -> String {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of `cli::explain::report`.
-
     use std::path::Path;
 
     use super::*;

@@ -9,7 +9,7 @@ use crate::{cli::openapi::document::Operation, routes::PathTemplate};
 pub(super) fn without_routes() -> String {
     let mut text = PREAMBLE.to_owned();
     text.push_str(EXAMPLE_ROUTE);
-    text.push_str(WEBHOOK_EXAMPLE);
+    text.push_str(MODE_OFF_EXAMPLE);
     text
 }
 
@@ -25,9 +25,10 @@ pub(super) fn from_operations(operations: &[Operation], source: &str) -> (String
         comment_text(source),
     );
     let mut names = BTreeSet::new();
-    let mut seen = BTreeSet::new();
+    let mut methods_and_paths = BTreeSet::new();
     let mut skipped = Vec::new();
     for operation in operations {
+        // Routes match the full path, so each distinct path prefix of the operation's servers needs its own route.
         let bases: BTreeSet<&str> = operation.servers.iter().map(|server| server.base.as_str()).collect();
         for base in bases {
             let path = format!("{base}{}", route_template(&operation.path));
@@ -35,12 +36,12 @@ pub(super) fn from_operations(operations: &[Operation], source: &str) -> (String
             if let Some(summary) = &operation.summary {
                 let _ = writeln!(text, "# {}", comment_text(summary));
             }
-            let skip_reason = match PathTemplate::parse(&path) {
-                Err(error) => {
-                    Some(("unsupported path, [defaults] applies", format!("{error}; [defaults] applies instead")))
-                }
-                Ok(_) if seen.insert((operation.method.to_string(), path.clone())) => None,
-                Ok(_) => Some((DUPLICATE, DUPLICATE.to_owned())),
+            // A short reason for the comment in the file, and a detailed one for the warning.
+            let skip_reason = if let Err(error) = PathTemplate::parse(&path) {
+                Some(("unsupported path, [defaults] applies", format!("{error}; [defaults] applies instead")))
+            } else {
+                let is_duplicate = !methods_and_paths.insert((operation.method.to_string(), path.clone()));
+                is_duplicate.then(|| (DUPLICATE, DUPLICATE.to_owned()))
             };
             if let Some((comment, message)) = skip_reason {
                 let _ = writeln!(text, "# Skipped ({comment}): {} {}", operation.method, comment_text(&path));
@@ -50,29 +51,26 @@ pub(super) fn from_operations(operations: &[Operation], source: &str) -> (String
             let name = unique_name(route_name(operation), &mut names);
             let _ = writeln!(text, "[[route]]\nname = {}\npath = {}", toml_string(&name), toml_string(&path));
             let _ = writeln!(text, "methods = [\"{}\"]", operation.method);
-            match &operation.key {
-                Some((header, required)) => {
-                    let header = header.as_str();
-                    let is_custom_header = !header.eq_ignore_ascii_case("idempotency-key");
-                    let fields: Vec<String> = is_custom_header
-                        .then(|| format!("header = {}", toml_string(header)))
-                        .into_iter()
-                        .chain(required.then(|| "required = true".to_owned()))
-                        .collect();
-                    if fields.is_empty() {
-                        text.push_str("# key = { required = true }\n");
-                    } else {
-                        let _ = writeln!(text, "key = {{ {} }}", fields.join(", "));
-                    }
+            let mut key_fields = Vec::new();
+            if let Some((header, required)) = &operation.key {
+                if !header.eq_ignore_ascii_case("idempotency-key") {
+                    key_fields.push(format!("header = {}", toml_string(header)));
                 }
-                None => text.push_str("# key = { required = true }\n"),
+                if *required {
+                    key_fields.push("required = true".to_owned());
+                }
+            }
+            if key_fields.is_empty() {
+                text.push_str("# key = { required = true }\n");
+            } else {
+                let _ = writeln!(text, "key = {{ {} }}", key_fields.join(", "));
             }
         }
     }
     if operations.is_empty() {
         text.push_str("# The document has no POST or PATCH operations.\n");
     }
-    text.push_str(WEBHOOK_EXAMPLE);
+    text.push_str(MODE_OFF_EXAMPLE);
     (text, skipped)
 }
 
@@ -138,7 +136,7 @@ const EXAMPLE_ROUTE: &str = r#"# Routes override [defaults] for matching request
 # retention = "7d"
 "#;
 
-const WEBHOOK_EXAMPLE: &str = "
+const MODE_OFF_EXAMPLE: &str = "
 # Turn protection off for endpoints that handle duplicates themselves.
 # [[route]]
 # name = \"imports\"
@@ -187,15 +185,13 @@ fn unique_name(name: String, names: &mut BTreeSet<String>) -> String {
 /// Converts an OpenAPI path to a route template, replacing unsupported characters in parameter names with `_`.
 fn route_template(path: &str) -> String {
     let segments = path.split('/').map(|segment| {
-        let parts = segment.split_once('{').and_then(|(prefix, rest)| Some((prefix, rest.split_once('}')?)));
-        match parts.filter(|(_, (name, _))| !name.is_empty() && !name.contains(['{', '*', ':'])) {
-            Some((prefix, (name, suffix))) => {
-                let sanitize =
-                    |letter: char| if letter.is_ascii_alphanumeric() || letter == '-' { letter } else { '_' };
-                format!("{prefix}{{{}}}{suffix}", name.chars().map(sanitize).collect::<String>())
-            }
-            None => segment.to_owned(),
+        let Some((prefix, rest)) = segment.split_once('{') else { return segment.to_owned() };
+        let Some((name, suffix)) = rest.split_once('}') else { return segment.to_owned() };
+        if name.is_empty() || name.contains(['{', '*', ':']) {
+            return segment.to_owned();
         }
+        let sanitize = |letter: char| if letter.is_ascii_alphanumeric() || letter == '-' { letter } else { '_' };
+        format!("{prefix}{{{}}}{suffix}", name.chars().map(sanitize).collect::<String>())
     });
     segments.collect::<Vec<_>>().join("/")
 }

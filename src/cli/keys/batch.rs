@@ -1,6 +1,7 @@
-//! `oncegate keys resolve --from`: applies a file of verdicts, one record at a time.
+//! `oncegate keys resolve --from`: parses a CSV or JSON file of verdicts, then applies them one record at a time.
 //!
-//! The command is safe to repeat, because each verdict names an attempt and the admin API rejects it for any other.
+//! A *verdict* is an operator's decision that one *attempt* (one claim of a key) was executed or not. The command is
+//! safe to repeat, because the admin API rejects a verdict for any other attempt.
 //!
 //! The file is an export that an operator has edited, often in a spreadsheet. Unknown columns are ignored, so it does
 //! not matter if the spreadsheet has reformatted dates and references.
@@ -12,7 +13,7 @@ use serde_json::{Map, Value, json, value::RawValue};
 
 use super::shared_reference;
 use crate::{
-    admin::api::{RecordState, ResolveRequest, Transition},
+    admin::api_types::{RecordState, ResolveRequest, StateChange},
     cli::{
         Exit,
         admin_client::{AdminArgs, AdminClient},
@@ -25,7 +26,7 @@ use crate::{
 /// The members of `GET /records/{id}` that show whether a verdict still applies.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Current {
+struct CurrentRecord {
     state: RecordState,
     attempt: String,
     response: Option<CurrentResponse>,
@@ -61,7 +62,8 @@ impl RowResult {
     }
 }
 
-/// Validates the whole file, then prints the result of each row as it is applied.
+/// Validates the whole file, then prints the result of each row as it is applied. Unless `force` is set, a row that
+/// attaches a response fails if a record of another caller has the same reference.
 pub(super) fn execute(
     file: &Path,
     reason: Option<&str>,
@@ -70,10 +72,10 @@ pub(super) fn execute(
     connection: &AdminArgs,
 ) -> Result<Exit, CliError> {
     let rows = read_rows(file, reason)?;
-    let client = connection.client(false)?;
+    let client = connection.client()?;
     let has_response = |row: &&Row| row.verdict.as_ref().is_some_and(|verdict| verdict.request.status.is_some());
-    let shared =
-        shared_reference::find(&client, rows.iter().filter(|row| !force && has_response(row)).map(|row| row.id))?;
+    let ids_to_check = rows.iter().filter(|row| !force && has_response(row)).map(|row| row.id);
+    let shared = shared_reference::find(&client, ids_to_check)?;
     let (mut results, mut exit) = (Vec::new(), Exit::Ok);
     for Row { line, id, verdict } in &rows {
         let (result, note) = match verdict {
@@ -114,25 +116,28 @@ fn apply(
     id: RecordId,
     verdict: &Verdict,
     dry_run: bool,
-    is_shared: bool,
+    has_shared_reference: bool,
 ) -> Result<(RowResult, &'static str), CliError> {
-    let check = || client.find_record::<Current>(id).map(|current| compare(verdict, current.as_ref()));
-    let expected = check()?;
-    if is_shared && expected.0 == RowResult::Resolved {
+    let check = || client.find_record::<CurrentRecord>(id).map(|current| compare(verdict, current.as_ref()));
+    let (result, note) = check()?;
+    if has_shared_reference && result == RowResult::Resolved {
         return Ok((RowResult::Failed, shared_reference::REFUSAL));
     }
-    if dry_run || expected.0 != RowResult::Resolved {
-        return Ok(expected);
+    if dry_run || result != RowResult::Resolved {
+        return Ok((result, note));
     }
-    match client.post::<Transition>(&format!("/records/{id}/resolve"), Some(&json!(verdict.request))) {
-        Ok(_) => Ok(expected),
-        // Another operator or a late response may have changed the record since it was read.
-        Err(error) => check().ok().filter(|(result, _)| *result != RowResult::Resolved).ok_or(error),
+    match client.post::<StateChange>(&format!("/records/{id}/resolve"), Some(&json!(verdict.request))) {
+        Ok(_) => Ok((result, note)),
+        // Another operator or a late response may have changed the record since it was read. If so, report that.
+        Err(error) => match check() {
+            Ok((result, note)) if result != RowResult::Resolved => Ok((result, note)),
+            Ok(_) | Err(_) => Err(error),
+        },
     }
 }
 
 /// Compares a verdict with the record. [`RowResult::Resolved`] means that the verdict can be applied.
-fn compare(Verdict { attempt, request }: &Verdict, current: Option<&Current>) -> (RowResult, &'static str) {
+fn compare(Verdict { attempt, request }: &Verdict, current: Option<&CurrentRecord>) -> (RowResult, &'static str) {
     use RecordState::{Claimed, Completed, Unknown, Unreadable};
     use RowResult::{AlreadyApplied, Failed, Resolved};
 
@@ -142,6 +147,7 @@ fn compare(Verdict { attempt, request }: &Verdict, current: Option<&Current>) ->
         None => return (AlreadyApplied, "there is no record, so the key is free"),
     };
     let is_resolved = current.resolved_by_operator || current.resolved_by_probe;
+    // Resolving a record changes its `attempt`, so a resolved record is recognized by its start time.
     let is_same_attempt = current
         .attempt
         .parse::<Attempt>()
@@ -173,21 +179,21 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 
 /// A valid row. `verdict` is `None` if the operator left it blank.
 #[derive(Debug)]
-pub(super) struct Row {
-    pub(super) line: usize,
-    pub(super) id: RecordId,
+struct Row {
+    line: usize,
+    id: RecordId,
     verdict: Option<Verdict>,
 }
 
 /// An operator's decision about one attempt.
 #[derive(Debug)]
 struct Verdict {
-    pub(super) attempt: Attempt,
-    pub(super) request: ResolveRequest,
+    attempt: Attempt,
+    request: ResolveRequest,
 }
 
 /// A line number, starting at 1, and what is wrong there.
-pub(super) type LineError = (usize, String);
+type LineError = (usize, String);
 
 /// The first line of each row, and its fields or the reason they cannot be read.
 type Entries = Vec<(usize, Result<Fields, String>)>;
@@ -205,19 +211,20 @@ struct Fields {
 }
 
 /// Returns all rows, or an error for each invalid one. `default_reason` applies to rows without a `reason`.
-pub(super) fn parse_verdicts(bytes: &[u8], default_reason: Option<&str>) -> Result<Vec<Row>, Vec<LineError>> {
+fn parse_verdicts(bytes: &[u8], default_reason: Option<&str>) -> Result<Vec<Row>, Vec<LineError>> {
+    // Spreadsheets add a UTF-8 byte order mark.
     let bytes = bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes);
     let entries = match bytes.trim_ascii_start().first() {
         Some(b'{' | b'[') => read_json(bytes),
         Some(0xFE | 0xFF) => Err((1, "the file is UTF-16; save it as UTF-8".to_owned())),
         Some(_) | None => read_csv(bytes),
     };
-    let (mut rows, mut errors, mut decided) = (Vec::new(), Vec::new(), HashMap::new());
+    let (mut rows, mut errors, mut verdict_lines) = (Vec::new(), Vec::new(), HashMap::new());
     for (line, fields) in entries.map_err(|error| vec![error])? {
         match fields.and_then(|fields| fields.into_row(line, default_reason)) {
             Ok(row) => {
                 if row.verdict.is_some()
-                    && let Some(other) = decided.insert(row.id, line)
+                    && let Some(other) = verdict_lines.insert(row.id, line)
                 {
                     errors.push((line, format!("this record also has a verdict on line {other}; remove one of them")));
                 }
@@ -379,6 +386,7 @@ impl Lines {
         Self(memchr::memchr2_iter(b'\r', b'\n', bytes).filter(|&at| !bytes[at..].starts_with(b"\r\n")).collect())
     }
 
+    /// Returns the number of the line that contains the byte at `offset`.
     fn at(&self, offset: usize) -> usize {
         self.0.partition_point(|&end| end < offset) + 1
     }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{AdminArgs, CliError, Exit};
 use crate::{
-    admin::api::{ListQuery, MAX_PAGE_SIZE, RecordInfo, RecordPage, RecordState},
+    admin::api_types::{ListQuery, MAX_PAGE_SIZE, RecordInfo, RecordPage, RecordState},
     cli::output,
 };
 
@@ -57,7 +57,7 @@ enum Format {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let client = args.connection.client(false)?;
+    let client = args.connection.client()?;
     let limit = args.limit.unwrap_or(usize::MAX);
     let mut seen_ids = HashSet::new();
     let mut records = Vec::new();
@@ -76,7 +76,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         let too_many = records.len().saturating_add(new_records.len()) > limit;
         new_records.truncate(limit - records.len());
         if args.format == Format::Text && !new_records.is_empty() {
-            let printed = output::print(&table(&new_records, records.is_empty()));
+            let with_header = records.is_empty();
+            let printed = output::print(&table(&new_records, with_header));
             if printed != Exit::Ok {
                 return Ok(printed);
             }
@@ -168,11 +169,14 @@ fn to_csv(records: &[RecordInfo]) -> Result<String, csv::Error> {
     let sources: BTreeSet<&str> =
         records.iter().flat_map(|record| record.references.keys()).map(String::as_str).collect();
     let mut writer = csv::Writer::from_writer(Vec::new());
-    writer.write_record(FIRST_COLUMNS.into_iter().chain(sources.iter().copied()).chain(LAST_COLUMNS).map(inert))?;
+    writer.write_record(
+        FIRST_COLUMNS.into_iter().chain(sources.iter().copied()).chain(LAST_COLUMNS).map(escape_formula),
+    )?;
     for record in records {
         let object = json!(record);
-        let member = |name: &str| inert(object[name].as_str().unwrap_or_default());
-        let references = sources.iter().map(|source| inert(record.references.get(*source).map_or("", String::as_str)));
+        let member = |name: &str| escape_formula(object[name].as_str().unwrap_or_default());
+        let references =
+            sources.iter().map(|source| escape_formula(record.references.get(*source).map_or("", String::as_str)));
         writer.write_record(FIRST_COLUMNS.map(member).into_iter().chain(references).chain(LAST_COLUMNS.map(member)))?;
     }
     writer.flush()?;
@@ -181,7 +185,7 @@ fn to_csv(records: &[RecordInfo]) -> Result<String, csv::Error> {
 
 /// Puts an apostrophe before text that a spreadsheet would run as a formula. In many locales a semicolon also starts a
 /// new cell. The admin API has already replaced tabs and line breaks.
-fn inert(text: &str) -> String {
+fn escape_formula(text: &str) -> String {
     let escape = |cell: &str| {
         let content = cell.trim_start_matches(|c: char| c.is_whitespace() || c == '"');
         let is_formula = content.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']);

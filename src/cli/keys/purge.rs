@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{AdminArgs, CliError, Exit};
 use crate::{
-    admin::api::{PurgePage, PurgeRequest},
+    admin::api_types::{PurgePage, PurgeRequest},
     cli::{
         admin_client::AdminClient,
         output::{self, pluralize},
@@ -56,7 +56,7 @@ fn parse_seconds(text: &str) -> Result<u64, &'static str> {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let client = args.connection.client(false)?;
+    let client = args.connection.client()?;
     let mut request = PurgeRequest {
         route: args.route.clone(),
         status: args.status.clone(),

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{AdminArgs, CliError, Exit, Format, batch, record_selector::RecordSelector, shared_reference};
 use crate::{
-    admin::api::{ReleaseRequest, ResolveRequest, Transition},
+    admin::api_types::{ReleaseRequest, ResolveRequest, StateChange},
     cli::{
         admin_client::AdminClient,
         output::{self, text_or_file},
@@ -160,7 +160,7 @@ impl Release {
 }
 
 fn post_action(client: &AdminClient, record_id: RecordId, verb: &str, body: Value) -> Result<Exit, CliError> {
-    let Transition { id, before, after } = client.post(&format!("/records/{record_id}/{verb}"), Some(&body))?;
+    let StateChange { id, before, after } = client.post(&format!("/records/{record_id}/{verb}"), Some(&body))?;
     Ok(output::print(&format!("{id}  {before} -> {after}\n")))
 }
 

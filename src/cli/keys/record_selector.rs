@@ -69,9 +69,9 @@ impl RecordSelector {
                 ));
             }
             let record_id = record_id.parse::<RecordId>().map_err(CliError::usage)?;
-            return Ok((connection.client(false)?, record_id));
+            return Ok((connection.client()?, record_id));
         }
-        let client = connection.client(true)?;
+        let client = connection.client_with_config()?;
         let Some(settings) = &client.settings else {
             return Err(CliError::usage("--key needs the configuration to compute the record ID: pass --config FILE"));
         };
@@ -89,6 +89,8 @@ impl RecordSelector {
         Ok((client, record_id))
     }
 
+    /// Derives the ID for each route that the request could have used, ignoring routes that the arguments do not fit.
+    /// Fails unless that gives exactly one ID.
     fn derive_id(&self, settings: &Settings) -> Result<RecordId, CliError> {
         let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
         let certificate = derive_id::read_certificate_name(self.client_cert.as_deref())?;
@@ -105,18 +107,21 @@ impl RecordSelector {
         let record_ids: Vec<_> =
             routes.iter().map(|route| id_for_route(self, settings, route, &headers, &credentials)).collect();
         let distinct: BTreeSet<RecordId> = record_ids.iter().flatten().copied().collect();
-        match (distinct.len(), distinct.first(), record_ids.into_iter().last()) {
-            (1, Some(record_id), _) => Ok(*record_id),
-            (0, _, Some(Err(reason))) => Err(CliError::usage(reason)),
-            (0, _, _) => Err(CliError::usage("the configuration has no such route")),
-            _ => Err(CliError::usage("the record ID depends on the route: select one with --route NAME")),
+        if distinct.len() > 1 {
+            return Err(CliError::usage("the record ID depends on the route: select one with --route NAME"));
+        }
+        match (distinct.first(), record_ids.last()) {
+            (Some(record_id), _) => Ok(*record_id),
+            (None, Some(Err(reason))) => Err(CliError::usage(reason)),
+            (None, _) => Err(CliError::usage("the configuration has no such route")),
         }
     }
 }
 
 /// Parses `--key`. Header quoting is removed only if the key cannot come from the query or body.
 fn parse_key(text: &str, rules: &KeyRules) -> Result<IdempotencyKey, String> {
-    if rules.fields().count() > rules.headers().count() {
+    let has_query_or_body_source = rules.fields().count() > rules.headers().count();
+    if has_query_or_body_source {
         return IdempotencyKey::from_field(text.to_owned(), rules)
             .map_err(|_| "--key is blank, has a control character, or violates the route's `key` settings".to_owned());
     }

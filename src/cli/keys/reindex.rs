@@ -17,7 +17,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let reply: Value = args.connection.client(false)?.post("/records/reindex", None)?;
+    let reply: Value = args.connection.client()?.post("/records/reindex", None)?;
     Ok(output::print(if reply["rebuilding"] == true {
         "the index is being rebuilt in the background; listings scan the store until it is complete\n"
     } else {

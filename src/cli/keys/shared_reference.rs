@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 
 use crate::{
-    admin::api::{MAX_PAGE_SIZE, RecordInfo, RecordPage},
+    admin::api_types::{MAX_PAGE_SIZE, RecordInfo, RecordPage},
     cli::{admin_client::AdminClient, error::CliError},
     idempotency::RecordId,
 };
@@ -24,6 +24,7 @@ pub(super) fn find(
 ) -> Result<HashSet<RecordId>, CliError> {
     // The operator's database may ignore case and padding.
     let normalize = |value: &String| value.trim().to_lowercase();
+    // For each reference value, the ID and caller of those of `ids` that have it.
     let mut holders: HashMap<String, Vec<(RecordId, Option<String>)>> = HashMap::new();
     for id in ids {
         let record: RecordInfo = client.find_record(id)?.unwrap_or_default();
@@ -31,8 +32,9 @@ pub(super) fn find(
             holders.entry(normalize(value)).or_default().push((id, record.caller.clone()));
         }
     }
-    let (mut shared, mut cursor) = (HashSet::new(), Some(String::new()));
-    while let Some(position) = cursor.filter(|_| !holders.is_empty()) {
+    let mut shared = HashSet::new();
+    let mut cursor = if holders.is_empty() { None } else { Some(String::new()) };
+    while let Some(position) = cursor {
         let position: String = form_urlencoded::byte_serialize(position.as_bytes()).collect();
         let page: RecordPage = client.get(&format!("/records?limit={MAX_PAGE_SIZE}&cursor={position}"))?;
         for other in &page.records {

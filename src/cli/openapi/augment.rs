@@ -20,10 +20,9 @@ use crate::{
 const SCHEMA_NAME: &str = "IdempotencyProblem";
 const STATUS_HEADER: &str = "Idempotency-Status";
 
-/// An OpenAPI document updated by [`Document::augment`], with a summary of the changes.
+/// An OpenAPI document updated by [`augment()`], with a summary of the changes.
 #[derive(Clone, Debug)]
 pub(super) struct Augmented {
-    /// The complete updated document.
     pub(super) text: String,
     /// Number of operations in the document.
     pub(super) operations: usize,
@@ -49,20 +48,20 @@ pub(super) fn augment(document: &Document, routes: &RouteTable, servers: &[Serve
         let route = find_protected_route(routes, &operation, servers, document, &mut notes);
         let name = route.map(|route| route.name.to_string());
         let pointer = &operation.pointer;
-        match (route_by_operation.insert(pointer.clone(), name.clone()), route, root.pointer_mut(pointer)) {
-            (Some(other), ..) if other != name => {
+        // Through `$ref`, several paths can share one operation. Extend it only once.
+        if let Some(previous) = route_by_operation.insert(pointer.clone(), name.clone()) {
+            if previous != name {
                 let message = "paths that match different routes share this operation";
                 return Err(document.message(pointer, message, "define the operation separately for each path"));
             }
-            (None, Some(route), Some(value)) => {
-                extend(value, document, &operation, route, &mut notes).ok_or_else(|| {
-                    let message = "`parameters` or `responses` has the wrong structure";
-                    document.message(pointer, message, "check the document with an OpenAPI validator")
-                })?;
-                changed += usize::from(value != operation.value);
-            }
-            _ => {}
+            continue;
         }
+        let (Some(route), Some(value)) = (route, root.pointer_mut(pointer)) else { continue };
+        extend(value, document, &operation, route, &mut notes).ok_or_else(|| {
+            let message = "`parameters` or `responses` has the wrong structure";
+            document.message(pointer, message, "check the document with an OpenAPI validator")
+        })?;
+        changed += usize::from(value != operation.value);
     }
     if changed > 0 {
         add_components(&mut root)
@@ -75,7 +74,7 @@ pub(super) fn augment(document: &Document, routes: &RouteTable, servers: &[Serve
 
 /// Returns the value at `path` below `value`, creating missing maps, and `default` at the end. Returns `None` if a
 /// value on the way is not a map.
-fn entry<'v>(mut value: &'v mut Value, path: &[&str], default: Value) -> Option<&'v mut Value> {
+fn get_or_insert<'v>(mut value: &'v mut Value, path: &[&str], default: Value) -> Option<&'v mut Value> {
     let (last, parents) = path.split_last()?;
     for name in parents {
         value = value.as_object_mut()?.entry(*name).or_insert_with(|| json!({}));
@@ -83,7 +82,8 @@ fn entry<'v>(mut value: &'v mut Value, path: &[&str], default: Value) -> Option<
     Some(value.as_object_mut()?.entry(*last).or_insert(default))
 }
 
-/// Extends `value`, a copy of `operation`. Returns `None` if a member has the wrong type.
+/// Adds the key parameters, error responses and `Idempotency-Status` header to `value`, a copy of `operation`. Returns
+/// `None` if a member has the wrong type.
 fn extend(
     value: &mut Value,
     document: &Document,
@@ -93,15 +93,15 @@ fn extend(
 ) -> Option<()> {
     for field in route.policy.key.fields() {
         if let Some(parameter) = missing_parameter(document, operation, route, field, notes) {
-            entry(value, &["parameters"], json!([]))?.as_array_mut()?.push(parameter);
+            get_or_insert(value, &["parameters"], json!([]))?.as_array_mut()?.push(parameter);
         }
     }
     if let Some(extension) = key_extension(&route.policy) {
-        entry(value, &["x-idempotency-key"], extension)?;
+        get_or_insert(value, &["x-idempotency-key"], extension)?;
     }
     let errors = error_responses(&route.policy);
     for (status, description) in &errors {
-        entry(value, &["responses", &status.to_string()], json!({ "description": description }))?;
+        get_or_insert(value, &["responses", &status.to_string()], json!({ "description": description }))?;
     }
     let problem = json!({ "$ref": format!("#/components/schemas/{SCHEMA_NAME}") });
     for (status, response) in value["responses"].as_object_mut()?.iter_mut().filter(|(key, _)| !key.starts_with("x-")) {
@@ -112,13 +112,13 @@ fn extend(
             continue;
         };
         *response = target.clone();
-        entry(
+        get_or_insert(
             response,
             &["headers", STATUS_HEADER],
             json!({ "$ref": format!("#/components/headers/{STATUS_HEADER}") }),
         )?;
         if errors.iter().any(|(error, _)| error.to_string() == *status) {
-            let schema = entry(response, &["content", "application/problem+json", "schema"], problem.clone())?;
+            let schema = get_or_insert(response, &["content", "application/problem+json", "schema"], problem.clone())?;
             if *schema != problem && !schema["anyOf"].as_array().is_some_and(|schemas| schemas.contains(&problem)) {
                 *schema = json!({ "anyOf": [schema, problem] });
             }
@@ -141,11 +141,9 @@ fn find_protected_route<'s>(
         let route = routes.find(&operation.method, &server.authority, &format!("{}{}", server.base, operation.path));
         (route.is_enforcing() && route.policy.methods.contains(&operation.method)).then_some(route.as_ref())
     };
-    let mut routes: Vec<&Route> = servers.iter().filter_map(route).collect();
-    let unprotected = servers.len() - routes.len();
-    routes.dedup_by(|one, other| one.name == other.name);
-    let first = *routes.first()?;
-    if routes.len() > 1 || unprotected > 0 {
+    let matched: Vec<&Route> = servers.iter().filter_map(route).collect();
+    let first = *matched.first()?;
+    if matched.len() < servers.len() || matched.iter().any(|other| other.name != first.name) {
         let message = format!(
             "{} {} matches different routes depending on the server; using route `{}`",
             operation.method, operation.path, first.name
@@ -185,11 +183,8 @@ fn missing_parameter(
                 "{} {}: {name} is {documented} in the document, but oncegate {configured}",
                 operation.method, operation.path
             );
-            notes.push(document.message(
-                &operation.pointer,
-                &message,
-                &format!("change the document or `key.required` of route `{}`", route.name),
-            ));
+            let hint = format!("change the document or `key.required` of route `{}`", route.name);
+            notes.push(document.message(&operation.pointer, &message, &hint));
         }
         return None;
     }
@@ -199,11 +194,8 @@ fn missing_parameter(
             "the key pattern of route `{}` was omitted: it may not be a valid OpenAPI (ECMA-262) pattern",
             route.name
         );
-        notes.push(document.message(
-            &operation.pointer,
-            &message,
-            "remove Rust-specific regex syntax from `key.pattern`",
-        ));
+        let hint = "remove Rust-specific regex syntax from `key.pattern`";
+        notes.push(document.message(&operation.pointer, &message, hint));
     }
     Some(parameter)
 }
@@ -316,11 +308,11 @@ fn error_responses(policy: &Policy) -> Vec<(u16, String)> {
 }
 
 fn add_components(root: &mut Value) -> Option<()> {
-    entry(root, &["components", "schemas", SCHEMA_NAME], problem_schema())?;
+    get_or_insert(root, &["components", "schemas", SCHEMA_NAME], problem_schema())?;
     let description = "What happened to the operation: executed, replayed, in-progress, released, not-executed, \
                        mismatch, unknown, unrecorded or unprotected.";
     let header = json!({ "description": description, "schema": { "type": "string" } });
-    entry(root, &["components", "headers", STATUS_HEADER], header).map(drop)
+    get_or_insert(root, &["components", "headers", STATUS_HEADER], header).map(drop)
 }
 
 /// Returns the schema of oncegate's problem responses (RFC 9457), valid in both OpenAPI 3.0 and JSON Schema.

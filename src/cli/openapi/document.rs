@@ -21,10 +21,9 @@ pub(in crate::cli) struct Server {
     pub(in crate::cli) base: String,
 }
 
-/// A POST or PATCH operation.
+/// A POST or PATCH operation, from which `oncegate init` generates a route.
 #[derive(Clone, Debug)]
 pub(in crate::cli) struct Operation {
-    /// The HTTP method.
     pub(in crate::cli) method: http::Method,
     /// The path template without the server's prefix, such as `/accounts/{id}/transfers`.
     pub(in crate::cli) path: String,
@@ -32,7 +31,6 @@ pub(in crate::cli) struct Operation {
     pub(in crate::cli) servers: Vec<Server>,
     /// The operation's `operationId`.
     pub(in crate::cli) id: Option<String>,
-    /// The operation's `summary`.
     pub(in crate::cli) summary: Option<String>,
     /// The name of the declared idempotency key header, and whether it is required.
     pub(in crate::cli) key: Option<(String, bool)>,
@@ -46,6 +44,9 @@ pub(super) struct OperationNode<'a> {
     pub(super) value: &'a Value,
     pub(super) pointer: String,
 }
+
+/// A longer chain of `$ref`s is assumed to be circular.
+const MAX_REF_DEPTH: usize = 8;
 
 /// The keys of a Path Item Object that define operations.
 const METHODS: [(&str, http::Method); 8] = [
@@ -64,7 +65,7 @@ impl Server {
     #[must_use]
     pub(in crate::cli) fn parse(url: &str) -> Self {
         let (authority, path) = match url.split_once("://") {
-            Some((_, rest)) => rest.split_once('/').map_or((rest, ""), |(authority, path)| (authority, path)),
+            Some((_, rest)) => rest.split_once('/').unwrap_or((rest, "")),
             None => ("", url.trim_start_matches("./").trim_start_matches('/')),
         };
         let path = path.split(['?', '#']).next().unwrap_or_default().trim_end_matches('/');
@@ -87,6 +88,7 @@ impl Document {
             let hint = "convert it to OpenAPI 3 first, for example with `npx swagger2openapi`";
             return Err(document.message("/swagger", "Swagger 2.0 is not supported", hint));
         }
+        // The added dot lets `3.1` match as well as `3.1.0`, but not `3.10`.
         let version = format!("{}.", text(&document.root["openapi"]).unwrap_or_default());
         if !["3.0.", "3.1.", "3.2."].iter().any(|known| version.starts_with(known)) {
             let hint = "use version 3.0, 3.1 or 3.2, such as `openapi: 3.1.0`";
@@ -104,7 +106,7 @@ impl Document {
     /// Returns `None` for an external, dangling or circular reference.
     pub(super) fn resolve<'a>(&'a self, mut value: &'a Value) -> Option<(&'a Value, Option<&'a str>)> {
         let mut pointer = None;
-        for _ in 0..8 {
+        for _ in 0..MAX_REF_DEPTH {
             let Some(reference) = text(&value["$ref"]) else { return Some((value, pointer)) };
             pointer = reference.strip_prefix('#');
             value = self.root.pointer(pointer?)?;
@@ -115,16 +117,15 @@ impl Document {
     /// Returns every operation under `paths`, regardless of method.
     pub(super) fn operation_nodes(&self) -> Result<Vec<OperationNode<'_>>, String> {
         let mut found = Vec::new();
-        for (path, item) in
-            self.root["paths"].as_object().into_iter().flatten().filter(|(path, _)| path.starts_with('/'))
-        {
-            let own = format!("/paths/{}", path.replace('~', "~0").replace('/', "~1"));
+        let paths = self.root["paths"].as_object().into_iter().flatten();
+        for (path, item) in paths.filter(|(path, _)| path.starts_with('/')) {
+            let item_pointer = format!("/paths/{}", path.replace('~', "~0").replace('/', "~1"));
             let (item, target) = self.resolve(item).ok_or_else(|| {
                 let hint = "bundle the document into one file first, for example with `npx @redocly/cli bundle`";
-                self.message(&own, "cannot resolve this `$ref`", hint)
+                self.message(&item_pointer, "cannot resolve this `$ref`", hint)
             })?;
             for (name, method) in METHODS.into_iter().filter(|(name, _)| item[name].is_object()) {
-                let pointer = format!("{}/{name}", target.unwrap_or(&own));
+                let pointer = format!("{}/{name}", target.unwrap_or(&item_pointer));
                 found.push(OperationNode { path, item, method, value: &item[name], pointer });
             }
         }
@@ -167,7 +168,7 @@ impl Document {
             let (name, required) = match self.resolve(parameter) {
                 Some((parameter, _)) if parameter["in"] != location => return None,
                 Some((parameter, _)) => (text(&parameter["name"])?, Some(text(&parameter["required"]) == Some("true"))),
-                // External files are not loaded, so match on the name in the reference.
+                // External files are not loaded, so use the name in the reference: `key` for `parameters/key.yaml`.
                 None => (text(&parameter["$ref"])?.rsplit(['/', '#']).next()?.split('.').next()?, None),
             };
             matches_name(name).then(|| (name.to_owned(), required))
@@ -179,7 +180,9 @@ impl Document {
     /// # Errors
     /// Fails if a path refers to another file.
     pub(in crate::cli) fn operations(&self) -> Result<(Vec<Operation>, Vec<String>), String> {
-        let (mut found, mut outgoing) = (Vec::new(), vec!["/webhooks".to_owned()]);
+        let mut found = Vec::new();
+        // The JSON Pointers at which the document may describe requests that the API sends.
+        let mut outgoing = vec!["/webhooks".to_owned()];
         for operation in self.operation_nodes()? {
             outgoing.push(format!("{}/callbacks", operation.pointer));
             if operation.method != http::Method::POST && operation.method != http::Method::PATCH {

@@ -9,8 +9,11 @@ use granit_parser::{Event, Parser, ScalarStyle};
 use regex::Regex;
 use serde_json::{Map, Value};
 
-/// Starts a string that holds an unquoted scalar. Unicode reserves this code point for internal use.
+/// Prefixes a string that holds an unquoted scalar. Unicode reserves this code point for internal use.
 const VERBATIM: char = '\u{FFFF}';
+
+/// The parser's anchor ID for a node that has no anchor.
+const NO_ANCHOR: usize = 0;
 
 /// Limits the bytes that aliases expand to, because nested aliases grow exponentially.
 const MAX_ALIAS_BYTES: usize = 16 << 20;
@@ -30,7 +33,7 @@ fn is_ambiguous(text: &str) -> bool {
 /// Parses one YAML or JSON document, expanding aliases and merge keys. An error starts with `LINE:COLUMN: `.
 pub(super) fn parse(source: &str) -> Result<Value, String> {
     // The anchor and children of each unfinished collection. The first entry collects the documents.
-    let mut open = vec![(0, Vec::new())];
+    let mut open = vec![(NO_ANCHOR, Vec::new())];
     let mut anchors: HashMap<usize, Value> = HashMap::new();
     let mut alias_bytes = 0;
     for next in Parser::new_from_str(source) {
@@ -68,14 +71,16 @@ pub(super) fn parse(source: &str) -> Result<Value, String> {
                 if alias_bytes > MAX_ALIAS_BYTES {
                     return Err(error("the aliases expand to more than 16 MiB; use `$ref` instead"));
                 }
-                (0, value.clone())
+                (NO_ANCHOR, value.clone())
             }
             _ => continue,
         };
-        if anchor != 0 {
+        if anchor != NO_ANCHOR {
             anchors.insert(anchor, value.clone());
         }
-        open.last_mut().into_iter().zip([value]).for_each(|((_, children), value)| children.push(value));
+        if let Some((_, children)) = open.last_mut() {
+            children.push(value);
+        }
     }
     let documents = open.pop().unwrap_or_default().1;
     let [root] = documents.try_into().map_err(|_| "1:1: the file must contain exactly one document")?;
@@ -88,7 +93,8 @@ fn to_map(children: Vec<Value>) -> Result<Value, String> {
     let mut children = children.into_iter();
     while let (Some(key), Some(value)) = (children.next(), children.next()) {
         let name = text(&key).ok_or("the mapping that ends here has a key that is not a string")?;
-        if name == "<<" && key != "<<" {
+        // Only an unquoted `<<` is a merge key. Other keys override merged ones without being duplicates.
+        if name == "<<" && key.as_str().is_some_and(|key| key.starts_with(VERBATIM)) {
             let sources = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
             for (name, value) in sources.iter().filter_map(Value::as_object).flatten() {
                 if !map.contains_key(name) {
@@ -103,7 +109,7 @@ fn to_map(children: Vec<Value>) -> Result<Value, String> {
     Ok(Value::Object(map))
 }
 
-/// Formats a document that was read from JSON.
+/// Formats a document that was read from JSON, turning [`VERBATIM`] strings back into numbers, booleans and `null`.
 pub(super) fn to_json(root: &Value) -> String {
     static QUOTED: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r#"(?m)(^ *|: )"\u{FFFF}([\w.+-]+)""#).expect("the pattern is valid"));

@@ -45,7 +45,9 @@ pub(crate) struct RecordInfo {
     pub(crate) id: String,
     pub(crate) state: RecordState,
     pub(crate) route: Option<String>,
+    /// When the key was claimed.
     pub(crate) since: Option<String>,
+    /// An opaque value that changes when the key is claimed again or the record is resolved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) attempt: Option<String>,
     /// An opaque value that is equal for records with the same credentials.
@@ -72,11 +74,12 @@ pub(crate) struct RecordInfo {
     pub(crate) lease_expires_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) expires_at: Option<String>,
+    /// Why the record, or only its references, cannot be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) problem: Option<String>,
 }
 
-/// The body of `POST /records/{id}/resolve`.
+/// The body of `POST /records/{id}/resolve`. `status`, `body` and `content_type` describe the response to replay.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ResolveRequest {
@@ -97,9 +100,10 @@ pub(crate) struct ReleaseRequest {
     pub(crate) reason: Option<String>,
 }
 
-/// The response to a resolve or release request. `after` is `completed`, or `free` if the record was deleted.
+/// The response to a resolve or release request, called `Transition` in `openapi.json`. `after` is `completed`, or
+/// `free` if the record was deleted.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Transition {
+pub(crate) struct StateChange {
     pub(crate) id: String,
     pub(crate) before: String,
     pub(crate) after: String,
