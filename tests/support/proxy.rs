@@ -100,6 +100,12 @@ impl ProxyBuilder {
         self.set("defaults", line)
     }
 
+    /// Keeps responses from being streamed, which happens to any response that takes more than 100 ms, for example on a
+    /// busy machine. A rule that reads the body has this effect.
+    pub fn buffer_responses(self) -> Self {
+        self.defaults("outcome.release_if = ['json:/error=throttled']")
+    }
+
     /// Adds a `[[route]]`.
     pub fn route(mut self, lines: &str) -> Self {
         self.routes.push(lines.to_owned());

@@ -12,9 +12,6 @@ use crate::{
     },
 };
 
-/// A rule that reads the body keeps slow responses from being streamed.
-const BUFFERING: &str = "outcome.release_if = ['json:/error=throttled']";
-
 #[test]
 fn connection_closed_on_accept_has_consistent_outcome() {
     let upstream = Upstream::start(Script::on_accept(|exchange| exchange.close()));
@@ -85,7 +82,7 @@ fn stalled_response_body_counts_as_truncated() {
         exchange.send(b"HTTP/1.1 201 Created\r\nContent-Length: 10\r\n\r\nhalf");
         exchange.read_to_end();
     }));
-    let proxy = Proxy::builder(&upstream).defaults(BUFFERING).set("upstream", "response_timeout = \"1s\"").start();
+    let proxy = Proxy::builder(&upstream).buffer_responses().set("upstream", "response_timeout = \"1s\"").start();
     assert_attempt_and_retry(
         &proxy,
         &upstream,
@@ -134,7 +131,7 @@ fn trickling_response_is_aborted_at_max_execution() {
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "response_timeout = \"1s\"")
         .set("upstream", "max_execution = \"2s\"")
-        .defaults(BUFFERING)
+        .buffer_responses()
         .start();
     assert_attempt_and_retry(
         &proxy,

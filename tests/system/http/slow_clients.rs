@@ -32,7 +32,8 @@ fn large_response_upstream() -> Upstream {
 fn start_proxy(upstream: &Upstream) -> Proxy {
     let proxy =
         Proxy::builder(upstream).set("server", "idle_timeout = \"1s\"").set("server", "shutdown_grace = \"30s\"");
-    proxy.defaults("max_response_body = \"16MiB\"").start()
+    // A streamed response is logged only after its client has read it, and some tests wait for the log before reading.
+    proxy.defaults("max_response_body = \"16MiB\"").buffer_responses().start()
 }
 
 #[test]

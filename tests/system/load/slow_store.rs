@@ -17,8 +17,6 @@ use crate::{
 /// Too large to be compressed, and written over the Redis connection for large records.
 const LARGE: usize = 900_000;
 const PART_OF_BODY: &[u8] = b"xxxxxxxxxxxxxxxx";
-/// On a busy machine, a large response could take long enough to be streamed. A rule that reads the body prevents that.
-const BUFFERING: &str = "outcome.release_if = ['json:/error=throttled']";
 
 fn large_responses() -> Upstream {
     Upstream::start(Script::on_request(|exchange| {
@@ -29,7 +27,7 @@ fn large_responses() -> Upstream {
 
 fn proxy_behind(relay: &FaultRelay, upstream: &Upstream) -> ProxyBuilder {
     let builder = Proxy::builder(upstream).store(&format!("redis://{}", relay.address()));
-    builder.set("store", "timeout = \"15s\"").defaults("lease = \"60s\"").defaults(BUFFERING)
+    builder.set("store", "timeout = \"15s\"").defaults("lease = \"60s\"").buffer_responses()
 }
 
 #[test]
@@ -77,7 +75,7 @@ fn leases_are_renewed_while_outcomes_queue_for_a_slow_link() {
     let (redis, upstream) = (RedisServer::start(), large_responses());
     let relay = FaultRelay::start(redis.address());
     let builder = Proxy::builder(&upstream).set("store", "timeout = \"1s\"").defaults("lease = \"12s\"");
-    let builder = builder.defaults("unknown = \"retry\"").defaults(BUFFERING);
+    let builder = builder.defaults("unknown = \"retry\"").buffer_responses();
     let proxy = builder.clone().store(&format!("redis://{}", relay.address())).start();
     let other = builder.store(&redis.url()).start();
     relay.throttle_requests(8_000_000);
@@ -111,7 +109,7 @@ fn pending_write_shares_its_body_with_the_unread_response() {
         script_latch.wait();
         exchange.respond(201, &[], &vec![b'x'; LARGE]);
     }));
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).defaults(BUFFERING).start();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).buffer_responses().start();
     let mut client = H2Client::connect_with_window(proxy.address(), 0);
     let stream = client.start(H2Client::pay("k"), true);
     latch.wait_for_waiters(1);
