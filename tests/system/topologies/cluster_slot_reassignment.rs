@@ -31,6 +31,8 @@ fn expect_quarantined(proxies: &[&Proxy], upstream: &Upstream, keys: &[String], 
             for key in keys {
                 proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
                 assert_eq!(upstream.executions(key), 1, "{key} after {:?}", started.elapsed());
+                // Without a pause, this loop takes a whole core from the tests that run beside it.
+                thread::sleep(Duration::from_millis(10));
             }
         }
     }
