@@ -14,9 +14,9 @@ mod encrypt;
 mod error;
 #[cfg(any(test, feature = "failpoints"))]
 mod failpoints;
+pub mod finding;
 pub mod health;
 pub mod id_settings;
-pub mod inspect;
 pub mod listing;
 pub mod memory;
 pub mod open;

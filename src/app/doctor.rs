@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::{certificates, fd_limit};
 pub use crate::store::{
-    inspect::{CheckStatus, Finding},
+    finding::{CheckStatus, Finding},
     unresolved::UnknownTotals,
 };
 use crate::{

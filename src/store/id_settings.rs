@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     BoxError, Store, StoreError,
-    inspect::{CheckStatus, Finding},
+    finding::{CheckStatus, Finding},
     suspension::SuspendReason,
 };
 use crate::{routes::id_settings::IdSettings, telemetry::log::with_sources};

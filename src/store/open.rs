@@ -7,7 +7,7 @@ use tokio::{runtime::Handle, task::spawn_blocking, time::sleep};
 
 use super::{
     Backend, BoxError, Location, OpenError, Rotation, Settings, Store, embedded,
-    inspect::{CheckStatus, Finding},
+    finding::{CheckStatus, Finding},
     memory::MemoryBackend,
     postgres::{self, PostgresBackend},
     redis::{self, RedisBackend},

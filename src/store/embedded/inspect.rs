@@ -23,7 +23,7 @@ use super::{
 };
 use crate::store::{
     BoxError,
-    inspect::{CheckStatus, Finding},
+    finding::{CheckStatus, Finding},
 };
 
 const SYNC_SAMPLES: usize = 20;

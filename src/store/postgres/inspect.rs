@@ -13,7 +13,7 @@ use super::{
 };
 use crate::store::{
     BoxError, PostgresAddress, Settings,
-    inspect::{CheckStatus, Finding},
+    finding::{CheckStatus, Finding},
 };
 
 async fn connect(settings: &Settings, address: &PostgresAddress) -> Result<Connection, ConnectError> {

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::store::{
     Location, RedisEndpoint, SentinelAddress, Settings,
-    inspect::{CheckStatus, Finding},
+    finding::{CheckStatus, Finding},
 };
 
 /// Inspects every primary, and every replica that a failover could promote.

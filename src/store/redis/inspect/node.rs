@@ -12,7 +12,7 @@ use crate::{
     idempotency::RecordId,
     store::{
         RedisEndpoint,
-        inspect::{CheckStatus, Finding},
+        finding::{CheckStatus, Finding},
         redis::{
             conn::{
                 connect::{ConnectOptions, Drivers, format_endpoint, open},
