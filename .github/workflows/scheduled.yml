@@ -40,11 +40,9 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install nightly --profile minimal
+      - run: rustup update stable
       - run: cargo install cargo-fuzz --locked
       - run: tests/fuzz/run
-        env:
-          RUSTUP_TOOLCHAIN: nightly
       - uses: actions/upload-artifact@v4
         if: failure()
         with:
