@@ -8,8 +8,8 @@ use crate::cli::output;
 /// Rebuild the index of unresolved records
 ///
 /// Starts a background scan of Redis. A missing index is rebuilt automatically, so this is needed only after records
-/// were written without updating it, for example by an import. No record is changed. The embedded and memory stores
-/// update their index together with each record and need no rebuild.
+/// were written without updating it, for example by an import. No record is changed. The other stores update their
+/// index together with each record and need no rebuild.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
