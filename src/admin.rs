@@ -183,10 +183,11 @@ async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
 
 async fn shadow(State(admin): State<Arc<Admin>>) -> Json<ShadowCounts> {
     let (since, routes) = admin.shadow_stats.snapshot();
-    Json(ShadowCounts { since: timestamp::rfc3339(since), routes, unmatched: admin.shadow_stats.unmatched().busiest() })
+    let busiest_unrouted_paths = admin.shadow_stats.unmatched().busiest();
+    Json(ShadowCounts { since: timestamp::rfc3339(since), routes, unmatched: busiest_unrouted_paths })
 }
 
-/// axum adds the `Allow` header.
+/// Responds with 405. axum adds the `Allow` header.
 async fn method_not_allowed() -> ApiError {
     let detail = "This endpoint does not support the request method. Use one listed in the `Allow` header.";
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, detail)

@@ -139,7 +139,8 @@ impl App {
         let verifier = settings.jwt.clone().map(Verifier::new);
         admin.configure_readiness(&settings.routes, verifier.clone());
         let (routes, pool) = (settings.routes.clone(), Arc::clone(&upstream));
-        let tracer = Tracer::start(&settings.telemetry, &Tracer::default());
+        let no_previous_tracer = Tracer::default();
+        let tracer = Tracer::start(&settings.telemetry, &no_previous_tracer);
         let snapshot =
             ConfigSnapshot::new(settings.proxy.clone(), routes, pool, verifier.clone(), tracer.clone(), &metrics);
         scrape_metrics::shadow_stats(&metrics, &shadow_stats);
@@ -457,8 +458,8 @@ pub async fn run(
                     app.replace_certificate(new);
                     continue;
                 }
-                found = id_check.watch(), if mismatch.is_none() => {
-                    mismatch = Some(found);
+                differences = id_check.watch(), if mismatch.is_none() => {
+                    mismatch = Some(differences);
                     ControlEvent::Drain
                 }
                 () = drain.notified() => ControlEvent::Drain,

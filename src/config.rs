@@ -3,7 +3,7 @@
 //! [`parse`] takes these steps:
 //!
 //! 1. Parse the TOML into a tree, recovering from syntax errors.
-//! 2. Save the store's credentials unexpanded, so that their files can be read again later (`rotation`).
+//! 2. Save the store's credentials unexpanded, so that secret files can be reread after a change (`rotation`).
 //! 3. Expand `${…}` references (`interpolate`).
 //! 4. Check the tree for unknown keys and wrong types (`schema`).
 //! 5. Split comma-separated strings into lists (`comma_list`).

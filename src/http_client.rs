@@ -73,7 +73,7 @@ impl HttpClient {
             tls::Client::config,
         );
         let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
+        tcp.enforce_http(false); // Also accept `https://` URLs.
         Self { client: Client::builder(TokioExecutor::new()).build(HttpsConnector::from((tcp, config))), limits }
     }
 
@@ -85,6 +85,7 @@ impl HttpClient {
     pub async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, RequestError> {
         let agent = HeaderValue::from_static(concat!("oncegate/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(header::USER_AGENT).or_insert(agent);
+        // The metadata is set once a connection exists, which tells a response timeout from a connect timeout.
         let connection = capture_connection(&mut request);
         match tokio::time::timeout(self.limits.timeout, self.exchange(request)).await {
             Ok(result) => result,

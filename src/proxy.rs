@@ -94,9 +94,9 @@ pub struct Settings {
     pub shutdown_grace: Duration,
     /// Prefix of every problem `type`.
     pub problem_base: String,
-    /// `[cors]`
+    /// Access for browser scripts on other origins (`[cors]`).
     pub cors: cors::Settings,
-    /// `log.path`
+    /// Whether to log each request's path instead of its route's template (`log.path`).
     pub log_path: bool,
     /// `store.namespace`, which is hashed into every record ID.
     pub namespace: String,
@@ -187,7 +187,7 @@ pub struct Proxy {
     in_flight: Arc<inflight::InFlightTable>,
     probes: probe::ProbeTable,
     executions: Arc<limits::ExecutionLimiter>,
-    /// Counts the waiting duplicates of each route, separately from its `executions`.
+    /// Counts each route's waiting duplicates, in the same way as `executions` counts its running executions.
     waiting: Arc<limits::ExecutionLimiter>,
     new_keys: limits::NewKeyLimiter,
     pub(crate) memory: MemoryBudget,

@@ -91,7 +91,7 @@ impl Route {
         match admission {
             Admission::Bypass(reason) if reason != BypassReason::NoKey => Admission::Bypass(reason),
             // The upstream may give an ambiguous path to another handler, whose response would then be stored under the
-            // key of the canonical path.
+            // key of the canonical path. Such a path is rejected even if the request has no key.
             _ if path::is_ambiguous(head.target) && self.policy.mode == Mode::Shadow => {
                 Admission::Shadow(Err(AMBIGUOUS))
             }

@@ -89,6 +89,7 @@ impl Server {
             proxy.outcome_tasks.wait().await;
             // Wait again: a finished execution may have spawned a task to read the rest of an abandoned response.
             proxy.requests.wait().await;
+            // An upstream that responded early may still be receiving a request body.
             proxy.config.load_full().upstream.wait_for_uploads().await;
             self.drained.cancel();
             self.connections.wait().await;

@@ -5,6 +5,8 @@
 //!
 //! To *bypass* the store is to forward a request unprotected (`store_down = "bypass"`). Whether that is allowed depends
 //! on the [`StoreError`] that a claim fails with, so the choice of error matters for safety.
+//!
+//! A *suspension* rejects new claims, but no other writes, while the store is full, unverified or has lost data.
 
 pub mod backend;
 mod compress;
@@ -147,7 +149,7 @@ impl Store {
         let Transition { when, tombstone } = Transition::new(expect, write);
         let size = write.response_size();
         let is_estimated = size >= MIN_ESTIMATED_BYTES;
-        let pending = is_estimated.then(|| self.usage.begin_write(size as u64));
+        let pending_usage = is_estimated.then(|| self.usage.begin_write(size as u64));
         let change = Change {
             row: match write.record() {
                 Some(record) => Some(self.rows.encode(id, record, size).await?),
@@ -159,9 +161,9 @@ impl Store {
             tombstone,
         };
         let written = backend.write(id, When::Matches(&when), &change).await;
-        // Let the next large write start, and count this one as finished.
+        // A large `change` holds a permit that other large writes wait for.
         drop(change);
-        drop(pending);
+        drop(pending_usage);
         if is_estimated && self.usage.is_check_due() {
             self.recheck.notify_one();
         }
@@ -176,9 +178,9 @@ impl Store {
         Ok(SwapResult::refused(expect, write, current))
     }
 
-    /// Suspends all claims after the backend has refused one, unless only a shard is affected.
+    /// If `error` reports a suspension in the backend, applies it to all claims, unless only a shard is affected.
     fn adopt_suspension(&self, error: &StoreError) {
-        // Without health checks, nothing would end the suspension.
+        // Only health checks end a suspension, and `metrics` is set when they start.
         let has_health_checks = self.metrics.get().is_some();
         if let StoreError::Suspended(reason) | StoreError::UnsafeClaim(reason) = error
             && has_health_checks
@@ -191,7 +193,7 @@ impl Store {
 
     /// Checks the result of a claim against a suspension that began while it was being written.
     fn verify_claim(&self, token: ClaimToken, swapped: SwapResult) -> Result<SwapResult, StoreError> {
-        // Only a lack of space allows a bypass, and it does not affect a claim that is already stored.
+        // Ignore a lack of space, the only reason that allows a bypass: it does not affect a claim that is stored.
         let Some(reason) = self.suspensions.reason().filter(|reason| !reason.allows_bypass()) else {
             return Ok(swapped);
         };
@@ -201,6 +203,7 @@ impl Store {
             SwapResult::Conflict { current } => current.as_ref().is_some_and(|found| found.record.token == token),
         };
         if is_stored {
+            // The store may have missed an earlier record of this key, so the caller must release the claim unused.
             return Err(StoreError::UnsafeClaim(reason));
         }
         if reason.allows_replay() { Ok(swapped) } else { Err(StoreError::Suspended(reason)) }
@@ -224,6 +227,7 @@ impl Store {
         match (read, reason) {
             // An earlier attempt wrote this claim. It was neither verified nor replicated, so it must not be used.
             (Ok(Some(found)), _) if found.record.token == token => {
+                // `for_existing_record` makes the error indeterminate, which rules out a bypass.
                 Err(reason.map_or_else(|| refusal.for_existing_record(), StoreError::UnsafeClaim))
             }
             (Ok(current @ Some(_)), _) if allows_replay => Ok(SwapResult::Conflict { current }),
@@ -260,7 +264,8 @@ impl Store {
             Ok(None) => return Err(changed()),
             Ok(Some(readable)) => return Ok(SwapResult::Conflict { current: Some(readable) }),
         }
-        match backend.write(id, When::HasHead(&row.bytes), &Change::default()).await? {
+        let delete = Change::default();
+        match backend.write(id, When::HasHead(&row.bytes), &delete).await? {
             Written::Created | Written::Changed => Ok(SwapResult::Applied),
             Written::Conflict(None) => Ok(SwapResult::Conflict { current: None }),
             Written::Conflict(Some(_)) => Err(changed()),
@@ -284,6 +289,7 @@ impl Store {
             let backend = self.backend()?;
             for _ in 0..MAX_READ_ATTEMPTS {
                 let Some(row) = backend.read(id, Part::Head).await? else { return Ok(None) };
+                // `None` means that the record changed or expired while the rest of it was being read.
                 if let Some(stored) = self.rows.decode(backend, id, row, |_| true).await? {
                     return Ok(Some(stored));
                 }

@@ -463,6 +463,7 @@ impl Connection {
         request: impl Into<Box<Request<RequestBody>>>,
     ) -> impl Future<Output = Result<Response<UpstreamBody>, SendError>> {
         let (Self { inner, backend, .. }, mut request) = (self, request.into());
+        // `Host` was set for the first URL, before an address was chosen. Replace it if this address has its own.
         if let Some(host) = &backend.host
             && let Some(value) = request.headers_mut().get_mut(header::HOST)
         {

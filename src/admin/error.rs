@@ -42,6 +42,7 @@ impl IntoResponse for ApiError {
         let Self { status, detail } = self;
         let title = status.canonical_reason();
         let code = title.unwrap_or_default().to_ascii_lowercase().replace(' ', "-");
+        // `error` repeats the problem in the format that Stripe SDKs expect, as in the proxy's own error responses.
         let body = json!({
             "type": "about:blank",
             "title": title,

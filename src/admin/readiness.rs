@@ -129,7 +129,7 @@ pub(super) fn excludes_store(query: Option<&str>) -> Result<bool, ApiError> {
 fn not_ready_reason(error: &StoreError) -> &'static str {
     match error {
         StoreError::NotSent(_) => "store: unreachable",
-        // `Corrupt`, `MemoryLimit` and `Busy` occur only for record operations, never for a ping.
+        // `Corrupt`, `MemoryLimit` and `Busy` never result from a ping. They only make the match exhaustive.
         StoreError::Refused(_)
         | StoreError::Frozen(_)
         | StoreError::Corrupt(_)

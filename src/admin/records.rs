@@ -63,6 +63,7 @@ async fn reindex(
     Extension(peer): Extension<SocketAddr>,
 ) -> Result<Json<serde_json::Value>, ApiError> {
     audit::reindex_requested(peer);
+    // Only marks the index of unresolved records as incomplete. `store::unresolved` then rebuilds it.
     let restart = true;
     let rebuilding = records.store.rebuild_index(restart).await? == IndexProgress::Rebuilding;
     Ok(Json(serde_json::json!({ "rebuilding": rebuilding })))

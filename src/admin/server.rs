@@ -100,7 +100,7 @@ async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker:
                 _ = timeout(CONNECTION_TIMEOUT, connection.serve(stream)) => {}
                 () = connection.evicted.notified() => {}
             }
-            // In this order, so that a closed connection is not chosen for eviction after its permit was reused.
+            // Leave `open` before freeing the permit. Otherwise `accept` could evict this connection and free nothing.
             drop(connection);
             drop(permit);
         });

@@ -121,7 +121,7 @@ pub async fn check_unknown_in_store(settings: &store::Settings) -> Option<Findin
         // Opening an unused database would create the schema. Without stored ID settings, it has no records to count.
         Location::Postgres(_) if !matches!(open::read_settings(settings).await, Ok(Some(_))) => None,
         Location::Postgres(_) | Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
-            // Nothing needs to be replicated, and waiting for replicas would leave a key behind.
+            // Counting needs no replication, and a wait for replicas would write a dummy key to Redis.
             let store = open(&store::Settings { wait_replicas: 0, ..settings.clone() }).await.ok()?;
             let (totals, is_complete) = unresolved::count(&store).await;
             Some(describe_unknown_totals(totals, is_complete))

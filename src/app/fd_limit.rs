@@ -18,6 +18,7 @@ const UPSTREAM_POOL_FDS: usize = 512;
 pub(super) fn raise(settings: &Settings) {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    // `None` means unlimited.
     let allowed = match setrlimit(Resource::Nofile, raised) {
         Ok(()) => limit.maximum,
         Err(_) => limit.current,

@@ -48,6 +48,7 @@ impl TrialProbe<'_> {
                 Ok(format!("executed: a retry would get {} {body}", status.as_u16()))
             }
             Ok(ProbeOutcome::Executed(_)) => Ok("executed: a retry would get 409 answer-not-kept".to_owned()),
+            // Only `NotExecuted` remains, because the lookup returns every other outcome as an error.
             Ok(_) => Ok("not executed: a retry would execute once probe.settle has passed".to_owned()),
             Err(reason) => Err(format!("the probe is inconclusive: {reason}")),
         }

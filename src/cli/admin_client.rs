@@ -244,7 +244,7 @@ pub(super) fn describe_error(address: &str, error: &RequestError) -> String {
 
 fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> CliError {
     let detail = problem.and_then(|problem| problem["detail"].as_str()).unwrap_or(UNEXPECTED_RESPONSE);
-    // Exit with 69 for a rejected token, an unavailable store, or a 200 without JSON (some other server).
+    // These mean a rejected token, an unavailable store, or a 200 without JSON (some other server).
     let exit = match status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE | StatusCode::OK => {
             Exit::Unavailable

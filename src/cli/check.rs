@@ -52,6 +52,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             Format::Text => {
                 output::print_stderr(&config::render(&diagnostics, output::stderr_has_color()));
                 let printed = output::print(&format!("{}: {}\n", file.display(), summary(routes, &diagnostics)));
+                // `Exit::or` keeps the first failure.
                 exit = exit.or(printed);
             }
         }

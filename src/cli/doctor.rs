@@ -101,7 +101,8 @@ async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
         oldest_age: times("oldest_age_seconds").max().unwrap_or_default(),
         earliest_expiry: times("earliest_expiry_seconds").min().unwrap_or_default(),
     };
-    Some(doctor::describe_unknown_totals(totals, sum("index_complete") > 0.0))
+    let covers_whole_store = sum("index_complete") > 0.0;
+    Some(doctor::describe_unknown_totals(totals, covers_whole_store))
 }
 
 /// Queries `/readyz`. Returns `None` if the admin API is disabled.

@@ -69,9 +69,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let (_, loaded) = config_lookup::load(args.config.as_deref(), "explain the request with")?;
     let request = ExplainRequest { certificate, identity, ..request };
     let (text, protected) = report::explain(&loaded.settings, &request);
-    let printed = output::print(&text);
-    let probed = if args.probe { send_probe(&loaded.settings, &request, protected)? } else { Exit::Ok };
-    Ok(printed.or(probed))
+    let print_exit = output::print(&text);
+    let probe_exit = if args.probe { send_probe(&loaded.settings, &request, protected)? } else { Exit::Ok };
+    Ok(print_exit.or(probe_exit))
 }
 
 /// Sends the probe for `request` and prints its result.

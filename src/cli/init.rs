@@ -50,9 +50,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 fn config_from_openapi(file: &Path) -> Result<String, String> {
     let name = file.display().to_string();
     let text = output::read_document(file).map_err(|error| format!("cannot read {name}: {error}"))?;
-    let (operations, notes) = document::Document::parse(&name, &text)?.operations()?;
+    let (operations, skipped_notes) = document::Document::parse(&name, &text)?.operations()?;
     let (text, warnings) = starter_config::from_operations(&operations, &name);
-    for warning in notes.iter().chain(&warnings) {
+    for warning in skipped_notes.iter().chain(&warnings) {
         output::print_stderr(&format!("warning: {warning}\n"));
     }
     Ok(text)

@@ -45,13 +45,13 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let settings = config_lookup::load(args.config.as_deref(), "read routes from")?.1.settings;
+    let (_file, loaded) = config_lookup::load(args.config.as_deref(), "read routes from")?;
     let name = args.spec.display().to_string();
     let text =
         output::read_document(&args.spec).map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
     let servers: Vec<Server> = args.server.iter().map(|url| Server::parse(url)).collect();
     let document = Document::parse(&name, &text).map_err(CliError::failed)?;
-    let augmented = augment::augment(&document, &settings.routes, &servers).map_err(CliError::failed)?;
+    let augmented = augment::augment(&document, &loaded.settings.routes, &servers).map_err(CliError::failed)?;
     if args.out != Path::new("-") {
         let file_id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
         let input = if args.spec == Path::new("-") { Path::new("/dev/stdin") } else { &args.spec };

@@ -229,7 +229,8 @@ fn add_log(mut log: impl BufRead, report: &mut Report, unmatched: &mut Unmatched
             return Ok(has_oncegate_lines);
         }
         let Some(json) = line.iter().position(|&byte| byte == b'{').map(|start| &line[start..]) else { continue };
-        // After the first oncegate line, save time by parsing only lines that may be counted.
+        // After the first oncegate line, save time by parsing only lines that may be counted: shadow events, and
+        // requests that matched no route, which are logged with the route name `RouteName::DEFAULTS`.
         let contains = |text: &str| memchr::memmem::find(json, text.as_bytes()).is_some();
         if has_oncegate_lines && !contains(LOG_TARGET) && !contains(RouteName::DEFAULTS) {
             continue;

@@ -21,8 +21,8 @@ pub(super) fn split(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|element| !element.is_empty())
 }
 
-/// Replaces a string at any of [`KEYS`] with a list. Each element gets the string's span, by which error reporting
-/// recognizes a value that came from `${…}` and must not be quoted.
+/// Replaces a string at any of [`KEYS`] with a list. Each element keeps the string's span, because error reporting
+/// uses the span to recognize a value from `${…}`, which may be a secret and must not be shown.
 pub(super) fn expand(root: &mut DeValue<'_>) {
     for (section, key) in KEYS {
         if let DeValue::Table(root) = root

@@ -1,4 +1,4 @@
-//! Declares and validates the `[cors]` section. As in `file`, the doc comment of a field is its user documentation.
+//! Declares and validates the `[cors]` section. The doc comments of its fields are also user documentation.
 
 use http::{HeaderName, Uri};
 use schemars::JsonSchema;

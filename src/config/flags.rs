@@ -58,6 +58,7 @@ pub fn from_flags(
     flags.parse_into(admin, &mut file.admin.listen, &mut report);
     flags.parse_into(store, &mut file.store.url, &mut report);
     flags.parse_into(replicas, &mut file.store.wait_replicas, &mut report);
+    // Treat the token like a `${…}` reference in a file, so that diagnostics show the reference instead of the value.
     report.expanded.insert(token.clone(), "${ONCEGATE_ADMIN_TOKEN}".to_owned());
     match parse_value(&env("ONCEGATE_ADMIN_TOKEN").unwrap_or_default(), Some(token.clone())) {
         Ok(value) => file.admin.token = Located::new(value, token),

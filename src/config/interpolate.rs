@@ -34,6 +34,7 @@ pub(super) fn interpolate(value: &mut toml::Spanned<DeValue<'_>>, context: &Cont
             Ok(Expanded { text: expanded, first_reference }) => {
                 *text = expanded.into();
                 if let Some(first_reference) = first_reference {
+                    // Later diagnostics show the reference instead of the value, which may be a secret.
                     report.expanded.insert(span, first_reference);
                 }
             }

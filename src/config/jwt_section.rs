@@ -82,6 +82,7 @@ pub(super) fn resolve(
 ) -> Option<jwt::Settings> {
     let span = jwt.jwks.span.clone();
     let jwks = match &jwt.jwks.value {
+        // The value was set but is invalid, which has already been reported.
         JwksLocation::None if report.is_invalid(&jwt.jwks) => return None,
         JwksLocation::None => {
             let message = format!("`{}` requires `jwt.jwks` to verify tokens", jwt_source.value);

@@ -102,7 +102,8 @@ pub(super) fn defaults_toml(schema: &Value) -> String {
 /// serde would detect both, but its messages can quote secrets and do not say where a misplaced key belongs.
 pub(super) fn check_structure(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, report: &mut Report) {
     let (span, found) = (value.span(), value.get_ref().type_str());
-    // A `${…}` reference, whether or not it could be expanded, is a string even if it stands for an integer or boolean.
+    // A `${…}` reference is a string even if it stands for an integer or boolean, so skip the type check. Its span is
+    // in `expanded`, or in `rejected` if it could not be expanded.
     if is_integer_or_boolean(schema) && (report.expanded.contains_key(&span) || report.rejected.contains(&span)) {
         return;
     }

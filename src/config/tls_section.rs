@@ -117,7 +117,7 @@ impl ClientTls {
         ClientOptions { ca, cert, key, server_name, skip_verify: false }
     }
 
-    /// Returns `None` if every key has its default. Otherwise returns the `span` field of the first key that does not.
+    /// Returns `Some` if any setting differs from its default. It holds the first such setting's span, if that has one.
     pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
         self.options().first_set_span()
     }
@@ -134,7 +134,7 @@ impl UpstreamTls {
         ClientOptions { ca, cert, key, server_name, skip_verify: !verify.value }
     }
 
-    /// Returns `None` if every key has its default. Otherwise returns the `span` field of the first key that does not.
+    /// Returns `Some` if any setting differs from its default. It holds the first such setting's span, if that has one.
     pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
         self.options().first_set_span().or_else(|| (!self.verify.value).then(|| self.verify.span.clone()))
     }
@@ -204,6 +204,7 @@ impl ServerTls {
         let key = pem("key", &self.key, report);
         let client_ca = pem("client_ca", &self.client_ca, report);
         let (cert, key, client_ca) = (cert.ok()?, key.ok()?, client_ca.ok()?);
+        // If `client_auth` failed to parse, its error is already reported and the checks below would be misleading.
         if report.is_invalid(&self.client_auth) {
             return None;
         }
@@ -277,6 +278,7 @@ fn load_pem(
     report: &mut Report,
 ) -> Result<Option<Vec<u8>>, ()> {
     match &pem.value {
+        // The setting is empty only because it failed to parse.
         PemSource::None if report.is_invalid(pem) => Err(()),
         PemSource::None => Ok(None),
         PemSource::File(path) => {
@@ -287,6 +289,7 @@ fn load_pem(
             })
         }
         PemSource::Inline(text) => {
+            // `report.expanded` has the spans of the strings that came from `${…}`.
             let is_literal = pem.span.as_ref().is_some_and(|span| !report.expanded.contains_key(span));
             if is_literal && name == "key" {
                 let hint = "use the path of the key file, or `${file:PATH}`";

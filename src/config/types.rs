@@ -294,7 +294,8 @@ impl FromText for KeySource {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         if let Some(list) = text.strip_prefix(super::value::LIST_MARK) {
-            // A nested list is a combined key. The error omits its text, because an element may come from `${…}`.
+            // A nested list is a combined key. It arrives as text, with `LIST_MARK` before each element.
+            // The error omits that text, because an element may be a secret from `${…}`.
             let error = ParseError::new("a combined key must list two or more fields")
                 .hint("use `header:NAME`, `json:/POINTER`, `form:NAME` or `query:NAME` for each");
             let field = |text| Self::parse(text).ok()?.fields().first().cloned();

@@ -66,10 +66,12 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, report: &mut Report) -> Op
         index: file.routes.len(),
     };
     let routes = resolve_routes(file, report);
+    // A request without `Host` is matched against the upstream's authority.
     let authority = upstream.as_ref().map(upstream::Settings::authority).unwrap_or_default();
     let listen = resolve_listen(&server.listen.value, base_dir);
     check_addresses(&listen, upstream.as_ref().map_or(&[], |upstream| &upstream.targets), file, report);
     let store_settings = store_section::resolve(store, base_dir, report);
+    // `[jwt]` is resolved only if some `scope` has a `jwt:` entry.
     let jwt_source = file.scope_sources().find(|source| matches!(source.value, ScopeSource::Jwt(_)));
     let jwt = jwt_source.and_then(|source| jwt_section::resolve(jwt, source, base_dir, report));
     let telemetry = resolve_telemetry(telemetry, report);
@@ -271,6 +273,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
             sources: key_sources.clone(),
             window: rules.key.window.value.0,
             required: rules.key.required.value,
+            // `None` is `"auto"`.
             per_path: rules.key.per_path.value.0.unwrap_or(outcome.is_webhook()),
             forward: rules.key.forward.value,
             max_length: rules.key.max_length.value.as_usize(),

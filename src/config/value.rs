@@ -189,7 +189,7 @@ impl<T: FromText> JsonSchema for List<T> {
     }
 }
 
-/// Encodes a nested list as text for [`FromText::parse`], by preceding each element: `["a", "b"]` is `"\na\nb"`. Only
+/// Precedes each element when a nested list is passed to [`FromText::parse`] as text: `["a", "b"]` is `"\na\nb"`. Only
 /// a type whose schema allows a list receives one, such as a combined key in `key.sources`.
 pub(super) const LIST_MARK: &str = "\n";
 

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::Point;
 
-/// A deliberate bug in a wrapper around the store, used to verify that the soak checker detects its consequences.
+/// A deliberate bug in a wrapper around the store, used to verify that the soak tests detect its consequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Defect {

@@ -224,9 +224,10 @@ impl Acquire {
             (Pending::Claim | Pending::Takeover | Pending::Read(_), Event::Found(Some(current))) => {
                 self.on_record(*current, now)
             }
+            // The write's precondition failed, but there is no record now.
             (Pending::Claim | Pending::Takeover, Event::Found(None)) => self.retry(now),
 
-            // The claim was written, but must not be used.
+            // The claim was written, but must not be used. `UnsafeClaim`: the store may have lost an earlier record.
             (Pending::Claim | Pending::Takeover, Event::StoreFailed(StoreFailure::UnsafeClaim)) => {
                 self.release(AfterRelease::Unavailable)
             }
@@ -328,6 +329,7 @@ impl Acquire {
     fn on_record(&mut self, current: StoredRecord, now: &Conditions<'_>) -> Step {
         let mut decision = decide::on_existing(now.policy, now.request.caller, now.request.fingerprint, &current);
         if let Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) = now.local {
+            // This process is still running the original request, so even an expired claim must not be taken over.
             decision = decision.with_local_execution(now.policy, &current, local == LocalExecution::Persisting);
         }
         self.observe(&current, now);
@@ -377,8 +379,9 @@ impl Acquire {
             }
             // "Not executed" is final only after `probe.settle`, and if this process is not still sending the request.
             (ProbeOutcome::NotExecuted, Some(unknown_for)) if now.local.is_none() && !self.is_executed => {
-                // Claim the key only if the record was not rewritten during the probe. A write resets the record's age,
-                // which would then be below `min_age`.
+                // `UnknownFor` requires that the outcome has been unknown for `min_age`. A write resets that age, so
+                // the claim fails if the record was rewritten during the probe. The earlier request was not executed,
+                // so there is no record to restore if this claim is released.
                 let min_age = unknown_for + now.elapsed.saturating_sub(CLOCK_TOLERANCE);
                 self.take_over(Expect::UnknownFor(record.token, min_age), None)
             }

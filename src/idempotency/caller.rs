@@ -91,6 +91,7 @@ impl Caller {
             tag.part(auth.request.target.as_str().as_bytes()).part(auth.identity.to_string().as_bytes());
             caller.tag = CallerTag(tag.finish());
         }
+        // The tag also covers tenant and credential headers outside `scope`, so a retry that changes one is refused.
         let names = compared_headers(rules, headers);
         if !names.is_empty() {
             let mut tag = Digest::new(TAG_DOMAIN);

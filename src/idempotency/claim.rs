@@ -42,6 +42,7 @@ impl ClaimRequest {
     #[must_use]
     pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
         let Self { id, fingerprint, caller, ref route, started_at, lease, retention, window, ref details } = *self;
+        // A retry may omit headers, so fill in missing details from the record that it takes over.
         let details = match (details, previous.as_ref().and_then(|previous| previous.details.as_ref())) {
             (Some(details), Some(earlier)) => Some(Arc::new(details.inheriting(earlier))),
             (details, _) => details.clone(),

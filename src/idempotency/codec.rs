@@ -10,10 +10,10 @@
 //! 26..34    retention in ms
 //! 34..50    record ID prefix
 //! 50..82    fingerprint
-//! 82..114   caller tag
+//! 82..114   caller tag (a hash of the caller's credentials)
 //! 114..122  start time in ms since the Unix epoch
 //! 122..     route name (length, UTF-8)
-//! if v4-6   request details
+//! if v4-6   request details (method, request ID, trace ID, references)
 //! if C      response
 //! if U      unknown reason, then 0, or 1 and a response
 //! ```
@@ -279,6 +279,7 @@ fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, R
     let kind = match phase {
         Phase::Completed => StateKind::Completed,
         Phase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
+        // Of these, `decode_header` returns only `Running`.
         Phase::Absent | Phase::Released | Phase::Running | Phase::LeaseExpired => StateKind::Claimed,
     };
     let record =

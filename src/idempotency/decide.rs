@@ -98,6 +98,7 @@ fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
         };
     }
     match lookup {
+        // This covers caller headers that are not listed in `scope`, which matter only if the request has a key.
         Ok(KeyLookup::Found(..)) if hides_caller_header(policy, headers) => {
             Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse))
         }
@@ -190,8 +191,8 @@ pub enum Decision {
 
 /// Decides the next step for a request that found another request's record.
 ///
-/// The caller tag is compared first, then the fingerprint. The record's state matters only if both match, except
-/// with `outcome = "webhook"`.
+/// The caller tag, a hash of the credentials, is compared first, then the fingerprint. The record's state matters only
+/// if both match, except with `outcome = "webhook"`.
 #[must_use]
 pub fn on_existing(policy: &Policy, caller: CallerTag, fingerprint: Fingerprint, current: &StoredRecord) -> Decision {
     let record = &current.record;
@@ -208,6 +209,7 @@ pub fn on_existing(policy: &Policy, caller: CallerTag, fingerprint: Fingerprint,
     }
     match &record.state {
         State::Completed(response) => match response.body {
+            // The status is `None` if an operator resolved the record without a response.
             StoredBody::Full { .. } if response.status.is_some() => Decision::Replay(response.clone()),
             StoredBody::Full { .. } | StoredBody::NotStored(_) | StoredBody::NotLoaded => {
                 Decision::Reject(Rejection::ResponseNotStored { original_status: response.status })

@@ -25,7 +25,7 @@ impl Digest {
         self
     }
 
-    /// Adds a count or a variant tag, in LEB128. With eight bytes each, the numbers would be half of a request's input.
+    /// Adds a count or a variant tag, in variable-length LEB128. Fixed 8-byte numbers would be half of the hashed data.
     pub(crate) fn number(&mut self, mut number: usize) -> &mut Self {
         while number >= 0x80 {
             self.0.update([number as u8 | 0x80]);

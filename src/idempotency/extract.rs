@@ -284,6 +284,7 @@ impl JsonPointer {
     pub fn parse(text: &str) -> Result<Self, ParseSourceError> {
         let mut segments = text.split('/').map(|name| name.replace("~1", "/").replace("~0", "~"));
         let has_valid_escapes = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
+        // Consume the text before the first `/`, which must be empty and is not a segment.
         let is_valid = has_valid_escapes && segments.next().is_some_and(|first| first.is_empty());
         is_valid.then(|| Self { text: text.to_owned(), segments: segments.collect() }).ok_or(ParseSourceError::Pointer)
     }

@@ -107,7 +107,7 @@ impl IdempotencyKey {
         self.text.starts_with(REQUEST_HASH_PREFIX)
     }
 
-    /// Returns the key that combines this one with a further `part`.
+    /// Appends `part` to this key, forming a combined key.
     #[must_use]
     pub fn combine(self, part: Self) -> Self {
         Self { text: format!("{}{PART_SEPARATOR}{}", self.text, part.text), ..self }
@@ -138,7 +138,7 @@ impl IdempotencyKey {
         &self.text
     }
 
-    /// Makes this a different key from the same text on any other canonical `path`.
+    /// Scopes the key to the canonical `path`, for `key.per_path`. The same text on another path is a different key.
     #[must_use]
     pub fn on_path(self, path: String) -> Self {
         Self { path: Some(path), ..self }

@@ -19,7 +19,7 @@ pub enum KeyLookup<'r> {
 }
 
 /// Returns the key from the first source that is present. A source is one field, a combination of fields, or
-/// `request-hash`, which alone uses `fingerprint`. `body` is `None` if the body has not been read yet.
+/// `request-hash`. `fingerprint` is used only for `request-hash`. `body` is `None` if it has not been read yet.
 ///
 /// # Errors
 /// Fails if that key is invalid or ambiguous, or if the body may contain a key but cannot be parsed.
@@ -29,7 +29,7 @@ pub fn find_key<'r>(
     head: &RequestHead<'_>,
     body: Option<&[u8]>,
 ) -> Result<KeyLookup<'r>, KeyError> {
-    // Whether any body field was looked up in a body of its own format, and whether any met a body of another format.
+    // Whether the body was parsed for some field, and whether it was skipped for one that needs another format.
     let (mut parsed_body, mut skipped_body) = (false, false);
     for source in &rules.sources {
         if matches!(source, KeySource::RequestHash) {
@@ -74,7 +74,7 @@ pub fn find_key<'r>(
             return Ok(KeyLookup::Found(key, source));
         }
     }
-    // The upstream may accept more body formats than the route lists, and find a key in this body.
+    // No source could read this body. The upstream may still accept its format and find a key, so do not say `Absent`.
     if skipped_body && !parsed_body {
         return Err(KeyError::Unreadable(ExtractError::OtherFormat));
     }

@@ -1,7 +1,7 @@
 //! The secrets in `store.encryption_key` and `store.hash_key`, and the keys derived from them.
 //!
-//! Record IDs, fingerprints and caller tags are hashes of client data. Applying an HMAC to them prevents an attacker
-//! who can read the store from testing guesses of that data.
+//! Record IDs, fingerprints and caller tags (which cover the caller's credentials) are hashes of client data. Applying
+//! an HMAC to them prevents an attacker who can read the store from testing guesses of that data.
 
 use std::fmt;
 

@@ -83,6 +83,7 @@ pub fn decide(action: &OperatorAction, lookup: Lookup<'_>, token: ClaimToken) ->
             Ok((Expect::OutcomeUnknown(record.token), Write::Delete))
         }
         (OperatorAction::Resolve(Resolution::Executed(response)), _) if outcome_unknown => {
+            // If the operator supplied no response, store an empty one without a status, which is never replayed.
             let response = response.clone().unwrap_or(StoredResponse {
                 status: None,
                 headers: Vec::new(),
@@ -91,6 +92,7 @@ pub fn decide(action: &OperatorAction, lookup: Lookup<'_>, token: ClaimToken) ->
             Ok((Expect::OutcomeUnknown(record.token), Write::Complete(record.resolved(token, response))))
         }
         (OperatorAction::Resolve(_), State::Completed(_)) => Err(ActionError::AlreadyCompleted),
+        // Here and below, `Unknown` is listed only for exhaustiveness: it always matches an `outcome_unknown` arm.
         (OperatorAction::Resolve(_), State::Claimed | State::Unknown { .. }) => Err(ActionError::InProgress),
         (OperatorAction::Release { .. }, State::Completed(_)) => Ok((Expect::AnyState(record.token), Write::Delete)),
         (OperatorAction::Release { .. }, _) if outcome_unknown => {

@@ -102,7 +102,7 @@ pub struct ScopeRules {
     pub uniqueness: Uniqueness,
     /// The `forward_auth` settings. Present exactly if `sources` contains [`ScopeSource::ForwardAuth`].
     pub forward_auth: Option<ForwardAuth>,
-    /// Exceptions to the rule that recognizes tenant and credential headers. They never affect record IDs.
+    /// Adjusts which tenant and credential headers must not differ in a retry. This never affects record IDs.
     pub caller_headers: CallerHeaders,
 }
 
@@ -143,7 +143,8 @@ pub struct ForwardAuth {
     pub cache_ttl: Duration,
 }
 
-/// Exceptions to the rule that recognizes tenant and credential headers by name.
+/// Headers whose names suggest a tenant or credential, such as `X-Tenant-Id`, must not differ in a retry even if
+/// `scope` does not list them. This type holds the exceptions to that rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CallerHeaders {
     /// Headers that must not differ in a retry, whatever their name. Takes precedence over `exclude`.

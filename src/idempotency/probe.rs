@@ -47,8 +47,8 @@ impl Search {
     /// Returns the JSON text of the only element in `body` that matches, or `None` if the array is empty.
     ///
     /// # Errors
-    /// Returns the reason, without any value, if the response proves nothing. In particular, an array without a match
-    /// may be one page of a list whose filter the API ignored.
+    /// Returns the reason, which quotes no data, if the response proves nothing. In particular, an array without a
+    /// match may be one page of a list whose filter the API ignored.
     pub fn find<'b>(&self, body: &'b [u8], values: Values<'_>) -> Result<Option<&'b RawValue>, String> {
         let expected = self.conditions.iter().map(|(pointer, value)| Ok((pointer, value.fill(values, |text| text)?)));
         let expected: Vec<_> = expected.collect::<Result<_, String>>()?;
@@ -185,7 +185,7 @@ impl ProbePath {
     /// Returns the request target, in which each value is percent-encoded.
     ///
     /// # Errors
-    /// Returns a message, without any value, if a value is missing, empty, `.` or `..`.
+    /// Returns a message, which quotes no request data, if a value is missing, empty, `.` or `..`.
     pub fn target(&self, values: Values<'_>) -> Result<String, String> {
         self.0.fill(values, |value| utf8_percent_encode(&value, ESCAPED).to_string())
     }

@@ -214,7 +214,7 @@ impl StoredRecord {
 }
 
 impl Record {
-    /// Copies the response, if any, out of shared network buffers.
+    /// Copies the response, if any, out of shared network buffers, so that it does not keep them allocated.
     pub fn detach_response(&mut self) {
         if let State::Completed(response) | State::Unknown { response: Some(response), .. } = &mut self.state {
             response.detach();
@@ -244,7 +244,7 @@ impl Record {
 
     /// Returns whether an outcome was stored, so that the record remains until it expires or an operator releases it.
     ///
-    /// This is false for a claim, even after its lease expires: the holder may still find that the request was not
+    /// This is false for a claim, even one marked `LeaseExpired`: the holder may still find that the request was not
     /// sent, and delete the record.
     #[must_use]
     pub fn has_recorded_outcome(&self) -> bool {

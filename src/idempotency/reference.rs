@@ -41,7 +41,8 @@ pub fn collect(
     sources.iter().filter_map(read).collect()
 }
 
-/// Returns the entry that `keep_path` adds to the references. `path` must not include the query.
+/// Returns the extra reference in which the `keep_path` setting stores the request path until the record is completed.
+/// `path` must not include the query.
 #[must_use]
 pub fn kept_path(path: &str) -> Reference {
     Reference { source: KEPT_PATH.to_owned(), value: shorten(path.to_owned()) }

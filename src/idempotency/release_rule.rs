@@ -54,6 +54,7 @@ impl FromStr for ReleaseRule {
 /// A 302 that removes the slash does not count: Rails handles `POST /orders/` and then redirects to the list `/orders`.
 #[must_use]
 pub fn is_slash_redirect(policy: &Policy, request: &RequestHead<'_>, status: StatusCode, headers: &HeaderMap) -> bool {
+    // This applies only to a 301 or 302 that the route's `outcome` does not classify itself.
     if !policy.outcome.is_default_redirect(status) {
         return false;
     }

@@ -36,8 +36,8 @@ pub enum StoredBody {
     },
     /// The body was not stored, so the response cannot be replayed.
     NotStored(NotStored),
-    /// The store has the response but did not load it, because the conflicting write does not need it
-    /// ([`Write::needs_response`]). The status and headers are missing too. This variant is never written.
+    /// A refused write returned this record, and the store did not load the response because the writer does not need
+    /// it ([`Write::needs_response`]). The status and headers are missing too. This variant is never written.
     ///
     /// [`Write::needs_response`]: super::Write::needs_response
     NotLoaded,
@@ -175,11 +175,12 @@ pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
 }
 
 /// The header name under which a record stores a short hash of the request body, on a route that does not compare
-/// bodies. It is used only to report replays to a request with a different body.
+/// bodies. It is used only to report replays to a request with a different body. The borrowed name is never replayed.
 pub const BODY_HASH_HEADER: &str = STATUS_HEADER;
 
 /// The header name that marks a stored response whose content coding the first request did not accept. The upstream
 /// sends that coding regardless of `Accept-Encoding`, so a replay never decodes it.
+/// The marker is unrelated to `TE`: it only borrows a name that is never replayed.
 pub const UNREQUESTED_CODING_HEADER: &str = "te";
 
 /// The response header that reports how a request with an idempotency key was handled.

@@ -48,7 +48,7 @@ impl ShadowDecision {
             Decision::TryClaim(_) => Self::Execute,
             Decision::Wait | Decision::Reject(Rejection::InProgress { .. }) => Self::Block,
             Decision::Replay(stored) => Self::Replay { first_status: stored.status },
-            // Shadow records store only the status, so every completed one ends up here.
+            // Shadow records store only the status. Enforce mode would have stored the response and replayed it.
             Decision::Reject(Rejection::ResponseNotStored { original_status }) => {
                 Self::Replay { first_status: *original_status }
             }

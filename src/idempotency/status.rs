@@ -191,7 +191,7 @@ impl StatusClasses {
         index.and_then(|index| self.table.get(index)).copied().unwrap_or(StatusClass::Unknown)
     }
 
-    /// Returns whether `status` is a 301 or 302 that the route does not classify itself.
+    /// Returns whether `status` is a 301 or 302 that releases the key if it only corrects a trailing slash.
     #[must_use]
     pub fn is_default_redirect(&self, status: StatusCode) -> bool {
         (status.as_u16() == 301 && self.default_301) || (status.as_u16() == 302 && self.default_302)

@@ -242,7 +242,7 @@ pub struct Transition {
 }
 
 impl Transition {
-    /// The state transition table. A combination that it does not list matches nothing.
+    /// The state transition table. An unlisted combination matches nothing. `Store::swap` handles `Unreadable` itself.
     #[must_use]
     pub fn new(expect: Expect, write: &Write) -> Self {
         use Phase::{Absent, Completed, LeaseExpired, Released, Running, Unknown};

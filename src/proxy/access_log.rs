@@ -98,6 +98,7 @@ impl AccessLog {
             route: None,
             route_metrics: Arc::clone(&proxy.unrouted_metrics),
             record_id: None,
+            // A later stage sets the real outcome, unless the client disconnects first.
             outcome: RequestOutcome::Abandoned,
             idempotency_status: None,
             problem: None,
@@ -263,8 +264,8 @@ fn trace(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<TraceContext> {
     if ids.any(|id| reveals_key(id, MIN_KEY_LENGTH, keys)) { None } else { Some(context) }
 }
 
-/// Returns whether `value` is part of the key, or contains a key of at least `min_key_length` characters. Ignores case
-/// and punctuation, because UUIDs are written both with and without dashes.
+/// Returns whether `value` is part of one of `keys`, or contains a key of at least `min_key_length` characters. Ignores
+/// case and punctuation, because UUIDs are written both with and without dashes.
 fn reveals_key(value: &str, min_key_length: usize, keys: &[Vec<u8>]) -> bool {
     let normalize = |text: &[u8]| {
         let alphanumeric = text.iter().filter(|byte| byte.is_ascii_alphanumeric());

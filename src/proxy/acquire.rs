@@ -47,7 +47,7 @@ pub(super) struct Acquirer<'a> {
     machine: Acquire,
     /// When `machine` last chose a step.
     last_transition: BootTime,
-    /// Whether the key was already counted towards `limits.new_keys_per_caller`.
+    /// Whether a restart is exempt from `limits.new_keys_per_caller`: the key was already counted, or was not new.
     is_key_counted: bool,
 }
 
@@ -159,7 +159,7 @@ impl<'a> Acquirer<'a> {
 /// Performs the steps, and owns the resources that last from one step to the next.
 struct RecordIo<'a> {
     operation: &'a Operation<'a>,
-    /// When the latest claim or read was sent.
+    /// When the latest claim or read was sent to the store. A claim also reads any existing record.
     read_started: BootTime,
     /// A claim that is in the store, and the precondition that it was written under.
     held: Option<(Box<ClaimGuard>, Expect)>,
@@ -183,7 +183,7 @@ impl RecordIo<'_> {
         if expect != Expect::Absent {
             guard.ensure_permit(route)?;
         }
-        // Only a takeover after a probe has this precondition.
+        // `UnknownFor` is the precondition for replacing an unknown outcome that a probe found to be not executed.
         if let Expect::UnknownFor(..) = expect {
             tracing::info!(
                 record_id = %self.id(), route = %route.name,
@@ -192,7 +192,8 @@ impl RecordIo<'_> {
         }
         self.read_started = BootTime::now();
         let event = guard.write(expect).await;
-        // An unsafe claim was written but must not be used. It is kept for the `Release` step that follows.
+        // `UnsafeClaim` means that the claim was written but must not be used, because the store may have lost an
+        // earlier record of the key. Keep such a claim too, for the `Release` step that follows.
         let is_written = matches!(event, Event::Done | Event::StoreFailed(StoreFailure::UnsafeClaim));
         self.held = is_written.then_some((guard, expect));
         self.probe_guard = None;
@@ -212,6 +213,7 @@ impl RecordIo<'_> {
         }
     }
 
+    /// Asks the request in this process that holds the claim to renew it, which recreates a record that was lost.
     async fn renew_local_claim(&self) -> Event {
         let RequestContext { proxy, config, .. } = self.operation.context;
         if let Some(holder) = proxy.in_flight.holder(self.id()) {
@@ -230,6 +232,7 @@ impl RecordIo<'_> {
         let wait_started = Instant::now();
         tokio::select! {
             () = waiter.changed(timeout) => {}
+            // Stop waiting when memory is low, to free the buffered request body.
             () = proxy.memory.pressure() => {
                 proxy.metrics.record_limit_reached(Limit::Waiters);
                 return Ok(Event::WaitRefused);
@@ -330,11 +333,12 @@ impl RecordIo<'_> {
     }
 
     /// Adds the claim to the in-flight table. Checks the execution and new-key limits again first, because other
-    /// requests may have reached them while the claim was being written.
+    /// requests may have reached them while the claim was being written. The error says why it must not be executed.
     fn register_claim(&self, guard: &mut ClaimGuard, expect: Expect, is_key_counted: &mut bool) -> Result<(), Event> {
         let Operation { context: RequestContext { proxy, config, .. }, route, .. } = *self.operation;
         let caller = self.operation.claim_request.caller;
         guard.ensure_permit(route).map_err(Event::LimitReached)?;
+        // Set this for a takeover too: a restart may find the record deleted, but the key is still not new.
         let was_counted = std::mem::replace(is_key_counted, true);
         let kind = if expect == Expect::Absent {
             let limit = config.settings.new_keys_per_caller;
@@ -343,7 +347,8 @@ impl RecordIo<'_> {
             }
             ClaimKind::New
         } else {
-            let resolver = if let Expect::UnknownFor(..) = expect { ResolvedBy::Probe } else { ResolvedBy::Retry };
+            let is_after_probe = matches!(expect, Expect::UnknownFor(..));
+            let resolver = if is_after_probe { ResolvedBy::Probe } else { ResolvedBy::Retry };
             config.route_metrics(route).record_resolved(resolver);
             ClaimKind::Takeover
         };
@@ -353,6 +358,7 @@ impl RecordIo<'_> {
 
     /// Converts the final rejection. `unknown_for` is how long the outcome had been unknown at the latest read.
     fn reject(&mut self, rejection: Rejection, unknown_for: Option<Duration>) -> ProxyError {
+        // Tell the requests that wait for this request's probe that the outcome is still unknown.
         if let (Rejection::OutcomeUnknown { .. }, Some(probe_guard)) = (&rejection, self.probe_guard.take()) {
             probe_guard.finish_inconclusive();
         }

@@ -48,11 +48,12 @@ pub(super) struct AuthResponse {
     pub(super) head: http::response::Parts,
     /// Empty if the body was not requested.
     pub(super) body: Bytes,
+    /// Counts `body` against `limits.body_memory`.
     reservation: Reservation,
 }
 
 impl AuthResponse {
-    /// Converts a refusal into the reply for the client.
+    /// Converts a response that rejects the client's credentials into the reply for that client.
     pub(super) fn into_denial(self, context: &RequestContext) -> Reply {
         let Self { mut head, body, reservation } = self;
         head.headers = response::strip_idempotency_headers(head.headers);

@@ -38,7 +38,7 @@ pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
 /// How much of a response hyper queues for an HTTP/2 stream. With the default settings, HTTP/1 queues as much.
 pub(crate) const SEND_BUFFER_BYTES: usize = 64 << 10;
 
-/// An upload that delivers 1 KiB per second does not time out.
+/// How much each received byte extends the deadline. An upload that delivers 1 KiB per second does not time out.
 const MAX_TIME_PER_BYTE: Duration = Duration::from_nanos(1_000_000_000 / 1024);
 
 /// A response extension with the memory, in bytes, that a body holds to produce its next frames.
@@ -139,6 +139,7 @@ where
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => {
+                        // The size hint is what remains of `Content-Length`.
                         let completes_length = self.is_http2 && self.body.size_hint().exact() == Some(0);
                         let is_withheld = completes_length && !self.body.is_end_stream();
                         if !is_withheld {
@@ -210,7 +211,8 @@ pub(super) async fn buffer_request(
                 // All data has arrived, so the upload must not be shed.
                 timeout_at(deadline, body.frame()).await
             } else {
-                // Boxed because most bodies arrive together with their head.
+                // `wait` lends the buffer to the budget, and returns `None` if the upload is shed or does not fit.
+                // The future is boxed because it is rarely needed: most bodies arrive together with their head.
                 let (kept, next) = Box::pin(buffer.wait(timeout_at(deadline, body.frame()))).await.ok_or(NO_MEMORY)?;
                 buffer = kept;
                 next

@@ -45,7 +45,7 @@ use crate::{
     upstream::ViaPseudonym,
 };
 
-/// Owns a claim, its lease, its execution permit and its in-flight entry.
+/// Owns a claim, its lease, its `max_executions` permit and its entry in this process's table of in-flight executions.
 ///
 /// The normal sequence is [`write`](Self::write), [`register`](Self::register), [`dispatch`](Self::dispatch) and
 /// [`settle`](Self::settle). Dropping the guard before `dispatch` releases the claim, or restores the record that it
@@ -100,6 +100,7 @@ impl ClaimGuard {
             }
             Err(error) => {
                 log_failed_claim(&self.claim, &error);
+                // `UnsafeClaim`: the claim was written but must not be used, as the store may have lost a prior record.
                 self.needs_cleanup = matches!(error.failure(), StoreFailure::Indeterminate | StoreFailure::UnsafeClaim);
                 // The error does not show whether an earlier attempt is still in transit.
                 if self.needs_cleanup {
@@ -174,6 +175,7 @@ impl ClaimGuard {
                 (IdempotencyStatus::Unknown, IdempotencyStatus::Unknown)
             }
         };
+        // Tell duplicates in this process before the write, because a release may delete the record.
         if let Some(in_flight) = &self.in_flight {
             in_flight.state().mark_persisting();
         }
@@ -280,6 +282,7 @@ pub(super) fn random_token() -> ClaimToken {
 
 /// Returns a random token that marks a record as resolved by `resolver`.
 pub(super) fn resolution_token(resolver: Resolver) -> ClaimToken {
+    // The first four bytes are replaced by a prefix that identifies the resolver.
     let [_, _, _, _, random @ ..] = random_token().0;
     ClaimToken::for_resolver(resolver, random)
 }

@@ -110,7 +110,7 @@ pub(super) fn find_address(
     client
 }
 
-/// Some load balancers include the port.
+/// Parses one `X-Forwarded-For` entry. Some load balancers include the port.
 fn parse(entry: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(entry).ok()?.trim();
     let address = text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|address| address.ip()));

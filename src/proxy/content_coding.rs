@@ -126,8 +126,8 @@ impl DecodedBody {
         if !reservation.ensure_for_replay(decoder_bytes, length) {
             return Err(Overload::BodyMemory);
         }
-        let buffers = usize::try_from(length).unwrap_or(usize::MAX).min(SEND_BUFFER_BYTES);
-        let memory = StreamingMemory { reserved: bytes.len() + decoder_bytes, buffers };
+        let send_buffer = usize::try_from(length).unwrap_or(usize::MAX).min(SEND_BUFFER_BYTES);
+        let memory = StreamingMemory { reserved: bytes.len() + decoder_bytes, buffers: send_buffer };
         update_headers(&mut stored.headers);
         update_headers(trailers);
         Ok(Some(Self { decoder: coding.decoder(std::mem::take(bytes)), length, memory, _reservation: reservation }))

@@ -63,9 +63,9 @@ impl RequestContext {
     }
 
     /// Makes a streaming response body fail when the client disconnects, which also drops the upstream's response.
-    /// `is_unrepeatable` means that the response cannot be replayed.
+    /// If the response cannot be replayed (`is_unrepeatable`), a half-closed client gets `response_timeout` per frame.
     pub(super) fn abort_on_disconnect(&self, body: Body, is_unrepeatable: bool) -> Body {
-        // On HTTP/2, a stream reset drops the body.
+        // HTTP/2 needs no wrapper, because hyper drops the body when the stream is reset.
         if self.inbound.parts.version == Version::HTTP_2 {
             return body;
         }
@@ -93,8 +93,8 @@ impl RequestContext {
         self.inbound.rewrite_for_upstream(&self.proxy, &self.config, head, header_flags, kind)
     }
 
-    /// Counts a credential check, probe or bypassed request towards the `max_executions` of `route`, so that it cannot
-    /// use up the upstream connections or memory of other routes.
+    /// Counts a `forward-auth`, `replay.authorize`, probe or `store_down = "bypass"` request towards the
+    /// `max_executions` of `route`, so that it cannot use up the upstream connections or memory of other routes.
     pub(super) fn route_permit(&self, route: &Route) -> Result<ExecutionPermit, Overload> {
         self.proxy.executions.try_acquire(&route.name, route.policy.max_executions).ok_or(Overload::Executions)
     }
@@ -151,7 +151,8 @@ impl InboundHead {
         if let Some(route) = self.withholding_route.get() {
             outbound.headers = key_forwarding::without_key(&outbound.headers, &route.policy);
         }
-        // Trailers are forwarded only for unprotected requests, and only HTTP/2 and chunked bodies can have them.
+        // Keep key and scope headers out of the trailers, which the proxy does not check. Trailers are forwarded only
+        // for unprotected requests, and only HTTP/2 and chunked bodies can have them.
         if kind != RequestKind::Protected
             && (self.parts.version == Version::HTTP_2 || header_flags.has_any(HeaderFlags::TRANSFER_ENCODING))
         {
@@ -169,7 +170,7 @@ pub(super) fn is_trusted(config: &ConfigSnapshot, peer: Option<IpAddr>) -> bool 
 /// Warns once that a forwarding header is dropped. Behind a load balancer, this typically causes a redirect loop.
 #[cold]
 fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, head: &Parts) {
-    // Trusting the peer would not preserve a spelling with underscores.
+    // Skip names such as `X_Forwarded_For`: they are dropped even from a trusted peer, so the advice would not help.
     let mut names = head.headers.keys().filter(|name| headers::is_forwarding(name) && !name.as_str().contains('_'));
     let Some(header) = names.next() else { return };
     config.untrusted_peer_warning.call_once(|| {

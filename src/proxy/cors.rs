@@ -98,6 +98,7 @@ impl CorsRequest {
 
     /// Adds the CORS headers to the request's response.
     pub(crate) fn apply(&self, response: &mut Response<Body>) {
+        // `IsProblem` marks the proxy's own error responses, which have no CORS headers from the upstream.
         if response.extensions().get::<IsProblem>().is_some() {
             // After a failed preflight the browser would not send the request, and the script would get a network
             // error instead of the problem document.
@@ -129,7 +130,7 @@ impl CorsRequest {
         if self.allow_credentials {
             let _ = headers.try_insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
         } else if previous.as_ref() != Some(origin) {
-            // The upstream granted this to another origin.
+            // If the upstream allowed credentials, it did not do so for this origin.
             headers.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
         }
         extend_list(headers, ACCESS_CONTROL_EXPOSE_HEADERS, "Retry-After, WWW-Authenticate");

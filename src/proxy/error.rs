@@ -73,14 +73,15 @@ impl ProxyError {
     pub(super) fn report(self, context: &RequestContext, route: &Route) -> (Problem, RequestOutcome) {
         let (policy, now) = (&route.policy, timestamp::now());
         match self {
+            // These two problems name the tenant or credential headers that the request has but `scope` does not list.
             Self::Rejected(Rejection::CallerChanged) => {
                 let compared = compared_headers(&policy.scope, &context.inbound.parts.headers);
                 (Problem::caller_changed(policy, &compared), RequestOutcome::CallerChanged)
             }
             Self::Rejected(ref rejection @ Rejection::CallerUnknown) => {
-                let mut seen = compared_headers(&policy.scope, &context.inbound.parts.headers);
-                seen.retain(|name| is_credential_header(name));
-                (Problem::caller_unknown(policy, &seen), RequestOutcome::from_rejection(rejection))
+                let mut credentials = compared_headers(&policy.scope, &context.inbound.parts.headers);
+                credentials.retain(|name| is_credential_header(name));
+                (Problem::caller_unknown(policy, &credentials), RequestOutcome::from_rejection(rejection))
             }
             Self::Rejected(rejection) => {
                 if let Rejection::Overloaded(limit) = rejection {
@@ -89,12 +90,13 @@ impl ProxyError {
                 }
                 (Problem::rejection(&rejection, policy, now), RequestOutcome::from_rejection(&rejection))
             }
-            Self::Settling(rejection, left) => {
-                let problem = Problem::rejection(&rejection, policy, now).with_retry_after(left.as_secs() + 1);
+            Self::Settling(rejection, remaining) => {
+                let seconds = remaining.as_secs() + 1; // Round up, so that the retry arrives after `probe.settle`.
+                let problem = Problem::rejection(&rejection, policy, now).with_retry_after(seconds);
                 (problem, RequestOutcome::from_rejection(&rejection))
             }
             Self::Protocol(error) => (Problem::protocol_error(error), RequestOutcome::Invalid),
-            // A client that only half-closed its connection still receives this.
+            // The response is still needed, because a client that only half-closed its connection can read it.
             Self::ClientDisconnected { started_at } => {
                 (Problem::rejection(&Rejection::InProgress { started_at }, policy, now), RequestOutcome::Abandoned)
             }

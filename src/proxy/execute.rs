@@ -118,6 +118,7 @@ struct Execution {
 
 impl Execution {
     async fn run(self, mut guard: Box<ClaimGuard>, request: BufferedRequest, sender: ReplySender) {
+        // Counts towards `max_executions` and the gauge of running executions until dropped.
         let running = (guard.take_permit(), self.config.route_metrics(&self.route).track_execution());
         let mut recipient = Recipient { reply: Some(sender), tail: None, sent: 0 };
         let (result, upstream_time, upstream_permit) =
@@ -125,6 +126,7 @@ impl Execution {
         failpoint::hit(Point::ResponseRead);
 
         let mut settlement = self.settlement(&result);
+        // If the store is short of space, a large response may be stored as only its status.
         let is_omitted = limits::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement);
         if is_omitted {
             self.proxy.metrics.record_limit_reached(metrics::Limit::StoredResponse);
@@ -143,8 +145,8 @@ impl Execution {
         if let Some(sender) = recipient.reply {
             let _ = sender.send((reply, timings));
         } else if let Some(tail) = recipient.tail {
-            // The head said `executed`, so the response may end only if a retry would get it again. One that is too
-            // large or slow for that continues anyway, because this is the only copy.
+            // The head already said `executed`, so send the tail only if the store acknowledged the outcome. Dropping
+            // `tail` aborts the response. A body too large or slow to store continues anyway, as it is the only copy.
             if let Ok(Executed::Reply(reply)) = reply
                 && (status == IdempotencyStatus::Executed || !is_complete)
             {
@@ -187,8 +189,8 @@ impl Execution {
         let elapsed = started.elapsed();
         result.record_on_span(&mut call.span);
         self.record_upstream_metrics(&result, elapsed);
-        // Record a slow response only if it completes the operation. A release or an unknown outcome must be written
-        // before the head is sent, since the client may act on the head at once.
+        // Record a slow response (`Streamed`) only if it completes the operation. A release or an unknown outcome must
+        // be written before the head is sent, since the client may act on the head at once.
         let is_recorded = matches!(result, UpstreamResult::Streaming { reason: NotStored::Streamed, .. })
             && matches!(self.settlement(&result), Settlement::Complete(_));
         if !is_recorded {
@@ -239,7 +241,8 @@ impl Execution {
         {
             headers.push((header::CONTENT_LENGTH, length.clone()));
         }
-        // The remaining entries are notes for `replay`, stored under header names that are never sent to a client.
+        // Add notes for `replay`, as headers that are removed before a client sees them: whether the request did not
+        // accept the response's content coding, the hash of an ignored request body, and the execution's trace.
         content_coding::mark_unrequested(&mut headers, &self.inbound.parts.headers);
         headers.extend(self.body_hash.clone().map(|hash| (header::HeaderName::from_static(BODY_HASH_HEADER), hash)));
         if let Some(Ok(origin)) =
@@ -287,6 +290,7 @@ impl Execution {
             }
             UpstreamResult::Streaming { mut head, buffer, reason } => {
                 head.extensions.clear();
+                // Tells `server` how much memory the stream holds. The argument is the part already reserved.
                 head.extensions.insert(StreamingBody::memory(0));
                 Response::from_parts(head, StreamingBody::boxed(self, buffer, offset, reason, running))
             }

@@ -58,6 +58,7 @@ pub(super) async fn look_up(
         return Ok(Lookup::Accepted(Some(identity)));
     }
 
+    // The lookup counts towards the route's `max_executions`.
     let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
     let sent_at = BootTime::now();
     let needs_body = move |status: StatusCode| is_denial(status) || (status.is_success() && reads_body);

@@ -26,7 +26,7 @@ use crate::{
 /// The result of identifying a caller.
 pub(super) enum Identified {
     Caller(Caller),
-    /// The upstream refused the credentials or asks for some. The client gets this response.
+    /// The upstream rejected the `forward-auth` request. The client gets this response.
     Denied(Box<AuthResponse>),
 }
 
@@ -67,7 +67,7 @@ pub(super) async fn with_forward_auth(
     from_request(context, policy, &verified).map(Identified::Caller)
 }
 
-/// Identifies the caller from `verified` and the credentials in the request itself.
+/// Identifies the caller from `verified` (the JWT, client certificate and `forward-auth` ID) and the request head.
 pub(super) fn from_request(
     context: &RequestContext,
     policy: &Policy,

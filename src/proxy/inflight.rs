@@ -274,6 +274,7 @@ impl InFlightState {
         let mut progress = self.progress.subscribe();
         let acknowledged = progress.wait_for(|current| match current.stage {
             Stage::Executing => current.renewals > before,
+            // The lease is no longer renewed, so wait for the outcome write to finish.
             Stage::Persisting => false,
             Stage::ClaimLost | Stage::Finished => true,
         });

@@ -164,9 +164,9 @@ pub(super) fn log_overload(overload: Overload, route: &RouteName) {
 
 /// Once this fraction of the store is in use, large error responses are stored as their status only.
 const OMIT_ERRORS_RATIO: f64 = 0.6;
-/// From this ratio, requests that match no route cannot claim new keys.
+/// From this ratio, low-priority requests (which match no route, or a shadow route) cannot claim new keys.
 const RESERVE_RATIO: f64 = 0.7;
-/// From this ratio, large responses to requests that match no route are stored as their status only. Thousands of such
+/// From this ratio, large responses to low-priority requests are stored as their status only. Thousands of such
 /// requests may already be running when [`RESERVE_RATIO`] is reached.
 const OMIT_UNMATCHED_RATIO: f64 = 0.75;
 /// Enough for a typical API error, and less than a typical error page.
@@ -177,7 +177,7 @@ pub(super) fn refuses_new_keys(store: &Store, routes: &RouteTable, route: &Route
     if !has_low_priority(routes, route) {
         return false;
     }
-    // During a suspension the store refuses the claim itself, so that `store_down` applies.
+    // If the store has suspended all new claims, let it refuse this one too, so that `store_down` applies.
     let usage = store.usage();
     usage.ratio >= RESERVE_RATIO && !usage.is_suspended
 }

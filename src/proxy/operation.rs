@@ -50,6 +50,7 @@ impl<'a> Operation<'a> {
         access: &mut AccessLog,
     ) -> Result<Self, Rejection> {
         let (policy, settings, proxy) = (&route.policy, &context.config.settings, &context.proxy);
+        // `keyed` replaces a hash with its HMAC if `store.hash_key` is set.
         let id = RecordId::derive(&settings.namespace, caller, key).keyed(&proxy.hash_key);
         access.record_id = Some(id);
 
@@ -61,12 +62,14 @@ impl<'a> Operation<'a> {
         let claim_request = ClaimRequest {
             id,
             fingerprint: fingerprint(context, &policy.fingerprint, &body).await.keyed(&proxy.hash_key),
+            // A hash of the credentials, which detects a retry whose credentials have changed.
             caller: caller.tag_for(key, &policy.scope, &context.inbound.parts.headers).keyed(&proxy.hash_key),
             route: route.name.clone(),
             started_at: timestamp::now(),
             details: Some(collect_details(context, route, key, &body, access).await),
             lease: policy.lease,
             retention: policy.retention,
+            // For a `request-hash` key, how long the completed record is kept instead of `retention`.
             window: policy.key.window_for(key),
         };
         let ignores_body = policy.fingerprint.body == BodyFormat::None;
@@ -77,9 +80,8 @@ impl<'a> Operation<'a> {
     /// Returns whether the client accepts response trailers.
     pub(super) fn wants_trailers(&self) -> bool {
         let InboundHead { parts, validated, .. } = &*self.context.inbound;
-        parts.version > Version::HTTP_10
-            && validated.header_flags.has_any(HeaderFlags::HOP_BY_HOP)
-            && response::wants_trailers(&parts.headers)
+        let may_have_te_header = validated.header_flags.has_any(HeaderFlags::HOP_BY_HOP);
+        parts.version > Version::HTTP_10 && may_have_te_header && response::wants_trailers(&parts.headers)
     }
 }
 

@@ -63,9 +63,10 @@ pub(super) struct ProbeGuard<'a> {
 }
 
 impl ProbeTable {
-    /// Reserves the right to probe the record. If another probe is running, returns a receiver for its result instead.
-    /// If one has finished since `read_started`, the caller's copy of the record may be stale, and the returned
-    /// receiver is already closed.
+    /// Reserves the right to probe the record, unless another probe is running or has finished since `read_started`.
+    ///
+    /// `Err` holds a receiver for the other probe's result. It yields `true` if that probe was inconclusive. If it
+    /// closes without `true`, the record may have changed, and the caller must read it again.
     fn try_begin(&self, record_id: RecordId, read_started: BootTime) -> Result<ProbeGuard<'_>, watch::Receiver<bool>> {
         let mut entries = self.0.lock();
         if let Some(receiver) = entries.running.get(&record_id) {
@@ -73,6 +74,7 @@ impl ProbeTable {
         }
         let (inconclusive, receiver) = watch::channel(false);
         if entries.recently_finished.iter().any(|(other, ended)| *other == record_id && *ended >= read_started) {
+            // The caller's copy of the record may be stale. Returning drops the sender, which closes the receiver.
             return Err(receiver);
         }
         entries.running.insert(record_id, receiver);
@@ -110,9 +112,9 @@ pub(super) async fn probe<'a>(
     let OnUnknown::Probe(plan) = &route.policy.unknown else { return (inconclusive, None) };
     match context.proxy.probes.try_begin(record_id, read_started) {
         Ok(guard) => (Event::Probed(send_probe(operation, plan, record_id).await), Some(guard)),
-        Err(mut other) => {
+        Err(mut other_probe) => {
             // If the channel closes without `true`, the other probe may have changed the record.
-            let is_unchanged = other.wait_for(|inconclusive| *inconclusive).await.is_ok();
+            let is_unchanged = other_probe.wait_for(|inconclusive| *inconclusive).await.is_ok();
             (if is_unchanged { inconclusive } else { Event::Conflict }, None)
         }
     }
@@ -293,11 +295,13 @@ impl Lookup<'_> {
                     Ok(Some(StoredResponse { status: Some(head.status), headers, body }))
                 }
                 (Err(NotStored::Broken), ..) => Err(fail("the response body was truncated")),
-                // An empty prefix means that `Content-Length` exceeded the limit. Any other prefix within the limit
-                // means that the memory budget ran out.
+                // Reading stopped within `max_response_body`, so the memory budget ran out. An empty prefix is
+                // excluded: it means that `Content-Length` exceeded the limit, and nothing was read.
                 (Err(_), prefix, _) if (1..=policy.max_response_body).contains(&(prefix.len() as u64)) => {
                     Err(Failure::Overloaded(Overload::BodyMemory))
                 }
+                // The operation was executed, but the body is too large to store. Retries get `answer-not-kept`. The
+                // status is omitted because it is the probe's, and would be reported as that of the original response.
                 (Err(reason), ..) => {
                     Ok(Some(StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(reason) }))
                 }

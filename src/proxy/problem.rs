@@ -32,7 +32,7 @@ pub(super) struct Problem {
     slug: &'static str,
     title: &'static str,
     detail: Cow<'static, str>,
-    /// Sent only if the request is protected.
+    /// The value of the `Idempotency-Status` header, which is sent only if the request is protected.
     pub(super) idempotency_status: IdempotencyStatus,
     retry_after: Option<u64>,
     allow: Option<&'static str>,
@@ -53,6 +53,7 @@ struct Document<'a> {
     detail: &'a str,
     #[serde(flatten)]
     members: &'a Map<String, Value>,
+    // The same problem in the shape that Stripe-style SDKs expect.
     error: SdkError<'a>,
 }
 

@@ -44,7 +44,7 @@ pub(super) async fn protect(
             Acquired::Bypass => return Box::pin(bypass(&operation, access)).await,
             Acquired::Claim(guard) => match execute(&operation, guard, access).await? {
                 Executed::Reply(reply) => return Ok(*reply),
-                // Nothing was sent, so claim again. `acquire` limits the number of restarts.
+                // The lease was too old to send the request, so claim again. `acquire` limits the restarts.
                 Executed::StaleLease => {}
             },
         }

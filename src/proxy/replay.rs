@@ -30,6 +30,7 @@ pub(super) async fn replay(
 ) -> Result<Reply, ProxyError> {
     let policy = &operation.route.policy;
     if let Some(endpoint) = &policy.replay.authorize {
+        // The check counts towards the route's `max_executions` while it runs.
         let _permit = operation.context.route_permit(operation.route)?;
         let started = Instant::now();
         let authorization = Box::pin(authorize(operation.context, policy, endpoint)).await;
@@ -49,7 +50,7 @@ pub(super) async fn replay(
         operation.context.config.route_metrics(operation.route).record_replayed_other_body();
     }
     // Decompress the body if this client does not accept the stored `Content-Encoding`. The body is then taken out of
-    // `stored`, and attached to the response in decoded form.
+    // `stored`, and attached to the response in decoded form. A body that cannot be decoded is replayed as stored.
     let decoded = match content_coding::to_remove(&stored.headers, &operation.context.inbound.parts.headers) {
         Some(coding) => Box::pin(DecodedBody::take(&mut stored, coding, &operation.context.proxy.memory)).await?,
         None => None,

@@ -104,9 +104,10 @@ pub(super) fn buffered(
         _ => false,
     };
     let mut headers = parts.headers;
-    match (headers.keys().filter(|name| is_framing(name)).count(), headers.keys().last()) {
+    let framing_count = headers.keys().filter(|name| is_framing(name)).count();
+    match (framing_count, headers.keys().last()) {
         (0, _) => {}
-        // `HeaderMap::remove` reorders the other headers, unless it removes the last one.
+        // `HeaderMap::remove` avoids a copy, but preserves the order of the other headers only if it removes the last.
         (1, Some(last)) if is_framing(last) => {
             let last = last.clone();
             headers.remove(last);
@@ -122,7 +123,8 @@ pub(super) fn replay(stored: StoredResponse, rules: &ReplayRules, wants_trailers
     let StoredBody::Full { bytes, trailers } = stored.body else { return None };
     let mut headers = HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS);
     for (name, value) in stored.headers {
-        // Filter again, because the rules may have changed since the response was stored.
+        // Filter again, because the rules may have changed since the response was stored. `Content-Length` is stored
+        // only for a response to HEAD, which has no body to derive it from.
         if is_replayable(&name, rules) || name == header::CONTENT_LENGTH {
             let _ = headers.try_append(name, value);
         }

@@ -79,6 +79,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
             return finish(reply, idempotency_applies(&config, &parts), &parts, access);
         }
     };
+    // `OPTIONS` with `Max-Forwards: 0` must not be forwarded.
     if context.inbound.validated.is_final_recipient {
         let parts = &context.inbound.parts;
         return finish(final_recipient_reply(), idempotency_applies(&context.config, parts), parts, access);
@@ -96,7 +97,8 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     }
 
     // The shadow report lists the paths that match no route. Paths may contain secrets, so this requires `log.path`.
-    if config.settings.log_path && route.template().is_none() {
+    let is_unmatched = route.template().is_none();
+    if config.settings.log_path && is_unmatched {
         context.proxy.shadow.report.unmatched().add(parts.method.as_str(), parts.uri.path());
     }
     context.inbound.apply_key_forwarding(&route);
@@ -106,6 +108,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     if adds_idempotency_headers {
         access.start_span(&route, &config, parts, context.client.is_encrypted());
     }
+    // Reject a request whose method override header would bypass `key.required`.
     if context.inbound.validated.header_flags.has_any(HeaderFlags::METHOD_OVERRIDE) {
         admission = config.routes.check_method_override(&request_head(&context.inbound), admission);
         adds_idempotency_headers |= matches!(admission, Admission::Reject(_));

@@ -285,7 +285,8 @@ impl Observer {
             window: policy.key.window_for(&key),
         };
         let request = shadow::claim_request(claim_request, policy, self.config.upstream.settings().max_execution);
-        Ok(request.keyed(&self.proxy.hash_key).to_claim(claim::random_token(), None))
+        let taken_over_record = None;
+        Ok(request.keyed(&self.proxy.hash_key).to_claim(claim::random_token(), taken_over_record))
     }
 
     /// Claims the shadow record. Returns the prediction and whether the claim succeeded, or `None` if every attempt
@@ -294,7 +295,8 @@ impl Observer {
         for _ in 0..STORE_ATTEMPTS {
             let result = self.proxy.store.swap(&claim.id, Expect::Absent, &claim.acquire()).await;
             match result.map(|swapped| Event::from_claim(claim, swapped)) {
-                // The request is forwarded in any case, so an unsafe claim is kept and gets its outcome.
+                // `UnsafeClaim` means that the claim was written, but the store may have lost an earlier record. The
+                // request is forwarded in any case, so that claim is kept and gets its outcome.
                 Ok(Event::Done) | Err(StoreError::UnsafeClaim(_)) => return Some((ShadowDecision::Execute, true)),
                 Ok(Event::Found(Some(current))) => {
                     let decision = decide::on_existing(&self.route.policy, claim.caller, claim.fingerprint, &current);

@@ -42,6 +42,7 @@ impl HostPattern {
             return Err(HostError::Wildcard);
         }
         let without_port = from_authority(name);
+        // `from_authority` also removes a trailing dot, so the removed suffix of `example.com.:80` starts with `.:`.
         if name.strip_prefix(without_port).is_some_and(|rest| rest.starts_with(':') || rest.starts_with(".:")) {
             return Err(HostError::Port);
         }

@@ -114,7 +114,7 @@ impl IdSettings {
         next
     }
 
-    /// Returns these settings without the routes that have no record IDs of their own.
+    /// Returns a copy without the names of the routes that do not enforce or that derive IDs like `[defaults]`.
     #[must_use]
     pub fn enforced(&self) -> Self {
         Self { like_defaults: BTreeSet::new(), unprotected: BTreeSet::new(), ..self.clone() }

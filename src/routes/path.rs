@@ -304,6 +304,7 @@ impl PathTemplate {
         }
         let position = self.segment_index_of(name)?;
         let Segment::Parameter(prefix, suffix) = self.segments.get(position)? else { return None };
+        // Percent-decode the segment and the literal text around `{name}`, then cut that text off.
         let [found, prefix, suffix] = [segments(path).nth(position)?, &prefix.exact, &suffix.exact]
             .map(|text| percent_decode_str(text).collect::<Vec<_>>());
         let (start, rest) = found.split_at_checked(prefix.len())?;

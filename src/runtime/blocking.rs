@@ -14,7 +14,7 @@ use super::workers;
 
 static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(workers::default_count()));
 
-/// Runs `work` on a blocking thread. At most one call per worker thread runs at a time.
+/// Runs `work` on a blocking thread. At most as many calls run at once as there are worker threads.
 ///
 /// # Errors
 /// Fails if `work` panics or the runtime is shutting down.

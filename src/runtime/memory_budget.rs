@@ -77,7 +77,8 @@ impl Counters {
     fn shed_excess_responses(&self) {
         let (used, limit) = (self.used.load(Relaxed), self.limit.load(Relaxed));
         let headroom = limit / HEADROOM_DIVISOR;
-        // Above the limit, running requests need more than the headroom, and they cannot be shed.
+        // `allowance` is the most that waiting responses may hold. It shrinks when usage exceeds the limit, because
+        // running requests then need more than the headroom, and they cannot be shed.
         let allowance = if used > limit { headroom } else { limit - headroom };
         // Replays of one record can share a body, so the sum of their sizes alone does not show a shortage.
         if used > allowance {
@@ -142,8 +143,8 @@ impl MemoryBudget {
         (self.counters.used.load(Relaxed), self.counters.limit.load(Relaxed))
     }
 
-    /// Completes once more than half of the budget is in use. A request that only waits must then give up its body.
-    /// The other half leaves time for that, since only the request's own task can free it.
+    /// Completes once more than half of the budget is in use. A duplicate that is waiting for the first request must
+    /// then stop and free its body. The other half leaves time for that, since only its own task can free the body.
     pub(crate) async fn pressure(&self) {
         loop {
             let notified = self.counters.pressure.notified();
@@ -177,7 +178,7 @@ impl MemoryBudget {
 
     /// Sheds every stalled upload, regardless of memory usage.
     pub(crate) fn shed_stalled_uploads(&self) {
-        // With an unlimited allowance, only stalled uploads qualify.
+        // `shed_one` sheds an active upload only if all uploads together exceed its first argument, in bytes.
         while self.counters.uploads.shed_one(u64::MAX, |_| true) {}
     }
 
@@ -229,7 +230,8 @@ impl Reservation {
     pub fn grow(&mut self, additional: usize) -> bool {
         let limit = self.counters.limit.load(Relaxed);
         while !self.grow_within(additional, limit) {
-            if !self.counters.uploads.shed_one(limit / SMALL_SHARE_DIVISOR, |_| true) {
+            let upload_allowance = limit / SMALL_SHARE_DIVISOR;
+            if !self.counters.uploads.shed_one(upload_allowance, |_| true) {
                 self.counters.shed_excess_responses();
                 self.counters.responses.shed_stalled(self.bytes + additional as u64);
                 return false;
@@ -248,7 +250,8 @@ impl Reservation {
         self.ensure(bytes, (length <= SMALL_REQUEST_BYTES).then_some(share))
     }
 
-    /// Counts a body of `length` bytes towards the share of large requests. Sheds other large uploads if necessary.
+    /// Counts a body of `length` bytes towards the share of large requests. Sheds other large uploads, stalled or
+    /// not, if necessary.
     fn ensure_large(&mut self, length: u64) -> bool {
         let Counters { large, limit, uploads, .. } = &*self.counters;
         let (missing, share) = (length.saturating_sub(self.large), limit.load(Relaxed) / 2);

@@ -75,6 +75,7 @@ impl Backlogs {
             // If the task has used up its cooperative scheduling budget, tokio may have forced hyper to yield. A
             // remaining backlog then says nothing about the client, so wait for the next poll.
             drop(ready!(coop::poll_proceed(cx)));
+            // If no socket write is waiting for the client to read, the HTTP/2 heads have been sent.
             if !activity.is_blocked() {
                 self.lists.lock().heads.clear();
             }
@@ -165,6 +166,7 @@ pub(super) struct BacklogTracker {
     stream: Option<Arc<StreamProgress>>,
     /// Counted for as long as the body waits, because a stored response's headers and body share a buffer.
     head_bytes: usize,
+    /// The memory that the body holds to produce its next frames.
     streaming: StreamingMemory,
     /// The backlog of the unwritten data. It is weak, so that a response that only waits for the upstream is not shed.
     current: Weak<Backlog>,

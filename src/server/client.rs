@@ -65,6 +65,7 @@ pub(super) struct Client {
     pub(super) socket: Arc<Socket>,
     /// The peer's address; `None` on a unix socket.
     pub(super) peer: Option<IpAddr>,
+    /// Tracks response data that hyper has accepted but not yet written to the socket.
     pub(super) backlogs: Arc<Backlogs>,
     /// Whether the connection uses TLS.
     is_encrypted: bool,
@@ -157,8 +158,9 @@ impl Socket {
         with_stream!(self, |stream| stream.async_io(Interest::READABLE, || peek(stream, buffer)).await)
     }
 
-    /// Waits for input and returns how many bytes were peeked, or 0 at the end of the stream. A TLS `close_notify`
-    /// followed by a FIN also returns 0, because the alert stays unread while a request is being served.
+    /// Waits for input and returns how many bytes were peeked, or 0 at the end of the stream. With TLS, input that is
+    /// short enough to be a `close_notify` alert and is followed by a FIN also counts as the end, because the alert
+    /// stays unread while a request is being served.
     async fn peek_len(&self, encrypted: bool) -> io::Result<usize> {
         let mut buffer = [0_u8; MAX_CLOSE_NOTIFY_BYTES + 1];
         let peeked = self.peek(&mut buffer).await?;

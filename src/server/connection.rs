@@ -28,7 +28,8 @@ use crate::{
 type Io = ActivityIo<Transport>;
 
 enum ServeResult {
-    /// The connection has closed or must be closed. `Idle` means that shutdown closed it with no output pending.
+    /// The connection has closed or must be closed. Here, `StopReason::Idle` means that shutdown is closing it with no
+    /// output pending. From `TimedConnection`, it means that the connection can be parked.
     Closed(StopReason),
     /// The connection is idle and hyper has returned its I/O.
     Parked(Io),
@@ -64,7 +65,7 @@ pub(super) async fn serve_http1(
     };
     if activity.is_close_delimited() {
         // `request::handle` has set the socket to close with a TCP reset, so that a truncated body does not appear
-        // complete. Keep that setting after an error or a blocked write, when the response may be incomplete.
+        // complete. Keep that setting after an error, or if a write is still waiting for the client to read.
         if matches!(reason, StopReason::Closed { cleanly: false }) || activity.is_blocked() {
             tracing::debug!("reset a client connection because its response was incomplete");
             return;
@@ -73,7 +74,8 @@ pub(super) async fn serve_http1(
     }
     match reason {
         StopReason::TimedOut => tracing::debug!("closed a client connection after a timeout"),
-        // The client may still be sending. Closing now would cause a TCP reset, which could destroy the response.
+        // Unless HTTP has ended (by EOF from the client or an upgrade), the client may still be sending. Closing now
+        // would cause a TCP reset, which could destroy the response.
         StopReason::Closed { .. }
             if !activity.has_http_ended() && (activity.has_partial_request() || client.socket.has_unread_input()) =>
         {
@@ -113,7 +115,7 @@ async fn serve_until_idle(
     let mut timed =
         TimedConnection::new(connection, Arc::clone(activity), settings.header_timeout, settings.idle_timeout);
     let reason = tokio::select! {
-        // Poll the connection first, so that it flushes before `is_blocked` is checked.
+        // Poll the connection first, so that `is_blocked` below is true only if output could not be flushed.
         biased;
         reason = &mut timed => reason,
         // Keep-alive connections stay open until draining has finished. A request in transit then gets 503 `draining`
@@ -126,6 +128,7 @@ async fn serve_until_idle(
             (&mut timed).await
         }
     };
+    // Park the connection only if `timed` reported it as open and idle.
     if !matches!(reason, StopReason::Idle) {
         return ServeResult::Closed(reason);
     }

@@ -31,7 +31,8 @@ impl KeepAliveCheck {
     }
 }
 
-/// A request body that reports its end to a [`KeepAliveCheck`] and, for the timeouts, to an [`UploadGuard`].
+/// A request body that reports its end to a [`KeepAliveCheck`], and to an [`UploadGuard`], which tells the connection's
+/// timeouts whether an upload is in progress.
 #[derive(Debug)]
 pub(super) struct KeepAliveBody<B> {
     body: B,

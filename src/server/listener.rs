@@ -135,6 +135,7 @@ pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, worke
         match accepted {
             Ok((socket, peer)) => {
                 let (task_server, assignment) = (Arc::clone(server), workers.assign());
+                // `None` selects the main runtime, where the socket is already registered.
                 let runtime = assignment.runtime.clone().unwrap_or_else(Handle::current);
                 // Create the connection future inside the task. A future moved into an async block is stored twice.
                 runtime.spawn(server.connections.track_future(async move {
@@ -243,6 +244,7 @@ async fn serve_connection(server: Arc<Server>, socket: Socket, peer: Option<IpAd
     tokio::select! {
         biased;
         () = serving => {}
+        // Completes if the memory budget aborts an unread response that only closing the connection can free.
         () = client.backlogs.monitor(&server.proxy, &activity) => {
             // A normal close would leave the unread output in the kernel's memory.
             client.socket.set_reset_on_close(true);

@@ -38,16 +38,19 @@ pub(super) fn handle(
     request: Request<Incoming>,
 ) -> Pin<Box<impl Future<Output = Result<Response<Body>, Infallible>> + Send>> {
     let version = request.version();
-    let uploading = (version != Version::HTTP_2 && !request.body().is_end_stream()).then(|| active.begin_upload());
+    let has_http1_body = version != Version::HTTP_2 && !request.body().is_end_stream();
+    let upload_guard = has_http1_body.then(|| active.begin_upload());
     let access = AccessLog::new(&request, &proxy, client.peer);
     let mut guard = RequestGuard { access, active, _running: proxy.requests.token() };
+    // Read what the response needs now, because `service::prepare` consumes `proxy`, `client` and the request.
     // Only HTTP/1.0 responses can be close-delimited and need the socket option set below.
     let socket = (version == Version::HTTP_10).then(|| Arc::clone(&client.socket));
     // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2, so `track_progress` drops them.
     let wants_trailers = version != Version::HTTP_2 || response::wants_trailers(request.headers());
     let draining = proxy.shutdown.phase() >= Phase::Draining;
     let (parts, body) = request.into_parts();
-    let body = KeepAliveBody::new(body, version, uploading);
+    // `keep_alive` forbids reusing the connection after a chunked body that has trailers or is not read to its end.
+    let body = KeepAliveBody::new(body, version, upload_guard);
     let keep_alive = body.keep_alive();
     let body = CheckedBody::for_request(body, &parts);
     let (backlogs, is_tcp) = (Arc::clone(&client.backlogs), client.peer.is_some());
@@ -98,7 +101,7 @@ struct RequestGuard {
 /// A response body that owns the [`RequestGuard`].
 struct GuardedBody {
     body: Body,
-    /// `None` if the memory budget must not shed the response.
+    /// Tracks the *backlog*: data that hyper has taken but not sent. `None` if the response must not be shed.
     backlog: Option<BacklogTracker>,
     /// An error delayed by one poll so that the output before it is flushed. hyper aborts the connection on a body
     /// error, and the client might otherwise not even receive the head.

@@ -47,7 +47,7 @@ tokio::task_local! {
 
 /// Tracks how long a stream has been waiting for the client to accept a chunk.
 ///
-/// `backlog` also uses it, to choose and reset a stream when the memory budget must free an unread response.
+/// The `backlog` module also uses it, to choose and reset a stream when the memory budget must free an unread response.
 #[derive(Debug)]
 pub(super) struct StreamProgress {
     /// Whether hyper has taken a chunk and not yet asked for the next one.
@@ -148,7 +148,8 @@ impl<F: Future<Output = ()>> Future for TimedStream<F> {
             let StreamExecutor { timeout, activity } = &self.executor;
             let Some(mut deadline) = self.progress.deadline(*timeout) else { return Poll::Pending };
             if deadline <= Instant::now() {
-                // If the socket itself is blocked, this stream may only be queued behind others.
+                // If the whole socket is or was blocked, this stream may only be queued behind others. Measure the
+                // timeout from the socket's last blocked write instead.
                 deadline = activity.last_blocked() + *timeout;
             }
             if deadline <= Instant::now() {
@@ -156,6 +157,7 @@ impl<F: Future<Output = ()>> Future for TimedStream<F> {
                 return Poll::Ready(());
             }
             let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+            // Deadlines only move later, so a running timer is left alone and is reset when it fires.
             if timer.is_elapsed() {
                 timer.as_mut().reset(deadline);
             }

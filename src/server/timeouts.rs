@@ -171,7 +171,7 @@ impl Activity {
         self.state().is_blocked
     }
 
-    /// Returns the current time if a write is blocked, and otherwise the start of the last blocked write.
+    /// Returns when the socket was last blocked: now if it still is, and otherwise the start of the last blocked write.
     pub(super) fn last_blocked(&self) -> Instant {
         let state = self.state();
         if state.is_blocked { Instant::now() } else { state.blocked_since }

@@ -127,7 +127,7 @@ pub struct NewRow<'a> {
     /// The source of any columns that the backend wants. It is not encrypted, so its response and request details must
     /// not be stored.
     pub record: &'a Record,
-    /// The encoded record. A large one holds a permit that other large writes wait for, so copy it to keep it.
+    /// The encoded record. A large one blocks other large writes until it is dropped, so keep a copy, not a clone.
     pub bytes: Bytes,
 }
 

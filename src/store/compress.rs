@@ -4,6 +4,7 @@
 //! record up to the response │ response as an LZ4 block │ uncompressed response length (u32)
 //! ```
 //!
+//! The first byte of a record is its format version. Its *base version* says whether the response is compressed.
 //! Encrypted responses are never compressed, because the compressed length would leak information about the content.
 
 use bytes::Bytes;

@@ -94,7 +94,8 @@ impl CredentialSource {
                 candidates.push(known.clone());
             }
         }
-        // Try those without a password, as from a truncated file, last. They send no `AUTH` for the server to reject.
+        // Try credentials without a password last. They may come from a truncated file, and since they send no `AUTH`,
+        // Redis would not reject the login and the other candidates would never be tried.
         candidates.sort_by_key(|credentials| credentials.password.is_none());
         candidates
     }

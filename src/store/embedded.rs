@@ -117,6 +117,7 @@ impl Backend for EmbeddedBackend {
 
     fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
         Box::pin(async move {
+            // `after` is the ID to continue after, or `None` at the start. Another backend's cursor gets no page.
             let Some(mut after) = from.in_id_order() else { return Ok(None) };
             let mut records = Vec::new();
             for listed in (0..limit).step_by(ROWS_PER_LIST_STEP) {
@@ -124,7 +125,8 @@ impl Backend for EmbeddedBackend {
                 let step = self.submit(|reply_to| Command::List { which, after, limit, reply_to }).await?;
                 records.extend(step.records);
                 after = step.next.and_then(|next| next.in_id_order().flatten());
-                if after.is_none() {
+                let is_last_step = after.is_none();
+                if is_last_step {
                     break;
                 }
             }

@@ -37,7 +37,7 @@ const REFERENCES_DOMAIN: &[u8] = b"oncegate/references/v1";
 pub(super) struct RecordEncoder(Arc<Keys>);
 
 struct Keys {
-    /// All of them decrypt.
+    /// One cipher per configured key. Any of them can be used to decrypt.
     ciphers: Vec<(KeyId, XChaCha20Poly1305)>,
     /// Whether new records are encrypted, with the first cipher.
     encrypts: bool,
@@ -71,6 +71,7 @@ impl RecordEncoder {
         let encoded = match (codec::response_offset(id, &plain), cipher) {
             (Ok(Some(offset)), Some((key_id, cipher))) => Some(encrypt(*key_id, cipher, id, &plain, offset)),
             (Ok(Some(offset)), None) => compress(&plain, offset),
+            // The record has no response. An error is not expected, because `plain` was just encoded.
             (Ok(None) | Err(_), _) => None,
         };
         encoded.unwrap_or_else(|| plain.into())

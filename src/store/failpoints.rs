@@ -1,6 +1,7 @@
 //! A backend wrapper that adds failpoints around each write and injects deliberate defects.
 //!
-//! Compiled only for unit tests and with the `failpoints` feature.
+//! A failpoint is a place where a test can crash the process. A defect is a bug that a test enables to show that it is
+//! detected. Compiled only for unit tests and with the `failpoints` feature.
 
 use std::{sync::Arc, time::Duration};
 
@@ -82,7 +83,7 @@ impl Failpoints {
         mut when: Condition,
         change: Change<'_>,
     ) -> Result<Written, StoreError> {
-        // `change` is rebound after `short_lived`, so that it can borrow from it.
+        // `short_lived` is the record that `TtlIsLease` writes. `change` is rebound after it in order to borrow it.
         let (short_lived, mut change) = (change.row.as_ref().map(|row| with_lease_as_ttl(row.record)), change);
         match (operation, &change.row, &short_lived) {
             (Operation::Claim | Operation::Takeover | Operation::Renewal, _, Some(record))

@@ -82,7 +82,7 @@ impl HealthTracker {
             }
         }
 
-        // Last, so that claims are not admitted before the other reasons are set.
+        // `DataUnverified` is set at startup. Lift it last, so that no claim starts before the other reasons are set.
         self.grace_until = self.grace_until.max(Some(now + health.grace_period));
         if self.grace_until.is_some_and(|end| end > now) {
             let message = "the store is empty; waiting for other instances to report whether it had records";

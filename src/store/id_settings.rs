@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{routes::id_settings::IdSettings, telemetry::log::with_sources};
 
-/// How often a check that failed is repeated, and how often the count of data losses is read.
+/// How often a check that failed is repeated, and how often to check whether the store has lost data.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many times one check starts over because another instance wrote first.
@@ -79,6 +79,7 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
     } else {
         Verdict::Changed(Mismatch(changes.join("; ")))
     };
+    // `next` is `own`, plus the accepted settings of routes that `own` no longer enforces, whose records still exist.
     let next = own.replacing(&accepted);
     // Keep the rollback target unless the settings of enforced routes change.
     let previous = if next.enforced() == accepted.enforced() { previous } else { Some(accepted.enforced()) };
@@ -121,7 +122,7 @@ pub struct IdCheck {
     pending: Option<ConfigChange>,
     /// The stored value when a check last passed.
     last_seen: Option<Bytes>,
-    /// The store's count of data losses when `last_seen` was last restored.
+    /// How many data losses the store had detected when `last_seen` was last written back to it.
     data_losses: u64,
 }
 
@@ -147,7 +148,8 @@ impl IdCheck {
             }
             let data_losses = self.store.data_loss_count();
             if data_losses > self.data_losses {
-                let restored = self.store.swap_settings(None, self.last_seen.as_deref()).await;
+                let (expected, new) = (None, self.last_seen.as_deref());
+                let restored = self.store.swap_settings(expected, new).await;
                 if restored.is_ok() {
                     self.data_losses = data_losses;
                 }
@@ -203,7 +205,7 @@ impl IdCheck {
         if !own.is_enforcing() {
             return Ok(());
         }
-        // Without a new value, the swap only reads.
+        // The swap returns the value that is stored afterwards. Without a new value, it only reads.
         let mut stored = self.store.swap_settings(None, None).await.map_err(CheckError::Store)?;
         for _ in 0..MAX_ATTEMPTS {
             let (verdict, next) = match compare(own, stored.as_deref()) {

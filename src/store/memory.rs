@@ -113,6 +113,7 @@ impl Shard {
     fn write(&mut self, id: &RecordId, when: When<'_>, change: &Change<'_>, now: StoreTime) -> Written {
         self.sweep(now);
         let entry = self.entries.get(id);
+        // Check the condition `when` against the current row and the tombstones. This changes nothing yet.
         let written = self.tombstones.evaluate(id, when, entry.and_then(|entry| entry.row(HEAD_LEN, now)));
         if let Written::Conflict(_) = written {
             return written;
@@ -168,6 +169,7 @@ impl Backend for MemoryBackend {
     }
 
     fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
+        // `in_id_order` yields the ID to continue after, if any, or fails for a cursor from another kind of backend.
         Box::pin(async move { Ok(from.in_id_order().map(|after| self.page(which, after, limit))) })
     }
 

@@ -114,6 +114,7 @@ pub async fn inspect(settings: &Settings) -> Vec<Finding> {
 /// # Errors
 /// Returns a message without secrets if a server rejects the credentials or cannot be reached.
 pub async fn check_credentials(settings: Settings) -> Result<(), String> {
+    // Clear the sources of rotated credentials, so that only the credentials in `settings` are tried.
     let settings = Settings { rotation: Rotation::default(), ..settings };
     match &settings.location {
         Location::Memory | Location::File(_) => Ok(()),

@@ -105,7 +105,7 @@ impl Backend for PostgresBackend {
                 State::Unknown { .. } => "unknown",
                 State::Completed(_) => "completed",
             });
-            // The arguments of `oncegate.write`: the row's key, the condition, the new row, and two options.
+            // The arguments of `oncegate.write`: the row's key, the condition, the new row (times in ms), two options.
             let params: &Params<'_> = &[
                 (&self.namespace, Type::TEXT),
                 (&&id.0[..], Type::BYTEA),
@@ -123,7 +123,9 @@ impl Backend for PostgresBackend {
                 (&change.replicate, Type::BOOL),
                 (&change.tombstone, Type::BOOL),
             ];
-            let rows = self.pool.query(WRITE, params, bytes.map_or(SMALL_TRANSFER, <[u8]>::len)).await?;
+            // The pool extends the timeout for a large transfer.
+            let transfer_size = bytes.map_or(SMALL_TRANSFER, <[u8]>::len);
+            let rows = self.pool.query(WRITE, params, transfer_size).await?;
             let row = rows.first().ok_or_else(unexpected_reply)?;
             match column(row, "result")? {
                 "created" => Ok(Written::Created),
@@ -192,7 +194,7 @@ impl Backend for PostgresBackend {
                 let sql = if expected.is_some() { UPDATE_SETTINGS } else { INSERT_SETTINGS };
                 rows = self.pool.query(sql, params, SMALL_TRANSFER).await?;
             }
-            // Only a later statement can see the row of a concurrent writer.
+            // Nothing was written, so read the value. Only a separate statement sees a concurrent writer's row.
             if rows.is_empty() {
                 rows = self.pool.query(READ_SETTINGS, &params[..1], SMALL_TRANSFER).await?;
             }
@@ -213,6 +215,7 @@ impl Backend for PostgresBackend {
         Box::pin(async {
             let rows = self.pool.query(server::QUERY, &[], SMALL_TRANSFER).await?;
             let server = server::Server::decode(rows.first().ok_or_else(unexpected_reply)?)?;
+            // A refusal says why the server must not be used at all. A write obstacle only prevents writes for now.
             let problem = server.refusal().or_else(|| server.schema_refusal());
             if problem.is_some() || server.is_read_only {
                 // A new connection repeats these checks, and may find another primary.

@@ -123,7 +123,7 @@ impl RedisBackend {
                 // The write is on the primary but could be lost in a failover, so a refused wait is indeterminate.
                 Box::pin(conns.wait_for_replicas()).await.map_err(StoreError::for_existing_record)?;
             }
-            // Only now is it data loss if a new primary lacks the claim.
+            // Track the claim only after replication. From now on, a primary that lacks it has lost data.
             if let Some(row) = new_claim {
                 self.monitor.recent_claims().add(id, conns.id(), row.record.retention);
             }
@@ -140,7 +140,7 @@ impl RedisBackend {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         let record = change.row.as_ref().map(|row| row.record);
-        // The monitor is told first, because the write may be applied even if its reply is lost.
+        // Tell the monitor first, or it could take this write for data loss: it may be applied without a reply.
         match record {
             None => self.monitor.recent_claims().release(id),
             Some(Record { state: State::Completed(_), retention, .. }) => {
@@ -150,6 +150,7 @@ impl RedisBackend {
             Some(_) if change.is_claim => drop(Box::pin(self.monitor.admit_claim(conns, redis_key)).await?),
             Some(_) => {}
         }
+        // A purge leaves no tombstone. It rewrites a shared marker key instead, whose TTL dates the latest purge.
         let is_purge = record.is_none() && !change.tombstone && when.phases.contains(&Phase::Completed);
         let purge_marker = is_purge.then(|| self.purge_marker_key(redis_key));
         let written =
@@ -254,6 +255,7 @@ impl RedisBackend {
         redis_key: &str,
         NewRow { record, bytes }: &NewRow<'_>,
     ) -> Result<Written, StoreError> {
+        // Fails if claims are suspended. `expected` is the metadata that must be read back to rule out data loss.
         let expected = self.monitor.admit_claim(conns, redis_key).await?;
         let mut commands = Pipeline::with_capacity(8);
         // Sized for `SET`'s six arguments, so that building a command does not reallocate.
@@ -364,6 +366,7 @@ impl Backend for RedisBackend {
 
     fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
         Box::pin(async move {
+            // `in_id_order` yields the ID to continue after, if any. It is `None` for a `SCAN` cursor.
             match (which, from.in_id_order()) {
                 (Selection::All, _) => self.scan_all(from, limit).await,
                 (Selection::Unresolved, Some(after)) => Ok(Some(self.index.page(after, limit).await)),
@@ -417,6 +420,7 @@ async fn existing_row(
         (Ok(Value::BulkString(head)), _) if head.is_empty() => Box::pin(record::head(conns, id, redis_key)).await,
         (Ok(Value::BulkString(head)), Ok(Value::Int(pttl))) => {
             let mut length = head.len();
+            // `GETRANGE` returned as much as was asked for, so the record may be longer.
             if length == HEAD_LEN {
                 let (command, mut connection) = (Cmd::strlen(redis_key), conns.connection());
                 length = Box::pin(command.query_async(&mut connection)).await.map_err(to_store_error)?;

@@ -37,8 +37,10 @@ pub async fn swap_with_retry(
     loop {
         match store.swap(id, expect, write).await {
             Ok(swapped) => return Ok(RetriedSwap { swapped, delayed_write: indeterminate.is_some() }),
+            // Both are definite: the record is unreadable, or the claim was written but must be released unused.
             Err(error @ (StoreError::Corrupt(_) | StoreError::UnsafeClaim(_))) => return Err(error),
-            // A record was found, so stop. The caller releases any claim that an earlier attempt wrote.
+            // A record was found, but its response could not be loaded. If an earlier attempt is in doubt, report that,
+            // so that the caller releases any claim that it wrote.
             Err(error @ (StoreError::MemoryLimit | StoreError::Disappeared)) => {
                 return Err(indeterminate.unwrap_or(error));
             }

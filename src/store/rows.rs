@@ -98,6 +98,7 @@ impl RowCodec {
         row: Row,
         needs_response: impl FnOnce(&Record) -> bool,
     ) -> Result<Option<StoredRecord>, StoreError> {
+        // The time since the last write. A row whose age the backend cannot tell counts as corrupt.
         let idle = row.idle.map_err(StoreError::Corrupt)?;
         // A short row can decompress to a large response, so decode that only if it is needed.
         let is_small = row.is_whole() && compress::decoded_len(&row.bytes) <= HEAD_LEN;
@@ -134,12 +135,13 @@ impl RowCodec {
         };
         let is_outcome_gone = match result {
             Ok(record) => return Ok(Some(StoredRecord { record, idle: stored.idle })),
+            // The record is known to exist, so convert any error that would allow `store_down = "bypass"`.
             Err(ReadError::Store(error)) => return Err(error.for_existing_record()),
             // A completed record is never overwritten, so any change means that it was deleted first.
             Err(ReadError::Changed) => is_completed,
             Err(ReadError::Gone) => stored.record.has_recorded_outcome(),
         };
-        // If it is too early for expiry, the outcome was deleted.
+        // An outcome that is gone before it could have expired was deleted, so the key must not be treated as new.
         if is_outcome_gone && started.elapsed() < stored.min_time_to_live() {
             Err(StoreError::Disappeared)
         } else {
@@ -162,6 +164,7 @@ impl RowCodec {
         }
         let _permit = timeout_at(deadline, self.read_permits.acquire()).await.map_err(|_| busy())?;
         let mut reservation = self.budget.reserve();
+        // The second argument is the size of the body. A small one may exceed the budget slightly.
         if !reservation.ensure_for_replay(head.length, head.length as u64) {
             return Err(StoreError::MemoryLimit.into());
         }

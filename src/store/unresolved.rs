@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// Small, because claims wait behind a page in Redis.
+/// Records per read of the index. It is small because Redis cannot process claims while it reads a page.
 const PAGE_SIZE: usize = 100;
 /// Bounds the work and memory of one count to 20,000 records.
 const MAX_PAGES: usize = 200;
@@ -35,10 +35,11 @@ struct UnknownRecord {
 }
 
 impl UnknownRecord {
-    /// Returns `None` for a shadow record, or one whose outcome is not unknown.
+    /// Returns `None` for a record that was written in shadow mode, or one whose outcome is not unknown.
     fn new(summary: &RecordSummary, now: WallMillis) -> Option<Self> {
         let is_unknown = matches!(summary.effective_state(), StateKind::Unknown(_)) && !summary.route.is_shadow();
-        let remaining = summary.retention.saturating_sub(summary.idle);
+        let since_last_write = summary.idle;
+        let remaining = summary.retention.saturating_sub(since_last_write);
         is_unknown.then(|| Self {
             route: summary.route.clone(),
             started_at: summary.started_at,
@@ -84,7 +85,7 @@ impl Snapshot {
     async fn read(store: &Store, mut visit: impl FnMut(&RecordId, &RecordSummary, &UnknownRecord)) -> Self {
         let (mut records, mut is_complete, mut cursor) = (BTreeMap::new(), true, Cursor::Start);
         for _ in 0..MAX_PAGES {
-            // The store logs its own outages.
+            // An error or a rejected cursor (`None`) leaves the snapshot incomplete. The store logs its own outages.
             let Ok(Some(page)) = store.list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE).await else { break };
             let now = timestamp::now();
             for listed in &page.records {
@@ -167,6 +168,7 @@ pub fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdo
 }
 
 impl Watcher {
+    /// Repeatedly rebuilds the index, if needed, for up to `rebuild_time`, then counts the unknown records and pauses.
     async fn run(mut self) {
         let mut rebuild_time = POLL_INTERVAL;
         loop {
@@ -189,7 +191,8 @@ impl Watcher {
     async fn maintain_until(&mut self, deadline: Instant) -> IndexProgress {
         while Instant::now() < deadline {
             let started = Instant::now();
-            match self.store.rebuild_index(false).await {
+            let restart = false;
+            match self.store.rebuild_index(restart).await {
                 Ok(IndexProgress::Rebuilding) => sleep_until(deadline.min(started + started.elapsed() * 4)).await,
                 // The store logs its own outages.
                 Ok(IndexProgress::Idle) | Err(StoreError::NotSent(_)) => return IndexProgress::Idle,
@@ -217,6 +220,7 @@ impl Watcher {
     async fn count(&mut self) {
         let (previous, mut events) = (std::mem::take(&mut self.previous), 0);
         let mut snapshot = Snapshot::read(&self.store, |id, summary, record| {
+            // A different start time means that a newer request has replaced the record.
             let known = previous.records.get(id).filter(|known| known.started_at == record.started_at);
             // Only an expired lease needs logging here. Other unknown outcomes are logged when they are stored.
             let is_new_expired_claim =

@@ -39,6 +39,7 @@ impl ShadowRegistry {
         status: Option<StatusCode>,
     ) {
         let status = status.map(|status| status.as_u16());
+        // For a duplicate, `first` is the outcome of the first request with its key. Otherwise it is empty.
         let (label, reason, first) = (verdict.label(), verdict.reason(), verdict.first_outcome());
         self.update(route, |stats| {
             stats.add(label, reason, &first, status);

@@ -180,6 +180,7 @@ impl Server {
                 Setting::Key => Some(&files.key),
                 Setting::Cert | Setting::ServerName => Some(&files.cert),
             };
+            // Inline PEM has not changed, so an error in it, such as a key mismatch, is reported for the certificate.
             let file = pem.and_then(|pem| pem.file.clone()).or_else(|| files.cert.file.clone());
             ReloadError { file: file.unwrap_or_default(), reason }
         })

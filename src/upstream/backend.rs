@@ -41,12 +41,13 @@ pub struct Backend {
     /// Protected requests get separate HTTP/2 connections. An upstream may close a connection after too many stream
     /// resets, so on a shared connection a client could break protected requests by cancelling unprotected ones.
     http2_protected: Http2Pool,
+    /// HTTP/2 connections for all other requests.
     http2_streamed: Http2Pool,
     /// Whether the upstream chose HTTP/1.1 when it was last offered both versions.
     prefers_http1: AtomicBool,
     /// Whether `outage` is set, readable without the lock.
     is_down: AtomicBool,
-    /// While the address is unreachable, the time from the first failure to the next retry.
+    /// Set while the address is unreachable: `start` is the first failure, and `end` is when the next retry is due.
     outage: Mutex<Option<Range<Instant>>>,
 }
 

@@ -1,7 +1,7 @@
 //! The current addresses of `upstream.url`, and the order in which requests use them.
 //!
-//! A background task looks up each host name. Connections belong to an address, so one that disappears from DNS gets no
-//! further request, however busy its connections are.
+//! A background task looks up each host name. Each address is a `Backend` with its own connections, so an address that
+//! disappears from DNS gets no further request, however busy its connections are.
 
 use std::{
     io,
@@ -65,7 +65,7 @@ impl Backends {
         Self { lookup_tasks: lookups.collect(), table, turn: AtomicUsize::new(0) }
     }
 
-    /// Returns the next address in turn that is reachable or due for a retry.
+    /// Returns the next address in turn that is reachable or due for a retry. Only one caller gets each retry.
     pub(super) fn next(&self, now: Instant) -> Option<Arc<Backend>> {
         let backends = self.table.backends.load();
         if let [only] = backends.as_slice() {
@@ -85,7 +85,7 @@ impl Backends {
     pub(super) async fn candidates(&self, first: Option<&Arc<Backend>>) -> Result<Vec<Arc<Backend>>, ConnectError> {
         let Table { backends, errors } = &*self.table;
         let name_count = self.lookup_tasks.len();
-        // The sender is alive, so waiting cannot fail.
+        // `errors` has one entry per name that has been looked up. The sender is alive, so waiting cannot fail.
         let _ = errors.subscribe().wait_for(|errors| errors.len() == name_count || !backends.load().is_empty()).await;
         let mut all = Vec::clone(&backends.load());
         if all.is_empty() {

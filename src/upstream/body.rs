@@ -23,7 +23,7 @@ pub(super) struct TrackedBody {
     inner: RequestBody,
     /// `None` on HTTP/2, where writes are not tracked per request.
     end_guard: Option<EndGuard>,
-    /// Names that the request's `Connection` header listed, to remove from the trailers.
+    /// The hop-by-hop names that the request's `Connection` header *nominated* (listed), to remove from the trailers.
     nominated: NominatedHeaders,
 }
 

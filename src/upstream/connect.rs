@@ -48,7 +48,7 @@ pub(super) async fn dial(
     let plaintext = |socket| ConnectedSocket { socket, negotiated_http2: false };
     let stream = match (&backend.target, backend.address) {
         (Target::Unix(path), _) => return connect_unix(path).await.map(plaintext),
-        // A TCP or TLS backend always has an address.
+        // A TCP or TLS backend always has an address, so the `Option` becomes a slice of one element.
         (_, address) => TcpStream::connect(address.as_slice()).await.map_err(ConnectError::Connect)?,
     };
     set_socket_options(&stream);
@@ -64,7 +64,8 @@ pub(super) async fn dial(
     Ok(ConnectedSocket { socket: Socket::Tls(Box::new(stream)), negotiated_http2 })
 }
 
-/// Starts an HTTP/1.1 client on `socket` and spawns the task that drives it.
+/// Starts an HTTP/1.1 client on `socket` and spawns the task that drives it. `uploads` tracks the request bodies that
+/// are still being sent after the upstream has responded.
 pub(super) async fn handshake_http1(socket: Socket, uploads: &Arc<Uploads>) -> Result<Http1Connection, ConnectError> {
     let (tracker, tracked_io) = WriteTracker::new(socket);
     let (sender, connection) = http1::Builder::new()

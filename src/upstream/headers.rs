@@ -5,6 +5,7 @@
 //! occurrence. Values are handled as bytes and need not be UTF-8.
 //!
 //! To remove headers, these functions build a new `HeaderMap`, because `HeaderMap::remove` changes the order.
+//! [`HeaderFlags`] records which kinds of header a message has, so that most messages can skip that step.
 
 pub(super) mod forwarded;
 pub(super) mod framing;
@@ -96,7 +97,7 @@ const HOP_BY_HOP: [&str; 8] = [
     "proxy-authorization",
 ];
 
-/// The flags for [`HOP_BY_HOP`], except `Transfer-Encoding`.
+/// The flags for [`HOP_BY_HOP`], except `Transfer-Encoding`. `HeaderFlags::HOP_BY_HOP` covers those without their own.
 const HOP_BY_HOP_FLAGS: HeaderFlags =
     HeaderFlags::CONNECTION.union(HeaderFlags::HOP_BY_HOP).union(HeaderFlags::UPGRADE);
 
@@ -132,8 +133,8 @@ pub fn rewrite_request(
     let nominated = nominated(&received);
     // `upgrade`, `connection` and `host` replace the received headers in place. Each is taken when it is added.
     let mut upgrade = upgrade_header(&received, hop, kind);
-    let trailers = accepts_trailers(&received);
-    let mut connection = connection_header(trailers, upgrade.is_some());
+    let wants_trailers = accepts_trailers(&received);
+    let mut connection = connection_header(wants_trailers, upgrade.is_some());
     let mut host = Some(host_header(hop, settings)?);
 
     // Leave room for the headers that the proxy adds.
@@ -149,7 +150,7 @@ pub fn rewrite_request(
         let edit = match *name {
             header::HOST => host.take().into(),
             header::CONNECTION => connection.take().into(),
-            header::TE => trailers.then(|| HeaderValue::from_static("trailers")).into(),
+            header::TE => wants_trailers.then(|| HeaderValue::from_static("trailers")).into(),
             header::UPGRADE => upgrade.take().into(),
             header::CONTENT_LENGTH | header::TRANSFER_ENCODING => HeaderEdit::Keep,
             header::EXPECT | header::TRAILER if kind == RequestKind::Protected => HeaderEdit::Drop,

@@ -141,6 +141,7 @@ impl Http1Checkout {
         let request_info = RequestInfo::new(&request, flags);
         // The block keeps the request out of this future's state, so the future stays small.
         let sending = {
+            // The header names that the client listed in `Connection`. They are also removed from the trailers.
             let nominated = request.extensions().get::<NominatedHeaders>().cloned().unwrap_or_default();
             self.connection.tracker.start_request(http_body::Body::is_end_stream(request.body()));
             let request = request.map(|body| TrackedBody::http1(body, Arc::clone(&self.connection.tracker), nominated));
@@ -181,6 +182,7 @@ impl Http1Checkout {
             return Err(SendError { state: SendState::ResponseLost, request: None, source: reason.into() });
         }
         let Self { mut connection, pool } = *self;
+        // The names that the upstream lists in `Connection` are hop-by-hop, so they are not forwarded.
         let nominated = if flags.has_any(HeaderFlags::CONNECTION) {
             headers::nominated(&head.headers)
         } else {
@@ -203,7 +205,7 @@ impl Http1Checkout {
         } else if stays_open && !is_sent && connection.tracker.has_permit() && !is_error {
             // An upstream may respond first and read the body afterwards. A protected request holds a permit, and its
             // successful response will be replayed to retries, so the rest of the body must still be delivered. Without
-            // a permit, the upload stops when the response ends.
+            // a permit (one unit of `upstream.max_connections`), the upload stops when the response ends.
             AfterResponse::FinishUpload
         } else {
             AfterResponse::Close

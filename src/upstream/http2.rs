@@ -184,6 +184,7 @@ impl Http2Stream {
     /// See [`super::Connection::send`]. Dropping the future resets the stream.
     pub(super) async fn send(self, request: Box<Request<RequestBody>>) -> Result<Response<UpstreamBody>, SendError> {
         let (head, body) = request.into_parts();
+        // *Nominated* headers are those listed in `Connection`. They are hop-by-hop, so trailers must omit them too.
         let nominated = head.extensions.get::<NominatedHeaders>().cloned().unwrap_or_default();
         let unsent_error = |body, source: BoxError| SendError {
             state: SendState::NeverWritten,

@@ -57,7 +57,7 @@ async fn read_page(
     limit: usize,
 ) -> Result<Option<Page>, StoreError> {
     let is_indexed = matches!(query.state, Some(RecordState::Unknown | RecordState::Claimed));
-    // The index is in ID order. Any other cursor belongs to a scan that an earlier page started.
+    // A cursor into the index is the start or a record ID. Any other one continues a Redis scan from an earlier page.
     let continues_scan = cursor.in_id_order().is_none();
     if !is_indexed || continues_scan {
         return store.list(Selection::All, cursor, limit).await;

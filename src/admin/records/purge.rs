@@ -97,7 +97,7 @@ async fn purge_if_selected(
     }
     let stored = match store.read(&entry.id).await {
         Ok(Some(stored)) => stored,
-        // Keep an unreadable record, because its outcome may be unknown.
+        // Skip a record that is already gone. Keep an unreadable one, because its outcome may be unknown.
         Ok(None) | Err(StoreError::Corrupt(_) | StoreError::Disappeared) => return Ok(None),
         Err(error) => return Err(error),
     };
@@ -117,6 +117,7 @@ fn matches_status(request: &PurgeRequest, response: &StoredResponse) -> bool {
 }
 
 /// Checks every filter except `status`, which a summary does not contain. `idle` is the time since completion.
+/// The separate records that shadow mode keeps for its predictions never match.
 fn matches_summary(request: &PurgeRequest, summary: &RecordSummary) -> bool {
     summary.state == StateKind::Completed
         && !summary.route.is_shadow()

@@ -67,6 +67,7 @@ impl Change {
         };
         let route = if let Lookup::Record(stored) = current { Some(&*stored.record.route.0) } else { None };
         let audit = AuditEntry { route, before: state_label(current), ..audit };
+        // A record that is resolved as executed gets this new token, which identifies the write below.
         let token = random_operator_token()?;
         let (expect, write) = operator::decide(&self.action, current, token).inspect_err(|error| {
             audit.failed(match error {

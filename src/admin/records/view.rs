@@ -56,11 +56,12 @@ pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> 
 }
 
 /// Returns the members shared by the list and detail views. The `*_at` timestamps are approximate: they combine the age
-/// reported by the store with this instance's wall clock.
+/// reported by the store (`idle`, the time since the last write) with this instance's wall clock.
 pub(super) fn info(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> RecordInfo {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let changed_at = now.0.saturating_sub(millis(summary.idle));
     let after_change = |offset| rfc3339(WallMillis(changed_at.saturating_add(millis(offset))));
+    // Unlike `state`, `effective_state` treats a claim whose lease has expired as unknown.
     let reason = if let StateKind::Unknown(reason) = summary.effective_state() { Some(reason) } else { None };
     let details = summary.details.as_deref();
     let references = details.into_iter().flat_map(|details| details.references.readable());

@@ -52,9 +52,9 @@ pub(super) fn from_operations(operations: &[Operation], source: &str) -> (String
             let _ = writeln!(text, "[[route]]\nname = {}\npath = {}", toml_string(&name), toml_string(&path));
             let _ = writeln!(text, "methods = [\"{}\"]", operation.method);
             let mut key_fields = Vec::new();
-            if let Some((header, required)) = &operation.key {
-                if !header.eq_ignore_ascii_case("idempotency-key") {
-                    key_fields.push(format!("header = {}", toml_string(header)));
+            if let Some((key_header, required)) = &operation.key {
+                if !key_header.eq_ignore_ascii_case("idempotency-key") {
+                    key_fields.push(format!("header = {}", toml_string(key_header)));
                 }
                 if *required {
                     key_fields.push("required = true".to_owned());

@@ -147,7 +147,7 @@ fn compare(Verdict { attempt, request }: &Verdict, current: Option<&CurrentRecor
         None => return (AlreadyApplied, "there is no record, so the key is free"),
     };
     let is_resolved = current.resolved_by_operator || current.resolved_by_probe;
-    // Resolving a record changes its `attempt`, so a resolved record is recognized by its start time.
+    // An `attempt` includes the start time. Resolving a record changes the rest, so then only that is compared.
     let is_same_attempt = current
         .attempt
         .parse::<Attempt>()

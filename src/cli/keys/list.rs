@@ -132,10 +132,10 @@ fn describe_request(record: &RecordInfo) -> String {
     line.chain(references).chain(request_id).chain(trace_id).collect::<Vec<_>>().join(" ")
 }
 
-/// The columns before the references. Each is a member of [`RecordInfo`], or is left empty for the operator.
+/// The CSV columns before the references. Each is a member of [`RecordInfo`], or is left empty for the operator.
 const FIRST_COLUMNS: [&str; 3] = ["id", "attempt", "verdict"];
 
-/// The columns after the references.
+/// The CSV columns after the references, filled in the same way.
 const LAST_COLUMNS: [&str; 13] = [
     "state",
     "route",

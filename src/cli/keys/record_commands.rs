@@ -117,6 +117,7 @@ impl Resolve {
             reason: self.reason.clone(),
         };
         let (client, record_id) = self.selector.resolve(&self.connection)?;
+        // Clients choose references. If another caller's record has the same one, the response may be that caller's.
         if self.status.is_some() && !self.force && !shared_reference::find(&client, [record_id])?.is_empty() {
             return Err(CliError::failed(shared_reference::REFUSAL));
         }

@@ -92,7 +92,8 @@ impl RecordSelector {
     /// Derives the ID for each route that the request could have used, ignoring routes that the arguments do not fit.
     /// Fails unless that gives exactly one ID.
     fn derive_id(&self, settings: &Settings) -> Result<RecordId, CliError> {
-        let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
+        let error_label = "--caller number";
+        let headers = derive_id::parse_headers(&self.caller, error_label)?;
         let certificate = derive_id::read_certificate_name(self.client_cert.as_deref())?;
         // Decode the token without verifying it. It has usually expired by the time an operator investigates.
         let mut credentials = derive_id::unverified_credentials(&headers, certificate);
@@ -112,6 +113,7 @@ impl RecordSelector {
         }
         match (distinct.first(), record_ids.last()) {
             (Some(record_id), _) => Ok(*record_id),
+            // The arguments fit none of the routes. Report the reason for the last one.
             (None, Some(Err(reason))) => Err(CliError::usage(reason)),
             (None, _) => Err(CliError::usage("the configuration has no such route")),
         }

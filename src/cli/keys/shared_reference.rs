@@ -11,7 +11,7 @@ use crate::{
     idempotency::RecordId,
 };
 
-/// Why a record that [`find`] returns gets no response.
+/// The error for an attempt to attach a response to a record that [`find`] returned.
 pub(super) const REFUSAL: &str = "a record of another caller has the same reference; check whose operation the \
                                   response describes, then use --force";
 
@@ -33,6 +33,7 @@ pub(super) fn find(
         }
     }
     let mut shared = HashSet::new();
+    // An empty cursor requests the first page, and `None` means that there is nothing more to read.
     let mut cursor = if holders.is_empty() { None } else { Some(String::new()) };
     while let Some(position) = cursor {
         let position: String = form_urlencoded::byte_serialize(position.as_bytes()).collect();

@@ -276,6 +276,7 @@ fn error_responses(policy: &Policy) -> Vec<(u16, String)> {
     );
     let mut all = vec![(
         StatusCode::BAD_REQUEST.as_u16(),
+        // Without key fields, the request's hash is the only key, so it cannot be missing or invalid.
         if policy.key.fields().next().is_none() {
             "The caller cannot be identified (caller-unknown).".to_owned()
         } else if policy.key.required && !policy.key.has_request_hash() {

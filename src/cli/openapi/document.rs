@@ -1,4 +1,6 @@
 //! Reads the version, servers, operations and header parameters of an OpenAPI 3.0 to 3.2 document.
+//!
+//! The YAML reader keeps numbers and booleans as strings, so every scalar is read with `text`.
 
 use serde_json::Value;
 

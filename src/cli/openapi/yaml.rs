@@ -23,7 +23,7 @@ pub(super) fn text(value: &Value) -> Option<&str> {
     value.as_str().map(|text| text.trim_start_matches(VERBATIM))
 }
 
-/// Returns whether some YAML version reads `text`, if it is not quoted, as something other than a string.
+/// Returns whether some YAML version might read unquoted `text` as something other than a string. Errs towards `true`.
 fn is_ambiguous(text: &str) -> bool {
     const WORDS: [&str; 9] = ["null", "true", "false", "yes", "no", "on", "off", "y", "n"];
     !text.starts_with(|c: char| c.is_alphabetic() || "/$_(".contains(c))
@@ -111,6 +111,7 @@ fn to_map(children: Vec<Value>) -> Result<Value, String> {
 
 /// Formats a document that was read from JSON, turning [`VERBATIM`] strings back into numbers, booleans and `null`.
 pub(super) fn to_json(root: &Value) -> String {
+    // Matches a quoted `VERBATIM` string that starts a line (an array item) or follows `: ` (an object value).
     static QUOTED: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r#"(?m)(^ *|: )"\u{FFFF}([\w.+-]+)""#).expect("the pattern is valid"));
     QUOTED.replace_all(&format!("{root:#}\n"), "$1$2").into_owned()

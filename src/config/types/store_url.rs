@@ -293,6 +293,7 @@ fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
     }
     for host in hosts.split(',') {
         let is_socket_directory = host.starts_with('/');
+        // A socket directory also has a port, which is part of the socket's file name.
         let host = match host.rsplit_once(':') {
             _ if !is_socket_directory => parse_host_port(host, Some(port)).ok(),
             Some((directory, port)) => port.parse().ok().map(|port| (directory.to_owned(), port)),

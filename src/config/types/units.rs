@@ -29,7 +29,7 @@ pub(in crate::config) fn parse_duration(text: &str) -> Result<Duration, ParseErr
 
 /// Parses a size and returns it in bytes.
 pub(in crate::config) fn parse_size(text: &str) -> Result<u64, ParseError> {
-    // Rounding up suggests `KiB` for `KB`.
+    // Rounding the factor up to a power of two makes the hint suggest `KiB` (1024) for `KB` (1000).
     check_syntax(text, &SIZE_UNITS, "MiB", |unit| {
         format!("1{unit}").parse::<ByteSize>().ok()?.0.checked_next_power_of_two()
     })?;

@@ -24,6 +24,7 @@ enum SetIn {
     Route,
 }
 
+/// Returns where `value` is set. A built-in default has no span, and an inherited value has that of `in_defaults`.
 fn set_in<T>(value: &Located<T>, in_defaults: &Located<T>) -> SetIn {
     match (&value.span, value.span_if_overridden(in_defaults)) {
         (None, _) => SetIn::BuiltIn,

@@ -48,7 +48,7 @@ impl FromText for JsonPointer {
     }
 }
 
-/// Builds the `unknown` policy of a route with the given `path`, or of `[defaults]`.
+/// Builds the `unknown` policy of a route with the given `path`, or of `[defaults]`. Problems are added to `report`.
 pub(super) fn resolve(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile, report: &mut Report) -> OnUnknown {
     let Probe { executed, not_executed, status, .. } = &rules.probe;
     let lists_span = later_span(executed.span.as_ref(), not_executed.span.as_ref());
@@ -71,6 +71,7 @@ pub(super) fn resolve(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
         return OnUnknown::Hold;
     };
     let search = resolve_search(&rules.probe, &target, report);
+    // A search reports "not executed" with an empty list of results instead of a status.
     let not_executed = if search.is_some() { Vec::new() } else { distinct_values(not_executed) };
     if executed.value.is_empty() && not_executed.is_empty() {
         let hint = "list at least one status, or use `unknown = \"hold\"`";
@@ -153,6 +154,7 @@ fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
         conditions.values().map(|condition| (&condition.value, &condition.span)).collect();
     templates.extend([target, fetch].into_iter().filter_map(|path| Some((&path.value.as_ref()?.0, &path.span))));
     for (template, span) in templates {
+        let is_fetch_template = *span == fetch.span;
         for (name, placeholder) in template.placeholders() {
             let is_withheld = match placeholder {
                 Placeholder::Key => withheld().next().is_some(),
@@ -174,7 +176,7 @@ fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
                     "is not a parameter of the route",
                     "use `{key}`, `{record_id}`, a one-segment parameter of `path`, or a source like `{json:/order_id}`",
                 ),
-                Placeholder::Result(_) if *span != fetch.span => {
+                Placeholder::Result(_) if !is_fetch_template => {
                     ("is allowed only in `probe.fetch`", "use a value in the request, such as `{json:/order_id}`")
                 }
                 Placeholder::Field(field) if !is_fingerprinted(field, rules) && !is_in_key(field) => (

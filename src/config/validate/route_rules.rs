@@ -89,8 +89,8 @@ fn check_scope(rules: &Rules, file: &ConfigFile, report: &mut Report) {
         report.error(source.span.clone(), message).hint(hint);
     }
     let is_trusted = |source: &&Located<ScopeSource>| matches!(source.value, ScopeSource::TrustedHeader(_));
-    // Peers on a Unix socket are always trusted.
     let (proxies, listen) = (&file.server.trusted_proxies, &file.server.listen);
+    // Peers on a Unix socket are always trusted. An invalid list already has an error, so it does not get a second one.
     let no_trusted_peers =
         proxies.value.is_empty() && !report.is_invalid(proxies) && matches!(listen.value, ListenAddress::Tcp(_));
     if no_trusted_peers && let Some(source) = rules.scope.value.iter().find(is_trusted) {

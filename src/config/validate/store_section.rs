@@ -40,7 +40,7 @@ fn resolve_hash_key(store: &file::Store, report: &mut Report) -> HashKey {
     secret.map_or(HashKey::PLAIN, StoreKey::hash_key)
 }
 
-/// Sentinel and Cluster have no default: 0 allows duplicates after a failover, and more may block all claims.
+/// Sentinel and Cluster have no safe default: 0 risks duplicates on failover, and 1 blocks claims without a replica.
 fn resolve_wait_replicas(store: &file::Store, report: &mut Report) -> u32 {
     let has_failover = matches!(store.url.value, Location::Sentinel(_) | Location::Cluster(_));
     if has_failover && store.wait_replicas.value.0.is_none() && !report.is_invalid(&store.wait_replicas) {

@@ -47,8 +47,8 @@ pub(super) fn report_warnings(file: &ConfigFile, settings: &Settings, env: Env<'
 
 /// Checks `[defaults]` or one route, which inherits from `base`.
 ///
-/// A check's `span` is `None` if `rules` inherits all the keys involved. The warning is then skipped, because it was
-/// considered for `base`.
+/// Each `span` locates a key of that check which `rules` overrides. It is `None` if `rules` inherits all the keys
+/// involved. The warning is then skipped, because it was considered for `base`.
 fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
     let span =
         rules.lease.span_if_overridden(&base.lease).or_else(|| rules.retention.span_if_overridden(&base.retention));

@@ -1,8 +1,8 @@
 //! Recognizes tenant and credential headers by name, and removes spoofed `trusted-header:` values.
 //!
 //! A tenant or credential header can change whom the upstream acts for even if `scope` does not list it. It is hashed
-//! into the caller tag but not into the record ID, so a retry in which it differs is refused: neither replayed nor
-//! executed again.
+//! into the record's caller tag (a hash of the credentials, which a retry must match) but not into the record ID. A
+//! retry in which it differs therefore finds the record and is refused: neither replayed nor executed again.
 //!
 //! The word lists are documented in `docs/reference/callers.md`.
 

@@ -1,6 +1,7 @@
 //! Finds the signer in credentials that are computed anew for each request, such as AWS Signature Version 4.
 //!
-//! As with an unverified JWT, the signer only selects the record. A replay requires the identical credential.
+//! The signer is the account name or key ID in the credential. The signature is not verified, so the signer only
+//! determines the record ID. A replay requires the identical credential.
 
 use http::{HeaderMap, HeaderName};
 

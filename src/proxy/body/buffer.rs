@@ -1,4 +1,6 @@
 //! Accumulates request and response bodies, and charges the memory that they really use to the budget.
+//!
+//! When the budget is short of memory, it can *shed* an unfinished upload: it frees the data, and the request fails.
 
 use std::time::Duration;
 
@@ -100,7 +102,9 @@ impl<'a> RequestBuffer<'a> {
     /// with the body, because the connection keeps its buffers.
     pub(super) fn finish(self) -> Option<Bytes> {
         let Self { memory, mut reservation, whole, blocks, length, head_memory, .. } = self;
-        let fits = reservation.ensure_for_request(length + memory.cap_overhead(RUNNING_OVERHEAD + head_memory), length);
+        let total_bytes = length + memory.cap_overhead(RUNNING_OVERHEAD + head_memory);
+        // The body's `length` selects the share of the budget that the request may use.
+        let fits = reservation.ensure_for_request(total_bytes, length);
         fits.then(|| reservation.attach_to(whole.unwrap_or_else(|| blocks.concat().into())))
     }
 
@@ -128,7 +132,7 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
         Self { bytes: Vec::new(), trailers: HeaderList::new(), body, reservation: memory.reserve(), limit }
     }
 
-    /// Returns the bytes read so far, except for one that would complete `Content-Length` and thereby the message.
+    /// Returns the bytes read so far, but withholds the last byte of a `Content-Length` body, which ends the message.
     pub(crate) fn before_end(&self) -> &[u8] {
         let has_last_byte = self.body.size_hint().exact() == Some(0);
         &self.bytes[..self.bytes.len().saturating_sub(has_last_byte.into())]

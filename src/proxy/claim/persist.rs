@@ -18,9 +18,10 @@ use crate::{
 
 const MIN_DELAY: Duration = Duration::from_millis(50);
 
-/// Retries an outcome write until the store replies or the shutdown grace period expires, then drops `guards`.
+/// Retries an outcome write until the store replies or the shutdown grace period expires, then drops `guards`,
+/// which hold the write's memory reservations and the key's in-flight entry.
 ///
-/// If the store rejects the write or is busy, the lease is renewed instead so that retries still get `in-progress`.
+/// While the store rejects the write or is busy, the lease is renewed so that client retries still get `in-progress`.
 pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, mut write: Write, guards: impl Send + 'static) {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
     // Copy the response, so that a long retry does not keep the upstream connection's buffers allocated.
@@ -57,7 +58,8 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
         match store.swap(&claim.id, expect, &write).await {
             Ok(SwapResult::Applied) => return tracing::info!(record_id = %claim.id, "outcome stored after retrying"),
             Ok(SwapResult::Recreated) => return log_recreated(claim),
-            // This claim was already completed or released, for example before its task panicked.
+            // This claim was already completed or released, for example before its task panicked. Releasing a takeover
+            // restores the record that it replaced, `claim.previous`.
             Ok(SwapResult::Conflict { current: Some(stored) })
                 if stored.record.token == claim.token
                     || claim.previous.as_ref().is_some_and(|replaced| replaced.token == stored.record.token) =>
@@ -86,6 +88,7 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
             }
             // The conflicting record does not currently fit in the memory budget, or was just deleted.
             Err(StoreError::MemoryLimit | StoreError::Disappeared) => {}
+            // Retry without a renewal, which would probably fail in the same way.
             Err(
                 StoreError::NotSent(_)
                 | StoreError::Indeterminate(_)

@@ -34,7 +34,7 @@ const MAX_CHUNK_BYTES: usize = 16 << 10;
 pub(super) struct Recipient {
     /// `None` once a response head or a 504 has been sent.
     pub(super) reply: Option<ReplySender>,
-    /// Set once a recording has ended. Dropping it aborts the response, so that it does not appear complete.
+    /// Sends the tail. Set when recording stops. Dropping it aborts the response, so that it does not appear complete.
     pub(super) tail: Option<oneshot::Sender<Body>>,
     /// The number of body bytes that precede the tail.
     pub(super) sent: usize,
@@ -89,7 +89,7 @@ async fn relay(
         tokio::select! {
             biased;
             () = chunks.closed(), if drain_permit.is_none() => {
-                // Abandoned streams have their own limit, so that endless ones cannot use up those of live clients.
+                // The client is gone. Reading on needs a permit, from a limit for slow responses, which may be endless.
                 let is_slow = true;
                 drain_permit = execution.config.upstream.try_acquire_drain_permit(is_slow);
                 if drain_permit.is_none() {
@@ -100,6 +100,7 @@ async fn relay(
                     return Err(NotStored::Broken);
                 }
             }
+            // `before_end` omits a byte that would complete `Content-Length`, which belongs to the tail.
             Ok(slot) = chunks.reserve(), if *sent < buffer.before_end().len() => {
                 let unsent = &buffer.before_end()[*sent..];
                 let chunk = Bytes::copy_from_slice(&unsent[..unsent.len().min(MAX_CHUNK_BYTES)]);
@@ -118,6 +119,7 @@ fn reply(mut head: Parts, mut chunks: mpsc::Receiver<Bytes>, tail: oneshot::Rece
     let chunks = stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(|chunk| Ok(Frame::data(chunk)));
     let tail = tail.map_ok(BodyStream::new).map_err(|_| BoxError::from("the response was truncated or not stored"));
     head.extensions.clear();
+    // Tells the server how much memory the response holds if its client stops reading.
     head.extensions.insert(StreamingBody::memory(max_bytes));
     let response = Response::from_parts(head, StreamBody::new(chunks.chain(tail.try_flatten_stream())).boxed_unsync());
     Reply { response, status: IdempotencyStatus::Executed, outcome: metrics::RequestOutcome::Executed }

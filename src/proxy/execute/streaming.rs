@@ -56,7 +56,7 @@ impl StreamingBody {
     /// Estimates the memory that a streaming response holds while its client is not reading. `reserved` is what it
     /// already holds in the memory budget, apart from the frames that it yields.
     pub(super) fn memory(reserved: usize) -> StreamingMemory {
-        /// A download fills three upstream read buffers.
+        /// The data that is read ahead of a stalled client: three upstream read buffers of 64 KiB.
         const READ_AHEAD_BYTES: usize = 192 << 10;
         StreamingMemory { reserved, buffers: SEND_BUFFER_BYTES + READ_AHEAD_BYTES }
     }

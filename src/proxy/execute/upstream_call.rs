@@ -70,6 +70,7 @@ impl UpstreamResult {
             Err(NotStored::Broken) => Self::Truncated { head },
             // Trailers are the last frame, so a body that has them is complete.
             Err(reason) if buffer.trailers.is_empty() => {
+                // A stream may last long, so it stops counting against `upstream.max_connections`.
                 buffer.body = buffer.body.release_permit();
                 Self::Streaming { head, buffer, reason }
             }
@@ -185,6 +186,7 @@ impl UpstreamCall<'_> {
         }
         // Rebuilding should not fail, because the same head was built successfully before.
         let Some(request) = self.take_request() else { return SendResult::NotSent(NotSent::Unreachable) };
+        // Checks the lease. If it is fresh, dropping the guard now stores an unknown outcome instead of releasing.
         if !self.guard.dispatch() {
             return SendResult::NotSent(NotSent::StaleLease);
         }

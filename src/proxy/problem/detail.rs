@@ -49,6 +49,7 @@ pub(super) fn retry_behavior(policy: &Policy) -> &'static str {
     }
 }
 
+/// `since` is `None` if the record is unreadable, in which case no probe can resolve it.
 pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'static str {
     match (&policy.unknown, since) {
         (OnUnknown::Probe(_), Some(_)) => {
@@ -88,7 +89,7 @@ pub(super) fn caller_unknown(policy: &Policy, seen: &[&HeaderName]) -> String {
     )
 }
 
-/// The record holds only a hash, so the text names every header of this request that may be the cause.
+/// The record holds only a hash, so the text names all of `compared`: the request's headers that may be the cause.
 pub(super) fn caller_changed(policy: &Policy, compared: &[&HeaderName]) -> String {
     let names: Vec<&str> = compared.iter().map(|name| name.as_str()).collect();
     let cause = if names.is_empty() {

@@ -1,4 +1,5 @@
-//! Orders the responses that are waiting for their clients, so that the longest wait is shed first.
+//! Orders the responses that are waiting for their clients, so that the longest-waiting one is *shed* (aborted to
+//! free its memory) first. A response is *stalled* if its client has read nothing for [`STALLED_AFTER`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,8 @@
 //! Holds the buffers of uploads while they wait for their client, so that any thread can *shed* an upload: free its
 //! buffer immediately and make it fail.
+//!
+//! An *upload* is a request body that is being received. Its *overhead* is the memory that it uses besides the buffer,
+//! such as its connection's buffers. Shedding frees that only later, when the upload's own task next runs.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,6 +21,7 @@ pub(super) struct WaitingUploads<T>(Mutex<Queue<T>>);
 #[derive(Debug)]
 struct Queue<T> {
     entries: BTreeMap<Key, Entry<T>>,
+    /// The sum of the entries' `bytes`.
     bytes: u64,
     /// The overhead of uploads that were shed and whose tasks have not run since.
     closing_bytes: u64,
@@ -30,7 +34,7 @@ struct Entry<T> {
     bytes: u64,
     /// The part of `bytes` that only the upload's own task can free.
     overhead: u64,
-    /// Dropping this wakes the upload.
+    /// Never used to send. Dropping it tells `wait` that the upload was shed.
     _shed: oneshot::Sender<()>,
 }
 
@@ -64,6 +68,7 @@ impl<T> WaitingUploads<T> {
             _ = shed => return None,
         };
         let buffer = self.queue().remove(guard.key)?.buffer;
+        // The upload was not shed, so dropping the guard must not subtract from `closing_bytes`.
         guard.overhead = 0;
         Some((buffer, output))
     }

@@ -77,7 +77,8 @@ impl Database {
         // After a change of mode, as for a copy made by `VACUUM INTO`, checkpoints fail until a read opens the WAL.
         connection.pragma_query_one::<i32>(None, "user_version")?;
         let mut database = Self { connection, files, clock, settings, used_bytes: 0, generation };
-        // The database file must say that it needs the WAL before any record is written there.
+        // The database file must say that it needs the WAL before any record is written there. The first call writes
+        // that flag to the WAL, and the checkpoint copies it into the file.
         database.restart_wal(generation.with_needs_wal(true))?;
         database.checkpoint()?;
         database.files.track_wal()?;
@@ -286,8 +287,8 @@ fn wal_frames(connection: &Connection) -> rusqlite::Result<u32> {
     connection.prepare_cached("PRAGMA wal_checkpoint(NOOP)")?.query_row([], |row| row.get(1))
 }
 
-/// Returns whether SQLite discarded acknowledged commits when it accepted only `valid_frames`. A power loss can leave
-/// at most one commit incomplete, because each is synced before the next begins.
+/// Returns whether SQLite discarded acknowledged commits when it accepted only `valid_frames`. One discarded commit
+/// can be the unacknowledged result of a power loss. Two cannot, because each is synced before the next begins.
 fn is_wal_damaged(wal: &File, valid_frames: u32) -> io::Result<bool> {
     let Some(header) = read_at::<WAL_HEADER_LEN>(wal, 0)?.filter(is_wal_header_valid) else {
         return Ok(true);

@@ -128,11 +128,11 @@ fn is_locked(metadata: &fs::Metadata) -> Option<bool> {
 fn check_file_system(directory: &File) -> Finding {
     match rustix::fs::fstatfs(directory) {
         Ok(found) => {
-            let kind = found.f_type as u64 & 0xFFFF_FFFF;
-            if let Some(reason) = network_fs_error(kind) {
+            let magic_number = found.f_type as u64 & 0xFFFF_FFFF;
+            if let Some(reason) = network_fs_error(magic_number) {
                 return Finding::problem(CheckStatus::Error, "store file system", reason, "change store.url");
             }
-            match file_system_warning(kind) {
+            match file_system_warning(magic_number) {
                 Some(reason) => Finding::problem(
                     CheckStatus::Warning,
                     "store file system",
@@ -147,6 +147,7 @@ fn check_file_system(directory: &File) -> Finding {
 }
 
 fn check_free_space(directory: &Path) -> Finding {
+    // Check only the disk, by treating the store as empty and unlimited in size.
     let mut space = SpaceLimits::new(u64::MAX);
     space.refresh(directory);
     match (space.low_capacity(0), space.disk_free()) {

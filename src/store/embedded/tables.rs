@@ -133,6 +133,7 @@ pub(super) fn put(connection: &Connection, id: &RecordId, row: Option<&[u8]>, no
     let Header { phase, retention, .. } =
         codec::decode_header(id, row).map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
     let state = if phase == Phase::Running { "claimed" } else { phase.into() };
+    // Split only a large record. Its head keeps just the prefix that a listing needs to decode.
     let (head, tail) = row.split_at(if row.len() > HEAD_LEN { codec::summary_len(row) } else { row.len() });
     let expires_at = to_seconds(StoreTime(now.0.saturating_add(retention))).saturating_add(1);
     let tail = Some(tail).filter(|tail| !tail.is_empty());

@@ -49,11 +49,12 @@ pub(super) enum Command {
 /// The arguments of [`Backend::write`](crate::store::Backend::write), owned so that they can be queued.
 pub(super) struct WriteRequest {
     id: RecordId,
-    /// `None` for [`When::HasHead`], which compares `head` instead.
+    /// `None` for [`When::HasHead`], which instead requires the first bytes of the stored row to equal `head`.
     condition: Option<Condition>,
     head: Vec<u8>,
     /// `None` deletes the row.
     row: Option<Bytes>,
+    /// The token to add to `tombstones`, so that the former holder of the ended claim cannot recreate it.
     tombstone: Option<ClaimToken>,
     /// Set for a claim. If it is still queued at this time it is rejected, which leaves the disk to the requests in
     /// flight.
@@ -212,12 +213,14 @@ impl Writer {
         }
     }
 
-    /// Returns the result that the write would have, without applying it. A claim also needs space, and time left.
+    /// Returns the result that the write would have, without applying it. A claim whose condition holds still fails if
+    /// the store is low on space or `claim_deadline` has passed.
     fn evaluate(&mut self, request: &WriteRequest, now: StoreTime) -> Result<Written, StoreError> {
         let WriteRequest { id, condition, head, claim_deadline, .. } = request;
         let current = tables::get(&self.database.connection, id, Load::Head, now).map_err(|error| {
             let indeterminate = self.fail("read", &error);
-            // Only a claim can lead to a bypass. `Frozen` tells other callers not to retry.
+            // A claim gets `Indeterminate`, which rules out a bypass (see `fail`). Other writes cannot cause a bypass,
+            // so they get `Frozen`, which tells their callers not to retry.
             if claim_deadline.is_some() { indeterminate } else { frozen(&error.to_string()) }
         })?;
         let when = condition.as_ref().map_or(When::HasHead(head), When::Matches);
@@ -238,7 +241,7 @@ impl Writer {
             .map_err(|error| self.fail("read", &error))
     }
 
-    /// Expired rows count towards `limit`, which bounds the work.
+    /// Returns one page of records. Expired rows are omitted but count towards `limit`, which bounds the work.
     fn list(&mut self, which: Selection, after: Option<RecordId>, limit: usize) -> Result<RowPage, StoreError> {
         let mut rows = tables::list(&self.database.connection, which, after, limit + 1, self.database.clock.now())
             .map_err(|error| self.fail("read", &error))?;

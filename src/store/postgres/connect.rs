@@ -147,7 +147,9 @@ impl Connector {
         for credentials in candidates {
             login = self.log_in(host, port, credentials, Arc::clone(&warning)).await.map_err(|error| classify(&error));
             if login.is_ok() {
-                self.credentials.record_accepted(credentials, &candidates[0]);
+                // Remembers the credentials for later logins, and warns if the preferred ones were rejected.
+                let preferred = &candidates[0];
+                self.credentials.record_accepted(credentials, preferred);
             }
             if !matches!(login, Err(ConnectError::Rejected(_))) {
                 break;
@@ -205,7 +207,7 @@ impl Connector {
         if let Some(refusal) = server.refusal() {
             return Err(ConnectError::Unusable(refusal));
         }
-        // A read-only primary can serve replays, unless another host may have replaced it.
+        // A read-only server can still serve replays. With several hosts, though, another one may now be the primary.
         let needs_writes = self.address.requires_writes || self.address.hosts.len() > 1 || !server.has_tables();
         if server.is_read_only && needs_writes {
             return Err(ConnectError::Unreachable(server.write_obstacle().unwrap_or_default()));

@@ -39,6 +39,7 @@ pub(in crate::store) async fn inspect(settings: &Settings, address: &PostgresAdd
     let check = "store schema";
     let schema = match server.schema_refusal() {
         None => Finding::ok(check, format!("version {SCHEMA_VERSION}")),
+        // Missing tables make the schema unusable for now, but startup creates them if the role is allowed to.
         Some(_) if !server.has_tables() && server.may_create => {
             Finding::ok(check, "will be created on the first start")
         }

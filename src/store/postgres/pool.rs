@@ -80,7 +80,8 @@ impl Pool {
             Ok(Ok(Err(PoolError::Backend(error)))) => error.into(),
             Ok(_) | Err(_) => "timed out connecting to PostgreSQL".into(),
         };
-        // The store must not be bypassed while other connections are open, or because a login is merely slow.
+        // `NotSent` lets `store_down = "bypass"` forward requests unprotected, and `Busy` does not. The store is not
+        // down if other connections are open, or if a login is merely slow.
         let is_down = self.0.status().size == 0 && self.0.manager().latest.lock().error.is_some();
         Err(if is_down { StoreError::NotSent(error) } else { StoreError::Busy })
     }
@@ -149,6 +150,7 @@ impl Drop for Session {
         let pool = self.pool.clone();
         runtime.spawn(async move {
             let client = &object.0.client;
+            // The check is answered only after the abandoned statement has ended, so the connection is then reusable.
             if let Ok(Ok(())) = timeout(CANCEL_AFTER, client.check_connection()).await {
                 return;
             }
@@ -170,7 +172,7 @@ fn classify(error: &Error) -> StoreError {
     match rolled_back.and_then(|error| error.code().code().get(..2)) {
         // Read-only, a missing schema, object or privilege, or no disk space or memory.
         Some("25" | "3F" | "42" | "53") => StoreError::Refused(describe_error(error)),
-        // A serialization failure or deadlock. Another writer has the row, so the store must not be bypassed.
+        // A serialization failure or deadlock. Another writer has the row, and `Busy` prevents a bypass of the store.
         Some("40") => StoreError::Busy,
         Some(_) | None => StoreError::Indeterminate(describe_error(error).into()),
     }

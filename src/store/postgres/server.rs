@@ -1,4 +1,4 @@
-//! What a server and its schema must be like to hold records. Checked on each new connection and once per second.
+//! Checks that a PostgreSQL server and its schema can hold records, on each new connection and once per second.
 
 use tokio_postgres::Row;
 
@@ -52,8 +52,9 @@ pub(super) struct Server {
     has_fsync: bool,
     /// Whether commits wait for a standby.
     pub(super) is_synchronous: bool,
-    /// The connected replication clients, and those of them that are logical and so cannot be promoted.
+    /// The number of connected replication clients, including standbys.
     subscribers: i64,
+    /// How many of `subscribers` use logical replication, and so cannot be promoted.
     logical_subscribers: i64,
     /// Whether the SQL schema `oncegate` exists, even if it is empty.
     has_namespace: bool,

@@ -60,7 +60,7 @@ pub(super) struct NodeConnections {
     redirects: RedirectTracker,
 }
 
-/// The connections stay open until their [`Drivers`] are dropped, regardless of these handles.
+/// The connections stay open until their I/O tasks ([`Drivers`]) are dropped, regardless of these handles.
 #[derive(Debug)]
 struct Connections {
     /// Unique within this process.

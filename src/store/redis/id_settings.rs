@@ -34,13 +34,15 @@ pub(super) async fn swap(
         };
         Ok(stored.map(Bytes::from))
     };
+    // Only claims must wait for the preflight check of the node's role and permissions.
     topology.run(&keys[0], Preflight::NotRequired, deadline, operation).await
 }
 
 /// Connects to Redis and returns the stored ID settings, without writing anything.
 pub(in crate::store) async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxError> {
+    let no_workers = Arc::default();
     // Waiting for replicas writes a key, and reads do not need it.
-    let topology = Topology::start(&Settings { wait_replicas: 0, ..settings.clone() }, &Arc::default())?;
+    let topology = Topology::start(&Settings { wait_replicas: 0, ..settings.clone() }, &no_workers)?;
     topology.wait_for_first_connect().await?;
     let (expected, new) = (None, None);
     Ok(swap(&topology, &settings.namespace, expected, new, Instant::now() + settings.timeout).await?)

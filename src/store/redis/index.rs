@@ -1,8 +1,8 @@
 //! The index of unresolved (claimed or unknown) records: one sorted set, called a *shard*, on each primary.
 //!
 //! Each claim pipeline adds a member after its `SET`, so the index costs no round trip and contains the claims of an
-//! instance that dies. A member names the record and the attempt. Removing it can therefore wait for a later pipeline,
-//! without racing with a new claim of the same record.
+//! instance that dies. A member is the record ID plus part of the claim's token. Removing it can therefore wait for a
+//! later pipeline, without racing with a new claim of the same record.
 //!
 //! A listing merges the indexes of all primaries in ID order. It checks every member against its record, and removes
 //! the stale ones that remain.
@@ -94,7 +94,7 @@ impl Index {
         let shard = &*shard;
         let update =
             |conns: Arc<NodeConnections>| async move { shard.update(&conns, &[id.to_string()], Remote::Add).await };
-        // A request is waiting, and its lease is running.
+        // Use a short timeout, because a request is waiting and its lease is running.
         if on_node(&primary.supervised, Instant::now() + self.timeout / 4, update).await.is_err() {
             shard.report_missed_write();
         }
@@ -104,8 +104,8 @@ impl Index {
         Instant::now() + self.timeout
     }
 
-    /// Returns the layout, after updating it if the slot map has been polled. A shard outlives a failover, because the
-    /// index is replicated, but not a change of its slots.
+    /// Returns the layout, after updating it if the slot map has been polled. Shards are matched by their slots, not by
+    /// node: the index is replicated, so it survives a failover, but a primary whose slots change gets a new shard.
     fn layout(&self) -> MutexGuard<'_, Layout> {
         let version = Some(self.topology.version());
         let mut layout = self.layout.lock();
@@ -137,7 +137,7 @@ impl Index {
         }
         let entries = join_all(reads).await;
         let mut is_complete = layout.covers_all_keys && entries.iter().all(|entries| entries.is_complete);
-        // A record can have several members, so a page may hold fewer records than `limit`.
+        // The page ends at the `limit`th member. A record can have several, so the page may hold fewer records.
         let mut merged: Vec<RecordId> =
             entries.iter().flat_map(|entries| &entries.members).map(|(id, _)| *id).collect();
         merged.sort_unstable();
@@ -171,7 +171,7 @@ impl Index {
             }
             Ok(entries)
         };
-        // Maintenance reads the same key, and reports the error.
+        // An error yields empty, incomplete entries. `maintain` reads the same key, and reports the error.
         on_node(&primary.supervised, self.deadline(), read).await.unwrap_or_default()
     }
 
@@ -200,6 +200,7 @@ impl Index {
         let live: BTreeSet<RecordId> = records.iter().map(|(id, _)| *id).collect();
         let stale: Vec<_> =
             members.into_iter().filter(|(id, _)| !live.contains(id)).map(|(_, member)| member).collect();
+        // `update` checks each record again. `Remote` decides only for records that are on another cluster node.
         let prune = |conns: Arc<NodeConnections>| async move { shard.update(&conns, &stale, Remote::Remove).await };
         // Listing must work while Redis rejects writes.
         if let Err(error) = on_node(&primary.supervised, self.deadline(), prune).await {
@@ -282,7 +283,7 @@ impl Index {
                 shard.update(conns, &Vec::from_iter(ids.iter().map(ToString::to_string)), Remote::Add).await?;
                 if position == 0 { shard.complete_marker.clone() } else { format!("{prefix}{nonce}:{position}") }
             }
-            // The nonce prevents a step from being counted for an index that was deleted and restarted during it.
+            // Start a rebuild. The new nonce makes any step still running for an earlier rebuild lose its swap.
             None => {
                 let nonce = getrandom::u32().map_err(|error| StoreError::NotSent(error.to_string().into()))?;
                 format!("{prefix}{nonce}:0")

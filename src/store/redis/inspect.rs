@@ -40,9 +40,10 @@ pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
     };
     let mut replicas = BTreeSet::new();
     for endpoint in endpoints {
-        replicas.extend(inspector(endpoint, Role::Primary).inspect(&mut findings).await);
+        let own_replicas = inspector(endpoint, Role::Primary).inspect(&mut findings).await;
+        replicas.extend(own_replicas);
     }
-    // Replicas of a standalone server are not promoted automatically.
+    // Skip the replicas of a standalone server, which are not promoted automatically.
     if requirements.kind != TopologyKind::Standalone {
         for (host, port) in replicas {
             inspector(RedisEndpoint::Tcp(host, port), Role::Replica).inspect(&mut findings).await;
@@ -58,6 +59,7 @@ pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(
         Err(findings) => return findings.into_iter().next().map_or(Ok(()), |finding| Err(finding.message)),
     };
     for endpoint in endpoints {
+        // Holds the task that performs the connection's I/O. Dropping it closes the connection.
         let mut drivers = Drivers::new();
         let ping = async {
             let mut connection = open(&endpoint, &options, settings.timeout, &mut drivers).await?;

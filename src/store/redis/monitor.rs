@@ -125,8 +125,8 @@ impl Monitor {
         let node = self.node_for(conns);
         if node.health().loss.needs_poll(conns.id()) {
             match Box::pin(node.poll(conns, Trigger::Claim)).await {
-                // Returning `Refused` would permit a bypass, although the key may have a record. The connection
-                // stays unverified, so the claim fails below as suspended instead.
+                // With `store_down = "bypass"`, `Refused` would forward the request, although its key may have a
+                // record. The connection stays unverified, so the claim fails below as suspended instead.
                 Err(StoreError::Refused(text)) if errors::is_cluster_down(&text) => {}
                 result => result?,
             }
@@ -171,7 +171,8 @@ impl Monitor {
                 [_epoch, Ok(Value::Int(marker_ms)), Ok(Value::Int(quarantine_ms))] if !conns.is_asking() => {
                     SlotStatus::from_ttls(*marker_ms, *quarantine_ms)
                 }
-                // The slot is migrating, so its marker may be on either node. The claim stays in place meanwhile.
+                // A redirect (`ASK`) means that the slot is migrating, so its marker may be on either node. Read it
+                // again. The claim stays in place meanwhile.
                 _ => self.read_slot(marker).await?,
             };
             if status != SlotStatus::Intact {
@@ -204,12 +205,13 @@ impl Monitor {
         marker.read(&self.shared.topology, self.shared.settings.timeout / 4).await
     }
 
+    /// Quarantines `slot` in this instance. If its quarantine is already in Redis, only the remaining time applies.
     fn report_lost_slot(&self, conns: &NodeConnections, slot: u16, status: SlotStatus) {
         let (node, mut length) = (self.node_for(conns), self.shared.settings.quarantine);
         if let SlotStatus::Quarantined(left) = status {
             length = length.min(left);
         } else {
-            // The scan finds any other lost slots, and reports them all to other instances.
+            // Checking all slot markers finds any other lost slots, and reports them all to other instances.
             node.health().request_scan(Scan::AllSlots);
         }
         self.shared.quarantine_slots(&[slot], Instant::now() + length);
@@ -258,8 +260,8 @@ impl Monitor {
     /// Polls all primaries and returns the store's health. An unreachable primary blocks only its own slots.
     pub(super) async fn check(&self) -> Result<Health, StoreError> {
         let Shared { topology, settings, .. } = &*self.shared;
-        // An empty store is either new or has lost its data, so a poll that finds one may delay claims. In a cluster,
-        // the slot markers reveal any loss, unless this first check has only just created them.
+        // An empty node is either new or has lost its data. With `may_be_new`, a poll that finds one may delay claims
+        // so that other instances can report a loss. A cluster needs that only if its slot markers were just created.
         let mut may_be_new = !topology.is_cluster();
         if topology.is_cluster() && !self.is_started() {
             may_be_new = slot_markers::initialize(topology, settings).await?;

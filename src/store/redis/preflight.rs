@@ -269,8 +269,9 @@ pub(super) async fn check_commands(
     // A node that appears to serve no slots will receive no claims.
     let Some(redis_key) = find_test_key(conns, requirements).await? else { return Ok(None) };
     let write_error = check_record_commands(conns, &redis_key, requirements).await?;
+    // Test the permissions for `store.wait_replicas`, if it is set.
     match conns.wait_for_replicas().await {
-        // Missing replicas are transient and are logged separately.
+        // Too few replicas acknowledged. That is transient and is logged separately.
         Err(StoreError::Indeterminate(_)) => Ok(write_error),
         confirmed => check_result(confirmed, requirements).map(|()| write_error),
     }
@@ -310,7 +311,7 @@ async fn check_record_commands(
     };
     check_result(claimed, requirements)?;
     check_result(record::head(conns, &id, redis_key).await, requirements)?;
-    // The claim pipeline also uses `GET`. The script covers the remaining commands.
+    // Claims also use `GET`. Their other commands are tested by the Lua script that performs the write and deletion.
     let read = cmd("GET").arg(redis_key).query_async::<()>(&mut conns.connection()).await;
     check_result(read.map_err(errors::to_store_error), requirements)?;
     check_result(write(&delete, &if_claimed).run(conns, EvalMode::ByHash).await, requirements)?;

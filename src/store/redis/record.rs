@@ -1,6 +1,6 @@
 //! The commands that read, write and delete one record. Every write except a new claim runs a Lua script.
 //!
-//! `write.lua` also writes two kinds of key that tell the monitor that a missing record was deleted and not lost.
+//! `write.lua` also writes two kinds of key that tell the data loss monitor that a record was deleted and not lost.
 //!
 //! A *tombstone* lists the tokens of a record's claims that were ended by someone other than their holder. It lasts as
 //! long as the record would have, which is longer than any instance expects to find that record.
@@ -37,7 +37,7 @@ pub(super) const CHUNK_SIZE: usize = 64 << 10;
 /// The TTL of a purge marker, and therefore the longest time for which an instance may track a claim.
 pub(super) const PURGE_MARKER_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Builds a row from its first bytes and the replies to `PTTL` and `STRLEN`.
+/// Builds a row from its *head* (the first `HEAD_LEN` bytes, or all if fewer) and the replies to `PTTL` and `STRLEN`.
 ///
 /// oncegate always sets a TTL, so a value without one is unreadable and its request is never executed.
 pub(super) fn to_row(id: &RecordId, head: Vec<u8>, pttl: i64, length: usize) -> Row {
@@ -77,6 +77,7 @@ pub(crate) async fn head(conns: &NodeConnections, id: &RecordId, redis_key: &str
         // An empty head means that the key was missing at that moment, unless it holds an empty string.
         Ok((head, pttl, length)) if head.is_empty() && (pttl == MISSING || length > 0) => Ok(None),
         Ok((head, pttl, length)) => Ok(Some(to_row(id, head, pttl, length))),
+        // Redis replied `WRONGTYPE`.
         Err(StoreError::Corrupt(_)) => Ok(Some(non_string_row())),
         Err(error) => Err(error),
     }
@@ -114,25 +115,28 @@ impl ConditionalWrite<'_> {
     pub(crate) async fn run(&self, conns: &NodeConnections, mode: EvalMode) -> Result<Written, StoreError> {
         let is_large = self.change.row.as_ref().is_some_and(|row| row.bytes.len() > HEAD_LEN);
         let mut connection = if is_large { conns.large_connection() } else { conns.connection() };
-        // Most writes replace the caller's own claim. Try the cheaper script for that case first.
+        let key_count = 1;
+        // Most writes replace the writer's own claim. Try the cheaper script for that case first. It is
+        // skipped with `EvalMode::BySource`, which is used only to test the permission to run `EVAL`.
         if let (Some(row), Some(token), EvalMode::ByHash) = (&self.change.row, self.when.token, mode)
             && [Phase::Running, Phase::LeaseExpired].iter().all(|phase| self.when.phases.contains(phase))
             && self.when.min_unknown_for.is_zero()
             && !self.change.tombstone
         {
-            // Bytes 1..18 of the claim's header.
+            // Bytes 1..18 of the claim's header, which the script compares. It returns 1 if it replaced the claim.
             let mut state_and_token = [codec::STATE_CLAIMED; 17];
             state_and_token[1..].copy_from_slice(&token.0);
             let arguments = |command: &mut Cmd| {
                 let retention_ms = codec::millis(row.record.retention);
                 command.arg(self.redis_key).arg(&state_and_token[..]).arg(&row.bytes[..]).arg(retention_ms);
             };
-            if REPLACE_CLAIM.call(&mut connection, mode, 1, arguments).await? == Value::Int(1) {
+            if REPLACE_CLAIM.call(&mut connection, mode, key_count, arguments).await? == Value::Int(1) {
                 return Ok(Written::Changed);
             }
         }
         // Boxed because it is rare.
-        parse(self.id, Box::pin(WRITE.call(&mut connection, mode, 1, |command| self.add_arguments(command))).await?)
+        let write = Box::pin(WRITE.call(&mut connection, mode, key_count, |command| self.add_arguments(command)));
+        parse(self.id, write.await?)
     }
 
     fn add_arguments(&self, command: &mut Cmd) {
@@ -145,6 +149,7 @@ impl ConditionalWrite<'_> {
         command.arg(redis_key).arg(phases).arg(token).arg(id_prefix).arg(row).arg(retention_ms);
         command.arg(tombstone_key(redis_key));
 
+        // The remaining arguments are optional. The string names what the script leaves behind for the monitor.
         let min_unknown_ms = if when.min_unknown_for.is_zero() { 0 } else { codec::millis(when.min_unknown_for) };
         if let Some(marker_key) = purge_marker {
             command.arg(min_unknown_ms).arg("purge_marker").arg(marker_key).arg(codec::millis(PURGE_MARKER_TTL));

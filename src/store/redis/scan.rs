@@ -51,7 +51,7 @@ pub(super) async fn page(
     let soft_deadline = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
     let mut records: Rows = Vec::new();
     let mut seen: BTreeSet<RecordId> = pending.iter().copied().collect();
-    // The cursor is 0 at both the start and the end of a scan, but IDs can be pending only at the end.
+    // Position 0 means both "not started" and "finished". If IDs are pending, the scan has started, so it is finished.
     let mut ended = position == 0 && !pending.is_empty();
     for _ in 0..MAX_SCANS_PER_PAGE {
         // Repeat until the page is full, because some scanned records may no longer exist.
@@ -122,6 +122,7 @@ pub(crate) async fn locate_summaries(
     for (index, id) in ids.iter().enumerate() {
         // The first command loads the script into the cache.
         let command = if index == 0 { READ_SUMMARY.by_source() } else { READ_SUMMARY.by_hash() };
+        // One key, then the inclusive end offset for `GETRANGE`.
         pipeline.add_command(command).arg(1).arg(redis_key_for(namespace, id)).arg(codec::SUMMARY_LEN - 1);
     }
     let replies: Vec<Result<Value, RedisError>> =
@@ -146,6 +147,7 @@ pub(crate) async fn locate_summaries(
             }
             Err(error) => return Err(to_store_error(error)),
         };
+        // The script returns nothing for a missing key, and only the TTL for a value that is not a string.
         let row = match items.as_slice() {
             [] => continue,
             [Value::Int(_)] => non_string_row(),
@@ -161,7 +163,8 @@ pub(crate) async fn locate_summaries(
 async fn read_migrated(conns: &NodeConnections, namespace: &str, id: &RecordId) -> Result<Value, RedisError> {
     let mut pipeline = redis::pipe();
     pipeline.cmd("ASKING");
-    pipeline.add_command(READ_SUMMARY.by_source()).arg(1).arg(redis_key_for(namespace, id)).arg(codec::SUMMARY_LEN - 1);
+    let last_offset = codec::SUMMARY_LEN - 1;
+    pipeline.add_command(READ_SUMMARY.by_source()).arg(1).arg(redis_key_for(namespace, id)).arg(last_offset);
     let mut replies: Vec<Result<Value, RedisError>> =
         pipeline.ignore_errors().query_async(&mut conns.connection()).await?;
     replies.pop().unwrap_or(Ok(Value::Nil))

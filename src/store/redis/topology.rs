@@ -124,6 +124,7 @@ impl Topology {
                     (&cluster_node.supervised, Some(&cluster_node.endpoint))
                 }
             };
+            // `try_get` succeeds if the node is connected and verified. A failed wait may mean a stale slot map.
             let conns = match (supervised.try_get(), preflight) {
                 (Some(conns), _) => conns,
                 (None, Preflight::Required) => {
@@ -168,6 +169,7 @@ impl Topology {
         match (self, redirect) {
             // A standalone server has no other node to retry on.
             (Self::Single(TopologyKind::Standalone, _), _) => None,
+            // With Sentinel, the primary has become a replica. Retry, because the supervisor will find the new one.
             (Self::Single(..), Redirect::Demoted) => Some(Destination::Owner),
             (Self::Single(..), Redirect::Moved(..) | Redirect::Ask(_) | Redirect::TryAgain) => None,
             (Self::Cluster(cluster), Redirect::Moved(slot, node)) => {

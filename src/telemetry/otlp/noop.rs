@@ -1,4 +1,4 @@
-//! No-op tracing types for builds without the `otlp` feature.
+//! No-op tracing types for builds without the `otlp` feature. They mirror the signatures of the real ones.
 
 use std::time::Duration;
 

@@ -99,7 +99,7 @@ pub(super) fn edit(
     }
 }
 
-/// Calls `insert` with each forwarding header that `style` requires.
+/// Calls `insert` with each forwarding header that `style` requires. `insert` must skip one that is already present.
 pub(super) fn add_forwarding_headers(
     hop: &ClientHop<'_>,
     style: ForwardedStyle,

@@ -37,6 +37,7 @@ pub(crate) fn filter_request(trailers: HeaderMap, nominated: &NominatedHeaders) 
     filter_headers(&trailers, |name| {
         !is_hop_by_hop(name)
             && !nominated.contains(name)
+            // `nominated` also carries the headers that the configuration uses for keys and in `scope`.
             && !nominated.is_excluded_trailer(name)
             && !forwarded::is_forwarding(name)
             && !headers::is_record_id(name)

@@ -132,7 +132,7 @@ impl WriteTracker {
         self.body_ended.store(is_body_empty, Ordering::Release);
     }
 
-    /// Records the end of the request body. Its last bytes may still be buffered.
+    /// Records the end of the request body. hyper may still buffer its last bytes, so only a later flush counts.
     pub(in crate::upstream) fn mark_body_ended(&self) {
         self.flushed.store(false, Ordering::Release);
         self.body_ended.store(true, Ordering::Release);
@@ -145,7 +145,8 @@ impl WriteTracker {
             && !self.write_failed.load(Ordering::Acquire)
     }
 
-    /// Returns how much of the current request the peer may have received. Final only once writing has stopped.
+    /// Returns how much of the current request the peer may have received: nothing, part of the head, or the whole head
+    /// or more (`ResponseLost`). Final only once writing has stopped.
     pub(super) fn send_state(&self) -> SendState {
         if self.written.load(Ordering::Acquire) == 0 {
             SendState::NeverWritten

@@ -111,6 +111,7 @@ pub(super) async fn open_batched(
             result => break result?,
         }
     };
+    // Remember what worked for later connections. This logs a warning if the server rejected `preferred`.
     options.credential_source.record_accepted(credentials, preferred);
     if options.database != 0 {
         // The library's own `SELECT` does not distinguish a missing permission from a missing database.

@@ -159,7 +159,7 @@ pub(crate) fn is_cluster_down(message: &str) -> bool {
 }
 
 /// Returns whether a [`rejection_message`] reports a lost permission or a demotion to replica. Both require a new
-/// preflight check before the next claim.
+/// preflight check, which verifies the node's role and permissions, before the next claim.
 pub(crate) fn needs_immediate_recheck(message: &str) -> bool {
     is_permission_error(message) || ["READONLY:", "MASTERDOWN:"].iter().any(|code| message.starts_with(code))
 }
@@ -172,7 +172,7 @@ pub(crate) fn is_unknown_script(error: &RedisError) -> bool {
 /// An error reply that requires retrying the operation on another node or later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Redirect {
-    /// The slot has moved permanently to this address (`MOVED`).
+    /// The slot with this number has moved permanently to this address (`MOVED`).
     Moved(u16, String),
     /// Only this command should go to this address (`ASK`).
     Ask(String),

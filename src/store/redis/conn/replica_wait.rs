@@ -4,7 +4,7 @@
 //! waiting operations, writes a dummy key (the *watermark*) on its own connection, and waits for that write.
 //! Replication is ordered, so a replica with the watermark also has every earlier write.
 //!
-//! An unchanged replication ID proves that the server was not demoted in between.
+//! That holds only if the server remained the primary since those writes, so each wait also checks the replication ID.
 
 use std::{sync::Arc, time::Duration};
 
@@ -118,7 +118,7 @@ impl Waiter {
             let mut batch = Vec::new();
             let is_failing = self.last_error.lock().is_some();
             let receive = requests.recv_many(&mut batch, usize::MAX);
-            // Claims are rejected while replicas are missing, so recheck then even if the queue stays empty.
+            // While replicas are missing, claims are rejected and the queue may stay empty, so poll for their return.
             let received = if is_failing { timeout(RECHECK_INTERVAL, receive).await.ok() } else { Some(receive.await) };
             let is_queue_closed = received == Some(0);
             if is_queue_closed {

@@ -17,7 +17,9 @@ use super::{batching::WriteBatcher, errors::Redirect};
 #[derive(Clone)]
 pub(crate) struct RoutedConnection {
     connection: MultiplexedConnection,
+    /// Counts the operations in flight, so that concurrent ones can share a socket write.
     batcher: WriteBatcher,
+    /// Whether the operation follows an `ASK` redirect, after which Redis requires `ASKING` before each command.
     asking: bool,
     redirects: RedirectTracker,
     /// The number of leading pipeline commands whose redirects are recorded.

@@ -1,4 +1,4 @@
-//! The index of one primary, and the commands that update its entries.
+//! One primary's index of unresolved (claimed or unknown) records, and the commands that update its entries.
 //!
 //! The index is a sorted set. Members start with a hex record ID and have a score of 0, so they sort by ID. One special
 //! member, the *marker*, says whether the index is complete. In a cluster, the key is in the primary's highest slot.
@@ -34,7 +34,7 @@ static UPDATE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../
 const ID_LEN: usize = 64;
 /// How many members one `ZREM` removes. A claim adds one member, so removals keep up.
 const REMOVALS_PER_COMMAND: usize = 32;
-/// Further removals are left to the next listing.
+/// Further removals are dropped. The next listing of unresolved records prunes their members instead.
 const MAX_QUEUED_REMOVALS: usize = 8192;
 
 /// The member for one claim attempt: the record ID and the end of the token, in hex.
@@ -51,7 +51,7 @@ impl Member {
     }
 }
 
-/// What to do with the entry of a record that is on another cluster node, where the script cannot read it.
+/// What [`Shard::update`] does with the entry of a record on another cluster node, whose state its script cannot read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Remote {
     Add,
@@ -85,7 +85,7 @@ pub(crate) struct Shard {
     pub(super) resharded_at: Option<Instant>,
     /// Whether the index may lack one of this instance's claims, even though it is marked complete.
     pub(super) missed_write: AtomicBool,
-    /// The members of attempts that lost, or whose record was completed or released.
+    /// Members to remove: their claim attempt found an existing record, or their record was completed or released.
     removals: Mutex<Vec<Member>>,
 }
 
@@ -126,7 +126,8 @@ impl Shard {
         }
     }
 
-    /// Causes a rebuild. Adding the member separately would cost every request a round trip while a failure lasts.
+    /// Records that a member could not be added, which causes a rebuild of the index. Retrying the addition instead
+    /// would cost every request a round trip while the failure lasts.
     pub(crate) fn report_missed_write(&self) {
         self.missed_write.store(true, Relaxed);
     }

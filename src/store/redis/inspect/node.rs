@@ -62,6 +62,7 @@ impl NodeInspector<'_> {
 
     /// Appends the node's findings and returns the addresses of its replicas.
     pub(super) async fn inspect(&self, findings: &mut Vec<Finding>) -> Vec<(String, u16)> {
+        // Holds the connection's I/O task, which must run until the checks finish.
         let mut drivers = Drivers::new();
         let mut connection = match open(&self.endpoint, self.options, self.store_timeout, &mut drivers).await {
             Ok(connection) => connection,

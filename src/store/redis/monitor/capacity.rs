@@ -32,8 +32,8 @@ pub(crate) fn measure(info: &str, allow_eviction: bool) -> Option<Space> {
 /// Returns a report if there is too little free memory. `was_full` selects the lower threshold.
 pub(crate) fn check(space: Option<Space>, was_full: bool) -> Option<LowCapacity> {
     let Space { used, limit: max } = space?;
-    let limit = if was_full { RESUME_PERCENT } else { SUSPEND_PERCENT };
-    (used.saturating_mul(100) > max.saturating_mul(limit)).then(|| LowCapacity {
+    let max_percent = if was_full { RESUME_PERCENT } else { SUSPEND_PERCENT };
+    (used.saturating_mul(100) > max.saturating_mul(max_percent)).then(|| LowCapacity {
         reason: SuspendReason::Full,
         message: format!(
             "Redis is using {} of {} (maxmemory), and the rest is reserved for running executions: raise maxmemory, \
@@ -44,8 +44,8 @@ pub(crate) fn check(space: Option<Space>, was_full: bool) -> Option<LowCapacity>
     })
 }
 
-/// Returns a report if the node rejects writes for lack of memory. Redis checks its memory before it evaluates `XX`, so
-/// the test writes nothing. It finds nothing while the slot of `keys` is migrating.
+/// Returns a report if the node rejects writes for lack of memory. `SET XX` on a key that never exists writes nothing,
+/// but Redis checks its memory first. While the slot of `keys` is migrating, the test cannot detect a full node.
 pub(super) async fn test_write(
     conns: &NodeConnections,
     keys: &MetadataKeys,

@@ -31,7 +31,8 @@ use crate::{
     },
 };
 
-/// One set of metadata keys. They share a hash tag and cannot collide with record keys. The names are frozen.
+/// One set of metadata keys. They share a hash tag and cannot collide with record keys. The names, including the tag
+/// `agreement` that is used outside a cluster, must not change, because existing stores contain them.
 #[derive(Debug)]
 pub(super) struct MetadataKeys {
     /// `None` outside a cluster.

@@ -1,5 +1,6 @@
 //! The detectable causes of data loss, and the state machine that decides whether one primary may have lost data. It
 //! performs no I/O and reads no clock. A `connection` is the ID of a node's connections, which changes on reconnect.
+//! A *poll* is one round of the monitor's checks. A *quarantine* is the period after a loss in which no key is claimed.
 
 use std::{
     sync::Arc,
@@ -156,7 +157,8 @@ pub(super) struct LossCounter {
 }
 
 impl LossCounter {
-    /// Records an active quarantine, which may have been recorded before. `length` is `store.quarantine`.
+    /// Counts a quarantine as a new loss if it ends sufficiently long after the last one counted. `length` is
+    /// `store.quarantine`.
     pub(super) fn record(&mut self, until: Instant, length: Duration) {
         if self.counted_until.is_none_or(|counted| until >= counted + length.min(SAME_LOSS_WINDOW)) {
             self.count += 1;

@@ -1,5 +1,6 @@
 //! Tracks this instance's recent claims. If the latest is missing after a reconnect or failover, Redis lost data.
-//! A `connection` is the ID of a node's connections, which changes on every reconnect.
+//! A `connection` is the ID of a node's connections, which changes on every reconnect. A claim is *verified* on a
+//! connection if it was written there, or if the monitor has since found that it was not lost.
 
 use std::{
     collections::VecDeque,
@@ -23,7 +24,7 @@ struct RecentClaim {
     /// The connection on which the claim was written or last verified.
     connection: u64,
     acknowledged_at: Instant,
-    /// The record cannot expire before this time, and neither can the evidence of its deliberate deletion.
+    /// The record cannot expire before this time, and neither can a tombstone or purge marker left by its deletion.
     exists_until: Instant,
     /// Whether a completion with a shorter retention than the claim's has been sent.
     is_shortened: bool,
@@ -47,7 +48,7 @@ impl RecentClaims {
         });
     }
 
-    /// Notes that the record is about to be completed. With `key.window`, it then expires earlier than its claim.
+    /// Notes that the record is about to be completed. With `key.window`, that shortens its retention.
     pub(crate) fn complete(&mut self, id: &RecordId, retention: Duration) {
         if let Some(claim) = self.claims.iter_mut().rev().find(|claim| claim.id == *id)
             && let Some(exists_until) = Instant::now().checked_add(retention / 2)
@@ -80,8 +81,8 @@ impl RecentClaims {
         claims.map(|claim| claim.id).collect()
     }
 
-    /// Returns the time since the latest claim on `id` that has not been verified on `connection`. A newer claim on
-    /// `connection` itself may have been written after the record was found missing.
+    /// Returns the time since the latest claim on `id` that has not been verified on `connection`. Claims on
+    /// `connection` itself are ignored, because they may have been written after the record was found missing.
     pub(super) fn age(&self, id: &RecordId, connection: u64) -> Option<Duration> {
         let claim = self.claims.iter().rfind(|claim| claim.id == *id && claim.connection != connection);
         claim.map(|claim| claim.acknowledged_at.elapsed())

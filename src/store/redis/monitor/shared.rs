@@ -52,7 +52,7 @@ impl Shared {
         self.uses_markers().then(|| SlotMarker::new(&self.settings.namespace, slot(redis_key)))
     }
 
-    /// Counts the loss whose quarantine ends at `until`, unless it has been counted.
+    /// Counts a data loss once, however often it is detected. `until`, the end of its quarantine, identifies the loss.
     pub(super) fn count_loss(&self, until: Instant) {
         self.losses.lock().record(until, self.settings.quarantine);
     }
@@ -88,7 +88,7 @@ pub(super) struct NodeHealth {
     pub(super) low_capacity: Option<LowCapacity>,
     pub(super) space: Option<Space>,
     pub(super) next_scan: Scan,
-    /// When claims may start on a node that was found empty.
+    /// When claims may start on a node that was found empty. The delay lets other instances report that it had records.
     grace_until: Option<Instant>,
     suspension_logged: Option<(SuspendReason, Instant)>,
     /// When data loss was last logged, for either the node or some of its slots.

@@ -112,14 +112,15 @@ impl SlotQuarantines {
     }
 }
 
-/// Creates the markers if no node has metadata, and returns whether it did. A new cluster needs all primaries to be up.
+/// Creates the markers if the cluster is new, and returns whether it did. A new cluster needs all primaries to be up.
 ///
-/// This must succeed before the first poll, which writes metadata. Otherwise another instance could mistake a marker
-/// that is not written yet for data loss.
+/// A cluster is new if no node has a metadata key. The monitor's first poll writes those keys, so this must succeed
+/// before it. Otherwise another instance could mistake a marker that is not written yet for data loss.
 pub(super) async fn initialize(topology: &Topology, settings: &Settings) -> Result<bool, StoreError> {
     let Settings { namespace, timeout, .. } = settings;
     let (primaries, all_slots_served) = topology.primaries();
     let keyspaces = join_all(primaries.iter().map(|primary| topology.keyspace(primary.endpoint.as_ref()))).await;
+    // Each primary keeps its metadata keys in its highest and lowest slots.
     let slots: Vec<_> = keyspaces.iter().flat_map(|keyspace| metadata_slots(keyspace, &[])).collect();
     let ttls = join_all(slots.into_iter().map(|slot| async move {
         let key = MetadataKeys::new(namespace, slot).metadata();
@@ -129,7 +130,7 @@ pub(super) async fn initialize(topology: &Topology, settings: &Settings) -> Resu
     if ttls.iter().flatten().any(|ttl| *ttl != MISSING) {
         return Ok(false);
     }
-    // A node that did not reply may have metadata.
+    // Fail if any node did not reply, because it may have metadata.
     ttls.into_iter().try_for_each(|ttl| ttl.map(drop))?;
     if !all_slots_served {
         return Err(StoreError::NotSent("some cluster slots are not served by any known node".into()));

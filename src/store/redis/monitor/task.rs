@@ -3,7 +3,8 @@
 //! Polls run one at a time, and finish even if the requester stops waiting, so a detected loss is never discarded. A
 //! check that Redis does not answer fails the whole poll, which leaves the connection unverified.
 //!
-//! In a cluster, each poll is followed by a *scan* of the node's slot markers, which finds slots that lost their keys.
+//! In a cluster, each poll is followed by a *scan* of the node's *slot markers*: one key per slot, whose absence shows
+//! that the slot lost its keys. A loss starts a *quarantine*, a period in which new claims are suspended.
 
 use std::{
     sync::Arc,
@@ -151,7 +152,7 @@ impl Task {
         let info = self.check_info(conns).await?;
         self.check_capacity(conns, keyspace, &info).await?;
         self.check_last_claim(conns, keyspace).await?;
-        let reported = self.health.lock().loss.unreported_loss();
+        let loss_to_report = self.health.lock().loss.unreported_loss();
         let delay_if_new = trigger == Trigger::Check { may_be_new: true } && self.may_have_peers(conns, &info);
 
         // Check two sets of metadata keys. A slot that has moved is replaced by the next candidate.
@@ -160,7 +161,7 @@ impl Task {
             let mut slots = metadata_slots(&self.keyspace().await, &moved).into_iter();
             let Some(slot) = slots.find(|slot| epochs.iter().all(|reply| reply.slot != *slot)) else { break };
             let keys = MetadataKeys::new(&self.shared.settings.namespace, slot);
-            if let Some(epoch) = unless_moved(self.check_epoch(conns, &keys, reported, delay_if_new).await)? {
+            if let Some(epoch) = unless_moved(self.check_epoch(conns, &keys, loss_to_report, delay_if_new).await)? {
                 epochs.push(epoch);
             } else {
                 moved.push(slot.unwrap_or_default());
@@ -178,7 +179,7 @@ impl Task {
         // There is no epoch if the node has no slots, or all candidates are migrating.
         let epoch = epochs.into_iter().next().ok_or(StoreError::Suspended(SuspendReason::DataUnverified))?.epoch;
         self.health.lock().is_polled = true;
-        self.observe(Observation::Polled { connection: conns.id(), epoch, reported });
+        self.observe(Observation::Polled { connection: conns.id(), epoch, reported: loss_to_report });
         Ok(())
     }
 
@@ -223,17 +224,19 @@ impl Task {
             if let Some(marker) = self.shared.marker_for(&redis_key) {
                 marker.add_reads(&mut commands);
             }
-            commands.pttl(record::purge_marker_key(&settings.namespace, &redis_key, self.endpoint.is_some()));
+            let is_cluster = self.endpoint.is_some();
+            commands.pttl(record::purge_marker_key(&settings.namespace, &redis_key, is_cluster));
             let mut ttls = slot_markers::query_local::<i64>(conns, commands).await?;
             let purge_marker = ttls.pop().flatten().unwrap_or(MISSING);
             let mut claims = claims.lock();
-            // The record, its tombstone and, with slot markers, the slot's two keys. `None` is a redirect.
+            // The TTLs of the record, its tombstone and any slot marker and quarantine key. `None` is a redirect.
             let is_lost = match ttls[..] {
                 // Redis loses the newest writes first, so the older claims exist too.
                 [Some(record), ..] if record != MISSING => {
                     claims.set_verified(&candidates[index..], conns.id());
                     break;
                 }
+                // An operator has run a purge since the claim, which can explain the missing record.
                 _ if claims.age(id, conns.id()).is_some_and(|age| record::is_purged_within(purge_marker, age)) => false,
                 [Some(_), Some(tombstone)] => tombstone == MISSING,
                 // If only this slot lost its keys, the rest of the node may be intact.

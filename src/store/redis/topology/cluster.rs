@@ -67,7 +67,7 @@ struct SlotMap {
     polls: u64,
 }
 
-/// A cluster node and its supervised connections.
+/// A cluster node and its connections, which a supervisor task checks and reopens.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) endpoint: RedisEndpoint,
@@ -240,7 +240,7 @@ impl SlotMap {
     fn update(&mut self, view: &ClusterView, factory: &NodeFactory) {
         let mut owners = vec![None; usize::from(SLOTS)];
         let mut nodes: Vec<Node> = Vec::new();
-        // A node that loses its slots now stays connected for a while.
+        // Mark the current owners as used, so that one that loses its slots in this update stays connected for a while.
         for owner in self.owners.iter().flatten() {
             self.nodes[*owner].last_used = Instant::now();
         }

@@ -63,7 +63,7 @@ impl Discovery {
 
 impl Peer {
     async fn query(&mut self, options: &ConnectOptions, query: &Pipeline, store_timeout: Duration) -> PeerReply {
-        // Discard a closed connection first, so that this query does not fail on it.
+        // A finished driver (I/O task) means that the connection has closed. Discard it, or this query would fail.
         if self.connection.as_mut().is_some_and(|(_, drivers)| drivers.try_join_next().is_some()) {
             self.connection = None;
         }

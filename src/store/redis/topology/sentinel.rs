@@ -89,7 +89,7 @@ impl Sentinels {
         let mut latest = self.latest.clone();
         let before = latest.borrow().number;
         self.refresh.notify_one();
-        // Connecting, TLS and authentication each have their own timeout.
+        // A poll can take several timeouts: connecting, TLS, authentication and the query each have their own.
         let polled = timeout(store_timeout * 8, latest.wait_for(|result| result.number > before)).await;
         match polled {
             Ok(Ok(result)) => result.primary.clone(),
@@ -106,6 +106,7 @@ impl Sentinels {
         {
             return primary.clone();
         }
+        // The polling task has ended, so no change will ever be reported.
         std::future::pending().await
     }
 

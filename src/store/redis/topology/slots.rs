@@ -25,15 +25,16 @@ fn crc(text: &str) -> u16 {
 /// The tag is a number followed by two bytes, which are computed by running the CRC backwards from `slot`. Successive
 /// numbers are tried until both bytes are alphanumeric.
 pub(crate) fn hash_tag_for(slot: u16) -> Option<String> {
-    // Four 16-bit CRCs map to each slot. Undo the 16 shifts that the last two bytes cause in each of them.
-    let sums = [0, 1, 2, 3].map(|quarter| {
-        let sum = slot % SLOTS + quarter * SLOTS;
-        (0..16).fold(sum, |crc, _| if crc & 1 == 0 { crc >> 1 } else { ((crc ^ 0x1021) >> 1) | 0x8000 })
+    // Four 16-bit CRCs map to each slot. Appending two bytes XORs them into the CRC and then shifts it 16 times, so
+    // undoing the shifts gives the four possible values of `crc(start) ^ end`.
+    let unshifted = [0, 1, 2, 3].map(|quarter| {
+        let target_crc = slot % SLOTS + quarter * SLOTS;
+        (0..16).fold(target_crc, |crc, _| if crc & 1 == 0 { crc >> 1 } else { ((crc ^ 0x1021) >> 1) | 0x8000 })
     });
     (0..1000).find_map(|number| {
         let start = number.to_string();
         let start_crc = crc(&start);
-        let mut ends = sums.iter().map(|sum| (sum ^ start_crc).to_be_bytes());
+        let mut ends = unshifted.iter().map(|value| (value ^ start_crc).to_be_bytes());
         let end = ends.find(|end| end.iter().all(u8::is_ascii_alphanumeric))?;
         Some(start + &end.map(char::from).iter().collect::<String>())
     })

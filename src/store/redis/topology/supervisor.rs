@@ -1,4 +1,5 @@
 //! Keeps one Redis node connected, with heartbeats, periodic preflight checks and jittered reconnect backoff.
+//! A *preflight check* verifies the server's role, settings and permissions.
 //!
 //! Operations wait for the first reconnect attempt, up to their own deadline. Once that attempt has failed, they fail
 //! immediately until the node is back.
@@ -257,7 +258,7 @@ impl Supervisor {
                 NodeError::Unreachable(_) => ConnectionState::Reconnecting,
                 NodeError::Unusable(_) => ConnectionState::Down(failure),
             });
-            // Dropping the drivers resets the connections, which fails all pending commands.
+            // Dropping `drivers`, the I/O tasks, resets the connections, which fails all pending commands.
         }
     }
 
@@ -268,6 +269,7 @@ impl Supervisor {
         let (conns, drivers) = match connected {
             Ok(established) => established,
             Err(error) => {
+                // Redis sends its reason, such as `maxclients`, before it drops a connection. Reconnect to read it.
                 let rejection = if error.is_connection_dropped() && !error.is_connection_refusal() {
                     connect::read_rejection(&endpoint, &self.options, self.store_timeout).await
                 } else {
@@ -316,6 +318,7 @@ impl Supervisor {
         // Allow extra time, because this includes a replica wait that may time out.
         match timeout(self.store_timeout * 5, preflight::check_commands(conns, &self.requirements)).await {
             Ok(result) => {
+                // `Some` if Redis temporarily rejects writes. The node stays up, because replays still work.
                 conns.set_write_error(result?);
                 Ok(warnings)
             }
