@@ -7,6 +7,15 @@
 //! Responses that wait for their clients are shed too. Only their own tasks can free them, so they are shed before the
 //! budget is exhausted.
 //!
+//! | Reservation | May use |
+//! |---|---|
+//! | Request body up to 16 KiB | The limit, plus 1/16 of it |
+//! | Request bodies over 1 MiB | Half of the limit together. They shed each other's uploads to stay within that. |
+//! | Replay up to 64 KiB | The limit, plus 1/8 of it |
+//! | Upstream response up to 64 KiB, or a write that is retried | Any amount, because the request has been executed |
+//! | Responses that wait for their clients | 3/4 of the limit together |
+//! | Anything else | The limit |
+//!
 //! A transfer is *stalled* after two seconds without progress. Its *overhead* is the memory that it uses
 //! besides its body, such as its task and connection buffers.
 

@@ -30,8 +30,8 @@ pub const HEAD_LEN: usize = 16 << 10;
 /// Linearizable storage of rows with expiry, timed by the backend's own clock. A row is absent from the moment that its
 /// retention ends.
 ///
-/// Each operation makes one attempt, and each of its round trips ends within `store.timeout`. Dropping a future leaves
-/// the result unknown, as with [`StoreError::Indeterminate`].
+/// Each operation makes one attempt, and each of its round trips ends within `store.timeout`, or a multiple of it for
+/// a large record. Dropping a future leaves the result unknown, as with [`StoreError::Indeterminate`].
 ///
 /// [`StoreError::NotSent`] and [`StoreError::Refused`] let `store_down = "bypass"` forward a request, so they must
 /// prove that nothing was written and that no row was seen.

@@ -3,6 +3,8 @@
 //! The store remembers the accepted [`IdSettings`] and the ones before those. No key is claimed or replayed until the
 //! check at startup has passed. Afterwards an instance compares again only when it reloads its own file, so a deploy of
 //! other instances cannot disturb it.
+//!
+//! The stored settings also cover routes that do not enforce keys now, so that such a route is checked when it does.
 
 use std::{sync::Arc, time::Duration};
 

@@ -92,8 +92,8 @@ impl RecordSelector {
     /// Derives the ID for each route that the request could have used, ignoring routes that the arguments do not fit.
     /// Fails unless that gives exactly one ID.
     fn derive_id(&self, settings: &Settings) -> Result<RecordId, CliError> {
-        let error_label = "--caller number";
-        let headers = derive_id::parse_headers(&self.caller, error_label)?;
+        // An error reads "--caller number 2 is not of the form …".
+        let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
         let certificate = derive_id::read_certificate_name(self.client_cert.as_deref())?;
         // Decode the token without verifying it. It has usually expired by the time an operator investigates.
         let mut credentials = derive_id::unverified_credentials(&headers, certificate);

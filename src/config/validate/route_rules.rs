@@ -220,6 +220,8 @@ fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAut
     })
 }
 
+/// Chooses the headers outside `scope` that are hashed into the caller tag, so that a retry in which one differs is
+/// refused. Tenant and credential headers are recognized by name; `include` and `exclude` adjust that.
 fn resolve_caller_headers(rules: &Rules, key_sources: &[KeySource], report: &mut Report) -> CallerHeaders {
     let table = &rules.caller_headers;
     let mut exclude = values(&table.exclude);

@@ -131,7 +131,7 @@ fn format_of_request_details_is_stable() {
         references: References::Plain(vec![Reference { source: "key".to_owned(), value: "k".to_owned() }]),
     };
     let mut expected = encode(&ID, &record(State::Claimed));
-    expected[0] = 4;
+    expected[0] = 4; // The format version of a record with details.
     expected.extend_from_slice(b"\x04POST\x01r\x100123456789abcdef\x00\x06\x03key\x01k");
     assert_eq!(encode(&ID, &Record { details: Some(Arc::new(details)), ..record(State::Claimed) }), expected);
 }

@@ -31,7 +31,7 @@ pub(super) const SCHEMA: &str = "
     CREATE INDEX records_by_expiry ON records (expires_at);
     CREATE INDEX unresolved ON records (id) WHERE state != 'completed';
 
-    -- One row each.
+    -- One row each. `boot_id` and `since_boot` let a restart within one boot ignore the wall clock.
     CREATE TABLE clock (time INTEGER NOT NULL, boot_id INTEGER, since_boot INTEGER NOT NULL) STRICT;
     CREATE TABLE settings (value BLOB NOT NULL) STRICT;
 ";

@@ -272,6 +272,7 @@ async fn store_time_ignores_backward_clock_jump() {
     assert!(stored.idle < HOUR, "{:?}", stored.idle);
     assert_eq!(store.swap(&record_id(2), Expect::Absent, &claim_write(1)).await.unwrap(), SwapResult::Applied);
     drop(store);
+    // Correcting the clock must not age the record that was written meanwhile.
     let store = open_store(&dir, WALL + Duration::from_secs(60));
     assert!(store.read(&record_id(2)).await.unwrap().unwrap().idle < HOUR);
 }

@@ -45,7 +45,7 @@ pub(in crate::upstream) struct WriteTracker {
     flushed: AtomicBool,
     /// Once set, later writes are discarded.
     write_failed: AtomicBool,
-    /// The time of the last write, not counting the first write of each request.
+    /// The time of the last write. Skipping each request's first write, often its only one, saves reading the clock.
     last_write: AtomicInstant,
     /// Stored here so that closing the socket releases it.
     permit: Mutex<Option<UpstreamPermit>>,

@@ -144,12 +144,14 @@ impl NodeHealth {
         self.suspension_logged = Some((current, now));
         let reason = current.description();
         if let Some((_, cause)) = self.loss.quarantine(now) {
+            // `log_lost_slots` shares this rate limit, so that one loss is not logged by both.
             if should_log(&mut self.loss_logged) {
                 tracing::error!(redis, reason, "new claims suspended on a cluster node: {}", cause.message());
             }
         } else if let (SuspendReason::Full, Some(LowCapacity { message, .. })) = (current, &self.low_capacity) {
             tracing::error!(redis, reason, "new claims suspended on a cluster node: {message}");
         } else {
+            // Only `DataUnverified` remains.
             tracing::warn!(
                 redis,
                 reason,
