@@ -234,8 +234,8 @@ impl App {
         result
     }
 
-    /// Reloads `source` and reports the result in the log and metrics. The new file is fully validated before any setting
-    /// is applied.
+    /// Reloads `source` and reports the result in the log and metrics. The new file is fully validated before any
+    /// setting is applied.
     async fn reload(&mut self, source: &ConfigSource, log: &Log, id_check: &mut IdCheck) {
         let ConfigSource::File(path) = source else {
             tracing::warn!("nothing to reload: oncegate was started without a configuration file");
