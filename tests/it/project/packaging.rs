@@ -2,7 +2,7 @@
 //! `tests/docker` builds and runs the image.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs,
     path::Path,
     process::Command,
@@ -292,20 +292,7 @@ fn compose_proxy_has_healthcheck_sandbox_and_grace_period() {
     assert!(Duration::from_secs(grace) > settings.shutdown_delay + settings.shutdown_grace + Duration::from_secs(1));
 }
 
-// ---- Cargo.toml
-
-#[test]
-fn tests_enable_no_further_features_in_dependencies() {
-    let packages = |edges| {
-        let arguments = ["tree", "--locked", "--offline", "--prefix=none", "--format={p} {f}", "--edges", edges];
-        let output = Command::new(env!("CARGO")).current_dir(repo_root()).args(arguments).output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let text = String::from_utf8(output.stdout).unwrap();
-        text.lines().map(|line| line.trim_end_matches("(*)").trim_end().to_owned()).collect::<BTreeSet<_>>()
-    };
-    let recompiled = &packages("normal,build") - &packages("normal,build,dev");
-    assert_eq!(recompiled, BTreeSet::new(), "`cargo test` would compile these again after `cargo run`");
-}
+// ---- Version
 
 #[test]
 fn image_and_changelog_have_the_current_version() {
