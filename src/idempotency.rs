@@ -43,6 +43,7 @@ pub mod fingerprint;
 pub mod key;
 pub mod key_lookup;
 pub mod keyring;
+mod multipart;
 pub mod operator;
 pub mod policy;
 pub mod probe;

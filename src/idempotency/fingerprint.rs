@@ -7,7 +7,6 @@
 mod content_type;
 mod form;
 mod json;
-mod multipart;
 
 use std::fmt;
 
@@ -18,6 +17,7 @@ pub use super::request::RequestHead;
 use super::{
     digest::Digest,
     keyring::HashKey,
+    multipart,
     policy::{BodyFormat, FingerprintRules},
     request::{has_content_encoding, is_same_name, normalize_authority, trim_ows},
 };
