@@ -2,16 +2,22 @@
 //!
 //! A value is reported as absent only if the message was parsed and does not contain it. `Content-Type` alone does not
 //! decide how a body is parsed, because many applications ignore that header.
+//!
+//! Anyone can send a body, so a lookup takes time in proportion to its length, and memory that does not depend on it.
 
-use std::{convert::Infallible, fmt, str::FromStr};
+use std::{fmt, str::FromStr};
 
-use bytes::Bytes;
-use futures_util::{FutureExt as _, stream};
 use http::{HeaderMap, HeaderName, header};
-use serde::de::{Deserializer as _, MapAccess, SeqAccess, Visitor};
+use serde::de::{Deserializer as _, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::request::{RequestHead, has_content_encoding, split_unquoted, trim_ows, unquote};
+use super::{
+    multipart,
+    request::{RequestHead, has_content_encoding, split_unquoted, trim_ows, unquote},
+};
+
+/// The longest value, and the longest head of a multipart part, in bytes before decoding.
+const MAX_VALUE_BYTES: usize = 64 << 10;
 
 /// The location of a value in a message. `FromStr` and `Display` use the configuration syntax.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -30,7 +36,7 @@ impl FieldSource {
     /// Returns the decoded value, which may be empty, or `None` if `message` does not contain it.
     ///
     /// # Errors
-    /// Fails if the value is repeated or is not text, or if it is in the body and the body cannot be parsed.
+    /// Fails if the value is repeated, is not text or exceeds 64 KiB, or if it is in a body that cannot be parsed.
     pub fn extract(&self, message: &Message<'_>) -> Result<Option<String>, ExtractError> {
         match self {
             Self::Header(name) => at_most_one(message.headers.get_all(name).iter())?
@@ -125,6 +131,9 @@ pub enum ExtractError {
     /// Neither the `Content-Type` nor the content matches the source, as with a form for a `json:` source.
     #[error("the body has a different format")]
     OtherFormat,
+    /// The value is too long, or the body cannot be searched or normalized in bounded memory.
+    #[error("it is too long, or the body is too large or too deeply nested")]
+    TooLarge,
 }
 
 impl<'a> Message<'a> {
@@ -154,7 +163,7 @@ impl<'a> Message<'a> {
         let body = Body { content, media_type: media_type.to_ascii_lowercase(), parameters };
         let value = find(&body)?;
         // In a charset such as UTF-16 or EBCDIC, the name may be present with a different encoding.
-        if value.is_none() && body.parameter("charset")?.is_some_and(|charset| !extends_ascii(&charset)) {
+        if value.is_none() && parameter(parameters, "charset")?.is_some_and(|charset| !extends_ascii(&charset)) {
             return Err(ExtractError::Encoded);
         }
         Ok(value)
@@ -171,23 +180,23 @@ struct Body<'a> {
 }
 
 impl Body<'_> {
-    /// Returns the unquoted value of a `Content-Type` parameter.
-    fn parameter(&self, name: &str) -> Result<Option<String>, ExtractError> {
-        let values = self.parameters.iter().filter_map(|parameter| {
-            let mut halves = parameter.splitn(2, |&byte| byte == b'=').map(trim_ows);
-            let (found, value) = (halves.next()?, halves.next()?);
-            found.eq_ignore_ascii_case(name.as_bytes()).then_some(value)
-        });
-        let Some(value) = at_most_one(values).map_err(|_| ExtractError::Malformed)? else { return Ok(None) };
-        unquote(value).and_then(|value| String::from_utf8(value).ok()).map(Some).ok_or(ExtractError::Malformed)
-    }
-
     /// Returns whether a lenient parser could read the content as a JSON object or array. Such parsers accept comments,
     /// and detect UTF-16 and UTF-32.
     fn resembles_json(&self) -> bool {
         let is_padding = |byte: u8| byte.is_ascii_whitespace() || matches!(byte, 0x00 | 0xFE | 0xFF);
         matches!(self.content.iter().find(|&&byte| !is_padding(byte)), Some(b'{' | b'[' | b'/'))
     }
+}
+
+/// Returns the unquoted value of one of the `parameters` of a header.
+fn parameter(parameters: &[&[u8]], name: &str) -> Result<Option<String>, ExtractError> {
+    let values = parameters.iter().filter_map(|parameter| {
+        let mut halves = parameter.splitn(2, |&byte| byte == b'=').map(trim_ows);
+        let (found, value) = (halves.next()?, halves.next()?);
+        found.eq_ignore_ascii_case(name.as_bytes()).then_some(value)
+    });
+    let Some(value) = at_most_one(values).map_err(|_| ExtractError::Malformed)? else { return Ok(None) };
+    unquote(value).and_then(|value| String::from_utf8(value).ok()).map(Some).ok_or(ExtractError::Malformed)
 }
 
 /// Returns whether `charset` is known to encode ASCII characters as ASCII does.
@@ -204,8 +213,13 @@ fn at_most_one<T>(mut items: impl Iterator<Item = T>) -> Result<Option<T>, Extra
     if items.next().is_some() { Err(ExtractError::Ambiguous) } else { Ok(Some(first)) }
 }
 
+/// Returns `value` if it is short enough to be copied.
+fn bounded(value: &[u8]) -> Result<&[u8], ExtractError> {
+    if value.len() > MAX_VALUE_BYTES { Err(ExtractError::TooLarge) } else { Ok(value) }
+}
+
 fn text(bytes: &[u8]) -> Result<String, ExtractError> {
-    String::from_utf8(bytes.to_vec()).map_err(|_| ExtractError::NotText)
+    String::from_utf8(bounded(bytes)?.to_vec()).map_err(|_| ExtractError::NotText)
 }
 
 /// Returns the field `name` of a form body.
@@ -214,7 +228,8 @@ fn find_in_form(body: &Body<'_>, name: &str) -> Result<Option<String>, ExtractEr
         return url_encoded(body.content, name);
     }
     if body.media_type.starts_with(b"multipart/") {
-        let boundary = body.parameter("boundary")?.filter(|boundary| (1..=MAX_BOUNDARY).contains(&boundary.len()));
+        let boundary =
+            parameter(body.parameters, "boundary")?.filter(|boundary| (1..=MAX_BOUNDARY).contains(&boundary.len()));
         return find_in_multipart(body.content, &boundary.ok_or(ExtractError::Malformed)?, name);
     }
     // This may be a form with the wrong `Content-Type`. A URL inside another format must not be mistaken for one.
@@ -230,43 +245,54 @@ const MAX_BOUNDARY: usize = 256;
 
 /// Returns the field `name` of URL-encoded `input`.
 fn url_encoded(input: &[u8], name: &str) -> Result<Option<String>, ExtractError> {
-    match at_most_one(form_urlencoded::parse(input).filter(|(found, _)| found == name))? {
+    // Decoding copies, so decode only names that can match. An escape turns one byte into three.
+    let has_name = |field: &&[u8]| {
+        let found = &field[..field.iter().position(|&byte| byte == b'=').unwrap_or(field.len())];
+        (name.len()..=3 * name.len()).contains(&found.len())
+            && form_urlencoded::parse(found).any(|(found, _)| found == name)
+    };
+    let Some(field) = at_most_one(input.split(|&byte| byte == b'&').filter(has_name))? else { return Ok(None) };
+    match form_urlencoded::parse(bounded(field)?).next() {
         // The decoder replaces invalid UTF-8, which would make different values equal.
         Some((_, value)) if value.contains(char::REPLACEMENT_CHARACTER) => Err(ExtractError::NotText),
-        Some((_, value)) => Ok(Some(value.into_owned())),
-        None => Ok(None),
+        decoded => Ok(decoded.map(|(_, value)| value.into_owned())),
     }
 }
 
 fn find_in_multipart(content: &[u8], boundary: &str, name: &str) -> Result<Option<String>, ExtractError> {
-    // multer copies its input. Small chunks avoid a second copy of the whole body.
-    let chunks = content.chunks(64 << 10).map(Bytes::copy_from_slice).map(Ok::<Bytes, Infallible>);
-    let mut parser = multer::Multipart::new(stream::iter(chunks), boundary);
-    let (mut value, mut parts) = (None::<Bytes>, 0_usize);
-    while let Some(field) = ready(parser.next_field())? {
-        parts += 1;
-        // Another parser may find a name where multer does not, for example in `name*=`.
-        if field.name().ok_or(ExtractError::Malformed)? == name {
-            let bytes = ready(field.bytes())?;
-            if value.is_some() {
-                return Err(ExtractError::Ambiguous);
-            }
-            value = Some(bytes);
-        }
-    }
-    // Lenient parsers also find parts after a bare line feed and after the closing delimiter, so require exactly one
-    // delimiter per part that multer found, plus the closing one.
-    let delimiters = memchr::memmem::find_iter(content, format!("\n--{boundary}").as_bytes()).count()
-        + usize::from(content.starts_with(format!("--{boundary}").as_bytes()));
-    if delimiters != parts + 1 {
-        return Err(ExtractError::Malformed);
-    }
-    value.map(|value| text(&value)).transpose()
+    let mut found = Ok(None);
+    let envelope = multipart::split(content, boundary.as_bytes(), |part| {
+        let Ok(earlier) = found else { return };
+        found = match form_field(part) {
+            None => Err(ExtractError::Malformed),
+            Some((other, _)) if other != name => Ok(earlier),
+            Some(_) if earlier.is_some() => Err(ExtractError::Ambiguous),
+            Some((_, value)) => Ok(Some(value)),
+        };
+    });
+    envelope.ok_or(ExtractError::Malformed)?;
+    found?.map(text).transpose()
 }
 
-/// Returns the result of a parser step. The whole body is in memory, so no step has to wait.
-fn ready<T>(step: impl Future<Output = multer::Result<T>>) -> Result<T, ExtractError> {
-    step.now_or_never().and_then(Result::ok).ok_or(ExtractError::Malformed)
+/// Returns the name and value of a `multipart/form-data` part (RFC 7578 §4.2). Returns `None` if it has no name, or if
+/// another parser could find a different one: in a folded line, after a bare line ending, or in `name*=`.
+fn form_field(part: &[u8]) -> Option<(String, &[u8])> {
+    let end = part.windows(4).take(MAX_VALUE_BYTES).position(|bytes| bytes == b"\r\n\r\n")?;
+    let mut disposition = None;
+    for line in part[..end + 2].split_inclusive(|&byte| byte == b'\n') {
+        let line = line.strip_suffix(b"\r\n").filter(|line| !line.contains(&b'\r'))?;
+        let colon = line.iter().position(|&byte| byte == b':')?;
+        if HeaderName::from_bytes(&line[..colon]).ok()? == header::CONTENT_DISPOSITION
+            && disposition.replace(&line[colon + 1..]).is_some()
+        {
+            return None;
+        }
+    }
+    let parameters = split_unquoted(disposition?, b';')?;
+    if parameters.iter().any(|piece| piece.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"name*"))) {
+        return None;
+    }
+    Some((parameter(&parameters, "name").ok()??, &part[end + 4..]))
 }
 
 /// A JSON Pointer (RFC 6901).
@@ -312,6 +338,7 @@ impl JsonPointer {
     /// Returns the string or integer that the pointer selects in `document`. `null` counts as absent.
     pub(crate) fn text(&self, document: &RawValue) -> Result<Option<String>, ExtractError> {
         let Some(value) = self.select(document)?.map(RawValue::get) else { return Ok(None) };
+        bounded(value.as_bytes())?;
         if value.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit()) {
             return Ok(Some(value.to_owned()));
         }
@@ -333,11 +360,32 @@ impl JsonPointer {
 ///
 /// `serde_json::Value` is unsuitable, because it rounds large integers and hides duplicate members.
 fn find_in_json(body: &Body<'_>, pointer: &JsonPointer) -> Result<Option<String>, ExtractError> {
+    if body.resembles_json() && is_nested_too_deeply(body.content) {
+        return Err(ExtractError::TooLarge);
+    }
     let Ok(document) = serde_json::from_slice::<&RawValue>(body.content) else {
         let is_json = body.media_type.ends_with(b"json") || body.resembles_json();
         return Err(if is_json { ExtractError::Malformed } else { ExtractError::OtherFormat });
     };
     pointer.text(document)
+}
+
+/// Returns whether `json` has more than about a million levels. serde_json needs one byte for each.
+fn is_nested_too_deeply(json: &[u8]) -> bool {
+    const MAX_DEPTH: usize = 1 << 20;
+    let (mut depth, mut is_string, mut is_escaped) = (0_usize, false, false);
+    json.len() > MAX_DEPTH
+        && json.iter().any(|byte| {
+            match byte {
+                _ if is_escaped => is_escaped = false,
+                b'\\' => is_escaped = true,
+                b'"' => is_string = !is_string,
+                b'[' | b'{' if !is_string => depth += 1,
+                b']' | b'}' if !is_string => depth = depth.saturating_sub(1),
+                _ => {}
+            }
+            depth > MAX_DEPTH
+        })
 }
 
 /// Selects the member or element that one pointer segment names.
@@ -352,8 +400,12 @@ impl<'de> Visitor<'de> for Child<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
         let (mut found, mut is_repeated) = (None, false);
-        while let Some((name, value)) = members.next_entry::<String, &'de RawValue>()? {
-            if name == self.0 {
+        // Decoding copies, so decode only names that can match. Quotes add two bytes, and an escape turns one into six.
+        let lengths = self.0.len() + 2..=6 * self.0.len() + 2;
+        while let Some((name, value)) = members.next_entry::<&'de RawValue, &'de RawValue>()? {
+            if lengths.contains(&name.get().len())
+                && serde_json::from_str::<String>(name.get()).map_err(A::Error::custom)? == self.0
+            {
                 is_repeated |= found.replace(value).is_some();
             }
         }
@@ -458,6 +510,21 @@ mod tests {
     }
 
     #[test]
+    fn only_the_value_and_the_depth_are_limited() {
+        let (long, brackets) = ("x".repeat(MAX_VALUE_BYTES + 1), "[".repeat((1 << 20) + 1));
+        for (source, content_type, body, expected) in [
+            ("json:/k", JSON, format!(r#"{{"{long}":"\"{brackets}","k":1}}"#), found("1")),
+            ("json:/k", JSON, format!(r#"{{"k":"{long}"}}"#), Err(TooLarge)),
+            ("json:/k", JSON, brackets.clone(), Err(TooLarge)),
+            ("form:k", FORM, format!("{long}={long}&k=1"), found("1")),
+            ("form:k", FORM, format!("k={long}"), Err(TooLarge)),
+            ("form:k", MULTIPART, format!("{}--*b=--", part("name=k", &long)), Err(TooLarge)),
+        ] {
+            assert_eq!(extract(source, content_type, &body), expected, "{body:.20}");
+        }
+    }
+
+    #[test]
     fn content_type_does_not_hide_json() {
         let utf16: Vec<u8> = "\u{feff}{\"k\":1}".encode_utf16().flat_map(u16::to_le_bytes).collect();
         for content_type in [JSON, FORM, MULTIPART, "text/plain", ""] {
@@ -496,10 +563,20 @@ mod tests {
             (key.clone(), Err(Malformed)),
             (format!("{}\n{key}--*b=--", file.trim_end()), Err(Malformed)),
             (format!("{file}--*b=--\r\n{key}--*b=--"), Err(Malformed)),
-            (format!("{}--*b=--", part("name*=utf-8''k", "1")), Err(Malformed)),
+            (format!("{}--*b=--\n", part("filename=\"a; name=f\"; NAME = k\r\nX: y", "1")), found("1")),
         ];
         for (index, (body, expected)) in cases.into_iter().enumerate() {
             assert_eq!(extract("form:k", MULTIPART, body), expected, "case {index}");
+        }
+        for hidden in [
+            "name*=utf-8''k",
+            "name=f; name*=utf-8''k",
+            "name=f; name=k",
+            "name=f;\r\n x=:; name=k",
+            "name=f\nContent-Disposition: form-data; name=k",
+            "name=f\r\ncontent-disposition: form-data; name=k",
+        ] {
+            assert_eq!(extract("form:k", MULTIPART, part(hidden, "1") + "--*b=--"), Err(Malformed), "{hidden}");
         }
         assert_eq!(extract("form:k", &format!("{MULTIPART}; Boundary=c"), format!("{key}--*b=--")), Err(Malformed));
     }

@@ -42,7 +42,8 @@ impl Fingerprint {
     /// one.
     ///
     /// The body is normalized according to `rules.body`. It is hashed raw instead if it has a content encoding other
-    /// than `identity`, a syntax error, a duplicate JSON member or, for `form`, a different content type.
+    /// than `identity`, a syntax error, a duplicate JSON member or, for `form`, a different content type, and if it is
+    /// [too large to normalize](is_too_large_to_normalize).
     #[must_use]
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
         let mut digest = Digest::new(DOMAIN);
@@ -139,6 +140,7 @@ fn hash_body(
         // Compressed bodies are not decoded, so they cannot be parsed.
         BodyFormat::Auto | BodyFormat::Json | BodyFormat::Form | BodyFormat::Multipart
             if has_content_encoding(headers) => {}
+        BodyFormat::Json | BodyFormat::Form if is_too_large_to_normalize(rules, body) => {}
         BodyFormat::Json => {
             if let Some(canonical) = json::canonical(body, &rules.ignore) {
                 digest.part(b"json").part(&canonical);
@@ -156,9 +158,8 @@ fn hash_body(
             }
         }
         BodyFormat::Auto | BodyFormat::Multipart => {
-            if let Some(parsed) = content_type.boundary().and_then(|boundary| multipart::parse(body, boundary)) {
-                digest.part(b"multipart").optional(parsed.preamble);
-                digest.list(parsed.parts.iter().copied()).part(parsed.epilogue);
+            if let Some(with_parts) = content_type.boundary().and_then(|boundary| hash_parts(digest, body, boundary)) {
+                *digest = with_parts;
                 return;
             }
         }
@@ -166,6 +167,30 @@ fn hash_body(
     // Hash the multipart boundary too if it occurs in the body, because it determines how the body is split.
     let boundary = content_type.boundary().filter(|boundary| multipart::contains_delimiter(body, boundary));
     digest.part(b"raw").optional(boundary).part(body);
+}
+
+/// Returns a copy of `digest` that also covers the multipart `body` without its boundary, or `None` if it is malformed.
+fn hash_parts(digest: &Digest, body: &[u8], boundary: &[u8]) -> Option<Digest> {
+    let mut digest = digest.clone();
+    digest.part(b"multipart");
+    let envelope = multipart::split(body, boundary, |part| {
+        digest.optional(Some(part));
+    })?;
+    // The number of parts is not known in advance, so an absent one ends the list.
+    digest.optional(None).optional(envelope.preamble).part(envelope.epilogue);
+    Some(digest)
+}
+
+/// Returns whether `rules` select `json` or `form`, but `body` is compared raw because of its size. Sorting members or
+/// fields takes many times the memory of the body, outside `limits.body_memory`.
+pub(super) fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
+    const MAX_BYTES: usize = 1 << 20;
+    const MAX_FORM_FIELDS: usize = 10_000;
+    match rules.body {
+        BodyFormat::Json => body.len() > MAX_BYTES,
+        BodyFormat::Form => body.len() > MAX_BYTES || memchr::memchr_iter(b'&', body).count() >= MAX_FORM_FIELDS,
+        BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => false,
+    }
 }
 
 /// Returns whether the request has a multipart content type with a valid boundary.

@@ -2,7 +2,7 @@
 
 use super::{
     extract::{ExtractError, FieldSource, Message},
-    fingerprint::{Fingerprint, RequestHead},
+    fingerprint::{Fingerprint, RequestHead, is_too_large_to_normalize},
     key::{IdempotencyKey, KeyError, KeyRules, KeySource},
     policy::FingerprintRules,
 };
@@ -34,6 +34,10 @@ pub fn find_key<'r>(
     for source in &rules.sources {
         if matches!(source, KeySource::RequestHash) {
             let Some(body) = body else { return Ok(KeyLookup::NeedsBody) };
+            // The hash would cover the ignored fields, so a retry in which they differ would execute again.
+            if !fingerprint.ignore.is_empty() && is_too_large_to_normalize(fingerprint, body) {
+                return Err(KeyError::Unreadable(ExtractError::TooLarge));
+            }
             let key = IdempotencyKey::request_hash(&Fingerprint::compute(fingerprint, head, body).0);
             return Ok(KeyLookup::Found(key, source));
         }

@@ -1,36 +1,36 @@
-//! Splits a multipart body (RFC 2046 §5.1.1) so that it can be hashed without its boundary, which most clients
-//! randomize on each attempt.
+//! Splits a multipart body (RFC 2046 §5.1.1) in constant memory, to read a field or to hash the body without its
+//! boundary, which most clients randomize on each attempt.
 //!
-//! Parsing is strict: delimiter lines must end in CRLF, and the delimiter must not appear anywhere else. A body that
-//! different parsers could split differently is compared raw, including its boundary.
+//! Parsing is strict, so that a body is refused if different parsers could split it differently: delimiter lines must
+//! end in CRLF, and the delimiter must not appear anywhere else.
 
-use memchr::memmem::find;
+use memchr::memmem::{Finder, find};
 
-pub(super) struct MultipartBody<'a> {
+/// The bytes of a multipart body that are outside its parts.
+pub(super) struct Envelope<'a> {
     /// The bytes before the first delimiter, or `None` if the body starts with the delimiter.
     pub(super) preamble: Option<&'a [u8]>,
-    /// The raw headers and content of each part.
-    pub(super) parts: Vec<&'a [u8]>,
     /// The bytes after the closing delimiter, including its line ending.
     pub(super) epilogue: &'a [u8],
 }
 
-/// Splits `body` at `boundary`. Returns `None` if the body is malformed or ambiguous.
-pub(super) fn parse<'a>(body: &'a [u8], boundary: &[u8]) -> Option<MultipartBody<'a>> {
+/// Calls `visit` with the raw headers and content of each part of `body`. Returns `None` if the body turns out to be
+/// malformed or ambiguous, possibly after some calls.
+pub(super) fn split<'a>(body: &'a [u8], boundary: &[u8], mut visit: impl FnMut(&'a [u8])) -> Option<Envelope<'a>> {
     let delimiter = delimiter(boundary);
+    let finder = Finder::new(&delimiter);
     let mut preamble = None;
-    let mut parts = Vec::new();
     // Offset of the current section: first the preamble, then each part.
     let mut start = 0;
     loop {
-        let at = start + find(body.get(start..)?, &delimiter)?;
+        let at = start + finder.find(body.get(start..)?)?;
         if at > 0 {
             // Each delimiter needs its own leading CRLF, separate from the CRLF that ends the previous delimiter.
             let section = body.get(start..at)?.strip_suffix(b"\r\n")?;
             if start == 0 {
                 preamble = Some(section);
             } else {
-                parts.push(section);
+                visit(section);
             }
         }
         let after = body.get(at + delimiter.len()..)?;
@@ -39,8 +39,8 @@ pub(super) fn parse<'a>(body: &'a [u8], boundary: &[u8]) -> Option<MultipartBody
             continue;
         }
         let epilogue = after.strip_prefix(b"--")?;
-        let is_valid = (epilogue.is_empty() || epilogue.starts_with(b"\r\n")) && find(epilogue, &delimiter).is_none();
-        return is_valid.then_some(MultipartBody { preamble, parts, epilogue });
+        let ends_line = matches!(epilogue, [] | [b'\n'] | [b'\r', b'\n', ..]);
+        return (ends_line && finder.find(epilogue).is_none()).then_some(Envelope { preamble, epilogue });
     }
 }
 
@@ -57,13 +57,13 @@ fn delimiter(boundary: &[u8]) -> Vec<u8> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{contains_delimiter, parse};
+    use super::{contains_delimiter, split};
 
     type Pieces = (Option<Vec<u8>>, Vec<Vec<u8>>, Vec<u8>);
 
     fn pieces(body: &str, boundary: &str) -> Option<Pieces> {
-        let parsed = parse(body.as_bytes(), boundary.as_bytes())?;
-        let parts = parsed.parts.iter().map(|part| part.to_vec()).collect();
+        let mut parts = Vec::new();
+        let parsed = split(body.as_bytes(), boundary.as_bytes(), |part| parts.push(part.to_vec()))?;
         Some((parsed.preamble.map(<[u8]>::to_vec), parts, parsed.epilogue.to_vec()))
     }
 
@@ -149,16 +149,17 @@ mod tests {
             boundary in "[a-zA-Z0-9]{20,40}",
         ) {
             let body = body(&boundary, &parts);
-            let parsed = parse(&body, boundary.as_bytes()).unwrap();
+            let mut found = Vec::new();
+            let parsed = split(&body, boundary.as_bytes(), |part| found.push(part)).unwrap();
             prop_assert_eq!(parsed.preamble, None);
-            prop_assert_eq!(parsed.parts, parts);
+            prop_assert_eq!(found, parts);
             prop_assert_eq!(parsed.epilogue, b"\r\n");
         }
 
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>, boundary in prop::collection::vec(any::<u8>(), 1..4), almost in "(\r\n|--|b|B|-|\r|\n){0,20}", short in "[-bB]{1,3}") {
-            let _ = (parse(&bytes, &boundary), contains_delimiter(&bytes, &boundary));
-            let _ = (parse(almost.as_bytes(), short.as_bytes()), contains_delimiter(almost.as_bytes(), short.as_bytes()));
+            let _ = (split(&bytes, &boundary, |_| ()), contains_delimiter(&bytes, &boundary));
+            let _ = (split(almost.as_bytes(), short.as_bytes(), |_| ()), contains_delimiter(almost.as_bytes(), short.as_bytes()));
         }
     }
 }

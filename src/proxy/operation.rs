@@ -99,9 +99,6 @@ pub(super) async fn read_body(
     body
 }
 
-/// The largest body from which references are read on the worker thread. Each reference parses the body again.
-const MAX_INLINE_REFERENCE_BYTES: usize = 64 << 10;
-
 /// Longer methods are omitted, so that the details fit in a record's summary.
 const MAX_METHOD_LEN: usize = 64;
 
@@ -116,10 +113,10 @@ async fn collect_details(
     let mut references = if route.policy.reference.is_empty() {
         Vec::new()
     } else {
-        let is_large = body.len() > MAX_INLINE_REFERENCE_BYTES;
+        let length = body.len();
         let (inbound, route, key, body) = (Arc::clone(&context.inbound), Arc::clone(route), key.clone(), body.clone());
         let read = move || reference::collect(&route.policy.reference, &request_head(&inbound), &body, &key);
-        blocking::run_if(is_large, read).await.unwrap_or_default()
+        blocking::run_for_body(length, read).await.unwrap_or_default()
     };
     references.extend(route.policy.keep_path.then(|| reference::kept_path(context.inbound.parts.uri.path())));
     let method = &context.inbound.parts.method;
@@ -130,9 +127,6 @@ async fn collect_details(
         references: References::Plain(references),
     })
 }
-
-/// The largest body that is hashed, or searched for a key, on the worker thread.
-pub(super) const MAX_INLINE_BYTES: usize = 1 << 20;
 
 /// Returns a short hash of the request that includes its body, for a route whose fingerprint does not.
 async fn ignored_body_hash(context: &RequestContext, body: &Bytes) -> Option<HeaderValue> {
@@ -148,7 +142,7 @@ async fn ignored_body_hash(context: &RequestContext, body: &Bytes) -> Option<Hea
 async fn fingerprint(context: &RequestContext, rules: &FingerprintRules, body: &Bytes) -> Fingerprint {
     let (inbound, owned_rules, content) = (Arc::clone(&context.inbound), rules.clone(), body.clone());
     let compute = move || Fingerprint::compute(&owned_rules, &request_head(&inbound), &content);
-    let computed = blocking::run_if(body.len() > MAX_INLINE_BYTES, compute).await;
+    let computed = blocking::run_for_body(body.len(), compute).await;
     // The blocking pool is unavailable during runtime shutdown. Fall back to hashing inline.
     computed.unwrap_or_else(|_| Fingerprint::compute(rules, &request_head(&context.inbound), body))
 }

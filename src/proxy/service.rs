@@ -15,8 +15,7 @@ use super::{
     context::{RequestContext, is_trusted, request_head},
     cors::CorsRequest,
     error::problem_reply,
-    operation::{self, MAX_INLINE_BYTES},
-    passthrough,
+    operation, passthrough,
     problem::Problem,
     protect::protect,
     response::{IdempotencyStatus, Reply, add_idempotency_headers},
@@ -216,7 +215,7 @@ async fn admit_with_body(
         (Arc::clone(route), admission)
     };
     // The blocking pool is unavailable during shutdown.
-    let decided = blocking::run_if(body.len() > MAX_INLINE_BYTES, decide).await;
+    let decided = blocking::run_for_body(body.len(), decide).await;
     let (route, admission) = decided.unwrap_or((route, Admission::Reject(Rejection::Draining)));
     access.set_route(&route, &context.config, &context.inbound, &admission);
     (route, admission, Some(body))

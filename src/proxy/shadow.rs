@@ -248,8 +248,7 @@ impl Observer {
             ObservedBody::Hashed(hasher) => hasher.fingerprint(rules, &head),
             ObservedBody::Buffered(bytes, _reservation) => {
                 let (route, inbound, needs_key) = (Arc::clone(&self.route), Arc::clone(&self.inbound), key.is_none());
-                // Parsing a large body would delay the worker's other requests.
-                let parsed = blocking::run(move || {
+                let parsed = blocking::run_for_body(bytes.len(), move || {
                     let head = context::request_head(&inbound);
                     let admission = needs_key.then(|| route.admit(&head, Some(&bytes[..])));
                     (admission, Fingerprint::compute(&route.policy.fingerprint, &head, &bytes))

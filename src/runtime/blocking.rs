@@ -10,9 +10,19 @@ use tokio::{
     task::{JoinError, spawn_blocking},
 };
 
-use super::workers;
+use super::{memory_budget::LARGE_REQUEST_BYTES, workers};
 
 static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(workers::default_count()));
+static MEDIUM_BODY_PERMITS: LazyLock<Semaphore> = LazyLock::new(body_permits);
+static LARGE_BODY_PERMITS: LazyLock<Semaphore> = LazyLock::new(body_permits);
+
+/// The largest body that is parsed or hashed on a worker thread, which takes about a millisecond in the worst case.
+const MAX_INLINE_BYTES: usize = 64 << 10;
+
+/// Leaves half of the CPUs to the workers. The upper bound keeps the parsers' memory independent of the CPU count.
+fn body_permits() -> Semaphore {
+    Semaphore::new((workers::default_count() / 2).clamp(1, 4))
+}
 
 /// Runs `work` on a blocking thread. At most as many calls run at once as there are worker threads.
 ///
@@ -22,16 +32,22 @@ pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     run_limited(&PERMITS, work).await
 }
 
-/// Runs `work` like [`run`] if its input `is_large`, because it would delay the worker's other requests and lease
-/// renewals. Otherwise runs it inline, which is cheaper than switching threads.
+/// Runs `work`, which parses or hashes a request body of `length` bytes, without delaying much smaller requests.
+///
+/// A small body is handled inline, which is cheaper than switching threads. Medium and large bodies each have their own
+/// queue, and neither takes the permits of [`run`], which replays need.
 ///
 /// # Errors
 /// See [`run`].
-pub(crate) async fn run_if<T: Send + 'static>(
-    is_large: bool,
+pub(crate) async fn run_for_body<T: Send + 'static>(
+    length: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    if is_large { run(work).await } else { Ok(work()) }
+    if length <= MAX_INLINE_BYTES {
+        return Ok(work());
+    }
+    let permits = if length as u64 > LARGE_REQUEST_BYTES { &LARGE_BODY_PERMITS } else { &MEDIUM_BODY_PERMITS };
+    run_limited(permits, work).await
 }
 
 /// Like [`run`], with separate `permits`, for work that takes long enough to delay other callers.
@@ -66,5 +82,17 @@ mod tests {
         assert!(poll_immediate(&mut next).await.is_none());
         drop(finish);
         assert_eq!(next.await.unwrap(), 7);
+    }
+
+    #[tokio::test]
+    async fn large_bodies_do_not_delay_smaller_ones_or_replays() {
+        let all = u32::try_from(body_permits().available_permits()).unwrap();
+        let _busy = LARGE_BODY_PERMITS.acquire_many(all).await.unwrap();
+        let mut large = pin!(run_for_body(2 << 20, || ()));
+        assert!(poll_immediate(&mut large).await.is_none());
+        assert!(poll_immediate(run_for_body(MAX_INLINE_BYTES, || ())).await.is_some());
+        run_for_body(1 << 20, || ()).await.unwrap();
+        run(|| ()).await.unwrap();
+        assert!(poll_immediate(&mut large).await.is_none());
     }
 }

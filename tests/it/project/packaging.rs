@@ -1,13 +1,7 @@
 //! Compares the Dockerfile and the Compose file with the binary, its configuration and the repository.
 //! `tests/docker` builds and runs the image.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    path::Path,
-    process::Command,
-    time::Duration,
-};
+use std::{collections::BTreeMap, fs, path::Path, process::Command, time::Duration};
 
 use oncegate::{
     config::{self, LoadedConfig, Severity},
