@@ -25,6 +25,7 @@ mod monitoring;
 mod openapi_validation;
 mod postgres;
 mod quick_start;
+mod races;
 mod redis;
 mod security;
 mod store;

@@ -1,6 +1,5 @@
 //! End-to-end tests on a standalone Redis server.
 
-mod admin_records;
 mod batch_resolve;
 mod credentials;
 mod data_loss;
@@ -8,7 +7,6 @@ mod deleted_records;
 mod doctor;
 mod eviction_policy;
 mod large_records;
-mod lease_expiry;
 mod outages;
 
 /// Returns whether `log` contains any of the messages that report actual or suspected data loss.
@@ -18,7 +16,6 @@ pub(crate) fn mentions_data_loss(log: &str) -> bool {
         .any(|part| log.contains(part))
 }
 mod completion;
-mod probe_races;
 mod purge;
 mod quarantine;
 mod readiness;
@@ -27,4 +24,3 @@ mod shadow;
 mod shutdown;
 mod slow_responses;
 mod unknown_count;
-mod waiting;

@@ -1,6 +1,6 @@
 //! Storing an outcome after Redis lost the record, became unreachable, or gave the claim to another instance.
 
-use super::lease_expiry::short_lease;
+use crate::races::lease_expiry::short_lease;
 use crate::support::{
     backend::Backend,
     client::Req,

@@ -10,7 +10,7 @@ use crate::support::{
     upstream::{Script, Upstream},
 };
 
-pub(super) fn short_lease(builder: ProxyBuilder) -> ProxyBuilder {
+pub(crate) fn short_lease(builder: ProxyBuilder) -> ProxyBuilder {
     builder.defaults("lease = \"2s\"").set("store", "timeout = \"500ms\"")
 }
 
