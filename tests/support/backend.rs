@@ -1,7 +1,9 @@
 //! Runs the same test against each store backend.
 
 use super::{
-    postgres::PostgresServer,
+    fault_relay::FaultRelay,
+    http1::Address,
+    postgres::{self, PostgresServer},
     proxy::{Proxy, ProxyBuilder},
     redis::RedisServer,
     upstream::Upstream,
@@ -54,6 +56,50 @@ impl Backend {
             Self::Memory | Self::Embedded => self.proxy(upstream),
             Self::Postgres(_) | Self::Redis(_) => self.proxy(upstream).defaults("lease = \"3s\""),
         }
+    }
+}
+
+/// Calls a method that both kinds of server have.
+macro_rules! on_server {
+    ($backend:ident.$method:ident()) => {
+        match $backend {
+            Backend::Postgres(server) => server.$method(),
+            Backend::Redis(server) => server.$method(),
+            Backend::Memory | Backend::Embedded => panic!("this store has no server"),
+        }
+    };
+}
+
+/// These methods are only for PostgreSQL and Redis.
+impl Backend {
+    pub fn address(&self) -> Address {
+        on_server!(self.address())
+    }
+
+    /// Returns the value for `store.url` that connects through a relay to [`Self::address`].
+    pub fn url_through(&self, relay: &FaultRelay) -> String {
+        self.url().replace(&format!(":{}/", on_server!(self.port())), &format!(":{}/", relay.address().port()))
+    }
+
+    /// Returns bytes that match the write of a claim on the default route, for a [`FaultRelay`].
+    pub fn claim_pattern(&self) -> &'static [u8] {
+        if matches!(self, Self::Postgres(_)) { postgres::CLAIM } else { b"_defaults" }
+    }
+
+    pub fn pause(&self) {
+        on_server!(self.pause());
+    }
+
+    pub fn resume(&self) {
+        on_server!(self.resume());
+    }
+
+    pub fn kill(&mut self) {
+        on_server!(self.kill());
+    }
+
+    pub fn restart(&mut self) {
+        on_server!(self.restart());
     }
 }
 

@@ -1,7 +1,7 @@
 //! Creating and checking the schema, the requirements on the server, and expiry.
 
 use super::{expect_refusal, expect_service, expect_unavailable, proxy};
-use crate::all_stores::admin_records::{list_all, release};
+use crate::all_stores::admin_records::list_all;
 use crate::support::{
     client::{Req, parallel},
     doctor::{check_status, doctor, row},
@@ -161,20 +161,5 @@ fn namespaces_have_their_own_records_and_settings() {
     }
     for proxy in [&first, &second] {
         assert_eq!(list_all(proxy, "").len(), 1);
-    }
-}
-
-#[test]
-fn unreadable_record_blocks_its_key_until_it_is_released() {
-    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
-    let proxy = proxy(&upstream, &postgres.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    let id = postgres.sql("SELECT encode(id, 'hex') FROM oncegate.records");
-    for (released, damage) in ["'no record'", "NULL", "repeat('long', 9999)::bytea"].into_iter().enumerate() {
-        postgres.sql(&format!("UPDATE oncegate.records SET record = {damage}"));
-        proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
-        assert_eq!(upstream.executions("k1"), 1 + released);
-        assert_eq!(release(&proxy, &id, true).status, 200);
-        proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     }
 }

@@ -1,4 +1,4 @@
-//! Resolving and releasing records on a shared Redis: races with another instance's late response, unreadable records
+//! Resolving and releasing records on a shared store: races with another instance's late response, unreadable records
 //! and outages.
 
 use serde_json::{Value, json};
@@ -9,17 +9,28 @@ use crate::{
         resolve, single_record,
     },
     support::{
+        backend::{Backend, each_store},
         client::{Client, Req, Response, parallel},
         proxy::{Proxy, log_field},
-        redis::RedisServer,
         sync::Latch,
         upstream::{Script, Upstream},
     },
 };
 
-/// Two instances sharing one Redis. The owner of an executing request has been suspended until its lease expired.
+each_store! {
+    late_response_does_not_overwrite_a_resolution => consistent_resolution;
+    late_response_that_differs_from_resolution_is_logged => differing_resolution;
+    late_response_corrects_wrong_release_if_not_yet_retried => wrong_release;
+    completion_after_forced_release_is_not_data_loss => forced_release;
+    key_released_on_another_instance_can_be_retried_on_either => retry_after_release;
+    double_execution_after_wrong_release_is_logged => double_execution;
+    wrong_executed_resolution_is_logged_when_upstream_rejects => wrong_executed_resolution;
+    resolutions_and_late_responses_never_overwrite_each_other => racing_resolutions;
+    unreadable_record_is_listed_and_needs_force_to_release => unreadable_record;
+}
+
+/// Two instances sharing one store. The owner of an executing request has been suspended until its lease expired.
 struct SuspendedOwner {
-    _redis: RedisServer,
     upstream: Upstream,
     latch: Latch,
     owner: Proxy,
@@ -28,12 +39,11 @@ struct SuspendedOwner {
     id: String,
 }
 
-fn suspend_owner(status: u16) -> SuspendedOwner {
-    let redis = RedisServer::start();
+fn suspend_owner(backend: &Backend, status: u16) -> SuspendedOwner {
     let latch = Latch::new();
     let upstream = Upstream::start(execute_and_wait(&latch, status, "from upstream"));
     let proxy = || {
-        let builder = Proxy::builder(&upstream).store(&redis.url()).set("store", "timeout = \"1s\"");
+        let builder = backend.proxy(&upstream).set("store", "timeout = \"1s\"");
         builder.defaults("lease = \"4s\"").start()
     };
     let (owner, other) = (proxy(), proxy());
@@ -42,7 +52,7 @@ fn suspend_owner(status: u16) -> SuspendedOwner {
     owner.sigstop();
     other.wait_until("the lease has expired", || list_all(&other, "state=unknown").len() == 1);
     let id = id_of(&single_record(&other, "state=unknown"));
-    SuspendedOwner { _redis: redis, upstream, latch, owner, other, client, id }
+    SuspendedOwner { upstream, latch, owner, other, client, id }
 }
 
 impl SuspendedOwner {
@@ -66,9 +76,8 @@ impl SuspendedOwner {
     }
 }
 
-#[test]
-fn late_response_does_not_overwrite_a_resolution() {
-    let mut setup = suspend_owner(201);
+fn consistent_resolution(backend: &Backend) {
+    let mut setup = suspend_owner(backend, 201);
     let payload = json!({ "executed": true, "reason": "it is in the ledger" });
     expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "completed");
     setup.resume().expect(201, "", "unrecorded");
@@ -78,9 +87,8 @@ fn late_response_does_not_overwrite_a_resolution() {
     assert_eq!(setup.upstream.executions("k1"), 1);
 }
 
-#[test]
-fn late_response_that_differs_from_resolution_is_logged() {
-    let mut setup = suspend_owner(402);
+fn differing_resolution(backend: &Backend) {
+    let mut setup = suspend_owner(backend, 402);
     let payload = json!({ "executed": true, "status": 201, "body": "paid", "reason": "a guess" });
     expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "completed");
     setup.resume().expect(402, "", "unrecorded");
@@ -88,9 +96,8 @@ fn late_response_that_differs_from_resolution_is_logged() {
     setup.other.send(&Req::pay("k1")).expect(201, "", "replayed");
 }
 
-#[test]
-fn late_response_corrects_wrong_release_if_not_yet_retried() {
-    let mut setup = suspend_owner(201);
+fn wrong_release(backend: &Backend) {
+    let mut setup = suspend_owner(backend, 201);
     let payload = json!({ "executed": false, "reason": "no trace of it" });
     expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "free");
     setup.resume().expect(201, "", "executed");
@@ -105,13 +112,11 @@ fn late_response_corrects_wrong_release_if_not_yet_retried() {
     }
 }
 
-#[test]
-fn completion_after_forced_release_is_not_data_loss() {
-    let redis = RedisServer::start();
+fn forced_release(backend: &Backend) {
     let latch = Latch::new();
     let upstream = Upstream::start(execute_and_wait(&latch, 201, "from upstream"));
     let proxy = || {
-        let builder = Proxy::builder(&upstream).store(&redis.url()).set("store", "timeout = \"1s\"");
+        let builder = backend.proxy(&upstream).set("store", "timeout = \"1s\"");
         builder.defaults("lease = \"4s\"").start()
     };
     let (owner, other) = (proxy(), proxy());
@@ -128,18 +133,16 @@ fn completion_after_forced_release_is_not_data_loss() {
     assert_eq!(upstream.executions("k1"), 1);
 }
 
-#[test]
-fn key_released_on_another_instance_can_be_retried_on_either() {
+fn retry_after_release(backend: &Backend) {
     for retry_on in ["owner", "other"] {
-        let redis = RedisServer::start();
         let latch = Latch::new();
         let upstream = Upstream::start(execute_and_wait(&latch, 201, "the first"));
         let proxy = || {
-            let builder = Proxy::builder(&upstream).store(&redis.url()).set("store", "timeout = \"1s\"");
+            let builder = backend.proxy(&upstream).set("store", "timeout = \"1s\"");
             builder.defaults("lease = \"4s\"").start()
         };
         let (owner, other) = (proxy(), proxy());
-        let request = Req::pay("k1");
+        let request = Req::pay(retry_on);
         let mut first = request.begin(owner.address());
         upstream.wait_executions(1);
         let id = id_of(&single_record(&other, "state=claimed"));
@@ -157,15 +160,14 @@ fn key_released_on_another_instance_can_be_retried_on_either() {
         for proxy in [&owner, &other] {
             proxy.send(&request).expect(201, "", "replayed");
             // The release is not treated as data loss, so new keys are accepted.
-            proxy.send(&Req::pay(&format!("k{}", proxy.port()))).expect(201, "", "executed");
+            proxy.send(&Req::pay(&format!("{retry_on}-{}", proxy.port()))).expect(201, "", "executed");
         }
-        assert_eq!(upstream.executions("k1"), 2, "{retry_on}");
+        assert_eq!(upstream.executions(retry_on), 2, "{retry_on}");
     }
 }
 
-#[test]
-fn double_execution_after_wrong_release_is_logged() {
-    let mut setup = suspend_owner(201);
+fn double_execution(backend: &Backend) {
+    let mut setup = suspend_owner(backend, 201);
     let payload = json!({ "executed": false, "reason": "no trace of it" });
     expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "free");
     setup.upstream.set_script(Script::pay());
@@ -175,9 +177,8 @@ fn double_execution_after_wrong_release_is_logged() {
     assert_eq!(setup.upstream.executions("k1"), 2, "the wrong resolution allows a second execution");
 }
 
-#[test]
-fn wrong_executed_resolution_is_logged_when_upstream_rejects() {
-    let mut setup = suspend_owner(429);
+fn wrong_executed_resolution(backend: &Backend) {
+    let mut setup = suspend_owner(backend, 429);
     let payload = json!({ "executed": true, "reason": "surely" });
     expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "completed");
     setup.resume().expect(429, "", "unrecorded");
@@ -185,14 +186,12 @@ fn wrong_executed_resolution_is_logged_when_upstream_rejects() {
     expect_transition(release(&setup.other, &setup.id, false), "completed", "free");
 }
 
-#[test]
-fn resolutions_and_late_responses_never_overwrite_each_other() {
+fn racing_resolutions(backend: &Backend) {
     const KEYS: usize = 24;
-    let redis = RedisServer::start();
     let latch = Latch::new();
     let upstream = Upstream::start(execute_and_wait(&latch, 201, "from upstream"));
     let proxy = || {
-        let builder = Proxy::builder(&upstream).store(&redis.url()).set("store", "timeout = \"1s\"");
+        let builder = backend.proxy(&upstream).set("store", "timeout = \"1s\"");
         builder.defaults("lease = \"4s\"").start()
     };
     let (owner, other) = (proxy(), proxy());
@@ -230,19 +229,32 @@ fn resolutions_and_late_responses_never_overwrite_each_other() {
     assert_eq!(logged(), unrecorded);
 }
 
-#[test]
-fn unreadable_record_is_listed_and_needs_force_to_release() {
-    let redis = RedisServer::start();
+/// Makes a record unreadable in one of three ways.
+fn damage_record(backend: &Backend, id: &str, kind: usize) {
+    match backend {
+        Backend::Postgres(postgres) => {
+            let damage = ["'no record'", "NULL", "repeat('long', 9999)::bytea"][kind];
+            postgres.sql(&format!("UPDATE oncegate.records SET record = {damage}"));
+        }
+        Backend::Redis(redis) => {
+            let name = &redis.record_keys().into_iter().find(|name| name.ends_with(id)).unwrap();
+            let damage: [&[&str]; 3] =
+                [&["SET", name, "no record", "PX", "1000000"], &["SET", name, ""], &["RPUSH", name, "a list"]];
+            redis.command(&["DEL", name]);
+            redis.command(damage[kind]);
+        }
+        Backend::Memory | Backend::Embedded => panic!("not a shared store"),
+    }
+}
+
+fn unreadable_record(backend: &Backend) {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    let proxy = backend.proxy(&upstream).start();
     let request = Req::pay("k1");
     proxy.send(&request).expect(201, "", "executed");
     let id = id_of(&single_record(&proxy, ""));
-    let name = format!("oncegate:{id}");
-    for damage in [&["SET", &name, "no record", "PX", "1000000"][..], &["SET", &name, ""], &["RPUSH", &name, "a list"]]
-    {
-        redis.command(&["DEL", &name]);
-        redis.command(damage);
+    for kind in 0..3 {
+        damage_record(backend, &id, kind);
         proxy.send(&request).expect(409, "outcome-unknown", "unknown");
         let record = single_record(&proxy, "state=unreadable");
         assert_eq!((&record["id"], &record["route"]), (&json!(id), &Value::Null));
@@ -261,19 +273,27 @@ fn unreadable_record_is_listed_and_needs_force_to_release() {
 }
 
 #[test]
-fn store_outage_returns_503_and_changes_nothing() {
-    let mut redis = RedisServer::start();
+fn postgres_outage_returns_503_and_changes_nothing() {
+    outage(Backend::postgres());
+}
+
+#[test]
+fn redis_outage_returns_503_and_changes_nothing() {
+    outage(Backend::redis());
+}
+
+fn outage(mut backend: Backend) {
     let upstream = Upstream::start(execute_and_disconnect());
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    let proxy = backend.proxy(&upstream).start();
     proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
-    redis.kill();
+    backend.kill();
     expect_problem(get(&proxy, "/records"), 503, "store");
     expect_problem(get(&proxy, &format!("/records/{id}")), 503, "store");
     expect_problem(resolve(&proxy, &id, json!({ "executed": true, "reason": "r" })), 503, "store");
     let audit = proxy.wait_log("the audit line", |event| event["message"] == "operator action failed");
     assert_eq!([&audit["record_id"], &audit["before"], &audit["error"]], [id.as_str(), "unavailable", "store error"]);
-    redis.restart();
+    backend.restart();
     proxy.wait_until("the store is back", || get(&proxy, "/records").status == 200);
     assert_eq!(single_record(&proxy, "state=unknown")["id"], json!(id));
 }

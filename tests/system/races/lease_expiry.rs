@@ -1,23 +1,33 @@
 //! When a lease expires, the outcome becomes unknown and the key stays reserved. The owner can still store a late
 //! response.
 
+use crate::all_stores::admin_records::list_all;
 use crate::support::{
+    backend::{Backend, each_store},
     client::{Client, Req, parallel},
     fault_relay::FaultRelay,
     proxy::{Proxy, ProxyBuilder},
-    redis::RedisServer,
     sync::Latch,
     upstream::{Script, Upstream},
 };
+
+each_store! {
+    expired_lease_is_unknown_until_late_response_is_stored => late_response;
+    late_renewal_does_not_revive_an_expired_lease => late_renewal;
+    owner_can_complete_after_a_released_takeover => released_takeover;
+    retry_policy_takes_over_exactly_once => racing_takeovers;
+    lease_is_renewed_during_execution => long_execution;
+    request_is_not_sent_if_lease_expired_after_claim => expiry_after_claim;
+    kill_before_response_is_stored_leaves_outcome_unknown => kill_before_storing;
+}
 
 pub(crate) fn short_lease(builder: ProxyBuilder) -> ProxyBuilder {
     builder.defaults("lease = \"2s\"").set("store", "timeout = \"500ms\"")
 }
 
-/// Two instances sharing one Redis. The owner is suspended with SIGSTOP while the upstream holds back the response to
+/// Two instances sharing one store. The owner is suspended with SIGSTOP while the upstream holds back the response to
 /// an executed request.
 struct SuspendedOwner {
-    _redis: RedisServer,
     upstream: Upstream,
     latch: Latch,
     owner: Proxy,
@@ -25,8 +35,7 @@ struct SuspendedOwner {
     client: Client,
 }
 
-fn suspend_owner(policy: &str) -> SuspendedOwner {
-    let redis = RedisServer::start();
+fn suspend_owner(backend: &Backend, policy: &str) -> SuspendedOwner {
     let latch = Latch::new();
     let held = latch.clone();
     let upstream = Upstream::start(Script::on_request(move |exchange| {
@@ -34,17 +43,16 @@ fn suspend_owner(policy: &str) -> SuspendedOwner {
         held.wait();
         exchange.respond(201, &[], b"late response");
     }));
-    let proxy = || short_lease(Proxy::builder(&upstream).store(&redis.url())).defaults(policy).start();
+    let proxy = || short_lease(backend.proxy(&upstream)).defaults(policy).start();
     let (owner, other) = (proxy(), proxy());
     let client = Req::pay("k1").begin(owner.address());
     upstream.wait_executions(1);
     owner.sigstop();
-    SuspendedOwner { _redis: redis, upstream, latch, owner, other, client }
+    SuspendedOwner { upstream, latch, owner, other, client }
 }
 
-#[test]
-fn expired_lease_is_unknown_until_late_response_is_stored() {
-    let mut setup = suspend_owner("unknown = \"hold\"");
+fn late_response(backend: &Backend) {
+    let mut setup = suspend_owner(backend, "unknown = \"hold\"");
     let request = Req::pay("k1");
     setup.other.send_until_not(&request, "in-progress").expect(409, "outcome-unknown", "unknown");
     setup.other.send(&request).expect(409, "outcome-unknown", "unknown");
@@ -62,9 +70,8 @@ fn expired_lease_is_unknown_until_late_response_is_stored() {
     assert_eq!(setup.upstream.executions("k1"), 1);
 }
 
-#[test]
-fn late_renewal_does_not_revive_an_expired_lease() {
-    let mut setup = suspend_owner("unknown = \"hold\"");
+fn late_renewal(backend: &Backend) {
+    let mut setup = suspend_owner(backend, "unknown = \"hold\"");
     let request = Req::pay("k1");
     setup.other.send_until_not(&request, "in-progress").expect(409, "outcome-unknown", "unknown");
     // The owner's next renewal must not turn the unknown record back into a claim.
@@ -77,9 +84,8 @@ fn late_renewal_does_not_revive_an_expired_lease() {
     assert_eq!(setup.upstream.executions("k1"), 1);
 }
 
-#[test]
-fn owner_can_complete_after_a_released_takeover() {
-    let mut setup = suspend_owner("unknown = \"retry\"");
+fn released_takeover(backend: &Backend) {
+    let mut setup = suspend_owner(backend, "unknown = \"retry\"");
     let request = Req::pay("k1");
     setup.upstream.set_script(Script::on_request(|exchange| exchange.respond(429, &[], b"not now")));
     setup.other.send_until_not(&request, "in-progress").expect(429, "", "released");
@@ -94,9 +100,8 @@ fn owner_can_complete_after_a_released_takeover() {
     assert_eq!(setup.upstream.executions("k1"), 1);
 }
 
-#[test]
-fn retry_policy_takes_over_exactly_once() {
-    let mut setup = suspend_owner("unknown = \"retry\"");
+fn racing_takeovers(backend: &Backend) {
+    let mut setup = suspend_owner(backend, "unknown = \"retry\"");
     let request = Req::pay("k1");
     let held = Latch::new();
     let second = held.clone();
@@ -130,10 +135,8 @@ fn retry_policy_takes_over_exactly_once() {
     assert_eq!(setup.upstream.executions("k1"), 2);
 }
 
-#[test]
-fn lease_is_renewed_during_execution() {
-    let redis = RedisServer::start();
-    let urls = ["memory:", "file:records.db", &redis.url()];
+fn long_execution(backend: &Backend) {
+    let urls = ["memory:", "file:records.db", &backend.url()];
     parallel(urls.len(), |index| {
         let url = urls[index];
         let latch = Latch::new();
@@ -156,20 +159,19 @@ fn lease_is_renewed_during_execution() {
     });
 }
 
-#[test]
-fn request_is_not_sent_if_lease_expired_after_claim() {
-    let redis = RedisServer::start();
-    let relay = FaultRelay::start(redis.address());
+fn expiry_after_claim(backend: &Backend) {
+    let relay = FaultRelay::start(backend.address());
     let upstream = Upstream::payments();
     let retrying = |builder: ProxyBuilder| short_lease(builder).defaults("unknown = \"retry\"").start();
-    let owner = retrying(Proxy::builder(&upstream).store(&format!("redis://{}/0", relay.address())));
-    let other = retrying(Proxy::builder(&upstream).store(&redis.url()));
-    // Redis applies the claim. Its reply arrives while the proxy is suspended.
-    relay.stall_replies();
+    let owner = retrying(Proxy::builder(&upstream).store(&backend.url_through(&relay)));
+    let other = retrying(backend.proxy(&upstream));
+    // The store applies the claim. Its reply arrives while the proxy is suspended.
+    relay.hold_at(backend.claim_pattern());
     let mut client = Req::pay("k1").begin(owner.address());
-    owner.wait_until("Redis has applied the claim", || !redis.record_keys().is_empty());
+    relay.wait_held();
     owner.sigstop();
     relay.restore();
+    other.wait_until("the store has applied the claim", || !list_all(&other, "").is_empty());
     other.send_until_not(&Req::pay("k1"), "in-progress").expect(201, "", "executed");
     owner.sigcont();
     let first = client.response();
@@ -179,10 +181,8 @@ fn request_is_not_sent_if_lease_expired_after_claim() {
     }
 }
 
-#[test]
-fn kill_before_response_is_stored_leaves_outcome_unknown() {
-    let redis = RedisServer::start();
-    let relay = FaultRelay::start(redis.address());
+fn kill_before_storing(backend: &Backend) {
+    let relay = FaultRelay::start(backend.address());
     let latch = Latch::new();
     let held = latch.clone();
     let upstream = Upstream::start(Script::on_request(move |exchange| {
@@ -190,15 +190,14 @@ fn kill_before_response_is_stored_leaves_outcome_unknown() {
         held.wait();
         exchange.respond(201, &[], b"paid");
     }));
-    let mut proxy = short_lease(Proxy::builder(&upstream).store(&format!("redis://{}/0", relay.address()))).start();
+    let mut proxy = short_lease(Proxy::builder(&upstream).store(&backend.url_through(&relay))).start();
     let request = Req::pay("k1");
     let mut client = request.begin(proxy.address());
     upstream.wait_executions(1);
     // Kill the proxy while the write that stores the response is in transit.
-    relay.stall_requests();
-    let before = relay.requests();
+    relay.hold_at(b"paid");
     latch.open();
-    proxy.wait_until("a Redis command is in transit", || relay.requests() > before);
+    relay.wait_held();
     proxy.kill_9();
     assert!(client.try_response_to("POST").is_none(), "the client received a response before it was stored");
     relay.cut();

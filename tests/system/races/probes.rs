@@ -6,21 +6,29 @@ use super::lease_expiry::short_lease;
 use crate::{
     all_stores::probe::{by_method, lose_request, not_found, pay, probe_count, with_probe},
     support::{
+        backend::{Backend, each_store},
         client::{Req, in_background, parallel},
-        proxy::{ADMIN_TOKEN, Proxy, log_field},
-        redis::RedisServer,
+        proxy::{ADMIN_TOKEN, log_field},
         sync::Latch,
         upstream::Upstream,
     },
 };
 
-#[test]
-fn two_probing_instances_execute_once() {
-    let redis = RedisServer::start();
+each_store! {
+    two_probing_instances_execute_once => two_probing_instances;
+    late_response_overrides_pending_404_probe => pending_404_probe;
+    late_response_overrides_pending_200_probe => pending_200_probe;
+    late_response_differing_from_probe_is_logged => differing_response;
+    late_rejection_contradicting_probe_is_logged => contradicting_rejection;
+    settle_time_restarts_if_record_changes_during_probe => record_changes_during_probe;
+    probe_result_is_ignored_while_request_is_in_flight => request_in_flight;
+}
+
+fn two_probing_instances(backend: &Backend) {
     let latch = Latch::new();
     let script_latch = latch.clone();
     let upstream = Upstream::start(by_method(lose_request, not_found));
-    let start_proxy = || with_probe(Proxy::builder(&upstream).store(&redis.url()), "0s").start();
+    let start_proxy = || with_probe(backend.proxy(&upstream), "0s").start();
     let proxies = [start_proxy(), start_proxy()];
     proxies[0].send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
     upstream.set_script(by_method(pay, move |exchange| {
@@ -46,8 +54,7 @@ fn two_probing_instances_execute_once() {
 
 /// Pauses the owner until its lease expires and a second instance probes. The owner then stores the real response
 /// before the probe completes.
-fn late_response_during_probe(probe_status: u16) {
-    let redis = RedisServer::start();
+fn late_response_during_probe(backend: &Backend, probe_status: u16) {
     let (post, get) = (Latch::new(), Latch::new());
     let (script_post, script_get) = (post.clone(), get.clone());
     let upstream = Upstream::start(by_method(
@@ -61,7 +68,7 @@ fn late_response_during_probe(probe_status: u16) {
             exchange.respond(probe_status, &[], b"probe response");
         },
     ));
-    let start_proxy = || with_probe(short_lease(Proxy::builder(&upstream).store(&redis.url())), "0s").start();
+    let start_proxy = || with_probe(short_lease(backend.proxy(&upstream)), "0s").start();
     let (owner, other) = (start_proxy(), start_proxy());
     let request = Req::pay("k1");
     let mut first = request.begin(owner.address());
@@ -88,20 +95,17 @@ fn late_response_during_probe(probe_status: u16) {
     assert_eq!(upstream.executions("k1"), 1);
 }
 
-#[test]
-fn late_response_overrides_pending_404_probe() {
-    late_response_during_probe(404);
+fn pending_404_probe(backend: &Backend) {
+    late_response_during_probe(backend, 404);
 }
 
-#[test]
-fn late_response_overrides_pending_200_probe() {
-    late_response_during_probe(200);
+fn pending_200_probe(backend: &Backend) {
+    late_response_during_probe(backend, 200);
 }
 
 /// Pauses the owner until a second instance has resolved the record by probe. The owner then receives `status` and must
 /// log `message`.
-fn late_response_after_probe(status: u16, message: &str) {
-    let redis = RedisServer::start();
+fn late_response_after_probe(backend: &Backend, status: u16, message: &str) {
     let post = Latch::new();
     let script_post = post.clone();
     let upstream = Upstream::start(by_method(
@@ -112,7 +116,7 @@ fn late_response_after_probe(status: u16, message: &str) {
         },
         |exchange| exchange.respond(200, &[], b"probe response"),
     ));
-    let start_proxy = || with_probe(short_lease(Proxy::builder(&upstream).store(&redis.url())), "0s").start();
+    let start_proxy = || with_probe(short_lease(backend.proxy(&upstream)), "0s").start();
     let (owner, other) = (start_proxy(), start_proxy());
     let request = Req::pay("k1");
     let mut first = request.begin(owner.address());
@@ -139,19 +143,15 @@ fn late_response_after_probe(status: u16, message: &str) {
     assert_eq!((retry.text().as_str(), upstream.executions("k1")), ("probe response", 1));
 }
 
-#[test]
-fn late_response_differing_from_probe_is_logged() {
-    late_response_after_probe(201, "a probe resolved this operation with a response that differs");
+fn differing_response(backend: &Backend) {
+    late_response_after_probe(backend, 201, "a probe resolved this operation with a response that differs");
 }
 
-#[test]
-fn late_rejection_contradicting_probe_is_logged() {
-    late_response_after_probe(429, "a probe resolved this operation as executed, but it was not");
+fn contradicting_rejection(backend: &Backend) {
+    late_response_after_probe(backend, 429, "a probe resolved this operation as executed, but it was not");
 }
 
-#[test]
-fn settle_time_restarts_if_record_changes_during_probe() {
-    let redis = RedisServer::start();
+fn record_changes_during_probe(backend: &Backend) {
     let (post, get) = (Latch::new(), Latch::new());
     let (script_post, script_get) = (post.clone(), get.clone());
     let upstream = Upstream::start(by_method(
@@ -166,7 +166,7 @@ fn settle_time_restarts_if_record_changes_during_probe() {
         },
     ));
     // Both the lease and `settle` are two seconds.
-    let start_proxy = || with_probe(short_lease(Proxy::builder(&upstream).store(&redis.url())), "2s").start();
+    let start_proxy = || with_probe(short_lease(backend.proxy(&upstream)), "2s").start();
     let (owner, other) = (start_proxy(), start_proxy());
     let mut first = Req::pay("k1").begin(owner.address());
     upstream.wait_executions(1);
@@ -185,9 +185,7 @@ fn settle_time_restarts_if_record_changes_during_probe() {
     assert_eq!(upstream.executions("k1"), 1);
 }
 
-#[test]
-fn probe_result_is_ignored_while_request_is_in_flight() {
-    let redis = RedisServer::start();
+fn request_in_flight(backend: &Backend) {
     let latch = Latch::new();
     let script_latch = latch.clone();
     let upstream = Upstream::start(by_method(
@@ -197,13 +195,13 @@ fn probe_result_is_ignored_while_request_is_in_flight() {
         },
         not_found,
     ));
-    let proxy = with_probe(short_lease(Proxy::builder(&upstream).store(&redis.url())), "0s").start();
+    let proxy = with_probe(short_lease(backend.proxy(&upstream)), "0s").start();
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
-    redis.pause();
+    backend.pause();
     // The renewal interval and three store timeouts add up to more than the lease.
     proxy.wait_until("the lease has expired", || proxy.log_count("failed to renew a lease") >= 3);
-    redis.resume();
+    backend.resume();
     proxy.wait_until("a probe is sent", || {
         proxy.send(&Req::pay("k1"));
         probe_count(&upstream) > 0

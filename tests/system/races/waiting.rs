@@ -1,15 +1,21 @@
-//! `in_flight = "wait"` across instances that share one Redis.
+//! `in_flight = "wait"` across instances that share one store.
 
 use crate::{
     all_stores::waiting::with_wait,
-    support::{client::Req, proxy::Proxy, redis::RedisServer, upstream::Upstream},
+    support::{
+        backend::{Backend, each_store},
+        client::Req,
+        upstream::Upstream,
+    },
 };
 
-#[test]
-fn waiter_on_another_instance_receives_the_response() {
-    let redis = RedisServer::start();
+each_store! {
+    waiter_on_another_instance_receives_the_response => waiter_on_another_instance;
+}
+
+fn waiter_on_another_instance(backend: &Backend) {
     let (upstream, latch) = Upstream::with_latch();
-    let proxies = [0, 1].map(|_| with_wait(Proxy::builder(&upstream).store(&redis.url())).start());
+    let proxies = [0, 1].map(|_| with_wait(backend.proxy(&upstream)).start());
     let mut first = Req::pay("k1").begin(proxies[0].address());
     upstream.wait_requests(1);
     let mut waiter = Req::pay("k1").begin(proxies[1].address());

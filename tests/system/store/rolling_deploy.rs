@@ -3,7 +3,7 @@
 use crate::{
     all_stores::encryption::{KEY, OTHER, with_keys},
     support::{
-        backend::{Backend, on_stores},
+        backend::{Backend, each_store, on_stores},
         bystander::Bystander,
         client::Req,
         doctor::{check_status, doctor, row},
@@ -83,9 +83,9 @@ fn deploy_and_roll_back(url: &str) {
     bystander.finish(&upstream);
 }
 
-#[test]
-fn bystander_is_unaffected_by_a_rotation_of_the_encryption_key() {
-    let redis = RedisServer::start();
+each_store!(bystander_is_unaffected_by_a_rotation_of_the_encryption_key => rotate_encryption_key;);
+
+fn rotate_encryption_key(backend: &Backend) {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         if exchange.request.target == "/lost" {
             exchange.execute();
@@ -94,7 +94,7 @@ fn bystander_is_unaffected_by_a_rotation_of_the_encryption_key() {
             exchange.pay();
         }
     }));
-    let builder = proxy_on(&redis.url(), &upstream).defaults("reference = [\"key\"]");
+    let builder = proxy_on(&backend.url(), &upstream).defaults("reference = [\"key\"]");
     let step = |keys: &[&str]| with_keys(builder.clone(), &format!("{keys:?}"));
     let mut instances = [step(&[KEY]).start(), step(&[KEY]).start()];
     let bystander = Bystander::start(&instances.each_ref().map(Proxy::address));
@@ -122,6 +122,11 @@ fn bystander_is_unaffected_by_a_rotation_of_the_encryption_key() {
 }
 
 #[test]
+fn bystander_is_unaffected_on_postgres() {
+    deploy_and_roll_back(&Backend::postgres().url());
+}
+
+#[test]
 fn bystander_is_unaffected_on_standalone_redis() {
     deploy_and_roll_back(&RedisServer::start().url());
 }
@@ -136,7 +141,7 @@ fn bystander_is_unaffected_on_a_cluster() {
     deploy_and_roll_back(&RedisCluster::start(3, 0).url());
 }
 
-on_stores!([embedded, redis], doctor_compares_a_file_with_a_store_in_use => doctor_compares);
+on_stores!([embedded, postgres, redis], doctor_compares_a_file_with_a_store_in_use => doctor_compares);
 
 fn doctor_compares(backend: &Backend) {
     let upstream = Upstream::payments();
