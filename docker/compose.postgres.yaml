@@ -1,6 +1,7 @@
 # An example payments API with oncegate as its sidecar and PostgreSQL as the store. From this directory:
 #
 #   echo "POSTGRES_PASSWORD=$(openssl rand -hex 32)" >>.env
+#   echo "STORE_PASSWORD=$(openssl rand -hex 32)" >>.env
 #   docker compose -f compose.postgres.yaml up --build
 #
 # Apart from the store, this is the same as compose.yaml, which explains the services and how to try them.
@@ -23,7 +24,7 @@ services:
       # Load balancers whose X-Forwarded-* headers are kept, separated by commas.
       ONCEGATE_TRUSTED_PROXIES: ""
       ONCEGATE_UPSTREAM: http://127.0.0.1:9000
-      ONCEGATE_STORE: "postgres://oncegate:${POSTGRES_PASSWORD:?set it in docker/.env}@postgres/oncegate"
+      ONCEGATE_STORE: "postgres://oncegate:${STORE_PASSWORD:?set it in docker/.env}@postgres/oncegate"
       ONCEGATE_ADMIN_TOKEN_FILE: /var/lib/oncegate/oncegate.token
       ONCEGATE_ADMIN_TOKEN: "${ONCEGATE_ADMIN_TOKEN:-}"
     volumes:
@@ -50,8 +51,11 @@ services:
   postgres:
     image: postgres:18-bookworm
     environment:
-      POSTGRES_USER: oncegate
+      # The superuser's password, which oncegate does not get.
       POSTGRES_PASSWORD: "${POSTGRES_PASSWORD:?set it in docker/.env}"
+      STORE_PASSWORD: "${STORE_PASSWORD:?set it in docker/.env}"
+    configs:
+      - { source: create-role, target: /docker-entrypoint-initdb.d/oncegate.sql }
     volumes:
       - postgres:/var/lib/postgresql
     healthcheck:
@@ -61,6 +65,14 @@ services:
       timeout: 3s
       retries: 5
     restart: unless-stopped
+
+configs:
+  # Runs once, when the volume is empty.
+  create-role:
+    content: |
+      \getenv password STORE_PASSWORD
+      CREATE ROLE oncegate LOGIN PASSWORD :'password';
+      CREATE DATABASE oncegate OWNER oncegate;
 
 volumes:
   ledger: {}
