@@ -161,6 +161,10 @@ pub(super) struct Store {
     /// connection.
     #[schemars(extend("default" = "file:oncegate.db"))]
     pub(super) url: Located<Location>,
+    /// Password or token for PostgreSQL or Redis, instead of one in `url`. It is not percent-encoded. From
+    /// `${file:PATH}`, it is read again for each new connection.
+    #[schemars(extend("default" = ""))]
+    pub(super) password: Located<Option<String>>,
     /// Separates deployments in one store. Instances with the same store and namespace share their records. 1 to 64
     /// letters, digits, `.`, `_` or `-`.
     #[schemars(extend("default" = "oncegate"))]

@@ -157,7 +157,7 @@ fn unknown_key_hint(name: &str, table: &Value) -> Option<String> {
 /// Returns whether `name` is a key in some section, and its value is not a secret.
 pub(super) fn is_public_setting(name: &str) -> bool {
     static NAMES: LazyLock<Vec<&str>> = LazyLock::new(|| all_keys().into_iter().map(|(_, name)| name).collect());
-    NAMES.contains(&name) && !["token", "key", "sentinel_auth"].iter().any(|secret| name.ends_with(secret))
+    NAMES.contains(&name) && !["token", "key", "password", "sentinel_auth"].iter().any(|secret| name.ends_with(secret))
 }
 
 /// Returns `(table header, key)` for every key. Keys valid in both `[defaults]` and `[[route]]` appear once, under

@@ -33,7 +33,7 @@ pub type CredentialReader = Arc<dyn Fn() -> Result<Credentials, String> + Send +
 /// The sources of newer credentials than those in the store's settings.
 #[derive(Clone, Debug, Default)]
 pub struct Rotation {
-    /// For `store.url`.
+    /// For `store.url` and `store.password`.
     pub url: CredentialSource,
     /// For `store.sentinel_auth`.
     pub sentinel: CredentialSource,
@@ -110,8 +110,8 @@ impl CredentialSource {
         if is_fallback && state.rejected.as_ref() != Some(preferred) {
             state.rejected = Some(preferred.clone());
             tracing::warn!(
-                "the store rejected the current credentials and accepted earlier ones: correct store.url or \
-                 store.sentinel_auth before you retire the old password"
+                "the store rejected the current credentials and accepted earlier ones: correct store.url, \
+                 store.password or store.sentinel_auth before you retire the old password"
             );
         }
     }

@@ -66,7 +66,7 @@ impl Settings {
 /// The default `store.quarantine`. Most clients stop retrying automatically within a minute.
 pub const QUARANTINE: Duration = Duration::from_secs(60);
 
-/// The parsed `store.url`.
+/// The parsed `store.url`. In [`Settings`], it includes `store.password`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Location {
     /// `memory:`
@@ -123,6 +123,17 @@ impl Location {
     #[must_use]
     pub fn credentials(&self) -> Credentials {
         self.clone().split_credentials().1
+    }
+
+    /// Returns the password, or `None` for a store that has no login.
+    pub fn password_mut(&mut self) -> Option<&mut Option<String>> {
+        match self {
+            Self::Memory | Self::File(_) => None,
+            Self::Redis(address) => Some(&mut address.password),
+            Self::Postgres(PostgresAddress { credentials, .. })
+            | Self::Sentinel(SentinelAddress { credentials, .. })
+            | Self::Cluster(ClusterAddress { credentials, .. }) => Some(&mut credentials.password),
+        }
     }
 
     /// Returns whether the URLs are equal apart from their credentials.

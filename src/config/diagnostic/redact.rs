@@ -85,6 +85,7 @@ mod tests {
             "encryption_key",
             "hash_key",
             "key",
+            "password",
             "sentinel_auth",
             "admin",
         ];

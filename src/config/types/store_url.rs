@@ -144,10 +144,7 @@ fn split_login<'t>(scheme: &str, rest: &'t str, syntax: &str) -> Result<(Credent
     if userinfo.contains('/') {
         return Err(ParseError::new("the user or password contains an unencoded `/`").hint("write it as `%2F`"));
     }
-    let Some((user, password)) = userinfo.split_once(':') else {
-        let hint = format!("use `{scheme}://:PASSWORD@HOST` or `{scheme}://USER:PASSWORD@HOST`");
-        return Err(ParseError::new("the URL has a user but no password").hint(hint));
-    };
+    let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
     if password.contains(['@', ':']) {
         let hint = "write `@` as `%40` and `:` as `%3A`";
         return Err(ParseError::new("the password contains an unencoded `@` or `:`").hint(hint));
@@ -418,7 +415,6 @@ mod tests {
             ("redis://", "the URL has no valid HOST:PORT"),
             ("redis://:hunter2@", "the URL has no valid HOST:PORT"),
             ("redis://:hunter2@a:b:c", "the URL has no valid HOST:PORT"),
-            ("redis://hunter2@a", "the URL has a user but no password"),
             ("redis://:hun@ter2@a", "the password contains an unencoded `@` or `:`"),
             ("redis://:hun/ter2@a", "the user or password contains an unencoded `/`"),
             ("redis://:hun?ter2@a", "the URL must not have a query or fragment"),
@@ -441,7 +437,6 @@ mod tests {
             ("redis+sentinel://a,/mymaster", "the URL has no valid HOST:PORT"),
             ("redis+sentinel://a,a:26379/mymaster", "the URL lists the same HOST:PORT twice"),
             ("redis+sentinel://a/mymaster/x", "invalid database number"),
-            ("redis+sentinel://hunter2@a/mymaster", "the URL has a user but no password"),
             ("redis+cluster:a", "`redis+cluster:` must be followed by `//`"),
             ("redis+cluster://", "the URL has no valid HOST:PORT"),
             ("redis+cluster://a/1", "Redis Cluster supports only database 0"),
@@ -496,7 +491,6 @@ mod tests {
             ("rediss+unix:/a", "`rediss:`"),
             ("valkeys://a", "`rediss:`"),
             ("rediss://a,b", "`rediss+cluster://"),
-            ("rediss://user@a", "`rediss://"),
             ("rediss+cluster://a/1", "`rediss+cluster://"),
             ("rediss+sentinel://a", "`rediss+sentinel://"),
         ] {

@@ -5,15 +5,17 @@ use std::path::Path;
 use crate::{
     config::{file, report::Report, value::Span},
     idempotency::{HashKey, StoreKey},
-    store::{Location, PostgresTls, QUARANTINE, RedisEndpoint, Rotation, Settings},
+    store::{Credentials, Location, PostgresTls, QUARANTINE, RedisEndpoint, Rotation, Settings},
     tls,
 };
 
 /// Builds the store's settings, even if there are errors. `config::parse` sets `rotation` afterwards.
 pub(super) fn resolve(store: &file::Store, base_dir: &Path, report: &mut Report) -> Settings {
     check_redis_only_keys(store, report);
+    let mut location = resolve_location(&store.url.value, base_dir);
+    resolve_password(store, &mut location, report);
     Settings {
-        location: resolve_location(&store.url.value, base_dir),
+        location,
         namespace: store.namespace.value.0.clone(),
         timeout: store.timeout.value.0,
         allow_eviction: store.allow_eviction.value,
@@ -26,6 +28,28 @@ pub(super) fn resolve(store: &file::Store, base_dir: &Path, report: &mut Report)
         wait_replicas: resolve_wait_replicas(store, report),
         sentinel_auth: store.sentinel_auth.value.clone(),
         rotation: Rotation::default(),
+    }
+}
+
+/// Adds `store.password` to `location`.
+fn resolve_password(store: &file::Store, location: &mut Location, report: &mut Report) {
+    if report.is_invalid(&store.url) || report.is_invalid(&store.password) {
+        return;
+    }
+    let span = store.password.span.clone();
+    match (location.password_mut(), &store.password.value) {
+        (_, None) => {}
+        (None, Some(_)) => report_unused(span, "password", "remove it, or use PostgreSQL or Redis", report),
+        (Some(Some(_)), Some(_)) => {
+            report.error(span, "both `store.url` and `store.password` have a password").hint("remove the URL's");
+        }
+        (Some(password), Some(_)) => password.clone_from(&store.password.value),
+    }
+    // Redis has no login without a password, and some clients take the text before the `@` for one.
+    let Credentials { username, password } = location.credentials();
+    if username.is_some() && password.is_none() && !matches!(location, Location::Postgres(_)) {
+        let hint = "set `store.password`, or write `:PASSWORD@HOST` or `USER:PASSWORD@HOST`";
+        report.error(store.url.span.clone(), "the URL has a user but no password").hint(hint);
     }
 }
 
@@ -159,6 +183,23 @@ mod tests {
             assert_eq!((from_flags(None), from_flags(Some("1"))), (None, Some(1)));
         }
         assert_eq!(load("redis://localhost", "").unwrap().wait_replicas, 0);
+    }
+
+    #[test]
+    fn password_is_used_as_it_is_written() {
+        for url in ["postgres://u@h/db", "redis://u@h", "redis+unix:/s?user=u", "redis+cluster://u@h"] {
+            let settings = load(url, "password = 'p@/%zz#?'\nwait_replicas = 0").unwrap();
+            let expected = Credentials { username: Some("u".to_owned()), password: Some("p@/%zz#?".to_owned()) };
+            assert_eq!(settings.location.credentials(), expected, "{url}");
+        }
+        for (url, lines, message) in [
+            ("redis://hunter2@h", "", "a user but no password"),
+            ("postgres://u:hunter2@h", "password = 'hunter2'", "both `store.url` and `store.password`"),
+            ("file:a.db", "password = 'hunter2'", "does not apply"),
+        ] {
+            let error = load(url, lines).unwrap_err();
+            assert!(error.contains(message) && !error.contains("hunter2"), "{error}");
+        }
     }
 
     #[test]

@@ -58,6 +58,25 @@ fn tls_follows_sslmode_and_store_tls() {
 }
 
 #[test]
+fn raw_password_is_read_again_for_each_connection() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    postgres.sql("CREATE ROLE secured LOGIN IN ROLE app");
+    let url = postgres.url().replace("app@", "secured@") + "?connect_timeout=30";
+    let config = proxy(&upstream, &url).set("store", "password = \"${file:secret}\"").set("log", "level = \"debug\"");
+    let rotate = |password: &str| {
+        postgres.sql(&format!("ALTER ROLE secured PASSWORD '{password}'"));
+        std::fs::write(config.dir().join("secret"), format!("{password}\n")).unwrap();
+    };
+    rotate("canary/+@:%zz#? ${x}=");
+    let proxy = config.start();
+    expect_service(&proxy, &upstream, "k1");
+    rotate("canary%2F&é");
+    assert_ne!(postgres.terminate_sessions(), 0);
+    expect_service(&proxy, &upstream, "k2");
+    assert_eq!(proxy.log_count("canary"), 0);
+}
+
+#[test]
 fn password_is_rotated_without_a_restart_and_never_logged() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
     postgres.sql("CREATE ROLE secured LOGIN IN ROLE app PASSWORD 'canary-old'");

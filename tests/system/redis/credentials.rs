@@ -51,6 +51,22 @@ fn finish(proxy: &Proxy, bystander: Bystander, upstream: &Upstream) {
 }
 
 #[test]
+fn raw_password_is_read_on_reconnect() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let config = config(&redis.url(), &upstream).store(&with_login(&redis.url(), "proxy"));
+    let rotate = |password: &str| {
+        set_password(&redis, password);
+        write_secret(&config, password);
+    };
+    rotate("canary/+@:%zz#?=");
+    let proxy = config.clone().set("store", "password = \"${file:secret}\"").start();
+    let bystander = Bystander::start(&[proxy.address()]);
+    rotate("canary%2F");
+    reconnect(&redis, &proxy, &bystander);
+    finish(&proxy, bystander, &upstream);
+}
+
+#[test]
 fn password_file_is_read_on_reconnect_and_a_bad_file_is_ignored() {
     let (redis, upstream) = (RedisServer::start(), Upstream::payments());
     set_password(&redis, OLD);
