@@ -288,7 +288,10 @@ mod tests {
     #[tokio::test]
     async fn readiness_hides_store_error_details() {
         let cases = [
-            ((|| StoreError::NotSent("redis://:hunter2@db:6379".into())) as fn() -> StoreError, "store: unreachable"),
+            (
+                (|| StoreError::Unreachable("redis://:hunter2@db:6379".into())) as fn() -> StoreError,
+                "store: unreachable",
+            ),
             (|| StoreError::Refused("WRONGPASS hunter2".to_owned()), "store: refused"),
             (|| StoreError::Indeterminate("hunter2".into()), "store: no response"),
             (|| StoreError::Suspended(SuspendReason::DataLoss), "store: data loss detected, new keys suspended"),
@@ -451,11 +454,11 @@ mod tests {
     #[tokio::test]
     async fn all_readiness_reasons_are_documented() {
         let errors: [fn() -> StoreError; 6] = [
-            || StoreError::NotSent("".into()),
+            || StoreError::Unreachable("".into()),
             || StoreError::Refused(String::new()),
             || StoreError::Frozen(String::new()),
             || StoreError::Indeterminate("".into()),
-            || StoreError::MemoryLimit,
+            || StoreError::Busy,
             || StoreError::Corrupt(DecodeError::Corrupt("")),
         ];
         let mut reasons: Vec<String> =

@@ -30,13 +30,13 @@ pub enum Point {
     AfterCommit,
     /// A stage of a write to any store backend.
     #[cfg(any(test, feature = "failpoints"))]
-    Store(Operation, Stage),
+    Store(crate::idempotency::swap::WriteKind, Stage),
 }
 
 #[cfg(any(test, feature = "failpoints"))]
 mod enabled;
 #[cfg(any(test, feature = "failpoints"))]
-pub use enabled::{Defect, Operation, Stage, VERSION, announce, hit, is_injected, names};
+pub use enabled::{Defect, Stage, VERSION, announce, hit, is_injected, names};
 
 /// The version string printed by `--version`.
 #[cfg(not(any(test, feature = "failpoints")))]

@@ -60,7 +60,7 @@ pub mod status;
 pub mod swap;
 
 pub use claim::{Claim, ClaimRequest, Settlement};
-pub use decide::{Admission, BypassReason, Decision, Fallback, Outcome, StoreFailure};
+pub use decide::{Admission, BypassReason, Decision, Outcome, StoreFailure};
 pub use fingerprint::{Fingerprint, RequestHead};
 pub use key::IdempotencyKey;
 pub use keyring::{HashKey, KeyId, Keyring, StoreKey};

@@ -3,8 +3,8 @@
 //! A store provides compare-and-swap on records with expiry. It contains no policy: [`crate::idempotency`] decides what
 //! to write and how to respond when the store fails.
 //!
-//! To *bypass* the store is to forward a request unprotected (`store_down = "bypass"`). Whether that is allowed depends
-//! on the [`StoreError`] that a claim fails with, so the choice of error matters for safety.
+//! Only a claim that fails with [`StoreError::Unreachable`] lets `store_down = "bypass"` forward a request unprotected.
+//! [`Store::swap`] does not report that error during a quarantine, or once it has seen a record.
 //!
 //! A *suspension* rejects new claims, but no other writes, while the store is full, unverified or has lost data.
 
@@ -45,7 +45,7 @@ use tokio::{sync::Notify, time::timeout};
 pub use self::{
     backend::Backend,
     credentials::{CredentialReader, CredentialSource, Credentials, Rotation},
-    error::{BoxError, OpenError, StoreError},
+    error::{BoxError, LoadError, OpenError, StoreError},
     health::Health,
     listing::{Cursor, IndexProgress, ListedRecord, Page},
     open::{open, open_backend, open_or_retry, open_with_budget},
@@ -64,8 +64,8 @@ use self::{
 };
 use crate::{
     idempotency::{
-        ClaimToken, Expect, RecordId, StoredRecord, SwapResult, Write,
-        swap::{Condition, Phase, Transition},
+        ClaimToken, Expect, Record, RecordId, StoredRecord, SwapResult, Write,
+        swap::{Condition, Phase, Transition, WriteKind},
     },
     runtime::memory_budget::MemoryBudget,
     telemetry::metrics::{StoreMetrics, StoreOp},
@@ -124,43 +124,55 @@ impl Store {
         if let (Expect::Unreadable, Write::Delete) = (expect, write) {
             return Box::pin(self.delete_unreadable(id)).await;
         }
-        let claim_token = if let Write::Claim(record) = write { Some(record.token) } else { None };
-        let suspension = if claim_token.is_some() { self.suspensions.reason() } else { None };
-        let result = match suspension {
+        let Write::Claim(Record { token, .. }) = write else { return self.write(id, expect, write).await };
+        let written = match self.suspensions.reason() {
             Some(reason) => Err(StoreError::Suspended(reason)),
-            None => {
-                let started = Instant::now();
-                let result = self.write(id, expect, write).await;
-                self.record_metrics(operation(expect, write), started, result)
-            }
+            None => self.write(id, expect, write).await,
         };
-        let Some(token) = claim_token else { return result };
-        match result {
-            Ok(swapped) => self.verify_claim(token, swapped),
-            Err(error @ (StoreError::Suspended(_) | StoreError::Refused(_))) if expect == Expect::Absent => {
-                Box::pin(self.read_instead_of_claim(id, token, error)).await
+        let result = match written {
+            Ok(swapped) => return self.verify_claim(*token, swapped),
+            Err(refusal @ (StoreError::Suspended(_) | StoreError::Refused(_))) if expect == Expect::Absent => {
+                Box::pin(self.read_instead_of_claim(id, *token, refusal)).await
             }
             Err(error) => Err(error),
+        };
+        match result {
+            // The retries of lost keys are expected now, and a bypass would execute them again.
+            Err(StoreError::Unreachable(_)) if self.is_quarantined() => {
+                Err(StoreError::Suspended(SuspendReason::DataLoss))
+            }
+            result => result,
         }
     }
 
+    fn is_quarantined(&self) -> bool {
+        self.suspensions.is_suspended_for(SuspendReason::DataLoss)
+            || self.backend().is_ok_and(Backend::has_quarantined_shard)
+    }
+
     async fn write(&self, id: &RecordId, expect: Expect, write: &Write) -> Result<SwapResult, StoreError> {
+        let (started, transition) = (Instant::now(), Transition::new(expect, write));
+        let result = self.write_unmetered(id, expect, write, &transition).await;
+        self.record_metrics(metric_label(transition.kind), started, result)
+    }
+
+    async fn write_unmetered(
+        &self,
+        id: &RecordId,
+        expect: Expect,
+        write: &Write,
+        Transition { when, kind }: &Transition,
+    ) -> Result<SwapResult, StoreError> {
         let backend = self.backend()?;
-        let Transition { when, tombstone } = Transition::new(expect, write);
         let size = write.response_size();
         let is_estimated = size >= MIN_ESTIMATED_BYTES;
         let pending_usage = is_estimated.then(|| self.usage.begin_write(size as u64));
-        let change = Change {
-            row: match write.record() {
-                Some(record) => Some(self.rows.encode(id, record, size).await?),
-                None => None,
-            },
-            is_claim: matches!(write, Write::Claim(_)),
-            // A lost renewal is repeated anyway, and a lost release only leaves a claim whose lease expires.
-            replicate: matches!(write, Write::Claim(_) | Write::Complete(_) | Write::MarkUnknown(_)),
-            tombstone,
+        let row = match write.record() {
+            Some(record) => Some(self.rows.encode(id, record, size).await?),
+            None => None,
         };
-        let written = backend.write(id, When::Matches(&when), &change).await;
+        let change = Change { kind: *kind, row };
+        let written = backend.write(id, When::Matches(when), &change).await;
         // A large `change` holds a permit that other large writes wait for.
         drop(change);
         drop(pending_usage);
@@ -193,8 +205,8 @@ impl Store {
 
     /// Checks the result of a claim against a suspension that began while it was being written.
     fn verify_claim(&self, token: ClaimToken, swapped: SwapResult) -> Result<SwapResult, StoreError> {
-        // Ignore a lack of space, the only reason that allows a bypass: it does not affect a claim that is stored.
-        let Some(reason) = self.suspensions.reason().filter(|reason| !reason.allows_bypass()) else {
+        // A lack of space does not affect a claim that is stored.
+        let Some(reason) = self.suspensions.reason().filter(|reason| reason.may_hide_records()) else {
             return Ok(swapped);
         };
         let is_stored = match &swapped {
@@ -219,36 +231,16 @@ impl Store {
     ) -> Result<SwapResult, StoreError> {
         let reason = if let StoreError::Suspended(reason) = refusal { Some(reason) } else { None };
         let allows_replay = reason.is_none_or(SuspendReason::allows_replay);
-        let read = match self.read(id).await {
-            // Retry once: a slow store may still confirm that there is no record.
-            Err(StoreError::Indeterminate(_)) => self.read(id).await,
-            read => read,
-        };
-        match (read, reason) {
+        match self.read(id).await {
             // An earlier attempt wrote this claim. It was neither verified nor replicated, so it must not be used.
-            (Ok(Some(found)), _) if found.record.token == token => {
-                // `for_existing_record` makes the error indeterminate, which rules out a bypass.
+            Ok(Some(found)) if found.record.token == token => {
                 Err(reason.map_or_else(|| refusal.for_existing_record(), StoreError::UnsafeClaim))
             }
-            (Ok(current @ Some(_)), _) if allows_replay => Ok(SwapResult::Conflict { current }),
-            // A record was found, but it could not be loaded.
-            (Err(error @ (StoreError::Corrupt(_) | StoreError::MemoryLimit | StoreError::Disappeared)), _)
-                if allows_replay =>
-            {
-                Err(error)
-            }
-            // The store is unverified only because it is down. Report an outage, so that `store_down` applies.
-            (
-                Err(StoreError::NotSent(error) | StoreError::Indeterminate(error)),
-                Some(SuspendReason::ConfigUnverified | SuspendReason::DataUnverified),
-            ) => Err(StoreError::NotSent(error)),
-            // A record may exist, so a read without a reply must not lead to a bypass.
-            (Err(error @ (StoreError::NotSent(_) | StoreError::Indeterminate(_))), _)
-                if reason.is_none_or(SuspendReason::allows_bypass) =>
-            {
-                Err(error)
-            }
-            (Ok(_) | Err(_), _) => Err(refusal),
+            Ok(current @ Some(_)) if allows_replay => Ok(SwapResult::Conflict { current }),
+            Err(error @ (StoreError::Corrupt(_) | StoreError::NotLoaded(_))) if allows_replay => Err(error),
+            // A suspension cannot end during an outage, and must not hide it.
+            Err(error @ StoreError::Unreachable(_)) if reason.is_some() => Err(error),
+            Ok(_) | Err(_) => Err(refusal),
         }
     }
 
@@ -264,7 +256,7 @@ impl Store {
             Ok(None) => return Err(changed()),
             Ok(Some(readable)) => return Ok(SwapResult::Conflict { current: Some(readable) }),
         }
-        let delete = Change::default();
+        let delete = Change { kind: WriteKind::Purge, row: None };
         match backend.write(id, When::HasHead(&row.bytes), &delete).await? {
             Written::Created | Written::Changed => Ok(SwapResult::Applied),
             Written::Conflict(None) => Ok(SwapResult::Conflict { current: None }),
@@ -277,7 +269,7 @@ impl Store {
     /// Unlike an operator's release, this leaves no tombstone, so it frees space in a full store.
     pub async fn purge(&self, id: &RecordId, token: ClaimToken) -> Result<bool, StoreError> {
         let when = Condition { phases: &[Phase::Completed], token: Some(token), min_unknown_for: Default::default() };
-        let (started, delete) = (Instant::now(), Change::default());
+        let (started, delete) = (Instant::now(), Change { kind: WriteKind::Purge, row: None });
         let written = self.backend()?.write(id, When::Matches(&when), &delete).await;
         Ok(self.record_metrics(StoreOp::Release, started, written)? == Written::Changed)
     }
@@ -287,12 +279,14 @@ impl Store {
         let started = Instant::now();
         let read = Box::pin(async {
             let backend = self.backend()?;
+            let mut head = backend.read(id, Part::Head).await?;
             for _ in 0..MAX_READ_ATTEMPTS {
-                let Some(row) = backend.read(id, Part::Head).await? else { return Ok(None) };
+                let Some(row) = head else { return Ok(None) };
                 // `None` means that the record changed or expired while the rest of it was being read.
                 if let Some(stored) = self.rows.decode(backend, id, row, |_| true).await? {
                     return Ok(Some(stored));
                 }
+                head = backend.read(id, Part::Head).await.map_err(StoreError::for_existing_record)?;
             }
             Err(StoreError::Indeterminate("the record kept changing while it was being read".into()))
         });
@@ -395,7 +389,7 @@ impl Store {
     }
 
     fn backend(&self) -> Result<&dyn Backend, StoreError> {
-        let not_open = || StoreError::NotSent("it could not be opened; see the earlier error".into());
+        let not_open = || StoreError::Unreachable("it could not be opened; see the earlier error".into());
         self.backend.get().map(Box::as_ref).ok_or_else(not_open)
     }
 
@@ -408,15 +402,14 @@ impl Store {
     }
 }
 
-/// Returns the metric label of a swap.
-fn operation(expect: Expect, write: &Write) -> StoreOp {
-    match write {
-        Write::Claim(_) if expect == Expect::Absent => StoreOp::Claim,
-        Write::Claim(_) => StoreOp::Takeover,
-        Write::Renew(_) => StoreOp::Renew,
-        Write::Complete(_) => StoreOp::Complete,
-        Write::MarkUnknown(_) => StoreOp::MarkUnknown,
-        Write::Delete | Write::Restore(_) => StoreOp::Release,
+fn metric_label(kind: WriteKind) -> StoreOp {
+    match kind {
+        WriteKind::Claim => StoreOp::Claim,
+        WriteKind::Takeover => StoreOp::Takeover,
+        WriteKind::Renewal => StoreOp::Renew,
+        WriteKind::Completion | WriteKind::Resolution => StoreOp::Complete,
+        WriteKind::MarkUnknown | WriteKind::MarkExpired => StoreOp::MarkUnknown,
+        WriteKind::Release | WriteKind::Restore | WriteKind::OperatorRelease | WriteKind::Purge => StoreOp::Release,
     }
 }
 
@@ -424,10 +417,11 @@ fn operation(expect: Expect, write: &Write) -> StoreOp {
 pub(crate) mod tests {
     use std::time::Duration;
 
+    use async_trait::async_trait;
     use parking_lot::Mutex;
 
     use super::{
-        backend::{BackendFuture, Row, RowPage},
+        backend::{Row, RowPage},
         health::{DataLoss, LowCapacity},
         memory::MemoryBackend,
         *,
@@ -465,7 +459,8 @@ pub(crate) mod tests {
         pub(crate) ping_error: Option<fn() -> StoreError>,
         pub(crate) pings: usize,
         write_error: Option<fn() -> StoreError>,
-        is_unreadable: bool,
+        read_error: Option<fn() -> StoreError>,
+        has_quarantined_shard: bool,
         after_next_write: Option<Box<dyn FnOnce() + Send>>,
         /// `None` makes the check fail.
         health: Option<Health>,
@@ -479,48 +474,49 @@ pub(crate) mod tests {
         (store_over(Stub(MemoryBackend::new(), Arc::clone(&faults))), faults)
     }
 
+    #[async_trait]
     impl Backend for Stub {
-        fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
-            Box::pin(async move {
-                if let Some(error) = self.1.lock().write_error {
-                    return Err(error());
-                }
-                let written = self.0.write(id, when, change).await;
-                self.1.lock().after_next_write.take().into_iter().for_each(|hook| hook());
-                written
-            })
-        }
-
-        fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
-            if self.1.lock().is_unreadable {
-                return Box::pin(async { Err(StoreError::Indeterminate("no reply".into())) });
+        async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
+            if let Some(error) = self.1.lock().write_error {
+                return Err(error());
             }
-            self.0.read(id, part)
+            let written = self.0.write(id, when, change).await;
+            self.1.lock().after_next_write.take().into_iter().for_each(|hook| hook());
+            written
         }
 
-        fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
-            self.0.scan(which, from, limit)
+        async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
+            if let Some(error) = self.1.lock().read_error {
+                return Err(error());
+            }
+            self.0.read(id, part).await
         }
 
-        fn swap_settings<'a>(
-            &'a self,
-            old: Option<&'a [u8]>,
-            new: Option<&'a [u8]>,
-        ) -> BackendFuture<'a, Option<Bytes>> {
-            self.0.swap_settings(old, new)
+        async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
+            self.0.scan(which, from, limit).await
         }
 
-        fn health(&self) -> BackendFuture<'_, Health> {
-            let health = self.1.lock().health.clone();
-            Box::pin(async move { health.ok_or_else(|| StoreError::NotSent("unreachable".into())) })
+        async fn swap_settings(&self, old: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+            self.0.swap_settings(old, new).await
         }
 
-        fn ping(&self) -> BackendFuture<'_, ()> {
+        async fn health(&self) -> Result<Health, StoreError> {
+            self.1.lock().health.clone().ok_or_else(unreachable)
+        }
+
+        async fn ping(&self) -> Result<(), StoreError> {
             let mut faults = self.1.lock();
             faults.pings += 1;
-            let error = faults.ping_error;
-            Box::pin(async move { error.map_or(Ok(()), |error| Err(error())) })
+            faults.ping_error.map_or(Ok(()), |error| Err(error()))
         }
+
+        fn has_quarantined_shard(&self) -> bool {
+            self.1.lock().has_quarantined_shard
+        }
+    }
+
+    fn unreachable() -> StoreError {
+        StoreError::Unreachable("connection refused".into())
     }
 
     fn claim(id: u8, token: u8) -> crate::idempotency::Claim {
@@ -598,22 +594,32 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn only_low_capacity_and_outages_allow_bypass() {
+    async fn suspended_store_is_unreachable_only_in_an_outage_without_a_quarantine() {
         for reason in SuspendReason::ALL {
             let (store, faults) = stub();
+            let failure = async || try_claim(&store, 1, 1).await.unwrap_err().failure();
             store.suspensions.suspend(reason, "a test");
-            let is_capacity = matches!(reason, SuspendReason::Full | SuspendReason::LowDisk);
-            let expected = if is_capacity { StoreFailure::NotApplied } else { StoreFailure::ClaimsSuspended };
-            assert_eq!(try_claim(&store, 1, 1).await.unwrap_err().failure(), expected, "{reason:?}");
-            faults.lock().is_unreadable = true;
-            let expected = match reason {
-                SuspendReason::ConfigUnverified | SuspendReason::DataUnverified => StoreFailure::NotApplied,
-                // The store may hold a record for the key.
-                SuspendReason::Full | SuspendReason::LowDisk => StoreFailure::Indeterminate,
-                SuspendReason::DataLoss => expected,
-            };
-            assert_eq!(try_claim(&store, 1, 1).await.unwrap_err().failure(), expected, "{reason:?}, store unreachable");
+            assert_eq!(failure().await, StoreFailure::Refused, "{reason:?}");
+            faults.lock().read_error = Some(|| StoreError::Indeterminate("no reply".into()));
+            assert_eq!(failure().await, StoreFailure::Refused, "{reason:?}");
+            faults.lock().read_error = Some(unreachable);
+            assert_eq!(failure().await == StoreFailure::Unreachable, reason != SuspendReason::DataLoss, "{reason:?}");
+            store.suspensions.suspend(SuspendReason::DataLoss, "a test");
+            assert_eq!(failure().await, StoreFailure::Refused, "{reason:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn store_is_not_unreachable_if_it_refused_the_claim_or_has_a_quarantined_shard() {
+        let (store, faults) = stub();
+        let failure = async || try_claim(&store, 1, 1).await.unwrap_err().failure();
+        faults.lock().read_error = Some(unreachable);
+        faults.lock().write_error = Some(|| StoreError::Refused("read-only".to_owned()));
+        assert_eq!(failure().await, StoreFailure::Refused);
+        faults.lock().write_error = Some(unreachable);
+        assert_eq!(failure().await, StoreFailure::Unreachable);
+        faults.lock().has_quarantined_shard = true;
+        assert_eq!(failure().await, StoreFailure::Refused);
     }
 
     #[test]

@@ -177,7 +177,7 @@ async fn run_pair(
                 break;
             }
             // The claim was not applied, so retry as a client would.
-            Err(StoreError::Busy | StoreError::NotSent(_) | StoreError::Suspended(_))
+            Err(StoreError::Busy | StoreError::Unreachable(_) | StoreError::Suspended(_))
                 if first_attempt.elapsed() < RETRY_TIMEOUT =>
             {
                 rejected += 1;

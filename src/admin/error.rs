@@ -65,7 +65,7 @@ impl From<QueryRejection> for ApiError {
 impl From<StoreError> for ApiError {
     /// Includes the store's own message, so use this conversion only in endpoints that require the token.
     fn from(error: StoreError) -> Self {
-        let detail = if let StoreError::NotSent(cause) | StoreError::Indeterminate(cause) = &error {
+        let detail = if let StoreError::Unreachable(cause) | StoreError::Indeterminate(cause) = &error {
             format!("{error}: {cause}")
         } else {
             error.to_string()

@@ -128,13 +128,12 @@ pub(super) fn excludes_store(query: Option<&str>) -> Result<bool, ApiError> {
 
 fn not_ready_reason(error: &StoreError) -> &'static str {
     match error {
-        StoreError::NotSent(_) => "store: unreachable",
-        // `Corrupt`, `MemoryLimit` and `Busy` never result from a ping. They only make the match exhaustive.
+        StoreError::Unreachable(_) => "store: unreachable",
+        // `Corrupt` and `NotLoaded` never result from a ping. They only make the match exhaustive.
         StoreError::Refused(_)
         | StoreError::Frozen(_)
         | StoreError::Corrupt(_)
-        | StoreError::MemoryLimit
-        | StoreError::Disappeared
+        | StoreError::NotLoaded(_)
         | StoreError::Busy => "store: refused",
         StoreError::Suspended(reason) | StoreError::UnsafeClaim(reason) => reason.description(),
         StoreError::Indeterminate(_) => STORE_NO_RESPONSE,

@@ -132,7 +132,7 @@ pub(super) struct Rules {
     /// lookups, `replay.authorize` requests and bypassed requests count too.
     #[schemars(extend("default" = 0))]
     pub(super) max_executions: Located<BoundedInt<0, 1_000_000>>,
-    /// Handling of requests while the store is unavailable: `reject` (503) or `bypass` (forward unprotected).
+    /// Handling of requests while the store is unreachable: `reject` (503) or `bypass` (forward unprotected).
     #[schemars(extend("default" = "reject"))]
     pub(super) store_down: Located<OnStoreDown>,
 }

@@ -9,6 +9,7 @@ use std::{io::Write, sync::LazyLock};
 use parking_lot::Mutex;
 
 use super::Point;
+use crate::idempotency::swap::WriteKind;
 
 /// A deliberate bug in a wrapper around the store, used to verify that the soak tests detect its consequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
@@ -22,29 +23,6 @@ pub enum Defect {
     UnfencedCompletion,
     /// The response is sent to the client before it is stored.
     ResponseBeforeRecord,
-}
-
-/// A kind of store write that can be interrupted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
-    /// Claims a key that has no record.
-    Claim,
-    /// Replaces an unknown outcome or expired claim with a new claim.
-    Takeover,
-    /// Renews a lease.
-    Renewal,
-    /// Stores a response.
-    Completion,
-    /// Deletes a record so that its key can be used again.
-    Release,
-    /// Undoes a takeover by restoring the previous record.
-    Restore,
-    /// Stores an unknown outcome for the request that holds the claim.
-    MarkUnknown,
-    /// Rewrites another request's expired claim as an unknown outcome.
-    MarkExpired,
-    /// Resolves an unknown outcome on behalf of a probe or an operator.
-    Resolution,
 }
 
 /// The position of a failpoint within a store operation.
@@ -73,16 +51,16 @@ const POINTS: [(&str, Point); 9] = [
     ("after-commit", Point::AfterCommit),
 ];
 
-const OPERATIONS: [(&str, Operation); 9] = [
-    ("claim", Operation::Claim),
-    ("takeover", Operation::Takeover),
-    ("renewal", Operation::Renewal),
-    ("completion", Operation::Completion),
-    ("release", Operation::Release),
-    ("restore", Operation::Restore),
-    ("mark-unknown", Operation::MarkUnknown),
-    ("mark-expired", Operation::MarkExpired),
-    ("resolution", Operation::Resolution),
+const OPERATIONS: [(&str, WriteKind); 9] = [
+    ("claim", WriteKind::Claim),
+    ("takeover", WriteKind::Takeover),
+    ("renewal", WriteKind::Renewal),
+    ("completion", WriteKind::Completion),
+    ("release", WriteKind::Release),
+    ("restore", WriteKind::Restore),
+    ("mark-unknown", WriteKind::MarkUnknown),
+    ("mark-expired", WriteKind::MarkExpired),
+    ("resolution", WriteKind::Resolution),
 ];
 
 /// The failures requested through environment variables.
@@ -227,7 +205,8 @@ fn point_name(point: Point) -> String {
 #[cfg(test)]
 mod tests {
     use super::{Plan, Trigger, names, parse_point, point_name};
-    use crate::failpoint::{Defect, Operation, Point, Stage};
+    use crate::failpoint::{Defect, Point, Stage};
+    use crate::idempotency::swap::WriteKind;
 
     fn trigger(text: &str) -> Trigger {
         Trigger::parse("VARIABLE", text).unwrap()
@@ -240,7 +219,7 @@ mod tests {
             assert_eq!(parse_point(&label).map(point_name), Some(label.clone()));
             assert!(seen.insert(label.clone()), "duplicate failpoint name {label}");
         }
-        assert_eq!(parse_point("claim-sent"), Some(Point::Store(Operation::Claim, Stage::Sent)));
+        assert_eq!(parse_point("claim-sent"), Some(Point::Store(WriteKind::Claim, Stage::Sent)));
         // Must not be parsed as the `-sent` stage of a store operation.
         assert_eq!(parse_point("response-sent"), Some(Point::ResponseSent));
     }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::{
     claim::{Claim, ClaimRequest},
-    decide::{self, Decision, Fallback, StoreFailure},
-    policy::Policy,
+    decide::{self, Decision, StoreFailure},
+    policy::{OnStoreDown, Policy},
     record::{Record, StoredRecord, WallMillis},
     rejection::{Overload, Rejection},
     response::StoredResponse,
@@ -265,18 +265,9 @@ impl Acquire {
                 self.retry(now)
             }
 
-            (
-                pending @ (Pending::Claim | Pending::Takeover | Pending::Read(_) | Pending::Resolve),
-                Event::StoreFailed(failure),
-            ) => {
-                // Bypass the store only for a key with no sign of an earlier attempt. Another request in this process
-                // may have started executing the key while this claim was pending.
-                let may_bypass = pending == Pending::Claim && !self.has_seen_record && now.local.is_none();
-                match decide::on_store_failure(now.policy, failure) {
-                    Fallback::Bypass if may_bypass => Step::Bypass,
-                    Fallback::Bypass => Step::Reject(Rejection::StoreUnavailable),
-                    Fallback::Reject(rejection) => Step::Reject(rejection),
-                }
+            (Pending::Claim, Event::StoreFailed(StoreFailure::Unreachable)) if self.may_bypass(now) => Step::Bypass,
+            (Pending::Claim | Pending::Takeover | Pending::Read(_) | Pending::Resolve, Event::StoreFailed(failure)) => {
+                Step::Reject(failure.rejection())
             }
             // The event does not belong to the step, so it is not safe to execute.
             (_, _) => Step::Reject(Rejection::StoreUnavailable),
@@ -287,6 +278,14 @@ impl Acquire {
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
         self.conflicts >= MAX_CONFLICTS
+    }
+
+    /// Returns whether the request may be forwarded unprotected while the store is unreachable. There must be no sign
+    /// of an earlier attempt: no record, no conflict with one, and no request in this process that started executing
+    /// the key while the claim was pending.
+    fn may_bypass(&self, now: &Conditions<'_>) -> bool {
+        let is_new_key = !self.has_seen_record && self.conflicts == 0 && now.local.is_none();
+        now.policy.store_down == OnStoreDown::Bypass && is_new_key
     }
 
     /// Claims the key if this request may create a record. Otherwise only reads the record, so that a stored response
@@ -437,7 +436,7 @@ mod tests {
     use super::*;
     use crate::idempotency::{
         ProbePlan, State, StoredBody, UnknownReason,
-        policy::{InFlight, OnStoreDown, OnUnknown},
+        policy::{InFlight, OnUnknown},
         probe::ProbePath,
         samples,
     };
@@ -447,7 +446,7 @@ mod tests {
     const CLAIM: Step = Step::Claim { expect: Expect::Absent, previous: None };
     const UNAVAILABLE: Step = Step::Reject(Rejection::StoreUnavailable);
     const ABSENT: Event = Event::Found(None);
-    const STORE_DOWN: Event = Event::StoreFailed(StoreFailure::NotApplied);
+    const STORE_DOWN: Event = Event::StoreFailed(StoreFailure::Unreachable);
     const UNKNOWN: State = State::Unknown { reason: UnknownReason::ResponseLost, response: None };
 
     /// A state machine and the conditions that it runs under.
@@ -602,10 +601,24 @@ mod tests {
     }
 
     #[test]
-    fn bypass_requires_unapplied_claim_and_no_known_record() {
+    fn bypass_requires_opt_in_an_unreachable_store_and_no_known_record() {
         let mut request = Request::claiming(OnUnknown::Hold);
         assert_eq!(request.clone().next(STORE_DOWN), Step::Bypass);
-        assert_eq!(request.clone().next(Event::StoreFailed(StoreFailure::Indeterminate)), UNAVAILABLE);
+        for (failure, rejection) in [
+            (StoreFailure::Refused, Rejection::StoreUnavailable),
+            (StoreFailure::Indeterminate, Rejection::StoreUnavailable),
+            (StoreFailure::Unreadable, Rejection::OutcomeUnknown { since: None }),
+            (StoreFailure::MemoryLimit, Rejection::Overloaded(Overload::BodyMemory)),
+        ] {
+            assert_eq!(request.clone().next(Event::StoreFailed(failure)), Step::Reject(rejection));
+        }
+        let mut rejecting = request.clone();
+        rejecting.policy.store_down = OnStoreDown::Reject;
+        assert_eq!(rejecting.next(STORE_DOWN), UNAVAILABLE);
+        // The claim met a record, which changed before it could be read.
+        let mut conflicted = request.clone();
+        assert_eq!(conflicted.next(Event::Found(None)), CLAIM);
+        assert_eq!(conflicted.next(STORE_DOWN), UNAVAILABLE);
         request.next(live_claim());
         assert_eq!(request.next(Event::Done), CLAIM);
         assert_eq!(request.next(STORE_DOWN), UNAVAILABLE);

@@ -3,7 +3,7 @@
 //! - [`admit`] decides whether a request is protected. Other modules share its header tests, such as [`is_grpc`].
 //! - [`on_existing`] handles a request whose key already has a record.
 //! - [`settle`] maps the result of the upstream call to a change of the record.
-//! - [`on_store_failure`] handles a claim attempt that failed in the store.
+//! - [`StoreFailure`] classifies a claim attempt that failed in the store.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::{
     fingerprint::{Fingerprint, RequestHead, is_method_override},
     key::{IdempotencyKey, KeyError},
     key_lookup::{KeyLookup, find_key},
-    policy::{InFlight, Mode, OnStoreDown, OnUnknown, Policy, ScopeSource, StatusClass},
+    policy::{InFlight, Mode, OnUnknown, Policy, ScopeSource, StatusClass},
     record::{State, StoredRecord, UnknownReason, WallMillis},
     rejection::{InvalidRequest, Overload, Rejection},
     response::{StoredBody, StoredResponse},
@@ -308,11 +308,10 @@ pub fn settle(policy: &Policy, outcome: Outcome) -> Settlement {
 /// A store failure, classified by its effect on a claim attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreFailure {
-    /// No claim was created: the write was never sent, or the store rejected it.
-    NotApplied,
-    /// No claim was created, because the store is overloaded or may have lost records. Bypassing the store could repeat
-    /// an earlier execution.
-    ClaimsSuspended,
+    /// Nothing was sent, because the store cannot be reached. It showed no record, and no quarantine is running.
+    Unreachable,
+    /// No claim was created, for any other reason. For example, the store is full, read-only or overloaded.
+    Refused,
     /// The claim was written, but the store may have lost an earlier record of the key. It must be released unused.
     UnsafeClaim,
     /// The claim may or may not have been written.
@@ -323,28 +322,14 @@ pub enum StoreFailure {
     MemoryLimit,
 }
 
-/// How to handle a request after a store failure.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fallback {
-    /// Reject the request.
-    Reject(Rejection),
-    /// Forward the request unprotected, and mark the response as bypassed.
-    Bypass,
-}
-
-/// Decides how to handle a request whose claim attempt failed.
-///
-/// `store_down = "bypass"` applies only to [`StoreFailure::NotApplied`]. In particular, a key with an unreadable record
-/// is never executed.
-#[must_use]
-pub fn on_store_failure(policy: &Policy, failure: StoreFailure) -> Fallback {
-    match (failure, policy.store_down) {
-        (StoreFailure::MemoryLimit, _) => Fallback::Reject(Rejection::Overloaded(Overload::BodyMemory)),
-        (StoreFailure::Unreadable, _) => Fallback::Reject(Rejection::OutcomeUnknown { since: None }),
-        (StoreFailure::NotApplied, OnStoreDown::Bypass) => Fallback::Bypass,
-        (StoreFailure::NotApplied, OnStoreDown::Reject)
-        | (StoreFailure::ClaimsSuspended | StoreFailure::UnsafeClaim | StoreFailure::Indeterminate, _) => {
-            Fallback::Reject(Rejection::StoreUnavailable)
+impl StoreFailure {
+    /// Returns the rejection for a request whose claim attempt failed in this way.
+    #[must_use]
+    pub fn rejection(self) -> Rejection {
+        match self {
+            Self::MemoryLimit => Rejection::Overloaded(Overload::BodyMemory),
+            Self::Unreadable => Rejection::OutcomeUnknown { since: None },
+            Self::Unreachable | Self::Refused | Self::UnsafeClaim | Self::Indeterminate => Rejection::StoreUnavailable,
         }
     }
 }

@@ -160,7 +160,7 @@ impl SwapResult {
 pub enum Phase {
     /// No record, or an expired one.
     Absent,
-    /// Like `Absent`, but the condition's token has a [tombstone](Transition::tombstone).
+    /// Like `Absent`, but the condition's token has a [tombstone](WriteKind::leaves_tombstone).
     Released,
     /// A claim whose last write is at most one lease old.
     Running,
@@ -231,14 +231,64 @@ impl From<&Record> for Header {
     }
 }
 
+/// The purpose of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteKind {
+    /// Claims a key that has no record.
+    Claim,
+    /// Replaces an unknown outcome with a new claim.
+    Takeover,
+    /// The holder extends its lease.
+    Renewal,
+    /// The holder stores its response.
+    Completion,
+    /// The holder stores an unknown outcome.
+    MarkUnknown,
+    /// The holder deletes its claim.
+    Release,
+    /// The holder of a takeover puts back the record that it replaced.
+    Restore,
+    /// Rewrites another request's expired claim as an unknown outcome.
+    MarkExpired,
+    /// A probe or an operator replaces an unknown outcome with a response.
+    Resolution,
+    /// An operator deletes a record that may belong to a running execution.
+    OperatorRelease,
+    /// An operator deletes a completed or unreadable record.
+    Purge,
+}
+
+impl WriteKind {
+    /// Returns whether the write allows a request to be sent. A store that is short of space or may have lost records
+    /// refuses only these writes.
+    #[must_use]
+    pub fn starts_execution(self) -> bool {
+        matches!(self, Self::Claim | Self::Takeover)
+    }
+
+    /// Returns whether the write must survive a failover before it is acknowledged.
+    #[must_use]
+    pub fn needs_replication(self) -> bool {
+        // A lost renewal is repeated anyway, and a lost deletion only leaves a record that blocks its key.
+        !matches!(self, Self::Renewal | Self::Release | Self::Restore | Self::OperatorRelease | Self::Purge)
+    }
+
+    /// Returns whether the write ends someone else's claim. If so, the backend keeps a *tombstone* for the condition's
+    /// token for as long as the old record would have existed, so that its holder does not mistake a missing record for
+    /// a lost one.
+    #[must_use]
+    pub fn leaves_tombstone(self) -> bool {
+        matches!(self, Self::Takeover | Self::Resolution | Self::OperatorRelease)
+    }
+}
+
 /// What a swap requires of a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transition {
     /// When the write is applied.
     pub when: Condition,
-    /// Whether the write ends someone else's claim. If so, the backend remembers `when.token` for as long as the old
-    /// record would have existed, so that its holder does not mistake a missing record for a lost one.
-    pub tombstone: bool,
+    /// What the write is for.
+    pub kind: WriteKind,
 }
 
 impl Transition {
@@ -246,23 +296,34 @@ impl Transition {
     #[must_use]
     pub fn new(expect: Expect, write: &Write) -> Self {
         use Phase::{Absent, Completed, LeaseExpired, Released, Running, Unknown};
-        let (phases, tombstone): (&[Phase], _) = match (expect, write) {
-            (Expect::Absent, Write::Claim(_)) => (&[Absent], false),
+        use WriteKind as Kind;
+        let (kind, phases): (_, &[Phase]) = match (expect, write) {
+            (Expect::Absent, Write::Claim(_)) => (Kind::Claim, &[Absent]),
 
             // `Absent` lets a holder recreate a record that the store has lost. If someone else released the claim
             // (`Released`), the holder may only store the response, since that is the real outcome.
-            (Expect::HeldBy(_), Write::Renew(_)) => (&[Running, Absent], false),
-            (Expect::HeldBy(_), Write::MarkUnknown(_)) => (&[Running, LeaseExpired, Unknown, Absent], false),
-            (Expect::HeldBy(_), Write::Complete(_)) => (&[Running, LeaseExpired, Unknown, Absent, Released], false),
-            (Expect::HeldBy(_), Write::Delete | Write::Restore(_)) => (&[Running, LeaseExpired, Unknown], false),
+            (Expect::HeldBy(_), Write::Renew(_)) => (Kind::Renewal, &[Running, Absent]),
+            (Expect::HeldBy(_), Write::MarkUnknown(_)) => {
+                (Kind::MarkUnknown, &[Running, LeaseExpired, Unknown, Absent])
+            }
+            (Expect::HeldBy(_), Write::Complete(_)) => {
+                (Kind::Completion, &[Running, LeaseExpired, Unknown, Absent, Released])
+            }
+            (Expect::HeldBy(_), Write::Delete) => (Kind::Release, &[Running, LeaseExpired, Unknown]),
+            (Expect::HeldBy(_), Write::Restore(_)) => (Kind::Restore, &[Running, LeaseExpired, Unknown]),
 
             // A record that is already marked unknown may contain the upstream's response, which the operator needs.
             // Another instance must not overwrite it.
-            (Expect::OutcomeUnknown(_), Write::MarkUnknown(_)) => (&[LeaseExpired], false),
-            (Expect::OutcomeUnknown(_), Write::Claim(_) | Write::Complete(_) | Write::Delete)
-            | (Expect::UnknownFor(..), Write::Claim(_)) => (&[LeaseExpired, Unknown], true),
-            (Expect::AnyState(_), Write::Delete) => (&[Running, LeaseExpired, Unknown, Completed], true),
-            (_, _) => (&[], false),
+            (Expect::OutcomeUnknown(_), Write::MarkUnknown(_)) => (Kind::MarkExpired, &[LeaseExpired]),
+            (Expect::OutcomeUnknown(_) | Expect::UnknownFor(..), Write::Claim(_)) => {
+                (Kind::Takeover, &[LeaseExpired, Unknown])
+            }
+            (Expect::OutcomeUnknown(_), Write::Complete(_)) => (Kind::Resolution, &[LeaseExpired, Unknown]),
+            (Expect::OutcomeUnknown(_), Write::Delete) => (Kind::OperatorRelease, &[LeaseExpired, Unknown]),
+            (Expect::AnyState(_), Write::Delete) => {
+                (Kind::OperatorRelease, &[Running, LeaseExpired, Unknown, Completed])
+            }
+            (_, _) => (Kind::Release, &[]),
         };
         let (token, min_unknown_for) = match expect {
             Expect::Absent | Expect::Unreadable => (None, Duration::ZERO),
@@ -271,7 +332,7 @@ impl Transition {
             }
             Expect::UnknownFor(token, min_age) => (Some(token), min_age),
         };
-        Self { when: Condition { phases, token, min_unknown_for }, tombstone }
+        Self { when: Condition { phases, token, min_unknown_for }, kind }
     }
 }
 
@@ -303,7 +364,7 @@ impl RecordSlot {
     ///
     /// Every write restarts the record's retention period. `now` must not decrease between calls.
     pub fn swap(&mut self, expect: Expect, write: &Write, now: StoreTime) -> SwapResult {
-        let (Transition { when, tombstone }, current) = (Transition::new(expect, write), self.get(now));
+        let (Transition { when, kind }, current) = (Transition::new(expect, write), self.get(now));
         let is_allowed = match &current {
             Some(current) => when.matches_record(&Header::from(&current.record), current.idle),
             None => when.matches_absent(|token| self.tombstones.contains(&token)),
@@ -311,7 +372,9 @@ impl RecordSlot {
         if !is_allowed {
             return SwapResult::refused(expect, write, current);
         }
-        if tombstone && let Some(token) = when.token {
+        if kind.leaves_tombstone()
+            && let Some(token) = when.token
+        {
             self.tombstones.push(token);
         }
         self.entry = write.record().map(|record| (record.clone(), now));

@@ -36,7 +36,7 @@ pub(super) enum Acquired {
     Claim(Box<ClaimGuard>),
     /// The operation has already completed with this response.
     Stored(StoredResponse),
-    /// The store is unavailable and the route has `store_down = "bypass"`.
+    /// The store is unreachable and the route has `store_down = "bypass"`.
     Bypass,
 }
 

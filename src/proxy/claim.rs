@@ -262,7 +262,7 @@ fn log_failed_claim(claim: &Claim, error: &StoreError) {
             tracing::debug!(%record_id, "stored response exceeds available `limits.body_memory`");
         }
         // Debug level only: the store logs the cause once, instead of once per request.
-        StoreFailure::NotApplied | StoreFailure::ClaimsSuspended | StoreFailure::UnsafeClaim => {
+        StoreFailure::Unreachable | StoreFailure::Refused | StoreFailure::UnsafeClaim => {
             tracing::debug!(%record_id, %error, "store did not accept a claim");
         }
     }

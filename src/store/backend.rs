@@ -6,8 +6,9 @@
 //!
 //! A *row* is an encoded record. Its *head* is its first bytes: enough for everything except a large response.
 
-use std::{collections::VecDeque, pin::Pin, time::Duration};
+use std::{collections::VecDeque, time::Duration};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::{
@@ -18,11 +19,8 @@ use super::{
 use crate::idempotency::{
     ClaimToken, Record, RecordId,
     codec::{self, DecodeError},
-    swap::Condition,
+    swap::{Condition, WriteKind},
 };
-
-/// The future of a backend operation, boxed so that [`Backend`] can be a trait object.
-pub type BackendFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + Send + 'a>>;
 
 /// The most bytes of a row that a backend returns, except for [`Part::Full`].
 pub const HEAD_LEN: usize = 16 << 10;
@@ -33,41 +31,43 @@ pub const HEAD_LEN: usize = 16 << 10;
 /// Each operation makes one attempt, and each of its round trips ends within `store.timeout`, or a multiple of it for
 /// a large record. Dropping a future leaves the result unknown, as with [`StoreError::Indeterminate`].
 ///
-/// [`StoreError::NotSent`] and [`StoreError::Refused`] let `store_down = "bypass"` forward a request, so they must
-/// prove that nothing was written and that no row was seen.
+/// Only [`StoreError::Unreachable`] can lead to `store_down = "bypass"`. A server that replies, even to refuse a login,
+/// is not unreachable.
+#[async_trait]
 pub trait Backend: Send + Sync + 'static {
     /// Atomically applies `change` if `when` holds. Otherwise returns the head of the current row.
-    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written>;
+    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError>;
 
     /// Returns the row, if there is one.
-    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>>;
+    async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError>;
 
     /// Returns a page of up to `limit` rows (at least 1), or `None` if the cursor is not from this backend. The work
     /// per call is bounded regardless of the number of rows.
     ///
     /// A row needs only its first [`codec::summary_len`] bytes, and its `length` is not used.
-    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>>;
+    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError>;
 
     /// Atomically stores `new`, if given, provided that the stored settings equal `expected`. Returns the settings that
     /// are stored afterwards, or `None` if there are none. The value is opaque and never expires.
-    fn swap_settings<'a>(
-        &'a self,
-        expected: Option<&'a [u8]>,
-        new: Option<&'a [u8]>,
-    ) -> BackendFuture<'a, Option<Bytes>>;
+    async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError>;
 
     /// Reports data loss and low capacity. Called about once per second by a running proxy, and never by `doctor`.
-    fn health(&self) -> BackendFuture<'_, Health>;
+    async fn health(&self) -> Result<Health, StoreError>;
 
     /// Checks that the backend is reachable and accepts writes. Used for readiness.
-    fn ping(&self) -> BackendFuture<'_, ()> {
-        Box::pin(async { self.health().await.map(drop) })
+    async fn ping(&self) -> Result<(), StoreError> {
+        self.health().await.map(drop)
+    }
+
+    /// Returns whether any shard is quarantined, without I/O. [`Health::data_loss`] covers only the whole store.
+    fn has_quarantined_shard(&self) -> bool {
+        false
     }
 
     /// For a backend whose index of unresolved rows can be incomplete: does a bounded amount of work to complete it.
     /// With `restart`, only marks it as incomplete, and returns `Rebuilding`.
-    fn rebuild_index(&self, _restart: bool) -> BackendFuture<'_, IndexProgress> {
-        Box::pin(async { Ok(IndexProgress::Idle) })
+    async fn rebuild_index(&self, _restart: bool) -> Result<IndexProgress, StoreError> {
+        Ok(IndexProgress::Idle)
     }
 }
 
@@ -105,20 +105,19 @@ impl When<'_> {
     }
 }
 
-/// The effect of [`Backend::write`]. The default deletes the row and leaves no tombstone.
-#[derive(Clone, Debug, Default)]
+/// The effect of [`Backend::write`].
+#[derive(Clone, Debug)]
 pub struct Change<'a> {
+    /// The purpose of the write, which determines three duties:
+    ///
+    /// - If it [starts an execution](WriteKind::starts_execution) and the backend finds, after writing, that it has
+    ///   lost rows, the result is [`StoreError::UnsafeClaim`].
+    /// - If it [needs replication](WriteKind::needs_replication), so does a conflicting row that has the new row's
+    ///   token: an earlier attempt wrote that row, and the caller is about to rely on it.
+    /// - A [tombstone](WriteKind::leaves_tombstone) for [`When::token`] is stored atomically with the write.
+    pub kind: WriteKind,
     /// The row to store, which restarts its lease and retention. `None` deletes the row.
     pub row: Option<NewRow<'a>>,
-    /// Whether the write starts an execution. A backend that is short of space or may have lost rows refuses only these
-    /// writes, and returns [`StoreError::UnsafeClaim`] if it finds the loss after writing.
-    pub is_claim: bool,
-    /// Whether the row must survive a failover before the call returns. This also applies if the write conflicts with a
-    /// row that has the new row's token: an earlier attempt wrote that row, and the caller is about to rely on it.
-    pub replicate: bool,
-    /// Whether to keep a tombstone for [`When::token`], atomically with the write, for at least as long as the old row
-    /// would have existed. See [`Phase::Released`](crate::idempotency::swap::Phase::Released).
-    pub tombstone: bool,
 }
 
 /// A row to store.
@@ -188,7 +187,7 @@ pub type RowPage = Page<(RecordId, Row)>;
 const MAX_TOMBSTONES: usize = 4096;
 
 /// Tombstones for a backend that only one process uses. They need not be durable, because a claim's holder cannot
-/// outlive the process. See [`Change::tombstone`].
+/// outlive the process. See [`WriteKind::leaves_tombstone`].
 #[derive(Debug, Default)]
 pub(super) struct Tombstones(VecDeque<(RecordId, ClaimToken)>);
 
@@ -204,7 +203,7 @@ impl Tombstones {
 
     /// Returns the token that gets a tombstone if the write is applied.
     pub(super) fn token_for(when: When<'_>, change: &Change<'_>) -> Option<ClaimToken> {
-        when.token().filter(|_| change.tombstone)
+        when.token().filter(|_| change.kind.leaves_tombstone())
     }
 
     pub(super) fn add(&mut self, id: &RecordId, token: ClaimToken) {

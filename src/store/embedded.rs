@@ -18,6 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::timeout};
@@ -32,7 +33,7 @@ use self::{
 };
 use super::{
     Health, OpenError, StoreError,
-    backend::{Backend, BackendFuture, Change, Part, Row, RowPage, Selection, When, Written},
+    backend::{Backend, Change, Part, Row, RowPage, Selection, When, Written},
     listing::{Cursor, Page},
 };
 use crate::idempotency::RecordId;
@@ -89,11 +90,9 @@ impl EmbeddedBackend {
             Some(Ok(())) => {}
             Some(Err(TrySendError::Full(_))) => return Err(StoreError::Busy),
             Some(Err(TrySendError::Disconnected(_))) | None => {
-                return Err(StoreError::NotSent("the embedded store's writer thread has stopped".into()));
+                return Err(StoreError::Frozen("the embedded store's writer thread has stopped".to_owned()));
             }
         }
-        // Failures are `Indeterminate` even for reads, so that a request whose record may exist is never forwarded
-        // under `store_down = "bypass"`.
         match timeout(self.timeout, reply).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(StoreError::Indeterminate("the embedded store failed during the operation".into())),
@@ -102,53 +101,48 @@ impl EmbeddedBackend {
     }
 }
 
+#[async_trait]
 impl Backend for EmbeddedBackend {
-    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
+    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
         // Earlier than the timeout, so that a delayed claim gets a definite rejection.
-        let claim_deadline = change.is_claim.then(|| Instant::now() + self.timeout * 3 / 4);
+        let claim_deadline = change.kind.starts_execution().then(|| Instant::now() + self.timeout * 3 / 4);
         let request = move |reply_to| Box::new(WriteRequest::new(id, when, change, claim_deadline, reply_to));
-        Box::pin(self.submit(move |reply_to| Command::Write(request(reply_to))))
+        self.submit(move |reply_to| Command::Write(request(reply_to))).await
     }
 
-    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
+    async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
         let load = if let Part::Head = part { Load::Head } else { Load::Full };
-        Box::pin(self.submit(move |reply_to| Command::Read { id: *id, load, reply_to }))
+        self.submit(move |reply_to| Command::Read { id: *id, load, reply_to }).await
     }
 
-    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
-        Box::pin(async move {
-            // `after` is the ID to continue after, or `None` at the start. Another backend's cursor gets no page.
-            let Some(mut after) = from.in_id_order() else { return Ok(None) };
-            let mut records = Vec::new();
-            for listed in (0..limit).step_by(ROWS_PER_LIST_STEP) {
-                let limit = (limit - listed).min(ROWS_PER_LIST_STEP);
-                let step = self.submit(|reply_to| Command::List { which, after, limit, reply_to }).await?;
-                records.extend(step.records);
-                after = step.next.and_then(|next| next.in_id_order().flatten());
-                let is_last_step = after.is_none();
-                if is_last_step {
-                    break;
-                }
+    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
+        // `after` is the ID to continue after, or `None` at the start. Another backend's cursor gets no page.
+        let Some(mut after) = from.in_id_order() else { return Ok(None) };
+        let mut records = Vec::new();
+        for listed in (0..limit).step_by(ROWS_PER_LIST_STEP) {
+            let limit = (limit - listed).min(ROWS_PER_LIST_STEP);
+            let step = self.submit(|reply_to| Command::List { which, after, limit, reply_to }).await?;
+            records.extend(step.records);
+            after = step.next.and_then(|next| next.in_id_order().flatten());
+            let is_last_step = after.is_none();
+            if is_last_step {
+                break;
             }
-            Ok(Some(Page { records, next: after.map(Cursor::After), is_complete: true }))
-        })
+        }
+        Ok(Some(Page { records, next: after.map(Cursor::After), is_complete: true }))
     }
 
-    fn swap_settings<'a>(
-        &'a self,
-        expected: Option<&'a [u8]>,
-        new: Option<&'a [u8]>,
-    ) -> BackendFuture<'a, Option<Bytes>> {
+    async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
         let (expected, new) = (expected.map(Bytes::copy_from_slice), new.map(Bytes::copy_from_slice));
-        Box::pin(self.submit(move |reply_to| Command::SwapSettings { expected, new, reply_to }))
+        self.submit(move |reply_to| Command::SwapSettings { expected, new, reply_to }).await
     }
 
-    fn health(&self) -> BackendFuture<'_, Health> {
-        Box::pin(self.submit(|reply_to| Command::Health { reply_to }))
+    async fn health(&self) -> Result<Health, StoreError> {
+        self.submit(|reply_to| Command::Health { reply_to }).await
     }
 
-    fn ping(&self) -> BackendFuture<'_, ()> {
-        Box::pin(self.submit(|reply_to| Command::Ping { reply_to }))
+    async fn ping(&self) -> Result<(), StoreError> {
+        self.submit(|reply_to| Command::Ping { reply_to }).await
     }
 }
 

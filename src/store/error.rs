@@ -11,40 +11,48 @@ use crate::{
 /// A type-erased error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A failed store operation.
+/// A failed store operation. Only `Indeterminate` and `UnsafeClaim` can have changed a record.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The operation was never sent, so it was not applied.
+    /// No server could be reached, so the operation was not sent.
     #[error("the store cannot be reached")]
-    NotSent(#[source] BoxError),
-    /// The store replied with an error. The operation was not applied.
+    Unreachable(#[source] BoxError),
+    /// The store replied with an error, to the operation or to the login.
     #[error("the store rejected the operation: {0}")]
     Refused(String),
-    /// Writes are disabled until the process restarts. The operation was not applied.
+    /// Writes are disabled until the process restarts.
     #[error("the store is no longer writable: {0}")]
     Frozen(String),
-    /// New claims are suspended. The operation was not applied.
+    /// New claims are suspended.
     #[error("new claims suspended: {0}")]
     Suspended(SuspendReason),
     /// The claim was written, but the store may have lost an earlier record of its key. It must be released unused.
     #[error("new claims were suspended while this one was being written: {0}")]
     UnsafeClaim(SuspendReason),
-    /// The store is overloaded. The operation was not applied, and a retry may succeed.
+    /// The store is overloaded. A retry may succeed.
     #[error("the store is overloaded")]
     Busy,
     /// No usable reply arrived. The operation may or may not have been applied.
     #[error("the store did not confirm the operation")]
     Indeterminate(#[source] BoxError),
-    /// The record exists, but its response does not fit in the available `limits.body_memory`. Nothing was changed.
-    #[error("stored response exceeds available `limits.body_memory`")]
-    MemoryLimit,
-    /// A record with an outcome was deleted while it was being read. Nothing was changed. A claim must not be repeated,
-    /// because it would succeed and execute the operation again.
-    #[error("the record was deleted while it was being read")]
-    Disappeared,
+    /// A record was found, but its response could not be loaded.
+    #[error(transparent)]
+    NotLoaded(#[from] LoadError),
     /// The stored value cannot be decoded.
     #[error("the record cannot be read: {0}")]
     Corrupt(#[source] DecodeError),
+}
+
+/// Why the response of a record could not be loaded.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum LoadError {
+    /// It does not fit in the available `limits.body_memory`.
+    #[error("stored response exceeds available `limits.body_memory`")]
+    MemoryLimit,
+    /// A record with an outcome was deleted while it was being read. A claim must not be repeated, because it would
+    /// succeed and execute the operation again.
+    #[error("the record was deleted while it was being read")]
+    Disappeared,
 }
 
 impl StoreError {
@@ -52,37 +60,38 @@ impl StoreError {
     #[must_use]
     pub fn failure(&self) -> StoreFailure {
         match self {
-            Self::NotSent(_) | Self::Refused(_) | Self::Frozen(_) => StoreFailure::NotApplied,
-            Self::Suspended(reason) if reason.allows_bypass() => StoreFailure::NotApplied,
-            // An overloaded store is not down, so it must not be bypassed.
-            Self::Suspended(_) | Self::Busy => StoreFailure::ClaimsSuspended,
-            Self::Disappeared => StoreFailure::ClaimsSuspended,
+            Self::Unreachable(_) => StoreFailure::Unreachable,
+            Self::Refused(_)
+            | Self::Frozen(_)
+            | Self::Suspended(_)
+            | Self::Busy
+            | Self::NotLoaded(LoadError::Disappeared) => StoreFailure::Refused,
             Self::UnsafeClaim(_) => StoreFailure::UnsafeClaim,
             Self::Indeterminate(_) => StoreFailure::Indeterminate,
             Self::Corrupt(_) => StoreFailure::Unreadable,
-            Self::MemoryLimit => StoreFailure::MemoryLimit,
+            Self::NotLoaded(LoadError::MemoryLimit) => StoreFailure::MemoryLimit,
         }
     }
 
     /// Returns the metric label.
     pub(super) fn kind(&self) -> StoreErrorKind {
         match self {
-            Self::NotSent(_) => StoreErrorKind::NotSent,
-            Self::Refused(_) | Self::Disappeared => StoreErrorKind::Refused,
+            Self::Unreachable(_) => StoreErrorKind::NotSent,
+            Self::Refused(_) | Self::NotLoaded(LoadError::Disappeared) => StoreErrorKind::Refused,
             Self::Frozen(_) => StoreErrorKind::Frozen,
             Self::Suspended(_) | Self::UnsafeClaim(_) => StoreErrorKind::Suspended,
             Self::Busy => StoreErrorKind::Busy,
             Self::Indeterminate(_) => StoreErrorKind::Indeterminate,
             Self::Corrupt(_) => StoreErrorKind::Corrupt,
-            Self::MemoryLimit => StoreErrorKind::MemoryLimit,
+            Self::NotLoaded(LoadError::MemoryLimit) => StoreErrorKind::MemoryLimit,
         }
     }
 
-    /// Converts "not applied" errors to indeterminate ones, for a record that is known to exist. Otherwise a route with
-    /// `store_down = "bypass"` would forward a known duplicate.
+    /// Converts the error of a later step, once an earlier one has written or found a record. It must no longer say
+    /// that nothing happened.
     #[must_use]
     pub(super) fn for_existing_record(self) -> Self {
-        if matches!(self, Self::NotSent(_) | Self::Refused(_) | Self::Frozen(_) | Self::Busy) {
+        if matches!(self, Self::Unreachable(_) | Self::Refused(_) | Self::Frozen(_) | Self::Busy) {
             Self::Indeterminate(self.into())
         } else {
             self

@@ -5,17 +5,18 @@
 
 use std::{sync::Arc, time::Duration};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::{
     Cursor, Health, IndexProgress, StoreError,
-    backend::{Backend, BackendFuture, Change, NewRow, Part, Row, RowPage, Selection, When, Written},
+    backend::{Backend, Change, NewRow, Part, Row, RowPage, Selection, When, Written},
 };
 use crate::{
-    failpoint::{self, Defect, Operation, Point, Stage},
+    failpoint::{self, Defect, Point, Stage},
     idempotency::{
         Record, RecordId, State, UnknownReason, codec,
-        swap::{Condition, Phase},
+        swap::{Condition, Phase, WriteKind},
     },
 };
 
@@ -30,47 +31,47 @@ pub(super) fn wrap(backend: Box<dyn Backend>) -> Box<dyn Backend> {
     Box::new(Failpoints(backend.into()))
 }
 
+#[async_trait]
 impl Backend for Failpoints {
-    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
-        let When::Matches(condition) = when else { return self.0.write(id, when, change) };
-        Box::pin(async move {
-            let operation = operation(condition, change);
-            failpoint::hit(Point::Store(operation, Stage::Before));
-            let result = self.write_with_defects(id, operation, *condition, change.clone()).await;
-            failpoint::hit(Point::Store(operation, Stage::Sent));
-            if let Ok(Written::Created | Written::Changed) = result {
-                failpoint::hit(Point::Store(operation, Stage::After));
-            }
-            result
-        })
+    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
+        let When::Matches(condition) = when else { return self.0.write(id, when, change).await };
+        // An operator's decision has the same failpoints whether it stores a response or deletes the record.
+        let kind = if change.kind == WriteKind::OperatorRelease { WriteKind::Resolution } else { change.kind };
+        failpoint::hit(Point::Store(kind, Stage::Before));
+        let result = self.write_with_defects(id, *condition, change).await;
+        failpoint::hit(Point::Store(kind, Stage::Sent));
+        if let Ok(Written::Created | Written::Changed) = result {
+            failpoint::hit(Point::Store(kind, Stage::After));
+        }
+        result
     }
 
-    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
-        self.0.read(id, part)
+    async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
+        self.0.read(id, part).await
     }
 
-    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
-        self.0.scan(which, from, limit)
+    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
+        self.0.scan(which, from, limit).await
     }
 
-    fn swap_settings<'a>(
-        &'a self,
-        expected: Option<&'a [u8]>,
-        new: Option<&'a [u8]>,
-    ) -> BackendFuture<'a, Option<Bytes>> {
-        self.0.swap_settings(expected, new)
+    async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+        self.0.swap_settings(expected, new).await
     }
 
-    fn health(&self) -> BackendFuture<'_, Health> {
-        self.0.health()
+    async fn health(&self) -> Result<Health, StoreError> {
+        self.0.health().await
     }
 
-    fn ping(&self) -> BackendFuture<'_, ()> {
-        self.0.ping()
+    async fn ping(&self) -> Result<(), StoreError> {
+        self.0.ping().await
     }
 
-    fn rebuild_index(&self, restart: bool) -> BackendFuture<'_, IndexProgress> {
-        self.0.rebuild_index(restart)
+    fn has_quarantined_shard(&self) -> bool {
+        self.0.has_quarantined_shard()
+    }
+
+    async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {
+        self.0.rebuild_index(restart).await
     }
 }
 
@@ -79,60 +80,39 @@ impl Failpoints {
     async fn write_with_defects(
         &self,
         id: &RecordId,
-        operation: Operation,
-        mut when: Condition,
-        change: Change<'_>,
+        when: Condition,
+        change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        // `short_lived` is the record that `TtlIsLease` writes. `change` is rebound after it in order to borrow it.
-        let (short_lived, mut change) = (change.row.as_ref().map(|row| with_lease_as_ttl(row.record)), change);
-        match (operation, &change.row, &short_lived) {
-            (Operation::Claim | Operation::Takeover | Operation::Renewal, _, Some(record))
+        let forward = async |when: Condition, row: Option<NewRow<'_>>| {
+            self.0.write(id, When::Matches(&when), &Change { kind: change.kind, row }).await
+        };
+        match (change.kind, &change.row) {
+            (WriteKind::Claim | WriteKind::Takeover | WriteKind::Renewal, Some(row))
                 if failpoint::is_injected(Defect::TtlIsLease) =>
             {
-                change.row = Some(NewRow { record, bytes: codec::encode(id, record).into() });
+                let record = &Record { retention: row.record.lease, ..row.record.clone() };
+                forward(when, Some(NewRow { record, bytes: codec::encode(id, record).into() })).await
             }
-            (Operation::MarkUnknown, Some(row), _)
+            (WriteKind::MarkUnknown, Some(row))
                 if failpoint::is_injected(Defect::ReleaseOnTimeout)
                     && matches!(row.record.state, State::Unknown { reason: UnknownReason::UpstreamTimeout, .. }) =>
             {
-                change.row = None;
+                forward(when, None).await
             }
-            (Operation::Completion, ..) if failpoint::is_injected(Defect::UnfencedCompletion) => {
+            (WriteKind::Completion, row) if failpoint::is_injected(Defect::UnfencedCompletion) => {
                 let phases = &[Phase::Absent, Phase::Running, Phase::LeaseExpired, Phase::Unknown, Phase::Completed];
-                when = Condition { phases, token: None, ..when };
+                forward(Condition { phases, token: None, ..when }, row.clone()).await
             }
-            (Operation::Completion, Some(row), _) if failpoint::is_injected(Defect::ResponseBeforeRecord) => {
+            (kind @ WriteKind::Completion, Some(row)) if failpoint::is_injected(Defect::ResponseBeforeRecord) => {
                 let (inner, id, record, bytes) = (Arc::clone(&self.0), *id, row.record.clone(), row.bytes.clone());
                 tokio::spawn(async move {
                     tokio::time::sleep(COMPLETION_DELAY).await;
-                    let change = Change { row: Some(NewRow { record: &record, bytes }), ..Change::default() };
+                    let change = Change { kind, row: Some(NewRow { record: &record, bytes }) };
                     drop(inner.write(&id, When::Matches(&when), &change).await);
                 });
-                return Ok(Written::Changed);
+                Ok(Written::Changed)
             }
-            _ => {}
+            (_, row) => forward(when, row.clone()).await,
         }
-        self.0.write(id, When::Matches(&when), &change).await
-    }
-}
-
-fn with_lease_as_ttl(record: &Record) -> Record {
-    Record { retention: record.lease, ..record.clone() }
-}
-
-/// Infers the kind of write. A tombstone means that the write ends someone else's claim.
-fn operation(when: &Condition, change: &Change<'_>) -> Operation {
-    let record = change.row.as_ref().map(|row| row.record);
-    let is_by_holder = record.is_some_and(|record| when.token == Some(record.token));
-    match (record.map(|record| &record.state), change.tombstone) {
-        (Some(State::Claimed), true) => Operation::Takeover,
-        (_, true) => Operation::Resolution,
-        (Some(State::Claimed), false) if change.is_claim => Operation::Claim,
-        (Some(State::Claimed), false) => Operation::Renewal,
-        (Some(State::Completed(_)), false) => Operation::Completion,
-        (Some(State::Unknown { .. }), false) if when.phases == [Phase::LeaseExpired] => Operation::MarkExpired,
-        (Some(State::Unknown { .. }), false) if is_by_holder => Operation::MarkUnknown,
-        (Some(State::Unknown { .. }), false) => Operation::Restore,
-        (None, false) => Operation::Release,
     }
 }

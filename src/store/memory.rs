@@ -6,11 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    backend::{Backend, BackendFuture, Change, HEAD_LEN, Part, Row, RowPage, Selection, Tombstones, When, Written},
+    backend::{Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, Tombstones, When, Written},
+    error::StoreError,
     health::Health,
     listing::{Cursor, Page},
 };
@@ -152,43 +154,34 @@ impl Shard {
     }
 }
 
+#[async_trait]
 impl Backend for MemoryBackend {
-    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
-        Box::pin(async move {
-            let (mut shard, now) = self.lock_shard(shard_of(id));
-            Ok(shard.write(id, when, change, now))
-        })
+    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
+        let (mut shard, now) = self.lock_shard(shard_of(id));
+        Ok(shard.write(id, when, change, now))
     }
 
-    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
+    async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
         let max_len = if let Part::Head = part { HEAD_LEN } else { usize::MAX };
-        Box::pin(async move {
-            let (shard, now) = self.lock_shard(shard_of(id));
-            Ok(shard.entries.get(id).and_then(|entry| entry.row(max_len, now)))
-        })
+        let (shard, now) = self.lock_shard(shard_of(id));
+        Ok(shard.entries.get(id).and_then(|entry| entry.row(max_len, now)))
     }
 
-    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
+    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
         // `in_id_order` yields the ID to continue after, if any, or fails for a cursor from another kind of backend.
-        Box::pin(async move { Ok(from.in_id_order().map(|after| self.page(which, after, limit))) })
+        Ok(from.in_id_order().map(|after| self.page(which, after, limit)))
     }
 
-    fn swap_settings<'a>(
-        &'a self,
-        expected: Option<&'a [u8]>,
-        new: Option<&'a [u8]>,
-    ) -> BackendFuture<'a, Option<Bytes>> {
-        Box::pin(async move {
-            let mut settings = self.settings.lock();
-            if new.is_some() && settings.as_deref() == expected {
-                *settings = new.map(Bytes::copy_from_slice);
-            }
-            Ok(settings.clone())
-        })
+    async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+        let mut settings = self.settings.lock();
+        if new.is_some() && settings.as_deref() == expected {
+            *settings = new.map(Bytes::copy_from_slice);
+        }
+        Ok(settings.clone())
     }
 
-    fn health(&self) -> BackendFuture<'_, Health> {
-        Box::pin(async { Ok(Health::default()) })
+    async fn health(&self) -> Result<Health, StoreError> {
+        Ok(Health::default())
     }
 }
 
@@ -226,8 +219,8 @@ mod tests {
     fn swap(shard: &mut Shard, number: u8, expect: Expect, write: &Write, millis: u64) -> Written {
         let id = RecordId([number; 32]);
         let row = write.record().map(|record| NewRow { record, bytes: codec::encode(&id, record).into() });
-        let when = Transition::new(expect, write).when;
-        shard.write(&id, When::Matches(&when), &Change { row, ..Change::default() }, at(millis))
+        let Transition { when, kind } = Transition::new(expect, write);
+        shard.write(&id, When::Matches(&when), &Change { kind, row }, at(millis))
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod server;
 
 use std::{sync::Arc, time::Duration};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio_postgres::types::{FromSql, Type};
@@ -21,7 +22,7 @@ use self::{
 };
 use super::{
     Cursor, Health, OpenError, Page, PostgresAddress, Settings, StoreError,
-    backend::{Backend, BackendFuture, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written},
+    backend::{Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written},
 };
 use crate::idempotency::{
     RecordId, State,
@@ -67,8 +68,8 @@ impl PostgresBackend {
         let unusable = |error: ConnectError| OpenError::Unusable(error.to_string());
         let pool = Pool::new(Connector::new(settings, address, Schema::Create).map_err(unusable)?);
         match pool.connect().await {
-            Ok(()) | Err(ConnectError::Unreachable(_)) => {}
-            Err(error) => return Err(unusable(error)),
+            Err(error) if !error.is_transient() => return Err(unusable(error)),
+            Ok(()) | Err(_) => {}
         }
         Ok(Self { pool, namespace: settings.namespace.clone(), deleting: Arc::default() })
     }
@@ -91,138 +92,123 @@ impl PostgresBackend {
     }
 }
 
+#[async_trait]
 impl Backend for PostgresBackend {
-    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
-        Box::pin(async move {
-            let (phases, min_unknown_for, expected_head): (Vec<&str>, _, _) = match when {
-                When::Matches(when) => (when.phases.iter().map(Into::into).collect(), when.min_unknown_for, None),
-                When::HasHead(head) => (Vec::new(), Duration::ZERO, Some(head)),
-            };
-            let (token, record) = (when.token(), change.row.as_ref().map(|row| row.record));
-            let bytes = change.row.as_ref().map(|row| &row.bytes[..]);
-            let state = record.map(|record| match record.state {
-                State::Claimed => "claimed",
-                State::Unknown { .. } => "unknown",
-                State::Completed(_) => "completed",
-            });
-            // The arguments of `oncegate.write`: the row's key, the condition, the new row (times in ms), two options.
-            let params: &Params<'_> = &[
-                (&self.namespace, Type::TEXT),
-                (&&id.0[..], Type::BYTEA),
-                (&phases, Type::TEXT_ARRAY),
-                (&token.as_ref().map(|token| &token.0[..]), Type::BYTEA),
-                (&micros(min_unknown_for), Type::INT8),
-                (&expected_head, Type::BYTEA),
-                (&state, Type::TEXT),
-                (&record.map(|record| &*record.route.0), Type::TEXT),
-                (&record.map(|record| &record.token.0[..]), Type::BYTEA),
-                (&record.map(|record| micros(Duration::from_millis(record.started_at.0)) / 1000), Type::INT8),
-                (&record.map(|record| micros(record.lease) / 1000), Type::INT8),
-                (&record.map(|record| micros(record.retention) / 1000), Type::INT8),
-                (&bytes, Type::BYTEA),
-                (&change.replicate, Type::BOOL),
-                (&change.tombstone, Type::BOOL),
-            ];
-            // The pool extends the timeout for a large transfer.
-            let transfer_size = bytes.map_or(SMALL_TRANSFER, <[u8]>::len);
-            let rows = self.pool.query(WRITE, params, transfer_size).await?;
-            let row = rows.first().ok_or_else(unexpected_reply)?;
-            match column(row, "result")? {
-                "created" => Ok(Written::Created),
-                "changed" => Ok(Written::Changed),
-                "conflict" => Ok(Written::Conflict(decode_row(row)?)),
-                _ => Err(unexpected_reply()),
-            }
-        })
+    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
+        let (phases, min_unknown_for, expected_head): (Vec<&str>, _, _) = match when {
+            When::Matches(when) => (when.phases.iter().map(Into::into).collect(), when.min_unknown_for, None),
+            When::HasHead(head) => (Vec::new(), Duration::ZERO, Some(head)),
+        };
+        let (token, record) = (when.token(), change.row.as_ref().map(|row| row.record));
+        let bytes = change.row.as_ref().map(|row| &row.bytes[..]);
+        let state = record.map(|record| match record.state {
+            State::Claimed => "claimed",
+            State::Unknown { .. } => "unknown",
+            State::Completed(_) => "completed",
+        });
+        // The arguments of `oncegate.write`: the row's key, the condition, the new row (times in ms), two options.
+        let params: &Params<'_> = &[
+            (&self.namespace, Type::TEXT),
+            (&&id.0[..], Type::BYTEA),
+            (&phases, Type::TEXT_ARRAY),
+            (&token.as_ref().map(|token| &token.0[..]), Type::BYTEA),
+            (&micros(min_unknown_for), Type::INT8),
+            (&expected_head, Type::BYTEA),
+            (&state, Type::TEXT),
+            (&record.map(|record| &*record.route.0), Type::TEXT),
+            (&record.map(|record| &record.token.0[..]), Type::BYTEA),
+            (&record.map(|record| micros(Duration::from_millis(record.started_at.0)) / 1000), Type::INT8),
+            (&record.map(|record| micros(record.lease) / 1000), Type::INT8),
+            (&record.map(|record| micros(record.retention) / 1000), Type::INT8),
+            (&bytes, Type::BYTEA),
+            (&change.kind.needs_replication(), Type::BOOL),
+            (&change.kind.leaves_tombstone(), Type::BOOL),
+        ];
+        // The pool extends the timeout for a large transfer.
+        let transfer_size = bytes.map_or(SMALL_TRANSFER, <[u8]>::len);
+        let rows = self.pool.query(WRITE, params, transfer_size).await?;
+        let row = rows.first().ok_or_else(unexpected_reply)?;
+        match column(row, "result")? {
+            "created" => Ok(Written::Created),
+            "changed" => Ok(Written::Changed),
+            "conflict" => Ok(Written::Conflict(decode_row(row)?)),
+            _ => Err(unexpected_reply()),
+        }
     }
 
-    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
-        Box::pin(async move {
-            let size = match part {
-                Part::Head => HEAD_LEN,
-                Part::Full(head) => head.length,
-            };
-            let sql = format!("SELECT {ROW} FROM oncegate.records WHERE namespace = $1 AND id = $2");
-            let params: &Params<'_> =
-                &[(&self.namespace, Type::TEXT), (&&id.0[..], Type::BYTEA), (&int4(size), Type::INT4)];
-            self.pool.query(&sql, params, size).await?.first().map_or(Ok(None), decode_row)
-        })
+    async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
+        let size = match part {
+            Part::Head => HEAD_LEN,
+            Part::Full(head) => head.length,
+        };
+        let sql = format!("SELECT {ROW} FROM oncegate.records WHERE namespace = $1 AND id = $2");
+        let params: &Params<'_> =
+            &[(&self.namespace, Type::TEXT), (&&id.0[..], Type::BYTEA), (&int4(size), Type::INT4)];
+        self.pool.query(&sql, params, size).await?.first().map_or(Ok(None), decode_row)
     }
 
-    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
-        Box::pin(async move {
-            let after: &[u8] = match from {
-                Cursor::Start => &[],
-                Cursor::After(id) => &id.0,
-                Cursor::Scan { .. } => return Ok(None),
-            };
-            let filter = match which {
-                Selection::All => "",
-                Selection::Unresolved => "AND state IN ('claimed', 'unknown')",
-            };
-            // Expired rows count towards the limit, which bounds the work. One more row shows that a page follows.
-            let sql = format!(
-                "SELECT id, {ROW} FROM oncegate.records WHERE namespace = $1 AND id > $2 {filter} \
+    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
+        let after: &[u8] = match from {
+            Cursor::Start => &[],
+            Cursor::After(id) => &id.0,
+            Cursor::Scan { .. } => return Ok(None),
+        };
+        let filter = match which {
+            Selection::All => "",
+            Selection::Unresolved => "AND state IN ('claimed', 'unknown')",
+        };
+        // Expired rows count towards the limit, which bounds the work. One more row shows that a page follows.
+        let sql = format!(
+            "SELECT id, {ROW} FROM oncegate.records WHERE namespace = $1 AND id > $2 {filter} \
                  ORDER BY id LIMIT $4 + 1"
-            );
-            let params: &Params<'_> = &[
-                (&self.namespace, Type::TEXT),
-                (&after, Type::BYTEA),
-                (&int4(MAX_SUMMARY_LEN), Type::INT4),
-                (&int4(limit), Type::INT4),
-            ];
-            let rows = self.pool.query(&sql, params, SMALL_TRANSFER).await?;
-            let mut page = Page { records: Vec::new(), next: None, is_complete: true };
-            for row in rows.iter().take(limit) {
-                let id = RecordId(column::<&[u8]>(row, "id")?.try_into().map_err(|_| unexpected_reply())?);
-                page.records.extend(decode_row(row)?.map(|row| (id, row)));
-                page.next = (rows.len() > limit).then_some(Cursor::After(id));
-            }
-            Ok(Some(page))
-        })
+        );
+        let params: &Params<'_> = &[
+            (&self.namespace, Type::TEXT),
+            (&after, Type::BYTEA),
+            (&int4(MAX_SUMMARY_LEN), Type::INT4),
+            (&int4(limit), Type::INT4),
+        ];
+        let rows = self.pool.query(&sql, params, SMALL_TRANSFER).await?;
+        let mut page = Page { records: Vec::new(), next: None, is_complete: true };
+        for row in rows.iter().take(limit) {
+            let id = RecordId(column::<&[u8]>(row, "id")?.try_into().map_err(|_| unexpected_reply())?);
+            page.records.extend(decode_row(row)?.map(|row| (id, row)));
+            page.next = (rows.len() > limit).then_some(Cursor::After(id));
+        }
+        Ok(Some(page))
     }
 
-    fn swap_settings<'a>(
-        &'a self,
-        expected: Option<&'a [u8]>,
-        new: Option<&'a [u8]>,
-    ) -> BackendFuture<'a, Option<Bytes>> {
-        Box::pin(async move {
-            let params: &Params<'_> = &[(&self.namespace, Type::TEXT), (&new, Type::BYTEA), (&expected, Type::BYTEA)];
-            let mut rows = Vec::new();
-            if new.is_some() {
-                let sql = if expected.is_some() { UPDATE_SETTINGS } else { INSERT_SETTINGS };
-                rows = self.pool.query(sql, params, SMALL_TRANSFER).await?;
-            }
-            // Nothing was written, so read the value. Only a separate statement sees a concurrent writer's row.
-            if rows.is_empty() {
-                rows = self.pool.query(READ_SETTINGS, &params[..1], SMALL_TRANSFER).await?;
-            }
-            rows.first().map(|row| column(row, "value").map(Bytes::copy_from_slice)).transpose()
-        })
+    async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+        let params: &Params<'_> = &[(&self.namespace, Type::TEXT), (&new, Type::BYTEA), (&expected, Type::BYTEA)];
+        let mut rows = Vec::new();
+        if new.is_some() {
+            let sql = if expected.is_some() { UPDATE_SETTINGS } else { INSERT_SETTINGS };
+            rows = self.pool.query(sql, params, SMALL_TRANSFER).await?;
+        }
+        // Nothing was written, so read the value. Only a separate statement sees a concurrent writer's row.
+        if rows.is_empty() {
+            rows = self.pool.query(READ_SETTINGS, &params[..1], SMALL_TRANSFER).await?;
+        }
+        rows.first().map(|row| column(row, "value").map(Bytes::copy_from_slice)).transpose()
     }
 
     /// Also starts the deletion of expired rows, because a running proxy calls this about once per second.
-    fn health(&self) -> BackendFuture<'_, Health> {
-        Box::pin(async {
-            self.ping().await?;
-            self.delete_expired();
-            Ok(Health::default())
-        })
+    async fn health(&self) -> Result<Health, StoreError> {
+        self.ping().await?;
+        self.delete_expired();
+        Ok(Health::default())
     }
 
-    fn ping(&self) -> BackendFuture<'_, ()> {
-        Box::pin(async {
-            let rows = self.pool.query(server::QUERY, &[], SMALL_TRANSFER).await?;
-            let server = server::Server::decode(rows.first().ok_or_else(unexpected_reply)?)?;
-            // A refusal says why the server must not be used at all. A write obstacle only prevents writes for now.
-            let problem = server.refusal().or_else(|| server.schema_refusal());
-            if problem.is_some() || server.is_read_only {
-                // A new connection repeats these checks, and may find another primary.
-                self.pool.close_connections();
-            }
-            problem.or_else(|| server.write_obstacle()).map_or(Ok(()), |problem| Err(StoreError::Refused(problem)))
-        })
+    async fn ping(&self) -> Result<(), StoreError> {
+        let rows = self.pool.query(server::QUERY, &[], SMALL_TRANSFER).await?;
+        let server = server::Server::decode(rows.first().ok_or_else(unexpected_reply)?)?;
+        // A refusal says why the server must not be used at all. A write obstacle only prevents writes for now.
+        let problem = server.refusal().or_else(|| server.schema_refusal());
+        if problem.is_some() || server.is_read_only {
+            // A new connection repeats these checks, and may find another primary.
+            self.pool.close_connections();
+        }
+        problem.or_else(|| server.write_obstacle()).map_or(Ok(()), |problem| Err(StoreError::Refused(problem)))
     }
 }
 

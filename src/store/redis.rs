@@ -26,6 +26,7 @@ mod topology;
 
 use std::{sync::Arc, time::Duration};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use redis::{Cmd, Pipeline, RedisError, Value, pipe};
 use tokio::{
@@ -50,13 +51,14 @@ pub(super) use self::{
 };
 use super::{
     Health, OpenError, Settings, StoreError,
-    backend::{Backend, BackendFuture, Change, HEAD_LEN, NewRow, Part, Row, RowPage, Selection, When, Written},
+    backend::{Backend, Change, HEAD_LEN, NewRow, Part, Row, RowPage, Selection, When, Written},
     listing::{Cursor, IndexProgress, Page},
+    suspension::SuspendReason,
 };
 use crate::{
     idempotency::{
         ClaimToken, Record, RecordId, State, codec,
-        swap::{Condition, Phase},
+        swap::{Condition, WriteKind},
     },
     telemetry::timestamp,
 };
@@ -99,7 +101,7 @@ impl RedisBackend {
         self.topology.run(redis_key, preflight, Instant::now() + self.timeout, operation)
     }
 
-    /// Makes a conditional write and, if `change.replicate` requires it, waits for the replicas.
+    /// Makes a conditional write and, if its kind requires it, waits for the replicas.
     async fn write_on_node(
         &self,
         conns: &NodeConnections,
@@ -108,17 +110,19 @@ impl RedisBackend {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         // The last wait for replicas failed, so do not write a claim that could not be replicated.
-        if change.is_claim
+        if change.kind.starts_execution()
             && let Some(text) = conns.replica_error()
         {
             return Err(StoreError::Refused(text));
         }
-        let new_claim = change.row.as_ref().filter(|_| change.is_claim && when.phases == [Phase::Absent]);
+        let new_claim = change.row.as_ref().filter(|_| change.kind == WriteKind::Claim);
         let written = match new_claim {
             Some(row) => self.claim(conns, id, redis_key, row).await?,
             None => self.write_by_script(conns, (id, redis_key), when, change).await?,
         };
-        if change.replicate && change.row.as_ref().is_some_and(|row| is_held_by(id, &written, row.record.token)) {
+        if change.kind.needs_replication()
+            && change.row.as_ref().is_some_and(|row| is_held_by(id, &written, row.record.token))
+        {
             if conns.waits_for_replicas() {
                 // The write is on the primary but could be lost in a failover, so a refused wait is indeterminate.
                 Box::pin(conns.wait_for_replicas()).await.map_err(StoreError::for_existing_record)?;
@@ -147,11 +151,13 @@ impl RedisBackend {
                 self.monitor.recent_claims().complete(id, *retention);
             }
             // A takeover starts an execution, so it is suspended like a new claim.
-            Some(_) if change.is_claim => drop(Box::pin(self.monitor.admit_claim(conns, redis_key)).await?),
+            Some(_) if change.kind == WriteKind::Takeover => {
+                drop(Box::pin(self.monitor.admit_claim(conns, redis_key)).await?)
+            }
             Some(_) => {}
         }
         // A purge leaves no tombstone. It rewrites a shared marker key instead, whose TTL dates the latest purge.
-        let is_purge = record.is_none() && !change.tombstone && when.phases.contains(&Phase::Completed);
+        let is_purge = change.kind == WriteKind::Purge;
         let purge_marker = is_purge.then(|| self.purge_marker_key(redis_key));
         let written =
             ConditionalWrite { id, redis_key, when, change, purge_marker }.run(conns, EvalMode::ByHash).await?;
@@ -338,70 +344,61 @@ fn redis_key_for(namespace: &str, id: &RecordId) -> String {
     format!("{namespace}:{id}")
 }
 
+#[async_trait]
 impl Backend for RedisBackend {
-    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
-        let preflight = if change.is_claim { Preflight::Required } else { Preflight::NotRequired };
-        Box::pin(async move {
-            let redis_key = &*redis_key_for(&self.namespace, id);
-            let operation = |conns| async move {
-                match when {
-                    When::Matches(condition) => self.write_on_node(&conns, (id, redis_key), condition, change).await,
-                    When::HasHead(head) => Box::pin(record::delete_unreadable(&conns, id, redis_key, head)).await,
-                }
-            };
-            self.run_on_node(redis_key, preflight, operation).await
-        })
-    }
-
-    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
-        Box::pin(async move {
-            let redis_key = &*redis_key_for(&self.namespace, id);
-            let read_head = |conns| async move { record::head(&conns, id, redis_key).await };
-            match part {
-                Part::Head => self.run_on_node(redis_key, Preflight::NotRequired, read_head).await,
-                Part::Full(head) => self.read_full(redis_key, head).await,
+    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
+        let preflight = if change.kind.starts_execution() { Preflight::Required } else { Preflight::NotRequired };
+        let redis_key = &*redis_key_for(&self.namespace, id);
+        let operation = |conns| async move {
+            match when {
+                When::Matches(condition) => self.write_on_node(&conns, (id, redis_key), condition, change).await,
+                When::HasHead(head) => Box::pin(record::delete_unreadable(&conns, id, redis_key, head)).await,
             }
-        })
+        };
+        self.run_on_node(redis_key, preflight, operation).await
     }
 
-    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
-        Box::pin(async move {
-            // `in_id_order` yields the ID to continue after, if any. It is `None` for a `SCAN` cursor.
-            match (which, from.in_id_order()) {
-                (Selection::All, _) => self.scan_all(from, limit).await,
-                (Selection::Unresolved, Some(after)) => Ok(Some(self.index.page(after, limit).await)),
-                (Selection::Unresolved, None) => Ok(None),
-            }
-        })
+    async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
+        let redis_key = &*redis_key_for(&self.namespace, id);
+        let read_head = |conns| async move { record::head(&conns, id, redis_key).await };
+        match part {
+            Part::Head => self.run_on_node(redis_key, Preflight::NotRequired, read_head).await,
+            Part::Full(head) => self.read_full(redis_key, head).await,
+        }
     }
 
-    fn swap_settings<'a>(
-        &'a self,
-        expected: Option<&'a [u8]>,
-        new: Option<&'a [u8]>,
-    ) -> BackendFuture<'a, Option<Bytes>> {
-        Box::pin(id_settings::swap(&self.topology, &self.namespace, expected, new, Instant::now() + self.timeout))
+    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
+        // `in_id_order` yields the ID to continue after, if any. It is `None` for a `SCAN` cursor.
+        match (which, from.in_id_order()) {
+            (Selection::All, _) => self.scan_all(from, limit).await,
+            (Selection::Unresolved, Some(after)) => Ok(Some(self.index.page(after, limit).await)),
+            (Selection::Unresolved, None) => Ok(None),
+        }
     }
 
-    fn health(&self) -> BackendFuture<'_, Health> {
-        Box::pin(self.monitor.check())
+    async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+        id_settings::swap(&self.topology, &self.namespace, expected, new, Instant::now() + self.timeout).await
     }
 
-    fn ping(&self) -> BackendFuture<'_, ()> {
-        Box::pin(async {
-            self.topology.ping(Instant::now() + self.timeout).await?;
-            self.monitor.shard_suspension().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
-        })
+    async fn health(&self) -> Result<Health, StoreError> {
+        self.monitor.check().await
     }
 
-    fn rebuild_index(&self, restart: bool) -> BackendFuture<'_, IndexProgress> {
-        Box::pin(async move {
-            if restart {
-                self.index.invalidate().await.map(|()| IndexProgress::Rebuilding)
-            } else {
-                self.index.maintain().await
-            }
-        })
+    async fn ping(&self) -> Result<(), StoreError> {
+        self.topology.ping(Instant::now() + self.timeout).await?;
+        self.monitor.shard_suspension().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
+    }
+
+    fn has_quarantined_shard(&self) -> bool {
+        self.monitor.shard_suspension() == Some(SuspendReason::DataLoss)
+    }
+
+    async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {
+        if restart {
+            self.index.invalidate().await.map(|()| IndexProgress::Rebuilding)
+        } else {
+            self.index.maintain().await
+        }
     }
 }
 

@@ -33,37 +33,23 @@ pub async fn swap_with_retry(
 ) -> Result<RetriedSwap, StoreError> {
     let deadline = Instant::now() + timeout * MAX_TIMEOUTS;
     // The latest error that left a write in doubt.
-    let mut indeterminate = None;
+    let mut in_doubt = None;
     loop {
-        match store.swap(id, expect, write).await {
-            Ok(swapped) => return Ok(RetriedSwap { swapped, delayed_write: indeterminate.is_some() }),
-            // Both are definite: the record is unreadable, or the claim was written but must be released unused.
+        let error = match store.swap(id, expect, write).await {
+            Ok(swapped) => return Ok(RetriedSwap { swapped, delayed_write: in_doubt.is_some() }),
+            // Both say what became of any earlier attempt.
             Err(error @ (StoreError::Corrupt(_) | StoreError::UnsafeClaim(_))) => return Err(error),
-            // A record was found, but its response could not be loaded. If an earlier attempt is in doubt, report that,
-            // so that the caller releases any claim that it wrote.
-            Err(error @ (StoreError::MemoryLimit | StoreError::Disappeared)) => {
-                return Err(indeterminate.unwrap_or(error));
-            }
-            Err(StoreError::Busy) if Instant::now() >= deadline => {
-                return Err(indeterminate.unwrap_or(StoreError::Busy));
-            }
-            Err(StoreError::Busy) => {}
-            // Definitely not applied. Fail fast instead of queueing requests for a store that is down.
-            Err(
-                error @ (StoreError::NotSent(_)
-                | StoreError::Refused(_)
-                | StoreError::Suspended(_)
-                | StoreError::Frozen(_)),
-            ) if indeterminate.is_none() => return Err(error),
-            // An earlier attempt is still in doubt, so keep trying to learn its result.
-            Err(StoreError::NotSent(_) | StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_)) => {
-            }
-            Err(error @ StoreError::Indeterminate(_)) => indeterminate = Some(error),
+            // A repeated claim would succeed if the record that was found has been deleted.
+            Err(error @ StoreError::NotLoaded(_)) => return Err(in_doubt.unwrap_or(error)),
+            Err(error) => error,
+        };
+        // Other errors fail at once, instead of queueing requests for a store that is down.
+        let should_retry = in_doubt.is_some() || matches!(error, StoreError::Indeterminate(_) | StoreError::Busy);
+        if !should_retry || Instant::now() >= deadline {
+            return Err(in_doubt.unwrap_or(error));
         }
-        if Instant::now() >= deadline
-            && let Some(error) = indeterminate
-        {
-            return Err(error);
+        if let StoreError::Indeterminate(_) = error {
+            in_doubt = Some(error);
         }
         // Avoid a busy loop when attempts fail immediately. Boxed because retries are rare.
         Box::pin(tokio::time::sleep(Duration::from_millis(10))).await;

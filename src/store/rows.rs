@@ -17,6 +17,7 @@ use tokio::{
 };
 
 use super::{
+    LoadError,
     backend::{Backend, HEAD_LEN, NewRow, Part, Row},
     compress,
     encrypt::RecordEncoder,
@@ -89,8 +90,7 @@ impl RowCodec {
     /// changed or expired during that read.
     ///
     /// # Errors
-    /// Returns `Disappeared` if an outcome was deleted, and otherwise `Corrupt`, `MemoryLimit` or `Indeterminate`. None
-    /// of them lets `store_down = "bypass"` forward the request.
+    /// Returns `NotLoaded`, `Corrupt` or `Indeterminate`. Never returns `Unreachable`, because a record was seen.
     pub(super) async fn decode(
         &self,
         backend: &dyn Backend,
@@ -135,7 +135,6 @@ impl RowCodec {
         };
         let is_outcome_gone = match result {
             Ok(record) => return Ok(Some(StoredRecord { record, idle: stored.idle })),
-            // The record is known to exist, so convert any error that would allow `store_down = "bypass"`.
             Err(ReadError::Store(error)) => return Err(error.for_existing_record()),
             // A completed record is never overwritten, so any change means that it was deleted first.
             Err(ReadError::Changed) => is_completed,
@@ -143,7 +142,7 @@ impl RowCodec {
         };
         // An outcome that is gone before it could have expired was deleted, so the key must not be treated as new.
         if is_outcome_gone && started.elapsed() < stored.min_time_to_live() {
-            Err(StoreError::Disappeared)
+            Err(LoadError::Disappeared.into())
         } else {
             Ok(None)
         }
@@ -166,7 +165,7 @@ impl RowCodec {
         let mut reservation = self.budget.reserve();
         // The second argument is the size of the body. A small one may exceed the budget slightly.
         if !reservation.ensure_for_replay(head.length, head.length as u64) {
-            return Err(StoreError::MemoryLimit.into());
+            return Err(StoreError::NotLoaded(LoadError::MemoryLimit).into());
         }
         let row = backend.read(id, Part::Full(head)).await?.ok_or(ReadError::Gone)?;
         if !row.is_whole() || !row.bytes.starts_with(&head.bytes) {
@@ -202,7 +201,7 @@ fn attach_reservation(record: &mut Record, mut reservation: Reservation) -> Resu
         && !bytes.is_empty()
     {
         if !reservation.ensure_for_replay(bytes.len(), bytes.len() as u64) {
-            return Err(StoreError::MemoryLimit);
+            return Err(LoadError::MemoryLimit.into());
         }
         *bytes = reservation.attach_to(std::mem::take(bytes));
     }

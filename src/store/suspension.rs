@@ -71,15 +71,11 @@ impl SuspendReason {
         }
     }
 
-    /// Returns whether a route with `store_down = "bypass"` may forward the request unprotected.
-    ///
-    /// Bypass is not allowed if existing records may be lost or stored under other IDs, because their retries would
-    /// execute again.
-    #[must_use]
-    pub fn allows_bypass(self) -> bool {
+    /// Returns whether a record may be lost or stored under another ID, so that its absence proves nothing.
+    pub(super) fn may_hide_records(self) -> bool {
         match self {
-            Self::Full | Self::LowDisk => true,
-            Self::ConfigUnverified | Self::DataUnverified | Self::DataLoss => false,
+            Self::ConfigUnverified | Self::DataUnverified | Self::DataLoss => true,
+            Self::Full | Self::LowDisk => false,
         }
     }
 

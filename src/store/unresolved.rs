@@ -195,7 +195,7 @@ impl Watcher {
             match self.store.rebuild_index(restart).await {
                 Ok(IndexProgress::Rebuilding) => sleep_until(deadline.min(started + started.elapsed() * 4)).await,
                 // The store logs its own outages.
-                Ok(IndexProgress::Idle) | Err(StoreError::NotSent(_)) => return IndexProgress::Idle,
+                Ok(IndexProgress::Idle) | Err(StoreError::Unreachable(_)) => return IndexProgress::Idle,
                 Err(error) => {
                     self.log_error(&error);
                     return IndexProgress::Idle;

@@ -2,6 +2,7 @@
 
 pub(crate) use std::{any::Any, path::PathBuf, sync::Arc, time::Duration};
 
+use async_trait::async_trait;
 pub(crate) use bytes::Bytes;
 pub(crate) use http::{HeaderName, HeaderValue, StatusCode};
 pub(crate) use oncegate::{
@@ -25,7 +26,7 @@ use oncegate::{
     runtime::memory_budget::MemoryBudget,
     store::{
         Backend, Health,
-        backend::{BackendFuture, Change, Part, Row, RowPage, When, Written},
+        backend::{Change, Part, Row, RowPage, When, Written},
         memory::MemoryBackend,
     },
 };
@@ -122,42 +123,45 @@ impl TestStore {
     }
 }
 
+type WriteFuture<'a> = futures_util::future::BoxFuture<'a, Result<Written, StoreError>>;
+
 /// A memory backend whose writes go through a function.
 struct Intercepted<W>(Arc<MemoryBackend>, W);
 
 /// Returns a store over `backend` that calls `write` instead of [`Backend::write`].
 pub(crate) fn intercepted<W>(backend: Arc<MemoryBackend>, write: W) -> Arc<Store>
 where
-    W: for<'a> Fn(&'a MemoryBackend, &'a RecordId, When<'a>, &'a Change<'a>) -> BackendFuture<'a, Written>,
+    W: for<'a> Fn(&'a MemoryBackend, &'a RecordId, When<'a>, &'a Change<'a>) -> WriteFuture<'a>,
     W: Send + Sync + 'static,
 {
     let backend = Box::new(Intercepted(backend, write));
     Arc::new(Store::new(backend, &settings(Location::Memory), &MemoryBudget::new(u64::MAX)))
 }
 
+#[async_trait]
 impl<W> Backend for Intercepted<W>
 where
-    W: for<'a> Fn(&'a MemoryBackend, &'a RecordId, When<'a>, &'a Change<'a>) -> BackendFuture<'a, Written>,
+    W: for<'a> Fn(&'a MemoryBackend, &'a RecordId, When<'a>, &'a Change<'a>) -> WriteFuture<'a>,
     W: Send + Sync + 'static,
 {
-    fn write<'a>(&'a self, id: &'a RecordId, when: When<'a>, change: &'a Change<'a>) -> BackendFuture<'a, Written> {
-        self.1(&self.0, id, when, change)
+    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
+        self.1(&self.0, id, when, change).await
     }
 
-    fn read<'a>(&'a self, id: &'a RecordId, part: Part<'a>) -> BackendFuture<'a, Option<Row>> {
-        self.0.read(id, part)
+    async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
+        self.0.read(id, part).await
     }
 
-    fn scan<'a>(&'a self, which: Selection, from: &'a Cursor, limit: usize) -> BackendFuture<'a, Option<RowPage>> {
-        self.0.scan(which, from, limit)
+    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
+        self.0.scan(which, from, limit).await
     }
 
-    fn swap_settings<'a>(&'a self, old: Option<&'a [u8]>, new: Option<&'a [u8]>) -> BackendFuture<'a, Option<Bytes>> {
-        self.0.swap_settings(old, new)
+    async fn swap_settings(&self, old: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+        self.0.swap_settings(old, new).await
     }
 
-    fn health(&self) -> BackendFuture<'_, Health> {
-        self.0.health()
+    async fn health(&self) -> Result<Health, StoreError> {
+        self.0.health().await
     }
 }
 

@@ -1,7 +1,7 @@
 //! A claim that someone else ended stays ended, whichever instance its holder uses.
 
 use oncegate::{
-    idempotency::State,
+    idempotency::{State, swap::WriteKind},
     store::{Backend, backend::Change, memory::MemoryBackend},
 };
 use tokio::join;
@@ -132,7 +132,8 @@ async fn suite_fails_a_backend_that_does_not_share_tombstones() {
     let shared = Arc::new(MemoryBackend::new());
     let instance = || {
         intercepted(Arc::clone(&shared), |backend, id, when, change| {
-            Box::pin(async move { backend.write(id, when, &Change { tombstone: false, ..change.clone() }).await })
+            // The memory backend uses the kind only to decide on a tombstone.
+            Box::pin(async move { backend.write(id, when, &Change { kind: WriteKind::Purge, ..change.clone() }).await })
         })
     };
     holder_does_not_recreate_a_released_claim(Instances::new(instance(), instance())).await;

@@ -13,7 +13,7 @@ use crate::{
         error::ApiError,
     },
     idempotency::{RecordSummary, RouteName, State, StoredResponse, policy::StatusPattern, record::StateKind},
-    store::{Cursor, ListedRecord, Store, StoreError, backend::Selection},
+    store::{Cursor, ListedRecord, LoadError, Store, StoreError, backend::Selection},
 };
 
 const PAGE_SIZE: usize = 128;
@@ -98,7 +98,7 @@ async fn purge_if_selected(
     let stored = match store.read(&entry.id).await {
         Ok(Some(stored)) => stored,
         // Skip a record that is already gone. Keep an unreadable one, because its outcome may be unknown.
-        Ok(None) | Err(StoreError::Corrupt(_) | StoreError::Disappeared) => return Ok(None),
+        Ok(None) | Err(StoreError::Corrupt(_) | StoreError::NotLoaded(LoadError::Disappeared)) => return Ok(None),
         Err(error) => return Err(error),
     };
     // Check again, because the record may have been replaced since it was listed.

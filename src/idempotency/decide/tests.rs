@@ -623,32 +623,6 @@ fn presets_and_route_lists_override_defaults() {
     }
 }
 
-// on_store_failure
-
-#[test]
-fn bypass_requires_opt_in_and_unapplied_write() {
-    let unavailable = || Fallback::Reject(Rejection::StoreUnavailable);
-    let unreadable = || Fallback::Reject(Rejection::OutcomeUnknown { since: None });
-    let memory_limit = || Fallback::Reject(Rejection::Overloaded(Overload::BodyMemory));
-    for (store_down, failure, expected) in [
-        (OnStoreDown::Reject, StoreFailure::NotApplied, unavailable()),
-        (OnStoreDown::Reject, StoreFailure::ClaimsSuspended, unavailable()),
-        (OnStoreDown::Reject, StoreFailure::Indeterminate, unavailable()),
-        (OnStoreDown::Reject, StoreFailure::Unreadable, unreadable()),
-        (OnStoreDown::Bypass, StoreFailure::NotApplied, Fallback::Bypass),
-        (OnStoreDown::Bypass, StoreFailure::ClaimsSuspended, unavailable()),
-        (OnStoreDown::Bypass, StoreFailure::Indeterminate, unavailable()),
-        (OnStoreDown::Bypass, StoreFailure::Unreadable, unreadable()),
-        (OnStoreDown::Reject, StoreFailure::MemoryLimit, memory_limit()),
-        (OnStoreDown::Bypass, StoreFailure::MemoryLimit, memory_limit()),
-    ] {
-        for (name, policy) in policies() {
-            let policy = Policy { store_down, ..policy };
-            assert_eq!(on_store_failure(&policy, failure), expected, "{failure:?}, {store_down:?}, {name}");
-        }
-    }
-}
-
 // Rejections
 
 #[test]

@@ -87,10 +87,10 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
                 );
             }
             // The conflicting record does not currently fit in the memory budget, or was just deleted.
-            Err(StoreError::MemoryLimit | StoreError::Disappeared) => {}
+            Err(StoreError::NotLoaded(_)) => {}
             // Retry without a renewal, which would probably fail in the same way.
             Err(
-                StoreError::NotSent(_)
+                StoreError::Unreachable(_)
                 | StoreError::Indeterminate(_)
                 | StoreError::Corrupt(_)
                 | StoreError::UnsafeClaim(_),

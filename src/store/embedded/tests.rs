@@ -146,11 +146,10 @@ type SwapReceiver = oneshot::Receiver<Result<Written, StoreError>>;
 fn enqueue(queue: &mpsc::Sender<Command>, number: u64, write: Write, max_delay: Duration) -> SwapReceiver {
     let expect = if matches!(write, Write::Claim(_)) { Expect::Absent } else { Expect::HeldBy(token(1)) };
     let (reply_to, reply) = oneshot::channel();
-    let (id, when) = (record_id(number), Transition::new(expect, &write).when);
+    let (id, Transition { when, kind }) = (record_id(number), Transition::new(expect, &write));
     let deadline = (expect == Expect::Absent).then(|| Instant::now() + max_delay);
     let row = write.record().map(|record| NewRow { record, bytes: codec::encode(&id, record).into() });
-    let request =
-        WriteRequest::new(&id, When::Matches(&when), &Change { row, ..Change::default() }, deadline, reply_to);
+    let request = WriteRequest::new(&id, When::Matches(&when), &Change { kind, row }, deadline, reply_to);
     queue.send(Command::Write(Box::new(request))).unwrap();
     reply
 }

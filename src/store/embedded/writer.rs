@@ -218,10 +218,9 @@ impl Writer {
     fn evaluate(&mut self, request: &WriteRequest, now: StoreTime) -> Result<Written, StoreError> {
         let WriteRequest { id, condition, head, claim_deadline, .. } = request;
         let current = tables::get(&self.database.connection, id, Load::Head, now).map_err(|error| {
-            let indeterminate = self.fail("read", &error);
-            // A claim gets `Indeterminate`, which rules out a bypass (see `fail`). Other writes cannot cause a bypass,
-            // so they get `Frozen`, which tells their callers not to retry.
-            if claim_deadline.is_some() { indeterminate } else { frozen(&error.to_string()) }
+            let message = format!("cannot read the store file: {error}");
+            self.freeze(&message);
+            StoreError::Frozen(message)
         })?;
         let when = condition.as_ref().map_or(When::HasHead(head), When::Matches);
         let written = self.tombstones.evaluate(id, when, current);
@@ -287,8 +286,7 @@ impl Writer {
         self.failure.as_deref().map_or(Ok(()), |failure| Err(frozen(failure)))
     }
 
-    /// Stops all writes and returns the error for the caller. It is `Indeterminate` even for a read: the record may
-    /// exist, so the request must not be forwarded under `store_down = "bypass"`.
+    /// Stops all writes and returns the error for the caller.
     fn fail(&mut self, action: &str, error: &rusqlite::Error) -> StoreError {
         let message = format!("cannot {action} the store file: {error}");
         self.freeze(&message);

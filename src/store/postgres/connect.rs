@@ -33,15 +33,45 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Why no connection was opened. The messages contain no secrets.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectError {
-    /// The failure may end without a change of configuration.
+    /// The server did not reply.
     #[error("{0}")]
     Unreachable(String),
+    /// The server takes no connections for now, for example because it has too many.
+    #[error("{0}")]
+    Busy(String),
+    /// The server is read-only, and another one may be or become the primary.
+    #[error("{0}")]
+    ReadOnly(String),
     /// The server rejected the login or the TLS handshake.
     #[error("{0}")]
     Rejected(String),
     /// The server or its schema failed a check.
     #[error("{0}")]
     Unusable(String),
+}
+
+impl ConnectError {
+    /// Returns whether the failure may end without a change of configuration.
+    pub(super) fn is_transient(&self) -> bool {
+        matches!(self, Self::Unreachable(_) | Self::Busy(_) | Self::ReadOnly(_))
+    }
+
+    /// Combines the errors of several hosts into one with this `message`.
+    fn combine(errors: &[Self], message: String) -> Self {
+        let any = |is_kind: fn(&Self) -> bool| errors.iter().any(is_kind);
+        if any(|error| matches!(error, Self::Rejected(_))) {
+            Self::Rejected(message)
+        } else if any(|error| matches!(error, Self::Busy(_))) {
+            Self::Busy(message)
+        } else if any(|error| matches!(error, Self::Unreachable(_))) {
+            // The host that is down may be the primary.
+            Self::Unreachable(message)
+        } else if any(|error| matches!(error, Self::ReadOnly(_))) {
+            Self::ReadOnly(message)
+        } else {
+            Self::Unusable(message)
+        }
+    }
 }
 
 /// How a new connection treats the schema.
@@ -117,7 +147,7 @@ impl Connector {
         let candidates = self.credentials.candidates(&self.address.credentials, self.timeout).await;
         let limit = self.address.connect_timeout.unwrap_or(CONNECT_TIMEOUT.max(self.timeout));
         let (hosts, first) = (&self.address.hosts, self.primary.load(Relaxed));
-        let (mut messages, mut is_unreachable, mut is_rejected) = (Vec::new(), false, false);
+        let (mut messages, mut errors) = (Vec::new(), Vec::new());
         for (index, (host, port)) in hosts.iter().enumerate().cycle().skip(first).take(hosts.len()) {
             let timed_out = |_| ConnectError::Unreachable(format!("no reply within {limit:?}"));
             match timeout(limit, self.connect_to(host, *port, &candidates)).await.map_err(timed_out).flatten() {
@@ -126,19 +156,12 @@ impl Connector {
                     return Ok(connection);
                 }
                 Err(error) => {
-                    is_unreachable |= matches!(error, ConnectError::Unreachable(_));
-                    is_rejected |= matches!(error, ConnectError::Rejected(_));
                     messages.push(format!("PostgreSQL at {host} port {port}: {error}"));
+                    errors.push(error);
                 }
             }
         }
-        let message = messages.join(". ");
-        Err(match (is_rejected, is_unreachable) {
-            (true, _) => ConnectError::Rejected(message),
-            // The host that is down may be the primary.
-            (false, true) => ConnectError::Unreachable(message),
-            (false, false) => ConnectError::Unusable(message),
-        })
+        Err(ConnectError::combine(&errors, messages.join(". ")))
     }
 
     async fn connect_to(&self, host: &str, port: u16, candidates: &[Credentials]) -> Result<Connection, ConnectError> {
@@ -210,7 +233,7 @@ impl Connector {
         // A read-only server can still serve replays. With several hosts, though, another one may now be the primary.
         let needs_writes = self.address.requires_writes || self.address.hosts.len() > 1 || !server.has_tables();
         if server.is_read_only && needs_writes {
-            return Err(ConnectError::Unreachable(server.write_obstacle().unwrap_or_default()));
+            return Err(ConnectError::ReadOnly(server.write_obstacle().unwrap_or_default()));
         }
         if self.schema == Schema::Ignore {
             return Ok(server);
@@ -251,6 +274,8 @@ fn classify(error: &Error) -> ConnectError {
     let message = describe_error(error);
     if is_rejected {
         ConnectError::Rejected(format!("{message}; check store.url"))
+    } else if error.as_db_error().is_some() {
+        ConnectError::Busy(message)
     } else {
         ConnectError::Unreachable(message)
     }

@@ -25,9 +25,9 @@ pub(in crate::store) async fn inspect(settings: &Settings, address: &PostgresAdd
     let started = Instant::now();
     let server = match connect(settings, address).await {
         Ok(connection) => connection.server,
-        Err(ConnectError::Unreachable(message)) => {
+        Err(error) if error.is_transient() => {
             let remedy = "check store.url and that PostgreSQL is running; requests with a key get 503 until then";
-            return vec![Finding::problem(CheckStatus::Unreachable, "store", message, remedy)];
+            return vec![Finding::problem(CheckStatus::Unreachable, "store", error.to_string(), remedy)];
         }
         Err(error) => return vec![Finding::problem(CheckStatus::Error, "store", error.to_string(), "")],
     };

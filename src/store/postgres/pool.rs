@@ -80,10 +80,14 @@ impl Pool {
             Ok(Ok(Err(PoolError::Backend(error)))) => error.into(),
             Ok(_) | Err(_) => "timed out connecting to PostgreSQL".into(),
         };
-        // `NotSent` lets `store_down = "bypass"` forward requests unprotected, and `Busy` does not. The store is not
-        // down if other connections are open, or if a login is merely slow.
-        let is_down = self.0.status().size == 0 && self.0.manager().latest.lock().error.is_some();
-        Err(if is_down { StoreError::NotSent(error) } else { StoreError::Busy })
+        // The store is only busy if other connections are open, or if a login is merely slow.
+        let latest = self.0.manager().latest.lock();
+        Err(match &latest.error {
+            Some(_) if self.0.status().size > 0 => StoreError::Busy,
+            Some(_) if latest.is_unreachable => StoreError::Unreachable(error),
+            Some(refusal) => StoreError::Refused(refusal.clone()),
+            None => StoreError::Busy,
+        })
     }
 
     /// Closes the idle connections, and keeps those in use from being used again.
@@ -172,7 +176,7 @@ fn classify(error: &Error) -> StoreError {
     match rolled_back.and_then(|error| error.code().code().get(..2)) {
         // Read-only, a missing schema, object or privilege, or no disk space or memory.
         Some("25" | "3F" | "42" | "53") => StoreError::Refused(describe_error(error)),
-        // A serialization failure or deadlock. Another writer has the row, and `Busy` prevents a bypass of the store.
+        // A serialization failure or deadlock. Another writer has the row, so a retry may succeed.
         Some("40") => StoreError::Busy,
         Some(_) | None => StoreError::Indeterminate(describe_error(error).into()),
     }
@@ -190,6 +194,8 @@ struct Manager {
 struct Latest {
     /// The error of the latest attempt to connect, or `None` if it succeeded.
     error: Option<String>,
+    /// Whether `error` is [`ConnectError::Unreachable`].
+    is_unreachable: bool,
     has_failover_risk: bool,
     failure_logged: Option<Instant>,
 }
@@ -202,6 +208,7 @@ impl managed::Manager for Manager {
     async fn create(&self) -> Result<Self::Type, ConnectError> {
         let result = self.connector.connect().await;
         let mut latest = self.latest.lock();
+        latest.is_unreachable = matches!(result, Err(ConnectError::Unreachable(_)));
         let previous = std::mem::replace(&mut latest.error, result.as_ref().err().map(ToString::to_string));
         match &latest.error {
             error if *error == previous => {}

@@ -239,7 +239,7 @@ impl Index {
     pub(super) async fn invalidate(&self) -> Result<(), StoreError> {
         let layout = self.layout().clone();
         if !layout.covers_all_keys {
-            return Err(StoreError::NotSent("some cluster slots are not served by any node".into()));
+            return Err(StoreError::Unreachable("some cluster slots are not served by any node".into()));
         }
         for (primary, shard) in &layout.shards {
             self.remove_marker(primary, shard).await?;
@@ -285,7 +285,7 @@ impl Index {
             }
             // Start a rebuild. The new nonce makes any step still running for an earlier rebuild lose its swap.
             None => {
-                let nonce = getrandom::u32().map_err(|error| StoreError::NotSent(error.to_string().into()))?;
+                let nonce = getrandom::u32().map_err(|error| StoreError::Unreachable(error.to_string().into()))?;
                 format!("{prefix}{nonce}:0")
             }
         };

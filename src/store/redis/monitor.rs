@@ -125,8 +125,7 @@ impl Monitor {
         let node = self.node_for(conns);
         if node.health().loss.needs_poll(conns.id()) {
             match Box::pin(node.poll(conns, Trigger::Claim)).await {
-                // With `store_down = "bypass"`, `Refused` would forward the request, although its key may have a
-                // record. The connection stays unverified, so the claim fails below as suspended instead.
+                // The connection stays unverified, so the claim fails below as suspended.
                 Err(StoreError::Refused(text)) if errors::is_cluster_down(&text) => {}
                 result => result?,
             }
@@ -288,7 +287,7 @@ impl Monitor {
             return Ok(results.into_iter().flatten().collect());
         }
         let error = results.into_iter().find_map(Result::err);
-        Err(error.unwrap_or_else(|| StoreError::NotSent("no cluster node is known".into())))
+        Err(error.unwrap_or_else(|| StoreError::Unreachable("no cluster node is known".into())))
     }
 
     /// Returns the conditions that apply to the whole store. Those of a cluster node affect only its own claims.

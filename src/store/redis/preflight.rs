@@ -22,7 +22,7 @@ use super::{
 use crate::{
     idempotency::{
         CallerTag, ClaimToken, Fingerprint, Record, RecordId, RouteName, State, WallMillis, codec,
-        swap::{Condition, Phase},
+        swap::{Condition, Phase, WriteKind},
     },
     store::{
         Settings, StoreError,
@@ -62,6 +62,16 @@ pub(super) enum NodeError {
     Unreachable(String),
     /// The node is reachable but misconfigured. The message names the setting to change.
     Unusable(String),
+}
+
+impl From<NodeError> for StoreError {
+    fn from(error: NodeError) -> Self {
+        match error {
+            // A node that is loading its data or has reached `maxclients` is not down.
+            NodeError::Unreachable(text) if !errors::includes_rejection(&text) => Self::Unreachable(text.into()),
+            NodeError::Unreachable(text) | NodeError::Unusable(text) => Self::Refused(text),
+        }
+    }
 }
 
 /// Classifies an error from connecting to a node or querying its settings.
@@ -297,7 +307,7 @@ async fn check_record_commands(
         state: State::Claimed,
     };
     let row = Some(NewRow { record: &record, bytes: codec::encode(&id, &record).into() });
-    let (put, delete) = (Change { row, ..Change::default() }, Change::default());
+    let (put, delete) = (Change { kind: WriteKind::Renewal, row }, Change { kind: WriteKind::Release, row: None });
     let phases = &[Phase::Absent, Phase::Running, Phase::LeaseExpired];
     let if_absent_or_claimed = Condition { phases, token: Some(token), min_unknown_for: Duration::ZERO };
     let if_claimed = Condition { phases: &[Phase::Running, Phase::LeaseExpired], ..if_absent_or_claimed };
@@ -355,7 +365,7 @@ fn check_result<T>(outcome: Result<T, StoreError>, requirements: &Requirements) 
         Err(StoreError::Refused(text)) if errors::is_permission_error(&text) => {
             Err(NodeError::Unusable(format!("{text}. {}", setuser_hint(requirements))))
         }
-        Err(StoreError::NotSent(error) | StoreError::Indeterminate(error)) => {
+        Err(StoreError::Unreachable(error) | StoreError::Indeterminate(error)) => {
             Err(NodeError::Unreachable(error.to_string()))
         }
         // A full disk or full memory is transient, and replays still work.

@@ -121,7 +121,7 @@ impl ConditionalWrite<'_> {
         if let (Some(row), Some(token), EvalMode::ByHash) = (&self.change.row, self.when.token, mode)
             && [Phase::Running, Phase::LeaseExpired].iter().all(|phase| self.when.phases.contains(phase))
             && self.when.min_unknown_for.is_zero()
-            && !self.change.tombstone
+            && !self.change.kind.leaves_tombstone()
         {
             // Bytes 1..18 of the claim's header, which the script compares. It returns 1 if it replaced the claim.
             let mut state_and_token = [codec::STATE_CLAIMED; 17];
@@ -153,8 +153,8 @@ impl ConditionalWrite<'_> {
         let min_unknown_ms = if when.min_unknown_for.is_zero() { 0 } else { codec::millis(when.min_unknown_for) };
         if let Some(marker_key) = purge_marker {
             command.arg(min_unknown_ms).arg("purge_marker").arg(marker_key).arg(codec::millis(PURGE_MARKER_TTL));
-        } else if change.tombstone || min_unknown_ms > 0 {
-            command.arg(min_unknown_ms).arg(if change.tombstone { "tombstone" } else { "nothing" });
+        } else if change.kind.leaves_tombstone() || min_unknown_ms > 0 {
+            command.arg(min_unknown_ms).arg(if change.kind.leaves_tombstone() { "tombstone" } else { "nothing" });
         }
     }
 }

@@ -54,7 +54,7 @@ impl Delays {
     fn into_store(self: Arc<Self>) -> Arc<Store> {
         intercepted(Arc::clone(&self.backend), move |backend, id, when, change| {
             let mut claims_to_delay = self.claims_to_delay.lock().unwrap();
-            if let Some(row) = change.row.as_ref().filter(|_| change.is_claim && *claims_to_delay > 0) {
+            if let Some(row) = change.row.as_ref().filter(|_| change.kind.starts_execution() && *claims_to_delay > 0) {
                 *claims_to_delay -= 1;
                 self.delayed.lock().unwrap().push((*id, row.record.clone()));
                 return Box::pin(async { Err(StoreError::Indeterminate("write delayed by the test".into())) });

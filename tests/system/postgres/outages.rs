@@ -77,17 +77,46 @@ fn cause_of_a_refused_claim_is_logged() {
 }
 
 #[test]
-fn known_key_is_replayed_and_not_bypassed_while_writes_fail() {
+fn known_key_is_replayed_and_new_key_is_not_bypassed_while_writes_fail() {
     for fault in [FILL_DISK, "ALTER DATABASE app SET default_transaction_read_only = on"] {
         let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
         let proxy = proxy(&upstream, &postgres.url()).defaults("store_down = \"bypass\"").start();
         expect_service(&proxy, &upstream, "k1");
         postgres.sql(fault);
         postgres.terminate_sessions();
-        proxy.wait_until("a new key is bypassed", || proxy.send(&Req::pay("k2")).status == 201);
-        proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "replayed");
+        expect_unavailable(&proxy, &upstream, "k2");
         assert_eq!((upstream.executions("k1"), postgres.sql("SELECT count(*) FROM oncegate.records")), (1, "1".into()));
     }
+}
+
+#[test]
+fn server_that_refuses_connections_is_bypassed_only_once_it_is_down() {
+    let (mut postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    let url = format!("{}?target_session_attrs=read-write", postgres.url());
+    let proxy = proxy(&upstream, &url).defaults("store_down = \"bypass\"").start();
+    expect_service(&proxy, &upstream, "known");
+    for (fault, logged, repair) in [
+        ("NOLOGIN", "not permitted to log in", "LOGIN"),
+        ("CONNECTION LIMIT 0", "too many connections", "CONNECTION LIMIT -1"),
+        ("SET default_transaction_read_only = on", "read-only", "RESET ALL"),
+    ] {
+        postgres.sql(&format!("ALTER ROLE app {fault}"));
+        postgres.terminate_sessions();
+        proxy.wait_log("a failed login", |event| {
+            let text = event.to_string();
+            text.contains("cannot connect to the store") && text.contains(logged)
+        });
+        for key in ["known", "new"] {
+            proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
+        }
+        assert_eq!(upstream.executions_total(), 1, "{fault}");
+        postgres.sql(&format!("ALTER ROLE app {repair}"));
+        expect_service(&proxy, &upstream, "known");
+    }
+    postgres.kill();
+    proxy.send_until_settled(&Req::pay("new")).expect(201, "", "unprotected");
+    assert_eq!(upstream.executions("new"), 1);
 }
 
 #[test]

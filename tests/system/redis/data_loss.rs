@@ -107,6 +107,11 @@ fn restart_without_data_is_detected_and_not_bypassed() {
     proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
     expect_quarantined(&proxy, &upstream, "k1");
     expect_loss_reported(&proxy, "appendonly");
+    // The quarantine also rules out a bypass if Redis then goes down.
+    redis.kill();
+    proxy.wait_until("the outage is noticed", || proxy.admin_get("/readyz").text().contains("unreachable"));
+    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k1"), 1);
 }
 
 #[test]

@@ -474,26 +474,43 @@ fn flushed_scripts_are_resent() {
 }
 
 #[test]
-fn rejected_write_returns_503_or_is_bypassed() {
+fn full_or_read_only_redis_is_not_bypassed() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
-    let reject = Proxy::builder(&upstream).store(&redis.url()).start();
-    let bypass = Proxy::builder(&upstream).store(&redis.url()).defaults("store_down = \"bypass\"").start();
-    reject.send(&Req::pay("k0")).expect(201, "", "executed");
-    // Redis is out of memory.
-    redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
-    reject.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
-    assert_eq!(upstream.executions("k1"), 0);
-    bypass.send(&Req::pay("k1")).expect(201, "", "unprotected");
-    redis.command(&["CONFIG", "SET", "maxmemory", "0"]);
-    reject.send_until_settled(&Req::pay("k2")).expect(201, "", "executed");
-    // Redis is demoted to a replica.
-    redis.command(&["REPLICAOF", "127.0.0.1", "1"]);
-    reject.send(&Req::pay("k3")).expect(503, "store-unavailable", "not-executed");
-    assert_eq!(upstream.executions("k3"), 0);
-    redis.command(&["REPLICAOF", "NO", "ONE"]);
-    reject.send_until_settled(&Req::pay("k3")).expect(201, "", "executed");
-    assert_eq!(upstream.executions("k3"), 1);
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).defaults("store_down = \"bypass\"").start();
+    for (key, fault, repair) in [
+        ("full", ["CONFIG", "SET", "maxmemory", "1"].as_slice(), ["CONFIG", "SET", "maxmemory", "0"].as_slice()),
+        ("replica", &["REPLICAOF", "127.0.0.1", "1"], &["REPLICAOF", "NO", "ONE"]),
+    ] {
+        proxy.wait_ready();
+        redis.command(fault);
+        proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
+        proxy.wait_not_ready();
+        proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
+        assert_eq!(upstream.executions(key), 0);
+        redis.command(repair);
+        proxy.send_until_settled(&Req::pay(key)).expect(201, "", "executed");
+        assert_eq!(upstream.executions(key), 1);
+    }
+}
+
+#[test]
+fn redis_that_refuses_connections_is_not_bypassed() {
+    for (setting, logged) in [("requirepass other", "NOAUTH"), ("maxclients 1", "max number of clients")] {
+        let redis = RedisServer::start();
+        let upstream = Upstream::payments();
+        let proxy = Proxy::builder(&upstream).store(&redis.url()).defaults("store_down = \"bypass\"").start();
+        proxy.send(&Req::pay("known")).expect(201, "", "executed");
+        // This connection stays open, as the only client.
+        let mut admin = TcpStream::connect(("127.0.0.1", redis.port())).unwrap();
+        let commands = format!("CONFIG SET {setting}\r\nCLIENT KILL TYPE normal\r\n");
+        admin.write_all(commands.as_bytes()).unwrap();
+        proxy.wait_log_text(logged);
+        for key in ["known", "new"] {
+            proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
+        }
+        assert_eq!(upstream.executions_total(), 1, "{setting}");
+    }
 }
 
 #[test]

@@ -99,12 +99,13 @@ fn embedded_store_is_still_full_after_restart() {
 }
 
 #[test]
-fn full_store_can_be_bypassed() {
+fn full_store_is_not_bypassed() {
     let upstream = upstream(100_000, &Latch::new());
     let proxy = Backend::Embedded.proxy(&upstream).set("store", "max_size = \"1MiB\"");
     let proxy = proxy.route(PAY_ROUTE).route("name = \"bypass\"\npath = \"/bypass\"\nstore_down = \"bypass\"").start();
     fill(&proxy, &upstream, "k");
-    proxy.send(&Req::post("/bypass").auth("a").key("b").body("x")).expect(201, "", "unprotected");
+    proxy.send(&Req::post("/bypass").auth("a").key("b").body("x")).expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("b"), 0);
     proxy.send(&Req::pay("k0")).expect(201, "", "replayed");
 }
 

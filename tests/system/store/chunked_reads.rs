@@ -1,7 +1,10 @@
 //! Large Redis records are read in chunks. A read returns a consistent record or fails, and is skipped when the
 //! response is not needed.
 
-use oncegate::idempotency::{State, codec};
+use oncegate::{
+    idempotency::{State, codec},
+    store::LoadError,
+};
 
 use super::redis::{REQUIRED_ACL, open_redis, redis_key, set_user};
 use crate::{
@@ -156,7 +159,7 @@ async fn record_deleted_during_read_is_an_error() {
     let reading = start_stalled_read(&server, &relay, &mine).await;
     assert_eq!(server.command(&["DEL", &redis_key(&mine)]), ":1\r\n");
     relay.restore();
-    assert!(matches!(reading.await.unwrap(), Err(StoreError::Disappeared)));
+    assert!(matches!(reading.await.unwrap(), Err(StoreError::NotLoaded(LoadError::Disappeared))));
     assert_eq!(server.command(&["EXISTS", &redis_key(&mine)]), ":0\r\n", "nothing was claimed");
 }
 
@@ -172,7 +175,7 @@ async fn record_replaced_during_read_is_not_mixed() {
     let next = Claim { token: token(2), ..mine.clone() };
     insert_completed(&direct, &next, incompressible_bytes(1 << 20, 2)).await;
     relay.restore();
-    assert!(matches!(reading.await.unwrap(), Err(StoreError::Disappeared)));
+    assert!(matches!(reading.await.unwrap(), Err(StoreError::NotLoaded(LoadError::Disappeared))));
     let stored = expect_conflict(direct.swap(&mine.id, Expect::Absent, &retry(&mine).acquire()).await).unwrap();
     assert_eq!(stored.record, next.record(State::Completed(stored_response(incompressible_bytes(1 << 20, 2)))));
 }

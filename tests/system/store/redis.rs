@@ -127,7 +127,7 @@ async fn renewal_with_lost_reply_does_not_recreate_a_released_record() {
         relay.lose_reply_to(redis_key(&mine).as_bytes());
         let lost = poll_until(async || match store.swap(&mine.id, holder, &write.clone()).await {
             // The store has not reconnected yet.
-            Err(StoreError::NotSent(_)) => None,
+            Err(StoreError::Unreachable(_)) => None,
             swapped => Some(swapped),
         });
         assert!(matches!(lost.await, Err(StoreError::Indeterminate(_))));
@@ -415,9 +415,9 @@ async fn store_opens_before_redis_is_available() {
     let store = open(Location::Redis(address)).await.unwrap();
     let mine = claim(1, 1);
     let started = Instant::now();
-    assert!(matches!(store.ping().await, Err(StoreError::NotSent(_))));
+    assert!(matches!(store.ping().await, Err(StoreError::Unreachable(_))));
     let swapped = store.swap(&mine.id, Expect::Absent, &mine.acquire()).await;
-    assert!(matches!(swapped, Err(StoreError::NotSent(_))), "{swapped:?}");
+    assert!(matches!(swapped, Err(StoreError::Unreachable(_))), "{swapped:?}");
     assert!(
         started.elapsed() < STORE_TIMEOUT / 2,
         "operations must fail fast while Redis is down: {:?}",
@@ -497,7 +497,7 @@ async fn unresponsive_redis_is_marked_down_and_recovers() {
     let store = open_with_timeout(&server, Duration::from_millis(500)).await;
     server.pause();
     // After a few failed health checks, operations fail immediately without being sent.
-    poll_until(async || matches!(store.ping().await, Err(StoreError::NotSent(_))).then_some(())).await;
+    poll_until(async || matches!(store.ping().await, Err(StoreError::Unreachable(_))).then_some(())).await;
     server.resume();
     poll_until(async || store.ping().await.ok()).await;
 }

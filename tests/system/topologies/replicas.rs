@@ -97,7 +97,7 @@ fn full_redis_still_replicates_outcomes() {
 }
 
 #[test]
-fn replay_and_bypass_work_during_long_replica_outage() {
+fn replays_work_and_nothing_is_bypassed_during_long_replica_outage() {
     let redis = Replicated::start(1);
     let upstream = Upstream::payments();
     let rejecting = proxy_with_wait(&redis, &upstream).start();
@@ -118,7 +118,8 @@ fn replay_and_bypass_work_during_long_replica_outage() {
         bypassing.send(&Req::pay("k1")).expect(201, "", "replayed");
         let new = format!("n{number}");
         rejecting.send(&Req::pay(&new)).expect(503, "store-unavailable", "not-executed");
-        bypassing.send_until_settled(&Req::pay(&new)).expect(201, "", "unprotected");
+        bypassing.send(&Req::pay(&new)).expect(503, "store-unavailable", "not-executed");
+        assert_eq!(upstream.executions(&new), 0);
         thread::sleep(Duration::from_millis(100));
     }
     assert_eq!(unverified(), unverified_at_start);

@@ -131,7 +131,7 @@ impl Epochs {
         settings: &Settings,
     ) -> Result<EpochReply, StoreError> {
         let mut new_epoch = [0_u8; 16];
-        getrandom::fill(&mut new_epoch).map_err(|error| StoreError::NotSent(error.into()))?;
+        getrandom::fill(&mut new_epoch).map_err(|error| StoreError::Unreachable(error.into()))?;
         let node = keys.slot.map(|_| conns.endpoint().clone());
         let known = self.known.lock().get(&keys.slot).cloned().unwrap_or_default();
         // A counter that may have expired or been evicted proves nothing.

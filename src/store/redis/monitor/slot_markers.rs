@@ -133,7 +133,7 @@ pub(super) async fn initialize(topology: &Topology, settings: &Settings) -> Resu
     // Fail if any node did not reply, because it may have metadata.
     ttls.into_iter().try_for_each(|ttl| ttl.map(drop))?;
     if !all_slots_served {
-        return Err(StoreError::NotSent("some cluster slots are not served by any known node".into()));
+        return Err(StoreError::Unreachable("some cluster slots are not served by any known node".into()));
     }
     let mut creations = Vec::new();
     for (primary, keyspace) in primaries.iter().zip(&keyspaces) {

@@ -138,9 +138,8 @@ impl Cluster {
         match map.owners.get(usize::from(slot)).copied().flatten().and_then(|owner| map.nodes.get(owner)) {
             Some(node) => Ok(node.clone()),
             None => Err(match &map.error {
-                Some(NodeError::Unusable(text)) => StoreError::Refused(text.clone()),
-                Some(NodeError::Unreachable(text)) => StoreError::NotSent(text.clone().into()),
-                None => StoreError::NotSent("no cluster node serves this slot".into()),
+                Some(error) => error.clone().into(),
+                None => StoreError::Unreachable("no cluster node serves this slot".into()),
             }),
         }
     }
@@ -212,7 +211,7 @@ impl Cluster {
                 Some(NodeError::Unreachable(text) | NodeError::Unusable(text)) => text.clone(),
                 None => "some cluster slots are not served by any node".to_owned(),
             };
-            return Err(StoreError::NotSent(text.into()));
+            return Err(StoreError::Unreachable(text.into()));
         }
         Ok(map.serving().cloned().collect())
     }

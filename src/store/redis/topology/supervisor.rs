@@ -194,9 +194,8 @@ impl ConnectionState {
         match self {
             ConnectionState::Up(conns) => Ok(conns),
             ConnectionState::Rechecking(_, rejections) => Err(StoreError::Refused(rejections.text)),
-            ConnectionState::Down(NodeError::Unusable(text)) => Err(StoreError::Refused(text)),
-            ConnectionState::Down(NodeError::Unreachable(text)) => Err(StoreError::NotSent(text.into())),
-            ConnectionState::Reconnecting => Err(StoreError::NotSent("reconnecting to Redis".into())),
+            ConnectionState::Down(error) => Err(error.into()),
+            ConnectionState::Reconnecting => Err(StoreError::Unreachable("reconnecting to Redis".into())),
         }
     }
 
