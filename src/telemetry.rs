@@ -3,8 +3,11 @@
 //! This module provides the infrastructure. Each event is logged once, by the module that handles it.
 
 pub mod log;
+mod log_limiter;
 pub mod metrics;
 pub mod otlp;
 pub mod shadow_stats;
 pub mod timestamp;
 pub mod trace_context;
+
+pub(crate) use self::log_limiter::LogLimiter;

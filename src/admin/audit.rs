@@ -5,18 +5,17 @@
 
 use std::{
     net::SocketAddr,
-    time::{Duration, Instant},
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
 use http::StatusCode;
-use parking_lot::Mutex;
 
 use super::api_types::PurgeRequest;
-use crate::{idempotency::RecordId, telemetry::log::AUDIT_TARGET};
+use crate::{
+    idempotency::RecordId,
+    telemetry::{LogLimiter, log::AUDIT_TARGET},
+};
 
-/// How many unauthorized requests are logged per [`WINDOW`]. The rest are only counted.
-const MAX_REJECTIONS_PER_WINDOW: u32 = 10;
-const WINDOW: Duration = Duration::from_secs(1);
 const MAX_LOGGED_PATH_BYTES: usize = 200;
 
 /// An operator's attempt to change a record.
@@ -77,32 +76,18 @@ pub(super) fn drain_requested(peer: SocketAddr) {
 /// Logs requests that failed authorization. Rate-limited so that an attacker cannot flood the log.
 #[derive(Debug, Default)]
 pub(super) struct RejectionLog {
-    limiter: Mutex<RejectionLimiter>,
-}
-
-#[derive(Debug, Default)]
-struct RejectionLimiter {
-    window_start: Option<Instant>,
-    logged_in_window: u32,
+    limiter: LogLimiter<1, (), 10>,
     /// Rejections that were not logged. The next line reports and resets this count.
-    suppressed: u64,
+    suppressed: AtomicU64,
 }
 
 impl RejectionLog {
     pub(super) fn log(&self, peer: SocketAddr, method: &http::Method, path: &str, status: StatusCode) {
-        let now = Instant::now();
-        let mut limiter = self.limiter.lock();
-        if limiter.window_start.is_none_or(|window_start| now.duration_since(window_start) >= WINDOW) {
-            limiter.window_start = Some(now);
-            limiter.logged_in_window = 0;
-        }
-        if limiter.logged_in_window >= MAX_REJECTIONS_PER_WINDOW {
-            limiter.suppressed += 1;
+        if !self.limiter.allow() {
+            self.suppressed.fetch_add(1, Relaxed);
             return;
         }
-        limiter.logged_in_window += 1;
-        let suppressed_lines = std::mem::take(&mut limiter.suppressed);
-        drop(limiter);
+        let suppressed_lines = self.suppressed.swap(0, Relaxed);
         let path = path.get(..path.floor_char_boundary(MAX_LOGGED_PATH_BYTES)).unwrap_or_default();
         tracing::info!(
             target: AUDIT_TARGET, audit = true, %peer, %method, path, status = status.as_u16(), suppressed_lines,

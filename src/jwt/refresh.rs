@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     http_client::{HttpClient, Limits, RequestError},
-    telemetry::log::with_sources,
+    telemetry::{LogLimiter, log::with_sources},
 };
 
 /// The readiness failure reported while no keys are available.
@@ -53,9 +53,6 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Minimum interval between refreshes triggered by tokens with an unknown key.
 const ON_DEMAND_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Interval at which a persistent refresh failure is logged again.
-const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The retry delay doubles after each failure, up to `MAX_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
@@ -94,7 +91,7 @@ struct RefreshState {
     last_on_demand: Option<Instant>,
     /// Number of consecutive failed loads.
     failures: u32,
-    last_error_log: Option<Instant>,
+    error_log: LogLimiter<3600>,
     /// The last valid JWKS document, so that reloading an unchanged one is not logged.
     document: Vec<u8>,
 }
@@ -209,7 +206,8 @@ impl Shared {
                     let (count, skipped) = (keys.count(), keys.skipped);
                     tracing::info!(source = self.source.location(), count, skipped, "JWKS loaded");
                 }
-                (state.document, state.failures, state.last_error_log) = (document, 0, None);
+                (state.document, state.failures) = (document, 0);
+                state.error_log.reset();
                 self.cached.store(Some(Arc::new(CachedKeys { keys, loaded_at: Instant::now() })));
                 refresh_after
             }
@@ -218,11 +216,10 @@ impl Shared {
                     // The issuer has revoked its keys. Stop using them, and log that even if an error was just logged.
                     let had_keys = self.cached.swap(None).is_some();
                     if had_keys {
-                        state.last_error_log = None;
+                        state.error_log.reset();
                     }
                 }
-                if state.last_error_log.is_none_or(|last_error_log| last_error_log.elapsed() >= ERROR_LOG_INTERVAL) {
-                    state.last_error_log = Some(Instant::now());
+                if state.error_log.allow() {
                     let has_cached_keys = self.cached.load().is_some();
                     let error = with_sources(&error);
                     let source = self.source.location();

@@ -6,10 +6,7 @@
 
 use std::{
     collections::{HashMap, hash_map::Entry},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,8 +16,8 @@ use tokio::time::Instant;
 use crate::{
     idempotency::{NotStored, RouteName, Settlement, StoredBody, caller::CallerTag, rejection::Overload},
     routes::{Route, RouteTable},
-    runtime::boot_time::BootTime,
     store::Store,
+    telemetry::LogLimiter,
 };
 
 /// The value of `max_executions` that disables the limit.
@@ -142,8 +139,7 @@ impl NewKeyLimiter {
 
 /// Logs which limit was reached, at most once per minute for each limit.
 pub(super) fn log_overload(overload: Overload, route: &RouteName) {
-    const INTERVAL_MS: u64 = 60_000;
-    static NEXT_LOG_AT: [AtomicU64; 6] = [const { AtomicU64::new(0) }; 6];
+    static LIMITERS: [LogLimiter<60>; 6] = [const { LogLimiter::new() }; 6];
     let (index, setting) = match overload {
         Overload::BodyMemory => (0, "limits.body_memory"),
         Overload::UpstreamConnections => (1, "upstream.max_connections"),
@@ -152,9 +148,7 @@ pub(super) fn log_overload(overload: Overload, route: &RouteName) {
         Overload::NewKeys => (4, "limits.new_keys_per_caller"),
         Overload::StoreSpace => (5, "maxmemory or store.max_size: the rest is reserved for configured routes"),
     };
-    let now = BootTime::now().as_millis();
-    let due = |next: u64| (next <= now).then_some(now + INTERVAL_MS);
-    if NEXT_LOG_AT[index].fetch_update(Relaxed, Relaxed, due).is_ok() {
+    if LIMITERS[index].allow() {
         tracing::warn!(
             %route, setting,
             "limit reached; rejecting requests with 503 overloaded (logged once per minute)"

@@ -21,7 +21,6 @@ use tokio::{
     net::{TcpListener, UnixListener},
     runtime::Handle,
     sync::Notify,
-    time::Instant,
 };
 
 use super::{
@@ -33,6 +32,7 @@ use super::{
 use crate::{
     proxy::ListenAddress,
     runtime::{shutdown::Phase, workers::Workers},
+    telemetry::LogLimiter,
     tls::{self, server::Accepted},
     upstream::limit_unsent_bytes,
 };
@@ -122,7 +122,7 @@ const ACCEPT_QUEUE_LENGTH: i32 = 16 * 1024;
 
 /// Accepts connections and spawns each on a worker, until draining starts.
 pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, workers: &Workers) {
-    let mut last_warning: Option<Instant> = None;
+    let error_log = LogLimiter::<60>::new();
     loop {
         let permit = tokio::select! {
             permit = ConnectionPermit::acquire(server) => permit,
@@ -156,8 +156,7 @@ pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, worke
             }
             Err(error) => {
                 // Usually the process is out of file descriptors. Back off so that other connections can close.
-                if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= Duration::from_secs(60)) {
-                    last_warning = Some(Instant::now());
+                if error_log.allow() {
                     tracing::warn!(
                         %error,
                         "failed to accept a connection; raise the open file limit or lower server.max_connections \

@@ -9,14 +9,11 @@ use std::{
     collections::BTreeMap,
     fmt,
     sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
 };
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
-/// Longer than the default `store.quarantine`, so that each data loss is logged only once.
-pub(super) const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(90);
+use crate::telemetry::LogLimiter;
 
 /// Why new claims are suspended, ordered from most to least restrictive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -105,25 +102,18 @@ impl fmt::Display for SuspendReason {
 pub struct Suspensions {
     /// Whether `reasons` is non-empty. Lets claims skip the lock.
     suspended: AtomicBool,
-    reasons: Mutex<BTreeMap<SuspendReason, LastLogged>>,
+    /// The log interval is longer than the default `store.quarantine`, so that each data loss is logged only once.
+    reasons: Mutex<BTreeMap<SuspendReason, LogLimiter<90>>>,
 }
-
-/// When a suspension was last logged, or `None` if it has not been logged.
-type LastLogged = Option<Instant>;
 
 impl Suspensions {
     /// Suspends claims for `reason`. Logs `message` on the first call and periodically on repeated calls.
     pub fn suspend(&self, reason: SuspendReason, message: &str) {
-        let now = Instant::now();
         let mut reasons = self.reasons.lock();
-        let last_logged = reasons.entry(reason).or_default();
-        let logged_recently = last_logged.is_some_and(|when| now - when < LOG_REPEAT_INTERVAL);
-        if !logged_recently {
-            *last_logged = Some(now);
-        }
+        let should_log = reasons.entry(reason).or_default().allow();
         self.suspended.store(true, Ordering::SeqCst);
         drop(reasons);
-        if logged_recently {
+        if !should_log {
             return;
         }
         if reason.is_error() {
@@ -143,11 +133,11 @@ impl Suspensions {
     /// Clears the suspension for `reason`. Claims resume if no other reason is active.
     pub fn resume(&self, reason: SuspendReason) {
         let mut reasons = self.reasons.lock();
-        let last_logged = reasons.remove(&reason).flatten();
+        let was_logged = reasons.remove(&reason).is_some_and(|log| log.reset().is_some());
         let accepting_claims = reasons.is_empty();
         self.suspended.store(!accepting_claims, Ordering::SeqCst);
         drop(reasons);
-        if last_logged.is_some() {
+        if was_logged {
             tracing::info!(reason = reason.description(), accepting_claims, "claim suspension cleared");
         }
     }

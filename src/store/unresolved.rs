@@ -13,6 +13,7 @@ use crate::{
     idempotency::{RecordId, RecordSummary, RouteName, StateKind, UnknownReason, WallMillis},
     runtime::shutdown::{Phase, Shutdown},
     telemetry::{
+        LogLimiter,
         log::with_sources,
         metrics::{Metrics, NO_ROUTE, Sample},
         timestamp,
@@ -133,7 +134,6 @@ const PAUSE_FACTOR: u32 = 20;
 const MAX_INTERVAL: Duration = Duration::from_secs(15);
 /// Keeps the events of one count from overflowing the log queue.
 const MAX_EVENTS_PER_COUNT: usize = 1024;
-const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The totals of the last count, by route label.
 #[derive(Default)]
@@ -147,7 +147,7 @@ struct Watcher {
     metrics: Arc<Metrics>,
     gauges: Arc<ArcSwap<Gauges>>,
     previous: Snapshot,
-    error_logged_at: Option<Instant>,
+    error_log: LogLimiter<600>,
 }
 
 /// Registers the gauges and starts the task. It stops, and releases `store`, when the listener closes.
@@ -158,7 +158,7 @@ pub fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdo
         weak_metrics.upgrade().map(|metrics| sampled.load().samples(&metrics)).unwrap_or_default()
     });
     let metrics = Arc::clone(metrics);
-    let watcher = Watcher { store, metrics, gauges, previous: Snapshot::default(), error_logged_at: None };
+    let watcher = Watcher { store, metrics, gauges, previous: Snapshot::default(), error_log: LogLimiter::new() };
     tokio::spawn(async move {
         tokio::select! {
             () = watcher.run() => {}
@@ -205,9 +205,8 @@ impl Watcher {
         IndexProgress::Rebuilding
     }
 
-    fn log_error(&mut self, error: &StoreError) {
-        if self.error_logged_at.is_none_or(|at| at.elapsed() >= LOG_REPEAT_INTERVAL) {
-            self.error_logged_at = Some(Instant::now());
+    fn log_error(&self, error: &StoreError) {
+        if self.error_log.allow() {
             tracing::warn!(
                 error = with_sources(error),
                 "cannot maintain the index of unresolved records, so oncegate_unknown_records may be too low; if this \

@@ -4,7 +4,7 @@
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use deadpool::{
@@ -23,14 +23,14 @@ use super::{
     connect::{ConnectError, Connection, Connector, describe_error},
     server::{FAILOVER_REMEDY, FAILOVER_RISK},
 };
-use crate::{store::StoreError, telemetry::log::with_sources};
+use crate::{
+    store::StoreError,
+    telemetry::{LogLimiter, log::with_sources},
+};
 
 /// How long an abandoned statement may go on before it is cancelled, and how long the cancellation may take.
 const CANCEL_AFTER: Duration = Duration::from_secs(1);
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The least time between two log lines about failed statements.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A statement gets one more `store.timeout` for every so many bytes that it transfers.
 const LARGE_TRANSFER: usize = 2 << 20;
@@ -133,9 +133,7 @@ impl Session {
             }
             (Err(_), _) => StoreError::Indeterminate(format!("no reply within {limit:?}").into()),
         };
-        let mut latest = self.pool.0.manager().latest.lock();
-        if latest.failure_logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
-            latest.failure_logged = Some(Instant::now());
+        if self.pool.0.manager().latest.lock().failure_log.allow() {
             tracing::warn!("a PostgreSQL statement failed: {}", with_sources(&error));
         }
         Err(error)
@@ -197,7 +195,7 @@ struct Latest {
     /// Whether `error` is [`ConnectError::Unreachable`].
     is_unreachable: bool,
     has_failover_risk: bool,
-    failure_logged: Option<Instant>,
+    failure_log: LogLimiter<10>,
 }
 
 impl managed::Manager for Manager {

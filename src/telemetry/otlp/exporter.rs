@@ -6,7 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use arc_swap::ArcSwapOption;
@@ -23,11 +23,11 @@ use tokio::runtime::Handle;
 
 use crate::{
     http_client::{HttpClient, Limits, RequestError},
+    telemetry::LogLimiter,
     tls,
 };
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The numbers of spans in successful and failed exports.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ pub(super) struct Exporter {
     counts: Arc<Counts>,
     /// Why the current batch's last attempt failed. Set by [`Transport`].
     last_error: Arc<ArcSwapOption<RequestError>>,
-    last_warning: ArcSwapOption<Instant>,
+    error_log: LogLimiter<60>,
 }
 
 impl Exporter {
@@ -69,15 +69,14 @@ impl Exporter {
             .build()
             .map_err(|error| error.to_string())?;
         otlp.set_resource(resource);
-        let last_warning = ArcSwapOption::empty();
-        Ok(Self { otlp: Arc::new(otlp), runtime: Handle::current(), timeout, counts, last_error, last_warning })
+        let error_log = LogLimiter::new();
+        Ok(Self { otlp: Arc::new(otlp), runtime: Handle::current(), timeout, counts, last_error, error_log })
     }
 
     fn warn(&self, spans: u64, error: &OTelSdkError) {
-        if self.last_warning.load().as_ref().is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
+        if !self.error_log.allow() {
             return;
         }
-        self.last_warning.store(Some(Arc::new(Instant::now())));
         let error = match self.last_error.load().as_deref() {
             Some(cause @ RequestError::Tls(_)) => {
                 format!("{cause} (set OTEL_EXPORTER_OTLP_CERTIFICATE to trust a private CA)")

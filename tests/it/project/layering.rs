@@ -11,7 +11,7 @@ use crate::support::repo::{list_files, read_repo_file};
 const LAYERS: &[(&str, &str)] = &[
     ("idempotency", ""),
     ("runtime", ""),
-    ("failpoint", ""),
+    ("failpoint", "idempotency"),
     ("tls", ""),
     ("http_client", "tls"),
     ("routes", "idempotency"),

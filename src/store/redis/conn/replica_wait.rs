@@ -16,13 +16,12 @@ use tokio::{
 };
 
 use super::{MAX_MISSED_HEARTBEATS, errors};
-use crate::store::redis::info::info_field;
+use crate::{store::redis::info::info_field, telemetry::LogLimiter};
 
 /// The TTL of the dummy key written before each `WAIT`. Longer than any wait.
 const WATERMARK_TTL_MS: u64 = 60_000;
 /// How often to check whether missing replicas have returned.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
-const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// How many names to try for the dummy key, since a cluster node accepts only keys in its own slots.
 const WATERMARK_KEYS: u64 = 4096;
 /// Writes the dummy key that `WAIT` tracks. `allow-oom` lets replication be confirmed even when Redis is full.
@@ -82,7 +81,7 @@ pub(crate) fn waiter(
         key_index: 0,
         key_is_local: false,
         last_error: Arc::clone(&last_error),
-        last_logged: None,
+        error_log: LogLimiter::new(),
     };
     (ReplicaWaitQueue { queue, last_error }, waiter.run(requests))
 }
@@ -98,7 +97,7 @@ struct Waiter {
     /// Whether the key selected by `key_index` is known to be in one of this node's slots.
     key_is_local: bool,
     last_error: Arc<Mutex<Option<String>>>,
-    last_logged: Option<Instant>,
+    error_log: LogLimiter<60>,
 }
 
 enum WaitError {
@@ -220,14 +219,13 @@ impl Waiter {
         match confirmation {
             Confirmation::Replicated => {
                 *last_error = None;
-                if self.last_logged.take().is_some() {
+                if self.error_log.reset().is_some() {
                     tracing::info!("replicas confirm writes again: new keys are accepted");
                 }
             }
             Confirmation::Unconfirmed(text) | Confirmation::Forbidden(text) => {
                 *last_error = Some(text.clone());
-                if self.last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_REPEAT_INTERVAL) {
-                    self.last_logged = Some(Instant::now());
+                if self.error_log.allow() {
                     match confirmation {
                         Confirmation::Forbidden(_) => {
                             tracing::error!(

@@ -14,16 +14,19 @@ use super::{
     recent_claims::RecentClaims,
     slot_markers::{SlotMarker, SlotQuarantines},
 };
-use crate::store::{
-    RedisEndpoint, Settings,
-    health::LowCapacity,
-    redis::{
-        conn::connect::format_endpoint,
-        redis_key_for,
-        topology::{Topology, slots::slot},
+use crate::{
+    store::{
+        RedisEndpoint, Settings,
+        health::LowCapacity,
+        redis::{
+            conn::connect::format_endpoint,
+            redis_key_for,
+            topology::{Topology, slots::slot},
+        },
+        suspension::SuspendReason,
+        usage::Space,
     },
-    suspension::{LOG_REPEAT_INTERVAL, SuspendReason},
-    usage::Space,
+    telemetry::LogLimiter,
 };
 
 /// State that belongs to no single primary, because slots and their records move between nodes.
@@ -90,9 +93,9 @@ pub(super) struct NodeHealth {
     pub(super) next_scan: Scan,
     /// When claims may start on a node that was found empty. The delay lets other instances report that it had records.
     grace_until: Option<Instant>,
-    suspension_logged: Option<(SuspendReason, Instant)>,
-    /// When data loss was last logged, for either the node or some of its slots.
-    loss_logged: Option<Instant>,
+    suspension_log: LogLimiter<90, SuspendReason>,
+    /// For data loss of either the node or some of its slots.
+    loss_log: LogLimiter<90>,
 }
 
 impl NodeHealth {
@@ -130,22 +133,21 @@ impl NodeHealth {
         // An unverified node is normal at startup, so it is not logged.
         let is_starting = |reason: &SuspendReason| !self.is_polled && *reason == SuspendReason::DataUnverified;
         let Some(current) = self.suspend_reason(now).filter(|reason| !is_starting(reason)) else {
-            if let Some((cleared, _)) = self.suspension_logged.take() {
+            if let Some(cleared) = self.suspension_log.reset() {
                 if cleared == SuspendReason::DataLoss {
-                    self.loss_logged = None;
+                    self.loss_log.reset();
                 }
                 tracing::info!(redis, reason = cleared.description(), "claim suspension cleared on a cluster node");
             }
             return;
         };
-        if self.suspension_logged.is_some_and(|(logged, when)| logged == current && now - when < LOG_REPEAT_INTERVAL) {
+        if !self.suspension_log.allow_for(current) {
             return;
         }
-        self.suspension_logged = Some((current, now));
         let reason = current.description();
         if let Some((_, cause)) = self.loss.quarantine(now) {
             // `log_lost_slots` shares this rate limit, so that one loss is not logged by both.
-            if should_log(&mut self.loss_logged) {
+            if self.loss_log.allow() {
                 tracing::error!(redis, reason, "new claims suspended on a cluster node: {}", cause.message());
             }
         } else if let (SuspendReason::Full, Some(LowCapacity { message, .. })) = (current, &self.low_capacity) {
@@ -163,7 +165,7 @@ impl NodeHealth {
 
     pub(super) fn log_lost_slots(&mut self, endpoint: &RedisEndpoint, slots: usize) {
         let redis = format_endpoint(endpoint);
-        if should_log(&mut self.loss_logged) {
+        if self.loss_log.allow() {
             tracing::error!(
                 redis,
                 slots,
@@ -176,13 +178,4 @@ impl NodeHealth {
             tracing::debug!(redis, slots, "more cluster slots lost data");
         }
     }
-}
-
-/// Rate-limits a message: returns `true` at most once per [`LOG_REPEAT_INTERVAL`].
-fn should_log(last_logged: &mut Option<Instant>) -> bool {
-    let is_due = last_logged.is_none_or(|when| when.elapsed() >= LOG_REPEAT_INTERVAL);
-    if is_due {
-        *last_logged = Some(Instant::now());
-    }
-    is_due
 }

@@ -18,12 +18,15 @@ use super::{
     slots::{ClusterView, SLOTS, is_cluster_disabled},
     supervisor::{SupervisedNode, Target},
 };
-use crate::store::{
-    RedisEndpoint, StoreError,
-    redis::{
-        conn::connect::{ConnectOptions, format_endpoint},
-        preflight::{self, NodeError, Requirements},
+use crate::{
+    store::{
+        RedisEndpoint, StoreError,
+        redis::{
+            conn::connect::{ConnectOptions, format_endpoint},
+            preflight::{self, NodeError, Requirements},
+        },
     },
+    telemetry::LogLimiter,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -33,7 +36,6 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a node without slots stays connected after its last use.
 const UNUSED_NODE_TTL: Duration = Duration::from_secs(60);
 const UNUSED_DOWN_NODE_TTL: Duration = Duration::from_secs(10);
-const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A Redis Cluster client. Dropping it stops polling and closes its connections.
 pub(crate) struct Cluster {
@@ -108,7 +110,7 @@ impl Cluster {
             factory: factory.clone(),
             map: Arc::clone(&map),
             refresh: Arc::clone(&refresh),
-            last_logged: None,
+            error_log: LogLimiter::new(),
         };
         let task = tokio::spawn(poller.run()).abort_handle();
         Self { map, refresh, factory, task }
@@ -281,7 +283,7 @@ struct SlotMapPoller {
     factory: NodeFactory,
     map: Arc<watch::Sender<SlotMap>>,
     refresh: Arc<Notify>,
-    last_logged: Option<(NodeError, Instant)>,
+    error_log: LogLimiter<60, NodeError>,
 }
 
 impl SlotMapPoller {
@@ -296,7 +298,7 @@ impl SlotMapPoller {
             let view = best_view(self.discovery.query_all(&query).await, &self.factory.requirements);
             if let Err(error) = &view {
                 self.log_error(error);
-            } else if self.last_logged.take().is_some() {
+            } else if self.error_log.reset().is_some() {
                 tracing::info!("the cluster is reachable again");
             }
             self.map.send_modify(|map| {
@@ -317,19 +319,14 @@ impl SlotMapPoller {
         }
     }
 
-    fn log_error(&mut self, error: &NodeError) {
-        if self
-            .last_logged
-            .as_ref()
-            .is_some_and(|(last_logged, when)| last_logged == error && when.elapsed() < LOG_REPEAT_INTERVAL)
-        {
+    fn log_error(&self, error: &NodeError) {
+        if !self.error_log.allow_for(error.clone()) {
             return;
         }
         match error {
             NodeError::Unreachable(text) => tracing::error!("the cluster cannot be reached: {text}"),
             NodeError::Unusable(text) => tracing::error!("the cluster cannot be used: {text}"),
         }
-        self.last_logged = Some((error.clone(), Instant::now()));
     }
 }
 

@@ -12,7 +12,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use redis::RedisError;
 use tokio::{
     sync::watch,
@@ -21,16 +20,19 @@ use tokio::{
 };
 
 use super::sentinel::Sentinels;
-use crate::store::{
-    RedisEndpoint, StoreError,
-    redis::{
-        conn::{
-            HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, NodeConnections,
-            connect::{self, ConnectOptions, Drivers, format_endpoint},
-            errors::{self, TopologyKind},
+use crate::{
+    store::{
+        RedisEndpoint, StoreError,
+        redis::{
+            conn::{
+                HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, NodeConnections,
+                connect::{self, ConnectOptions, Drivers, format_endpoint},
+                errors::{self, TopologyKind},
+            },
+            preflight::{self, NodeError, Requirements, SettingWarning},
         },
-        preflight::{self, NodeError, Requirements, SettingWarning},
     },
+    telemetry::LogLimiter,
 };
 
 /// The first reconnect delay, which doubles after each failure.
@@ -39,7 +41,6 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// A lower cap for Sentinel and Cluster, where a replica may be promoted at any time.
 const MAX_FAILOVER_BACKOFF: Duration = Duration::from_millis(250);
 const HEARTBEATS_PER_PREFLIGHT: u32 = 10;
-const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A handle to a node that reconnects automatically. Dropping it stops the supervisor and closes the connections.
 #[derive(Debug)]
@@ -49,8 +50,7 @@ pub(crate) struct SupervisedNode {
     state: Arc<watch::Sender<ConnectionState>>,
     /// Makes the next heartbeat run the preflight checks.
     recheck_requested: Arc<AtomicBool>,
-    /// When a rejected write was last logged.
-    write_error_logged: Mutex<Option<Instant>>,
+    write_error_log: LogLimiter<60>,
     task: AbortHandle,
 }
 
@@ -92,12 +92,12 @@ impl SupervisedNode {
             store_timeout,
             state: Arc::clone(&state),
             recheck_requested: Arc::clone(&recheck_requested),
-            last_logged: None,
+            error_log: LogLimiter::new(),
             logged_warnings: Vec::new(),
             current: None,
         };
         let task = tokio::spawn(supervisor.run()).abort_handle();
-        Self { description, state, recheck_requested, write_error_logged: Mutex::default(), task }
+        Self { description, state, recheck_requested, write_error_log: LogLimiter::new(), task }
     }
 
     /// Waits for the current connection attempt. Fails only if the node is misconfigured.
@@ -179,11 +179,9 @@ impl SupervisedNode {
         });
     }
 
-    /// Logs a rejected write, at most once per [`LOG_REPEAT_INTERVAL`].
+    /// Logs a rejected write, at most once per minute.
     fn log_write_error(&self, message: &str) {
-        let mut last_logged = self.write_error_logged.lock();
-        if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_REPEAT_INTERVAL) {
-            *last_logged = Some(Instant::now());
+        if self.write_error_log.allow() {
             tracing::error!("the store is rejecting new keys: {message}");
         }
     }
@@ -220,7 +218,7 @@ struct Supervisor {
     store_timeout: Duration,
     state: Arc<watch::Sender<ConnectionState>>,
     recheck_requested: Arc<AtomicBool>,
-    last_logged: Option<(NodeError, Instant)>,
+    error_log: LogLimiter<60, NodeError>,
     /// Each warning is logged only once.
     logged_warnings: Vec<SettingWarning>,
     /// The endpoint of the latest connection attempt.
@@ -246,7 +244,7 @@ impl Supervisor {
                 sleep(jittered(delay)).await;
                 delay = (delay * 2).min(max_backoff);
             };
-            if self.last_logged.take().is_some() {
+            if self.error_log.reset().is_some() {
                 tracing::info!(redis = %self.describe(), "the store is available again");
             }
             let conns = Arc::new(conns);
@@ -396,13 +394,9 @@ impl Supervisor {
         });
     }
 
-    /// Logs a failure, repeating an unchanged one at most once per [`LOG_REPEAT_INTERVAL`].
-    fn log_failure(&mut self, failure: &NodeError) {
-        let now = Instant::now();
-        if let Some((last_logged, when)) = &self.last_logged
-            && last_logged == failure
-            && now - *when < LOG_REPEAT_INTERVAL
-        {
+    /// Logs a failure, repeating an unchanged one at most once per minute.
+    fn log_failure(&self, failure: &NodeError) {
+        if !self.error_log.allow_for(failure.clone()) {
             return;
         }
         let redis = self.describe();
@@ -410,7 +404,6 @@ impl Supervisor {
             NodeError::Unreachable(text) => tracing::error!(redis, "the store (store.url) cannot be reached: {text}"),
             NodeError::Unusable(text) => tracing::error!(redis, "the store cannot be used: {text}"),
         }
-        self.last_logged = Some((failure.clone(), now));
     }
 
     /// Returns the node's address for logs, without credentials.
