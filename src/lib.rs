@@ -36,3 +36,11 @@ pub mod store;
 pub mod telemetry;
 pub mod tls;
 pub mod upstream;
+
+/// A type-erased error.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Formats `host:port`, with an IPv6 address in brackets.
+fn format_host_port(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}

@@ -45,7 +45,7 @@ use tokio::{sync::Notify, time::timeout};
 pub use self::{
     backend::Backend,
     credentials::{CredentialReader, CredentialSource, Credentials, Rotation},
-    error::{BoxError, LoadError, OpenError, StoreError},
+    error::{LoadError, OpenError, StoreError},
     health::Health,
     listing::{Cursor, IndexProgress, ListedRecord, Page},
     open::{open, open_backend, open_or_retry, open_with_budget},

@@ -45,10 +45,7 @@ use self::{
     http1::{Http1Checkout, Uploads},
     http2::Http2Stream,
 };
-use crate::tls;
-
-/// A type-erased error.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+use crate::{BoxError, tls};
 
 /// The body of an upstream request. Its `size_hint` and `is_end_stream` determine the framing headers.
 pub type RequestBody = UnsyncBoxBody<Bytes, BoxError>;

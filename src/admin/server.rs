@@ -14,7 +14,7 @@ use std::{
 };
 
 use axum::{
-    BoxError, Router,
+    Router,
     body::Body,
     response::{IntoResponse, Response},
 };
@@ -38,7 +38,7 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 
 use super::{auth::Auth, error::ApiError};
-use crate::telemetry::log::with_sources;
+use crate::{BoxError, telemetry::log::with_sources};
 
 const MAX_CONNECTIONS: usize = 64;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::payment_api::PaymentApi;
 use super::{Exit, error::CliError, output};
-use crate::{admin::auth, app::App, config};
+use crate::{BoxError, admin::auth, app::App, config};
 
 const DEMO_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -35,11 +35,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     Ok(if all_passed.map_err(demo_failed)? { Exit::Ok } else { Exit::Failed })
 }
 
-/// An error that prevented the demo from running, as opposed to a failed check.
-type DemoError = Box<dyn std::error::Error + Send + Sync>;
-
 /// Runs all scenarios and returns whether every check passed.
-async fn run_demo(keep_running: bool) -> Result<bool, DemoError> {
+async fn run_demo(keep_running: bool) -> Result<bool, BoxError> {
     let dir = tempfile::Builder::new().prefix("oncegate-demo-").permissions(Permissions::from_mode(0o700)).tempdir()?;
     let api = PaymentApi::start().await?;
     let token = auth::generate_token()?;
@@ -63,7 +60,7 @@ async fn run_demo(keep_running: bool) -> Result<bool, DemoError> {
 }
 
 /// Waits for Ctrl-C or SIGTERM.
-async fn wait_for_interrupt() -> Result<(), DemoError> {
+async fn wait_for_interrupt() -> Result<(), BoxError> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         interrupted = tokio::signal::ctrl_c() => interrupted?,
@@ -87,7 +84,7 @@ key.required = true
 reference = ["json:/order_id"]
 "#;
 
-async fn start_proxy(api: &PaymentApi, dir: &TempDir, token: &str) -> Result<App, DemoError> {
+async fn start_proxy(api: &PaymentApi, dir: &TempDir, token: &str) -> Result<App, BoxError> {
     let variable = |name: &str| match name {
         "API" => Some(api.address().to_string()),
         "TOKEN" => Some(token.to_owned()),

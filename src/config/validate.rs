@@ -26,7 +26,7 @@ use super::{
     value::{List, Located},
 };
 use crate::{
-    admin,
+    admin, format_host_port,
     idempotency::{
         Policy, RouteName,
         details::MAX_REFERENCES,
@@ -221,7 +221,7 @@ fn check_addresses(listen: &ListenAddress, targets: &[Target], file: &ConfigFile
     let is_listener = |target: &Target| match (listen, target) {
         (ListenAddress::Unix(listen), Target::Unix(path)) => listen == path,
         (ListenAddress::Tcp(listen), Target::Tcp { host, port } | Target::Tls { host, port }) => {
-            let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+            let address = format_host_port(host, *port);
             address.eq_ignore_ascii_case(listen)
         }
         (ListenAddress::Unix(_) | ListenAddress::Tcp(_), _) => false,

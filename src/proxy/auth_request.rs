@@ -8,12 +8,13 @@ use http::{HeaderName, Request, Response, StatusCode, header, request};
 use tokio::time::timeout;
 
 use super::{
-    body::{self, BoxError, Reservation, ResponseBuffer},
+    body::{self, Reservation, ResponseBuffer},
     context::RequestContext,
     passthrough,
     response::{self, IdempotencyStatus, Reply},
 };
 use crate::{
+    BoxError,
     idempotency::{NotStored, Policy, caller, policy::AuthorizeRequest, request::filter_headers},
     runtime::shutdown::Phase,
     telemetry::metrics::RequestOutcome,

@@ -23,14 +23,13 @@ pub(super) use self::buffer::ResponseBuffer;
 pub(crate) use crate::runtime::memory_budget::LARGE_REQUEST_BYTES;
 pub(super) use crate::runtime::memory_budget::{MemoryBudget, Reservation};
 use crate::{
+    BoxError,
     idempotency::{
         HeaderList, Rejection,
         rejection::{InvalidRequest, Overload},
     },
     upstream::{self, headers::list_members},
 };
-
-pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The body type of every response sent to a client.
 pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;

@@ -16,8 +16,8 @@ use http::{HeaderMap, HeaderName};
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 
-use super::body::{Body, BoxError};
-use crate::idempotency::caller::CertificateName;
+use super::body::Body;
+use crate::{BoxError, idempotency::caller::CertificateName};
 
 /// The connection that a request arrived on.
 pub(crate) trait ClientConnection: Send + Sync {

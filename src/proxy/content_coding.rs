@@ -15,8 +15,9 @@ use http_body_util::{BodyExt, BodyStream, StreamBody};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use tokio::sync::Semaphore;
 
-use super::body::{Body, BoxError, SEND_BUFFER_BYTES, StreamingMemory};
+use super::body::{Body, SEND_BUFFER_BYTES, StreamingMemory};
 use crate::{
+    BoxError,
     idempotency::{HeaderList, StoredBody, StoredResponse, rejection::Overload, response::UNREQUESTED_CODING_HEADER},
     runtime::{
         blocking,

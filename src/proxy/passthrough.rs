@@ -24,13 +24,14 @@ use tokio::time::Instant;
 use super::{
     Proxy,
     access_log::AccessLog,
-    body::{self, Body, BoxError},
+    body::{self, Body},
     context::RequestContext,
     execute::upstream_call,
     problem::Problem,
     validate::ProtocolError,
 };
 use crate::{
+    BoxError,
     idempotency::decide::connection_lists,
     runtime::{atomic_instant::AtomicInstant, shutdown},
     telemetry::{

@@ -20,7 +20,7 @@ use tokio::sync::{Semaphore, oneshot};
 use super::{
     ConfigSnapshot, Proxy,
     access_log::AccessLog,
-    body::{Body, BoxError, MemoryBudget, Reservation, Upload},
+    body::{Body, MemoryBudget, Reservation, Upload},
     claim,
     context::{self, InboundHead, RequestContext},
     identify::{self, Identified, from_request, with_forward_auth},
@@ -28,6 +28,7 @@ use super::{
     passthrough::{self, ForwardOutcome, Upgrade},
 };
 use crate::{
+    BoxError,
     idempotency::{
         Admission, BypassReason, Caller, Claim, ClaimRequest, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection,
         acquire::Event,

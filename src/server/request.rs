@@ -20,10 +20,11 @@ use super::{
     backlog::BacklogTracker, client::Client, keep_alive::KeepAliveBody, stall_timeout, timeouts::ActiveRequest,
 };
 use crate::{
+    BoxError,
     proxy::{
         Proxy,
         access_log::AccessLog,
-        body::{Body, BoxError, CheckedBody},
+        body::{Body, CheckedBody},
         response, service,
     },
     runtime::shutdown::Phase,

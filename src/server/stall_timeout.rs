@@ -29,10 +29,7 @@ use tokio::{
 };
 
 use super::timeouts::Activity;
-use crate::{
-    proxy::body::{Body, BoxError},
-    runtime::atomic_instant::AtomicInstant,
-};
+use crate::{BoxError, proxy::body::Body, runtime::atomic_instant::AtomicInstant};
 
 /// Bodies are split into chunks of one HTTP/2 frame, so that a slow reader still shows regular progress.
 const CHUNK_BYTES: usize = 16 << 10;

@@ -4,12 +4,10 @@ use std::path::PathBuf;
 
 use super::suspension::SuspendReason;
 use crate::{
+    BoxError,
     idempotency::{codec::DecodeError, decide::StoreFailure},
     telemetry::metrics::StoreErrorKind,
 };
-
-/// A type-erased error.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A failed store operation. Only `Indeterminate` and `UnsafeClaim` can have changed a record.
 #[derive(Debug, thiserror::Error)]

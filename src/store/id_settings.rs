@@ -12,11 +12,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BoxError, Store, StoreError,
+    Store, StoreError,
     finding::{CheckStatus, Finding},
     suspension::SuspendReason,
 };
-use crate::{routes::id_settings::IdSettings, telemetry::log::with_sources};
+use crate::{BoxError, routes::id_settings::IdSettings, telemetry::log::with_sources};
 
 /// How often a check that failed is repeated, and how often to check whether the store has lost data.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use tokio::{runtime::Handle, task::spawn_blocking, time::sleep};
 
 use super::{
-    Backend, BoxError, Location, OpenError, Rotation, Settings, Store, embedded,
+    Backend, Location, OpenError, Rotation, Settings, Store, embedded,
     finding::{CheckStatus, Finding},
     memory::MemoryBackend,
     postgres::{self, PostgresBackend},
     redis::{self, RedisBackend},
 };
-use crate::runtime::memory_budget::MemoryBudget;
+use crate::{BoxError, runtime::memory_budget::MemoryBudget};
 
 /// The delay between the attempts of [`open_or_retry`], which doubles after each failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);

@@ -4,6 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use super::credentials::{Credentials, Rotation};
 use crate::{
+    format_host_port,
     idempotency::{HashKey, Keyring},
     tls,
 };
@@ -158,10 +159,6 @@ impl Location {
 
 fn format_addresses(addresses: &[(String, u16)]) -> String {
     addresses.iter().map(|(host, port)| format_host_port(host, *port)).collect::<Vec<_>>().join(",")
-}
-
-fn format_host_port(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// The address of a PostgreSQL database, and the options in its URL.

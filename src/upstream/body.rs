@@ -12,10 +12,11 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 
 use super::{
-    BoxError, RequestBody,
+    RequestBody,
     headers::{NominatedHeaders, trailers},
     http1::tracked_io::WriteTracker,
 };
+use crate::BoxError;
 
 /// A request body that filters its trailers and reports its end to the connection's [`WriteTracker`].
 #[derive(Debug)]

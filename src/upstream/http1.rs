@@ -33,11 +33,11 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker, task_tracker::TaskTracker
 
 use self::tracked_io::{WriteProgress, WriteTracker};
 use super::{
-    BoxError, HeaderFlags, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
+    HeaderFlags, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
     body::{HeldConnection, TrackedBody},
     headers::{self, NominatedHeaders, framing},
 };
-use crate::runtime::workers;
+use crate::{BoxError, runtime::workers};
 
 /// How long to wait for a failed connection's task to exit before aborting it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -26,13 +26,13 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    BoxError, ConnectError, HeaderFlags, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
+    ConnectError, HeaderFlags, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
     body::{HeldConnection, TrackedBody},
     headers::{self, NominatedHeaders},
     http1::IDLE_TIMEOUT,
     socket::Socket,
 };
-use crate::runtime::atomic_instant::AtomicInstant;
+use crate::{BoxError, runtime::atomic_instant::AtomicInstant};
 
 /// Maximum concurrent streams per connection, even if the upstream allows more.
 const MAX_STREAMS: usize = 100;

@@ -13,6 +13,7 @@ use tokio::{
 };
 
 use super::*;
+use crate::BoxError;
 
 /// Fails a hung test. Generous, so that slow machines do not reach it.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);

@@ -10,7 +10,7 @@ use http::{Request, Response, StatusCode, header};
 use tokio::task::JoinSet;
 
 use super::{
-    DemoError, Printer, Step,
+    BoxError, Printer, Step,
     payment_api::{Behavior, PaymentApi},
 };
 use crate::http_client::{HttpClient, Limits, RequestError};
@@ -19,7 +19,7 @@ const CONCURRENT_REQUESTS: usize = 50;
 /// How long the client waits in the lost-response scenarios.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
 
-pub(super) async fn run_all(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
+pub(super) async fn run_all(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
     printer.heading("WITHOUT ONCEGATE");
     lost_response_without_proxy(printer, api).await?;
     printer.heading("WITH ONCEGATE");
@@ -30,7 +30,7 @@ pub(super) async fn run_all(printer: &mut Printer, api: &PaymentApi, proxy: &str
 }
 
 /// The API ignores the key, so a retry after a lost response charges twice.
-async fn lost_response_without_proxy(printer: &mut Printer, api: &PaymentApi) -> Result<(), DemoError> {
+async fn lost_response_without_proxy(printer: &mut Printer, api: &PaymentApi) -> Result<(), BoxError> {
     let payment = PaymentRequest { address: api.address().to_string(), key: "order-1001", amount: 4200 };
     let before = api.charge_count();
     api.set_behavior(Behavior::Stall);
@@ -55,7 +55,7 @@ async fn lost_response_without_proxy(printer: &mut Printer, api: &PaymentApi) ->
 }
 
 /// Through oncegate, the retry receives the stored response.
-async fn lost_response(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
+async fn lost_response(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
     let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1002", amount: 4200 };
     let before = api.charge_count();
     api.set_behavior(Behavior::Stall);
@@ -90,7 +90,7 @@ async fn lost_response(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> 
 }
 
 /// Reusing a key with a different amount is rejected with 422.
-async fn reused_key(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
+async fn reused_key(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
     let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1002", amount: 9900 };
     let before = api.charge_count();
     let response = payment.send().await?;
@@ -105,11 +105,11 @@ async fn reused_key(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Res
 }
 
 /// Sends identical requests concurrently. The API stalls the first until all the others have received 409.
-async fn concurrent_duplicates(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
+async fn concurrent_duplicates(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
     let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1003", amount: 4200 };
     let before = api.charge_count();
     api.set_behavior(Behavior::Stall);
-    let mut requests: JoinSet<Result<Option<PaymentResponse>, DemoError>> = JoinSet::new();
+    let mut requests: JoinSet<Result<Option<PaymentResponse>, BoxError>> = JoinSet::new();
     for _ in 0..CONCURRENT_REQUESTS {
         let payment = payment.clone();
         requests.spawn(async move { payment.send().await });
@@ -131,7 +131,7 @@ async fn concurrent_duplicates(printer: &mut Printer, api: &PaymentApi, proxy: &
             && conflicts == CONCURRENT_REQUESTS - 1
             && api.charge_count() - before == 1,
     });
-    let mut retries: JoinSet<Result<Option<PaymentResponse>, DemoError>> = JoinSet::new();
+    let mut retries: JoinSet<Result<Option<PaymentResponse>, BoxError>> = JoinSet::new();
     for _ in 1..CONCURRENT_REQUESTS {
         let payment = payment.clone();
         retries.spawn(async move { payment.send().await });
@@ -153,7 +153,7 @@ async fn concurrent_duplicates(printer: &mut Printer, api: &PaymentApi, proxy: &
 }
 
 /// The API crashes after charging but before responding. The outcome is unknown, so oncegate blocks the retry.
-async fn api_crash(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
+async fn api_crash(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
     let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1004", amount: 4200 };
     let before = api.charge_count();
     api.set_behavior(Behavior::Crash);
@@ -178,7 +178,7 @@ async fn api_crash(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Resu
 }
 
 /// Creates more unknown outcomes for the console. The API charges only some of these payments.
-pub(super) async fn leave_unknown_payments(api: &PaymentApi, proxy: &str) -> Result<(), DemoError> {
+pub(super) async fn leave_unknown_payments(api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
     for (key, behavior) in [
         ("order-1005", Behavior::Crash),
         ("order-1006", Behavior::CrashBeforeCharge),
@@ -203,7 +203,7 @@ async fn time_out_after_charge(api: &PaymentApi, charges: usize) {
 async fn retry_while_in_progress(
     payment: &PaymentRequest,
     mut last: Option<PaymentResponse>,
-) -> Result<Option<PaymentResponse>, DemoError> {
+) -> Result<Option<PaymentResponse>, BoxError> {
     while let Some(wait) = last
         .as_ref()
         .filter(|response| response.problem_type == "in-progress")
@@ -263,7 +263,7 @@ struct PaymentResponse {
 
 impl PaymentRequest {
     /// Sends the request on a new connection. Returns `None` on timeout or if the connection closes without a response.
-    async fn send(&self) -> Result<Option<PaymentResponse>, DemoError> {
+    async fn send(&self) -> Result<Option<PaymentResponse>, BoxError> {
         let request = Request::post(format!("http://{}/payments", self.address))
             .header(header::AUTHORIZATION, "Bearer the-shop")
             .header(header::CONTENT_TYPE, "application/json")
@@ -278,7 +278,7 @@ impl PaymentRequest {
     }
 
     /// Sends the request. If `cancel` completes first, closes the connection and returns `None`.
-    async fn send_until(&self, cancel: impl Future<Output = ()>) -> Result<Option<PaymentResponse>, DemoError> {
+    async fn send_until(&self, cancel: impl Future<Output = ()>) -> Result<Option<PaymentResponse>, BoxError> {
         tokio::select! {
             response = self.send() => response,
             () = cancel => Ok(None),

@@ -8,6 +8,7 @@ use ipnet::{IpNet, Ipv4Net};
 use super::parse_header_name;
 use crate::{
     config::value::{FromText, ParseError},
+    format_host_port,
     idempotency::{
         RouteName,
         policy::{AuthorizeRequest, HeaderNameOrd, KeyPattern, ScopeSource},
@@ -44,10 +45,6 @@ impl FromText for AdminListen {
         }
         parse_host_port(text, None).map(|(host, port)| Self(Some(format_host_port(&host, port))))
     }
-}
-
-fn format_host_port(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Parses `HOST:PORT`, or `HOST` alone if there is a `default_port`. An IPv6 host must be in brackets and is returned

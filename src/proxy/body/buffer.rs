@@ -8,8 +8,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use tokio::time::Instant;
 
-use super::BoxError;
 use crate::{
+    BoxError,
     idempotency::{HeaderList, NotStored},
     runtime::memory_budget::{MemoryBudget, Reservation},
 };

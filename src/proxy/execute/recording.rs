@@ -16,10 +16,11 @@ use tokio::{
 
 use super::{Executed, Execution, ReplySender, streaming::StreamingBody, upstream_call::UpstreamResult};
 use crate::{
+    BoxError,
     idempotency::NotStored,
     proxy::{
         access_log::Timings,
-        body::{Body, BoxError, ResponseBuffer},
+        body::{Body, ResponseBuffer},
         response::{IdempotencyStatus, Reply},
     },
     runtime::{memory_budget::SMALL_RESPONSE_BYTES, shutdown::Phase},

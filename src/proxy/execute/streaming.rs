@@ -17,10 +17,11 @@ use http_body_util::BodyExt;
 use tokio::runtime::Handle;
 
 use crate::{
+    BoxError,
     idempotency::{NotStored, RecordId, RouteName},
     proxy::{
         ConfigSnapshot, Proxy,
-        body::{Body, BoxError, ResponseBuffer, SEND_BUFFER_BYTES, StreamingMemory},
+        body::{Body, ResponseBuffer, SEND_BUFFER_BYTES, StreamingMemory},
         execute::Execution,
         limits::ExecutionPermit,
         response,

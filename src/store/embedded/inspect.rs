@@ -21,9 +21,9 @@ use super::{
     },
     tables,
 };
-use crate::store::{
+use crate::{
     BoxError,
-    finding::{CheckStatus, Finding},
+    store::finding::{CheckStatus, Finding},
 };
 
 const SYNC_SAMPLES: usize = 20;

@@ -11,9 +11,12 @@ use super::{
     connect::{ConnectError, Connection, Connector, Schema},
     server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE, SCHEMA_VERSION},
 };
-use crate::store::{
-    BoxError, PostgresAddress, Settings,
-    finding::{CheckStatus, Finding},
+use crate::{
+    BoxError,
+    store::{
+        PostgresAddress, Settings,
+        finding::{CheckStatus, Finding},
+    },
 };
 
 async fn connect(settings: &Settings, address: &PostgresAddress) -> Result<Connection, ConnectError> {

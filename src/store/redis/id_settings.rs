@@ -12,7 +12,10 @@ use super::{
     scripts::Script,
     topology::{Preflight, Topology},
 };
-use crate::store::{BoxError, Settings, StoreError};
+use crate::{
+    BoxError,
+    store::{Settings, StoreError},
+};
 
 static SWAP_SETTINGS: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap_settings.lua")));
 

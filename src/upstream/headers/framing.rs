@@ -69,7 +69,7 @@ mod tests {
     use http_body_util::{BodyExt, Empty, Full, StreamBody};
 
     use super::*;
-    use crate::upstream::BoxError;
+    use crate::BoxError;
 
     fn empty_body() -> RequestBody {
         Empty::new().map_err(|never| match never {}).boxed_unsync()

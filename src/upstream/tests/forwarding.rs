@@ -7,9 +7,12 @@ use hyper_util::rt::TokioIo;
 use tokio::io::DuplexStream;
 
 use super::*;
-use crate::upstream::{
-    HeaderFlags,
-    headers::{ClientHop, RequestKind, rewrite_request},
+use crate::{
+    BoxError,
+    upstream::{
+        HeaderFlags,
+        headers::{ClientHop, RequestKind, rewrite_request},
+    },
 };
 
 async fn forward(request: Request<Incoming>, upstream: &Upstream, kind: RequestKind) -> Response<UpstreamBody> {

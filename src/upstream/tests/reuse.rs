@@ -1,6 +1,7 @@
 //! Tests for HTTP/1.1 connection reuse.
 
 use super::*;
+use crate::BoxError;
 
 /// Sends a request on a pooled connection, replies with `response` and returns the body.
 async fn send_on_pooled(fixture: &TcpFixture, peer: &mut Peer<TcpStream>, response: &str) -> String {

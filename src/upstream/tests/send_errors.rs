@@ -3,6 +3,7 @@
 use futures_util::FutureExt;
 
 use super::*;
+use crate::BoxError;
 
 /// Sends `request` while `script` acts as the server, and returns the error.
 async fn expect_send_error<S>(

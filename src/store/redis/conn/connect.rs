@@ -19,6 +19,7 @@ use super::{
     errors::{TopologyKind, is_misconfiguration},
 };
 use crate::{
+    format_host_port,
     store::{CredentialSource, Credentials, Location, RedisEndpoint, Settings},
     tls,
 };
@@ -250,10 +251,7 @@ pub(crate) async fn with_timeout<T, E: Into<RedisError>>(
 /// Formats an endpoint as `host:port` or a socket path.
 pub(crate) fn format_endpoint(endpoint: &RedisEndpoint) -> String {
     match endpoint {
-        RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) if host.contains(':') => {
-            format!("[{host}]:{port}")
-        }
-        RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => format!("{host}:{port}"),
+        RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => format_host_port(host, *port),
         RedisEndpoint::Unix(path) => path.display().to_string(),
     }
 }
