@@ -16,6 +16,7 @@ use crate::{
             BoundedDuration, WhenUnknown,
             units::{format_duration, format_size},
         },
+        value::Span,
     },
     idempotency::{
         WallMillis,
@@ -45,43 +46,50 @@ pub(super) fn report_warnings(file: &ConfigFile, settings: &Settings, env: Env<'
     note_opaque_credentials(file, settings, report);
 }
 
+/// Warns about a combination of keys, at the first one that a section overrides. There is no warning if the section
+/// inherits them all, because the combination was already checked where it was inherited from.
+fn warn_unless_inherited(
+    report: &mut Report,
+    keys: impl IntoIterator<Item = Option<Span>>,
+    message: impl Into<String>,
+    hint: &str,
+) {
+    if let Some(first_override) = keys.into_iter().flatten().next() {
+        report.warning(Some(first_override), message).hint(hint);
+    }
+}
+
 /// Checks `[defaults]` or one route, which inherits from `base`.
-///
-/// Each `span` locates a key of that check which `rules` overrides. It is `None` if `rules` inherits all the keys
-/// involved. The warning is then skipped, because it was considered for `base`.
 fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
-    let span =
-        rules.lease.span_if_overridden(&base.lease).or_else(|| rules.retention.span_if_overridden(&base.retention));
-    if span.is_some() && rules.lease.value.0 > rules.retention.value.0 {
+    if rules.lease.value.0 > rules.retention.value.0 {
         let (lease, retention) = (format_duration(rules.lease.value.0), format_duration(rules.retention.value.0));
         let message = format!("`lease` ({lease}) is longer than `retention` ({retention})");
         let hint = "the record would expire before its lease; shorten `lease` or increase `retention`";
-        report.warning(span, message).hint(hint);
+        let keys = [rules.lease.span_if_overridden(&base.lease), rules.retention.span_if_overridden(&base.retention)];
+        warn_unless_inherited(report, keys, message, hint);
     }
-    let span = rules.anonymous.span_if_overridden(&base.anonymous);
-    if rules.scope.value.is_empty() && span.is_some() {
+    if rules.scope.value.is_empty() {
         let message = "`anonymous` has no effect with `scope = []`: all callers share one scope";
-        report.warning(span, message).hint("remove `anonymous`, or add a credential to `scope`");
+        let hint = "remove `anonymous`, or add a credential to `scope`";
+        warn_unless_inherited(report, [rules.anonymous.span_if_overridden(&base.anonymous)], message, hint);
     }
-    let post_method = rules.methods.value.iter().find(|method| method.value == Method::POST);
-    let overrides_methods = rules.methods.span_if_overridden(&base.methods).is_some();
-    let post_span = if overrides_methods { post_method.and_then(|post| post.span.clone()) } else { None };
-    let span = rules.unknown.span_if_overridden(&base.unknown).or(post_span);
-    if rules.unknown.value == WhenUnknown::Retry && post_method.is_some() && span.is_some() {
+    if rules.unknown.value == WhenUnknown::Retry
+        && let Some(post) = rules.methods.value.iter().find(|method| method.value == Method::POST)
+    {
         let message = "`unknown = \"retry\"` can execute a POST twice when its outcome is unknown";
-        report.warning(span, message).hint("use `hold` or `probe` unless the upstream tolerates duplicate requests");
+        let hint = "use `hold` or `probe` unless the upstream tolerates duplicate requests";
+        let post = rules.methods.span_if_overridden(&base.methods).and(post.span.clone());
+        warn_unless_inherited(report, [rules.unknown.span_if_overridden(&base.unknown), post], message, hint);
     }
-    let span = rules.response_timeout.span_if_overridden(&base.response_timeout);
-    let span = span.or_else(|| rules.mode.span_if_overridden(&base.mode));
     if let Some(BoundedDuration(timeout)) = rules.response_timeout.value
         && timeout > settings.proxy.shutdown_grace
         && rules.mode.value == Mode::Enforce
-        && span.is_some()
     {
         let (timeout, grace) = (format_duration(timeout), format_duration(settings.proxy.shutdown_grace));
         let message = format!("`response_timeout` ({timeout}) is longer than `server.shutdown_grace` ({grace})");
         let hint = "a request that outlasts the grace period at shutdown gets an unknown outcome; increase it";
-        report.warning(span, message).hint(hint);
+        let timeout = rules.response_timeout.span_if_overridden(&base.response_timeout);
+        warn_unless_inherited(report, [timeout, rules.mode.span_if_overridden(&base.mode)], message, hint);
     }
     check_probe(rules, base, settings, report);
     let memory = settings.proxy.body_memory;
@@ -100,7 +108,7 @@ fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
     }
 }
 
-/// Warns about probe settings that could misreport whether a request was executed. Uses `span` like [`check_rules`].
+/// Warns about probe settings that could misreport whether a request was executed.
 fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
     if rules.unknown.value != WhenUnknown::Probe {
         return;
@@ -108,9 +116,8 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
     let unknown_span = || rules.unknown.span_if_overridden(&base.unknown);
     let (settle, probe) = (&rules.probe.settle, &rules.probe);
     let response_timeout = rules.response_timeout.value.map_or(settings.upstream.response_timeout, |route| route.0);
-    let span = settle.span_if_overridden(&base.probe.settle).or_else(unknown_span);
-    let span = span.or_else(|| rules.response_timeout.span_if_overridden(&base.response_timeout));
-    if span.is_some() && settle.value.0 < response_timeout {
+    let settle_span = || settle.span_if_overridden(&base.probe.settle);
+    if settle.value.0 < response_timeout {
         let message = format!(
             "`settle` ({}) is shorter than `response_timeout` ({})",
             format_duration(settle.value.0),
@@ -118,23 +125,21 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
         );
         let hint = "a request that is still running could be executed again; set `settle` to at least the longest \
              request time";
-        report.warning(span, message).hint(hint);
+        let timeout_span = rules.response_timeout.span_if_overridden(&base.response_timeout);
+        warn_unless_inherited(report, [settle_span(), unknown_span(), timeout_span], message, hint);
     }
-    let span = settle
-        .span_if_overridden(&base.probe.settle)
-        .or_else(|| rules.retention.span_if_overridden(&base.retention))
-        .or_else(unknown_span);
-    if span.is_some() && settle.value.0 >= rules.retention.value.0 {
+    if settle.value.0 >= rules.retention.value.0 {
         let (settle, retention) = (format_duration(settle.value.0), format_duration(rules.retention.value.0));
         let message = format!("`settle` ({settle}) is not shorter than `retention` ({retention})");
         let hint =
             "the record expires before a `not_executed` result can be used; shorten `settle` or increase `retention`";
-        report.warning(span, message).hint(hint);
+        let retention_span = rules.retention.span_if_overridden(&base.retention);
+        warn_unless_inherited(report, [settle_span(), retention_span, unknown_span()], message, hint);
     }
-    let span = probe.not_executed.span_if_overridden(&base.probe.not_executed);
-    if span.is_some() && probe.results.value.is_some() && !probe.not_executed.value.is_empty() {
+    if probe.results.value.is_some() && !probe.not_executed.value.is_empty() {
         let message = "`not_executed` has no effect with `results`: only an empty array means not executed";
-        report.warning(span, message).hint("remove `not_executed`");
+        let keys = [probe.not_executed.span_if_overridden(&base.probe.not_executed)];
+        warn_unless_inherited(report, keys, message, "remove `not_executed`");
     }
     // These statuses come from authentication, rate limiting or a failure, not from a lookup of the operation.
     let is_inconclusive = |status: &u16| matches!(status, 401 | 403 | 407 | 408 | 425 | 429 | 500..);
@@ -143,13 +148,10 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
         ("not_executed", &probe.not_executed, &base.probe.not_executed),
     ] {
         let is_listed = |status: &u16| list.value.iter().any(|pattern| pattern.value.covers(*status));
-        let span = list.span_if_overridden(base_list).or_else(unknown_span);
-        if span.is_some()
-            && let Some(status) = (200..=999).filter(is_inconclusive).find(is_listed)
-        {
+        if let Some(status) = (200..=999).filter(is_inconclusive).find(is_listed) {
             let message = format!("`{name}` contains {status}, which does not show whether the operation was executed");
             let hint = "remove authentication, timeout, rate limit and server error statuses from the list";
-            report.warning(span, message).hint(hint);
+            warn_unless_inherited(report, [list.span_if_overridden(base_list), unknown_span()], message, hint);
         }
     }
 }
