@@ -17,9 +17,9 @@ jobs:
       matrix:
         command:
           - benches/count
-          - tests/run apps
-          - tests/run soak && tests/soak/run
-          - tests/docker --full
+          - tests/run --install apps
+          - tests/run --install soak && tests/soak/run
+          - tests/run --install docker --full
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     # The apps tier uses Debian 12's Redmine package. See ci.yml for the options.

@@ -72,7 +72,8 @@ impl Redmine {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
         let database = dir.path().join("redmine.db");
-        fs::copy(TEMPLATE, &database).unwrap_or_else(|error| panic!("{TEMPLATE}: {error}; use `tests/run apps`"));
+        fs::copy(TEMPLATE, &database)
+            .unwrap_or_else(|error| panic!("{TEMPLATE}: {error}; use `tests/run --install apps`"));
         let config =
             format!("production:\n  adapter: sqlite3\n  database: {}\n  timeout: {lock_timeout}\n", database.display());
         fs::write(dir.path().join("config/database.yml"), config).unwrap();

@@ -11,7 +11,7 @@ function launch() {
   const directories = process.env.PATH.split(path.delimiter);
   const executablePath = NAMES.flatMap((name) => directories.map((dir) => path.join(dir, name))).find(fs.existsSync);
   if (!executablePath) {
-    throw new Error(`none of ${NAMES.join(", ")} is on PATH; tests/run installs Chromium`);
+    throw new Error(`none of ${NAMES.join(", ")} is on PATH; tests/run --install installs Chromium`);
   }
   // Playwright already disables background networking. The resolver rule keeps all other traffic on this machine.
   const loopbackOnly = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost";

@@ -256,7 +256,8 @@ impl PgBouncer {
         fs::write(dir.path().join("users"), "\"app\" \"\"\n").unwrap();
         let program = if Path::new("/usr/sbin/pgbouncer").exists() { "/usr/sbin/pgbouncer" } else { "pgbouncer" };
         let child = as_server_user(program).arg("pgbouncer.ini").current_dir(dir.path()).stderr(Stdio::null()).spawn();
-        let child = child.unwrap_or_else(|error| panic!("cannot run pgbouncer: {error}; install it or use tests/run"));
+        let child = child
+            .unwrap_or_else(|error| panic!("cannot run pgbouncer: {error}; install it or use tests/run --install"));
         let (pooler, deadline) = (Self { child, port, _dir: dir }, Instant::now() + DEADLINE);
         while TcpStream::connect(pooler.port.address).is_err() {
             assert!(Instant::now() < deadline, "PgBouncer failed to start");
@@ -312,7 +313,7 @@ fn program(name: &str) -> PathBuf {
     }
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let newest = versions.map(|version| version.path().join("bin")).filter(|dir| dir.join("postgres").exists()).max();
-    newest.expect("PostgreSQL is not installed; use tests/run, or set ONCEGATE_TEST_POSTGRES_BIN").join(name)
+    newest.expect("PostgreSQL is not installed; use tests/run --install, or set ONCEGATE_TEST_POSTGRES_BIN").join(name)
 }
 
 fn as_server_user(program: impl AsRef<Path>) -> Command {

@@ -230,7 +230,7 @@ fn spawn(role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .unwrap_or_else(|error| panic!("cannot run {program}: {error}; install it or use tests/run"))
+        .unwrap_or_else(|error| panic!("cannot run {program}: {error}; install it or use tests/run --install"))
 }
 
 /// Creates a server's directory, in memory if there is space. Redis stops replying while it writes its append-only file

@@ -1,7 +1,7 @@
 //! Tests that need external programs (PostgreSQL, Redis, Prometheus, Python), or are too slow or heavy for plain
 //! `cargo test`.
 //!
-//! `tests/run` installs the dependencies and runs these tests.
+//! `tests/run --install` installs the dependencies and runs these tests.
 
 #![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 

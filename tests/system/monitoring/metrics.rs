@@ -22,7 +22,7 @@ fn assert_promtool_accepts(text: &[u8]) {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("promtool is not installed; tests/run installs it from the prometheus package");
+        .expect("promtool is not installed; tests/run --install installs it from the prometheus package");
     promtool.stdin.take().unwrap().write_all(text).unwrap();
     let output = promtool.wait_with_output().unwrap();
     let diagnostics = [output.stdout, output.stderr].concat();

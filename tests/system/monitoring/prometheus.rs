@@ -30,7 +30,7 @@ fn promtool(args: &[&str]) -> String {
         .args(args)
         .current_dir(repo_root())
         .output()
-        .expect("promtool is not installed; tests/run installs it from the prometheus package");
+        .expect("promtool is not installed; tests/run --install installs it from the prometheus package");
     let messages = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.success(), "{messages}");
     messages
@@ -136,7 +136,7 @@ impl Prometheus {
             .stdout(Stdio::null())
             .stderr(std::fs::File::create(dir.path().join("log")).unwrap())
             .spawn()
-            .expect("prometheus is not installed; tests/run installs it");
+            .expect("prometheus is not installed; tests/run --install installs it");
         Self { child, address: Address::Tcp(([127, 0, 0, 1], port).into()), dir }
     }
 
