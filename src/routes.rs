@@ -48,6 +48,10 @@ pub struct Matcher {
 }
 
 impl Matcher {
+    fn case(&self) -> path::Case {
+        if self.ignore_case { path::Case::Ignored } else { path::Case::Sensitive }
+    }
+
     /// Returns a matcher for every path on every host.
     #[must_use]
     pub fn any() -> Self {
@@ -62,7 +66,7 @@ impl Matcher {
             (Some(ours), Some(theirs)) => ours.covers(theirs),
         };
         // If `other` ignores case, `self` must too, or it would miss some of the paths that `other` matches.
-        host && (self.ignore_case || !other.ignore_case) && self.path.is_equivalent(&other.path, self.ignore_case)
+        host && (self.ignore_case || !other.ignore_case) && self.path.is_equivalent(&other.path, self.case())
     }
 }
 
@@ -266,8 +270,7 @@ struct MatchInput<'a> {
 impl MatchInput<'_> {
     fn matches(&self, matcher: &Matcher) -> bool {
         let path = if matcher.ignore_case { self.folded.get_or_init(|| path::fold_case(self.path)) } else { self.path };
-        matcher.path.matches(path, matcher.ignore_case)
-            && matcher.host.as_ref().is_none_or(|host| host.matches(self.host))
+        matcher.path.matches(path, matcher.case()) && matcher.host.as_ref().is_none_or(|host| host.matches(self.host))
     }
 }
 

@@ -180,8 +180,8 @@ impl Store {
             self.recheck.notify_one();
         }
         let current = match written.inspect_err(|error| self.adopt_suspension(error))? {
-            Written::Created => return Ok(SwapResult::applied(expect, true)),
-            Written::Changed => return Ok(SwapResult::applied(expect, false)),
+            Written::Created => return Ok(SwapResult::created(expect)),
+            Written::Changed => return Ok(SwapResult::Applied),
             Written::Conflict(None) => None,
             Written::Conflict(Some(row)) => {
                 self.rows.decode(backend, id, row, |current| write.needs_response(current)).await?

@@ -35,7 +35,7 @@ use tokio::{
 
 pub use self::{
     backend::Backend,
-    body::{UpstreamBody, check_complete},
+    body::{UpstreamBody, check_http2_end},
     headers::{forwarded::ViaPseudonym, presence::HeaderFlags},
     http1::tracked_io::WriteProgress,
     socket::limit_unsent_bytes,

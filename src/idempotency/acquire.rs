@@ -329,7 +329,7 @@ impl Acquire {
         let mut decision = decide::on_existing(now.policy, now.request.caller, now.request.fingerprint, &current);
         if let Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) = now.local {
             // This process is still running the original request, so even an expired claim must not be taken over.
-            decision = decision.with_local_execution(now.policy, &current, local == LocalExecution::Persisting);
+            decision = decision.with_local_execution(now.policy, &current, local);
         }
         self.observe(&current, now);
         let started_at = current.record.started_at;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use http::{HeaderMap, Method, StatusCode, header};
 
 use super::{
+    acquire::LocalExecution,
     caller::{CallerTag, is_caller_header},
     claim::Settlement,
     extract::ExtractError,
@@ -256,13 +257,15 @@ impl Decision {
     /// Adjusts how a duplicate is handled while this instance is still executing the original request, whose lease may
     /// have expired during a store outage.
     ///
-    /// The duplicate never takes over the original's claim. `outcome_known` means that the original only has to store
-    /// its result, in which case it is reported as in progress rather than unknown.
+    /// The duplicate never takes over the original's claim. If the original only has to store its result, it is
+    /// reported as in progress rather than unknown.
     #[must_use]
-    pub fn with_local_execution(self, policy: &Policy, current: &StoredRecord, outcome_known: bool) -> Self {
+    pub fn with_local_execution(self, policy: &Policy, current: &StoredRecord, local: LocalExecution) -> Self {
         let is_in_progress = match &self {
             Self::TryClaim(_) => true,
-            Self::MarkUnknown | Self::Probe { .. } | Self::Reject(Rejection::OutcomeUnknown { .. }) => outcome_known,
+            Self::MarkUnknown | Self::Probe { .. } | Self::Reject(Rejection::OutcomeUnknown { .. }) => {
+                local == LocalExecution::Persisting
+            }
             Self::Wait | Self::Replay(_) | Self::Reject(_) => false,
         };
         if is_in_progress { on_in_flight(policy, current.record.started_at) } else { self }

@@ -136,10 +136,10 @@ pub enum SwapResult {
 }
 
 impl SwapResult {
-    /// Returns the result of a swap whose condition held. `was_absent` means that there was no record before.
+    /// Returns the result of a swap whose condition held although there was no record.
     #[must_use]
-    pub fn applied(expect: Expect, was_absent: bool) -> Self {
-        if was_absent && expect != Expect::Absent { Self::Recreated } else { Self::Applied }
+    pub fn created(expect: Expect) -> Self {
+        if expect == Expect::Absent { Self::Applied } else { Self::Recreated }
     }
 
     /// Returns the result of a swap whose condition did not hold for `current`. A repeated completion succeeds, and
@@ -378,7 +378,7 @@ impl RecordSlot {
             self.tombstones.push(token);
         }
         self.entry = write.record().map(|record| (record.clone(), now));
-        SwapResult::applied(expect, current.is_none())
+        if current.is_some() { SwapResult::Applied } else { SwapResult::created(expect) }
     }
 }
 

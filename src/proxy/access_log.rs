@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::{
     ConfigSnapshot, Proxy, client,
+    context::RequestContext,
     context::{InboundHead, is_trusted},
     problem::Problem,
     response::IdempotencyStatus,
@@ -128,14 +129,14 @@ impl AccessLog {
     }
 
     /// Starts the server span for a protected request, if tracing is enabled.
-    pub(super) fn start_span(&mut self, route: &Route, config: &ConfigSnapshot, parts: &Parts, encrypted: bool) {
-        let (started, parent) = (self.started, self.trace);
-        self.span = config.tracer.start_request(|| RequestInfo {
+    pub(super) fn start_span(&mut self, route: &Route, context: &RequestContext) {
+        let (started, parent, parts) = (self.started, self.trace, &context.inbound.parts);
+        self.span = context.config.tracer.start_request(|| RequestInfo {
             method: &parts.method,
             parent,
             route: &route.name.0,
             template: route.template(),
-            is_tls: encrypted,
+            is_tls: context.client.is_encrypted(),
             version: parts.version,
             started,
         });

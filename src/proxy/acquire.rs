@@ -47,8 +47,15 @@ pub(super) struct Acquirer<'a> {
     machine: Acquire,
     /// When `machine` last chose a step.
     last_transition: BootTime,
-    /// Whether a restart is exempt from `limits.new_keys_per_caller`: the key was already counted, or was not new.
-    is_key_counted: bool,
+    key_quota: KeyQuota,
+}
+
+/// How a request stands with `limits.new_keys_per_caller`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyQuota {
+    Due,
+    /// The key was counted before a restart, or was not new.
+    Exempt,
 }
 
 impl<'a> Acquirer<'a> {
@@ -57,7 +64,7 @@ impl<'a> Acquirer<'a> {
             operation,
             machine: Acquire::new(&operation.route.policy),
             last_transition: BootTime::now(),
-            is_key_counted: false,
+            key_quota: KeyQuota::Due,
         }
     }
 
@@ -98,7 +105,7 @@ impl<'a> Acquirer<'a> {
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
                 Step::Probe => Box::pin(io.probe(access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
-                Step::Execute => match io.take_claim(&mut self.is_key_counted) {
+                Step::Execute => match io.take_claim(&mut self.key_quota) {
                     Ok(guard) => return Ok(Acquired::Claim(guard)),
                     Err(refusal) => refusal,
                 },
@@ -151,7 +158,8 @@ impl<'a> Acquirer<'a> {
             return Some(Overload::StoreSpace);
         }
         let limit = config.settings.new_keys_per_caller;
-        let has_capacity = self.is_key_counted || proxy.new_keys.has_capacity(caller, limit, Instant::now());
+        let has_capacity =
+            self.key_quota == KeyQuota::Exempt || proxy.new_keys.has_capacity(caller, limit, Instant::now());
         (!has_capacity).then_some(Overload::NewKeys)
     }
 }
@@ -316,9 +324,9 @@ impl RecordIo<'_> {
 
     /// Returns the held claim, ready to execute. If it must not be executed, keeps it for the `Release` step and
     /// returns the event that says why.
-    fn take_claim(&mut self, is_key_counted: &mut bool) -> Result<Box<ClaimGuard>, Event> {
+    fn take_claim(&mut self, key_quota: &mut KeyQuota) -> Result<Box<ClaimGuard>, Event> {
         let (mut guard, expect) = self.held.take().ok_or(Event::Conflict)?;
-        if let Err(refusal) = self.register_claim(&mut guard, expect, is_key_counted) {
+        if let Err(refusal) = self.register_claim(&mut guard, expect, key_quota) {
             self.held = Some((guard, expect));
             return Err(refusal);
         }
@@ -334,15 +342,15 @@ impl RecordIo<'_> {
 
     /// Adds the claim to the in-flight table. Checks the execution and new-key limits again first, because other
     /// requests may have reached them while the claim was being written. The error says why it must not be executed.
-    fn register_claim(&self, guard: &mut ClaimGuard, expect: Expect, is_key_counted: &mut bool) -> Result<(), Event> {
+    fn register_claim(&self, guard: &mut ClaimGuard, expect: Expect, key_quota: &mut KeyQuota) -> Result<(), Event> {
         let Operation { context: RequestContext { proxy, config, .. }, route, .. } = *self.operation;
         let caller = self.operation.claim_request.caller;
         guard.ensure_permit(route).map_err(Event::LimitReached)?;
         // Set this for a takeover too: a restart may find the record deleted, but the key is still not new.
-        let was_counted = std::mem::replace(is_key_counted, true);
+        let is_due = std::mem::replace(key_quota, KeyQuota::Exempt) == KeyQuota::Due;
         let kind = if expect == Expect::Absent {
             let limit = config.settings.new_keys_per_caller;
-            if !was_counted && !proxy.new_keys.try_consume(caller, limit, Instant::now()) {
+            if is_due && !proxy.new_keys.try_consume(caller, limit, Instant::now()) {
                 return Err(Event::LimitReached(Overload::NewKeys));
             }
             ClaimKind::New

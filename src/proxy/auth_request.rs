@@ -11,7 +11,7 @@ use super::{
     body::{self, Reservation, ResponseBuffer},
     context::RequestContext,
     passthrough,
-    response::{self, IdempotencyStatus, Reply},
+    response::{self, IdempotencyStatus, Reply, WantsTrailers},
 };
 use crate::{
     BoxError,
@@ -59,8 +59,7 @@ impl AuthResponse {
         let Self { mut head, body, reservation } = self;
         head.headers = response::strip_idempotency_headers(head.headers);
         let body = reservation.attach_to(body);
-        let (trailers, wants_trailers) = (Vec::new(), false);
-        let response = response::buffered(head, body, &trailers, wants_trailers, &context.inbound.parts.method);
+        let response = response::buffered(head, body, &Vec::new(), WantsTrailers::No, &context.inbound.parts.method);
         Reply { response, status: IdempotencyStatus::NotExecuted, outcome: RequestOutcome::Denied }
     }
 }

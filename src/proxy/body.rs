@@ -156,7 +156,9 @@ where
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 None => {
-                    if let Err(error) = upstream::check_complete(&self.body, self.is_http2) {
+                    if self.is_http2
+                        && let Err(error) = upstream::check_http2_end(&self.body)
+                    {
                         return Poll::Ready(Some(Err(error)));
                     }
                     self.ended = true;

@@ -19,6 +19,15 @@ use http_body_util::BodyExt;
 use super::body::Body;
 use crate::{BoxError, idempotency::caller::CertificateName};
 
+/// How long a streaming response waits for its next frame after the client has half-closed the connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HalfCloseGrace {
+    /// As long as [`ClientConnection::disconnected`].
+    Short,
+    /// For a response that cannot be requested again.
+    ResponseTimeout,
+}
+
 /// The connection that a request arrived on.
 pub(crate) trait ClientConnection: Send + Sync {
     /// Returns the peer's address, or `None` on a Unix socket.
@@ -33,11 +42,10 @@ pub(crate) trait ClientConnection: Send + Sync {
     /// Waits until the connection is reset, or has been half-closed for a short grace period.
     fn disconnected(&self) -> BoxFuture<'_, ()>;
 
-    /// Like `disconnected`, for use while a response is streaming. If the response cannot be replayed
-    /// (`is_unrepeatable`), the grace period for a half-closed client is `response_timeout`.
+    /// Like `disconnected`, for use while a response is streaming.
     fn disconnected_during_response(
         self: Arc<Self>,
-        is_unrepeatable: bool,
+        grace: HalfCloseGrace,
         response_timeout: Duration,
     ) -> BoxFuture<'static, ()>;
 }
@@ -47,21 +55,20 @@ pub(crate) trait ClientConnection: Send + Sync {
 pub(super) struct AbortOnDisconnect {
     body: Body,
     client: Arc<dyn ClientConnection>,
-    is_unrepeatable: bool,
+    grace: HalfCloseGrace,
     response_timeout: Duration,
     /// Dropped at each frame, which restarts the grace period.
     disconnected: Option<BoxFuture<'static, ()>>,
 }
 
 impl AbortOnDisconnect {
-    /// See [`ClientConnection::disconnected_during_response`] for the parameters.
     pub(super) fn boxed(
         body: Body,
         client: Arc<dyn ClientConnection>,
-        is_unrepeatable: bool,
+        grace: HalfCloseGrace,
         response_timeout: Duration,
     ) -> Body {
-        Self { body, client, is_unrepeatable, response_timeout, disconnected: None }.boxed_unsync()
+        Self { body, client, grace, response_timeout, disconnected: None }.boxed_unsync()
     }
 }
 
@@ -76,7 +83,7 @@ impl http_body::Body for AbortOnDisconnect {
             return Poll::Ready(frame);
         }
         let disconnected = this.disconnected.get_or_insert_with(|| {
-            Arc::clone(&this.client).disconnected_during_response(this.is_unrepeatable, this.response_timeout)
+            Arc::clone(&this.client).disconnected_during_response(this.grace, this.response_timeout)
         });
         disconnected.as_mut().poll(cx).map(|()| Some(Err("client disconnected".into())))
     }

@@ -12,7 +12,7 @@ use http::{Request, Version, request::Parts};
 use super::{
     ConfigSnapshot, Proxy,
     body::Body,
-    client::{AbortOnDisconnect, ClientConnection},
+    client::{AbortOnDisconnect, ClientConnection, HalfCloseGrace},
     key_forwarding,
     limits::ExecutionPermit,
     validate::{ProtocolError, ValidatedHead},
@@ -63,13 +63,12 @@ impl RequestContext {
     }
 
     /// Makes a streaming response body fail when the client disconnects, which also drops the upstream's response.
-    /// If the response cannot be replayed (`is_unrepeatable`), a half-closed client gets `response_timeout` per frame.
-    pub(super) fn abort_on_disconnect(&self, body: Body, is_unrepeatable: bool) -> Body {
+    pub(super) fn abort_on_disconnect(&self, body: Body, grace: HalfCloseGrace) -> Body {
         // HTTP/2 needs no wrapper, because hyper drops the body when the stream is reset.
         if self.inbound.parts.version == Version::HTTP_2 {
             return body;
         }
-        AbortOnDisconnect::boxed(body, Arc::clone(&self.client), is_unrepeatable, self.response_timeout)
+        AbortOnDisconnect::boxed(body, Arc::clone(&self.client), grace, self.response_timeout)
     }
 
     /// Returns a copy of the request head, rewritten for the upstream.

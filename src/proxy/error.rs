@@ -129,17 +129,29 @@ pub(super) async fn problem_reply(
     let problem = problem.with_record_id(access.record_id);
     access.set_problem(&problem, outcome);
     // Do not wait for the rest of a body that has already timed out.
-    let skip_drain = problem.close || problem.is_timeout();
+    let unread = if problem.close || problem.is_timeout() { UnreadBody::Abandon } else { UnreadBody::Drain };
     let status = problem.idempotency_status;
     let mut response = problem.into_response(&config.settings.problem_base);
-    discard_upload(parts, upload, skip_drain, response.headers_mut()).await;
+    discard_upload(parts, upload, unread, response.headers_mut()).await;
     Reply { response, status, outcome }
+}
+
+/// What to do with the part of a request body that has not been read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UnreadBody {
+    Drain,
+    Abandon,
 }
 
 /// Drains an unread request body so that the connection can be reused. If that is skipped or fails, adds
 /// `Connection: close` to the response's `headers`.
-pub(super) async fn discard_upload(parts: &Parts, upload: &mut impl Upload, skip_drain: bool, headers: &mut HeaderMap) {
-    let may_drain = !skip_drain && !body::expects_continue(&parts.headers);
+pub(super) async fn discard_upload(
+    parts: &Parts,
+    upload: &mut impl Upload,
+    unread: UnreadBody,
+    headers: &mut HeaderMap,
+) {
+    let may_drain = unread == UnreadBody::Drain && !body::expects_continue(&parts.headers);
     let is_consumed = upload.is_fully_read() || (may_drain && body::drain(upload).await);
     if !is_consumed && parts.version != Version::HTTP_2 {
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));

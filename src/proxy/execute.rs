@@ -28,12 +28,13 @@ use super::{
     ConfigSnapshot, Proxy,
     access_log::{AccessLog, Timings},
     claim::ClaimGuard,
+    client::HalfCloseGrace,
     content_coding,
     context::{InboundHead, request_head},
     error::ProxyError,
     key_forwarding, limits,
     operation::Operation,
-    response::{self, IdempotencyStatus, Reply},
+    response::{self, IdempotencyStatus, Reply, WantsTrailers},
 };
 use crate::{
     failpoint::{self, Point},
@@ -97,8 +98,7 @@ pub(super) async fn execute(
         let body = reply.response.body_mut();
         // A body of unknown length may still be streaming, and may never be stored for replay.
         if body.size_hint().exact().is_none() {
-            let is_unrepeatable = true;
-            *body = context.abort_on_disconnect(std::mem::take(body), is_unrepeatable);
+            *body = context.abort_on_disconnect(std::mem::take(body), HalfCloseGrace::ResponseTimeout);
         }
     }
     result
@@ -111,7 +111,7 @@ struct Execution {
     route: Arc<Route>,
     record_id: RecordId,
     parent_span: SpanParent,
-    wants_trailers: bool,
+    wants_trailers: WantsTrailers,
     inbound: Arc<InboundHead>,
     body_hash: Option<HeaderValue>,
 }

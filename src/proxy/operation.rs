@@ -10,7 +10,7 @@ use super::{
     access_log::AccessLog,
     body::{self, Upload},
     context::{InboundHead, RequestContext, request_head},
-    response,
+    response::{self, WantsTrailers},
 };
 use crate::{
     idempotency::{
@@ -78,10 +78,14 @@ impl<'a> Operation<'a> {
     }
 
     /// Returns whether the client accepts response trailers.
-    pub(super) fn wants_trailers(&self) -> bool {
+    pub(super) fn wants_trailers(&self) -> WantsTrailers {
         let InboundHead { parts, validated, .. } = &*self.context.inbound;
         let may_have_te_header = validated.header_flags.has_any(HeaderFlags::HOP_BY_HOP);
-        parts.version > Version::HTTP_10 && may_have_te_header && response::wants_trailers(&parts.headers)
+        if parts.version > Version::HTTP_10 && may_have_te_header {
+            response::wants_trailers(&parts.headers)
+        } else {
+            WantsTrailers::No
+        }
     }
 }
 

@@ -25,6 +25,7 @@ use super::{
     Proxy,
     access_log::AccessLog,
     body::{self, Body},
+    client::HalfCloseGrace,
     context::RequestContext,
     execute::upstream_call,
     problem::Problem,
@@ -166,7 +167,7 @@ async fn await_response(
             };
             let upload_failed = upload.failed.load(Relaxed);
             let forward_outcome = if upload_failed { ForwardOutcome::Lost } else { reason.forward_outcome() };
-            let problem = reason.into_problem(&context.proxy, upload_failed);
+            let problem = reason.into_problem(&context.proxy, &upload);
             let close = problem.close && context.inbound.parts.version != Version::HTTP_2;
             access.set_problem(&problem, outcome);
             let mut response = problem.into_response(&context.config.settings.problem_base);
@@ -187,8 +188,7 @@ async fn await_response(
                 }
                 error
             });
-            let is_unrepeatable = false;
-            let body = context.abort_on_disconnect(body.boxed_unsync(), is_unrepeatable);
+            let body = context.abort_on_disconnect(body.boxed_unsync(), HalfCloseGrace::Short);
             (Response::from_parts(head, body), ForwardOutcome::Responded { status, retry_after })
         }
     }
@@ -331,7 +331,7 @@ impl NoResponse {
     }
 
     /// Returns the error for the client, and counts the failure if the upstream caused it.
-    fn into_problem(self, proxy: &Proxy, upload_failed: bool) -> Problem {
+    fn into_problem(self, proxy: &Proxy, upload: &UploadProgress) -> Problem {
         match self {
             Self::TimedOut => {
                 proxy.metrics.record_upstream_failure(UpstreamPhase::Headers);
@@ -340,7 +340,7 @@ impl NoResponse {
             Self::ClientDisconnected => Problem::client_disconnected(),
             Self::Failed(error) => {
                 tracing::warn!(%error, "unprotected upstream request failed without a response");
-                if upload_failed {
+                if upload.failed.load(Relaxed) {
                     // The client's body failed, so the upstream never received a complete request.
                     return Problem::protocol_error(ProtocolError::Framing(
                         "the body is truncated or its framing is malformed",

@@ -10,7 +10,7 @@ use super::{
     auth_request::AuthResponse,
     body::{self, Upload},
     context::RequestContext,
-    error::{ProxyError, discard_upload},
+    error::{ProxyError, UnreadBody, discard_upload},
     execute::{Executed, execute},
     identify::{Identified, identify},
     operation::Operation,
@@ -54,8 +54,7 @@ pub(super) async fn protect(
 /// Passes on the upstream's refusal to identify the caller.
 async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut impl Upload) -> Reply {
     let mut reply = response.into_denial(context);
-    let skip_drain = false;
-    discard_upload(&context.inbound.parts, upload, skip_drain, reply.response.headers_mut()).await;
+    discard_upload(&context.inbound.parts, upload, UnreadBody::Drain, reply.response.headers_mut()).await;
     reply
 }
 

@@ -72,14 +72,18 @@ pub(super) fn is_idempotency_header(name: &str) -> bool {
 /// Spare capacity for the headers that the proxy adds.
 const ADDED_HEADERS: usize = 4;
 
-/// Adds `Idempotency-Status` and, for a replay, `Idempotent-Replayed`. If `cors` is set, exposes both to browser
-/// scripts.
-pub(super) fn add_idempotency_headers(headers: &mut HeaderMap, idempotency_status: IdempotencyStatus, cors: bool) {
+/// Adds `Idempotency-Status` and, for a replay, `Idempotent-Replayed`. If the `request` has an `Origin`, exposes both
+/// to browser scripts.
+pub(super) fn add_idempotency_headers(
+    headers: &mut HeaderMap,
+    idempotency_status: IdempotencyStatus,
+    request: &HeaderMap,
+) {
     headers.insert(STATUS, HeaderValue::from_static(idempotency_status.as_str()));
     if idempotency_status == IdempotencyStatus::Replayed {
         headers.insert(REPLAYED, HeaderValue::from_static("true"));
     }
-    if cors {
+    if request.contains_key(header::ORIGIN) {
         headers.append(
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
             HeaderValue::from_static("Idempotency-Status, Idempotent-Replayed"),
@@ -95,7 +99,7 @@ pub(super) fn buffered(
     parts: response::Parts,
     bytes: Bytes,
     trailers: &HeaderList,
-    wants_trailers: bool,
+    wants_trailers: WantsTrailers,
     method: &Method,
 ) -> Response<Body> {
     let is_framing = |name: &HeaderName| match *name {
@@ -119,7 +123,11 @@ pub(super) fn buffered(
 
 /// Builds a replay. Returns `None` if the status or body was not stored, although such records are normally rejected
 /// before this point.
-pub(super) fn replay(stored: StoredResponse, rules: &ReplayRules, wants_trailers: bool) -> Option<Response<Body>> {
+pub(super) fn replay(
+    stored: StoredResponse,
+    rules: &ReplayRules,
+    wants_trailers: WantsTrailers,
+) -> Option<Response<Body>> {
     let StoredBody::Full { bytes, trailers } = stored.body else { return None };
     let mut headers = HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS);
     for (name, value) in stored.headers {
@@ -143,9 +151,9 @@ fn assemble(
     mut headers: HeaderMap,
     bytes: Bytes,
     trailers: &HeaderList,
-    wants_trailers: bool,
+    wants_trailers: WantsTrailers,
 ) -> Response<Body> {
-    let names = body::trailer_names(trailers).filter(|_| wants_trailers);
+    let names = body::trailer_names(trailers).filter(|_| wants_trailers == WantsTrailers::Yes);
     let body = match names {
         Some(names) => {
             headers.insert(header::TRAILER, names);
@@ -159,12 +167,19 @@ fn assemble(
     response
 }
 
-/// Returns whether the client sent `TE: trailers` (RFC 9110 §10.1.4).
-pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
-    headers.get_all(header::TE).iter().flat_map(list_members).any(|coding| {
+/// Whether the client sent `TE: trailers` (RFC 9110 §10.1.4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WantsTrailers {
+    Yes,
+    No,
+}
+
+pub(crate) fn wants_trailers(headers: &HeaderMap) -> WantsTrailers {
+    let is_listed = headers.get_all(header::TE).iter().flat_map(list_members).any(|coding| {
         let name = coding.split(|&byte| byte == b';').next().unwrap_or_default();
         name.trim_ascii().eq_ignore_ascii_case(b"trailers")
-    })
+    });
+    if is_listed { WantsTrailers::Yes } else { WantsTrailers::No }
 }
 
 #[cfg(test)]
@@ -211,7 +226,7 @@ mod tests {
     #[test]
     fn cors_exposure_is_appended_to_upstream_value() {
         let mut headers = map(&[("access-control-expose-headers", "ETag")]);
-        add_idempotency_headers(&mut headers, IdempotencyStatus::Replayed, true);
+        add_idempotency_headers(&mut headers, IdempotencyStatus::Replayed, &map(&[("origin", "https://a.example")]));
         assert_eq!(
             lines(&headers),
             [
@@ -236,7 +251,7 @@ mod tests {
             IdempotencyStatus::NotExecuted,
         ] {
             let mut headers = HeaderMap::new();
-            add_idempotency_headers(&mut headers, idempotency_status, false);
+            add_idempotency_headers(&mut headers, idempotency_status, &HeaderMap::new());
             assert_eq!(lines(&headers), [format!("idempotency-status: {}", idempotency_status.as_str())]);
         }
     }
@@ -244,11 +259,13 @@ mod tests {
     #[tokio::test]
     async fn trailers_are_sent_only_if_accepted() {
         let trailers = list(&[("grpc-status", "0"), ("x-sum", "1"), ("x-sum", "2")]);
-        let with = buffered(parts(HeaderMap::new()), Bytes::from_static(b"hi"), &trailers, true, &Method::POST);
+        let with =
+            buffered(parts(HeaderMap::new()), Bytes::from_static(b"hi"), &trailers, WantsTrailers::Yes, &Method::POST);
         assert_eq!(lines(with.headers()), ["trailer: grpc-status, x-sum"]);
         let collected = with.into_body().collect().await.unwrap();
         assert_eq!(collected.trailers().map(lines).unwrap(), ["grpc-status: 0", "x-sum: 1", "x-sum: 2"]);
-        let without = buffered(parts(HeaderMap::new()), Bytes::from_static(b"hi"), &trailers, false, &Method::POST);
+        let without =
+            buffered(parts(HeaderMap::new()), Bytes::from_static(b"hi"), &trailers, WantsTrailers::No, &Method::POST);
         assert_eq!(lines(without.headers()), Vec::<String>::new());
         assert!(without.into_body().collect().await.unwrap().trailers().is_none());
     }
@@ -257,9 +274,9 @@ mod tests {
     fn framing_headers_are_removed_except_head_length() {
         let headers =
             map(&[("content-length", "9"), ("transfer-encoding", "chunked"), ("trailer", "x"), ("etag", "1")]);
-        let post = buffered(parts(headers.clone()), Bytes::new(), &Vec::new(), false, &Method::POST);
+        let post = buffered(parts(headers.clone()), Bytes::new(), &Vec::new(), WantsTrailers::No, &Method::POST);
         assert_eq!(lines(post.headers()), ["etag: 1"]);
-        let head = buffered(parts(headers), Bytes::new(), &Vec::new(), false, &Method::HEAD);
+        let head = buffered(parts(headers), Bytes::new(), &Vec::new(), WantsTrailers::No, &Method::HEAD);
         assert_eq!(lines(head.headers()), ["content-length: 9", "etag: 1"]);
     }
 
@@ -275,15 +292,15 @@ mod tests {
             keep_headers: Vec::new(),
             authorize: None,
         };
-        let replayed = replay(stored, &rules, false).unwrap();
+        let replayed = replay(stored, &rules, WantsTrailers::No).unwrap();
         assert_eq!(replayed.status(), 201);
         assert_eq!(lines(replayed.headers()), ["x-b: 1", "x-b: 2"]);
     }
 
     #[test]
     fn te_header_is_parsed_as_list() {
-        assert!(wants_trailers(&map(&[("te", "gzip;q=0.5, Trailers")])));
-        assert!(wants_trailers(&map(&[("te", "gzip"), ("te", "trailers;q=1")])));
-        assert!(!wants_trailers(&map(&[("te", "xtrailers")])));
+        assert_eq!(wants_trailers(&map(&[("te", "gzip;q=0.5, Trailers")])), WantsTrailers::Yes);
+        assert_eq!(wants_trailers(&map(&[("te", "gzip"), ("te", "trailers;q=1")])), WantsTrailers::Yes);
+        assert_eq!(wants_trailers(&map(&[("te", "xtrailers")])), WantsTrailers::No);
     }
 }

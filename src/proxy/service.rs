@@ -23,7 +23,11 @@ use super::{
     validate::{self, ProtocolError},
 };
 use crate::{
-    idempotency::{Admission, BypassReason, Rejection, RequestHead, caller::strip_untrusted_headers, policy::Mode},
+    idempotency::{
+        Admission, BypassReason, Rejection, RequestHead,
+        caller::{PeerTrust, strip_untrusted_headers},
+        policy::Mode,
+    },
     routes::Route,
     runtime::{blocking, shutdown::Phase},
     telemetry::metrics::RequestOutcome,
@@ -53,9 +57,8 @@ pub(crate) fn prepare<U: Upload>(
     };
     let (mut parts, upload) = request.into_parts();
     // Remove spoofed `trusted-header:` values first, on every route, because the upstream may trust them too.
-    if let Some(filtered) =
-        strip_untrusted_headers(&parts.headers, &config.settings.trusted_headers, is_trusted(&config, client.peer()))
-    {
+    let trust = if is_trusted(&config, client.peer()) { PeerTrust::Trusted } else { PeerTrust::Untrusted };
+    if let Some(filtered) = strip_untrusted_headers(&parts.headers, &config.settings.trusted_headers, trust) {
         parts.headers = filtered;
     }
     let prepared = match validate::validate_head(&parts, header_flags, proxy.pseudonym.as_str()) {
@@ -75,13 +78,13 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
             let (parts, mut upload, error) = *invalid;
             let problem = (Problem::protocol_error(error), RequestOutcome::Invalid);
             let reply = Box::pin(problem_reply(problem, &config, &parts, &mut upload, access)).await;
-            return finish(reply, idempotency_applies(&config, &parts), &parts, access);
+            return finish(reply, estimate_rules(&config, &parts), &parts, access);
         }
     };
     // `OPTIONS` with `Max-Forwards: 0` must not be forwarded.
     if context.inbound.validated.is_final_recipient {
         let parts = &context.inbound.parts;
-        return finish(final_recipient_reply(), idempotency_applies(&context.config, parts), parts, access);
+        return finish(final_recipient_reply(), estimate_rules(&context.config, parts), parts, access);
     }
 
     let config = Arc::clone(&context.config);
@@ -103,14 +106,16 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     context.inbound.apply_key_forwarding(&route);
     context.response_timeout = route.policy.response_timeout;
 
-    let mut adds_idempotency_headers = is_enforced(&route, &admission);
-    if adds_idempotency_headers {
-        access.start_span(&route, &config, parts, context.client.is_encrypted());
+    let mut rules = rules_for(&route, &admission);
+    if rules == Rules::Enforced {
+        access.start_span(&route, &context);
     }
     // Reject a request whose method override header would bypass `key.required`.
     if context.inbound.validated.header_flags.has_any(HeaderFlags::METHOD_OVERRIDE) {
         admission = config.routes.check_method_override(&request_head(&context.inbound), admission);
-        adds_idempotency_headers |= matches!(admission, Admission::Reject(_));
+        if let Admission::Reject(_) = admission {
+            rules = Rules::Enforced;
+        }
     }
 
     // The protected and shadow futures are boxed, so that passthrough requests do not reserve memory for them.
@@ -139,7 +144,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
             Box::pin(problem_reply(error.report(&context, &route), &config, parts, &mut upload, access)).await
         }
     };
-    finish(reply, adds_idempotency_headers, parts, access)
+    finish(reply, rules, parts, access)
 }
 
 /// Counts an unprotected request that has a key header, and warns about the first of each method. Its client expects
@@ -164,12 +169,12 @@ fn count_ignored_key(context: &RequestContext, route: &Route, reason: BypassReas
     }
 }
 
-/// Records the reply in the access log and returns its response, with `Idempotency-Status` if requested.
-fn finish(reply: Reply, adds_idempotency_headers: bool, parts: &Parts, access: &mut AccessLog) -> Response<Body> {
+/// Records the reply in the access log and returns its response, with `Idempotency-Status` if the rules apply.
+fn finish(reply: Reply, rules: Rules, parts: &Parts, access: &mut AccessLog) -> Response<Body> {
     let Reply { mut response, status, outcome } = reply;
     access.outcome = outcome;
-    if adds_idempotency_headers {
-        add_idempotency_headers(response.headers_mut(), status, parts.headers.contains_key(header::ORIGIN));
+    if rules == Rules::Enforced {
+        add_idempotency_headers(response.headers_mut(), status, &parts.headers);
         access.set_idempotency_status(status);
     }
     response
@@ -177,17 +182,25 @@ fn finish(reply: Reply, adds_idempotency_headers: bool, parts: &Parts, access: &
 
 /// Returns whether the idempotency rules would protect or reject this request. This is called before routing, so the
 /// request may be malformed and the result is only an estimate.
-fn idempotency_applies(config: &ConfigSnapshot, parts: &Parts) -> bool {
+fn estimate_rules(config: &ConfigSnapshot, parts: &Parts) -> Rules {
     let host_header = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let authority = parts.uri.authority().map(|authority| authority.as_str()).or(host_header).unwrap_or_default();
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
     let head = RequestHead { method: &parts.method, authority, target, headers: &parts.headers };
     let (route, admission) = config.routes.admit(&head, None);
-    is_enforced(route, &admission)
+    rules_for(route, &admission)
 }
 
-fn is_enforced(route: &Route, admission: &Admission) -> bool {
-    route.policy.mode == Mode::Enforce && !matches!(admission, Admission::Bypass(_))
+/// Whether the idempotency rules protect or reject a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rules {
+    Enforced,
+    NotEnforced,
+}
+
+fn rules_for(route: &Route, admission: &Admission) -> Rules {
+    let is_enforced = route.policy.mode == Mode::Enforce && !matches!(admission, Admission::Bypass(_));
+    if is_enforced { Rules::Enforced } else { Rules::NotEnforced }
 }
 
 /// Returns the response to `OPTIONS` with `Max-Forwards: 0` (RFC 9110 §7.6.2).

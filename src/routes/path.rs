@@ -167,6 +167,13 @@ enum Segment {
     Parameter(Text, Text),
 }
 
+/// How paths are compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Case {
+    Sensitive,
+    Ignored,
+}
+
 /// Literal text, in canonical and case-folded form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Text {
@@ -179,19 +186,19 @@ impl Text {
         Self { exact: text.to_owned(), folded: fold_case(text) }
     }
 
-    fn get(&self, ignore_case: bool) -> &str {
-        if ignore_case { &self.folded } else { &self.exact }
+    fn get(&self, case: Case) -> &str {
+        if case == Case::Ignored { &self.folded } else { &self.exact }
     }
 }
 
 impl Segment {
-    /// `found` must be case-folded if `ignore_case` is set.
-    fn matches(&self, found: &str, ignore_case: bool) -> bool {
+    /// `found` must be case-folded for [`Case::Ignored`].
+    fn matches(&self, found: &str, case: Case) -> bool {
         match self {
-            Self::Literal(text) => text.get(ignore_case) == found,
+            Self::Literal(text) => text.get(case) == found,
             Self::Parameter(prefix, suffix) => found
-                .strip_prefix(prefix.get(ignore_case))
-                .and_then(|rest| rest.strip_suffix(suffix.get(ignore_case)))
+                .strip_prefix(prefix.get(case))
+                .and_then(|rest| rest.strip_suffix(suffix.get(case)))
                 .is_some_and(|value| !value.is_empty()),
         }
     }
@@ -299,7 +306,9 @@ impl PathTemplate {
     #[must_use]
     pub fn parameter(&self, name: &str, path: &str) -> Option<String> {
         let decoded = decode(path, EncodedSlash::Keep);
-        if normalize_segments(&decoded) != decoded.trim_end_matches('/') || !self.matches(&fold_case(&decoded), true) {
+        if normalize_segments(&decoded) != decoded.trim_end_matches('/')
+            || !self.matches(&fold_case(&decoded), Case::Ignored)
+        {
             return None;
         }
         let position = self.segment_index_of(name)?;
@@ -314,14 +323,13 @@ impl PathTemplate {
         String::from_utf8(value.to_vec()).ok().filter(|_| has_affixes)
     }
 
-    /// Returns whether a canonical path matches. With `ignore_case`, `path` must come from [`fold_case`].
-    pub(super) fn matches(&self, path: &str, ignore_case: bool) -> bool {
+    /// Returns whether a canonical path matches. With [`Case::Ignored`], `path` must come from [`fold_case`].
+    pub(super) fn matches(&self, path: &str, case: Case) -> bool {
         if !path.starts_with('/') {
             return false;
         }
         let mut path = segments(path);
-        let all =
-            self.segments.iter().all(|segment| path.next().is_some_and(|found| segment.matches(found, ignore_case)));
+        let all = self.segments.iter().all(|segment| path.next().is_some_and(|found| segment.matches(found, case)));
         all && (self.rest || path.next().is_none())
     }
 
@@ -346,7 +354,9 @@ impl PathTemplate {
         let (ours, theirs) = (self.segments.len(), other.segments.len());
         let lengths_fit = (ours == theirs) || if ours < theirs { self.rest } else { other.rest };
         let compatible = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
-            (Segment::Literal(text), other) | (other, Segment::Literal(text)) => other.matches(&text.folded, true),
+            (Segment::Literal(text), other) | (other, Segment::Literal(text)) => {
+                other.matches(&text.folded, Case::Ignored)
+            }
             (Segment::Parameter(prefix_a, suffix_a), Segment::Parameter(prefix_b, suffix_b)) => {
                 (prefix_a.folded.starts_with(&prefix_b.folded) || prefix_b.folded.starts_with(&prefix_a.folded))
                     && (suffix_a.folded.ends_with(&suffix_b.folded) || suffix_b.folded.ends_with(&suffix_a.folded))
@@ -356,8 +366,8 @@ impl PathTemplate {
     }
 
     /// Returns whether both templates match the same paths.
-    pub(super) fn is_equivalent(&self, other: &Self, ignore_case: bool) -> bool {
-        let equal = |a: &Text, b: &Text| a.get(ignore_case) == b.get(ignore_case);
+    pub(super) fn is_equivalent(&self, other: &Self, case: Case) -> bool {
+        let equal = |a: &Text, b: &Text| a.get(case) == b.get(case);
         let same = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
             (Segment::Literal(a), Segment::Literal(b)) => equal(a, b),
             (Segment::Parameter(a, a_end), Segment::Parameter(b, b_end)) => equal(a, b) && equal(a_end, b_end),
@@ -504,7 +514,7 @@ mod tests {
     }
 
     fn matches(template: &str, path: &str) -> bool {
-        PathTemplate::parse(template).unwrap().matches(&canonical(path), false)
+        PathTemplate::parse(template).unwrap().matches(&canonical(path), Case::Sensitive)
     }
 
     #[test]
@@ -533,13 +543,16 @@ mod tests {
         for (path, value) in
             [("/issues/v1.json", "1"), ("/issues/%76a%20b%2Ejson/", "a b"), ("/issues/vv.json.json", "v.json")]
         {
-            assert!(template.matches(&canonical(path), false), "{path}");
+            assert!(template.matches(&canonical(path), Case::Sensitive), "{path}");
             assert_eq!(template.parameter("id", path).as_deref(), Some(value));
         }
         for path in ["/issues/v.json", "/issues/1.json", "/issues/v1.xml", "/issues/v1/2.json", "/issues/v1"] {
-            assert!(!template.matches(path, false) && template.parameter("id", path).is_none(), "{path}");
+            assert!(!template.matches(path, Case::Sensitive) && template.parameter("id", path).is_none(), "{path}");
         }
-        assert!(!template.matches("/issues/VAb.JSON", false) && template.matches(&fold_case("/issues/VAb.JSON"), true));
+        assert!(
+            !template.matches("/issues/VAb.JSON", Case::Sensitive)
+                && template.matches(&fold_case("/issues/VAb.JSON"), Case::Ignored)
+        );
         assert_eq!(template.parameter("id", "/issues/VAb.JSON").as_deref(), Some("Ab"));
         assert!(!matches("/a{id}a", "/a"));
         assert_eq!(parse("/{id}0").parameter("id", "/a%20"), None, "the suffix is part of an escape");
@@ -554,7 +567,11 @@ mod tests {
             ("/issues/w{x}", false, false),
         ] {
             for (one, two) in [(&template, &parse(other)), (&parse(other), &template)] {
-                assert_eq!((one.overlaps(two), one.is_equivalent(two, false)), (overlaps, is_equivalent), "{other}");
+                assert_eq!(
+                    (one.overlaps(two), one.is_equivalent(two, Case::Sensitive)),
+                    (overlaps, is_equivalent),
+                    "{other}"
+                );
             }
         }
     }
@@ -571,7 +588,7 @@ mod tests {
     #[test]
     fn case_folding_covers_non_ascii() {
         let matches = |template: &str, path: &str| {
-            PathTemplate::parse(template).unwrap().matches(&fold_case(&canonical(path)), true)
+            PathTemplate::parse(template).unwrap().matches(&fold_case(&canonical(path)), Case::Ignored)
         };
         assert!(matches("/API/Payments", "/api/PAYMENTS/"));
         assert!(matches("/café", "/CAF%C3%89"));
@@ -662,8 +679,8 @@ mod tests {
         fn exact_match_implies_case_insensitive_match(text in paths(), path in paths()) {
             if let Ok(template) = PathTemplate::parse(&text) {
                 let path = canonical(&path);
-                if template.matches(&path, false) {
-                    prop_assert!(template.matches(&fold_case(&path), true));
+                if template.matches(&path, Case::Sensitive) {
+                    prop_assert!(template.matches(&fold_case(&path), Case::Ignored));
                 }
             }
         }

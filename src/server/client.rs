@@ -24,7 +24,7 @@ use super::backlog::Backlogs;
 use crate::{
     failpoint::{self, Point},
     idempotency::caller::CertificateName,
-    proxy::client::ClientConnection,
+    proxy::client::{ClientConnection, HalfCloseGrace},
     tls::Identity,
 };
 
@@ -83,6 +83,19 @@ impl Client {
         let certificate = identity.map(|identity| CertificateName(identity.encoded().into()));
         Self { is_encrypted: true, certificate, ..self }
     }
+
+    /// Waits for input and returns how many bytes were peeked, or 0 at the end of the stream. With TLS, input that is
+    /// short enough to be a `close_notify` alert and is followed by a FIN also counts as the end, because the alert
+    /// stays unread while a request is being served.
+    async fn peek_len(&self) -> io::Result<usize> {
+        let mut buffer = [0_u8; MAX_CLOSE_NOTIFY_BYTES + 1];
+        let peeked = self.socket.peek(&mut buffer).await?;
+        if !self.is_encrypted || peeked > MAX_CLOSE_NOTIFY_BYTES {
+            return Ok(peeked);
+        }
+        let ready = with_stream!(&*self.socket, |stream| stream.ready(Interest::READABLE).await)?;
+        Ok(if ready.is_read_closed() { 0 } else { peeked })
+    }
 }
 
 impl ClientConnection for Client {
@@ -101,7 +114,7 @@ impl ClientConnection for Client {
     fn disconnected(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             loop {
-                match self.socket.peek_len(self.is_encrypted).await {
+                match self.peek_len().await {
                     Ok(0) => return tokio::time::sleep(HALF_CLOSE_GRACE).await,
                     // Unread upload or pipelined bytes hide a FIN from `peek`, so check again later.
                     Ok(_) => tokio::time::sleep(HALF_CLOSE_GRACE / 2).await,
@@ -113,13 +126,16 @@ impl ClientConnection for Client {
 
     fn disconnected_during_response(
         self: Arc<Self>,
-        is_unrepeatable: bool,
+        grace: HalfCloseGrace,
         response_timeout: Duration,
     ) -> BoxFuture<'static, ()> {
-        let grace = if is_unrepeatable { response_timeout } else { HALF_CLOSE_GRACE };
+        let grace = match grace {
+            HalfCloseGrace::Short => HALF_CLOSE_GRACE,
+            HalfCloseGrace::ResponseTimeout => response_timeout,
+        };
         Box::pin(async move {
             loop {
-                match self.socket.peek_len(self.is_encrypted).await {
+                match self.peek_len().await {
                     Ok(0) => return tokio::time::sleep(grace).await,
                     // Input may stay unread until the response ends, so check the socket's close flags instead.
                     Ok(_) => match self.socket.close_state().await {
@@ -145,9 +161,18 @@ impl Socket {
     }
 
     /// Makes closing the socket send a TCP reset, even if the process crashes. Has no effect on Unix sockets.
-    pub(super) fn set_reset_on_close(&self, enabled: bool) {
+    pub(super) fn reset_on_close(&self) {
+        self.set_linger(Some(Duration::ZERO));
+    }
+
+    /// Undoes [`Self::reset_on_close`].
+    pub(super) fn close_normally(&self) {
+        self.set_linger(None);
+    }
+
+    fn set_linger(&self, linger: Option<Duration>) {
         if let Self::Tcp(stream) = self
-            && let Err(error) = set_socket_linger(stream, enabled.then_some(Duration::ZERO))
+            && let Err(error) = set_socket_linger(stream, linger)
         {
             tracing::debug!(%error, "failed to set SO_LINGER on a client connection");
         }
@@ -156,19 +181,6 @@ impl Socket {
     /// Waits for input and copies it to `buffer` without consuming it.
     async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
         with_stream!(self, |stream| stream.async_io(Interest::READABLE, || peek(stream, buffer)).await)
-    }
-
-    /// Waits for input and returns how many bytes were peeked, or 0 at the end of the stream. With TLS, input that is
-    /// short enough to be a `close_notify` alert and is followed by a FIN also counts as the end, because the alert
-    /// stays unread while a request is being served.
-    async fn peek_len(&self, encrypted: bool) -> io::Result<usize> {
-        let mut buffer = [0_u8; MAX_CLOSE_NOTIFY_BYTES + 1];
-        let peeked = self.peek(&mut buffer).await?;
-        if !encrypted || peeked > MAX_CLOSE_NOTIFY_BYTES {
-            return Ok(peeked);
-        }
-        let ready = with_stream!(self, |stream| stream.ready(Interest::READABLE).await)?;
-        Ok(if ready.is_read_closed() { 0 } else { peeked })
     }
 
     /// Returns whether the peer has closed the connection, regardless of unread input.

@@ -70,7 +70,7 @@ pub(super) async fn serve_http1(
             tracing::debug!("reset a client connection because its response was incomplete");
             return;
         }
-        client.socket.set_reset_on_close(false);
+        client.socket.close_normally();
     }
     match reason {
         StopReason::TimedOut => tracing::debug!("closed a client connection after a timeout"),

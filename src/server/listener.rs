@@ -246,7 +246,7 @@ async fn serve_connection(server: Arc<Server>, socket: Socket, peer: Option<IpAd
         // Completes if the memory budget aborts an unread response that only closing the connection can free.
         () = client.backlogs.monitor(&server.proxy, &activity) => {
             // A normal close would leave the unread output in the kernel's memory.
-            client.socket.set_reset_on_close(true);
+            client.socket.reset_on_close();
             tracing::debug!("reset a client connection to free the memory of an unread response");
         }
     }

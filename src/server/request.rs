@@ -25,7 +25,8 @@ use crate::{
         Proxy,
         access_log::AccessLog,
         body::{Body, CheckedBody},
-        response, service,
+        response::{self, WantsTrailers},
+        service,
     },
     runtime::shutdown::Phase,
 };
@@ -47,7 +48,8 @@ pub(super) fn handle(
     // Only HTTP/1.0 responses can be close-delimited and need the socket option set below.
     let socket = (version == Version::HTTP_10).then(|| Arc::clone(&client.socket));
     // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2, so `track_progress` drops them.
-    let wants_trailers = version != Version::HTTP_2 || response::wants_trailers(request.headers());
+    let wants_trailers =
+        if version == Version::HTTP_2 { response::wants_trailers(request.headers()) } else { WantsTrailers::Yes };
     let draining = proxy.shutdown.phase() >= Phase::Draining;
     let (parts, body) = request.into_parts();
     // `keep_alive` forbids reusing the connection after a chunked body that has trailers or is not read to its end.
@@ -79,7 +81,7 @@ pub(super) fn handle(
         if close_delimited && let Some(socket) = socket {
             guard.active.set_close_delimited();
             // Reset the connection on any failure, so that a truncated body does not appear complete.
-            socket.set_reset_on_close(true);
+            socket.reset_on_close();
         }
         guard.access.record_response(response.status());
         // The memory budget may shed (abort) a protected response that the client does not read. The exception is a

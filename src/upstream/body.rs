@@ -87,19 +87,15 @@ impl Body for TrackedBody {
     }
 }
 
-/// Checks that a body which has yielded its last frame is complete.
+/// Checks that an HTTP/2 body which has yielded its last frame is complete.
 ///
 /// hyper reports an HTTP/2 stream that is reset with `NO_ERROR` mid-body as a clean end. Only `is_end_stream`
 /// distinguishes it from a complete message.
 ///
 /// # Errors
 /// Returns an error if the body was truncated.
-pub fn check_complete(body: &impl Body, is_http2: bool) -> Result<(), BoxError> {
-    if is_http2 && !body.is_end_stream() {
-        Err("the HTTP/2 stream was reset before the end of the body".into())
-    } else {
-        Ok(())
-    }
+pub fn check_http2_end(body: &impl Body) -> Result<(), BoxError> {
+    if !body.is_end_stream() { Err("the HTTP/2 stream was reset before the end of the body".into()) } else { Ok(()) }
 }
 
 /// The body of an upstream response, with hop-by-hop headers removed from its trailers.
@@ -179,7 +175,7 @@ impl Body for UpstreamBody {
             None => {
                 // If `held` is `None`, the body has already ended and is not checked for truncation again.
                 let is_http2 = self.held.as_ref().is_some_and(|held| held.is_http2());
-                if let Err(error) = check_complete(&self.inner, is_http2) {
+                if is_http2 && let Err(error) = check_http2_end(&self.inner) {
                     self.held = None;
                     return Poll::Ready(Some(Err(error)));
                 }

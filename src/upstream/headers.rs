@@ -124,17 +124,24 @@ pub fn rewrite_request(
     kind: RequestKind,
     settings: &Settings,
 ) -> Result<request::Parts, RewriteError> {
-    let mut needs_via = true;
+    let via = hop.pseudonym.via(hop.version);
     if can_keep_request_headers(&parts, flags, hop, kind) {
         parts.headers.try_insert(header::HOST, host_header(hop, settings)?)?;
-        return finish_request(parts, flags, needs_via, hop, settings);
+        parts.headers.try_append(header::VIA, via.clone())?;
+        return finish_request(parts, flags, hop, settings);
     }
     let received = std::mem::take(&mut parts.headers);
     let nominated = nominated(&received);
     // `upgrade`, `connection` and `host` replace the received headers in place. Each is taken when it is added.
     let mut upgrade = upgrade_header(&received, hop, kind);
     let wants_trailers = accepts_trailers(&received);
-    let mut connection = connection_header(wants_trailers, upgrade.is_some());
+    // `Connection` must list the hop-by-hop headers that the proxy itself sends.
+    let mut connection = match (wants_trailers, &upgrade) {
+        (false, None) => None,
+        (true, None) => Some(HeaderValue::from_static("TE")),
+        (false, Some(_)) => Some(HeaderValue::from_static("Upgrade")),
+        (true, Some(_)) => Some(HeaderValue::from_static("TE, Upgrade")),
+    };
     let mut host = Some(host_header(hop, settings)?);
 
     // Leave room for the headers that the proxy adds.
@@ -155,10 +162,7 @@ pub fn rewrite_request(
             header::CONTENT_LENGTH | header::TRANSFER_ENCODING => HeaderEdit::Keep,
             header::EXPECT | header::TRAILER if kind == RequestKind::Protected => HeaderEdit::Drop,
             _ if is_hop_by_hop(name) || nominated.contains(name) || is_record_id(name) => HeaderEdit::Drop,
-            header::VIA => {
-                needs_via = false;
-                HeaderEdit::Set(join_values(&values, ", ", Some(hop.pseudonym.via(hop.version).as_bytes()))?)
-            }
+            header::VIA => HeaderEdit::Set(join_values(&values, ", ", Some(via.as_bytes()))?),
             header::COOKIE if hop.version == Version::HTTP_2 => HeaderEdit::Set(join_values(&values, "; ", None)?),
             header::MAX_FORWARDS if parts.method == Method::OPTIONS => {
                 HeaderEdit::Set(decrement_max_forwards(&received[name]))
@@ -181,24 +185,23 @@ pub fn rewrite_request(
     if let Some(connection) = connection {
         rewritten.try_append(header::CONNECTION, connection)?;
     }
+    if !rewritten.contains_key(header::VIA) {
+        rewritten.try_append(header::VIA, via.clone())?;
+    }
     parts.headers = rewritten;
     if !nominated.names.is_empty() {
         parts.extensions.insert(nominated);
     }
-    finish_request(parts, flags, needs_via, hop, settings)
+    finish_request(parts, flags, hop, settings)
 }
 
-/// Adds `Via` and any missing forwarding headers, and sets the target and version.
+/// Adds any missing forwarding headers, and sets the target and version.
 fn finish_request(
     mut parts: request::Parts,
     flags: HeaderFlags,
-    needs_via: bool,
     hop: &ClientHop<'_>,
     settings: &Settings,
 ) -> Result<request::Parts, RewriteError> {
-    if needs_via {
-        parts.headers.try_append(header::VIA, hop.pseudonym.via(hop.version).clone())?;
-    }
     forwarded::add_forwarding_headers(hop, settings.forwarded, |name, value| {
         let is_present = flags.has_any(HeaderFlags::FORWARDING) && parts.headers.contains_key(name);
         if !is_present {
@@ -379,16 +382,6 @@ fn upgrade_header(headers: &HeaderMap, hop: &ClientHop<'_>, kind: RequestKind) -
     let offered: Vec<&[u8]> =
         offered.iter().flat_map(list_members).filter(|protocol| !protocol.eq_ignore_ascii_case(b"h2c")).collect();
     if offered.is_empty() { None } else { HeaderValue::from_bytes(&offered.join(&b", "[..])).ok() }
-}
-
-/// Returns the `Connection` value, which must list the hop-by-hop headers that the proxy itself sends.
-fn connection_header(trailers: bool, upgrade: bool) -> Option<HeaderValue> {
-    match (trailers, upgrade) {
-        (false, false) => None,
-        (true, false) => Some(HeaderValue::from_static("TE")),
-        (false, true) => Some(HeaderValue::from_static("Upgrade")),
-        (true, true) => Some(HeaderValue::from_static("TE, Upgrade")),
-    }
 }
 
 fn host_header(hop: &ClientHop<'_>, settings: &Settings) -> Result<HeaderValue, RewriteError> {

@@ -143,7 +143,10 @@ impl Http1Checkout {
         let sending = {
             // The header names that the client listed in `Connection`. They are also removed from the trailers.
             let nominated = request.extensions().get::<NominatedHeaders>().cloned().unwrap_or_default();
-            self.connection.tracker.start_request(http_body::Body::is_end_stream(request.body()));
+            self.connection.tracker.start_request();
+            if http_body::Body::is_end_stream(request.body()) {
+                self.connection.tracker.mark_body_ended();
+            }
             let request = request.map(|body| TrackedBody::http1(body, Arc::clone(&self.connection.tracker), nominated));
             self.connection.sender.try_send_request(request)
         };

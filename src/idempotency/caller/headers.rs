@@ -154,16 +154,25 @@ fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: 
     kind == Kind::Credential && (rules.sources.is_empty() || rules.sources.iter().any(is_verified_by))
 }
 
+/// Whether a peer is in `server.trusted_proxies`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerTrust {
+    /// It may set identity headers.
+    Trusted,
+    /// It may not.
+    Untrusted,
+}
+
 /// Returns `headers` without the identity headers that this peer may not set, or `None` if there are none to remove.
 ///
 /// `names` are the headers that `scope` lists as `trusted-header:NAME`. To prevent spoofing, they are removed unless
 /// the peer is in `server.trusted_proxies`. Aliases that differ only in `_` and `-` are always removed: many servers
 /// treat them as the same header, and a trusted proxy may forward them from a client.
 #[must_use]
-pub fn strip_untrusted_headers(headers: &HeaderMap, names: &[HeaderName], is_trusted_peer: bool) -> Option<HeaderMap> {
+pub fn strip_untrusted_headers(headers: &HeaderMap, names: &[HeaderName], peer: PeerTrust) -> Option<HeaderMap> {
     let is_untrusted = |name: &HeaderName| {
         names.iter().any(|listed| {
-            let is_allowed = is_trusted_peer && name == listed;
+            let is_allowed = peer == PeerTrust::Trusted && name == listed;
             is_same_name(name.as_str(), listed.as_str()) && !is_allowed
         })
     };
@@ -235,7 +244,7 @@ mod tests {
         lines.iter().map(line).collect()
     }
 
-    fn remaining(name: &'static str, trusted: bool) -> Vec<String> {
+    fn remaining(name: &'static str, trusted: PeerTrust) -> Vec<String> {
         let filtered = strip_untrusted_headers(&headers(&HEADERS), &[HeaderName::from_static(name)], trusted)
             .expect("at least one header is removed");
         filtered.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect()
@@ -243,19 +252,25 @@ mod tests {
 
     #[test]
     fn untrusted_header_and_all_aliases_are_removed() {
-        assert_eq!(remaining("x-user-id", false), ["host: a", "accept: c", "x-user-id2: e"]);
-        assert_eq!(remaining("x-user-id", true), ["host: a", "x-user-id: alice", "accept: c", "x-user-id2: e"]);
+        assert_eq!(remaining("x-user-id", PeerTrust::Untrusted), ["host: a", "accept: c", "x-user-id2: e"]);
+        assert_eq!(
+            remaining("x-user-id", PeerTrust::Trusted),
+            ["host: a", "x-user-id: alice", "accept: c", "x-user-id2: e"]
+        );
         // If the configured name has underscores, the hyphenated spelling is the alias.
-        assert_eq!(remaining("x_user_id", true), ["host: a", "accept: c", "x_user_id: d", "x-user-id2: e"]);
+        assert_eq!(
+            remaining("x_user_id", PeerTrust::Trusted),
+            ["host: a", "accept: c", "x_user_id: d", "x-user-id2: e"]
+        );
     }
 
     #[test]
     fn returns_none_when_nothing_is_removed() {
         let name = [HeaderName::from_static("x-user")];
-        assert_eq!(strip_untrusted_headers(&headers(&HEADERS), &name, false), None);
-        assert_eq!(strip_untrusted_headers(&headers(&HEADERS), &[], false), None);
+        assert_eq!(strip_untrusted_headers(&headers(&HEADERS), &name, PeerTrust::Untrusted), None);
+        assert_eq!(strip_untrusted_headers(&headers(&HEADERS), &[], PeerTrust::Untrusted), None);
         let proxied = headers(&[("x-user", "alice"), ("x-user", "bob")]);
-        assert_eq!(strip_untrusted_headers(&proxied, &name, true), None);
-        assert_eq!(strip_untrusted_headers(&proxied, &name, false), Some(HeaderMap::new()));
+        assert_eq!(strip_untrusted_headers(&proxied, &name, PeerTrust::Trusted), None);
+        assert_eq!(strip_untrusted_headers(&proxied, &name, PeerTrust::Untrusted), Some(HeaderMap::new()));
     }
 }

@@ -661,18 +661,18 @@ fn local_execution_is_never_taken_over() {
     let policy = samples::policy();
     let current = StoredRecord { record: samples::record(State::Claimed), idle: Duration::from_secs(31) };
     let token = current.record.token;
-    let adjust = |decision: Decision, outcome_known| decision.with_local_execution(&policy, &current, outcome_known);
+    let adjust = |decision: Decision, local| decision.with_local_execution(&policy, &current, local);
     let in_progress = Decision::Reject(Rejection::InProgress { started_at: current.record.started_at });
-    assert_eq!(adjust(Decision::TryClaim(Expect::OutcomeUnknown(token)), false), in_progress);
+    assert_eq!(adjust(Decision::TryClaim(Expect::OutcomeUnknown(token)), LocalExecution::Executing), in_progress);
     for decision in [
         Decision::Reject(Rejection::OutcomeUnknown { since: None }),
         Decision::MarkUnknown,
         Decision::Probe { unknown_for: None },
     ] {
-        assert_eq!(adjust(decision.clone(), false), decision);
-        assert_eq!(adjust(decision, true), in_progress);
+        assert_eq!(adjust(decision.clone(), LocalExecution::Executing), decision);
+        assert_eq!(adjust(decision, LocalExecution::Persisting), in_progress);
     }
     for decision in [Decision::Wait, Decision::Reject(Rejection::KeyReused)] {
-        assert_eq!(adjust(decision.clone(), true), decision);
+        assert_eq!(adjust(decision.clone(), LocalExecution::Persisting), decision);
     }
 }

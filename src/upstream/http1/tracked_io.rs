@@ -125,11 +125,11 @@ impl WriteTracker {
     }
 
     /// Resets the counters for a new request.
-    pub(super) fn start_request(&self, is_body_empty: bool) {
+    pub(super) fn start_request(&self) {
         self.written.store(0, Ordering::Release);
         self.head_end_matched.store(0, Ordering::Release);
         self.flushed.store(false, Ordering::Release);
-        self.body_ended.store(is_body_empty, Ordering::Release);
+        self.body_ended.store(false, Ordering::Release);
     }
 
     /// Records the end of the request body. hyper may still buffer its last bytes, so only a later flush counts.
@@ -305,7 +305,8 @@ mod tests {
     fn socket_pair() -> (Arc<WriteTracker>, Http1Io, UnixStream) {
         let (local, remote) = UnixStream::pair().unwrap();
         let (tracker, socket) = WriteTracker::new(Socket::Unix(local));
-        tracker.start_request(true);
+        tracker.start_request();
+        tracker.mark_body_ended();
         (tracker, socket, remote)
     }
 
@@ -338,7 +339,8 @@ mod tests {
     async fn counters_reset_for_each_request() {
         let (tracker, mut socket, _peer) = socket_pair();
         socket.write_all(b"\r\n\r\n").await.unwrap();
-        tracker.start_request(true);
+        tracker.start_request();
+        tracker.mark_body_ended();
         assert_eq!(tracker.send_state(), SendState::NeverWritten);
         socket.write_all(b"\r\n").await.unwrap();
         assert_eq!(tracker.send_state(), SendState::HeadIncomplete);
@@ -347,7 +349,7 @@ mod tests {
     #[tokio::test]
     async fn request_is_sent_after_body_end_and_flush() {
         let (tracker, mut socket, _peer) = socket_pair();
-        tracker.start_request(false);
+        tracker.start_request();
         socket.write_all(b"\r\n\r\n").await.unwrap();
         socket.flush().await.unwrap();
         assert!(!tracker.is_sent(), "the body has not ended");
