@@ -43,6 +43,17 @@ groups:
           summary: "Retries on route {{ $labels.route }} are blocked by an unknown outcome"
           description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then run `oncegate keys resolve`."
 
+      # The second term covers a miss before the instance's first scrape, where increase() sees no change.
+      - alert: OncegateProbeMissed
+        expr: >-
+          increase(oncegate_probe_checks_total{verdict="not_executed"}[1h]) > 0
+          or (oncegate_probe_checks_total{verdict="not_executed"} > 0 and on (job, instance) time() - process_start_time_seconds < 3600)
+        labels:
+          severity: page
+        annotations:
+          summary: "The probe of route {{ $labels.route }} misses executed operations"
+          description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a lookup that reads committed rows (docs/guides/probes.md)."
+
       - alert: OncegateServerErrorReplayed
         expr: sum by (job, route) (increase(oncegate_replayed_server_errors_total[10m])) > 0
         labels:

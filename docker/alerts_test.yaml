@@ -125,6 +125,42 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-1",route="pay",verdict="not_executed"}'
+        values: '0 0 1+0x70'
+      - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-1",route="pay",verdict="executed"}'
+        values: '0+1x72'
+      - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-2",route="pay",verdict="not_executed"}'
+        values: '1+0x72'
+      - series: 'process_start_time_seconds{job="oncegate",instance="proxy-2"}'
+        values: '0+0x72'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OncegateProbeMissed
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              instance: proxy-1
+              route: pay
+              verdict: not_executed
+              severity: page
+            exp_annotations:
+              summary: "The probe of route pay misses executed operations"
+              description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a lookup that reads committed rows (docs/guides/probes.md)."
+          - exp_labels:
+              job: oncegate
+              instance: proxy-2
+              route: pay
+              verdict: not_executed
+              severity: page
+            exp_annotations:
+              summary: "The probe of route pay misses executed operations"
+              description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a lookup that reads committed rows (docs/guides/probes.md)."
+      - eval_time: 70m
+        alertname: OncegateProbeMissed
+        exp_alerts: []
+
+  - interval: 1m
+    input_series:
       - series: 'oncegate_replayed_server_errors_total{job="oncegate",instance="proxy-1",route="pay"}'
         values: '0 0 1+0x18'
     alert_rule_test:

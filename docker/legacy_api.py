@@ -3,7 +3,7 @@
 Used by the quick start, the tutorial and docker/compose.yaml. Needs only the Python standard library.
 
     POST /api/payments     creates a payment and returns 201 (/payments is an alias)
-    GET  /api/payments     lists all payments, or with ?order_id=ID those whose request had that "order_id"
+    GET  /api/payments     lists all payments, or with ?order_id=ID or ?reference=TEXT those whose request had it
 
 Two optional members of the request body simulate failures after the payment is created:
 
@@ -22,16 +22,16 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs
 
 PATHS = ("/api/payments", "/payments")
+OPTIONAL_MEMBERS = ("order_id", "reference")
 FILE = os.environ.get("LEDGER", "")
 LEDGER = []
 LOCK = threading.Lock()
 
 
-def create_payment(amount, order_id):
+def create_payment(amount, order):
     with LOCK:
         payment = {"id": f"pay_{len(LEDGER) + 1}", "amount": amount}
-        if order_id is not None:
-            payment["order_id"] = order_id
+        payment.update({name: order[name] for name in OPTIONAL_MEMBERS if name in order})
         if FILE:
             with open(FILE, "a", encoding="ascii") as file:
                 file.write(json.dumps(payment) + "\n")
@@ -55,7 +55,7 @@ class Payments(BaseHTTPRequestHandler):
             seconds = float(order.get("seconds", 0))
         except (ValueError, KeyError, TypeError):
             return self.respond(400, {"error": "amount is missing"})
-        payment = create_payment(amount, order.get("order_id"))
+        payment = create_payment(amount, order)
         time.sleep(seconds)
         if order.get("drop_response"):
             self.close_connection = True
@@ -68,8 +68,9 @@ class Payments(BaseHTTPRequestHandler):
             return self.respond(404, {"error": "no such resource"})
         with LOCK:
             ledger = list(LEDGER)
-        if order_ids := parse_qs(query).get("order_id"):
-            ledger = [payment for payment in ledger if str(payment.get("order_id")) in order_ids]
+        for name, values in parse_qs(query).items():
+            if name in OPTIONAL_MEMBERS:
+                ledger = [payment for payment in ledger if str(payment.get(name)) in values]
         return self.respond(200, {"count": len(ledger), "payments": ledger})
 
     def respond(self, status, document, headers=None):

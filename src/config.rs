@@ -46,7 +46,7 @@ pub use self::{
 };
 pub(crate) use self::{
     types::units::{format_duration, format_size},
-    validate::route_rules::min_lease,
+    validate::{reference::is_credential_name, route_rules::min_lease},
 };
 use crate::{
     admin, jwt, proxy,

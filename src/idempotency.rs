@@ -56,6 +56,7 @@ pub mod response;
 #[cfg(test)]
 pub(crate) mod samples;
 pub mod shadow;
+pub mod stamp;
 pub mod status;
 pub mod swap;
 

@@ -186,6 +186,7 @@ pub struct Proxy {
     unrouted_metrics: Arc<RouteMetrics>,
     in_flight: Arc<inflight::InFlightTable>,
     probes: probe::ProbeTable,
+    probe_checks: probe::check::ProbeChecks,
     executions: Arc<limits::ExecutionLimiter>,
     /// Counts each route's waiting duplicates, in the same way as `executions` counts its running executions.
     waiting: Arc<limits::ExecutionLimiter>,
@@ -224,6 +225,7 @@ impl Proxy {
             metrics,
             in_flight: Arc::default(),
             probes: probe::ProbeTable::default(),
+            probe_checks: probe::check::ProbeChecks::default(),
             executions: Arc::default(),
             waiting: Arc::default(),
             new_keys: limits::NewKeyLimiter::default(),

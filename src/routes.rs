@@ -302,6 +302,7 @@ mod tests {
             unknown: OnUnknown::Hold,
             outcome: StatusClasses::default(),
             keep_path: false,
+            stamp: None,
             release_if: Vec::new(),
             mismatch_status: StatusCode::UNPROCESSABLE_ENTITY,
             max_request_body: 1024,

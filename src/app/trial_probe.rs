@@ -1,13 +1,21 @@
 //! Runs a route's probe for a sample request, without a proxy or a store (`oncegate explain --probe`).
 
+use std::collections::HashMap;
+
 use http::{HeaderMap, Request};
 
 use crate::{
-    config::Settings,
-    idempotency::{IdempotencyKey, RecordId, StoredBody, StoredResponse, acquire::ProbeOutcome, policy::OnUnknown},
-    proxy::probe::Lookup,
+    config::{Settings, is_credential_name},
+    idempotency::{
+        IdempotencyKey, RecordId, StoredBody, StoredResponse, WallMillis,
+        acquire::ProbeOutcome,
+        extract::FieldSource,
+        probe::{Placeholder, escape},
+        record::FirstAttempt,
+    },
+    proxy::probe::{Subject, run_for_operator},
     routes::Route,
-    runtime::memory_budget::MemoryBudget,
+    telemetry::timestamp,
     upstream::Upstream,
 };
 
@@ -22,35 +30,73 @@ pub(crate) struct TrialProbe<'a> {
     pub(crate) body: &'a [u8],
     pub(crate) key: &'a IdempotencyKey,
     pub(crate) record_id: RecordId,
+    pub(crate) stamp: Option<&'a str>,
+    /// When the request was first sent, or `None` for now.
+    pub(crate) started_at: Option<WallMillis>,
 }
 
 impl TrialProbe<'_> {
-    /// Describes what a retry would get, in one line.
-    ///
-    /// # Errors
-    /// Returns a message for the user if the route has no probe, or the probe is inconclusive.
-    pub(crate) async fn run(self, settings: &Settings) -> Result<String, String> {
-        let Self { route, authority, target, headers, body, key, record_id } = self;
-        let OnUnknown::Probe(plan) = &route.policy.unknown else {
-            return Err(format!("route `{}` does not set `unknown = \"probe\"`", route.name));
-        };
+    /// Returns a line for each step of the probe, without credentials, and one that says what a retry would get. The
+    /// latter is an error if the route has no probe, or the probe is inconclusive.
+    pub(crate) async fn run(self, settings: &Settings) -> (Vec<String>, Result<String, String>) {
+        let mut steps = Vec::new();
+        let result = self.try_run(settings, &mut steps).await;
+        (steps, result)
+    }
+
+    async fn try_run(&self, settings: &Settings, steps: &mut Vec<String>) -> Result<String, String> {
+        let Self { route, authority, target, headers, body, key, record_id, stamp, started_at } = *self;
+        let plan = route.policy.probe();
+        let plan = plan.ok_or_else(|| format!("route `{}` does not set `unknown = \"probe\"`", route.name))?;
+        if stamp.is_none() && plan.placeholders().any(|placeholder| *placeholder == Placeholder::Stamp) {
+            return Err("the probe is inconclusive: it needs a stamp, so pass one with --stamp".to_owned());
+        }
         let head = &mut Request::get(target).body(()).map_err(|error| error.to_string())?.into_parts().0;
         head.headers.clone_from(headers);
-        let (upstream, memory) = (&Upstream::new(settings.upstream.clone()), &MemoryBudget::new(u64::MAX));
-        let lookup = Lookup { upstream, memory, route, plan, head, body, key, record_id };
-        match lookup.run_for_operator(authority).await {
-            Ok(ProbeOutcome::Executed(StoredResponse {
+        let started_at = started_at.unwrap_or_else(timestamp::now);
+        let mut subject = Subject::new(route, head, body, key, record_id, FirstAttempt { started_at, stamp: None });
+        subject.values.extend(stamp.map(|stamp| (Placeholder::Stamp, stamp.to_owned())));
+        let credentials = self.credentials(&subject.values);
+        let upstream = Upstream::new(settings.upstream.clone());
+        let outcome = run_for_operator(&upstream, route, head, authority, subject, steps).await;
+        for step in steps {
+            *step = credentials.iter().fold(step.clone(), |step, credential| step.replace(credential, "…"));
+        }
+        match outcome.map_err(|reason| format!("the probe is inconclusive: {reason}"))? {
+            ProbeOutcome::Executed(StoredResponse {
                 status: Some(status),
                 body: StoredBody::Full { bytes, .. },
                 ..
-            })) => {
-                let body = String::from_utf8_lossy(&bytes).replace(char::is_control, " ");
-                Ok(format!("executed: a retry would get {} {body}", status.as_u16()))
+            }) => Ok(format!("executed: a retry would get {} {}", status.as_u16(), String::from_utf8_lossy(&bytes))),
+            ProbeOutcome::Executed(_) => Ok("executed: a retry would get 409 answer-not-kept".to_owned()),
+            // The lookup returns the last two as errors.
+            ProbeOutcome::NotExecuted | ProbeOutcome::Inconclusive | ProbeOutcome::Overloaded(_) => {
+                Ok(match plan.settle {
+                    Some(_) => "not executed: a retry would execute once probe.settle has passed".to_owned(),
+                    None => "not executed: a retry would get 409, because probe.settle is not set".to_owned(),
+                })
             }
-            Ok(ProbeOutcome::Executed(_)) => Ok("executed: a retry would get 409 answer-not-kept".to_owned()),
-            // Only `NotExecuted` remains, because the lookup returns every other outcome as an error.
-            Ok(_) => Ok("not executed: a retry would execute once probe.settle has passed".to_owned()),
-            Err(reason) => Err(format!("the probe is inconclusive: {reason}")),
         }
+    }
+
+    /// Returns each spelling of the credentials that the probe's URL can contain. A redirect often repeats that URL.
+    fn credentials(&self, values: &HashMap<Placeholder, String>) -> Vec<String> {
+        let scope = &self.route.policy.scope;
+        let mut credentials = Vec::new();
+        for pair in self.target.split_once('?').map_or("", |(_, query)| query).split('&') {
+            if let Some((name, value)) = form_urlencoded::parse(pair.as_bytes()).next()
+                && scope.query_names().any(|listed| listed == name)
+            {
+                credentials.extend([pair.split_once('=').unwrap_or_default().1.to_owned(), value.into_owned()]);
+            }
+        }
+        let is_credential = |field: &FieldSource| {
+            is_credential_name(field.name()) || scope.sources.iter().any(|source| source.name() == field.name())
+        };
+        let placeholders =
+            values.iter().filter(|(name, _)| matches!(name, Placeholder::Field(field) if is_credential(field)));
+        credentials.extend(placeholders.map(|(_, value)| value.clone()));
+        credentials.retain(|credential| !credential.is_empty());
+        credentials.into_iter().flat_map(|credential| [escape(&credential), credential]).collect()
     }
 }

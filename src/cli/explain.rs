@@ -17,15 +17,16 @@ use crate::{
     app::trial_probe::TrialProbe,
     config::Settings,
     idempotency::{
-        RequestHead,
+        RequestHead, WallMillis,
         caller::{CertificateName, UpstreamIdentity},
+        probe::verdict,
     },
 };
 
 /// Show how oncegate would handle a request
 ///
 /// Prints the matching route and its policy, whether the request is protected, how the caller is identified, the
-/// fingerprint and the record ID. Does not send the request or print the key or credentials.
+/// fingerprint and the record ID. Does not send the request or print credentials. Only --probe can print the key.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
@@ -56,10 +57,23 @@ pub(super) struct Args {
     #[arg(short, long, value_name = "BODY|@FILE")]
     data: Option<String>,
 
-    /// Also send the route's probe for this request to the upstream, and print what a retry would get. Sends only GET
-    /// requests and stores nothing. Exits with 1 if the probe is inconclusive
+    /// Also send the route's probe for this request to the upstream, and print its URL, its response and what a retry
+    /// would get. Sends only GET requests and stores nothing. Exits with 1 if the probe is inconclusive
     #[arg(long)]
     probe: bool,
+
+    /// With --probe, the stamp that the request was given, as `keys show` prints it
+    #[arg(long, value_name = "UUID", requires = "probe")]
+    stamp: Option<String>,
+
+    /// With --probe, when the request was first sent: RFC 3339 with an offset, or Unix seconds [default: now]
+    #[arg(long, value_name = "TIME", requires = "probe", value_parser = parse_time)]
+    time: Option<WallMillis>,
+}
+
+fn parse_time(text: &str) -> Result<WallMillis, &'static str> {
+    let millis = verdict::parse_time(text).and_then(|seconds| u64::try_from(seconds).ok()?.checked_mul(1000));
+    millis.map(WallMillis).ok_or("expected a time such as 2026-12-01T04:18:48Z")
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
@@ -70,18 +84,27 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let request = ExplainRequest { certificate, identity, ..request };
     let (text, protected) = report::explain(&loaded.settings, &request);
     let print_exit = output::print(&text);
-    let probe_exit = if args.probe { send_probe(&loaded.settings, &request, protected)? } else { Exit::Ok };
+    let probe_exit = if args.probe { send_probe(args, &loaded.settings, &request, protected)? } else { Exit::Ok };
     Ok(print_exit.or(probe_exit))
 }
 
 /// Sends the probe for `request` and prints its result.
-fn send_probe(settings: &Settings, request: &ExplainRequest, found: Option<Protected<'_>>) -> Result<Exit, CliError> {
+fn send_probe(
+    args: &Args,
+    settings: &Settings,
+    request: &ExplainRequest,
+    found: Option<Protected<'_>>,
+) -> Result<Exit, CliError> {
     let Protected { route, key, record_id } =
         found.ok_or_else(|| CliError::failed("cannot probe: the request has no record ID; see the lines above"))?;
     let ExplainRequest { authority, target, headers, body, .. } = request;
-    let probe = TrialProbe { route, authority, target, headers, body, key: &key, record_id };
-    let result = admin_client::block_on(probe.run(settings))?.map_err(CliError::failed)?;
-    Ok(output::print(&format!("probe        {result}\n")))
+    let (stamp, started_at) = (args.stamp.as_deref(), args.time);
+    let probe = TrialProbe { route, authority, target, headers, body, key: &key, record_id, stamp, started_at };
+    let (steps, result) = admin_client::block_on(probe.run(settings))?;
+    let lines =
+        steps.iter().chain(&result).map(|line| format!("probe        {}\n", line.replace(char::is_control, " ")));
+    let exit = output::print(&lines.collect::<String>());
+    result.map(|_| exit).map_err(CliError::failed)
 }
 
 /// The request to explain.

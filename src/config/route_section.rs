@@ -106,6 +106,10 @@ pub(super) struct Rules {
     pub(super) unknown: Located<WhenUnknown>,
     /// The upstream lookup used by `unknown = "probe"`.
     pub(super) probe: Probe,
+    /// Field in which a random UUID is added to each forwarded request that has a key, so that a probe or an operator
+    /// can find its operation: `json:/POINTER`, `form:NAME` or `query:NAME`. Empty adds nothing.
+    #[schemars(extend("default" = ""))]
+    pub(super) stamp: Located<Option<StampField>>,
     /// Request values to store so that operators can identify a record: up to 8 of `json:/POINTER`, `header:NAME`,
     /// `form:NAME`, `query:NAME`, `path` and `key`. Each value is limited to 255 bytes. Credentials are not allowed.
     #[schemars(extend("default" = []))]
@@ -191,39 +195,48 @@ pub(super) struct Fingerprint {
 /// A route's `probe` table: how to query the upstream when it is unknown whether a request was executed.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Probe {
-    /// Path and query to `GET` with the caller's credentials, such as `/payments/{key}`. The placeholders are `{key}`,
-    /// `{record_id}`, the route's parameters, `{json:/POINTER}`, `{form:NAME}`, `{query:NAME}` and `{header:NAME}`.
+    /// Path and query to `GET` with the caller's credentials, such as `/payments?reference={stamp}`. The placeholders
+    /// are `{stamp}`, `{since}`, `{key}`, `{record_id}`, the route's parameters, `{json:/POINTER}`, `{form:NAME}`,
+    /// `{query:NAME}` and `{header:NAME}`.
     #[schemars(extend("default" = ""))]
     pub(super) path: Located<Option<ProbePath>>,
-    /// If `path` is a search, the array in its response: `json:/POINTER`, or `json:` for the whole body. An empty array
-    /// means not executed, and exactly one element that satisfies `match` means executed.
+    /// If the response is a list, its array: `json:/POINTER`, or `json:` for the whole body.
     #[schemars(extend("default" = ""))]
     pub(super) results: Located<Option<JsonPointer>>,
-    /// The members that identify the operation's element, such as `{ "/order_id" = "{json:/order_id}" }`. Required with
-    /// `results`.
+    /// The members that identify the operation's element, or its object if there is no `results`, such as
+    /// `{ "/reference" = "{stamp}" }`. Required with `results`, with `timestamp`, and with a placeholder in the query.
     #[serde(rename = "match")]
     #[schemars(extend("default" = {}, "x-type" = "table"))]
     pub(super) conditions: BTreeMap<String, Located<Template>>,
+    /// The member that tells when an element was created or changed, such as `/created_at`, in RFC 3339 format or Unix
+    /// seconds. An element from before the first attempt is then not taken for the operation.
+    #[schemars(extend("default" = ""))]
+    pub(super) timestamp: Located<Option<MemberPointer>>,
+    /// The number of results on all pages: `header:NAME` or `json:/POINTER`. With it, a complete list without the
+    /// operation means not executed. Without it, only an empty list does.
+    #[schemars(extend("default" = ""))]
+    pub(super) total: Located<Option<ResponseField>>,
     /// Path whose response is replayed instead of the element, such as `/payments/{result:/id}`.
     #[schemars(extend("default" = ""))]
     pub(super) fetch: Located<Option<ProbePath>>,
-    /// Status to replay, from 200 to 203, or `0` to keep the status of the probe's response.
+    /// Status to replay, from 200 to 203, or `0` to keep the status of the probe's response. With 201, the path of
+    /// `fetch` is sent in `Location`.
     #[schemars(extend("default" = 0))]
     pub(super) status: Located<BoundedInt<0, 599>>,
-    /// Allow a placeholder in the query without `results`. The endpoint must return a `not_executed` status, not an
-    /// empty list, if it finds nothing.
-    #[schemars(extend("default" = false))]
-    pub(super) trust_status: Located<bool>,
-    /// Statuses that mean the operation was executed, or with `results` that the search succeeded.
+    /// Statuses that mean the operation was executed, or with `match` that the lookup succeeded.
     #[schemars(extend("default" = [200]))]
     pub(super) executed: List<StatusPattern>,
-    /// Statuses that mean the operation was not executed. A retry executes it once `settle` has passed. Not used with
-    /// `results`.
+    /// Statuses that mean the operation was not executed. Not used with `match`.
     #[schemars(extend("default" = [404]))]
     pub(super) not_executed: List<StatusPattern>,
-    /// Longest time the upstream may keep processing a request after its connection is lost.
-    #[schemars(extend("default" = "60s"))]
-    pub(super) settle: Located<BoundedDuration<0>>,
+    /// Lets a retry execute if the probe reports "not executed" and the outcome has been unknown for this long. It must
+    /// outlast the upstream's longest request. If empty, a probe only confirms executions.
+    #[schemars(extend("default" = ""))]
+    pub(super) settle: Located<Option<BoundedDuration<0>>>,
+    /// Probe for a just executed operation at most every 10 seconds. An instance lets a retry execute only if such a
+    /// check has found its operation and none has missed in the last hour. `false` turns off both.
+    #[schemars(extend("default" = true))]
+    pub(super) verify: Located<bool>,
 }
 
 /// A route's `replay` table: header filtering and authorization for replayed responses.
@@ -249,7 +262,7 @@ pub(super) struct ForwardAuth {
     pub(super) request: Located<Option<AuthorizeRequest>>,
     /// Location of the caller's ID in a 2xx response: `json:/POINTER` or `header:NAME`.
     #[schemars(extend("default" = ""))]
-    pub(super) identity: Located<Option<IdentitySource>>,
+    pub(super) identity: Located<Option<ResponseField>>,
     /// Credential headers that this request verifies, besides `Authorization` and `Cookie`. They are sent with it and
     /// may change between attempts.
     #[schemars(extend("default" = []))]
@@ -270,11 +283,11 @@ pub(super) struct CallerHeaders {
     pub(super) exclude: List<HeaderName>,
 }
 
-/// The value of `forward_auth.identity`.
+/// The location of a value in a response.
 #[derive(Clone)]
-pub(super) struct IdentitySource(pub(super) FieldSource);
+pub(super) struct ResponseField(pub(super) FieldSource);
 
-impl FromText for IdentitySource {
+impl FromText for ResponseField {
     const EXPECTED: &'static str = "a source like \"json:/id\" or \"header:X-User-Id\"";
     const PATTERN: &'static str = "^(json:/.*|header:.+)?$";
 
@@ -288,5 +301,38 @@ impl FromText for IdentitySource {
                 Err(ParseError::new("expected `json:/POINTER` or `header:NAME`").hint("for example `json:/id`"))
             }
         }
+    }
+}
+
+/// The value of `stamp`.
+#[derive(Clone)]
+pub(super) struct StampField(pub(super) FieldSource);
+
+impl FromText for StampField {
+    const EXPECTED: &'static str = "a field like \"json:/reference\"";
+    const PATTERN: &'static str = "^(json:/.*|form:.+|query:.+)$";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        match text.parse() {
+            Ok(FieldSource::Header(_)) | Err(ParseSourceError::UnknownKind | ParseSourceError::HeaderName) => {
+                let hint = "name a field that the upstream stores, for example `json:/reference`";
+                Err(ParseError::new("expected `json:/POINTER`, `form:NAME` or `query:NAME`").hint(hint))
+            }
+            parsed => parsed.map(Self).map_err(|error| ParseError::new(error.to_string())),
+        }
+    }
+}
+
+/// The value of `probe.timestamp`.
+#[derive(Clone)]
+pub(super) struct MemberPointer(pub(super) JsonPointer);
+
+impl FromText for MemberPointer {
+    const EXPECTED: &'static str = "a JSON Pointer like \"/created_at\"";
+    const PATTERN: &'static str = "^/";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let error = || ParseError::new("invalid JSON Pointer").hint("start with `/`, as in \"/created_at\"");
+        JsonPointer::parse(text).map(Self).map_err(|_| error())
     }
 }

@@ -5,7 +5,7 @@
 
 mod key_sources;
 mod probe;
-mod reference;
+pub(super) mod reference;
 pub(super) mod route_rules;
 mod store_section;
 mod warnings;
@@ -293,6 +293,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
         lease: rules.lease.value.0,
         retention: rules.retention.value.0,
         unknown: probe::resolve(rules, path, file, report),
+        stamp: rules.stamp.value.clone().map(|field| field.0),
         outcome,
         release_if: rules.outcome.release_rules(),
         mismatch_status: rules.mismatch_status.value.0,

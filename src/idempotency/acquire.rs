@@ -9,7 +9,7 @@ use super::{
     claim::{Claim, ClaimRequest},
     decide::{self, Decision, StoreFailure},
     policy::{OnStoreDown, Policy},
-    record::{Record, StoredRecord, WallMillis},
+    record::{FirstAttempt, Record, StoredRecord, WallMillis},
     rejection::{Overload, Rejection},
     response::StoredResponse,
     swap::{Expect, SwapResult},
@@ -51,7 +51,7 @@ pub enum Step {
     /// Rewrite this expired claim as an unknown outcome. Report `Done` or `Conflict`.
     MarkExpired(Box<Record>),
     /// Probe the upstream and report `Probed`, or `Conflict` if another request's probe may have changed the record.
-    Probe,
+    Probe(FirstAttempt),
     /// Complete this record with a probe's response, if its outcome is still unknown. Report `Done` or `Conflict`.
     Resolve(Box<Record>, StoredResponse),
     /// The key is claimed, so send the request to the upstream. Report `Conflict` instead if this process turns out to
@@ -108,7 +108,7 @@ pub enum ProbeOutcome {
     Executed(StoredResponse),
     /// The operation has not been executed so far.
     NotExecuted,
-    /// The probe failed, or its status is in neither configured list.
+    /// The probe failed, or its response proves nothing.
     Inconclusive,
     /// A limit prevented the probe from completing.
     Overloaded(Overload),
@@ -357,13 +357,14 @@ impl Acquire {
             }
             Decision::Probe { unknown_for } if self.probes < MAX_PROBES => {
                 self.probes += 1;
-                self.issue(Pending::Probe { record: Box::new(current.record), unknown_for }, Step::Probe)
+                let step = Step::Probe(current.record.first_attempt());
+                self.issue(Pending::Probe { record: Box::new(current.record), unknown_for }, step)
             }
             Decision::Probe { .. } => outcome_unknown(started_at),
         }
     }
 
-    /// Handles a probe's result. `unknown_for` is `None` if the probe was sent before `probe.settle` had passed.
+    /// Handles a probe's result. `unknown_for` is `None` unless `probe.settle` had passed when the probe was sent.
     fn on_probe(
         &mut self,
         outcome: ProbeOutcome,
@@ -379,10 +380,10 @@ impl Acquire {
             // "Not executed" is final only after `probe.settle`, and if this process is not still sending the request.
             (ProbeOutcome::NotExecuted, Some(unknown_for)) if now.local.is_none() && !self.is_executed => {
                 // `UnknownFor` requires that the outcome has been unknown for `min_age`. A write resets that age, so
-                // the claim fails if the record was rewritten during the probe. The earlier request was not executed,
-                // so there is no record to restore if this claim is released.
+                // the claim fails if the record was rewritten during the probe. The verdict may be wrong, as when a
+                // router answers 404 for an application that is down, so a release restores the record.
                 let min_age = unknown_for + now.elapsed.saturating_sub(CLOCK_TOLERANCE);
-                self.take_over(Expect::UnknownFor(record.token, min_age), None)
+                self.take_over(Expect::UnknownFor(record.token, min_age), Some(record))
             }
             (ProbeOutcome::NotExecuted | ProbeOutcome::Inconclusive, _) => outcome_unknown(record.started_at),
             (ProbeOutcome::Overloaded(limit), _) => Step::Reject(Rejection::Overloaded(limit)),
@@ -435,9 +436,8 @@ mod tests {
 
     use super::*;
     use crate::idempotency::{
-        ProbePlan, State, StoredBody, UnknownReason,
+        State, StoredBody, UnknownReason,
         policy::{InFlight, OnUnknown},
-        probe::ProbePath,
         samples,
     };
 
@@ -476,17 +476,8 @@ mod tests {
 
         /// Returns a request that is probing an outcome that has been unknown for `age`.
         fn probing(age: Duration) -> Self {
-            let path = ProbePath::parse("/payments/{key}").unwrap();
-            let plan = ProbePlan {
-                path,
-                executed: Vec::new(),
-                not_executed: Vec::new(),
-                search: None,
-                status: None,
-                settle: SETTLE,
-            };
-            let mut request = Self::claiming(OnUnknown::Probe(plan));
-            assert_eq!(request.next(found(UNKNOWN, age)), Step::Probe);
+            let mut request = Self::claiming(OnUnknown::Probe(samples::probe_plan(Some(SETTLE))));
+            assert_eq!(request.next(found(UNKNOWN, age)), probe());
             request
         }
 
@@ -529,6 +520,10 @@ mod tests {
     fn response() -> StoredResponse {
         let body = StoredBody::Full { bytes: "paid".into(), trailers: Vec::new() };
         StoredResponse { status: Some(StatusCode::CREATED), headers: Vec::new(), body }
+    }
+
+    fn probe() -> Step {
+        Step::Probe(record(UNKNOWN).first_attempt())
     }
 
     fn in_progress() -> Step {
@@ -660,12 +655,12 @@ mod tests {
         for resolved in [Event::Done, Event::Conflict] {
             // An expired claim is not a recorded outcome, so only the probe shows that the operation ran.
             let mut request = Request::claiming(Request::probing(SETTLE).policy.unknown);
-            assert_eq!(request.next(expired_claim()), Step::Probe);
+            assert_eq!(request.next(expired_claim()), probe());
             request.next(Event::Probed(ProbeOutcome::Executed(response())));
             assert_eq!(request.next(resolved), Step::Read);
             assert_eq!(request.clone().next(ABSENT), UNAVAILABLE);
             assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
-            assert_eq!(request.next(found(UNKNOWN, SETTLE)), Step::Probe);
+            assert_eq!(request.next(found(UNKNOWN, SETTLE)), probe());
             assert_eq!(request.next(Event::Probed(ProbeOutcome::NotExecuted)), still_unknown());
         }
     }
@@ -711,7 +706,10 @@ mod tests {
     fn probe_miss_allows_takeover_only_after_settle_and_without_local_execution() {
         const MISS: Event = Event::Probed(ProbeOutcome::NotExecuted);
         let expect = Expect::UnknownFor(record(UNKNOWN).token, SETTLE + SECOND - CLOCK_TOLERANCE);
-        assert_eq!(Request::probing(SETTLE).after(SECOND, MISS), Step::Claim { expect, previous: None });
+        assert_eq!(
+            Request::probing(SETTLE).after(SECOND, MISS),
+            Step::Claim { expect, previous: Some(record(UNKNOWN)) }
+        );
         assert_eq!(Request::probing(SETTLE - SECOND).after(SETTLE, MISS), still_unknown());
         assert_eq!(Request::probing(SETTLE).next(Event::Probed(ProbeOutcome::Inconclusive)), still_unknown());
         for local in [LocalExecution::Executing, LocalExecution::Persisting, LocalExecution::ClaimLost] {
@@ -735,7 +733,7 @@ mod tests {
         assert!(request.machine.is_exhausted());
 
         let mut request = Request::probing(SETTLE);
-        for expected in [Step::Probe, still_unknown()] {
+        for expected in [probe(), still_unknown()] {
             assert_eq!(request.next(Event::Conflict), Step::Read);
             assert_eq!(request.next(found(UNKNOWN, SETTLE)), expected);
         }

@@ -11,7 +11,7 @@
 
 mod headers;
 mod jwt;
-mod signed;
+pub(super) mod signed;
 mod verified;
 
 use std::{borrow::Cow, fmt, str::FromStr};

@@ -43,8 +43,11 @@ impl ClaimRequest {
     pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
         let Self { id, fingerprint, caller, ref route, started_at, lease, retention, window, ref details } = *self;
         // A retry may omit headers, so fill in missing details from the record that it takes over.
-        let details = match (details, previous.as_ref().and_then(|previous| previous.details.as_ref())) {
-            (Some(details), Some(earlier)) => Some(Arc::new(details.inheriting(earlier))),
+        let details = match (details, &previous) {
+            (Some(details), Some(previous)) => {
+                let earlier = previous.details.clone().unwrap_or_default();
+                Some(Arc::new(details.inheriting(&earlier, previous.first_attempt().started_at.0)))
+            }
             (details, _) => details.clone(),
         };
         Claim {
@@ -98,8 +101,7 @@ pub struct Claim {
     pub window: Option<Duration>,
     /// See [`Record::details`].
     pub details: Option<Arc<RequestDetails>>,
-    /// The unknown-outcome record that this claim replaces. It is restored if the claim is released. `None` if there
-    /// was no record, or if the earlier request is known not to have executed.
+    /// The unknown-outcome record that this claim replaces. It is restored if the claim is released.
     pub previous: Option<Box<Record>>,
 }
 

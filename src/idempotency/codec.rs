@@ -13,7 +13,7 @@
 //! 82..114   caller tag (a hash of the caller's credentials)
 //! 114..122  start time in ms since the Unix epoch
 //! 122..     route name (length, UTF-8)
-//! if v4-6   request details (method, request ID, trace ID, references)
+//! if v4-6   request details (method, request ID, trace ID, stamp, time of the first attempt, references)
 //! if C      response
 //! if U      unknown reason, then 0, or 1 and a response
 //! ```
@@ -38,6 +38,7 @@ use super::{
     keyring::KeyId,
     record::{ClaimToken, Record, RecordSummary, RouteName, State, StateKind, UnknownReason, WallMillis},
     response::{HeaderList, NotStored, StoredBody, StoredResponse},
+    stamp::Stamp,
     swap::{Header, Phase},
 };
 
@@ -502,7 +503,7 @@ const REFERENCES_ENCRYPTED: u8 = 1;
 
 /// Appends the request details:
 /// ```text
-/// method │ request ID │ trace ID │ 0 (plain) or 1 (encrypted) │ references
+/// method │ request ID │ trace ID │ stamp (UUID, field hash) │ time of the first attempt │ 0 (plain) or 1 (encrypted) │ references
 /// ```
 ///
 /// Each part except the flag has a length prefix, and is empty if the value is absent. Plain references are a sequence
@@ -511,6 +512,8 @@ fn put_details(out: &mut Vec<u8>, details: &RequestDetails) {
     put_bytes(out, details.method.as_ref().map_or("", Method::as_str).as_bytes());
     put_bytes(out, details.request_id.as_deref().unwrap_or_default().as_bytes());
     put_bytes(out, details.trace_id.as_slice().as_flattened());
+    put_bytes(out, &details.stamp.map(|stamp| [&stamp.uuid[..], &stamp.field_hash].concat()).unwrap_or_default());
+    put_bytes(out, details.first_started_at.map(u64::to_be_bytes).as_slice().as_flattened());
     match &details.references {
         References::Plain(references) => {
             out.push(REFERENCES_PLAIN);
@@ -527,14 +530,20 @@ fn read_details(reader: &mut Reader) -> Result<RequestDetails, DecodeError> {
     let mut optional = || reader.bytes().map(|bytes| (!bytes.is_empty()).then_some(bytes));
     let method = optional()?.map(|bytes| Method::from_bytes(&bytes).map_err(|_| INVALID_DETAILS)).transpose()?;
     let request_id = optional()?.map(|bytes| text(&bytes)).transpose()?;
-    let trace_id =
-        optional()?.map(|bytes| <[u8; 16]>::try_from(&bytes[..]).map_err(|_| INVALID_DETAILS)).transpose()?;
+    let trace_id = optional()?.as_deref().map(exact).transpose()?;
+    let stamp = optional()?.as_deref().map(exact::<20>).transpose()?;
+    let stamp = stamp.map(|[uuid @ .., a, b, c, d]| Stamp { uuid, field_hash: [a, b, c, d] });
+    let first_started_at = optional()?.as_deref().map(exact).transpose()?.map(u64::from_be_bytes);
     let references = match reader.byte()? {
         REFERENCES_PLAIN => References::Plain(decode_references(reader.bytes()?)?),
         REFERENCES_ENCRYPTED => References::Encrypted(reader.bytes()?.to_vec()),
         _ => return Err(INVALID_DETAILS),
     };
-    Ok(RequestDetails { method, request_id, trace_id, references })
+    Ok(RequestDetails { method, request_id, trace_id, references, stamp, first_started_at })
+}
+
+fn exact<const N: usize>(bytes: &[u8]) -> Result<[u8; N], DecodeError> {
+    bytes.try_into().map_err(|_| INVALID_DETAILS)
 }
 
 pub(crate) fn encode_references(references: &[Reference]) -> Vec<u8> {

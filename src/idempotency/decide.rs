@@ -184,8 +184,8 @@ pub enum Decision {
     MarkUnknown,
     /// The outcome is unknown. Query the upstream with the route's probe.
     Probe {
-        /// How long the outcome has been unknown, or `None` if less than `probe.settle`. Until then the upstream may
-        /// still be processing the request, so a "not executed" result cannot be trusted.
+        /// How long the outcome has been unknown, or `None` unless `probe.settle` has passed. Until then the upstream
+        /// may still be processing the request, so a "not executed" result cannot be trusted.
         unknown_for: Option<Duration>,
     },
 }
@@ -223,7 +223,8 @@ pub fn on_existing(policy: &Policy, caller: CallerTag, fingerprint: Fingerprint,
             OnUnknown::Retry => Decision::TryClaim(Expect::OutcomeUnknown(record.token)),
             // Do not mark an expired lease as unknown here: that write would restart the `probe.settle` period.
             OnUnknown::Probe(plan) => {
-                Decision::Probe { unknown_for: current.unknown_for().filter(|time| *time >= plan.settle) }
+                let has_settled = |time: &Duration| plan.settle.is_some_and(|settle| *time >= settle);
+                Decision::Probe { unknown_for: current.unknown_for().filter(has_settled) }
             }
         },
     }

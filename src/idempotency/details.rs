@@ -1,10 +1,13 @@
-//! The request details in a record, which let an operator find the operation in other systems.
+//! The request details in a record, which let an operator or a probe find the operation in other systems.
 //!
-//! Details are informational: no decision to execute or replay depends on them. All values come from the client.
+//! A probe depends on the stamp and the time of the first attempt. The other details come from the client, and no
+//! decision to execute or replay depends on them.
 
 use std::{fmt, sync::Arc};
 
 use http::Method;
+
+use super::stamp::Stamp;
 
 /// The maximum number of references in a record.
 pub const MAX_REFERENCES: usize = 8;
@@ -30,6 +33,10 @@ pub struct RequestDetails {
     pub trace_id: Option<[u8; 16]>,
     /// The values selected by the route's `reference` and `keep_path` settings.
     pub references: References,
+    /// The stamp, if every attempt carried it.
+    pub stamp: Option<Stamp>,
+    /// After a takeover, when the record's first attempt arrived, in milliseconds since the Unix epoch.
+    pub first_started_at: Option<u64>,
 }
 
 /// The references of one record.
@@ -52,19 +59,20 @@ pub struct Reference {
 
 impl RequestDetails {
     /// Returns the details that a completed record keeps. Almost all records are completed, so they keep only the
-    /// configured references, which are opt-in.
+    /// configured references and the stamp, which are opt-in.
     #[must_use]
     pub fn after_completion(&self) -> Option<Arc<Self>> {
         let mut references = self.references.clone();
         if let References::Plain(list) = &mut references {
             list.retain(|reference| reference.source != KEPT_PATH);
         }
-        (!references.is_empty()).then(|| Arc::new(Self { references, ..Self::default() }))
+        (!references.is_empty() || self.stamp.is_some())
+            .then(|| Arc::new(Self { references, stamp: self.stamp, ..Self::default() }))
     }
 
     /// Fills in missing values from the record that a retry takes over. A retry need not repeat every header.
     #[must_use]
-    pub fn inheriting(&self, earlier: &Self) -> Self {
+    pub fn inheriting(&self, earlier: &Self, first_started_at: u64) -> Self {
         let own = self.references.readable();
         let is_missing = |old: &&Reference| own.iter().all(|new| new.source != old.source);
         let references = own.iter().chain(earlier.references.readable().iter().filter(is_missing));
@@ -73,6 +81,9 @@ impl RequestDetails {
             request_id: self.request_id.clone().or_else(|| earlier.request_id.clone()),
             trace_id: self.trace_id.or(earlier.trace_id),
             references: References::Plain(references.take(MAX_REFERENCES).cloned().collect()),
+            // The absence of a stamp proves something only if all attempts had the same one, in the same field.
+            stamp: earlier.stamp.filter(|first| self.stamp.is_some_and(|own| own.field_hash == first.field_hash)),
+            first_started_at: Some(first_started_at),
         }
     }
 }

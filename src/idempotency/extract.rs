@@ -43,8 +43,29 @@ impl FieldSource {
                 .map(|value| text(trim_ows(value.as_bytes())))
                 .transpose(),
             Self::Query(name) => url_encoded(message.query.as_bytes(), name),
-            Self::Json(pointer) => message.read_body(|body| find_in_json(body, pointer)),
+            Self::Json(pointer) => message.read_body(|body| pointer.text(body.json()?)),
             Self::Form(name) => message.read_body(|body| find_in_form(body, name)),
+        }
+    }
+
+    /// Like [`extract`](Self::extract), but a JSON value can be any number or a boolean, and an error is `None`.
+    #[must_use]
+    pub fn scalar(&self, message: &Message<'_>) -> Option<String> {
+        let Self::Json(pointer) = self else { return self.extract(message).ok()? };
+        let read = |body: &Body<'_>| {
+            let Some(value) = pointer.select(body.json()?)? else { return Ok(None) };
+            bounded(value.get().as_bytes()).map(|_| scalar(value))
+        };
+        message.read_body(read).ok()?
+    }
+
+    /// Returns the part after the colon in the configuration.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Header(name) => name.as_str(),
+            Self::Json(pointer) => pointer.as_str(),
+            Self::Form(name) | Self::Query(name) => name,
         }
     }
 
@@ -144,10 +165,10 @@ impl<'a> Message<'a> {
     }
 
     /// Calls `find` with the body, unless the body is empty or cannot be parsed in any format.
-    fn read_body(
+    pub(super) fn read_body<T>(
         &self,
-        find: impl FnOnce(&Body<'_>) -> Result<Option<String>, ExtractError>,
-    ) -> Result<Option<String>, ExtractError> {
+        find: impl FnOnce(&Body<'_>) -> Result<Option<T>, ExtractError>,
+    ) -> Result<Option<T>, ExtractError> {
         if self.body.is_empty() {
             return Ok(None);
         }
@@ -171,25 +192,37 @@ impl<'a> Message<'a> {
 }
 
 /// An uncompressed body and its `Content-Type`.
-struct Body<'a> {
+pub(super) struct Body<'a> {
     /// The body without a UTF-8 byte order mark.
-    content: &'a [u8],
+    pub(super) content: &'a [u8],
     /// In lowercase. Empty if the header is absent.
-    media_type: Vec<u8>,
-    parameters: &'a [&'a [u8]],
+    pub(super) media_type: Vec<u8>,
+    pub(super) parameters: &'a [&'a [u8]],
 }
 
-impl Body<'_> {
+impl<'a> Body<'a> {
+    /// Parses the content as JSON. `serde_json::Value` is unsuitable, because it rounds large integers and hides
+    /// duplicate members.
+    pub(super) fn json(&self) -> Result<&'a RawValue, ExtractError> {
+        if self.resembles_json() && is_nested_too_deeply(self.content) {
+            return Err(ExtractError::TooLarge);
+        }
+        serde_json::from_slice(self.content).map_err(|_| {
+            let is_json = self.media_type.ends_with(b"json") || self.resembles_json();
+            if is_json { ExtractError::Malformed } else { ExtractError::OtherFormat }
+        })
+    }
+
     /// Returns whether a lenient parser could read the content as a JSON object or array. Such parsers accept comments,
     /// and detect UTF-16 and UTF-32.
-    fn resembles_json(&self) -> bool {
+    pub(super) fn resembles_json(&self) -> bool {
         let is_padding = |byte: u8| byte.is_ascii_whitespace() || matches!(byte, 0x00 | 0xFE | 0xFF);
         matches!(self.content.iter().find(|&&byte| !is_padding(byte)), Some(b'{' | b'[' | b'/'))
     }
 }
 
 /// Returns the unquoted value of one of the `parameters` of a header.
-fn parameter(parameters: &[&[u8]], name: &str) -> Result<Option<String>, ExtractError> {
+pub(super) fn parameter(parameters: &[&[u8]], name: &str) -> Result<Option<String>, ExtractError> {
     let values = parameters.iter().filter_map(|parameter| {
         let mut halves = parameter.splitn(2, |&byte| byte == b'=').map(trim_ows);
         let (found, value) = (halves.next()?, halves.next()?);
@@ -322,17 +355,14 @@ impl JsonPointer {
     }
 
     /// Returns the value that the pointer selects in `value`.
-    pub(crate) fn select<'a>(&self, mut value: &'a RawValue) -> Result<Option<&'a RawValue>, ExtractError> {
-        for segment in &self.segments {
-            if !value.get().starts_with(['{', '[']) {
-                return Ok(None);
-            }
-            let mut parser = serde_json::Deserializer::from_str(value.get());
-            let child = parser.deserialize_any(Child(segment)).map_err(|_| ExtractError::Malformed)??;
-            let Some(child) = child else { return Ok(None) };
-            value = child;
-        }
-        Ok(Some(value))
+    pub(crate) fn select<'a>(&self, value: &'a RawValue) -> Result<Option<&'a RawValue>, ExtractError> {
+        descend(value, &self.segments)
+    }
+
+    /// Returns the value that would contain the selected one, and the pointer's last segment.
+    pub(super) fn select_parent<'a>(&self, value: &'a RawValue) -> Result<Option<(&'a RawValue, &str)>, ExtractError> {
+        let Some((name, parents)) = self.segments.split_last() else { return Ok(None) };
+        Ok(descend(value, parents)?.map(|parent| (parent, name.as_str())))
     }
 
     /// Returns the string or integer that the pointer selects in `document`. `null` counts as absent.
@@ -345,29 +375,31 @@ impl JsonPointer {
         serde_json::from_str::<Option<String>>(value).map_err(|_| ExtractError::NotText)
     }
 
-    /// Returns whether the pointer selects the string `expected`, or a number or boolean that is written that way.
-    pub(super) fn has_text(&self, document: &RawValue, expected: &str) -> bool {
-        let Ok(Some(value)) = self.select(document) else { return false };
-        match serde_json::from_str::<String>(value.get()) {
-            Ok(text) => text == expected,
-            // Objects, arrays and `null` never match.
-            Err(_) => value.get() == expected && !expected.starts_with(['{', '[', 'n']),
-        }
+    /// Returns the string that the pointer selects in `document`, or the number or boolean as it is written.
+    pub(crate) fn scalar(&self, document: &RawValue) -> Option<String> {
+        scalar(self.select(document).ok()??)
     }
 }
 
-/// Returns the string or integer at `pointer`.
-///
-/// `serde_json::Value` is unsuitable, because it rounds large integers and hides duplicate members.
-fn find_in_json(body: &Body<'_>, pointer: &JsonPointer) -> Result<Option<String>, ExtractError> {
-    if body.resembles_json() && is_nested_too_deeply(body.content) {
-        return Err(ExtractError::TooLarge);
+fn descend<'a>(mut value: &'a RawValue, segments: &[String]) -> Result<Option<&'a RawValue>, ExtractError> {
+    for segment in segments {
+        if !value.get().starts_with(['{', '[']) {
+            return Ok(None);
+        }
+        let mut parser = serde_json::Deserializer::from_str(value.get());
+        let child = parser.deserialize_any(Child(segment)).map_err(|_| ExtractError::Malformed)??;
+        let Some(child) = child else { return Ok(None) };
+        value = child;
     }
-    let Ok(document) = serde_json::from_slice::<&RawValue>(body.content) else {
-        let is_json = body.media_type.ends_with(b"json") || body.resembles_json();
-        return Err(if is_json { ExtractError::Malformed } else { ExtractError::OtherFormat });
-    };
-    pointer.text(document)
+    Ok(Some(value))
+}
+
+fn scalar(value: &RawValue) -> Option<String> {
+    match value.get().as_bytes().first()? {
+        b'"' => serde_json::from_str(value.get()).ok(),
+        b'{' | b'[' | b'n' => None,
+        _ => Some(value.get().to_owned()),
+    }
 }
 
 /// Returns whether `json` has more than about a million levels. serde_json needs one byte for each.

@@ -31,6 +31,8 @@ pub struct Policy {
     pub retention: Duration,
     /// How to handle a retry when the outcome is unknown.
     pub unknown: OnUnknown,
+    /// The field in which a [stamp](super::stamp) is added to forwarded requests.
+    pub stamp: Option<FieldSource>,
     /// The parts of a request that are stored to identify its record.
     pub reference: Vec<ReferenceSource>,
     /// Whether the path is stored until the record is completed. It takes the place of one reference.
@@ -63,6 +65,12 @@ impl Policy {
     #[must_use]
     pub fn has_method(&self, method: &Method) -> bool {
         self.methods.iter().any(|listed| listed.as_str().eq_ignore_ascii_case(method.as_str()))
+    }
+
+    /// Returns the probe settings, if `unknown = "probe"`.
+    #[must_use]
+    pub fn probe(&self) -> Option<&ProbePlan> {
+        if let OnUnknown::Probe(plan) = &self.unknown { Some(plan) } else { None }
     }
 }
 

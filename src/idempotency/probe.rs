@@ -1,13 +1,14 @@
-//! Probe settings: how to query the upstream about an unknown outcome, and how to interpret the response.
+//! Probe settings: how to query the upstream about an unknown outcome.
 //!
-//! A probe is answered either by its status or, with `probe.results`, by a list of search results. `proxy::probe` sends
-//! the requests.
+//! A probe is answered either by its status or, with `probe.match`, by its JSON body. [`verdict`] interprets the
+//! response, and `proxy::probe` sends the requests.
+
+pub mod verdict;
 
 use std::{fmt, time::Duration};
 
 use http::StatusCode;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::value::RawValue;
 
 use super::{
     extract::{FieldSource, JsonPointer},
@@ -21,61 +22,70 @@ pub struct ProbePlan {
     pub path: ProbePath,
     /// Statuses meaning that the operation was executed or, for a search, that the body has the results.
     pub executed: Vec<StatusPattern>,
-    /// Statuses meaning that the operation was not executed. They are trusted only after the outcome has been unknown
-    /// for `settle`. Empty for a search.
+    /// Statuses meaning that the operation was not executed. Empty for a search.
     pub not_executed: Vec<StatusPattern>,
-    /// How to read the response if `path` is a search.
+    /// How to read the body, or `None` for a probe by status.
     pub search: Option<Box<Search>>,
     /// The status to replay in place of the probe's own.
     pub status: Option<StatusCode>,
-    /// The longest time for which the upstream may keep processing a request after its connection closes.
-    pub settle: Duration,
+    /// How long an outcome must have been unknown before "not executed" lets a retry execute. If `None`, it never does.
+    pub settle: Option<Duration>,
+    /// Whether the probe is checked against real traffic, and must have passed before a retry executes.
+    pub verify: bool,
 }
 
-/// How to find an operation in the JSON response of a search.
+/// How to find an operation in a JSON response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Search {
-    /// `probe.results`: the location of the array.
-    pub results: JsonPointer,
+    /// `probe.results`: the location of the array of elements, or `None` if the body is the only element.
+    pub results: Option<JsonPointer>,
     /// `probe.match`: the members that the operation's element has, and their values.
     pub conditions: Vec<(JsonPointer, Template)>,
+    /// `probe.timestamp`: the member with the time at which an element was created or changed.
+    pub timestamp: Option<JsonPointer>,
+    /// `probe.total`: the location of the number of elements on all pages.
+    pub total: Option<FieldSource>,
     /// `probe.fetch`: the target whose response is replayed instead of the element.
     pub fetch: Option<ProbePath>,
 }
 
-impl Search {
-    /// Returns the JSON text of the only element in `body` that matches, or `None` if the array is empty.
-    ///
-    /// # Errors
-    /// Returns the reason, which quotes no data, if the response proves nothing. In particular, an array without a
-    /// match may be one page of a list whose filter the API ignored.
-    pub fn find<'b>(&self, body: &'b [u8], values: Values<'_>) -> Result<Option<&'b RawValue>, String> {
-        let expected = self.conditions.iter().map(|(pointer, value)| Ok((pointer, value.fill(values, |text| text)?)));
-        let expected: Vec<_> = expected.collect::<Result<_, String>>()?;
-        let document = serde_json::from_slice(body).map_err(|_| "the response is not JSON")?;
-        let array = self.results.select(document).ok().flatten();
-        let elements: Vec<&RawValue> = array
-            .and_then(|array| serde_json::from_str(array.get()).ok())
-            .ok_or("the response has no array at probe.results")?;
-        let is_match = |element: &&RawValue| expected.iter().all(|(pointer, text)| pointer.has_text(element, text));
-        match elements.iter().copied().filter(is_match).collect::<Vec<_>>()[..] {
-            [] if elements.is_empty() => Ok(None),
-            [element] => Ok(Some(element)),
-            ref matches => Err(format!("{} of {} results satisfy probe.match", matches.len(), elements.len())),
-        }
+impl ProbePlan {
+    /// Returns the placeholders that the verdict depends on: those of `probe.path` and `probe.match`.
+    pub fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {
+        let conditions = self.search.iter().flat_map(|search| &search.conditions).map(|(_, template)| template);
+        conditions.chain([&self.path.0]).flat_map(Template::placeholders).map(|(_, placeholder)| placeholder)
+    }
+
+    /// Returns `probe.fetch`.
+    #[must_use]
+    pub fn fetch(&self) -> Option<&ProbePath> {
+        self.search.as_ref()?.fetch.as_ref()
+    }
+
+    fn depends_on_time(&self) -> bool {
+        self.search.as_ref().is_some_and(|search| search.timestamp.is_some())
+            || self.placeholders().any(|placeholder| *placeholder == Placeholder::Since)
     }
 }
 
-/// All but the unreserved characters (RFC 3986 §2.3), so that a value stays one path segment or query value.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+/// Percent-encodes all but the unreserved characters (RFC 3986 §2.3).
+#[must_use]
+pub fn escape(value: &str) -> String {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(value, ESCAPED).to_string()
+}
 
 /// A value in braces.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Placeholder {
     /// `{key}`: the idempotency key.
     Key,
     /// `{record_id}`: the record ID, which the upstream receives in `Idempotency-Record-Id`.
     RecordId,
+    /// `{stamp}`: the record's [stamp](super::stamp).
+    Stamp,
+    /// `{since}`: [shortly before](verdict::since) the record's first attempt, in RFC 3339 format.
+    Since,
     /// `{NAME}`: a parameter of the route's path.
     Parameter(String),
     /// `{json:/POINTER}`, `{form:NAME}`, `{query:NAME}` or `{header:NAME}`: a value in the request.
@@ -111,6 +121,8 @@ impl Template {
             let placeholder = match (name, name.split_once(':')) {
                 ("key", _) => Ok(Placeholder::Key),
                 ("record_id", _) => Ok(Placeholder::RecordId),
+                ("stamp", _) => Ok(Placeholder::Stamp),
+                ("since", _) => Ok(Placeholder::Since),
                 (_, None) => Ok(Placeholder::Parameter(name.to_owned())),
                 (_, Some(("result", pointer))) => JsonPointer::parse(pointer).map(Placeholder::Result),
                 (_, Some(_)) => name.parse().map(Placeholder::Field),
@@ -127,14 +139,24 @@ impl Template {
         self.parts.iter().map(|(_, name, placeholder)| (name.as_str(), placeholder))
     }
 
-    /// Replaces each placeholder with its value, after passing that through `escape`.
-    fn fill(&self, values: Values<'_>, escape: fn(String) -> String) -> Result<String, String> {
+    /// Replaces each placeholder with its value.
+    fn text(&self, values: Values<'_>) -> Result<String, String> {
+        self.fill(values, |_, value| Ok(value))
+    }
+
+    /// Replaces each placeholder with the result of `escape`, which is given the text so far and the value.
+    fn fill(
+        &self,
+        values: Values<'_>,
+        escape: fn(&str, String) -> Result<String, &'static str>,
+    ) -> Result<String, String> {
         let mut text = String::new();
         for (before, name, placeholder) in &self.parts {
+            text += before;
             // An API may ignore an empty filter, and escaping does not neutralize a dot segment (RFC 3986 §6.2.2.2).
             let value = values(placeholder).filter(|value| !matches!(value.as_str(), "" | "." | ".."));
-            let value = value.ok_or_else(|| format!("{{{name}}} is missing, unreadable, empty or a dot segment"))?;
-            text.extend([before.as_str(), &escape(value)]);
+            let value = value.ok_or("is missing, unreadable, empty or a dot segment");
+            text += &value.and_then(|value| escape(&text, value)).map_err(|problem| format!("{{{name}}} {problem}"))?;
         }
         Ok(text + &self.end)
     }
@@ -147,7 +169,7 @@ impl fmt::Display for Template {
     }
 }
 
-/// The path and optional query of a probe, with at least one placeholder.
+/// The path and optional query of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbePath(pub Template);
 
@@ -155,11 +177,11 @@ impl ProbePath {
     /// Parses a template such as `/payments/{key}`.
     ///
     /// # Errors
-    /// Returns a message if `text` is not an absolute path with a placeholder.
+    /// Returns a message if `text` is not an absolute path.
     pub fn parse(text: &str) -> Result<Self, String> {
         let template = Template::parse(text)?;
         // Validate the literal text by filling the placeholders with a harmless value.
-        let sample = template.fill(&|_| Some("x".to_owned()), |value| value)?;
+        let sample = template.text(&|_| Some("x".to_owned()))?;
         // RFC 3986 §3.3 and §3.4.
         let is_allowed = |c: &char| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(*c);
         let path = sample.split('?').next().unwrap_or_default().to_ascii_lowercase().replace("%2e", ".");
@@ -167,8 +189,6 @@ impl ProbePath {
             Err("the path must start with `/`".to_owned())
         } else if let Some(character) = sample.chars().find(|c| !is_allowed(c)) {
             Err(format!("`{character}` is not allowed in a path; percent-encode it"))
-        } else if template.parts.is_empty() {
-            Err("the path needs a placeholder that identifies the operation".to_owned())
         } else if path.split('/').any(|segment| matches!(segment, "." | "..")) {
             Err("the path must not contain a `.` or `..` segment".to_owned())
         } else {
@@ -185,40 +205,23 @@ impl ProbePath {
     /// Returns the request target, in which each value is percent-encoded.
     ///
     /// # Errors
-    /// Returns a message, which quotes no request data, if a value is missing, empty, `.` or `..`.
+    /// Returns a message, which quotes no request data, if a value is missing or could select another endpoint.
     pub fn target(&self, values: Values<'_>) -> Result<String, String> {
-        self.0.fill(values, |value| utf8_percent_encode(&value, ESCAPED).to_string())
+        self.0.fill(values, |before, value| {
+            // Many servers decode `%2F` and `%5C` before routing. Servlet containers ignore what follows a `;`.
+            let is_one_segment = !value.contains(['/', '\\']) && !value.trim_start_matches('.').starts_with(';');
+            if before.contains('?') || is_one_segment {
+                Ok(escape(&value))
+            } else {
+                Err("is not a single path segment; put it in the query instead")
+            }
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn find(results: &str, body: &str) -> Result<Option<String>, String> {
-        let condition = |at, text| (JsonPointer::parse(at).unwrap(), Template::parse(text).unwrap());
-        let conditions = vec![condition("/order", "{key}"), condition("/paid", "true")];
-        let search = Search { results: JsonPointer::parse(results).unwrap(), conditions, fetch: None };
-        let found = search.find(body.as_bytes(), &|_| Some("12345678901234567890123".to_owned()))?;
-        Ok(found.map(|element| element.get().to_owned()))
-    }
-
-    #[test]
-    fn element_is_compared_exactly_and_returned_unchanged() {
-        let element = r#"{ "order": 12345678901234567890123, "paid": true, "amount": 1.10 }"#;
-        let others =
-            r#"{"order": 12345678901234567890124, "paid": true}, {"order": "12345678901234567890123"}, 1, null"#;
-        assert_eq!(find("", &format!("[{others}, {element}]")), Ok(Some(element.to_owned())));
-        assert_eq!(find("", &format!("[{others}]")).unwrap_err(), "0 of 4 results satisfy probe.match");
-    }
-
-    #[test]
-    fn only_an_unambiguous_empty_array_is_a_miss() {
-        assert_eq!(find("/a/b", r#" {"a": {"b": [ ]}} "#), Ok(None));
-        for body in ["", "[]", "{}", r#"{"a": null}"#, r#"{"a": {}}"#, r#"{"a": "[]"}"#, r#"{"a": [1], "a": []}"#] {
-            assert!(find("/a", body).is_err(), "{body}");
-        }
-    }
 
     fn target(path: &str, value: &str) -> Result<String, String> {
         let parsed = ProbePath::parse(path).expect(path);
@@ -234,8 +237,8 @@ mod tests {
             ("/payments/{key}", "%2e%2e", "/payments/%252e%252e"),
             ("/payments/{key}", "...", "/payments/..."),
             ("/payments/{key}", "a b?c#d&e=f+g;h,i", "/payments/a%20b%3Fc%23d%26e%3Df%2Bg%3Bh%2Ci"),
-            ("/payments/{key}", "\"\\{}|^`<>ü\n", "/payments/%22%5C%7B%7D%7C%5E%60%3C%3E%C3%BC%0A"),
-            ("/payments/{id}/state", "../../admin", "/payments/..%2F..%2Fadmin/state"),
+            ("/payments/{key}", "\"{}|^`<>ü\n", "/payments/%22%7B%7D%7C%5E%60%3C%3E%C3%BC%0A"),
+            ("/payments?id={id}", "../\\", "/payments?id=..%2F%5C"),
             ("/payments?by=key&key={json:/a b?}", "a&b=c", "/payments?by=key&key=a%26b%3Dc"),
             ("/{record_id}/{result:}", "x", "/x/x"),
         ] {
@@ -253,12 +256,20 @@ mod tests {
     }
 
     #[test]
+    fn value_that_could_leave_its_segment_is_refused() {
+        for value in ["INV/2026/0042", "../../internal/config", "a\\b", "..;", ";a"] {
+            for path in ["/payments/{key}", "/payments/{key}/state?a={key}"] {
+                assert!(target(path, value).unwrap_err().contains("not a single path segment"), "{path} {value}");
+            }
+        }
+    }
+
+    #[test]
     fn invalid_path_is_rejected() {
         for (text, error) in [
             ("", "start with `/`"),
             ("{key}/a", "start with `/`"),
             ("http://api/{key}", "start with `/`"),
-            ("/payments", "needs a placeholder"),
             ("/payments/{key", "not balanced"),
             ("/payments/key}", "not balanced"),
             ("/payments/{{key}}", "not balanced"),

@@ -6,7 +6,9 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use http::StatusCode;
 
-use super::{caller::CallerTag, details::RequestDetails, fingerprint::Fingerprint, response::StoredResponse};
+use super::{
+    caller::CallerTag, details::RequestDetails, fingerprint::Fingerprint, response::StoredResponse, stamp::Stamp,
+};
 
 /// A time on the store's clock, measured from a store-specific starting point. Leases and retention expire by this
 /// clock only.
@@ -21,7 +23,7 @@ impl StoreTime {
     }
 }
 
-/// Wall-clock time in milliseconds since the Unix epoch. Used for display and `Retry-After`, never for safety.
+/// Wall-clock time in milliseconds since the Unix epoch. Leases and expiry never depend on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct WallMillis(pub u64);
 
@@ -132,10 +134,19 @@ pub struct Record {
     pub started_at: WallMillis,
     /// The route that the request matched.
     pub route: RouteName,
-    /// Describes the request to an operator. `None` in shadow mode, and after completion if there are no references.
+    /// Describes the request to an operator. `None` in shadow mode, and after completion without references or a stamp.
     pub details: Option<Arc<RequestDetails>>,
     /// The state of the operation.
     pub state: State,
+}
+
+/// What a probe needs to know about a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FirstAttempt {
+    /// When it arrived, by the wall clock of the instance that received it.
+    pub started_at: WallMillis,
+    /// See [`RequestDetails::stamp`].
+    pub stamp: Option<Stamp>,
 }
 
 /// The state of an operation.
@@ -261,6 +272,14 @@ impl Record {
                 ..
             } => true,
         }
+    }
+
+    /// Returns the time and stamp of the request that created the record, also after a takeover.
+    #[must_use]
+    pub fn first_attempt(&self) -> FirstAttempt {
+        let details = self.details.as_deref();
+        let started_at = details.and_then(|details| details.first_started_at).map_or(self.started_at, WallMillis);
+        FirstAttempt { started_at, stamp: details.and_then(|details| details.stamp) }
     }
 
     /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`].

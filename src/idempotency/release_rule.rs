@@ -27,7 +27,7 @@ impl ReleaseRule {
     #[must_use]
     pub fn matches(&self, headers: &HeaderMap, json: Option<&RawValue>) -> bool {
         if let FieldSource::Json(pointer) = &self.source {
-            return json.is_some_and(|json| pointer.has_text(json, &self.value));
+            return json.and_then(|json| pointer.scalar(json)).is_some_and(|found| found == self.value);
         }
         let found = self.source.extract(&Message { headers, query: "", body: &[] });
         matches!(found, Ok(Some(value)) if value == self.value)

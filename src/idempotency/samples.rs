@@ -10,8 +10,9 @@ use super::{
     claim::{Claim, ClaimRequest},
     policy::{
         BodyFormat, FingerprintRules, HeaderNameOrd, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown, Policy,
-        ReplayRules, ScopeRules, ScopeSource, StatusClasses,
+        ReplayRules, ScopeRules, ScopeSource, StatusClasses, StatusPattern,
     },
+    probe::{ProbePath, ProbePlan},
     record::{ClaimToken, Record, RouteName, State, WallMillis},
 };
 
@@ -34,6 +35,7 @@ pub(crate) fn policy() -> Policy {
         unknown: OnUnknown::Hold,
         outcome: StatusClasses::default(),
         keep_path: false,
+        stamp: None,
         release_if: Vec::new(),
         mismatch_status: StatusCode::UNPROCESSABLE_ENTITY,
         max_request_body: 1 << 20,
@@ -43,6 +45,19 @@ pub(crate) fn policy() -> Policy {
         response_timeout: Duration::from_secs(60),
         max_executions: 0,
         store_down: OnStoreDown::Reject,
+    }
+}
+
+/// Returns a probe by status.
+pub(super) fn probe_plan(settle: Option<Duration>) -> ProbePlan {
+    ProbePlan {
+        path: ProbePath::parse("/payments/{key}").expect("a path"),
+        executed: vec![StatusPattern::Exact(200)],
+        not_executed: vec![StatusPattern::Exact(404)],
+        search: None,
+        status: None,
+        settle,
+        verify: true,
     }
 }
 

@@ -21,8 +21,7 @@ use crate::{
     idempotency::{
         Expect, Record, RecordId, Rejection, StoreFailure, StoredResponse, SwapResult, UnknownReason, Write,
         acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
-        policy::OnUnknown,
-        record::Resolver,
+        record::{FirstAttempt, Resolver},
         rejection::Overload,
     },
     runtime::boot_time::BootTime,
@@ -103,7 +102,7 @@ impl<'a> Acquirer<'a> {
                 Step::Renew => Box::pin(io.renew_local_claim()).await,
                 Step::Wait(timeout) => Box::pin(io.wait(timeout, access)).await?,
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
-                Step::Probe => Box::pin(io.probe(access)).await,
+                Step::Probe(attempt) => Box::pin(io.probe(attempt, access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
                 Step::Execute => match io.take_claim(&mut self.key_quota) {
                     Ok(guard) => return Ok(Acquired::Claim(guard)),
@@ -282,13 +281,13 @@ impl RecordIo<'_> {
         event
     }
 
-    async fn probe(&mut self, access: &mut AccessLog) -> Event {
+    async fn probe(&mut self, attempt: FirstAttempt, access: &mut AccessLog) -> Event {
         let _permit = match self.operation.context.route_permit(self.operation.route) {
             Ok(permit) => permit,
             Err(limit) => return Event::Probed(ProbeOutcome::Overloaded(limit)),
         };
         let started = Instant::now();
-        let (event, guard) = probe::probe(self.operation, *self.id(), self.read_started).await;
+        let (event, guard) = probe::probe(self.operation, attempt, self.read_started).await;
         self.probe_guard = guard;
         access.timings.upstream += started.elapsed();
         event
@@ -296,7 +295,9 @@ impl RecordIo<'_> {
 
     async fn resolve(&self, record: &Record, response: StoredResponse) -> Event {
         let Operation { context, route, .. } = *self.operation;
-        let resolved = record.resolved(claim::resolution_token(Resolver::Probe), response);
+        // As after any execution, a `request-hash` key must be free for an intentional repeat once its window is over.
+        let retention = self.operation.claim_request.window.unwrap_or(record.retention);
+        let resolved = Record { retention, ..record.resolved(claim::resolution_token(Resolver::Probe), response) };
         let event = self.replace_unknown(record, Write::Complete(resolved)).await;
         if event == Event::Done {
             context.config.route_metrics(route).record_resolved(ResolvedBy::Probe);
@@ -372,9 +373,9 @@ impl RecordIo<'_> {
         }
         // The upstream may still be processing the first request until `probe.settle` has passed, so a probe that finds
         // nothing cannot allow an execution before then. Tell the client how long to wait.
-        match (&rejection, &self.operation.route.policy.unknown, unknown_for) {
-            (Rejection::OutcomeUnknown { .. }, OnUnknown::Probe(plan), Some(time)) if time < plan.settle => {
-                ProxyError::Settling(rejection, plan.settle.saturating_sub(time + self.read_started.elapsed()))
+        match (&rejection, self.operation.route.policy.probe().and_then(|plan| plan.settle), unknown_for) {
+            (Rejection::OutcomeUnknown { .. }, Some(settle), Some(time)) if time < settle => {
+                ProxyError::Settling(rejection, settle.saturating_sub(time + self.read_started.elapsed()))
             }
             _ => rejection.into(),
         }

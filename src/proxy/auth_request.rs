@@ -71,7 +71,7 @@ pub(super) fn build(
     endpoint: &AuthorizeRequest,
 ) -> Result<request::Parts, AuthError> {
     with_credentials(&context.inbound.parts, policy, endpoint)
-        .and_then(|head| context.outbound_head_from(head, headers::RequestKind::Protected).ok())
+        .and_then(|head| context.inbound.rewrite_other(&context.proxy, &context.config, head).ok())
         .ok_or_else(|| AuthError::failed("the client's credentials cannot be forwarded"))
 }
 
@@ -108,7 +108,7 @@ pub(super) async fn send(
     let call = async {
         let permit = upstream.acquire_permit().await.ok_or(AuthError::Overloaded)?;
         let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-        let response = passthrough::send(upstream, &permit, request).await.map_err(AuthError::failed)?;
+        let response = passthrough::send(upstream, Some(&permit), request).await.map_err(AuthError::failed)?;
         let limit = needs_body(response.status()).then_some(limit);
         read(context, response, limit).await
     };

@@ -6,6 +6,7 @@
 mod buffer;
 
 use std::{
+    collections::VecDeque,
     pin::Pin,
     task::{Context, Poll, ready},
     time::Duration,
@@ -58,6 +59,30 @@ pub(crate) fn header_bytes(headers: &HeaderMap) -> usize {
 /// Returns a body that consists of `bytes`.
 pub(super) fn full(bytes: Bytes) -> Body {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
+}
+
+/// Returns a body of known length that consists of `parts`. A copy of them would not count against the budget.
+pub(super) fn concatenated(parts: impl IntoIterator<Item = Bytes>) -> Body {
+    Concatenated(parts.into_iter().filter(|part| !part.is_empty()).collect()).boxed_unsync()
+}
+
+struct Concatenated(VecDeque<Bytes>);
+
+impl http_body::Body for Concatenated {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        Poll::Ready(self.0.pop_front().map(Frame::data).map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.0.iter().map(|part| part.len() as u64).sum())
+    }
 }
 
 /// Returns a body that consists of `bytes` followed by `trailers`.

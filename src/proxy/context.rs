@@ -86,12 +86,6 @@ impl RequestContext {
         self.inbound.rewrite_for_upstream(&self.proxy, &self.config, head, self.inbound.validated.header_flags, kind)
     }
 
-    /// Rewrites another head, such as a probe's, as if this request's client had sent it.
-    pub(super) fn outbound_head_from(&self, head: Parts, kind: RequestKind) -> Result<Parts, ProtocolError> {
-        let header_flags = HeaderFlags::scan(&head.headers);
-        self.inbound.rewrite_for_upstream(&self.proxy, &self.config, head, header_flags, kind)
-    }
-
     /// Counts a `forward-auth`, `replay.authorize`, probe or `store_down = "bypass"` request towards the
     /// `max_executions` of `route`, so that it cannot use up the upstream connections or memory of other routes.
     pub(super) fn route_permit(&self, route: &Route) -> Result<ExecutionPermit, Overload> {
@@ -115,6 +109,17 @@ impl InboundHead {
         kind: RequestKind,
     ) -> Result<Parts, ProtocolError> {
         self.rewrite_for_upstream(proxy, config, self.parts.clone(), self.validated.header_flags, kind)
+    }
+
+    /// Rewrites another head, such as a probe's, as if this request's client had sent it.
+    pub(super) fn rewrite_other(
+        &self,
+        proxy: &Proxy,
+        config: &ConfigSnapshot,
+        head: Parts,
+    ) -> Result<Parts, ProtocolError> {
+        let header_flags = HeaderFlags::scan(&head.headers);
+        self.rewrite_for_upstream(proxy, config, head, header_flags, RequestKind::Protected)
     }
 
     /// Removes hop-by-hop headers from `head` and adds forwarding headers for this request's client.

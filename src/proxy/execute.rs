@@ -15,7 +15,7 @@ pub(super) mod upstream_call;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use http::{HeaderValue, Method, Response, header};
+use http::{HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body as _;
 use tokio::{sync::oneshot, time::Instant};
 
@@ -34,6 +34,7 @@ use super::{
     error::ProxyError,
     key_forwarding, limits,
     operation::Operation,
+    probe,
     response::{self, IdempotencyStatus, Reply, WantsTrailers},
 };
 use crate::{
@@ -68,8 +69,13 @@ pub(super) async fn execute(
     access: &mut AccessLog,
 ) -> Result<Executed, ProxyError> {
     let context = operation.context;
+    // The claim has the stamp to send, which after a takeover is that of the first attempt.
+    let stamp = operation.insertion.as_ref().zip(guard.claim().details.as_ref().and_then(|details| details.stamp));
+    if stamp.is_none() && operation.route.policy.stamp.is_some() {
+        context.config.route_metrics(operation.route).record_unstamped();
+    }
     let request = match context.outbound_head(RequestKind::Protected) {
-        Ok(head) => BufferedRequest::new(head, &context.inbound, &operation.body),
+        Ok(head) => BufferedRequest::new(head, &context.inbound, &operation.body, stamp),
         Err(error) => {
             Box::pin(guard.release()).await;
             return Err(error.into());
@@ -84,6 +90,7 @@ pub(super) async fn execute(
         wants_trailers: operation.wants_trailers(),
         inbound: Arc::clone(&context.inbound),
         body_hash: operation.body_hash.clone(),
+        probe_check: probe::check::prepare(operation, guard.claim()),
     };
     let (sender, receiver) = oneshot::channel();
     // Boxed because spawning moves the future several times.
@@ -114,10 +121,12 @@ struct Execution {
     wants_trailers: WantsTrailers,
     inbound: Arc<InboundHead>,
     body_hash: Option<HeaderValue>,
+    /// Starts a check of the route's probe, if one is due.
+    probe_check: Option<oneshot::Sender<()>>,
 }
 
 impl Execution {
-    async fn run(self, mut guard: Box<ClaimGuard>, request: BufferedRequest, sender: ReplySender) {
+    async fn run(mut self, mut guard: Box<ClaimGuard>, request: BufferedRequest, sender: ReplySender) {
         // Counts towards `max_executions` and the gauge of running executions until dropped.
         let running = (guard.take_permit(), self.config.route_metrics(&self.route).track_execution());
         let mut recipient = Recipient { reply: Some(sender), tail: None, sent: 0 };
@@ -126,6 +135,14 @@ impl Execution {
         failpoint::hit(Point::ResponseRead);
 
         let mut settlement = self.settlement(&result);
+        // After a 202, the operation may not have happened yet.
+        if let (Some(check), Settlement::Complete(StoredResponse { status: Some(status), .. })) =
+            (self.probe_check.take(), &settlement)
+            && status.is_success()
+            && *status != StatusCode::ACCEPTED
+        {
+            let _ = check.send(());
+        }
         // If the store is short of space, a large response may be stored as only its status.
         let is_omitted = limits::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement);
         if is_omitted {

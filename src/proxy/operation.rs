@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::{
     access_log::AccessLog,
     body::{self, Upload},
+    claim,
     context::{InboundHead, RequestContext, request_head},
     response::{self, WantsTrailers},
 };
@@ -18,6 +19,7 @@ use crate::{
         details::{References, RequestDetails},
         policy::{BodyFormat, FingerprintRules},
         reference,
+        stamp::{Insertion, Stamp},
     },
     routes::Route,
     runtime::blocking,
@@ -34,6 +36,8 @@ pub(super) struct Operation<'a> {
     pub(super) body: Bytes,
     /// Set if the fingerprint ignores the body. It is stored with the response, to count replays to a different body.
     pub(super) body_hash: Option<HeaderValue>,
+    /// How to add the stamp, if the route has one and this request can carry it.
+    pub(super) insertion: Option<Insertion>,
 }
 
 impl<'a> Operation<'a> {
@@ -59,6 +63,8 @@ impl<'a> Operation<'a> {
             None => read_body(context, route, upload, access).await?,
         };
 
+        let stamp = if policy.stamp.is_some() { Box::pin(prepare_stamp(context, route, &body)).await } else { None };
+        let (stamp, insertion) = stamp.unzip();
         let claim_request = ClaimRequest {
             id,
             fingerprint: fingerprint(context, &policy.fingerprint, &body).await.keyed(&proxy.hash_key),
@@ -66,7 +72,7 @@ impl<'a> Operation<'a> {
             caller: caller.tag_for(key, &policy.scope, &context.inbound.parts.headers).keyed(&proxy.hash_key),
             route: route.name.clone(),
             started_at: timestamp::now(),
-            details: Some(collect_details(context, route, key, &body, access).await),
+            details: Some(collect_details(context, route, key, &body, stamp, access).await),
             lease: policy.lease,
             retention: policy.retention,
             // For a `request-hash` key, how long the completed record is kept instead of `retention`.
@@ -74,7 +80,7 @@ impl<'a> Operation<'a> {
         };
         let ignores_body = policy.fingerprint.body == BodyFormat::None;
         let body_hash = if ignores_body { Box::pin(ignored_body_hash(context, &body)).await } else { None };
-        Ok(Self { context, route, key, claim_request, body, body_hash })
+        Ok(Self { context, route, key, claim_request, body, body_hash, insertion })
     }
 
     /// Returns whether the client accepts response trailers.
@@ -112,6 +118,7 @@ async fn collect_details(
     route: &Arc<Route>,
     key: &IdempotencyKey,
     body: &Bytes,
+    stamp: Option<Stamp>,
     access: &AccessLog,
 ) -> Arc<RequestDetails> {
     let mut references = if route.policy.reference.is_empty() {
@@ -129,7 +136,19 @@ async fn collect_details(
         request_id: access.request_id().map(str::to_owned),
         trace_id: access.trace_id().map(|id| id.0),
         references: References::Plain(references),
+        stamp,
+        first_started_at: None,
     })
+}
+
+/// Returns a new stamp and the edit that adds it, unless the request must be forwarded unchanged.
+async fn prepare_stamp(context: &RequestContext, route: &Route, body: &Bytes) -> Option<(Stamp, Insertion)> {
+    let (field, inbound, content) = (route.policy.stamp.clone()?, Arc::clone(&context.inbound), body.clone());
+    let stamp = Stamp::new(&field, claim::random_token().0);
+    let find = move || Insertion::find(&field, &request_head(&inbound), &content);
+    let found = blocking::run_for_body(body.len(), find).await.ok()?;
+    let insertion = found.inspect_err(|error| tracing::debug!(route = %route.name, %error, "cannot stamp the request"));
+    Some((stamp, insertion.ok()?))
 }
 
 /// Returns a short hash of the request that includes its body, for a route whose fingerprint does not.

@@ -201,10 +201,10 @@ async fn await_response(
 /// Fails if no response head arrives.
 pub(super) async fn send(
     upstream: &Upstream,
-    permit: &UpstreamPermit,
+    permit: Option<&UpstreamPermit>,
     request: Box<Request<RequestBody>>,
 ) -> Result<Response<UpstreamBody>, ForwardError> {
-    send_tracked(upstream, Some(permit), request, &UploadProgress::now()).await
+    send_tracked(upstream, permit, request, &UploadProgress::now()).await
 }
 
 /// Like [`send`], and reports write progress to `upload`. Forwarded client requests have no `permit`, because they do

@@ -1,14 +1,17 @@
 //! Resolves an unknown outcome by querying the upstream (`unknown = "probe"`).
 //!
 //! A probe is a GET request whose response shows whether the operation was executed. If it was, that response is stored
-//! and replayed. If not, the retry claims the key and is executed, provided that `probe.settle` has passed. A probe
-//! holds no claim, so a crash during it leaves the record unchanged.
+//! and replayed. If not, the retry claims the key and is executed, provided that `probe.settle` has passed and the
+//! probe has passed its [`check`]. A probe holds no claim, so a crash during it leaves the record unchanged.
 
-use std::{collections::HashMap, time::Duration};
+pub(super) mod check;
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header, request::Parts};
 use parking_lot::Mutex;
+use serde_json::value::RawValue;
 use tokio::{sync::watch, time::timeout};
 
 use super::{
@@ -21,20 +24,25 @@ use super::{
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        IdempotencyKey, NotStored, ProbePlan, RecordId, StoredBody, StoredResponse,
+        IdempotencyKey, NotStored, ProbePlan, RecordId, StoredBody, StoredResponse, WallMillis,
         acquire::{Event, ProbeOutcome},
         caller::is_csrf_header,
         extract::{FieldSource, Message},
-        policy::{AuthorizeRequest, OnUnknown, StatusPattern},
-        probe::Placeholder,
+        policy::AuthorizeRequest,
+        probe::{
+            Placeholder, ProbePath, Values,
+            verdict::{self, ProbeResponse, Verdict},
+        },
+        record::FirstAttempt,
         rejection::Overload,
         request::filter_headers,
         response::{is_replayable, replayable_headers},
     },
     routes::Route,
-    runtime::{boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
+    runtime::{blocking, boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
+    telemetry::timestamp,
     upstream::{
-        HeaderFlags, Upstream,
+        HeaderFlags, Upstream, UpstreamPermit,
         headers::{self, ClientHop, RequestKind},
     },
 };
@@ -104,14 +112,14 @@ impl ProbeGuard<'_> {
 /// Hold the returned guard until the store reflects the probe's result.
 pub(super) async fn probe<'a>(
     operation: &Operation<'a>,
-    record_id: RecordId,
+    attempt: FirstAttempt,
     read_started: BootTime,
 ) -> (Event, Option<ProbeGuard<'a>>) {
     let Operation { context, route, .. } = *operation;
     let inconclusive = Event::Probed(ProbeOutcome::Inconclusive);
-    let OnUnknown::Probe(plan) = &route.policy.unknown else { return (inconclusive, None) };
-    match context.proxy.probes.try_begin(record_id, read_started) {
-        Ok(guard) => (Event::Probed(send_probe(operation, plan, record_id).await), Some(guard)),
+    let Some(plan) = route.policy.probe() else { return (inconclusive, None) };
+    match context.proxy.probes.try_begin(operation.claim_request.id, read_started) {
+        Ok(guard) => (Event::Probed(send_probe(operation, plan, attempt).await), Some(guard)),
         Err(mut other_probe) => {
             // If the channel closes without `true`, the other probe may have changed the record.
             let is_unchanged = other_probe.wait_for(|inconclusive| *inconclusive).await.is_ok();
@@ -120,36 +128,125 @@ pub(super) async fn probe<'a>(
     }
 }
 
-/// Sends the probe, and logs why it is inconclusive.
-async fn send_probe(operation: &Operation<'_>, plan: &ProbePlan, record_id: RecordId) -> ProbeOutcome {
-    let Operation { context, route, key, ref body, .. } = *operation;
-    let (upstream, memory, head) = (&context.config.upstream, &context.proxy.memory, &context.inbound.parts);
-    let lookup = Lookup { upstream, memory, route, plan, head, body, key, record_id };
-    let rewrite = |head| context.outbound_head_from(head, RequestKind::Protected).ok();
-    let result = tokio::select! {
-        result = lookup.run(&rewrite) => result,
-        () = context.proxy.shutdown.reached(Phase::GraceExpired) => return ProbeOutcome::Inconclusive,
+/// Sends the probe, and logs why it leaves the outcome unknown.
+async fn send_probe(operation: &Operation<'_>, plan: &ProbePlan, attempt: FirstAttempt) -> ProbeOutcome {
+    let Operation { context, route, .. } = *operation;
+    let (proxy, config, record_id) = (&context.proxy, &context.config, operation.claim_request.id);
+    let run = async {
+        let Some(subject) = read_subject(operation, attempt).await else { return Ok(ProbeOutcome::Inconclusive) };
+        let permit =
+            config.upstream.acquire_permit().await.ok_or(Failure::Overloaded(Overload::UpstreamConnections))?;
+        let mut lookup = Lookup {
+            upstream: &config.upstream,
+            permit: Some(&permit),
+            memory: &proxy.memory,
+            route,
+            head: &context.inbound.parts,
+            rewrite: &|head| context.inbound.rewrite_other(proxy, config, head).ok(),
+            trace: None,
+        };
+        lookup.run(plan, subject).await
     };
-    result.unwrap_or_else(|error| {
-        if let Failure::Overloaded(limit) = error {
-            return ProbeOutcome::Overloaded(limit);
+    let result = tokio::select! {
+        result = run => result,
+        () = proxy.shutdown.reached(Phase::GraceExpired) => return ProbeOutcome::Inconclusive,
+    };
+    match result {
+        Ok(ProbeOutcome::NotExecuted) => {
+            let reason = match plan.settle {
+                None => Some("probe.settle is not set"),
+                Some(_) if plan.verify => proxy.probe_checks.distrust(route),
+                Some(_) => None,
+            };
+            let Some(reason) = reason else { return ProbeOutcome::NotExecuted };
+            tracing::warn!(
+                %record_id, route = %route.name, reason,
+                "probe did not find the operation, but the retry is not executed; the outcome remains unknown"
+            );
+            ProbeOutcome::Inconclusive
         }
-        tracing::warn!(%record_id, route = %route.name, %error, "probe was inconclusive; the outcome remains unknown");
-        ProbeOutcome::Inconclusive
-    })
+        Ok(outcome) => outcome,
+        Err(Failure::Overloaded(limit)) => ProbeOutcome::Overloaded(limit),
+        Err(error) => {
+            tracing::warn!(%record_id, route = %route.name, %error, "probe was inconclusive; the outcome remains unknown");
+            ProbeOutcome::Inconclusive
+        }
+    }
 }
 
-/// Sends the requests of one probe and interprets the responses. The proxy and `oncegate explain --probe` share this.
-pub(crate) struct Lookup<'a> {
-    pub(crate) upstream: &'a Upstream,
-    pub(crate) memory: &'a MemoryBudget,
-    pub(crate) route: &'a Route,
-    pub(crate) plan: &'a ProbePlan,
-    /// The client's request, which provides the credentials and the values of the placeholders.
-    pub(crate) head: &'a Parts,
-    pub(crate) body: &'a [u8],
-    pub(crate) key: &'a IdempotencyKey,
-    pub(crate) record_id: RecordId,
+/// Reads the [`Subject`] of `operation`. The future yields `None` if the runtime is shutting down.
+fn read_subject(operation: &Operation<'_>, attempt: FirstAttempt) -> impl Future<Output = Option<Subject>> + use<> {
+    let (inbound, route) = (Arc::clone(&operation.context.inbound), Arc::clone(operation.route));
+    let (key, body, record_id) = (operation.key.clone(), operation.body.clone(), operation.claim_request.id);
+    let length = body.len();
+    let read = move || Subject::new(&route, &inbound.parts, &body, &key, record_id, attempt);
+    async move { blocking::run_for_body(length, read).await.ok() }
+}
+
+/// The operation that a probe looks for.
+pub(crate) struct Subject {
+    /// The value of each placeholder in the probe's settings, unless it is missing or unreadable.
+    pub(crate) values: HashMap<Placeholder, String>,
+    started_at: WallMillis,
+    /// The key as the client sent it, if that is a quoted string and the verdict depends on `{key}`.
+    quoted_key: Option<String>,
+}
+
+impl Subject {
+    /// Reads the values that the probe of `route` needs from a request and its record.
+    pub(crate) fn new(
+        route: &Route,
+        Parts { headers, uri, .. }: &Parts,
+        body: &[u8],
+        key: &IdempotencyKey,
+        record_id: RecordId,
+        FirstAttempt { started_at, stamp }: FirstAttempt,
+    ) -> Self {
+        let value = |placeholder: &Placeholder| match placeholder {
+            // A `request-hash` key is shared by identical requests, so a probe could mistake an earlier one for this.
+            Placeholder::Key | Placeholder::RecordId if key.is_request_hash() => None,
+            // The upstream has never seen the text of a key that is combined from several fields.
+            Placeholder::Key => (key.parts().count() == 1).then(|| key.as_str().to_owned()),
+            Placeholder::RecordId => Some(record_id.to_string()),
+            Placeholder::Stamp => stamp
+                .zip(route.policy.stamp.as_ref())
+                .filter(|(stamp, field)| stamp.is_in(field))
+                .map(|(stamp, _)| stamp.to_string()),
+            Placeholder::Since => Some(timestamp::rfc3339_seconds(verdict::since(started_at))),
+            Placeholder::Parameter(name) => route.matcher.path.parameter(name, uri.path()),
+            Placeholder::Field(field) => {
+                field.scalar(&Message { headers, query: uri.query().unwrap_or_default(), body })
+            }
+            Placeholder::Result(_) => None,
+        };
+        let (plan, rules) = (route.policy.probe(), &route.policy.key);
+        let in_verdict = || plan.into_iter().flat_map(ProbePlan::placeholders);
+        let in_fetch = plan.and_then(ProbePlan::fetch).into_iter().flat_map(|fetch| fetch.0.placeholders());
+        let placeholders = in_verdict().chain(in_fetch.map(|(_, placeholder)| placeholder));
+        let values = placeholders.filter_map(|placeholder| Some((placeholder.clone(), value(placeholder)?))).collect();
+        let quoted_key = rules.fields().find_map(|field| {
+            let FieldSource::Header(name) = field else { return None };
+            let text = headers.get(name)?.to_str().ok()?.trim();
+            let is_same = IdempotencyKey::parse(text.as_bytes(), rules).ok()?.as_str() == key.as_str();
+            let is_used = in_verdict().any(|placeholder| *placeholder == Placeholder::Key);
+            (is_same && is_used && text.starts_with('"')).then(|| text.to_owned())
+        });
+        Self { values, started_at, quoted_key }
+    }
+}
+
+/// Sends the requests of one probe, for a retry, a [`check`] or `oncegate explain --probe`.
+struct Lookup<'a> {
+    upstream: &'a Upstream,
+    permit: Option<&'a UpstreamPermit>,
+    memory: &'a MemoryBudget,
+    route: &'a Route,
+    /// The client's request, which provides the credentials.
+    head: &'a Parts,
+    /// Adds the `Host` and forwarding headers to a request for the upstream.
+    rewrite: &'a (dyn Fn(Parts) -> Option<Parts> + Sync),
+    /// Collects a description of each request and response. It quotes their data, so it must not be logged.
+    trace: Option<&'a mut Vec<String>>,
 }
 
 /// Why a probe has no result. The messages contain no value from a request or response.
@@ -167,148 +264,161 @@ impl From<String> for Failure {
     }
 }
 
-/// Adds the `Host` and forwarding headers to a request for the upstream.
-type Rewrite<'a> = &'a (dyn Fn(Parts) -> Option<Parts> + Sync);
+/// Runs the probe of `route` as if a local client had sent `head` to `authority`, and describes its steps in `trace`.
+pub(crate) async fn run_for_operator(
+    upstream: &Upstream,
+    route: &Route,
+    head: &Parts,
+    authority: &str,
+    subject: Subject,
+    trace: &mut Vec<String>,
+) -> Result<ProbeOutcome, Failure> {
+    let Some(plan) = route.policy.probe() else { return Ok(ProbeOutcome::Inconclusive) };
+    let (pseudonym, memory) = (&claim::random_pseudonym(), &MemoryBudget::new(u64::MAX));
+    let hop = ClientHop { peer: None, trusted: true, scheme: "http", authority, pseudonym, version: head.version };
+    let rewrite = &|head: Parts| {
+        let flags = HeaderFlags::scan(&head.headers);
+        headers::rewrite_request(head, flags, &hop, RequestKind::Protected, upstream.settings()).ok()
+    };
+    Lookup { upstream, permit: None, memory, route, head, rewrite, trace: Some(trace) }.run(plan, subject).await
+}
+
+/// The response to one of a probe's requests.
+struct Fetched {
+    status: StatusCode,
+    headers: HeaderMap,
+    /// [`StoredBody::NotLoaded`] unless the status is in `probe.executed`.
+    body: StoredBody,
+    received_at: WallMillis,
+}
 
 impl Lookup<'_> {
-    /// Runs the probe as if a local client had sent the request to `authority`.
-    pub(crate) async fn run_for_operator(&self, authority: &str) -> Result<ProbeOutcome, Failure> {
-        let (pseudonym, version) = (&claim::random_pseudonym(), self.head.version);
-        let hop = ClientHop { peer: None, trusted: true, scheme: "http", authority, pseudonym, version };
-        self.run(&|head| {
-            let flags = HeaderFlags::scan(&head.headers);
-            headers::rewrite_request(head, flags, &hop, RequestKind::Protected, self.upstream.settings()).ok()
-        })
-        .await
-    }
-
     /// Returns [`ProbeOutcome::Executed`] or [`ProbeOutcome::NotExecuted`].
-    async fn run(&self, rewrite: Rewrite<'_>) -> Result<ProbeOutcome, Failure> {
-        // A `request-hash` key is shared by identical requests, so a probe could mistake an earlier one for this one.
-        if self.key.is_request_hash() {
-            return Err("the request has no idempotency key".to_owned().into());
-        }
-        // A key that is combined from several fields cannot fill `{key}`. The upstream has never seen that text, so it
-        // would wrongly report that the operation was not executed.
-        let key = (self.key.parts().count() == 1).then_some(self.key.as_str());
-        let outcome = self.look_up(key, rewrite).await?;
-        match (&outcome, self.quoted_key()) {
+    async fn run(&mut self, plan: &ProbePlan, mut subject: Subject) -> Result<ProbeOutcome, Failure> {
+        match (self.look_up(plan, &subject).await?, subject.quoted_key.take()) {
             // The upstream received the quotes, and may have stored them.
-            (ProbeOutcome::NotExecuted, Some(quoted)) => self.look_up(Some(quoted), rewrite).await,
-            _ => Ok(outcome),
+            (ProbeOutcome::NotExecuted, Some(quoted)) => {
+                subject.values.insert(Placeholder::Key, quoted);
+                self.look_up(plan, &subject).await
+            }
+            (outcome, _) => Ok(outcome),
         }
     }
 
-    /// Returns the key as the client sent it, if that is a quoted string and `probe.path` has `{key}`.
-    fn quoted_key(&self) -> Option<&str> {
-        self.plan.path.0.placeholders().find(|(_, placeholder)| **placeholder == Placeholder::Key)?;
-        let rules = &self.route.policy.key;
-        rules.sources.iter().flat_map(|source| source.fields()).find_map(|field| {
-            let FieldSource::Header(name) = field else { return None };
-            let text = self.head.headers.get(name)?.to_str().ok()?.trim();
-            let is_same = IdempotencyKey::parse(text.as_bytes(), rules).ok()?.as_str() == self.key.as_str();
-            (is_same && text.starts_with('"')).then_some(text)
-        })
-    }
-
-    /// Looks for the operation, with `key` as the value of `{key}`. The response to replay is that of `probe.path` or,
-    /// if that is a search, the matching element or the response that `probe.fetch` gets for it.
-    async fn look_up(&self, key: Option<&str>, rewrite: Rewrite<'_>) -> Result<ProbeOutcome, Failure> {
-        let (plan, values) = (self.plan, |placeholder: &Placeholder| self.value(placeholder, key));
-        let Some(mut found) = self.get("probe.path", &plan.path.target(&values)?, rewrite).await? else {
+    /// Looks for the operation. The response to replay is that of `probe.fetch`, or else the matching element of
+    /// `probe.results`, or else the probe's own.
+    async fn look_up(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<ProbeOutcome, Failure> {
+        let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
+        let fetched = self.get(plan, "probe.path", &plan.path.target(values)?).await?;
+        let Fetched { status, ref headers, received_at, .. } = fetched;
+        let body = if let StoredBody::Full { bytes, .. } = &fetched.body { Some(&bytes[..]) } else { None };
+        if let (Some(trace), Some(search), Some(body)) = (&mut self.trace, &plan.search, body) {
+            trace.extend(search.describe_closest(body, values));
+        }
+        let response = ProbeResponse { status, headers, body, received_at };
+        let Verdict::Executed(element) = plan.verdict(subject.started_at, values, &response)? else {
             return Ok(ProbeOutcome::NotExecuted);
         };
-        if let Some(search) = &plan.search {
-            let StoredBody::Full { bytes, .. } = &found.body else {
-                return Err("the search results exceed max_response_body".to_owned().into());
-            };
-            let Some(element) = search.find(bytes, &values)? else { return Ok(ProbeOutcome::NotExecuted) };
-            found = if let Some(fetch) = &search.fetch {
-                let target = fetch.target(&|placeholder| {
-                    let Placeholder::Result(pointer) = placeholder else { return values(placeholder) };
-                    pointer.text(element).ok().flatten()
-                })?;
-                let fetched = self.get("probe.fetch", &target, rewrite).await?;
-                fetched.ok_or_else(|| "probe.fetch did not find the result".to_owned())?
-            } else {
+        let has_results = plan.search.as_ref().is_some_and(|search| search.results.is_some());
+        let found = match (element, plan.fetch()) {
+            (Some(element), Some(fetch)) => self.fetch(plan, fetch, element, values).await?,
+            (Some(element), None) if has_results => {
                 let headers = vec![(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))];
                 let body = StoredBody::Full { bytes: element.get().to_owned().into(), trailers: Vec::new() };
                 StoredResponse { status: Some(StatusCode::OK), headers, body }
-            };
-        }
-        found.status = plan.status.or(found.status);
-        Ok(ProbeOutcome::Executed(found))
-    }
-
-    fn value(&self, placeholder: &Placeholder, key: Option<&str>) -> Option<String> {
-        let Parts { headers, uri, .. } = self.head;
-        match placeholder {
-            Placeholder::Key => key.map(str::to_owned),
-            Placeholder::RecordId => Some(self.record_id.to_string()),
-            Placeholder::Parameter(name) => self.route.matcher.path.parameter(name, uri.path()),
-            Placeholder::Field(field) => {
-                field.extract(&Message { headers, query: uri.query().unwrap_or_default(), body: self.body }).ok()?
             }
-            Placeholder::Result(_) => None,
-        }
+            _ => self.replayable(fetched),
+        };
+        Ok(ProbeOutcome::Executed(StoredResponse { status: plan.status.or(found.status), ..found }))
     }
 
-    /// Sends a GET with the caller's credentials and waits up to `response_timeout`. Returns the response if its status
-    /// is in `probe.executed`, and `None` if it is in `probe.not_executed`. Messages refer to the target as `setting`.
-    async fn get(&self, setting: &str, target: &str, rewrite: Rewrite<'_>) -> Result<Option<StoredResponse>, Failure> {
+    /// Returns the response that `probe.fetch`, which is `path`, gets for the matching `element`.
+    async fn fetch(
+        &mut self,
+        plan: &ProbePlan,
+        path: &ProbePath,
+        element: &RawValue,
+        values: Values<'_>,
+    ) -> Result<StoredResponse, Failure> {
+        let target = path.target(&|placeholder| {
+            let Placeholder::Result(pointer) = placeholder else { return values(placeholder) };
+            pointer.scalar(element)
+        })?;
+        let mut fetched = self.get(plan, "probe.fetch", &target).await?;
+        if fetched.body == StoredBody::NotLoaded {
+            return Err(format!("probe.fetch: status {} is not in probe.executed", fetched.status.as_u16()).into());
+        }
+        // A 201 identifies the new resource in `Location` (RFC 9110 §15.3.2). A value from the request may be a
+        // credential, which must not be stored, so a query with one is omitted.
+        let has_field = path.0.placeholders().any(|(_, placeholder)| matches!(placeholder, Placeholder::Field(_)));
+        let location = target.split_once('?').filter(|_| has_field).map_or(target.as_str(), |(path, _)| path);
+        if let (Some(StatusCode::CREATED), Ok(location)) = (plan.status, HeaderValue::from_str(location)) {
+            let _ = fetched.headers.try_insert(header::LOCATION, location);
+        }
+        Ok(self.replayable(fetched))
+    }
+
+    fn replayable(&self, Fetched { status, headers, body, .. }: Fetched) -> StoredResponse {
+        let rules = &self.route.policy.replay;
+        let StoredBody::Full { bytes, mut trailers } = body else {
+            // The operation was executed, but the body is too large to store. Retries get `answer-not-kept`. The status
+            // is omitted because it is the probe's, and would be reported as that of the original response.
+            return StoredResponse { status: None, headers: Vec::new(), body };
+        };
+        trailers.retain(|(name, _)| is_replayable(name, rules) && !response::is_idempotency_header(name.as_str()));
+        let headers = replayable_headers(&response::strip_idempotency_headers(headers), rules);
+        StoredResponse { status: Some(status), headers, body: StoredBody::Full { bytes, trailers } }
+    }
+
+    /// Sends a GET with the caller's credentials and waits up to `response_timeout`. Messages refer to the target as
+    /// `setting`.
+    async fn get(&mut self, plan: &ProbePlan, setting: &str, target: &str) -> Result<Fetched, Failure> {
         let fail = |cause: &str| Failure::Inconclusive(format!("{setting}: {cause}"));
-        let (policy, max_wait) = (&self.route.policy, self.upstream.settings().response_timeout);
+        let (policy, settings) = (&self.route.policy, self.upstream.settings());
+        if let (Some(trace), Some(upstream)) = (&mut self.trace, settings.targets.first()) {
+            trace.push(format!("GET {upstream}{target}"));
+        }
         let endpoint = AuthorizeRequest { method: Method::GET, target: target.parse().map_err(|_| fail("too long"))? };
         let head = auth_request::with_credentials(self.head, policy, &endpoint).and_then(|mut head| {
             // Without its CSRF token, a session can count as anonymous, and the search would then find nothing.
             head.headers.extend(filter_headers(&self.head.headers, is_csrf_header));
-            rewrite(head)
+            (self.rewrite)(head)
         });
         let mut head = head.ok_or_else(|| fail("the client's headers cannot be forwarded"))?;
         // A cached miss would execute the operation again.
         head.headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        if self.plan.search.is_some() {
+        if plan.search.is_some() {
             head.headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
         }
         let call = async {
-            let permit =
-                self.upstream.acquire_permit().await.ok_or(Failure::Overloaded(Overload::UpstreamConnections))?;
             failpoint::hit(Point::ProbeRequest);
             let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-            let sent = passthrough::send(self.upstream, &permit, request).await;
+            let sent = passthrough::send(self.upstream, self.permit, request).await;
             let (head, body) = sent.map_err(|error| fail(&error.to_string()))?.into_parts();
-            let is_listed = |list: &[StatusPattern]| list.iter().any(|pattern| pattern.covers(head.status.as_u16()));
-            if is_listed(&self.plan.not_executed) {
-                return Ok(None);
-            } else if !is_listed(&self.plan.executed) {
-                return Err(fail(&format!("status {} is not in probe.executed", head.status.as_u16())));
+            let (status, headers, received_at) = (head.status, head.headers, timestamp::now());
+            if let Some(trace) = &mut self.trace {
+                let locations = headers.get_all(header::LOCATION).iter();
+                trace.push(format!("status {}", status.as_u16()));
+                trace.extend(locations.map(|value| format!("Location: {}", String::from_utf8_lossy(value.as_bytes()))));
+            }
+            if !plan.executed.iter().any(|pattern| pattern.covers(status.as_u16())) {
+                return Ok(Fetched { status, headers, body: StoredBody::NotLoaded, received_at });
             }
             let mut buffer = ResponseBuffer::new(body, policy.max_response_body, self.memory);
-            match (buffer.read_to_end(max_wait).await, buffer.take_bytes(), buffer.trailers) {
-                (Ok(()), bytes, mut trailers) => {
-                    let headers =
-                        replayable_headers(&response::strip_idempotency_headers(head.headers), &policy.replay);
-                    trailers.retain(|(name, _)| {
-                        is_replayable(name, &policy.replay) && !response::is_idempotency_header(name.as_str())
-                    });
-                    let body = StoredBody::Full { bytes, trailers };
-                    Ok(Some(StoredResponse { status: Some(head.status), headers, body }))
-                }
-                (Err(NotStored::Broken), ..) => Err(fail("the response body was truncated")),
+            let body = match (buffer.read_to_end(settings.response_timeout).await, buffer.take_bytes()) {
+                (Ok(()), bytes) => StoredBody::Full { bytes, trailers: buffer.trailers },
+                (Err(NotStored::Broken), _) => return Err(fail("the response body was truncated")),
                 // Reading stopped within `max_response_body`, so the memory budget ran out. An empty prefix is
                 // excluded: it means that `Content-Length` exceeded the limit, and nothing was read.
-                (Err(_), prefix, _) if (1..=policy.max_response_body).contains(&(prefix.len() as u64)) => {
-                    Err(Failure::Overloaded(Overload::BodyMemory))
+                (Err(_), prefix) if (1..=policy.max_response_body).contains(&(prefix.len() as u64)) => {
+                    return Err(Failure::Overloaded(Overload::BodyMemory));
                 }
-                // The operation was executed, but the body is too large to store. Retries get `answer-not-kept`. The
-                // status is omitted because it is the probe's, and would be reported as that of the original response.
-                (Err(reason), ..) => {
-                    Ok(Some(StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(reason) }))
-                }
-            }
+                (Err(reason), _) => StoredBody::NotStored(reason),
+            };
+            Ok(Fetched { status, headers, body, received_at })
         };
-        let result = timeout(max_wait, call).await.map_err(|_| fail("no complete response within response_timeout"))?;
+        let result = timeout(settings.response_timeout, call).await;
         failpoint::hit(Point::ProbeResponse);
-        result
+        result.map_err(|_| fail("no complete response within response_timeout"))?
     }
 }

@@ -463,6 +463,8 @@ mod tests {
             request_id: Some("i".repeat(128)),
             trace_id: Some([7; 16]),
             references: References::Plain(vec![reference; MAX_REFERENCES]),
+            stamp: Some(crate::idempotency::stamp::Stamp { uuid: [1; 16], field_hash: [2; 4] }),
+            first_started_at: Some(3),
         };
         Record { details: Some(Arc::new(details)), route: RouteName::from("r".repeat(100).as_str()), ..record(state) }
     }

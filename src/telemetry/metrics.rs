@@ -23,7 +23,8 @@ use prometheus_client::{
 
 pub use self::{
     label_values::{
-        CertificateRole, CodeClass, Limit, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase,
+        CertificateRole, CodeClass, Limit, ProbeVerdict, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp,
+        UpstreamPhase,
     },
     route::{RouteMetrics, RouteTotals},
     series::{GaugeGuard, Sample},

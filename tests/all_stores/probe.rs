@@ -19,6 +19,7 @@ use crate::support::{
 each_store! {
     executed_operation_replays_probe_response => found_executed;
     unexecuted_operation_runs_after_settle_time => found_not_executed;
+    released_takeover_restores_the_unknown_record => released_takeover;
     inconclusive_probe_leaves_outcome_unknown => inconclusive;
     oversized_probe_response_still_proves_execution => oversized_response;
     concurrent_retries_share_one_probe => concurrent_retries;
@@ -29,11 +30,11 @@ each_durable_store! {
     expired_claim_of_crashed_instance_is_probed => expired_claim;
 }
 
-/// Enables probing on all routes. A "not executed" result is ignored until `settle` has elapsed.
+/// Enables probing on all routes, without checks. A "not executed" result is ignored until `settle` has elapsed.
 pub(crate) fn with_probe(builder: ProxyBuilder, settle: &str) -> ProxyBuilder {
     builder
         .defaults("unknown = \"probe\"")
-        .defaults(&format!("probe = {{ path = \"/payments/{{key}}\", settle = {settle:?} }}"))
+        .defaults(&format!("probe = {{ path = \"/payments/{{key}}\", settle = {settle:?}, verify = false }}"))
 }
 
 /// Returns a script that handles probes with `get` and all other requests with `post`.
@@ -128,6 +129,18 @@ fn found_not_executed(backend: &Backend) {
     proxy.send(&request).expect(201, "", "replayed");
     proxy.send(&unsettled).expect(409, "outcome-unknown", "unknown");
     assert_eq!((upstream.executions("k1"), upstream.executions("k2")), (1, 0));
+}
+
+/// While the application is down, its router answers 404 to the probe and to the new attempt.
+fn released_takeover(backend: &Backend) {
+    let upstream = Upstream::start(by_method(lose_response, not_found));
+    let proxy = with_probe(backend.proxy(&upstream), "0s").start();
+    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    upstream.set_script(Script::on_request(not_found));
+    proxy.send(&Req::pay("k1")).expect(404, "", "released");
+    upstream.set_script(by_method(pay, |exchange| exchange.respond(200, &[], b"found")));
+    assert_eq!(proxy.send(&Req::pay("k1")).expect(200, "", "replayed").text(), "found");
+    assert_eq!(upstream.executions("k1"), 1);
 }
 
 fn inconclusive(backend: &Backend) {

@@ -1,22 +1,47 @@
-//! A relay in front of Redmine that injects one fault for certain operations. Other requests that are running at that
-//! time suffer from it too.
+//! A relay in front of an application that injects one fault for certain operations. Other requests that are running at
+//! that time suffer from it too.
 
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
     thread,
-    time::Duration,
+    time::{Duration, Instant, SystemTime},
 };
 
-use crate::{
-    redmine::Redmine,
-    support::{
-        client::{Client, Response},
-        http1::Address,
-        proxy::Proxy,
-        upstream::{Exchange, Script, Upstream},
-    },
+use crate::support::{
+    client::{Client, Req, Response},
+    http1::Address,
+    proxy::Proxy,
+    upstream::{Exchange, Script, Upstream},
 };
+
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// An application that responds with 500 if its database stays locked for 200 ms.
+pub(crate) trait App: Send + Sync + 'static {
+    fn address(&self) -> Address;
+
+    /// Kills the application with SIGKILL, calls `while_down`, and starts it again. Returns when it responds.
+    fn restart(&self, while_down: impl FnOnce());
+
+    /// Locks the database until the result is dropped.
+    fn lock(&self, lock: Lock) -> impl Sized;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lock {
+    Writes,
+    ReadsAndWrites,
+}
+
+/// Waits until the application responds. `explain` returns the message for a timeout.
+pub(crate) fn wait_until_up(address: &Address, explain: impl Fn() -> String) {
+    let started = Instant::now();
+    while try_send(address, &Req::get("/issues.json").bytes()).is_none() {
+        assert!(started.elapsed() < START_TIMEOUT, "{}", explain());
+        thread::sleep(Duration::from_millis(100));
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
@@ -48,8 +73,8 @@ pub(crate) fn try_send(address: &Address, request: &[u8]) -> Option<Response> {
     client.try_response_to("POST").filter(|response| response.complete)
 }
 
-pub(crate) struct Faults {
-    pub(crate) redmine: Redmine,
+pub(crate) struct Faults<A> {
+    pub(crate) app: A,
     pub(crate) proxy: Mutex<Option<Proxy>>,
     /// The fault that each operation has had.
     injected: Mutex<BTreeMap<usize, Fault>>,
@@ -57,13 +82,13 @@ pub(crate) struct Faults {
     exclusive: Mutex<()>,
 }
 
-impl Faults {
-    pub(crate) fn new(redmine: Redmine) -> Self {
-        Self { redmine, proxy: Mutex::default(), injected: Mutex::default(), exclusive: Mutex::default() }
+impl<A: App> Faults<A> {
+    pub(crate) fn new(app: A) -> Self {
+        Self { app, proxy: Mutex::default(), injected: Mutex::default(), exclusive: Mutex::default() }
     }
 
     pub(crate) fn start_relay(self: &Arc<Self>) -> Upstream {
-        // The relay's threads can outlive the test, and must not keep Redmine running.
+        // The relay's threads can outlive the test, and must not keep the application running.
         let faults = Arc::downgrade(self);
         Upstream::start(Script::on_request(move |exchange| faults.upgrade().unwrap().relay(exchange)))
     }
@@ -81,8 +106,8 @@ impl Faults {
 
     fn relay(&self, exchange: &mut Exchange) {
         let request = [&exchange.request.head.raw[..], &exchange.request.body.bytes].concat();
-        let forward = || try_send(&self.redmine.address(), &request);
-        let operation = exchange.request.header("idempotency-key").map(|key| key.trim_matches('"').parse().unwrap());
+        let forward = || try_send(&self.app.address(), &request);
+        let operation = exchange.request.operation().parse().ok();
         let pending = operation.filter(|operation| !self.injected.lock().unwrap().contains_key(operation));
         let Some((operation, fault)) = pending.and_then(|operation| Some((operation, planned_fault(operation)?)))
         else {
@@ -99,18 +124,18 @@ impl Faults {
         self.injected.lock().unwrap().insert(operation, fault);
         match fault {
             Fault::AppKilledBeforeCommit => {
-                // The write lock keeps Redmine from committing, however far it gets.
-                let (lock, mut client) = (self.redmine.begin("IMMEDIATE"), Client::connect(&self.redmine.address()));
+                // The write lock keeps the application from committing, however far it gets.
+                let (lock, mut client) = (self.app.lock(Lock::Writes), Client::connect(&self.app.address()));
                 client.send(&request);
                 thread::sleep(Duration::from_millis(30));
-                self.redmine.restart(|| {
+                self.app.restart(|| {
                     drop(lock);
                     exchange.close();
                 });
             }
-            Fault::AppKilledAfterCommit => self.redmine.restart(|| exchange.close()),
+            Fault::AppKilledAfterCommit => self.app.restart(|| exchange.close()),
             Fault::DatabaseLocked => {
-                let _lock = self.redmine.begin("EXCLUSIVE");
+                let _lock = self.app.lock(Lock::ReadsAndWrites);
                 respond(exchange, forward());
                 thread::sleep(Duration::from_secs(2));
             }
@@ -126,12 +151,10 @@ impl Faults {
     }
 }
 
-/// Passes on Redmine's response, or a 502 like that of a load balancer.
+/// Like a load balancer, passes on the application's response with a `Date`, which Puma omits, or responds with 502.
 fn respond(exchange: &mut Exchange, response: Option<Response>) {
     let Some(response) = response else { return exchange.respond(502, &[], b"") };
-    exchange.respond(
-        response.status,
-        &[("Content-Type", response.header("Content-Type").unwrap_or("text/plain"))],
-        &response.body,
-    );
+    let content_type = response.header("Content-Type").unwrap_or("text/plain");
+    let date = httpdate::fmt_http_date(SystemTime::now());
+    exchange.respond(response.status, &[("Content-Type", content_type), ("Date", &date)], &response.body);
 }

@@ -1,7 +1,8 @@
-//! oncegate in front of an unmodified application: Debian's Redmine. Run these tests with `tests/run apps`.
+//! oncegate in front of unmodified applications: Debian's Redmine, and a Django API on PostgreSQL. Run these tests with
+//! `tests/run apps`.
 //!
-//! Clients retry issue creations until they succeed, while the faults in [`faults`] occur. Nobody resolves a record.
-//! [`browser`] uses the web interface instead.
+//! Clients retry until they succeed, while the faults in [`faults`] occur and another user sends steady traffic. Nobody
+//! resolves a record. [`browser`] uses Redmine's web interface instead.
 
 #![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
@@ -10,40 +11,46 @@ use test_support as support;
 #[path = "../compat/server.rs"]
 mod server;
 #[path = "../compat/tools.rs"]
-#[expect(dead_code, reason = "these tests do not use Python")]
 mod tools;
 
+mod bank;
 mod browser;
 mod faults;
 mod redmine;
 
 use std::{
-    collections::BTreeMap,
-    sync::Arc,
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
     thread,
     time::{Duration, Instant},
 };
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
-    faults::{Faults, try_send},
+    bank::Bank,
+    faults::{App, Faults, try_send},
     redmine::{API_KEY_HEADER, Redmine, USERS},
     support::{
-        client::{Req, parallel},
+        client::{Req, Response, parallel},
         http1::Address,
         port::ReservedPort,
         proxy::ProxyBuilder,
+        upstream::Upstream,
     },
 };
 
 const OPERATIONS: usize = 200;
 const ARRIVAL_INTERVAL: Duration = Duration::from_millis(400);
+const OTHER_TRAFFIC_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(600);
 
 /// Redmine creates an issue in one transaction, so a probe can decide the outcome of a 500.
-const ROUTE: &str = r#"
+const REDMINE_ROUTE: &str = r#"
 name = "create-issue"
 path = "/projects/{project}/issues.json"
 scope = ["header:X-Redmine-API-Key"]
@@ -52,79 +59,189 @@ unknown = "probe"
 probe.path = "/projects/{project}/issues.json?status_id=*&subject={json:/issue/subject}"
 probe.results = "json:/issues"
 probe.match = { "/subject" = "{json:/issue/subject}" }
+probe.timestamp = "/created_on"
+probe.total = "json:/total_count"
 probe.fetch = "/issues/{result:/id}.json"
 probe.status = 201
 probe.settle = "20s"
 "#;
+
+/// Lacks `probe.path` and `probe.settle`.
+const BANK_ROUTE: &str = r#"
+name = "transfer"
+path = "/transfers"
+stamp = "json:/reference"
+outcome.unknown = [500]
+unknown = "probe"
+probe.results = "json:/results"
+probe.match = { "/reference" = "{stamp}" }
+probe.status = 201
+"#;
+
+/// An application behind the relay that injects faults, and optionally behind oncegate.
+struct Deployment<A> {
+    faults: Arc<Faults<A>>,
+    relay: Upstream,
+    /// Where clients connect.
+    address: Address,
+    _port: ReservedPort,
+}
+
+impl<A: App> Deployment<A> {
+    fn start(app: A, route: Option<&str>) -> Self {
+        let faults = Arc::new(Faults::new(app));
+        let (relay, port) = (faults.start_relay(), ReservedPort::new());
+        let builder = ProxyBuilder::new(&relay.url()).set("server", &format!("listen = \"{}\"", port.address));
+        *faults.proxy.lock().unwrap() = route.map(|route| builder.store("file:oncegate.db").route(route).start());
+        let address = Address::Tcp(if route.is_some() { port.address } else { relay.address() });
+        Self { faults, relay, address, _port: port }
+    }
+
+    /// Runs one client for each operation, and returns the body of its 201, or `None` if it gave up after `patience`.
+    fn run(
+        &self,
+        name: &str,
+        patience: Duration,
+        operation: impl Fn(usize) -> Req + Sync,
+        other: impl Fn(usize) -> Req + Sync,
+    ) -> Vec<Option<Value>> {
+        let (address, is_finished) = (&self.address, AtomicBool::new(false));
+        let results = thread::scope(|scope| {
+            scope.spawn(|| {
+                // The limit ends this thread if a client panics.
+                let started = Instant::now();
+                for number in (0..).take_while(|_| !is_finished.load(SeqCst) && started.elapsed() < 2 * GIVE_UP_AFTER) {
+                    try_send(address, &other(number).key(&format!("other-{number}")).bytes());
+                    thread::sleep(OTHER_TRAFFIC_INTERVAL);
+                }
+            });
+            let results = parallel(OPERATIONS, |number| {
+                thread::sleep(ARRIVAL_INTERVAL * u32::try_from(number).unwrap());
+                send_with_retries(address, &operation(number).key(&number.to_string()), patience)
+            });
+            is_finished.store(true, SeqCst);
+            results
+        });
+        let requests: usize = results.iter().map(|(_, attempts)| attempts).sum();
+        let responses = || results.iter().map(|(response, _)| response.as_ref());
+        let replays = responses().flatten().filter(|response| response.is_replay()).count();
+        let unfinished = OPERATIONS - responses().flatten().count();
+        println!("{name}: {OPERATIONS} operations, {requests} requests, {replays} replays, {unfinished} unfinished");
+        println!("{name}: {:?}", self.faults.assert_all_injected(OPERATIONS));
+        responses().map(|response| response.map(Response::json)).collect()
+    }
+}
+
+/// Retries after a connection failure, a 409 or a 5xx. Returns the final response and the number of attempts.
+fn send_with_retries(address: &Address, request: &Req, patience: Duration) -> (Option<Response>, usize) {
+    let (started, mut attempts) = (Instant::now(), 0);
+    while started.elapsed() < patience {
+        attempts += 1;
+        match try_send(address, &request.bytes()) {
+            Some(response) if response.status != 409 && response.status < 500 => {
+                assert_eq!(response.status, 201, "{response:?}");
+                return (Some(response), attempts);
+            }
+            response => {
+                let retry_after = response.and_then(|response| response.header("Retry-After")?.parse().ok());
+                thread::sleep(retry_after.map_or(RETRY_DELAY, Duration::from_secs));
+            }
+        }
+    }
+    (None, attempts)
+}
 
 /// Has characters that must be escaped in a query.
 fn subject(number: usize) -> String {
     format!("Größe & 100% + order #{number}")
 }
 
-/// What one client observed.
-struct Answer {
-    issue_id: i64,
-    attempts: usize,
-    is_replay: bool,
+fn new_issue(user: usize, subject: &str) -> Req {
+    Req::post("/projects/shop/issues.json")
+        .header(API_KEY_HEADER, &redmine::api_key(user % USERS))
+        .body(json!({ "issue": { "subject": subject } }).to_string())
 }
 
-/// Creates one issue, retrying after a connection failure, a 409 or a 5xx.
-fn create_issue(address: &Address, number: usize) -> Answer {
-    let request = Req::post("/projects/shop/issues.json")
-        .key(&number.to_string())
-        .header(API_KEY_HEADER, &redmine::api_key(number % USERS))
-        .body(json!({ "issue": { "subject": subject(number) } }).to_string());
-    let (started, mut attempts) = (Instant::now(), 0);
-    loop {
-        attempts += 1;
-        let response = try_send(address, &request.bytes());
-        if let Some(response) = response.as_ref().filter(|response| response.status != 409 && response.status < 500) {
-            assert_eq!(response.status, 201, "{response:?}");
-            let issue_id = response.json()["issue"]["id"].as_i64().unwrap();
-            return Answer { issue_id, attempts, is_replay: response.is_replay() };
-        }
-        assert!(started.elapsed() < GIVE_UP_AFTER, "operation {number} never finished: {response:?}");
-        let retry_after = response.and_then(|response| response.header("Retry-After")?.parse().ok());
-        thread::sleep(retry_after.map_or(RETRY_DELAY, Duration::from_secs));
+/// Lets each client create an issue whose subject an older issue already has. Checks that it gets a new issue with that
+/// subject, and returns the number of new issues.
+fn create_issues(name: &str, route: Option<&str>) -> usize {
+    let redmine = Redmine::start();
+    let create = |number| new_issue(number, &subject(number));
+    (0..OPERATIONS)
+        .for_each(|number| assert_eq!(try_send(&redmine.address(), &create(number).bytes()).unwrap().status, 201));
+    redmine.backdate_issues();
+    let old = redmine.issues();
+    let deployment = Deployment::start(redmine, route);
+    let results = deployment.run(name, GIVE_UP_AFTER, create, |number| new_issue(0, &format!("other {number}")));
+    let mut issues = deployment.faults.app.issues();
+    issues.retain(|id, subject| !old.contains_key(id) && !subject.starts_with("other"));
+    for (number, result) in results.iter().enumerate() {
+        let id = result.as_ref().unwrap()["issue"]["id"].as_i64().unwrap();
+        assert_eq!(issues.get(&id), Some(&subject(number)));
     }
-}
-
-/// Runs all clients, and checks that each has the ID of an issue with its subject. Returns the number of issues.
-fn run(name: &str, address: &Address, faults: &Faults) -> usize {
-    let answers = parallel(OPERATIONS, |number| {
-        thread::sleep(ARRIVAL_INTERVAL * u32::try_from(number).unwrap());
-        create_issue(address, number)
-    });
-    let issues: BTreeMap<i64, String> = faults.redmine.issues();
-    let attempts: usize = answers.iter().map(|answer| answer.attempts).sum();
-    let replays = answers.iter().filter(|answer| answer.is_replay).count();
-    println!("{name}: {OPERATIONS} operations, {attempts} requests, {replays} replays, {} issues", issues.len());
-    println!("{name}: {:?}", faults.assert_all_injected(OPERATIONS));
-    for (number, answer) in answers.iter().enumerate() {
-        assert_eq!(issues.get(&answer.issue_id), Some(&subject(number)));
-    }
+    println!("{name}: {} new issues", issues.len());
     issues.len()
 }
 
 #[test]
 fn every_issue_is_created_exactly_once() {
-    let faults = Arc::new(Faults::new(Redmine::start()));
-    let (relay, port) = (faults.start_relay(), ReservedPort::new());
-    let builder = ProxyBuilder::new(&relay.url()).set("server", &format!("listen = \"{}\"", port.address));
-    *faults.proxy.lock().unwrap() = Some(builder.store("file:oncegate.db").route(ROUTE).start());
-
-    assert_eq!(run("with oncegate", &Address::Tcp(port.address), &faults), OPERATIONS);
-
-    let proxy = faults.proxy.lock().unwrap().take().unwrap();
-    let page = Req::get("/records?limit=500").auth(support::proxy::ADMIN_TOKEN).send(proxy.admin()).json();
-    let states: Vec<_> = page["records"].as_array().unwrap().iter().map(|record| &record["state"]).collect();
-    assert_eq!(states, ["completed"; OPERATIONS]);
+    assert_eq!(create_issues("Redmine with oncegate", Some(REDMINE_ROUTE)), OPERATIONS);
 }
 
 #[test]
-fn same_faults_cause_duplicates_without_oncegate() {
-    let faults = Arc::new(Faults::new(Redmine::start()));
-    let relay = faults.start_relay();
-    assert!(run("without oncegate", &Address::Tcp(relay.address()), &faults) > OPERATIONS);
+fn same_faults_cause_duplicate_issues_without_oncegate() {
+    assert!(create_issues("Redmine without oncegate", None) > OPERATIONS);
+}
+
+fn new_transfer(user: &str) -> Req {
+    Req::post("/transfers").header("Authorization", &format!("Token {user}")).body(r#"{"to": "carol", "amount": 10.5}"#)
+}
+
+/// Lets Alice make identical transfers. Checks that no operation has two rows, and that each client's result is the row
+/// of its own operation. Returns the number of rows and of clients with a result.
+fn make_transfers(name: &str, deployment: &Deployment<Bank>, patience: Duration) -> (usize, usize) {
+    let results = deployment.run(name, patience, |_| new_transfer("alice"), |_| new_transfer("bob"));
+    let (rows, requests) = (deployment.faults.app.transfers(), deployment.relay.requests());
+    for (number, result) in results.iter().enumerate() {
+        let attempts = requests.iter().filter(|request| request.operation() == number.to_string());
+        let bodies = attempts.map(|request| serde_json::from_slice::<Value>(&request.body.bytes).unwrap());
+        let stamps: BTreeSet<_> = bodies.map(|body| body["reference"].as_str().unwrap().to_owned()).collect();
+        let own: Vec<_> = rows.iter().filter(|(_, reference)| stamps.contains(reference)).map(|(id, _)| *id).collect();
+        match result {
+            Some(result) => assert_eq!(own, [result["id"].as_i64().unwrap()], "operation {number}"),
+            None => assert!(own.len() <= 1, "operation {number} has the rows {own:?}"),
+        }
+    }
+    println!("{name}: {} rows", rows.len());
+    (rows.len(), results.iter().flatten().count())
+}
+
+#[test]
+fn every_identical_transfer_is_made_exactly_once() {
+    let route = format!("{BANK_ROUTE}probe.path = '/transfers?reference={{stamp}}'\nprobe.settle = '20s'");
+    let deployment = Deployment::start(Bank::start(), Some(&route));
+    assert_eq!(make_transfers("Django with oncegate", &deployment, GIVE_UP_AFTER), (OPERATIONS, OPERATIONS));
+}
+
+#[test]
+fn same_faults_cause_duplicate_transfers_without_oncegate() {
+    let deployment = Deployment::start(Bank::start(), None);
+    deployment.run("Django without oncegate", GIVE_UP_AFTER, |_| new_transfer("alice"), |_| new_transfer("bob"));
+    let rows = deployment.faults.app.transfers().len();
+    println!("Django without oncegate: {rows} rows");
+    assert!(rows > OPERATIONS);
+}
+
+#[test]
+fn search_that_lags_and_loses_writes_is_reported_and_causes_no_duplicate() {
+    for settle in ["", "10s"] {
+        let route = format!("{BANK_ROUTE}probe.path = '/search?reference={{stamp}}'\nprobe.settle = '{settle}'");
+        let deployment = Deployment::start(Bank::start(), Some(&route));
+        new_transfer("bob").key("first").send(&deployment.address).expect(201, "", "executed");
+        deployment.faults.proxy.lock().unwrap().as_ref().unwrap().wait_log_text("probe missed an operation");
+        let name = format!("lagging search, settle = {settle:?}");
+        let (rows, finished) = make_transfers(&name, &deployment, Duration::from_secs(45));
+        // Some operations were committed and never indexed, so a probe that was trusted would have repeated them.
+        assert!(rows > finished, "{rows} rows, {finished} finished");
+    }
 }

@@ -6,22 +6,19 @@ use std::{
     path::PathBuf,
     process::{Child, Command},
     sync::{Arc, Mutex},
-    thread,
-    time::{Duration, Instant},
 };
 
 use rusqlite::Connection;
 use tempfile::TempDir;
 
 use crate::{
-    faults::try_send,
-    support::{client::Req, http1::Address, port::ReservedPort},
+    faults::{App, Lock, START_TIMEOUT, wait_until_up},
+    support::{http1::Address, port::ReservedPort},
 };
 
 const HOME: &str = "/usr/share/redmine";
 /// The database that the package creates, with the schema and the default roles and trackers. It is only copied.
 const TEMPLATE: &str = "/var/lib/dbconfig-common/sqlite3/redmine/instances/default/redmine_default";
-const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) const API_KEY_HEADER: &str = "X-Redmine-API-Key";
 pub(crate) const USERS: usize = 4;
@@ -112,27 +109,14 @@ impl Redmine {
         kill(&mut self.process.lock().unwrap());
     }
 
-    pub(crate) fn address(&self) -> Address {
-        Address::Tcp(self.port.address)
-    }
-
-    /// Kills Redmine with SIGKILL, calls `while_down`, and starts it again. Returns when it responds.
-    pub(crate) fn restart(&self, while_down: impl FnOnce()) {
-        let mut process = self.process.lock().unwrap();
-        kill(&mut process);
-        while_down();
-        let bind = format!("tcp://{}", self.port.address);
-        *process =
-            Some(self.command("puma").args(["--log-requests", "--threads", "1", "--bind", &bind]).spawn().unwrap());
-        let started = Instant::now();
-        while try_send(&self.address(), &Req::get("/issues.json").bytes()).is_none() {
-            assert!(started.elapsed() < START_TIMEOUT, "{}", self.output());
-            thread::sleep(Duration::from_millis(100));
-        }
+    /// Makes every issue an hour old.
+    pub(crate) fn backdate_issues(&self) {
+        let sql = "UPDATE issues SET created_on = datetime('now', '-1 hour'); COMMIT";
+        self.begin("IMMEDIATE").execute_batch(sql).unwrap();
     }
 
     /// Starts a transaction of the given kind, which holds its lock until the connection is dropped.
-    pub(crate) fn begin(&self, kind: &str) -> Connection {
+    fn begin(&self, kind: &str) -> Connection {
         let database = Connection::open(self.dir.path().join("redmine.db")).unwrap();
         database.busy_timeout(START_TIMEOUT).unwrap();
         database.execute_batch(&format!("BEGIN {kind}")).unwrap();
@@ -146,6 +130,26 @@ impl Redmine {
             "SELECT id, subject FROM issues WHERE project_id = (SELECT id FROM projects WHERE identifier = 'shop')";
         let mut query = database.prepare(sql).unwrap();
         query.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap().map(Result::unwrap).collect()
+    }
+}
+
+impl App for Redmine {
+    fn address(&self) -> Address {
+        Address::Tcp(self.port.address)
+    }
+
+    fn restart(&self, while_down: impl FnOnce()) {
+        let mut process = self.process.lock().unwrap();
+        kill(&mut process);
+        while_down();
+        let bind = format!("tcp://{}", self.port.address);
+        *process =
+            Some(self.command("puma").args(["--log-requests", "--threads", "1", "--bind", &bind]).spawn().unwrap());
+        wait_until_up(&self.address(), || self.output());
+    }
+
+    fn lock(&self, lock: Lock) -> impl Sized {
+        self.begin(if lock == Lock::Writes { "IMMEDIATE" } else { "EXCLUSIVE" })
     }
 }
 

@@ -1,5 +1,7 @@
 //! Runs every client through the same faults, and compares the results with the table in the documentation.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use serde_json::{Value, json};
 
 use crate::{
@@ -9,6 +11,7 @@ use crate::{
         fault_relay::FaultRelay,
         proxy::{Proxy, ProxyBuilder},
         repo::{code_blocks, read_repo_file},
+        upstream::{Script, Upstream},
     },
 };
 
@@ -158,4 +161,22 @@ fn curl() {
 #[test]
 fn chromium() {
     check_row("Chromium", &Client::node("Chromium"), &[], &recipe("js"));
+}
+
+#[test]
+fn documented_function_keeps_retrying_until_a_probe_recovers() {
+    // The first request is lost. The next reaches only a router, and the third is executed.
+    let posts = AtomicUsize::new(0);
+    let upstream = Upstream::start(Script::on_request(move |exchange| match exchange.request.method.as_str() {
+        "GET" => exchange.respond(404, &[], b""),
+        _ => match posts.fetch_add(1, Ordering::SeqCst) {
+            0 => exchange.close(),
+            1 => exchange.respond(404, &[], b""),
+            _ => exchange.respond(201, &[], format!(r#"{{"id": "pay_{}"}}"#, exchange.execute()).as_bytes()),
+        },
+    }));
+    let probe = "unknown = 'probe'\nprobe = { path = '/payments/{key}', settle = '0s', verify = false }";
+    let proxy = Proxy::builder(&upstream).defaults(probe).start();
+    let call = json!({ "url": format!("http://127.0.0.1:{}", proxy.port()), "token": "a", "amount": 1, "recipe": recipe("js") });
+    assert_eq!((Client::node("Node.js").pay(&call).as_str(), upstream.executions_total()), ("pay_1", 1));
 }

@@ -185,7 +185,7 @@ fn probe(backend: &Backend) {
         let request = Req::pay(&key);
         let probing = || {
             let proxy = builder(backend, &upstream).defaults("unknown = \"probe\"");
-            proxy.defaults("probe = { path = \"/payments/{key}\", settle = \"100ms\" }")
+            proxy.defaults("probe = { path = \"/payments/{key}\", settle = \"100ms\", verify = false }")
         };
         let other = matches!(backend, Backend::Redis(_)).then(|| probing().start());
         let mut proxy = probing().env("ONCEGATE_CRASH_AT", point).start();

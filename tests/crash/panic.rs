@@ -166,7 +166,7 @@ fn probe(backend: &Backend) {
         let key = format!("{point}-{executed}");
         let request = Req::pay(&key);
         let probing = builder(backend, &upstream).defaults("unknown = \"probe\"");
-        let probing = probing.defaults("probe = { path = \"/payments/{key}\", settle = \"0s\" }");
+        let probing = probing.defaults("probe = { path = \"/payments/{key}\", settle = \"0s\", verify = false }");
         let proxy = panic_at(probing, point).start();
         expect(&proxy.send(&request), LOST, "first attempt");
         assert!(request.begin(proxy.address()).try_response_to("POST").is_none());

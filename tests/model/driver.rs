@@ -91,7 +91,7 @@ impl Protocol {
                     awaited: true,
                 });
             }
-            acquire::Step::Probe => {
+            acquire::Step::Probe(_) => {
                 let holder = holder.expect("a probe follows a read");
                 world.set_phase(attempt, Phase::Probing { holder, age: 0 });
             }
@@ -342,7 +342,7 @@ pub(super) fn mutate_policy(policy: Policy, mutant: Option<Mutant>) -> Policy {
     match mutant {
         Some(Mutant::TakeoverOnHold) => Policy { unknown: OnUnknown::Retry, ..policy },
         Some(Mutant::ProbeWithoutSettle) if let OnUnknown::Probe(plan) = &policy.unknown => {
-            Policy { unknown: OnUnknown::Probe(ProbePlan { settle: Duration::ZERO, ..plan.clone() }), ..policy }
+            Policy { unknown: OnUnknown::Probe(ProbePlan { settle: Some(Duration::ZERO), ..plan.clone() }), ..policy }
         }
         Some(_) | None => policy,
     }

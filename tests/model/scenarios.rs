@@ -37,7 +37,8 @@ fn probe() -> OnUnknown {
         status: None,
         executed: Vec::new(),
         not_executed: Vec::new(),
-        settle: Duration::from_secs(SETTLE.into()),
+        settle: Some(Duration::from_secs(SETTLE.into())),
+        verify: false,
     })
 }
 

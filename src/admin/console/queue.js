@@ -30,7 +30,7 @@ export async function loadQueue(delayMs = 0) {
 }
 
 const identifiers = (record) =>
-  [record.id, record.path, record.request_id, record.trace_id, ...Object.values(record.references ?? {})];
+  [record.id, record.stamp, record.path, record.request_id, record.trace_id, ...Object.values(record.references ?? {})];
 
 /** Quotes a value as in CSV. Otherwise the reference `x,order-2` would select another client's `order-2`. */
 const quote = (value) => (/[,"]/.test(value) ? `"${value.replaceAll('"', '""')}"` : value);

@@ -25,6 +25,7 @@ export const displayName = (record) => references(record).map(([, value]) => val
 export function showDetails(record) {
   const fields = [
     ...references(record),
+    ["Stamp", record.stamp],
     ["Problem", record.problem],
     ["Route", record.route],
     ["Method", record.method],

@@ -92,7 +92,7 @@ fn matches_query(query: &ListQuery, entry: &ListedRecord) -> bool {
         && query.search.as_deref().is_none_or(|text| matches_search(text, entry))
 }
 
-/// Returns whether `text` occurs in the record ID, request ID, trace ID or a reference, ignoring case.
+/// Returns whether `text` occurs in the record ID, request ID, trace ID, stamp or a reference, ignoring case.
 fn matches_search(text: &str, entry: &ListedRecord) -> bool {
     let text = fold_case(text.trim());
     let occurs_in = |value: &str| fold_case(value).contains(&text);
@@ -101,6 +101,7 @@ fn matches_search(text: &str, entry: &ListedRecord) -> bool {
         || details.is_some_and(|details| {
             details.request_id.as_deref().is_some_and(occurs_in)
                 || details.trace_id.is_some_and(|id| occurs_in(&hex::encode(id)))
+                || details.stamp.is_some_and(|stamp| occurs_in(&stamp.to_string()))
                 || details.references.readable().iter().any(|reference| occurs_in(&reference.value))
         })
 }

@@ -80,6 +80,7 @@ pub(super) fn info(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> R
         path: references.remove(KEPT_PATH),
         request_id: details.and_then(|details| details.request_id.as_deref()).map(printable),
         trace_id: details.and_then(|details| details.trace_id).map(hex::encode),
+        stamp: details.and_then(|details| details.stamp).map(|stamp| stamp.to_string()),
         references,
         unknown_reason: reason.map(|reason| reason.label().to_owned()),
         upstream_status: if let Some(UnknownReason::UpstreamStatus(code)) = reason { Some(code.into()) } else { None },

@@ -17,6 +17,7 @@ use crate::{
         },
         reference,
         rejection::{InvalidRequest, Rejection, TokenRejection},
+        stamp::Insertion,
     },
     jwt::{self, JwksSource, KeySet},
     routes::{HostPattern, Route},
@@ -134,22 +135,25 @@ impl Report {
             InFlight::Reject => "reject".to_owned(),
             InFlight::Wait { timeout } => format!("wait {}", format_duration(timeout)),
         };
-        let (unknown, probe) = match &policy.unknown {
-            OnUnknown::Hold => ("hold", None),
-            OnUnknown::Retry => ("retry", None),
-            OnUnknown::Probe(plan) => ("probe", Some(plan)),
+        let unknown = match policy.unknown {
+            OnUnknown::Hold => "hold",
+            OnUnknown::Retry => "retry",
+            OnUnknown::Probe(_) => "probe",
         };
         let store_down = match policy.store_down {
             OnStoreDown::Reject => "reject",
             OnStoreDown::Bypass => "bypass",
         };
         self.line("", format!("in_flight {in_flight}, unknown {unknown}, store_down {store_down}"));
-        if let Some(plan) = probe {
+        if let Some(plan) = policy.probe() {
             let (executed, not_executed) = (statuses(&plan.executed), statuses(&plan.not_executed));
             self.line("", format!("probe GET {}, executed {executed}", plan.path.0));
-            let results = plan.search.as_ref().map(|search| format!("results json:{}", search.results.as_str()));
-            let absence_rule = results.unwrap_or_else(|| format!("not_executed {not_executed}"));
-            self.line("", format!("{absence_rule}, settle {}", format_duration(plan.settle)));
+            let rule = plan.search.as_ref().map_or(format!("not_executed {not_executed}"), |search| {
+                let conditions = search.conditions.iter().map(|(at, value)| format!("{} = {value}", at.as_str()));
+                format!("match {}", conditions.collect::<Vec<_>>().join(" and "))
+            });
+            let settle = plan.settle.map_or("not set, so the probe only confirms".to_owned(), format_duration);
+            self.line("", format!("{rule}, settle {settle}"));
         }
         self.line(
             "",
@@ -196,6 +200,12 @@ impl Report {
         };
         for found in reference::collect(&policy.reference, &request.head(), &request.body, key) {
             self.line("reference", format!("{} = {}", found.source, found.value));
+        }
+        if let Some(field) = &policy.stamp {
+            match Insertion::find(field, &request.head(), &request.body) {
+                Ok(_) => self.line("stamp", format!("in enforce mode, a random UUID is added as {field}")),
+                Err(error) => self.line("stamp", format!("{field} is not added: {error}")),
+            }
         }
         if let (Some(auth), None) = (&policy.scope.forward_auth, request.identity) {
             self.line("protected", format!("yes: {}", describe_key(policy, request)));

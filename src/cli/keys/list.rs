@@ -122,14 +122,15 @@ fn table(records: &[RecordInfo], with_header: bool) -> String {
     lines
 }
 
-/// Formats the method, path, references, request ID and trace ID. Values are quoted, so that one cannot imitate
-/// another.
+/// Formats the method, path, references, stamp, request ID and trace ID. Values are quoted, so that one cannot
+/// imitate another.
 fn describe_request(record: &RecordInfo) -> String {
     let references = record.references.iter().map(|(source, value)| format!("{source}={value:?}"));
+    let stamp = record.stamp.iter().map(|stamp| format!("stamp={stamp}"));
     let request_id = record.request_id.iter().map(|id| format!("request_id={id:?}"));
     let trace_id = record.trace_id.iter().map(|id| format!("trace_id={id}"));
     let line = record.method.iter().cloned().chain(record.path.iter().map(|path| format!("{path:?}")));
-    line.chain(references).chain(request_id).chain(trace_id).collect::<Vec<_>>().join(" ")
+    line.chain(references).chain(stamp).chain(request_id).chain(trace_id).collect::<Vec<_>>().join(" ")
 }
 
 /// The CSV columns before the references. Each is a member of [`RecordInfo`], or is left empty for the operator.
@@ -164,20 +165,23 @@ fn to_json(records: &[RecordInfo]) -> String {
     format!("{:#}\n", json!({ "records": records.iter().map(with_verdict).collect::<Value>() }))
 }
 
-/// Returns a header and one row per record, with a column for each reference source.
+/// Returns a header and one row per record, with a column for each reference source, and for any stamps.
 fn to_csv(records: &[RecordInfo]) -> Result<String, csv::Error> {
     let sources: BTreeSet<&str> =
         records.iter().flat_map(|record| record.references.keys()).map(String::as_str).collect();
+    let stamp = records.iter().any(|record| record.stamp.is_some()).then_some("stamp");
+    let last_columns = || stamp.into_iter().chain(LAST_COLUMNS);
     let mut writer = csv::Writer::from_writer(Vec::new());
     writer.write_record(
-        FIRST_COLUMNS.into_iter().chain(sources.iter().copied()).chain(LAST_COLUMNS).map(escape_formula),
+        FIRST_COLUMNS.into_iter().chain(sources.iter().copied()).chain(last_columns()).map(escape_formula),
     )?;
     for record in records {
         let object = json!(record);
         let member = |name: &str| escape_formula(object[name].as_str().unwrap_or_default());
         let references =
             sources.iter().map(|source| escape_formula(record.references.get(*source).map_or("", String::as_str)));
-        writer.write_record(FIRST_COLUMNS.map(member).into_iter().chain(references).chain(LAST_COLUMNS.map(member)))?;
+        writer
+            .write_record(FIRST_COLUMNS.map(member).into_iter().chain(references).chain(last_columns().map(member)))?;
     }
     writer.flush()?;
     Ok(String::from_utf8_lossy(writer.get_ref()).into_owned())

@@ -7,7 +7,7 @@ use crate::{
         file::ConfigFile,
         report::Report,
         route_section::Rules,
-        types::{WhenUnknown, units::format_duration},
+        types::units::format_duration,
         value::{List, Located, Span, later_span},
     },
     idempotency::{
@@ -73,10 +73,7 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
                 let hint = "move it to the end: every request has a hash, so later sources would never be used";
                 report.error(source.span.clone(), "`request-hash` must be the last key source").hint(hint);
             }
-            KeySource::RequestHash => {
-                let is_only_source = sources.value.len() == 1;
-                check_request_hash(source.span.as_ref(), is_only_source, rules, report);
-            }
+            KeySource::RequestHash => check_request_hash(source.span.as_ref(), rules, report),
         }
     }
     check_window_is_used(rules, file, report);
@@ -100,7 +97,7 @@ fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: 
     }
 }
 
-fn check_request_hash(span: Option<&Span>, is_only_source: bool, rules: &Rules, report: &mut Report) {
+fn check_request_hash(span: Option<&Span>, rules: &Rules, report: &mut Report) {
     let (body, window, retention) = (&rules.fingerprint.body, &rules.key.window, &rules.retention);
     if body.value == BodyFormat::None {
         let message = "`request-hash` cannot be combined with `fingerprint.body = \"none\"`";
@@ -111,11 +108,6 @@ fn check_request_hash(span: Option<&Span>, is_only_source: bool, rules: &Rules, 
         let message = "`key.uniqueness = \"global\"` cannot be combined with `request-hash`";
         let hint = "identical requests from different callers would conflict; use `uniqueness = \"caller\"`";
         report.error(later_span(span, rules.key.uniqueness.span.as_ref()), message).hint(hint);
-    }
-    if is_only_source && rules.unknown.value == WhenUnknown::Probe {
-        let message = "`unknown = \"probe\"` requires a key that the client sends";
-        let hint = "the upstream cannot look up a request hash; use `unknown = \"hold\"`";
-        report.error(later_span(span, rules.unknown.span.as_ref()), message).hint(hint);
     }
     if let Some(method) = rules.methods.value.iter().find(|method| matches!(method.value, Method::PATCH | Method::PUT))
     {

@@ -15,7 +15,7 @@ use crate::{
     idempotency::{
         ProbePlan,
         extract::{FieldSource, JsonPointer},
-        policy::{BodyFormat, Mode, OnUnknown, StatusPattern},
+        policy::{BodyFormat, KeySource, Mode, OnUnknown, StatusPattern},
         probe::{Placeholder, ProbePath, Search, Template},
     },
     routes::PathTemplate,
@@ -23,10 +23,10 @@ use crate::{
 
 impl FromText for ProbePath {
     const EXPECTED: &'static str = "a path like \"/payments/{key}\"";
-    const PATTERN: &'static str = "^(/.*\\{.+\\}.*)?$";
+    const PATTERN: &'static str = "^/";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let hint = "for example `/payments/{key}`, or `/payments?order_id={json:/order_id}` with `probe.results`";
+        let hint = "for example `/payments/{key}`, or `/payments?reference={stamp}` with `probe.match`";
         Self::parse(text).map_err(|message| ParseError::new(message).hint(hint))
     }
 }
@@ -71,7 +71,7 @@ pub(super) fn resolve(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
         return OnUnknown::Hold;
     };
     let search = resolve_search(&rules.probe, &target, report);
-    // A search reports "not executed" with an empty list of results instead of a status.
+    // A search reports "not executed" in its body. A 404 could come from a router whose application is down.
     let not_executed = if search.is_some() { Vec::new() } else { distinct_values(not_executed) };
     if executed.value.is_empty() && not_executed.is_empty() {
         let hint = "list at least one status, or use `unknown = \"hold\"`";
@@ -84,6 +84,7 @@ pub(super) fn resolve(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
     }
     if rules.mode.value != Mode::Off {
         check_placeholders(rules, path, file, report);
+        check_identifies_attempt(rules, &target, file, report);
     }
     OnUnknown::Probe(ProbePlan {
         path: target,
@@ -91,38 +92,37 @@ pub(super) fn resolve(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
         not_executed,
         search,
         status: code.and_then(|code| StatusCode::from_u16(code).ok()),
-        settle: rules.probe.settle.value.0,
+        settle: rules.probe.settle.value.map(|settle| settle.0),
+        verify: rules.probe.verify.value,
     })
 }
 
-/// Returns how to find the operation in a list of results, or `None` if `probe.results` is not set. `target` is the
+/// Returns how to find the operation in the response's body, or `None` if `probe.match` is not set. `target` is the
 /// value of `probe.path`.
 fn resolve_search(probe: &Probe, target: &ProbePath, report: &mut Report) -> Option<Box<Search>> {
-    let Probe { path, results, conditions, fetch, trust_status, .. } = probe;
-    let Some(pointer) = results.value.clone() else {
-        if report.is_invalid(results) {
-            return None;
-        }
-        let fetch_span = fetch.value.as_ref().map(|_| &fetch.span);
-        if let Some(span) = conditions.values().map(|value| &value.span).chain(fetch_span).next() {
-            let hint = "set `results` to the array in the search response, such as \"json:/items\"";
-            report.error(span.clone(), "`probe.match` and `probe.fetch` require `probe.results`").hint(hint);
-        } else if target.has_query_placeholder() && !trust_status.value {
-            let hint = "a search returns 200 even if it finds nothing; set `trust_status = true` only if this endpoint \
-                        returns a `not_executed` status instead";
-            report.error(path.span.clone(), "a placeholder in the query requires `probe.results`").hint(hint);
+    let Probe { path, results, conditions, timestamp, total, fetch, .. } = probe;
+    if total.value.is_some() && results.value.is_none() && !report.is_invalid(results) {
+        let hint = "set `results` to the array in the response, such as \"json:/items\"";
+        report.error(total.span.clone(), "`probe.total` requires `probe.results`").hint(hint);
+    }
+    if fetch.value.as_ref().is_some_and(|fetch| fetch.0.placeholders().next().is_none()) {
+        let hint = "select the operation's result, as in \"/payments/{result:/id}\"";
+        report.error(fetch.span.clone(), "`probe.fetch` needs a placeholder").hint(hint);
+    }
+    if conditions.is_empty() {
+        let needs_match = [
+            ("`probe.results`", results.value.is_some(), &results.span),
+            ("`probe.timestamp`", timestamp.value.is_some(), &timestamp.span),
+            ("`probe.fetch`", fetch.value.is_some(), &fetch.span),
+            ("a placeholder in the query", target.has_query_placeholder(), &path.span),
+        ];
+        // An invalid `match` entry has been dropped, so an earlier error could be the cause.
+        if let Some((cause, _, span)) = needs_match.into_iter().find(|(_, is_set, _)| *is_set && !report.has_errors()) {
+            let hint = "an API may ignore a filter and still return 200, so name the members that identify the \
+                        operation, for example `match = { \"/reference\" = \"{stamp}\" }`";
+            report.error(span.clone(), format!("{cause} requires `probe.match`")).hint(hint);
         }
         return None;
-    };
-    if trust_status.value {
-        let span = later_span(results.span.as_ref(), trust_status.span.as_ref());
-        report.error(span, "`probe.results` and `probe.trust_status` are both set").hint("remove `trust_status`");
-    }
-    let has_placeholder = conditions.values().any(|value| value.value.placeholders().next().is_some());
-    // An invalid `match` entry has been dropped, so an earlier error could be the cause.
-    if !has_placeholder && !report.has_errors() {
-        let hint = "APIs ignore unknown filters, so add for example `match = { \"/order_id\" = \"{json:/order_id}\" }`";
-        report.error(results.span.clone(), "`probe.results` requires a `probe.match` with a placeholder").hint(hint);
     }
     let mut parsed = Vec::new();
     for (member, template) in conditions {
@@ -133,7 +133,43 @@ fn resolve_search(probe: &Probe, target: &ProbePath, report: &mut Report) -> Opt
             report.error(template.span.clone(), message).hint("start with `/`, as in \"/order_id\"");
         }
     }
-    Some(Box::new(Search { results: pointer, conditions: parsed, fetch: fetch.value.clone() }))
+    Some(Box::new(Search {
+        results: results.value.clone(),
+        conditions: parsed,
+        timestamp: timestamp.value.clone().map(|pointer| pointer.0),
+        total: total.value.clone().map(|field| field.0),
+        fetch: fetch.value.clone(),
+    }))
+}
+
+/// Checks that the probe can tell the attempt from an earlier operation with the same business values.
+fn check_identifies_attempt(rules: &Rules, target: &ProbePath, file: &ConfigFile, report: &mut Report) {
+    let Probe { path, conditions, timestamp, .. } = &rules.probe;
+    // With `match`, the path does not count, because the upstream may ignore its filter.
+    let templates: Vec<&Template> =
+        if conditions.is_empty() { vec![&target.0] } else { conditions.values().map(|value| &value.value).collect() };
+    let has = |wanted: Placeholder| {
+        templates.iter().flat_map(|template| template.placeholders()).any(|(_, placeholder)| *placeholder == wanted)
+    };
+    let has_key_fields = match &key_sources::effective(rules, file).value[..] {
+        [only] if only.value != KeySource::RequestHash => {
+            only.value.fields().iter().all(|field| has(Placeholder::Field(field.clone())))
+        }
+        _ => false,
+    };
+    let is_unique = [Placeholder::Stamp, Placeholder::RecordId, Placeholder::Key].into_iter().any(has);
+    // An invalid setting has been dropped, so an earlier error could be the cause.
+    if !is_unique && !has_key_fields && timestamp.value.is_none() && !report.has_errors() {
+        let place = if conditions.is_empty() { "probe.path" } else { "probe.match" };
+        let span = conditions.values().next().map_or(&path.span, |condition| &condition.span);
+        let hint = format!(
+            "an older operation with the same values would be reported as a success. Do one of these:\n\
+             - put `{{stamp}}`, `{{record_id}}` or `{{key}}` in `{place}`; `stamp = \"json:/reference\"` adds a stamp\n\
+             - put all fields of the route's only key source (`key.sources`) in `{place}`\n\
+             - set `probe.timestamp` to the time of a result, such as \"/created_at\""
+        );
+        report.error(span.clone(), "the probe cannot tell this attempt from another operation").hint(hint);
+    }
 }
 
 /// Checks that each placeholder has the same value in a retry as in the request that the upstream received.
@@ -159,22 +195,34 @@ fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
             let is_withheld = match placeholder {
                 Placeholder::Key => withheld().next().is_some(),
                 Placeholder::Field(field) => withheld().any(|header| header == field),
-                Placeholder::RecordId | Placeholder::Parameter(_) | Placeholder::Result(_) => false,
+                Placeholder::RecordId
+                | Placeholder::Stamp
+                | Placeholder::Since
+                | Placeholder::Parameter(_)
+                | Placeholder::Result(_) => false,
             };
             let (problem, hint) = match placeholder {
                 _ if is_withheld => (
                     "never reaches the upstream, because `key.forward` is false",
-                    "every probe would miss; use `{record_id}` or a value in the request, such as `{json:/order_id}`",
+                    "every probe would miss; use `{stamp}` or `{record_id}`",
                 ),
-                Placeholder::Key | Placeholder::RecordId if is_parameter(name) => {
+                Placeholder::Key | Placeholder::RecordId | Placeholder::Stamp | Placeholder::Since
+                    if is_parameter(name) =>
+                {
                     ("is also a parameter of the route", "rename the parameter in the route's `path`")
+                }
+                Placeholder::Key | Placeholder::RecordId if matches!(&sources[..], [only] if only.value == KeySource::RequestHash) => {
+                    ("requires a key that the client sends", "identical requests share a request hash; use `{stamp}`")
+                }
+                Placeholder::Stamp if rules.stamp.value.is_none() && !report.is_invalid(&rules.stamp) => {
+                    ("requires the route's `stamp` setting", "name a spare field, as in `stamp = \"json:/reference\"`")
                 }
                 Placeholder::Key if sources.iter().any(|source| source.value.fields().len() > 1) => {
                     ("cannot stand for a combined key", "use its fields, such as `{form:txn_id}`")
                 }
                 Placeholder::Parameter(_) if !is_parameter(name) => (
                     "is not a parameter of the route",
-                    "use `{key}`, `{record_id}`, a one-segment parameter of `path`, or a source like `{json:/order_id}`",
+                    "use `{stamp}`, `{key}`, a one-segment parameter of `path`, or a source like `{json:/order_id}`",
                 ),
                 Placeholder::Result(_) if !is_fetch_template => {
                     ("is allowed only in `probe.fetch`", "use a value in the request, such as `{json:/order_id}`")
@@ -185,6 +233,8 @@ fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
                 ),
                 Placeholder::Key
                 | Placeholder::RecordId
+                | Placeholder::Stamp
+                | Placeholder::Since
                 | Placeholder::Parameter(_)
                 | Placeholder::Field(_)
                 | Placeholder::Result(_) => continue,

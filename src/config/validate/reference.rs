@@ -69,11 +69,7 @@ pub(super) fn resolve(rules: &Rules, file: &ConfigFile, report: &mut Report) -> 
 /// Returns why `field` counts as a credential, if it does.
 fn credential_cause(field: &FieldSource, file: &ConfigFile) -> Option<&'static str> {
     const CREDENTIAL_NAME: &str = "its name indicates a credential";
-    let name = match field {
-        FieldSource::Header(name) => name.as_str(),
-        FieldSource::Json(pointer) => pointer.as_str(),
-        FieldSource::Form(name) | FieldSource::Query(name) => name.as_str(),
-    };
+    let name = field.name();
     if let FieldSource::Header(header) = field {
         // Clients often send the same headers to every route, so the settings of all routes count.
         let in_scope = file.scope_sources().filter(|source| source.value.kind().ends_with("header"));
@@ -94,7 +90,7 @@ fn credential_cause(field: &FieldSource, file: &ConfigFile) -> Option<&'static s
 }
 
 /// `name` can have several segments, as in the JSON Pointer `/card/cvc` or the form field `card[cvc]`.
-fn is_credential_name(name: &str) -> bool {
+pub(crate) fn is_credential_name(name: &str) -> bool {
     let letters = |text: &str| text.replace(|c: char| !c.is_ascii_alphabetic(), "").to_ascii_lowercase();
     let (whole, last_segment) = (letters(name), letters(name.rsplit(['/', '[']).next().unwrap_or(name)));
     // A wrapper such as `/token/value` is judged by the name before it.

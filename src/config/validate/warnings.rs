@@ -117,10 +117,12 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
     let (settle, probe) = (&rules.probe.settle, &rules.probe);
     let response_timeout = rules.response_timeout.value.map_or(settings.upstream.response_timeout, |route| route.0);
     let settle_span = || settle.span_if_overridden(&base.probe.settle);
-    if settle.value.0 < response_timeout {
+    if let Some(BoundedDuration(settle)) = settle.value
+        && settle < response_timeout
+    {
         let message = format!(
             "`settle` ({}) is shorter than `response_timeout` ({})",
-            format_duration(settle.value.0),
+            format_duration(settle),
             format_duration(response_timeout)
         );
         let hint = "a request that is still running could be executed again; set `settle` to at least the longest \
@@ -128,16 +130,19 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
         let timeout_span = rules.response_timeout.span_if_overridden(&base.response_timeout);
         warn_unless_inherited(report, [settle_span(), unknown_span(), timeout_span], message, hint);
     }
-    if settle.value.0 >= rules.retention.value.0 {
-        let (settle, retention) = (format_duration(settle.value.0), format_duration(rules.retention.value.0));
+    if let Some(BoundedDuration(settle)) = settle.value
+        && settle >= rules.retention.value.0
+    {
+        let (settle, retention) = (format_duration(settle), format_duration(rules.retention.value.0));
         let message = format!("`settle` ({settle}) is not shorter than `retention` ({retention})");
         let hint =
             "the record expires before a `not_executed` result can be used; shorten `settle` or increase `retention`";
         let retention_span = rules.retention.span_if_overridden(&base.retention);
         warn_unless_inherited(report, [settle_span(), retention_span, unknown_span()], message, hint);
     }
-    if probe.results.value.is_some() && !probe.not_executed.value.is_empty() {
-        let message = "`not_executed` has no effect with `results`: only an empty array means not executed";
+    if !probe.conditions.is_empty() && !probe.not_executed.value.is_empty() {
+        let message =
+            "`not_executed` has no effect with `match`: only the body can show that the operation was not executed";
         let keys = [probe.not_executed.span_if_overridden(&base.probe.not_executed)];
         warn_unless_inherited(report, keys, message, "remove `not_executed`");
     }
@@ -536,7 +541,7 @@ mod tests {
         assert_eq!(diagnostics("response_timeout = '1h'\nmode = 'off'"), [""; 0]);
         assert_eq!(diagnostics("response_timeout = '2m'"), [grace]);
         assert_eq!(
-            diagnostics("response_timeout = '2m'\nunknown = 'probe'\nprobe.path = '/r/{key}'"),
+            diagnostics("response_timeout = '2m'\nunknown = 'probe'\nprobe = { path = '/r/{key}', settle = '1m' }"),
             [grace, "`settle` (1m) is shorter than `response_timeout` (2m)"]
         );
         assert_eq!(

@@ -32,10 +32,10 @@ const SIGNATURE: HeaderName = HeaderName::from_static("signature");
 const SIGNATURE_INPUT: HeaderName = HeaderName::from_static("signature-input");
 
 /// The values that identify a signer. At least one is not empty.
-pub(super) type Signer = Vec<Vec<u8>>;
+pub(crate) type Signer = Vec<Vec<u8>>;
 
 /// Returns the signer of a credential in `Authorization` syntax, or `None` if it is not a known signing scheme.
-pub(super) fn signer(credential: &[u8]) -> Option<Signer> {
+pub(crate) fn signer(credential: &[u8]) -> Option<Signer> {
     let (scheme, rest) = credential.split_at(credential.iter().position(u8::is_ascii_whitespace)?);
     if eq_ignore_case(scheme, "bearer") || eq_ignore_case(scheme, "basic") {
         return None;

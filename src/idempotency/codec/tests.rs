@@ -129,10 +129,13 @@ fn format_of_request_details_is_stable() {
         request_id: Some("r".to_owned()),
         trace_id: Some(*b"0123456789abcdef"),
         references: References::Plain(vec![Reference { source: "key".to_owned(), value: "k".to_owned() }]),
+        stamp: Some(Stamp { uuid: *b"ABCDEFGHIJKLMNOP", field_hash: *b"hash" }),
+        first_started_at: Some(0x0102),
     };
     let mut expected = encode(&ID, &record(State::Claimed));
     expected[0] = 4; // The format version of a record with details.
-    expected.extend_from_slice(b"\x04POST\x01r\x100123456789abcdef\x00\x06\x03key\x01k");
+    expected.extend_from_slice(b"\x04POST\x01r\x100123456789abcdef\x14ABCDEFGHIJKLMNOPhash");
+    expected.extend_from_slice(b"\x08\0\0\0\0\0\0\x01\x02\x00\x06\x03key\x01k");
     assert_eq!(encode(&ID, &Record { details: Some(Arc::new(details)), ..record(State::Claimed) }), expected);
 }
 
@@ -310,8 +313,17 @@ fn any_details() -> impl Strategy<Value = RequestDetails> {
         vec(reference, 0..3).prop_map(References::Plain),
         vec(any::<u8>(), 0..60).prop_map(References::Encrypted)
     ];
-    (option::of(Just(Method::POST)), option::of(".{1,8}"), any::<Option<[u8; 16]>>(), references).prop_map(
-        |(method, request_id, trace_id, references)| RequestDetails { method, request_id, trace_id, references },
+    let stamp = option::of(any::<([u8; 16], [u8; 4])>().prop_map(|(uuid, field_hash)| Stamp { uuid, field_hash }));
+    let time = any::<Option<u64>>();
+    (option::of(Just(Method::POST)), option::of(".{1,8}"), any::<Option<[u8; 16]>>(), references, stamp, time).prop_map(
+        |(method, request_id, trace_id, references, stamp, first_started_at)| RequestDetails {
+            method,
+            request_id,
+            trace_id,
+            references,
+            stamp,
+            first_started_at,
+        },
     )
 }
 

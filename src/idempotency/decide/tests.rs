@@ -7,11 +7,10 @@ use http::{HeaderName, HeaderValue};
 
 use super::*;
 use crate::idempotency::{
-    CallerTag, Claim, Fingerprint, NotStored, ProbePlan, Record, SwapResult, WallMillis,
+    CallerTag, Claim, Fingerprint, NotStored, Record, SwapResult, WallMillis,
     acquire::Event,
     key::KeySource,
     policy::{HeaderNameOrd, KeyRules, ScopeRules, StatusClasses, StatusPattern},
-    probe::ProbePath,
     samples,
 };
 
@@ -349,14 +348,7 @@ fn stored_record(owner: u8, policy: &Policy, state: State, idle: Duration) -> St
 }
 
 fn probe() -> OnUnknown {
-    OnUnknown::Probe(ProbePlan {
-        path: ProbePath::parse("/payments/{key}").expect("a path"),
-        search: None,
-        status: None,
-        executed: vec![StatusPattern::Exact(200)],
-        not_executed: vec![StatusPattern::Exact(404)],
-        settle: samples::policy().lease * 2,
-    })
+    OnUnknown::Probe(samples::probe_plan(Some(samples::policy().lease * 2)))
 }
 
 fn policies() -> Vec<(&'static str, Policy)> {

@@ -11,7 +11,10 @@ use tokio::time::Instant;
 
 use crate::{
     failpoint::{self, Point},
-    idempotency::{HeaderList, NotStored, Policy, UnknownReason},
+    idempotency::{
+        HeaderList, NotStored, Policy, UnknownReason,
+        stamp::{Insertion, Place, Stamp},
+    },
     proxy::{
         ConfigSnapshot, Proxy,
         body::{self, Reservation, ResponseBuffer},
@@ -31,22 +34,43 @@ const STREAM_AFTER: Duration = Duration::from_millis(100);
 
 /// A complete request that can be rebuilt if the first attempt provably did not reach the upstream.
 pub(crate) struct BufferedRequest {
-    /// The prepared request, consumed by the first attempt.
-    request: Option<Box<Request<RequestBody>>>,
+    /// The prepared head, consumed by the first attempt.
+    head: Option<Box<request::Parts>>,
     /// The original head, used to rebuild the request for a second attempt.
     inbound: Arc<InboundHead>,
     body: Bytes,
+    /// The text that adds the stamp, and where to insert it.
+    stamp: Option<(String, Place)>,
 }
 
 impl BufferedRequest {
     /// `head` must be the outbound form of `inbound`.
-    pub(crate) fn new(head: request::Parts, inbound: &Arc<InboundHead>, body: &Bytes) -> Self {
-        Self { request: Some(build_request(head, body)), inbound: Arc::clone(inbound), body: body.clone() }
+    pub(crate) fn new(
+        head: request::Parts,
+        inbound: &Arc<InboundHead>,
+        body: &Bytes,
+        stamp: Option<(&Insertion, Stamp)>,
+    ) -> Self {
+        let stamp = stamp.map(|(insertion, stamp)| (insertion.text(stamp), insertion.place));
+        Self { head: Some(Box::new(head)), inbound: Arc::clone(inbound), body: body.clone(), stamp }
     }
-}
 
-fn build_request(head: request::Parts, body: &Bytes) -> Box<Request<RequestBody>> {
-    Box::new(Request::from_parts(head, body::full(body.clone())))
+    /// Returns the request for one attempt, or `None` if the stamp makes its target too long.
+    fn build(&self, mut head: request::Parts) -> Option<Request<RequestBody>> {
+        let mut content = self.body.clone();
+        let body = match &self.stamp {
+            None => body::full(content),
+            Some((text, Place::Target)) => {
+                head.uri = format!("{}{text}", head.uri).parse().ok()?;
+                body::full(content)
+            }
+            Some((text, Place::Body(rest))) => {
+                let start = content.split_to(content.len().checked_sub(*rest)?);
+                body::concatenated([start, text.clone().into(), content])
+            }
+        };
+        Some(Request::from_parts(head, body))
+    }
 }
 
 /// How an upstream call ended.
@@ -216,14 +240,13 @@ impl UpstreamCall<'_> {
 
     /// Returns the request for the next attempt, with the record ID and trace headers added.
     fn take_request(&mut self) -> Option<Box<Request<RequestBody>>> {
-        let BufferedRequest { request, inbound, body } = &mut self.outgoing;
-        let mut request = match request.take() {
-            Some(request) => request,
-            None => build_request(
-                inbound.outbound_head(self.proxy, self.config, headers::RequestKind::Protected).ok()?,
-                body,
-            ),
+        let head = match self.outgoing.head.take() {
+            Some(head) => *head,
+            None => {
+                self.outgoing.inbound.outbound_head(self.proxy, self.config, headers::RequestKind::Protected).ok()?
+            }
         };
+        let mut request = Box::new(self.outgoing.build(head)?);
         headers::insert_record_id(request.headers_mut(), &self.guard.claim().id)?;
         self.span.inject_headers(request.headers_mut());
         Some(request)

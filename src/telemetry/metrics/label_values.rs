@@ -118,6 +118,18 @@ pub enum ResolvedBy {
     Operator,
 }
 
+/// What a check of a probe reported for an operation that was just executed (label `verdict`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum ProbeVerdict {
+    /// The probe found it.
+    Executed,
+    /// The probe missed it.
+    NotExecuted,
+    /// The probe failed or proved nothing.
+    Inconclusive,
+}
+
 /// The status class of an upstream response (label `code_class`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]

@@ -9,7 +9,7 @@ use prometheus_client::{
 use strum::VariantArray;
 
 use super::{
-    label_values::{CodeClass, RequestOutcome, ResolvedBy},
+    label_values::{CodeClass, ProbeVerdict, RequestOutcome, ResolvedBy},
     series::{
         GaugeGuard, Labels, PerLabel, labels, overhead_histogram, register, register_histogram, request_histogram,
         series,
@@ -31,6 +31,8 @@ pub(super) struct RouteFamilies {
     waiting: Family<Labels, Gauge>,
     unknown: Family<Labels, Counter>,
     resolved: Family<Labels, Counter>,
+    probe_checks: Family<Labels, Counter>,
+    unstamped: Family<Labels, Counter>,
     leases_lost: Family<Labels, Counter>,
     fence_rejections: Family<Labels, Counter>,
     recreated: Family<Labels, Counter>,
@@ -85,6 +87,8 @@ impl RouteFamilies {
                 "oncegate_unknown_resolved",
                 "Unknown outcomes resolved on this instance by a probe, a retry or an operator",
             ),
+            probe_checks: register(registry, "oncegate_probe_checks", "Probes of just executed operations, by verdict"),
+            unstamped: register(registry, "oncegate_unstamped_requests", "Executions that could not be given a stamp"),
             leases_lost: register(
                 registry,
                 "oncegate_leases_lost",
@@ -127,6 +131,8 @@ pub struct RouteMetrics {
     waiting: Gauge,
     unknown: PerLabel<UnknownReasonKind, Counter>,
     resolved: PerLabel<ResolvedBy, Counter>,
+    probe_checks: PerLabel<ProbeVerdict, Counter>,
+    unstamped: Counter,
     leases_lost: Counter,
     fence_rejections: Counter,
     recreated: Counter,
@@ -150,6 +156,8 @@ impl RouteMetrics {
             waiting: series(&families.waiting, &[route]),
             unknown: PerLabel::new(|reason| series(&families.unknown, &[route, ("reason", reason)])),
             resolved: PerLabel::new(|by| series(&families.resolved, &[route, ("by", by)])),
+            probe_checks: PerLabel::new(|verdict| series(&families.probe_checks, &[route, ("verdict", verdict)])),
+            unstamped: series(&families.unstamped, &[route]),
             leases_lost: series(&families.leases_lost, &[route]),
             fence_rejections: series(&families.fence_rejections, &[route]),
             recreated: series(&families.recreated, &[route]),
@@ -224,6 +232,16 @@ impl RouteMetrics {
     /// Counts the resolution of an unknown outcome.
     pub fn record_resolved(&self, by: ResolvedBy) {
         self.resolved.get(by).inc();
+    }
+
+    /// Counts a check of the route's probe.
+    pub fn record_probe_check(&self, verdict: ProbeVerdict) {
+        self.probe_checks.get(verdict).inc();
+    }
+
+    /// Counts an execution that is forwarded without the route's stamp.
+    pub fn record_unstamped(&self) {
+        self.unstamped.inc();
     }
 
     /// Counts a running request that lost its lease on a key, because the lease expired or a retry claimed the key.

@@ -26,7 +26,7 @@ async function axios({ url, token, key = randomUUID(), amount }) {
   }
 }
 
-/** Runs in the page. Calls the documented `postOnce` function, with shorter delays between attempts. */
+/** Runs in Node.js or in the page. Calls the documented `postOnce` function, with shorter delays between attempts. */
 async function documentedFetch({ url, token, key, amount, recipe }) {
   const postOnce = new Function("setTimeout", `return ${recipe}`)((resolve) => setTimeout(resolve, 100));
   try {
@@ -34,7 +34,7 @@ async function documentedFetch({ url, token, key, amount, recipe }) {
     const body = await response.json();
     return response.ok ? body.id : `${response.status} ${body.error.code}`;
   } catch (error) {
-    return `${error.name}: ${error.message.replace(/(;| for key).*/, "")}`;
+    return `${error.name}: ${error.message.replace(/;.*/, "")}`;
   }
 }
 
@@ -67,6 +67,7 @@ async function inPage(script, call) {
 const CLIENTS = {
   "stripe-node": stripeNode,
   axios,
+  "Node.js": documentedFetch,
   Chromium: (call) => inPage(documentedFetch, call),
   fetch: (call) => inPage(singleFetch, call),
 };

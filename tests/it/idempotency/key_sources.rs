@@ -170,10 +170,10 @@ fn probe_uses_a_key_from_the_body_but_never_a_request_hash() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
     let proxy =
         with_probe(Proxy::builder(&upstream), "0s").route(&format!("name = 'pay'\npath = '/pay'\n{WITH_HASH}")).start();
-    let keyed = json(r#"{"id":"é/1"}"#);
+    let keyed = json(r#"{"id":"é 1"}"#);
     proxy.send(&keyed).expect(502, "outcome-unknown", "unknown");
     proxy.send(&keyed).expect(200, "", "replayed");
-    assert_eq!(upstream.last_request().target, "/payments/%C3%A9%2F1");
+    assert_eq!(upstream.last_request().target, "/payments/%C3%A9%201");
     proxy.send(&json("{}")).expect(502, "outcome-unknown", "unknown");
     proxy.send(&json("{}")).expect(409, "outcome-unknown", "unknown");
     assert_eq!((upstream.executions_total(), probe_count(&upstream)), (2, 1));

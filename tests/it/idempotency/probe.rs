@@ -120,17 +120,16 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
 
 #[test]
 fn key_is_percent_encoded_in_probe_path() {
-    let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
+    let upstream =
+        Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], br#"{"k": "a&key=/b"}"#)));
     let proxy = with_probe(Proxy::builder(&upstream), "0s")
-        .route("name = \"query\"\npath = \"/query\"\nprobe = { path = \"/payments?by=key&key={key}\", trust_status = true }")
+        .route("name = 'query'\npath = '/query'\nprobe = { path = '/payments?key={key}', match = { '/k' = '{key}' } }")
         .start();
     for (key, target) in [
-        ("a/b", "/payments/a%2Fb"),
         ("100%", "/payments/100%25"),
         ("%2F..%2f", "/payments/%252F..%252f"),
         ("%C3%BC", "/payments/%25C3%25BC"),
         ("a b?c#d", "/payments/a%20b%3Fc%23d"),
-        ("../admin", "/payments/..%2Fadmin"),
         ("x;y,z", "/payments/x%3By%2Cz"),
         ("{key}", "/payments/%7Bkey%7D"),
         ("8e03978e-40d5-43dd-bc93-6894a57f9324", "/payments/8e03978e-40d5-43dd-bc93-6894a57f9324"),
@@ -140,17 +139,17 @@ fn key_is_percent_encoded_in_probe_path() {
         assert_eq!(upstream.last_request().target, target);
         assert_eq!(upstream.executions(key), 1);
     }
-    let query = Req::post("/query").auth("a").key("a&key=b");
+    let query = Req::post("/query").auth("a").key("a&key=/b");
     proxy.send(&query).expect(502, "outcome-unknown", "unknown");
     proxy.send(&query).expect(200, "", "replayed");
-    assert_eq!(upstream.last_request().target, "/payments?by=key&key=a%26key%3Db");
-    // Servers resolve dot segments even when encoded, so these keys are never probed.
+    assert_eq!(upstream.last_request().target, "/payments?key=a%26key%3D%2Fb");
+    // Servers resolve dot segments and slashes even when encoded, so these keys are never probed.
     let before = upstream.requests().len();
-    for key in [".", ".."] {
+    for key in [".", "..", "INV/2026/0042", "../../internal/config", r"a\\b"] {
         proxy.send(&Req::pay(key)).expect(502, "outcome-unknown", "unknown");
         proxy.send(&Req::pay(key)).expect(409, "outcome-unknown", "unknown");
     }
-    assert_eq!(upstream.requests().len(), before + 2);
+    assert_eq!(upstream.requests().len(), before + 5);
 }
 
 #[test]

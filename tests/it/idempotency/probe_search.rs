@@ -15,12 +15,13 @@ const SEARCH: &str = r#"
 probe.path = "/shops/{shop}/payments?order_id={json:/order_id}"
 probe.results = "json:/items"
 probe.match = { "/order_id" = "{json:/order_id}" }
+key.sources = ["json:/order_id"]
 "#;
-const FOUND: &str = r#"{"id": "pay/1", "order_id": "A-1", "amount": 1.10}"#;
+const FOUND: &str = r#"{"id": "pay 1", "order_id": "A-1", "amount": 1.10}"#;
 
 fn builder(upstream: &Upstream, settle: &str, lines: &str) -> ProxyBuilder {
     let route = "name = 'pay'\npath = '/shops/{shop}/payments'\nunknown = 'probe'";
-    Proxy::builder(upstream).route(&format!("{route}\nprobe.settle = '{settle}'\n{lines}"))
+    Proxy::builder(upstream).route(&format!("{route}\nprobe.settle = '{settle}'\nprobe.verify = false\n{lines}"))
 }
 
 fn order(key: &str, body: &str) -> Req {
@@ -55,24 +56,51 @@ fn matching_element_is_replayed() {
 fn fetched_response_is_replayed_and_a_failed_fetch_holds_the_record() {
     let statuses = Mutex::new(vec![200, 500, 404]);
     let upstream = Upstream::start(by_method(lose_response, move |exchange| {
-        if exchange.request.target == "/shops/7/payments/pay%2F1" {
+        if exchange.request.target == "/shops/7/payments/pay%201" {
             exchange.respond(statuses.lock().unwrap().pop().unwrap(), &[("ETag", "\"1\"")], b"the payment");
         } else {
             list(exchange, FOUND);
         }
     }));
-    let proxy =
-        builder(&upstream, "0s", &format!("{SEARCH}probe.fetch = '/shops/{{shop}}/payments/{{result:/id}}'")).start();
+    let proxy = builder(
+        &upstream,
+        "0s",
+        &format!("{SEARCH}probe.fetch = '/shops/{{shop}}/payments/{{result:/id}}'\nprobe.status = 201"),
+    )
+    .start();
     proxy.send(&payment()).expect(502, "outcome-unknown", "unknown");
     proxy.send(&payment()).expect(409, "outcome-unknown", "unknown");
     proxy.wait_log_text("probe.fetch: status 404");
     proxy.send(&payment()).expect(409, "outcome-unknown", "unknown");
     let response = proxy.send(&payment());
     assert_eq!(
-        (&*response.expect(200, "", "replayed").text(), response.header("ETag")),
-        ("the payment", Some("\"1\""))
+        (&*response.expect(201, "", "replayed").text(), response.header("ETag"), response.header("Location")),
+        ("the payment", Some("\"1\""), Some("/shops/7/payments/pay%201"))
     );
     assert_eq!((upstream.last_request().header("Authorization"), upstream.executions_total()), (Some("Bearer a"), 1));
+}
+
+#[test]
+fn result_with_a_slash_is_not_fetched() {
+    let upstream =
+        Upstream::start(by_method(lose_response, |exchange| list(exchange, &FOUND.replace("pay 1", "../a"))));
+    let proxy = builder(&upstream, "0s", &format!("{SEARCH}probe.fetch = '/payments/{{result:/id}}'")).start();
+    proxy.send(&payment()).expect(502, "outcome-unknown", "unknown");
+    proxy.send(&payment()).expect(409, "outcome-unknown", "unknown");
+    proxy.wait_log_text("{result:/id} is not a single path segment");
+    assert_eq!((probe_count(&upstream), upstream.executions_total()), (1, 1));
+}
+
+#[test]
+fn quoted_key_in_a_complete_list_is_found() {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| {
+        exchange.respond(200, &[], br#"{"count": 1, "items": [{"key": "\"k1\""}]}"#);
+    }));
+    let lines = "probe.path = '/p'\nprobe.results = 'json:/items'\nprobe.total = 'json:/count'\nprobe.match = { '/key' = '{key}' }";
+    let proxy = builder(&upstream, "0s", lines).start();
+    proxy.send(&payment()).expect(502, "outcome-unknown", "unknown");
+    proxy.send(&payment()).expect(200, "", "replayed");
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
@@ -124,7 +152,9 @@ fn other_responses_hold_the_record_and_the_log_says_why() {
 #[test]
 fn unusable_value_holds_the_record() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| list(exchange, "")));
-    let lines = SEARCH.replace("match = {", "match = { '/kind' = '{json:/kind}',");
+    let lines = SEARCH
+        .replace("match = {", "match = { '/kind' = '{json:/kind}', '/key' = '{key}',")
+        .replace("key.sources", "#");
     let proxy = builder(&upstream, "0s", &lines).start();
     let values = ["null", "\"\"", "\".\"", "\"..\"", "[1]", "1, \"order_id\": 2"];
     let bodies = values.map(|value| format!(r#"{{"kind": "a", "order_id": {value}}}"#));
@@ -145,9 +175,9 @@ fn unusable_value_holds_the_record() {
 
 #[test]
 fn every_kind_of_placeholder_is_escaped() {
-    let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
+    let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], br#"{"k": "k#"}"#)));
     let lines = "probe.path = '/{shop}/{record_id}?k={key}&f={form:f}&q={query:q}&h={header:X-Ref}'\n\
-                 probe.trust_status = true\nfingerprint.headers = ['X-Ref']";
+                 probe.match = { '/k' = '{key}' }\nfingerprint.headers = ['X-Ref']";
     let proxy = builder(&upstream, "0s", lines).start();
     let request = Req::post("/shops/a%20+%C3%BC/payments/?q=1%262").auth("a").key("k#").header("X-Ref", "a=b");
     let request =
@@ -166,11 +196,12 @@ fn check(builder: &ProxyBuilder) -> (i32, String) {
 
 #[test]
 fn check_refuses_probes_that_can_give_a_wrong_answer() {
+    const AMBIGUOUS: &str = "cannot tell this attempt from another operation";
     let upstream = Upstream::payments();
     let search = |from: &str, to: &str| SEARCH.replace(from, to);
     let with = |line: &str| format!("{SEARCH}{line}");
     for (lines, message) in [
-        ("probe.path = '/p?id={key}'", "a placeholder in the query requires `probe.results`"),
+        ("probe.path = '/p?id={key}'", "a placeholder in the query requires `probe.match`"),
         ("probe.path = '/p/{key}'\nkey.forward = false", "`{key}` never reaches the upstream"),
         (
             "probe.path = '/p/{header:Idempotency-Key}'\nkey.forward = false\nfingerprint.headers = ['Idempotency-Key']",
@@ -182,29 +213,45 @@ fn check_refuses_probes_that_can_give_a_wrong_answer() {
         ("probe.path = '/p/{form:a}'\nfingerprint = { body = 'form', ignore = ['a'] }", "not covered"),
         ("probe.path = '/p/{form:a}'\nfingerprint = { body = 'json', ignore = ['/b'] }", "not covered"),
         ("probe.path = '/p/{json:/a/b}'\nfingerprint = { body = 'json', ignore = ['/a'] }", "not covered"),
-        ("probe.path = '/p/{key}'\nprobe.fetch = '/p/{key}'", "require `probe.results`"),
-        (&with("fingerprint.body = 'none'"), "`{json:/order_id}` is not covered"),
+        ("probe.path = '/p/{key}'\nprobe.fetch = '/p/{key}'", "`probe.fetch` requires `probe.match`"),
+        ("probe.path = '/p/{key}'\nprobe.timestamp = '/t'", "`probe.timestamp` requires `probe.match`"),
+        ("probe.path = '/p/{key}'\nprobe.total = 'json:/n'", "`probe.total` requires `probe.results`"),
+        ("probe.path = '/p/{stamp}'", "requires the route's `stamp`"),
+        ("probe.path = '/p/{stamp}'\nstamp = 'header:X-Ref'", "expected `json:/POINTER`, `form:NAME` or `query:NAME`"),
+        ("probe.path = '/p/{record_id}'\nkey.sources = ['request-hash']", "requires a key that the client sends"),
+        ("probe.path = '/p/{shop}'", AMBIGUOUS),
+        ("probe.path = '/p/{json:/a}'\nkey.sources = ['request-hash']", AMBIGUOUS),
+        ("probe.path = '/p/{json:/a}'\nkey.sources = [['json:/a', 'json:/b']]", AMBIGUOUS),
+        ("probe.path = '/p/{json:/a}'\nkey.sources = ['json:/a', 'json:/b']", AMBIGUOUS),
+        ("probe.path = '/p?k={key}'\nprobe.match = { '/a' = '{json:/a}' }", AMBIGUOUS),
+        (&search("key.sources", "#"), AMBIGUOUS),
+        (&with("probe.timestamp = 'created_at'"), "invalid JSON Pointer"),
+        (&with("probe.fetch = '/p'"), "needs a placeholder"),
+        (&search("key.sources", "fingerprint.body = 'none' #"), "`{json:/order_id}` is not covered"),
         (&with("probe.fetch = '/p/{header:X-Ref}'"), "`{header:X-Ref}` is not covered"),
-        (&with("probe.trust_status = true"), "are both set"),
         (&with("probe.status = 204"), "invalid `probe.status`"),
         (&search("= \"{json:/order_id}\" }", "= '{header:X-Ref}' }"), "`{header:X-Ref}` is not covered"),
-        (&search("= \"{json:/order_id}\" }", "= 'paid' }"), "requires a `probe.match` with a placeholder"),
+        (&search("= \"{json:/order_id}\" }", "= 'paid' }"), AMBIGUOUS),
         (&search("= \"{json:/order_id}\" }", "= '{a' }"), "the braces are not balanced"),
         (&search("= \"{json:/order_id}\" }", "= 1 }"), "found integer"),
-        (&search("probe.match", "# "), "requires a `probe.match`"),
-        (&search("probe.results", "# "), "require `probe.results`"),
+        (&search("probe.match", "# "), "`probe.results` requires `probe.match`"),
         (&search("\"/order_id\" =", "order_id ="), "is not a JSON Pointer"),
         (&search("json:/items", "/items"), "expected `json:/POINTER`"),
     ] {
         let (code, output) = check(&builder(&upstream, "2m", lines));
         assert!(code == 78 && output.contains(message), "{lines}\n{output}");
+        let remedies = ["`{stamp}`, `{record_id}` or `{key}`", "only key source", "`probe.timestamp`"];
+        assert!(message != AMBIGUOUS || remedies.iter().all(|remedy| output.contains(remedy)), "{output}");
     }
     let ambiguous = "name = 'a'\npath = '/a/{key}'\nunknown = 'probe'\nprobe.path = '/a/{key}'";
     assert!(check(&Proxy::builder(&upstream).route(ambiguous)).1.contains("is also a parameter of the route"));
     for lines in [
         "probe.path = '/p/{record_id}'\nkey.forward = false",
         "probe.path = '/p/{key}'\nkey = { forward = false, sources = ['json:/id'] }",
-        &with("fingerprint = { body = 'json', ignore = ['/order'] }"),
+        "probe.path = '/p/{stamp}'\nstamp = 'query:r'\nkey.sources = ['request-hash']",
+        "probe.path = '/p/{json:/a}/{json:/b}'\nkey.sources = [['json:/a', 'json:/b']]",
+        &search("probe.results", "#"),
+        &search("key.sources", "probe.timestamp = '/t'\nfingerprint = { body = 'json', ignore = ['/order'] } #"),
     ] {
         assert_eq!(check(&builder(&upstream, "2m", lines)).0, 0, "{lines}");
     }
@@ -225,6 +272,7 @@ fn explain_tries_the_probe_without_executing() {
     let upstream = Upstream::start(by_method(pay, |exchange| match exchange.request.target.rsplit('=').next() {
         Some("A-1") => list(exchange, FOUND),
         Some("A-2") => list(exchange, ""),
+        Some("A-4") => list(exchange, FOUND),
         _ => not_found(exchange),
     }));
     let builder = builder(&upstream, "2m", SEARCH);
@@ -234,6 +282,7 @@ fn explain_tries_the_probe_without_executing() {
         ("/shops/7/payments", "A-1", 0, &*format!("executed: a retry would get 200 {FOUND}")),
         ("/shops/7/payments", "A-2", 0, "not executed"),
         ("/shops/7/payments", "A-3", 1, "inconclusive: probe.path: status 404"),
+        ("/shops/7/payments", "A-4", 1, r#"/order_id is "A-1", expected "A-4""#),
         ("/other", "A-1", 1, "does not set `unknown = \"probe\"`"),
     ] {
         let body = format!(r#"{{"order_id": "{id}"}}"#);
@@ -242,5 +291,27 @@ fn explain_tries_the_probe_without_executing() {
         assert!(output.code == code && format!("{}{}", output.stdout, output.stderr).contains(expected), "{output:?}");
     }
     assert_eq!(upstream.last_request().header("Authorization"), Some("Bearer a"));
-    assert_eq!((upstream.requests().len(), probe_count(&upstream)), (3, 3));
+    assert_eq!((upstream.requests().len(), probe_count(&upstream)), (4, 4));
+}
+
+#[test]
+fn explain_shows_the_url_and_a_redirect_without_credentials() {
+    let upstream = Upstream::start(by_method(pay, |exchange| {
+        let location = exchange.request.target.replace('?', "/?");
+        exchange.respond(301, &[("Location", &location)], b"");
+    }));
+    let lines = "scope = ['query:t']\nstamp = 'json:/r'\nprobe.path = '/p?r={stamp}&p={json:/password}'\nprobe.match = { '/r' = '{stamp}' }";
+    let builder = builder(&upstream, "2m", lines);
+    builder.write();
+    let file = builder.file();
+    let request =
+        ["POST", "/shops/7/payments?t=s3cret%2b", "-H", "Idempotency-Key: k", "-d", r#"{"password": "s3cret!"}"#];
+    let command = [&["explain", "--probe", "-c", file.to_str().unwrap()][..], &request].concat();
+    assert!(run_cli(&command).stderr.contains("pass one with --stamp"));
+    let output = run_cli(&[&command[..], &["--stamp", "abc"]].concat());
+    for line in [&*format!("GET {}/p?r=abc&p=…\n", upstream.url()), "status 301\n", "Location: /p/?r=abc&p=…&t=…\n"]
+    {
+        assert!(output.code == 1 && output.stdout.contains(line), "{line}{output:?}");
+    }
+    assert!(!format!("{output:?}").contains("s3cret"));
 }

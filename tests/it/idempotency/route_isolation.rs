@@ -73,7 +73,7 @@ fn lookups_and_probes_count_towards_max_executions() {
     for (path, lines, first_status, status) in [
         ("/new", forward_auth, None, 201),
         ("/done", "replay.authorize = 'GET /slow'", Some(201), 201),
-        ("/lost", "unknown = 'probe'\nprobe.path = '/slow/{key}'", Some(502), 200),
+        ("/lost", "unknown = 'probe'\nprobe = { path = '/slow/{key}', verify = false }", Some(502), 200),
     ] {
         let (upstream, latch) = api();
         let proxy = with_route(&upstream, path, lines).set("upstream", "max_connections = 3").start();

@@ -186,7 +186,7 @@ fn interrupt_probe(
         .set("store", "timeout = \"7s\"")
         .defaults("lease = \"30s\"")
         .defaults("unknown = \"probe\"")
-        .defaults("probe = { path = \"/payments/{key}\", settle = \"0s\" }")
+        .defaults("probe = { path = \"/payments/{key}\", settle = \"0s\", verify = false }")
         .start();
     let operator = Proxy::builder(&upstream).store(&redis.url()).start();
     proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");

@@ -1,0 +1,92 @@
+//! Runs the Django application in `bank.py` under gunicorn, on its own PostgreSQL server.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    os::unix::process::CommandExt,
+    process::{Child, Command, Stdio},
+    sync::Mutex,
+};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use crate::{
+    faults::{App, Lock, wait_until_up},
+    support::{http1::Address, port::ReservedPort, postgres::PostgresServer},
+    tools,
+};
+
+/// A running application, killed on drop.
+pub(crate) struct Bank {
+    database: PostgresServer,
+    port: ReservedPort,
+    process: Mutex<Option<Gunicorn>>,
+}
+
+impl Bank {
+    pub(crate) fn start() -> Self {
+        let bank = Self { database: PostgresServer::start(), port: ReservedPort::new(), process: Mutex::new(None) };
+        bank.restart(|| ());
+        bank
+    }
+
+    /// Returns the ID and reference of each of Alice's transfers, directly from the database.
+    pub(crate) fn transfers(&self) -> Vec<(i64, String)> {
+        let query =
+            "SELECT t.id, reference FROM bank_transfer t JOIN auth_user u ON u.id = owner_id WHERE username = 'alice'";
+        let rows = self.database.sql(query);
+        rows.lines()
+            .map(|row| row.split_once('|').unwrap())
+            .map(|(id, text)| (id.parse().unwrap(), text.to_owned()))
+            .collect()
+    }
+}
+
+impl App for Bank {
+    fn address(&self) -> Address {
+        Address::Tcp(self.port.address)
+    }
+
+    fn restart(&self, while_down: impl FnOnce()) {
+        let mut process = self.process.lock().unwrap();
+        *process = None;
+        while_down();
+        let mut gunicorn = tools::python();
+        gunicorn
+            .args(["-m", "gunicorn", "bank", "--chdir=../apps", "--threads=4", "--timeout=0", "--no-control-socket"])
+            .args(["--log-level=critical", "--bind", &self.port.address.to_string()])
+            .env("BANK_DATABASE_PORT", self.database.port().to_string());
+        *process = Some(Gunicorn(gunicorn.process_group(0).spawn().unwrap()));
+        wait_until_up(&self.address(), || "gunicorn did not start".to_owned());
+    }
+
+    fn lock(&self, lock: Lock) -> impl Sized {
+        let mode = if lock == Lock::Writes { "EXCLUSIVE" } else { "ACCESS EXCLUSIVE" };
+        let mut psql = Command::new("psql");
+        let mut psql = Session(
+            psql.args(["-XAtq", &self.database.url()]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap(),
+        );
+        writeln!(psql.0.stdin.as_ref().unwrap(), "BEGIN; LOCK bank_transfer IN {mode} MODE; SELECT 'locked';").unwrap();
+        assert_eq!(BufReader::new(psql.0.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap(), "locked");
+        psql
+    }
+}
+
+/// gunicorn and its worker, killed with SIGKILL on drop.
+struct Gunicorn(Child);
+
+impl Drop for Gunicorn {
+    fn drop(&mut self) {
+        let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
+        let _ = self.0.wait();
+    }
+}
+
+/// psql in a transaction, which ends on drop.
+struct Session(Child);
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        // `wait` closes standard input, which ends the session.
+        let _ = self.0.wait();
+    }
+}

@@ -1,0 +1,133 @@
+//! When a probe may lead to a second execution: `probe.settle`, and the checks of `probe.verify`.
+
+use super::transfers::{BY_STAMP, Transfers, transfer};
+use crate::{
+    all_stores::probe::{by_method, pay, probe_count},
+    support::{
+        client::Req,
+        metrics::Scrape,
+        proxy::{Proxy, ProxyBuilder},
+        sync::Latch,
+        upstream::Upstream,
+    },
+};
+
+const SETTLE: &str = "probe.settle = '0s'";
+
+fn builder(api: &Transfers, lines: &str) -> ProxyBuilder {
+    Proxy::builder(&api.upstream).defaults(BY_STAMP).defaults(lines)
+}
+
+fn wait_for_checks(proxy: &Proxy, verdict: &str, count: u32) {
+    let series = format!("oncegate_probe_checks_total{{route=\"_defaults\",verdict=\"{verdict}\"}}");
+    proxy.wait_until(&series, || Scrape::fetch(proxy).get(&series) == f64::from(count));
+}
+
+/// Leaves the key `lost` unknown and not executed.
+fn lose_one(api: &Transfers, proxy: &Proxy) {
+    api.lose_requests();
+    proxy.send(&transfer("lost")).expect(502, "outcome-unknown", "unknown");
+    api.recover();
+}
+
+#[track_caller]
+fn expect_held(proxy: &Proxy, reason: &str) {
+    let before = proxy.log_count(reason);
+    assert!(!proxy.send(&transfer("lost")).expect(409, "outcome-unknown", "unknown").has_header("Retry-After"));
+    proxy.wait_until(reason, || proxy.log_count(reason) > before);
+}
+
+#[test]
+fn probe_only_confirms_until_settle_is_set() {
+    let api = Transfers::start();
+    let proxy = builder(&api, "").start();
+    proxy.send(&transfer("first")).expect(201, "", "executed");
+    wait_for_checks(&proxy, "executed", 1);
+    lose_one(&api, &proxy);
+    expect_held(&proxy, "probe.settle is not set");
+    // The earlier check still counts.
+    proxy.reload(&builder(&api, SETTLE)).unwrap();
+    proxy.send(&transfer("lost")).expect(201, "", "executed");
+    assert_eq!(api.upstream.executions("lost"), 1);
+}
+
+#[test]
+fn recovery_waits_for_a_check_after_a_restart_or_a_change_of_the_probe() {
+    let api = Transfers::start();
+    let stored = |lines: &str| builder(&api, SETTLE).store("file:oncegate.db").defaults(lines);
+    let mut proxy = stored("").start();
+    proxy.send(&transfer("first")).expect(201, "", "executed");
+    wait_for_checks(&proxy, "executed", 1);
+    lose_one(&api, &proxy);
+    proxy.kill_9();
+    proxy.restart();
+    expect_held(&proxy, "no check of this probe has found");
+    proxy.send(&transfer("second")).expect(201, "", "executed");
+    wait_for_checks(&proxy, "executed", 1);
+    proxy.reload(&stored("probe.executed = ['2xx']")).unwrap();
+    expect_held(&proxy, "no check of this probe has found");
+    proxy.send(&transfer("third")).expect(201, "", "executed");
+    wait_for_checks(&proxy, "executed", 2);
+    proxy.send(&transfer("lost")).expect(201, "", "executed");
+    assert_eq!(api.upstream.executions("lost"), 1);
+}
+
+#[test]
+fn missed_check_is_reported_and_outlasts_reloads() {
+    let api = Transfers::start();
+    let proxy = builder(&api, SETTLE).start();
+    api.hide_rows(true);
+    proxy.send(&transfer("first")).expect(201, "", "executed");
+    wait_for_checks(&proxy, "not_executed", 1);
+    let warning = proxy.wait_log("the miss", |event| event.to_string().contains("probe missed an operation"));
+    assert_eq!(warning["level"], "WARN");
+    proxy.send(&transfer("first")).expect(201, "", "replayed");
+    lose_one(&api, &proxy);
+    for lines in ["probe.status = 201", ""] {
+        proxy.reload(&builder(&api, SETTLE).defaults(lines)).unwrap();
+    }
+    expect_held(&proxy, "has missed an executed operation in the last hour");
+    assert_eq!(api.upstream.executions_total(), 1);
+}
+
+#[test]
+fn only_a_first_success_is_checked() {
+    let api = Transfers::start();
+    let proxy = builder(&api, "outcome.release_if = ['json:/amount=0']").start();
+    proxy.send(&transfer("released").body(r#"{"amount": 0}"#)).expect(201, "", "released");
+    for status in [202, 303, 400, 500, 200] {
+        api.state.lock().unwrap().status = Some(status);
+        proxy.send(&transfer(&status.to_string())).expect(status, "", "executed");
+    }
+    wait_for_checks(&proxy, "executed", 1);
+    let last = api.state.lock().unwrap().rows[5]["reference"].as_str().unwrap().to_owned();
+    assert_eq!((probe_count(&api.upstream), api.upstream.last_request().target.ends_with(&last)), (1, true));
+}
+
+#[test]
+fn without_verify_there_are_no_checks_and_no_waiting() {
+    let api = Transfers::start();
+    let proxy = builder(&api, SETTLE).defaults("probe.verify = false").start();
+    proxy.send(&transfer("first")).expect(201, "", "executed");
+    lose_one(&api, &proxy);
+    proxy.send(&transfer("lost")).expect(201, "", "executed");
+    assert_eq!((probe_count(&api.upstream), api.upstream.executions_total()), (1, 2));
+}
+
+#[test]
+fn running_check_takes_nothing_from_other_requests() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(by_method(pay, move |exchange| {
+        script_latch.wait();
+        exchange.respond(500, &[], b"");
+    }));
+    let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 1");
+    let proxy = builder.defaults("max_executions = 1\nunknown = 'probe'\nprobe.path = '/payments/{key}'").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    latch.wait_for_waiters(1);
+    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    latch.open();
+    proxy.wait_log_text("check of the probe was inconclusive");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+}
