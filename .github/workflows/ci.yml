@@ -29,6 +29,19 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run
 
+  site:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup update stable
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo install --locked mdbook mdbook-mermaid lychee
+      - run: docs/site/build
+      - uses: actions/upload-artifact@v4
+        with:
+          name: site
+          path: target/site/book
+
   dependencies:
     runs-on: ubuntu-24.04
     steps:
