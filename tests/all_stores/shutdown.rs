@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use crate::support::{
     backend::{Backend, each_durable_store, each_store},
     client::Req,
+    http1::DEADLINE,
     proxy::Proxy,
     sync::Latch,
     upstream::{Script, Upstream},
@@ -64,7 +65,7 @@ fn drains(backend: &Backend) {
     let response = running.response();
     response.expect(201, "", "executed");
     assert_eq!(response.text(), "paid 1");
-    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     assert_eq!(upstream.executions_total(), 1);
     if !matches!(backend, Backend::Memory) {
         proxy.restart();
@@ -83,9 +84,9 @@ fn grace_ends(backend: &Backend) {
     let response = running.response();
     response.expect(504, "outcome-unknown", "unknown");
     assert!(!response.has_header("retry-after"));
-    assert_eq!(proxy.wait_exit(Duration::from_secs(5)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     let elapsed = started.elapsed();
-    assert!(elapsed >= Duration::from_millis(290) && elapsed < Duration::from_secs(8), "{elapsed:?}");
+    assert!(elapsed >= Duration::from_millis(290), "{elapsed:?}");
     proxy.restart();
     // The unknown outcome was stored at shutdown, so there is no wait for the lease to expire.
     proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");

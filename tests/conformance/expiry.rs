@@ -80,16 +80,27 @@ async fn expired_lease_cannot_be_renewed(store: Instances) {
 }
 
 async fn renewed_lease_does_not_expire(store: Instances) {
-    // Renew frequently for longer than the lease, which is long enough to survive a scheduling stall.
-    let lease = Duration::from_secs(2);
-    let mine = Claim { lease, ..claim(1, 1) };
-    expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
-    let started = std::time::Instant::now();
-    while started.elapsed() < lease * 5 / 4 {
-        tokio::time::sleep(lease / 20).await;
-        expect_applied(store.swap(&mine.id, Expect::HeldBy(mine.token), &mine.renew()).await);
+    // Renew frequently for longer than the lease. After a stall of a whole lease, start over with a longer one.
+    'attempts: for number in 0..6 {
+        let lease = Duration::from_millis(500 << number);
+        let mine = Claim { lease, ..claim(number, 1) };
+        let started = std::time::Instant::now();
+        let mut last_sent = started;
+        expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+        while last_sent - started < lease * 5 / 4 {
+            tokio::time::sleep(lease / 20).await;
+            let previous = std::mem::replace(&mut last_sent, std::time::Instant::now());
+            let renewed = store.swap(&mine.id, Expect::HeldBy(mine.token), &mine.renew()).await;
+            let stored = store.read(&mine.id).await.unwrap().unwrap();
+            if previous.elapsed() >= lease {
+                continue 'attempts;
+            }
+            expect_applied(renewed);
+            assert!(!stored.is_outcome_unknown());
+        }
+        return;
     }
-    assert!(!store.read(&mine.id).await.unwrap().unwrap().is_outcome_unknown());
+    panic!("the machine is too slow for this test");
 }
 
 async fn lease_expiry_is_recorded_once(store: Instances) {

@@ -64,13 +64,12 @@ fn header_timeout_closes_connection() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)
         .set("server", "header_timeout = \"1s\"")
-        .set("server", "idle_timeout = \"20s\"")
+        .set("server", "idle_timeout = \"1h\"")
         .start();
-    let started = Instant::now();
     let mut client = proxy.send_raw("GET / HTTP/1.1\r\nHost: api");
     let response = client.try_response_to("GET");
     assert!(response.is_none_or(|response| response.status == 408));
-    assert!(started.elapsed() < Duration::from_secs(9));
+    client.expect_closed();
     // A new connection that sends nothing also times out.
     let mut client = proxy.connect();
     let _ = client.try_response_to("GET");
@@ -92,13 +91,16 @@ fn header_timeout_closes_connection() {
 #[test]
 fn idle_timeout_closes_keep_alive_connection() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "idle_timeout = \"1s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "idle_timeout = \"1s\"")
+        .set("server", "header_timeout = \"60s\"")
+        .start();
     let mut client = proxy.connect();
     let started = Instant::now();
     client.expect_usable(&Req::get("/"));
     client.expect_closed();
     let elapsed = started.elapsed();
-    assert!(elapsed >= Duration::from_millis(950) && elapsed < Duration::from_secs(9), "{elapsed:?}");
+    assert!(elapsed >= Duration::from_millis(950), "{elapsed:?}");
     // A connection that is waiting for a response is not idle.
     let latch = Latch::new();
     let script_latch = latch.clone();
@@ -189,7 +191,25 @@ fn exhausted_body_memory_is_503() {
 }
 
 #[test]
-fn full_upstream_pool_queues_then_rejects() {
+fn queued_request_proceeds_once_an_upstream_connection_is_free() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "max_connections = 1")
+        .set("upstream", "connect_timeout = \"20s\"")
+        .start();
+    let mut running = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    let mut queued = Req::pay("k2").begin(proxy.address());
+    assert!(queued.is_silent_for(Duration::from_millis(50)));
+    assert_eq!(upstream.requests().len(), 1);
+    latch.open();
+    for client in [&mut running, &mut queued] {
+        client.response().expect(201, "", "executed");
+    }
+}
+
+#[test]
+fn request_is_rejected_if_no_upstream_connection_becomes_free() {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "max_connections = 2")
@@ -198,11 +218,7 @@ fn full_upstream_pool_queues_then_rejects() {
     let mut running: Vec<_> = (0..2).map(|index| Req::pay(&format!("r{index}")).begin(proxy.address())).collect();
     upstream.wait_requests(2);
     proxy.send(&Req::pay("k1")).expect(503, "overloaded", "not-executed");
-    // A queued request proceeds once a connection is free.
-    let mut queued = Req::pay("k2").begin(proxy.address());
-    assert!(queued.is_silent_for(Duration::from_millis(50)));
     latch.open();
-    queued.response().expect(201, "", "executed");
     for client in &mut running {
         client.response().expect(201, "", "executed");
     }

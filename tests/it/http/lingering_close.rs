@@ -122,6 +122,6 @@ fn shutdown_does_not_wait_for_lingering_upload() {
         }
     });
     proxy.sigterm();
-    assert_eq!(proxy.wait_exit(Duration::from_secs(5)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     sending.join().unwrap();
 }

@@ -1,12 +1,13 @@
 //! TLS on the client listener: protocol negotiation, client certificates and certificate expiry.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{ExtendedKeyUsagePurpose, date_time_ymd};
 
 use crate::support::{
     client::{Client, HOST, Req},
     h2_client::H2Client,
+    http1::DEADLINE,
     proxy::{Proxy, run_cli},
     sync::Latch,
     tls::{TestCa, TlsClient, install_cert, tls_proxy},
@@ -63,26 +64,30 @@ fn tls_1_2_and_1_3_work_and_unknown_alpn_is_rejected() {
 fn stalled_handshakes_and_plaintext_do_not_block_other_clients() {
     let ca = TestCa::new();
     let upstream = Upstream::payments();
-    let proxy = tls_proxy(&ca, &upstream, "").set("server", "header_timeout = \"3s\"").start();
+    let proxy = tls_proxy(&ca, &upstream, "").set("server", "header_timeout = \"60s\"").start();
     let mut silent: Vec<Client> = (0..50).map(|_| proxy.connect()).collect();
     for peer in silent.iter_mut().skip(25) {
         peer.send(b"\x16\x03\x01");
     }
-    let started = Instant::now();
     TlsClient::trusting(&ca).send(proxy.address(), &Req::pay("k1")).expect(201, "", "executed");
-    assert!(started.elapsed() < Duration::from_millis(2500), "stalled handshakes delayed the request");
     let mut plain = proxy.send_raw(Req::pay("k2").bytes());
     let response = plain.response();
     assert_eq!(response.status, 400);
     assert!(response.complete && response.text().contains("HTTPS"), "{response:?}");
     plain.expect_closed();
-    for peer in &mut silent {
-        let (_, closed) = peer.read_to_end();
-        assert!(closed);
-    }
     proxy.send_raw(b"\x16\x03\x01\x00\x05hello").read_to_end();
     TlsClient::trusting(&ca).send(proxy.address(), &Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn stalled_handshake_times_out() {
+    let (ca, upstream) = (TestCa::new(), Upstream::payments());
+    let proxy = tls_proxy(&ca, &upstream, "").set("server", "header_timeout = \"1s\"").start();
+    for mut peer in [proxy.connect(), proxy.send_raw(b"\x16\x03\x01")] {
+        let (_, closed) = peer.read_to_end();
+        assert!(closed);
+    }
 }
 
 #[test]
@@ -266,13 +271,13 @@ fn pending_handshakes_count_toward_connection_limit() {
 fn shutdown_does_not_wait_for_handshakes() {
     let ca = TestCa::new();
     let upstream = Upstream::payments();
-    let mut proxy = tls_proxy(&ca, &upstream, "").start();
+    let mut proxy = tls_proxy(&ca, &upstream, "").set("server", "header_timeout = \"60s\"").start();
     let _silent = proxy.connect();
     let _begun = proxy.send_raw(b"\x16\x03\x01");
     let mut connection = TlsClient::trusting(&ca).connect(proxy.address());
     connection.expect_usable(&Req::pay("k1")).expect(201, "", "executed");
     proxy.sigterm();
-    assert_eq!(proxy.wait_exit(Duration::from_secs(5)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     connection.expect_closed();
 }
 

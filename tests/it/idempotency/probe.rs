@@ -6,6 +6,7 @@ use crate::{
     all_stores::probe::{ConcurrencyGauge, by_method, lose_response, probe_count, with_probe},
     support::{
         client::{Req, in_background, parallel},
+        http1::DEADLINE,
         proxy::Proxy,
         sync::Latch,
         upstream::{Upstream, pairs},
@@ -182,6 +183,6 @@ fn probe_is_cancelled_after_shutdown_grace() {
     latch.wait_for_waiters(1);
     proxy.sigterm();
     client.response().expect(409, "outcome-unknown", "unknown");
-    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     latch.open();
 }

@@ -1,5 +1,7 @@
 //! Replay details that do not depend on the store: header filtering, framing and retention.
 
+use std::time::{Duration, Instant};
+
 use crate::{
     all_stores::replay::{all_bytes, many_headers},
     support::{
@@ -63,15 +65,15 @@ fn key_executes_again_after_retention() {
         .defaults("lease = \"1s\"")
         .defaults("retention = \"3s\"")
         .start();
-    let first = proxy.send(&Req::pay("k1"));
-    first.expect(201, "", "executed");
+    let started = Instant::now();
     let mut response = proxy.send(&Req::pay("k1"));
-    response.expect(201, "", "replayed");
+    response.expect(201, "", "executed");
     proxy.wait_until("the retention ends", || {
         response = proxy.send(&Req::pay("k1"));
         response.idempotency_status() != "replayed"
     });
     response.expect(201, "", "executed");
+    assert!(started.elapsed() >= Duration::from_millis(2990), "executed again after {:?}", started.elapsed());
     assert_eq!(upstream.executions("k1"), 2);
 }
 

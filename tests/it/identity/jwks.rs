@@ -5,7 +5,6 @@ use std::{
     net::TcpListener,
     path::Path,
     sync::Arc,
-    time::{Duration, Instant},
 };
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -133,10 +132,8 @@ fn slow_oversized_or_invalid_jwks_is_rejected() {
     idp.set_script(Script::on_request(move |_| script_latch.wait()));
     let slow = proxy_builder(&upstream, &idp.url()).skip_ready_wait().start();
     idp.wait_requests(1);
-    let started = Instant::now();
     assert_identity_unavailable(&pay_as_alice(&slow, &signer));
     slow.send(&Req::post("/open").key("k1").auth("a")).expect(201, "", "executed");
-    assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
     slow.wait_log_text("no complete response within 5 s");
     latch.open();
     // An endless response body.

@@ -9,6 +9,7 @@ use crate::{
     support::{
         client::{Client, Req},
         h2_client::H2Client,
+        http1::DEADLINE,
         proxy::{ADMIN_TOKEN, Proxy},
         sync::Latch,
         upstream::{Script, Upstream},
@@ -26,7 +27,7 @@ fn shutdown_waits_for_execution_after_client_disconnect() {
     wait_listener_closed(&proxy);
     assert!(proxy.is_running());
     latch.open();
-    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     proxy.restart();
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
 }
@@ -40,7 +41,7 @@ fn shutdown_waits_for_execution_after_504() {
     proxy.sigterm();
     wait_listener_closed(&proxy);
     latch.open();
-    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     proxy.restart();
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
@@ -49,15 +50,14 @@ fn shutdown_waits_for_execution_after_504() {
 #[test]
 fn idle_connections_do_not_delay_shutdown() {
     let upstream = Upstream::payments();
-    let mut proxy = Proxy::builder(&upstream).start();
+    let mut proxy = Proxy::builder(&upstream).set("server", "header_timeout = \"60s\"").start();
     let mut idle: Vec<Client> = (0..5).map(|_| proxy.connect()).collect();
     for client in &mut idle[..3] {
         client.expect_usable(&Req::get("/"));
     }
-    let started = Instant::now();
     proxy.sigterm();
-    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+    // The deadline is shorter than `shutdown_grace` and the connections' timeouts.
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     for client in &mut idle {
         client.expect_closed();
     }
@@ -71,11 +71,9 @@ fn second_signal_skips_grace_period() {
     upstream.wait_executions(1);
     proxy.sigterm();
     wait_listener_closed(&proxy);
-    let started = Instant::now();
     proxy.sigterm();
     running.response().expect(504, "outcome-unknown", "unknown");
-    assert_eq!(proxy.wait_exit(Duration::from_secs(5)), 0);
-    assert!(started.elapsed() < Duration::from_secs(8));
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     latch.open();
     proxy.restart();
     proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
@@ -84,16 +82,18 @@ fn second_signal_skips_grace_period() {
 #[test]
 fn shutdown_delay_fails_readiness_but_keeps_serving() {
     let upstream = Upstream::payments();
-    let mut proxy = Proxy::builder(&upstream).set("server", "shutdown_delay = \"3s\"").start();
-    let started = Instant::now();
+    let proxy = Proxy::builder(&upstream).set("server", "shutdown_delay = \"60s\"").start();
     proxy.sigterm();
     proxy.wait_not_ready();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::get("/")).expect(201, "", "");
     assert_eq!(proxy.admin_get("/livez").status, 200);
-    assert!(started.elapsed() < Duration::from_secs(3), "the test outlasted shutdown_delay");
-    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
-    assert!(started.elapsed() >= Duration::from_millis(2950));
+
+    let mut proxy = Proxy::builder(&upstream).set("server", "shutdown_delay = \"1s\"").start();
+    let started = Instant::now();
+    proxy.sigterm();
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
+    assert!(started.elapsed() >= Duration::from_millis(950));
 }
 
 #[test]
@@ -101,11 +101,11 @@ fn sigint_and_admin_drain_shut_down_gracefully() {
     let upstream = Upstream::payments();
     let mut proxy = Proxy::builder(&upstream).start();
     proxy.signal(Signal::INT);
-    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     let mut proxy = Proxy::builder(&upstream).start();
     let response = Req::new("POST", "/drain").auth(ADMIN_TOKEN).send(proxy.admin());
     assert!((200..300).contains(&response.status), "{response:?}");
-    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn websocket_is_closed_after_grace() {
     client.send(b"x");
     client.read_exactly(1);
     proxy.sigterm();
-    assert_eq!(proxy.wait_exit(Duration::from_secs(5)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     client.expect_closed();
 }
 
@@ -145,7 +145,7 @@ fn waiting_duplicate_gets_a_response_during_shutdown() {
     // Any of these responses is valid. A dropped connection is not.
     let response = waiting.response();
     assert!(["replayed", "in-progress", "not-executed"].contains(&response.idempotency_status()), "{response:?}");
-    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn unfinished_stream_is_not_reported_as_unsaved_outcome() {
             Some(client)
         };
         proxy.sigterm();
-        assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0, "{target}");
+        assert_eq!(proxy.wait_exit(DEADLINE), 0, "{target}");
         assert_eq!(proxy.log_count("before all outcomes were stored"), 0, "{target} {disconnects}");
         // The truncated stream must not appear complete.
         assert!(client.is_none_or(|mut client| !client.read_to_end().0.ends_with(b"0\r\n\r\n")), "{target}");
@@ -195,7 +195,7 @@ fn shutdown_waits_for_stream_that_starts_after_504() {
     std::thread::sleep(Duration::from_millis(300));
     assert!(proxy.is_running() && !upstream.is_closed(0), "shutdown should wait for the stream to end");
     end_stream.open();
-    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
 
 #[test]
@@ -218,5 +218,5 @@ fn shutdown_waits_for_flow_controlled_h2_response() {
     std::thread::sleep(Duration::from_millis(300));
     assert!(proxy.is_running());
     assert_eq!(client.finish(stream).unwrap().body.len(), 48 << 10);
-    assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }

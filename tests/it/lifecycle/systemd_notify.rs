@@ -12,6 +12,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::support::{
     client::Req,
+    http1::DEADLINE,
     proxy::{Proxy, ProxyBuilder},
     upstream::Upstream,
 };
@@ -127,7 +128,7 @@ fn watchdog_pings_continue_during_shutdown() {
     assert!(manager.recv_skipping_watchdog().starts_with("STOPPING=1\n"));
     // These arrive during `shutdown_delay`.
     assert_eq!([manager.recv(), manager.recv()], ["WATCHDOG=1"; 2]);
-    assert_eq!(proxy.wait_exit(Duration::from_secs(20)), 0);
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
     assert_eq!(proxy.log_count("systemd"), 0, "{}", proxy.log_text());
 }
 

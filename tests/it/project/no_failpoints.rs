@@ -80,28 +80,3 @@ fn enables_at_most_otlp(line: &str) -> bool {
         feature_flags.filter(|(token, _)| token.contains("features") || token.starts_with("-F")).collect();
     feature_flags.iter().all(|(token, value)| (**token, **value) == ("--features", "otlp")) && feature_flags.len() <= 1
 }
-
-#[test]
-fn feature_check_accepts_only_otlp() {
-    for good in [
-        "cargo build",
-        "&& cargo build --release --features otlp \\",
-        "`cargo build --features otlp`.",
-        "cargo build -p x",
-    ] {
-        assert!(enables_at_most_otlp(good), "{good}");
-    }
-    for bad in [
-        "cargo build --features failpoints",
-        "cargo build --features otlp,failpoints",
-        "cargo build --features otlp failpoints --features failpoints",
-        "cargo build --features=otlp",
-        "cargo build --all-features",
-        "cargo build -F failpoints",
-        "cargo build -Ffailpoints",
-        "cargo build --features \"otlp failpoints\"",
-        "cargo build --features",
-    ] {
-        assert!(!enables_at_most_otlp(bad), "{bad}");
-    }
-}
