@@ -131,12 +131,6 @@ impl Diagnostics {
     pub fn render(&self, color: bool) -> String {
         render(&self.0, color)
     }
-
-    /// Returns the diagnostics as a JSON array. See [`to_json`].
-    #[must_use]
-    pub fn to_json(&self) -> serde_json::Value {
-        to_json(&self.0)
-    }
 }
 
 impl fmt::Display for Diagnostics {

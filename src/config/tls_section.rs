@@ -369,7 +369,7 @@ mod tests {
             "url = \"rediss://r\"\ntls.ca = \"\"\"{cert}\"\"\"\ntls.cert = \"\"\"{cert}\"\"\"\ntls.key = \"\"\"\n{key}\"\"\""
         );
         let diagnostics = load(&store, std::path::Path::new("")).unwrap_err();
-        let output = format!("{}{}", diagnostics.render(false), diagnostics.to_json());
+        let output = format!("{}{}", diagnostics.render(false), crate::config::to_json(&diagnostics.0));
         assert!(output.contains("must not be written in the configuration file"), "{output}");
         let secret = key.lines().nth(1).unwrap();
         assert!(!output.contains(secret), "{output}");

@@ -45,15 +45,9 @@ pub(super) enum FileError {
     )]
     WrongWal(PathBuf),
     #[error("{}", with_hint(.0))]
-    Io(io::Error),
+    Io(#[from] io::Error),
     #[error("{0}; check the disk, its free space, and that this user can write to the store's directory")]
     Sqlite(rusqlite::Error),
-}
-
-impl From<io::Error> for FileError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
 }
 
 impl From<rusqlite::Error> for FileError {

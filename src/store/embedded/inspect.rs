@@ -3,10 +3,10 @@
 //! The database is read without a lock, which would lock out the proxy.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{self, Write},
-    os::unix::fs::{MetadataExt, OpenOptionsExt},
-    path::{Path, PathBuf},
+    os::unix::fs::MetadataExt,
+    path::Path,
     time::{Duration, Instant},
 };
 
@@ -162,27 +162,14 @@ fn check_free_space(directory: &Path) -> Finding {
     }
 }
 
-/// Deletes the file on drop.
-struct TempFile(PathBuf);
-
-impl Drop for TempFile {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
-    }
-}
-
 /// Times writes and syncs of a temporary file in `directory`. Returns the sorted durations.
 fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
-    let mut random = [0; 8];
-    getrandom::fill(&mut random).map_err(io::Error::other)?;
-    let path = directory.join(format!(".oncegate-doctor-{:016x}", u64::from_ne_bytes(random)));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-    let _temp_file = TempFile(path);
+    let mut file = tempfile::Builder::new().prefix(".oncegate-doctor-").tempfile_in(directory)?;
     let mut times = Vec::with_capacity(SYNC_SAMPLES);
     for _ in 0..SYNC_SAMPLES {
         let started = Instant::now();
         file.write_all(&[0xA5; PAGE])?;
-        file.sync_data()?;
+        file.as_file().sync_data()?;
         times.push(started.elapsed());
     }
     times.sort_unstable();

@@ -1,7 +1,6 @@
 //! Sends batches of spans to the collector, and counts and logs failures.
 
 use std::{
-    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -117,15 +116,11 @@ struct Transport {
     last_error: Arc<ArcSwapOption<RequestError>>,
 }
 
+#[async_trait::async_trait]
 impl opentelemetry_http::HttpClient for Transport {
-    fn send_bytes<'client: 'future, 'future>(
-        &'client self,
-        request: Request<Bytes>,
-    ) -> Pin<Box<dyn Future<Output = Result<Response<Bytes>, HttpError>> + Send + 'future>> {
-        Box::pin(async move {
-            let result = self.client.send(request).await.map_err(Arc::new);
-            self.last_error.store(result.as_ref().err().cloned());
-            result.map_err(HttpError::from)
-        })
+    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        let result = self.client.send(request).await.map_err(Arc::new);
+        self.last_error.store(result.as_ref().err().cloned());
+        result.map_err(HttpError::from)
     }
 }
