@@ -3,7 +3,6 @@
 //! [`App`] connects the store, the proxy and the admin API. [`run`] drives it in response to signals.
 
 mod certificates;
-pub mod config_source;
 pub mod doctor;
 mod error;
 mod fd_limit;
@@ -21,15 +20,15 @@ use std::{
 
 use tokio::{net::TcpListener, sync::Notify, task::JoinHandle};
 
+pub use self::error::AppError;
 use self::{
     certificates::{CertificateWatcher, certificate_expiry_times},
     signals::{ControlEvent, Signals},
     systemd::SystemdNotifier,
 };
-pub use self::{config_source::ConfigSource, error::AppError};
 use crate::{
     admin::Admin,
-    config::{Diagnostic, Diagnostics, LoadedConfig, Settings, Severity, min_lease},
+    config::{ConfigSource, Diagnostic, Diagnostics, LoadedConfig, Settings, Severity, min_lease},
     failpoint,
     jwt::Verifier,
     proxy::{ConfigSnapshot, ListenAddress, Proxy},
@@ -237,11 +236,7 @@ impl App {
     /// Reloads `source` and reports the result in the log and metrics. The new file is fully validated before any
     /// setting is applied.
     async fn reload(&mut self, source: &ConfigSource, log: &Log, id_check: &mut IdCheck) {
-        let ConfigSource::File(path) = source else {
-            tracing::warn!("nothing to reload: oncegate was started without a configuration file");
-            return;
-        };
-        let file = path.display().to_string();
+        let file = source.name();
         let result = self.try_reload(source, log, id_check).await;
         self.metrics.record_reload(result.is_ok());
         match result {
@@ -420,7 +415,7 @@ pub async fn run(
     tracing::info!(version = env!("CARGO_PKG_VERSION"), pid = std::process::id(), "oncegate starting");
     failpoint::announce();
     log_diagnostics(&loaded.warnings);
-    if matches!(source, ConfigSource::Flags(_)) {
+    if source.is_quick_start() {
         tracing::info!(
             "no configuration file, using anonymous = \"share\": requests with no credentials or cookies count as \
              one caller"

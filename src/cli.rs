@@ -58,9 +58,22 @@ Signals (run):
   SIGTERM, SIGINT  shut down gracefully; a second signal stops immediately
   SIGHUP           reload the configuration file
 
-Environment (run):
-  OTEL_*           OpenTelemetry trace export; OTEL_EXPORTER_OTLP_ENDPOINT overrides
-                   telemetry.otlp_endpoint
+Environment (a flag overrides a variable, which overrides the file):
+  ONCEGATE_UPSTREAM          upstream.url
+  ONCEGATE_LISTEN            server.listen
+  ONCEGATE_TRUSTED_PROXIES   server.trusted_proxies
+  ONCEGATE_SHUTDOWN_DELAY    server.shutdown_delay
+  ONCEGATE_STORE             store.url
+  ONCEGATE_STORE_PASSWORD    store.password
+  ONCEGATE_WAIT_REPLICAS     store.wait_replicas
+  ONCEGATE_ENCRYPTION_KEY    store.encryption_key
+  ONCEGATE_HASH_KEY          store.hash_key
+  ONCEGATE_ADMIN_TOKEN       admin.token
+  ONCEGATE_ADMIN_TOKEN_FILE  admin.token_file
+  ONCEGATE_LOG               log.level
+  ONCEGATE_DEFAULTS          `container` selects the defaults of the container image
+  OTEL_*                     OpenTelemetry trace export; OTEL_EXPORTER_OTLP_ENDPOINT overrides
+                             telemetry.otlp_endpoint
 
 Getting started:
   oncegate demo
@@ -103,7 +116,7 @@ impl Cli {
     /// Runs the command. A command that has already reported its own failure returns `Ok` with the exit code.
     fn execute(self) -> Result<Exit, CliError> {
         match self.command {
-            Command::Run(args) => run::execute(&args),
+            Command::Run(args) => run::execute(args),
             Command::Init(args) => init::execute(&args),
             Command::Check(args) => check::execute(&args),
             Command::Explain(args) => explain::execute(&args),
@@ -124,29 +137,13 @@ impl Cli {
 
 #[cfg(test)]
 mod tests {
-    use clap::{CommandFactory, error::ErrorKind};
+    use clap::CommandFactory;
 
     use super::*;
-
-    fn parse_error(arguments: &[&str]) -> ErrorKind {
-        let arguments = std::iter::once("oncegate").chain(arguments.iter().copied());
-        Cli::try_parse_from(arguments).expect_err("a usage error").kind()
-    }
 
     #[test]
     fn clap_definition_is_valid() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn config_file_conflicts_with_config_flags() {
-        let both = ["run", "--config", "x.toml", "--upstream", "http://127.0.0.1:9000"];
-        assert_eq!(parse_error(&both), ErrorKind::ArgumentConflict);
-        for flag in [["--listen", "127.0.0.1:1"], ["--admin", "off"], ["--store", "memory:"], ["--require", "POST /"]] {
-            let with_file = ["run", "--config", "x.toml", flag[0], flag[1]];
-            assert_eq!(parse_error(&with_file), ErrorKind::ArgumentConflict, "{flag:?}");
-            assert_eq!(parse_error(&["run", flag[0], flag[1]]), ErrorKind::MissingRequiredArgument, "{flag:?}");
-        }
     }
 
     #[test]

@@ -1,14 +1,15 @@
 //! Loads and validates the TOML configuration, producing [`Settings`].
 //!
-//! [`parse`] takes these steps:
+//! [`ConfigSource::load`] takes these steps:
 //!
 //! 1. Parse the TOML into a tree, recovering from syntax errors.
-//! 2. Save the store's credentials unexpanded, so that secret files can be reread after a change (`rotation`).
-//! 3. Expand `${…}` references (`interpolate`).
-//! 4. Check the tree for unknown keys and wrong types (`schema`).
-//! 5. Split comma-separated strings into lists (`comma_list`).
-//! 6. Apply defaults and deserialize (`de`) into the structs declared in `file`.
-//! 7. Check constraints between keys and collect warnings (`validate`).
+//! 2. Merge flags and `ONCEGATE_*` variables into the tree (`layers`).
+//! 3. Save the store's credentials unexpanded, so that secret files can be reread after a change (`rotation`).
+//! 4. Expand `${…}` references (`interpolate`).
+//! 5. Check the tree for unknown keys and wrong types (`schema`).
+//! 6. Split comma-separated strings into lists (`comma_list`).
+//! 7. Apply defaults and deserialize (`de`) into the structs declared in `file`.
+//! 8. Check constraints between keys and collect warnings (`validate`).
 //!
 //! Each step continues after an error, so one run reports many [`Diagnostic`]s, each with its line and column.
 
@@ -17,9 +18,9 @@ mod cors_section;
 mod de;
 mod diagnostic;
 mod file;
-mod flags;
 mod interpolate;
 mod jwt_section;
+mod layers;
 mod report;
 mod rotation;
 mod route_section;
@@ -37,14 +38,15 @@ use toml::{
     de::{DeTable, DeValue},
 };
 
-use self::{diagnostic::redact, interpolate::Context, report::Report, rotation::CredentialTemplates};
+use self::{diagnostic::redact, file::ConfigFile, interpolate::Context, report::Report, rotation::CredentialTemplates};
 pub use self::{
     diagnostic::{Diagnostic, Diagnostics, Severity, render, to_json},
-    flags::from_flags,
     interpolate::Env,
+    layers::{ConfigSource, Flags},
     schema::schema,
 };
 pub(crate) use self::{
+    layers::FILE_VARIABLE,
     types::units::{format_duration, format_size},
     validate::{reference::is_credential_name, route_rules::min_lease},
 };
@@ -56,67 +58,146 @@ use crate::{
     upstream,
 };
 
-/// Loads the configuration file at `path`. Relative paths are resolved against the file's directory.
-///
-/// # Errors
-/// Returns all errors and warnings if the file is unreadable or invalid.
-pub fn load(path: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
-    let name = path.display().to_string();
-    let file_error = |message: String, hint: Option<String>| {
-        let source = Arc::new(redact::source(name.as_str(), ""));
-        Diagnostics(vec![Diagnostic::new(&source, Severity::Error, None, message, hint)])
-    };
-    if path.is_dir() {
-        let hint = path.join("oncegate.toml");
-        let hint = hint.is_file().then(|| format!("did you mean {}?", hint.display()));
-        return Err(file_error("expected a configuration file, found a directory".to_owned(), hint));
-    }
-    let bytes = std::fs::read(path).map_err(|error| {
-        file_error(format!("cannot read the file: {error}"), Some("check the path and permissions".to_owned()))
-    })?;
-    let base_dir = path.parent().unwrap_or(Path::new(""));
-    match std::str::from_utf8(&bytes) {
-        Ok(text) => parse(text, &name, base_dir, env),
-        Err(error) => {
-            let text = String::from_utf8_lossy(&bytes);
-            let source = Arc::new(redact::source(name, &text));
+impl ConfigSource {
+    /// Loads and validates the configuration, without binding ports or opening the store.
+    ///
+    /// # Errors
+    /// Returns all errors and warnings if the file is unreadable or the configuration is invalid.
+    pub fn load(&self) -> Result<LoadedConfig, Diagnostics> {
+        let bytes = self.read().map_err(|error| Diagnostics(vec![error]))?;
+        let text = std::str::from_utf8(&bytes).map_err(|error| {
+            let source = Arc::new(redact::source(self.name(), &String::from_utf8_lossy(&bytes)));
             let offset = error.valid_up_to();
             let span = Some(offset..offset + char::REPLACEMENT_CHARACTER.len_utf8());
             let hint = Some("save the file as UTF-8".to_owned());
-            Err(Diagnostics(vec![Diagnostic::new(&source, Severity::Error, span, "the file is not UTF-8", hint)]))
+            Diagnostics(vec![Diagnostic::new(&source, Severity::Error, span, "the file is not UTF-8", hint)])
+        })?;
+        self.load_text(text)
+    }
+
+    fn load_text(&self, text: &str) -> Result<LoadedConfig, Diagnostics> {
+        let env = |name: &str| self.variables.get(name).cloned();
+        parse_with_layers(text, &self.name(), &Context { env: &env, base_dir: self.base_dir() }, self)
+    }
+
+    /// Loads only `keys` of `[admin]`, for commands that must reach a running instance whatever else is wrong with the
+    /// file. Also returns the errors for those keys, which then have their defaults, and a warning if the file is not
+    /// valid TOML.
+    pub(crate) fn load_admin(&self, keys: &[&str]) -> (admin::Settings, Vec<Diagnostic>) {
+        let read = self.read();
+        let text = String::from_utf8_lossy(read.as_deref().unwrap_or_default());
+        let syntax_error = DeTable::parse(text.trim_start_matches('\u{FEFF}')).err();
+        let text = if syntax_error.is_some() { admin_lines(&text).into() } else { text };
+        let (mut root, _, mut report) = parse_tree(&text, &self.name(), self);
+        // The diagnostics so far may be about other keys.
+        report.diagnostics = read.as_ref().err().cloned().into_iter().collect();
+        if syntax_error.is_some() {
+            let hint = "run `oncegate check` to find the error";
+            report.warning(None, "invalid TOML; using the `[admin]` settings that can still be read").hint(hint);
         }
+        retain_keys(&mut root, &["admin"]);
+        if let DeValue::Table(sections) = root.get_mut() {
+            sections.iter_mut().for_each(|(_, admin)| retain_keys(admin, keys));
+        }
+        let env = |name: &str| self.variables.get(name).cloned();
+        let file = deserialize(&mut root, &Context { env: &env, base_dir: self.base_dir() }, &mut report);
+        (validate::resolve_admin(&file.unwrap_or_else(de::default_file).admin, self.base_dir()), report.finish())
+    }
+
+    /// Returns the content of the file, which is empty if there is none.
+    #[expect(clippy::result_large_err, reason = "called once per load")]
+    fn read(&self) -> Result<Vec<u8>, Diagnostic> {
+        let Some(path) = &self.file else { return Ok(Vec::new()) };
+        let file_error = |message: String, hint: Option<String>| {
+            Diagnostic::new(&Arc::new(redact::source(self.name(), "")), Severity::Error, None, message, hint)
+        };
+        if path.is_dir() {
+            let hint = path.join("oncegate.toml");
+            let hint = hint.is_file().then(|| format!("did you mean {}?", hint.display()));
+            return Err(file_error("expected a configuration file, found a directory".to_owned(), hint));
+        }
+        std::fs::read(path).map_err(|error| {
+            file_error(format!("cannot read the file: {error}"), Some("check the path and permissions".to_owned()))
+        })
     }
 }
 
-/// Parses configuration `text`. `name` is the file name used in diagnostics, and relative paths are resolved against
-/// `base_dir`.
+/// Parses configuration `text` by itself, without flags or `ONCEGATE_*` variables. `name` is the file name used in
+/// diagnostics, and relative paths are resolved against `base_dir`.
 ///
 /// # Errors
 /// Returns all errors and warnings if the configuration is invalid.
 pub fn parse(text: &str, name: &str, base_dir: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
+    let only_file = ConfigSource { file: Some(name.into()), ..ConfigSource::default() };
+    parse_with_layers(text, name, &Context { env, base_dir }, &only_file)
+}
+
+/// Parses `text` and merges the other `layers` into it. Also returns the syntax errors, which are not yet reported.
+fn parse_tree<'i>(
+    text: &'i str,
+    name: &str,
+    layers: &ConfigSource,
+) -> (Spanned<DeValue<'i>>, Vec<toml::de::Error>, Report) {
     let text = text.strip_prefix('\u{FEFF}').unwrap_or(text); // Byte order mark.
     let mut report = Report::new(redact::source(name, text));
-    let (root, syntax_errors) = DeTable::parse_recoverable(text);
-    let mut root = Spanned::new(root.span(), DeValue::Table(root.into_inner()));
-    let context = Context { env, base_dir };
-    let credentials = CredentialTemplates::find(root.get_ref(), &context);
-    interpolate::interpolate(&mut root, &context, &mut report);
-    schema::check_structure(&root, &schema::SCHEMA, "", &mut report);
+    let (mut root, syntax_errors) = DeTable::parse_recoverable(text);
+    layers.check_variable_names(text, &mut report);
+    layers.merge(root.get_mut(), &mut report);
+    (Spanned::new(root.span(), DeValue::Table(root.into_inner())), syntax_errors, report)
+}
+
+/// Blanks all lines but the valid ones that may belong to `[admin]`, because the parser can lose the rest of a file
+/// after a syntax error.
+fn admin_lines(text: &str) -> String {
+    // The keys before the first header may start with `admin.`.
+    let mut is_wanted = true;
+    let lines = text.lines().map(|line| {
+        let table = DeTable::parse(line).ok();
+        if line.trim_start().starts_with('[') {
+            is_wanted = table.as_ref().is_some_and(|header| header.get_ref().contains_key("admin"));
+        }
+        if is_wanted && table.is_some() { line } else { "" }
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Removes all other keys from `value`, if it is a table.
+fn retain_keys(value: &mut Spanned<DeValue<'_>>, keys: &[&str]) {
+    if let DeValue::Table(table) = value.get_mut() {
+        *table = std::mem::take(table).into_iter().filter(|(key, _)| keys.contains(&&**key.get_ref())).collect();
+    }
+}
+
+/// Expands, checks and deserializes the tree.
+fn deserialize(root: &mut Spanned<DeValue<'_>>, context: &Context<'_>, report: &mut Report) -> Option<ConfigFile> {
+    interpolate::interpolate(root, context, report);
+    schema::check_structure(root, &schema::SCHEMA, "", report);
     comma_list::expand(root.get_mut());
-    let file = de::deserialize_file(root.get_ref(), &mut report);
+    de::deserialize_file(root.get_ref(), report)
+}
+
+fn parse_with_layers(
+    text: &str,
+    name: &str,
+    context: &Context<'_>,
+    layers: &ConfigSource,
+) -> Result<LoadedConfig, Diagnostics> {
+    let (mut root, syntax_errors, mut report) = parse_tree(text, name, layers);
+    let credentials = CredentialTemplates::find(root.get_ref(), context);
     // Skip validation after a syntax error, because it would report unparsed keys as missing.
-    if let Some(file) = file
+    if let Some(mut file) = deserialize(&mut root, context, &mut report)
         && syntax_errors.is_empty()
     {
         de::check_required(root.get_ref(), &mut report);
-        let mut loaded = validate::validate(&file, base_dir, env, report)?;
-        loaded.settings.store.rotation = credentials.into_rotation(&file.store);
-        return Ok(loaded);
+        layers.require_keys(&mut file, &mut report);
+        let (mut settings, warnings) = validate::validate(&file, context.base_dir, context.env, report)?;
+        settings.store.rotation = credentials.into_rotation(&file.store);
+        return Ok(LoadedConfig { settings, warnings, has_store_url: file.store.url.span.is_some() });
     }
     // Values recovered from a line with a syntax error are unreliable, so drop other diagnostics for those lines.
     for span in syntax_errors.iter().filter_map(toml::de::Error::span) {
         let line = report.source.position(span.start).line;
-        report.diagnostics.retain(|diagnostic| diagnostic.line != line);
+        report.diagnostics.retain(|diagnostic| diagnostic.file != name || diagnostic.line != line);
     }
     for error in &syntax_errors {
         let (message, hint) = describe_syntax_error(error.message());
@@ -137,17 +218,6 @@ fn describe_syntax_error(message: &str) -> (String, Option<&'static str>) {
         None
     };
     (format!("invalid TOML: {message}"), hint)
-}
-
-/// Parses a duration in configuration syntax, such as `250ms`, `30s` or `7d`.
-///
-/// # Errors
-/// Returns a message for the user if `text` is not a valid duration.
-pub fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
-    types::units::parse_duration(text).map_err(|error| match error.hint {
-        Some(hint) => format!("{} ({hint})", error.message),
-        None => error.message,
-    })
 }
 
 /// The validated settings of every component.
@@ -202,6 +272,8 @@ pub struct LoadedConfig {
     pub settings: Settings,
     /// Warnings and notes, in file order.
     pub warnings: Vec<Diagnostic>,
+    /// Whether the file, a variable or a flag sets `store.url`.
+    pub has_store_url: bool,
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ impl Matcher {
     }
 
     /// Returns whether `self` matches every request that `other` does, with an equally specific template.
-    fn covers(&self, other: &Self) -> bool {
+    pub(crate) fn covers(&self, other: &Self) -> bool {
         let host = match (&self.host, &other.host) {
             (None, _) => true,
             (Some(_), None) => false,

@@ -8,13 +8,16 @@ use std::{
     time::Duration,
 };
 
-use oncegate::app::{App, ConfigSource, log};
+use oncegate::{
+    app::{App, log},
+    config::ConfigSource,
+};
 use tokio::sync::oneshot;
 
 use crate::Result;
 
 pub(crate) fn run(file: &Path) -> Result<()> {
-    let loaded = ConfigSource::File(file.to_owned()).load().map_err(|diagnostics| format!("{diagnostics:?}"))?;
+    let loaded = ConfigSource::new(Some(file.to_owned())).load().map_err(|diagnostics| format!("{diagnostics:?}"))?;
     let (_, _flush_guard) = log::install(loaded.settings.log)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {

@@ -80,9 +80,6 @@ pub(super) async fn require_token(
     Ok(request)
 }
 
-/// The token file of `oncegate run --upstream`, in the working directory.
-pub const DEFAULT_TOKEN_FILE: &str = "oncegate.token";
-
 /// Returns 256 random bits as hexadecimal digits.
 ///
 /// # Errors

@@ -1,6 +1,9 @@
 //! The CLI's admin API client. Finds the address and token, and sends requests.
 
-use std::{net::IpAddr, path::PathBuf};
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, header, uri::Authority};
@@ -9,14 +12,11 @@ use serde_json::Value;
 
 use super::{Exit, config_lookup, error::CliError, output};
 use crate::{
-    admin::auth,
-    config::Settings,
+    admin::{Settings, auth},
+    config::{self, Diagnostics, Flags, Severity},
     http_client::{HttpClient, Limits, RequestError},
     idempotency::RecordId,
 };
-
-/// The default value of `admin.listen`.
-const DEFAULT_ADDRESS: &str = "127.0.0.1:9180";
 
 const UNEXPECTED_RESPONSE: &str = "unexpected response; is this the oncegate admin API?";
 
@@ -29,7 +29,7 @@ pub(super) struct AdminArgs {
     /// Configuration file to read admin.listen and admin.token from [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
     /// /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE")]
-    config: Option<PathBuf>,
+    pub(super) config: Option<PathBuf>,
 
     /// Admin API address as HOST:PORT [default: admin.listen, or 127.0.0.1:9180]
     #[arg(long, value_name = "ADDR", value_parser = parse_address)]
@@ -41,44 +41,61 @@ pub(super) struct AdminArgs {
     token: Option<String>,
 }
 
-/// A client for one instance's admin API, with that instance's configuration if it was loaded.
+/// A client for one instance's admin API.
 pub(super) struct AdminClient {
     address: String,
     token: String,
-    pub(super) settings: Option<Settings>,
+}
+
+/// What to do if an `[admin]` setting that a command needs is invalid.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum OnError {
+    Fail,
+    /// Print the error and use the default, unless `--config` names the file. This suits probes and hooks: the instance
+    /// keeps its last valid configuration, so a bad edit must not get it restarted or stopped without draining.
+    UseDefault,
 }
 
 impl AdminArgs {
-    /// Creates a client. Skips the configuration file if it is not needed, so that an invalid one does not block the
-    /// command.
     pub(super) fn client(&self) -> Result<AdminClient, CliError> {
-        if let (None, Some(address), Some(token)) = (&self.config, &self.admin, self.explicit_token()) {
-            return Ok(AdminClient { address: connect_address(address), token, settings: None });
-        }
-        self.client_with_config()
+        self.client_or(OnError::Fail)
     }
 
-    /// Creates a client, and loads the configuration file if there is one.
-    pub(super) fn client_with_config(&self) -> Result<AdminClient, CliError> {
-        let settings = config_lookup::read_if_present(self.config.as_deref())?;
-        let address = select_address(self.admin.as_deref(), settings.as_ref())?;
-        let token = self.explicit_token().map_or_else(|| configured_token(settings.as_ref()), Ok)?;
-        Ok(AdminClient { address, token, settings })
-    }
-
-    fn explicit_token(&self) -> Option<String> {
-        self.token.clone().filter(|token| !token.is_empty())
+    /// Creates a client. Reads only those settings from the configuration that the options do not give.
+    pub(super) fn client_or(&self, on_error: OnError) -> Result<AdminClient, CliError> {
+        let token = self.token.clone().filter(|token| !token.is_empty());
+        let keys: &[&str] = match (&self.admin, &token) {
+            (Some(address), Some(token)) => {
+                return Ok(AdminClient { address: connect_address(address), token: token.clone() });
+            }
+            (Some(_), None) => &["token", "token_file"],
+            (None, Some(_)) => &["listen"],
+            (None, None) => &["listen", "token", "token_file"],
+        };
+        let settings = load_settings(self.config.as_deref(), keys, on_error)?;
+        let address = select_address(self.admin.as_deref(), &settings)?;
+        Ok(AdminClient { address, token: token.map_or_else(|| configured_token(settings), Ok)? })
     }
 }
 
-/// Returns the token that `oncegate run` uses with these `settings`, or without a configuration file.
-pub(super) fn configured_token(settings: Option<&Settings>) -> Result<String, CliError> {
-    let (token, file) = match settings {
-        Some(settings) => (settings.admin.token.clone(), settings.admin.token_file.clone()),
-        None => (std::env::var("ONCEGATE_ADMIN_TOKEN").ok(), Some(auth::DEFAULT_TOKEN_FILE.into())),
-    };
+/// Loads these `keys` of `[admin]`, given the value of `--config`. The rest of the configuration may be invalid.
+pub(super) fn load_settings(file: Option<&Path>, keys: &[&str], on_error: OnError) -> Result<Settings, CliError> {
+    let (settings, diagnostics) = config_lookup::locate(file, Flags::default()).load_admin(keys);
+    let has_errors = diagnostics.iter().any(|diagnostic| diagnostic.severity == Severity::Error);
+    if has_errors && (on_error == OnError::Fail || file.is_some()) {
+        return Err(Diagnostics(diagnostics).into());
+    }
+    output::print_stderr(&config::render(&diagnostics, output::stderr_has_color()));
+    if has_errors {
+        output::print_stderr("warning: the configuration is not valid, trying the default address and token\n");
+    }
+    Ok(settings)
+}
+
+/// Returns the token that `oncegate run` uses with these `settings`.
+pub(super) fn configured_token(settings: Settings) -> Result<String, CliError> {
     // The exit code is the same as for a 401 from the admin API.
-    match (token.filter(|token| !token.is_empty()), file) {
+    match (settings.token, settings.token_file) {
         (Some(token), _) => Ok(token),
         (None, Some(file)) => auth::read_token(&file).map_err(|error| {
             CliError::unavailable(format!(
@@ -88,7 +105,7 @@ pub(super) fn configured_token(settings: Option<&Settings>) -> Result<String, Cl
             ))
         }),
         (None, None) => Err(CliError::unavailable(
-            "no admin token: set admin.token in the configuration, or add `token_file = \"oncegate.token\"` under \
+            "no admin token: set $ONCEGATE_ADMIN_TOKEN or admin.token, or add `token_file = \"oncegate.token\"` under \
              [admin] to have one generated. Then restart oncegate or send it SIGHUP",
         )),
     }
@@ -130,27 +147,16 @@ pub(super) struct AddressArgs {
 
 impl AddressArgs {
     pub(super) fn resolve(&self) -> Result<String, CliError> {
-        let loaded =
-            if self.admin.is_some() { Ok(None) } else { config_lookup::read_if_present(self.config.as_deref()) };
-        let settings = match loaded {
-            // A running instance keeps its last valid configuration. Failing its health check because of a bad edit
-            // would trigger a restart, which would then fail on the same file.
-            Err(CliError { text, .. }) if self.config.is_none() => {
-                output::print_stderr(&format!(
-                    "{text}warning: the configuration is not valid, trying the default address {DEFAULT_ADDRESS}\n"
-                ));
-                None
-            }
-            result => result?,
-        };
-        select_address(self.admin.as_deref(), settings.as_ref())
+        if let Some(address) = &self.admin {
+            return Ok(connect_address(address));
+        }
+        select_address(None, &load_settings(self.config.as_deref(), &["listen"], OnError::UseDefault)?)
     }
 }
 
-/// Returns the address to connect to: the value of `--admin`, else `admin.listen`, else the default.
-fn select_address(flag: Option<&str>, settings: Option<&Settings>) -> Result<String, CliError> {
-    let listen = settings.map_or(Some(DEFAULT_ADDRESS), |settings| settings.admin.listen.as_deref());
-    let address = flag.or(listen).map(connect_address);
+/// Returns the address to connect to: the value of `--admin`, else `admin.listen`.
+fn select_address(flag: Option<&str>, settings: &Settings) -> Result<String, CliError> {
+    let address = flag.or(settings.listen.as_deref()).map(connect_address);
     address.ok_or_else(|| CliError::unavailable("the admin API is disabled (admin.listen is \"off\")"))
 }
 

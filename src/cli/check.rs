@@ -7,15 +7,13 @@ use super::{
     error::CliError,
     output::{self, Format},
 };
-use crate::{
-    app::ConfigSource,
-    config::{self, Diagnostic, Severity},
-};
+use crate::config::{self, ConfigSource, Diagnostic, Flags, Severity};
 
 /// Validate configuration files
 ///
-/// Reports all errors and warnings with line numbers and hints. Expands `${VAR}` and `${file:…}` as `run` does, but
-/// does not open the store or bind ports. Exits with 0 if all files are valid, otherwise 78.
+/// Reports all errors and warnings with line numbers and hints. Applies ONCEGATE_* variables and expands `${VAR}` and
+/// `${file:…}` as `run` does, but does not open the store or bind ports. Exits with 0 if all files are valid, otherwise
+/// 78.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Files to validate [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
@@ -33,14 +31,15 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let mut files: Vec<PathBuf> = args.config.iter().chain(&args.files).cloned().collect();
-    if files.is_empty() {
-        files.push(config_lookup::require(None, "check")?);
+    let files = args.config.iter().chain(&args.files);
+    let mut sources: Vec<_> = files.map(|file| ConfigSource::new(Some(file.clone()))).collect();
+    if sources.is_empty() {
+        sources.push(config_lookup::require(None, Flags::default(), "check")?);
     }
     let mut json_diagnostics: Vec<Diagnostic> = Vec::new();
     let mut exit = Exit::Ok;
-    for file in &files {
-        let (diagnostics, routes) = match ConfigSource::File(file.clone()).load() {
+    for source in &sources {
+        let (diagnostics, routes) = match source.load() {
             Ok(loaded) => (loaded.warnings, Some(loaded.settings.routes.routes.len())),
             Err(diagnostics) => {
                 exit = Exit::Config;
@@ -51,7 +50,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             Format::Json => json_diagnostics.extend(diagnostics),
             Format::Text => {
                 output::print_stderr(&config::render(&diagnostics, output::stderr_has_color()));
-                let printed = output::print(&format!("{}: {}\n", file.display(), summary(routes, &diagnostics)));
+                let printed = output::print(&format!("{}: {}\n", source.name(), summary(routes, &diagnostics)));
                 // `Exit::or` keeps the first failure.
                 exit = exit.or(printed);
             }

@@ -6,42 +6,34 @@ use std::{
 };
 
 use super::{Exit, error::CliError};
-use crate::{
-    app::ConfigSource,
-    config::{LoadedConfig, Settings},
-};
+use crate::config::{ConfigSource, FILE_VARIABLE, Flags, LoadedConfig};
 
-pub(super) const ENV_VAR: &str = "ONCEGATE_CONFIG";
 const LOCAL_PATH: &str = "oncegate.toml";
-pub(super) const SYSTEM_PATH: &str = "/etc/oncegate/oncegate.toml";
+const SYSTEM_PATH: &str = "/etc/oncegate/oncegate.toml";
 
-/// Returns the path of the configuration file, given the value of `--config`.
-pub(super) fn locate(flag: Option<&Path>) -> Option<PathBuf> {
-    find(flag, std::env::var_os(ENV_VAR), &[LOCAL_PATH, SYSTEM_PATH].map(Path::new))
+/// Returns the source of the configuration, given the value of `--config` and the other flags.
+pub(super) fn locate(file: Option<&Path>, flags: Flags) -> ConfigSource {
+    // The quick start must work in any directory and on any machine.
+    let defaults = if flags.upstream.is_some() { &[][..] } else { &[LOCAL_PATH, SYSTEM_PATH].map(Path::new) };
+    ConfigSource { flags, ..ConfigSource::new(find(file, std::env::var_os(FILE_VARIABLE), defaults)) }
 }
 
-/// Like [`locate`], for a command that needs a file. `purpose` completes the error "no configuration file to …".
-pub(super) fn require(flag: Option<&Path>, purpose: &str) -> Result<PathBuf, CliError> {
-    locate(flag).ok_or_else(|| {
+/// Like [`locate`], for a command that needs a configuration. `purpose` completes "no configuration file to …".
+pub(super) fn require(file: Option<&Path>, flags: Flags, purpose: &str) -> Result<ConfigSource, CliError> {
+    Some(locate(file, flags)).filter(|source| !source.is_empty()).ok_or_else(|| {
         let text = format!(
-            "no configuration file to {purpose}: create one with `oncegate init > {LOCAL_PATH}`, or name one on the \
-             command line or in ${ENV_VAR}"
+            "no configuration file to {purpose} at ./{LOCAL_PATH} or {SYSTEM_PATH}\n  hint: create one with `oncegate \
+             init > {LOCAL_PATH}`, or name one with --config or ${FILE_VARIABLE}. Without a file, set \
+             $ONCEGATE_UPSTREAM or use `oncegate run --upstream http://127.0.0.1:9000`"
         );
         CliError::new(Exit::Config, text)
     })
 }
 
-/// Finds the configuration file with [`require`] and loads it. Fails if it is missing or invalid.
-pub(super) fn load(flag: Option<&Path>, purpose: &str) -> Result<(PathBuf, LoadedConfig), CliError> {
-    let file = require(flag, purpose)?;
-    let loaded = ConfigSource::File(file.clone()).load()?;
-    Ok((file, loaded))
-}
-
-/// Finds the configuration file with [`locate`] and returns its settings, or `None` if there is no file.
-pub(super) fn read_if_present(flag: Option<&Path>) -> Result<Option<Settings>, CliError> {
-    let Some(file) = locate(flag) else { return Ok(None) };
-    Ok(Some(ConfigSource::File(file).load()?.settings))
+/// Finds the configuration with [`require`], and returns its name and content. Fails if it is missing or invalid.
+pub(super) fn load(file: Option<&Path>, purpose: &str) -> Result<(String, LoadedConfig), CliError> {
+    let source = require(file, Flags::default(), purpose)?;
+    Ok((source.name(), source.load()?))
 }
 
 fn find(flag: Option<&Path>, variable: Option<OsString>, defaults: &[&Path]) -> Option<PathBuf> {

@@ -43,8 +43,8 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let (file, loaded) = config_lookup::load(args.config.as_deref(), "check")?;
-    let mut results = check_config(&file.display().to_string(), &loaded.warnings);
+    let (name, loaded) = config_lookup::load(args.config.as_deref(), "check")?;
+    let mut results = check_config(&name, &loaded.warnings);
     admin_client::block_on(async {
         results.extend(run_checks(&loaded.settings).await);
         let is_store_unreachable = results
@@ -70,7 +70,7 @@ fn check_config(name: &str, warnings: &[Diagnostic]) -> Vec<Finding> {
     let warnings = warnings.iter().filter(|diagnostic| diagnostic.severity == Severity::Warning);
     let mut results = vec![Finding::ok("configuration", format!("{name} is valid"))];
     results.extend(warnings.map(|diagnostic| {
-        let message = format!("{}:{}: {}", diagnostic.line, diagnostic.column, diagnostic.message);
+        let message = format!("{}:{}:{}: {}", diagnostic.file, diagnostic.line, diagnostic.column, diagnostic.message);
         Finding::problem(CheckStatus::Warning, "configuration", message, diagnostic.hint.clone().unwrap_or_default())
     }));
     results

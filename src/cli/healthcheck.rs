@@ -13,8 +13,8 @@ const LIMITS: Limits = Limits { timeout: Duration::from_secs(2), max_body_bytes:
 /// Check whether a running instance is healthy
 ///
 /// For Docker HEALTHCHECK and Kubernetes exec probes. Exits with 0 if healthy, 1 if not, and 69 if the admin API is
-/// unreachable. Without --config or --admin, finds the configuration as `run` does, and uses 127.0.0.1:9180 if there is
-/// none or it is invalid.
+/// unreachable. Without --config or --admin, finds the configuration as `run` does, and uses 127.0.0.1:9180 if
+/// admin.listen cannot be read.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]

@@ -9,54 +9,55 @@ use std::{
 
 use tokio::runtime::Runtime;
 
-use super::{
-    Exit,
-    config_lookup::{self, ENV_VAR, SYSTEM_PATH},
-    error::CliError,
+use super::{Exit, config_lookup, error::CliError};
+use crate::{
+    app::{self, ConfigChange, Workers, log, workers},
+    config::{Diagnostics, Flags},
 };
-use crate::app::{self, ConfigChange, ConfigSource, Workers, config_source::ConfigFlags, log, workers};
 
 /// Run the proxy
 ///
-/// Uses a configuration file, or only flags: `oncegate run --upstream http://127.0.0.1:9000` protects every POST and
-/// PATCH that has an Idempotency-Key, and stores responses in a file in the working directory.
+/// A flag overrides an ONCEGATE_* variable, which overrides the configuration file. No file is needed: `oncegate run
+/// --upstream http://127.0.0.1:9000` protects every POST and PATCH that has an Idempotency-Key, and stores responses in
+/// a file in the working directory.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
-    #[arg(long, short, value_name = "FILE", conflicts_with = "upstream")]
+    /// Configuration file [default: $ONCEGATE_CONFIG; without --upstream also ./oncegate.toml, then
+    /// /etc/oncegate/oncegate.toml]
+    #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Proxy to this API without a configuration file: http://HOST:PORT, https://HOST:PORT or unix:PATH (upstream.url)
+    /// The API to proxy to: http://HOST:PORT, https://HOST:PORT or unix:PATH (upstream.url)
     ///
     /// To spread requests over several instances, separate their URLs with commas.
     ///
-    /// In this mode, requests without credentials count as one caller (anonymous = "share"). With a configuration file,
+    /// With this flag and no file, requests without credentials count as one caller (anonymous = "share"). Otherwise
     /// they are rejected by default if they have a key.
     #[arg(long, value_name = "URL")]
     upstream: Option<String>,
 
     /// Address for client connections: HOST:PORT or unix:PATH (server.listen) [default: 127.0.0.1:8080]
-    #[arg(long, value_name = "ADDR", requires = "upstream", conflicts_with = "config")]
+    #[arg(long, value_name = "ADDR")]
     listen: Option<String>,
 
-    /// Admin API address: HOST:PORT or "off" (admin.listen). Its token is $ONCEGATE_ADMIN_TOKEN, or is generated in
-    /// ./oncegate.token [default: 127.0.0.1:9180]
-    #[arg(long, value_name = "ADDR|off", requires = "upstream", conflicts_with = "config")]
+    /// Admin API address: HOST:PORT or "off" (admin.listen). Without a file, its token is $ONCEGATE_ADMIN_TOKEN, or is
+    /// generated in ./oncegate.token [default: 127.0.0.1:9180]
+    #[arg(long, value_name = "ADDR|off")]
     admin: Option<String>,
 
     /// Record store: file:PATH, memory:, postgres://USER:PASS@HOST/DB or redis://HOST:PORT/DB (store.url)
     /// [default: file:oncegate.db]
     ///
     /// For Sentinel and Cluster URLs, also set ONCEGATE_WAIT_REPLICAS (store.wait_replicas).
-    #[arg(long, value_name = "URL", requires = "upstream", conflicts_with = "config")]
+    #[arg(long, value_name = "URL")]
     store: Option<String>,
 
     /// Load balancers whose X-Forwarded-* headers are kept, such as 10.0.0.0/8,192.0.2.7 (server.trusted_proxies)
-    #[arg(long, value_name = "NETWORKS", requires = "upstream", conflicts_with = "config")]
+    #[arg(long, value_name = "NETWORKS")]
     trusted_proxies: Option<String>,
 
     /// Require a key for a method and path, such as 'POST /payments' (key.required; repeatable)
-    #[arg(long, value_name = "METHOD PATH", requires = "upstream", conflicts_with = "config")]
+    #[arg(long, value_name = "METHOD PATH")]
     require: Vec<String>,
 
     /// Accept a configuration change that alters record IDs
@@ -78,16 +79,27 @@ pub(super) struct Args {
 /// How long to wait for tasks to stop and the store file to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let source = config_source(args)?;
+const KUBERNETES_NEEDS_STORE: &str = "`store.url` must be set in Kubernetes: with the default, each pod would keep its \
+    records in its own file, and a retry that reaches another pod would execute again\n  hint: set $ONCEGATE_STORE or \
+    `store.url` to a PostgreSQL or Redis URL, or to `file:PATH` on a persistent volume if there is only one replica";
+
+pub(super) fn execute(args: Args) -> Result<Exit, CliError> {
+    let Args { config, upstream, listen, admin, store, trusted_proxies, require, accept_config_change } = args;
+    let flags = Flags { upstream, listen, admin, store, trusted_proxies, require };
+    let source = config_lookup::require(config.as_deref(), flags, "run with")?;
     let loaded = source.load()?;
+    if !loaded.has_store_url && source.variable("KUBERNETES_SERVICE_HOST").is_some() {
+        // A warning may name a misspelled variable.
+        CliError::from(Diagnostics(loaded.warnings)).report();
+        return Err(CliError::new(Exit::Config, KUBERNETES_NEEDS_STORE));
+    }
     // The guard also flushes the log if this thread panics.
     let (log, _flush_guard) = log::install(loaded.settings.log)
         .map_err(|error| CliError::failed(format!("cannot set up logging: {error}")))?;
     let thread_error = |error| CliError::failed(format!("cannot start worker threads: {error}"));
     let runtime = workers::build_runtime().map_err(thread_error)?;
     let workers = Arc::new(Workers::start(workers::default_count()).map_err(thread_error)?);
-    let change = if args.accept_config_change { ConfigChange::Accepted } else { ConfigChange::Refused };
+    let change = if accept_config_change { ConfigChange::Accepted } else { ConfigChange::Refused };
     let result = runtime.block_on(app::run(source, loaded, change, &workers, log));
     close(runtime, workers);
     Ok(match &result {
@@ -111,24 +123,4 @@ fn close(runtime: Runtime, workers: Arc<Workers>) {
     });
     // Returns when the thread drops the sender.
     let _ = closed.recv_timeout(CLOSE_TIMEOUT);
-}
-
-fn config_source(args: &Args) -> Result<ConfigSource, CliError> {
-    if let Some(upstream) = &args.upstream {
-        return Ok(ConfigSource::Flags(ConfigFlags {
-            upstream: upstream.clone(),
-            listen: args.listen.clone(),
-            admin: args.admin.clone(),
-            store: args.store.clone(),
-            trusted_proxies: args.trusted_proxies.clone(),
-            require: args.require.clone(),
-        }));
-    }
-    config_lookup::locate(args.config.as_deref()).map(ConfigSource::File).ok_or_else(|| {
-        let text = format!(
-            "no configuration file found at ./oncegate.toml or {SYSTEM_PATH}\n  hint: pass --config FILE, set \
-             ${ENV_VAR}, or run without a file: oncegate run --upstream http://127.0.0.1:9000"
-        );
-        CliError::new(Exit::Config, text)
-    })
 }

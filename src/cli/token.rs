@@ -2,12 +2,17 @@
 
 use std::path::PathBuf;
 
-use super::{Exit, admin_client, config_lookup, error::CliError, output};
+use super::{
+    Exit,
+    admin_client::{self, OnError},
+    error::CliError,
+    output,
+};
 
 /// Print the admin token, to sign in to the web console
 ///
-/// Prints admin.token, or the token that `oncegate run` wrote to admin.token_file. Without a configuration file, prints
-/// $ONCEGATE_ADMIN_TOKEN or the content of ./oncegate.token.
+/// Prints $ONCEGATE_ADMIN_TOKEN, admin.token, or the token that `oncegate run` wrote to admin.token_file. Without a
+/// configuration file, that is ./oncegate.token.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
@@ -16,7 +21,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let settings = config_lookup::read_if_present(args.config.as_deref())?;
-    let token = admin_client::configured_token(settings.as_ref())?;
+    let settings = admin_client::load_settings(args.config.as_deref(), &["token", "token_file"], OnError::Fail)?;
+    let token = admin_client::configured_token(settings)?;
     Ok(output::print(&format!("{token}\n")))
 }

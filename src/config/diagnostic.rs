@@ -40,7 +40,7 @@ impl Severity {
 /// An error, warning or note about a configuration. Never contains the value of a secret.
 #[derive(Clone, Debug)]
 pub struct Diagnostic {
-    /// The file path as given by the user.
+    /// The file path as given by the user, `command line` or `environment`.
     pub file: String,
     /// The 1-based line number, or 1 if `span` is `None`.
     pub line: usize,
@@ -65,9 +65,10 @@ impl Diagnostic {
         message: impl Into<String>,
         hint: Option<String>,
     ) -> Self {
-        let Position { line, column } = source.position(span.as_ref().map_or(0, |span| span.start));
-        let source = Arc::clone(source);
-        Self { file: source.name.clone(), line, column, severity, message: message.into(), hint, span, source }
+        let offset = span.as_ref().map_or(0, |span| span.start);
+        let Position { line, column } = source.position(offset);
+        let file = source.part(offset).1.to_owned();
+        Self { file, line, column, severity, message: message.into(), hint, span, source: Arc::clone(source) }
     }
 
     /// Sets the suggested fix.
@@ -158,12 +159,15 @@ pub fn to_json(diagnostics: &[Diagnostic]) -> serde_json::Value {
     diagnostics.iter().map(Diagnostic::to_json).collect()
 }
 
-/// A configuration file or command line, with secrets redacted. Created by [`redact::source`].
+/// A configuration file, followed by the variables and flags, with secrets redacted. Created by [`redact::source`].
+#[derive(Clone)]
 pub(super) struct Source {
     /// The file name shown in diagnostics.
     pub(super) name: String,
     /// The text with secrets masked. Its byte offsets are the same as in the original.
     redacted: String,
+    /// The offset and name of each part that follows the file.
+    appended: Vec<(usize, &'static str)>,
 }
 
 /// A 1-based line and column. Columns count characters.
@@ -174,9 +178,26 @@ pub(super) struct Position {
 }
 
 impl Source {
-    /// Returns the position of a byte offset. An offset inside a character or line ending is rounded down to its start.
+    /// Adds a `line` without secrets to the `part` with this name, and returns its span.
+    pub(super) fn append(&mut self, part: &'static str, line: &str) -> Range<usize> {
+        self.redacted.push('\n');
+        let start = self.redacted.len();
+        if self.appended.last().is_none_or(|(_, last)| *last != part) {
+            self.appended.push((start, part));
+        }
+        self.redacted.push_str(line);
+        start..self.redacted.len()
+    }
+
+    /// Returns the start and the name of the part that contains `offset`.
+    fn part(&self, offset: usize) -> (usize, &str) {
+        self.appended.iter().rfind(|(start, _)| *start <= offset).copied().unwrap_or((0, &self.name))
+    }
+
+    /// Returns the position of a byte offset within its part. An offset inside a character or line ending is rounded
+    /// down to its start.
     pub(super) fn position(&self, offset: usize) -> Position {
-        let before = &self.redacted[..floor_boundary(&self.redacted, offset)];
+        let before = &self.redacted[self.part(offset).0..floor_boundary(&self.redacted, offset)];
         let (line, span_in_line) = self.line(&(offset..offset));
         Position {
             line: before.bytes().filter(|&byte| byte == b'\n').count() + 1,

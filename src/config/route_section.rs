@@ -39,7 +39,7 @@ pub(super) struct Route {
 }
 
 /// The keys that name a `[[route]]` and select its requests.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct RouteSelector {
     /// Unique route name, used in logs, metrics and records. Up to 100 printable ASCII characters.
     #[schemars(required)]

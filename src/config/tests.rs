@@ -17,17 +17,22 @@ fn no_env(_: &str) -> Option<String> {
     None
 }
 
+const VARIABLES: [(&str, &str); 6] = [
+    ("LISTEN", "top-secret"),
+    ("MANY", "top-secret"),
+    ("NUMBER", "12"),
+    ("STORE", "redis://:top-secret@/x"),
+    ("YES", "yes"),
+    ("TRUE", "true"),
+];
+
 fn env(name: &str) -> Option<String> {
-    let value = match name {
-        "LISTEN" => "top-secret",
-        "MANY" => "top-secret",
-        "NUMBER" => "12",
-        "STORE" => "redis://:top-secret@/x",
-        "YES" => "yes",
-        "TRUE" => "true",
-        _ => return None,
-    };
-    Some(value.to_owned())
+    VARIABLES.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
+}
+
+fn load(file: &Path) -> Result<LoadedConfig, Diagnostics> {
+    let variables = VARIABLES.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    ConfigSource { file: Some(file.to_owned()), flags: Flags::default(), variables }.load()
 }
 
 fn load_text(text: &str) -> Result<LoadedConfig, Diagnostics> {
@@ -59,7 +64,7 @@ fn fixture_diagnostics_match_snapshots() {
     assert!(names.len() > 15, "{names:?}");
     for name in names {
         let file = folder.join(format!("{name}.toml"));
-        let diagnostics = load(&file, &env).map_or_else(|diagnostics| diagnostics.0, |loaded| loaded.warnings);
+        let diagnostics = load(&file).map_or_else(|diagnostics| diagnostics.0, |loaded| loaded.warnings);
         let rendered = render(&diagnostics, false).replace(&format!("{}/", folder.display()), "");
         assert!(!rendered.contains("top-secret"), "{name} shows a secret:\n{rendered}");
         let expected = folder.join(format!("{name}.txt"));
@@ -305,7 +310,7 @@ fn only_listeners_and_the_store_need_a_restart() {
 fn reports_missing_file_and_directory() {
     let dir = tempfile::tempdir().unwrap();
     let load_error = |path: &Path| {
-        let diagnostics = load(path, &no_env).unwrap_err();
+        let diagnostics = load(path).unwrap_err();
         assert_eq!(diagnostics.0.len(), 1);
         assert_eq!(diagnostics.0[0].span, None);
         diagnostics.to_string().replace(&dir.path().display().to_string(), "DIR")
@@ -320,7 +325,7 @@ fn reports_missing_file_and_directory() {
         load_error(dir.path()),
         "DIR: expected a configuration file, found a directory (did you mean DIR/oncegate.toml?)"
     );
-    assert!(load(&dir.path().join("oncegate.toml"), &no_env).is_ok());
+    assert!(load(&dir.path().join("oncegate.toml")).is_ok());
 }
 
 #[test]

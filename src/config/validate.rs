@@ -15,8 +15,8 @@ use std::{collections::HashSet, path::Path, sync::Arc};
 use http::HeaderName;
 
 use super::{
-    LoadedConfig, Settings,
-    diagnostic::Diagnostics,
+    Settings,
+    diagnostic::{Diagnostic, Diagnostics},
     file::{self, ConfigFile},
     interpolate::Env,
     jwt_section,
@@ -38,17 +38,17 @@ use crate::{
     upstream::{self, Target},
 };
 
-/// Validates `file`. Fails if there is any error, including one that is already in `report`.
+/// Returns the settings and warnings of `file`. Fails if there is any error, including one that is already in `report`.
 pub(super) fn validate(
     file: &ConfigFile,
     base_dir: &Path,
     env: Env<'_>,
     mut report: Report,
-) -> Result<LoadedConfig, Diagnostics> {
+) -> Result<(Settings, Vec<Diagnostic>), Diagnostics> {
     if let Some(settings) = build_settings(file, base_dir, &mut report) {
         warnings::report_warnings(file, &settings, env, &mut report);
         if !report.has_errors() {
-            return Ok(LoadedConfig { settings, warnings: report.finish() });
+            return Ok((settings, report.finish()));
         }
     }
     Err(Diagnostics(report.finish()))
@@ -112,14 +112,18 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, report: &mut Report) -> Op
             authority,
         },
         jwt,
-        admin: admin::Settings {
-            listen: admin.listen.value.0.clone(),
-            token: admin.token.value.0.clone(),
-            token_file: admin.token_file.value.0.as_ref().map(|path| base_dir.join(path)),
-        },
+        admin: resolve_admin(admin, base_dir),
         log: log::Settings { level: log.level.value, format: log.format.value },
         telemetry,
     })
+}
+
+pub(super) fn resolve_admin(admin: &file::Admin, base_dir: &Path) -> admin::Settings {
+    admin::Settings {
+        listen: admin.listen.value.0.clone(),
+        token: admin.token.value.0.clone(),
+        token_file: admin.token_file.value.0.as_ref().map(|path| base_dir.join(path)),
+    }
 }
 
 /// Returns the `trusted-header` names of all routes. They are stripped from untrusted requests on every route.

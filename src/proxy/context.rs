@@ -184,7 +184,7 @@ fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, head: &Parts
         tracing::warn!(
             %peer, %header,
             "dropped a forwarding header from an untrusted peer; only if this peer is your load balancer, set \
-             `trusted_proxies = [{list}]` in [server] (or --trusted-proxies, or ONCEGATE_TRUSTED_PROXIES in the image)"
+             `trusted_proxies = [{list}]` in [server] (or --trusted-proxies, or ONCEGATE_TRUSTED_PROXIES)"
         );
     });
 }

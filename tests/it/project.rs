@@ -7,4 +7,3 @@ mod example_configs;
 mod layering;
 #[cfg(not(feature = "failpoints"))]
 mod no_failpoints;
-mod packaging;

@@ -27,6 +27,14 @@ pub fn binary() -> PathBuf {
     std::env::current_exe().unwrap().parent().unwrap().with_file_name("oncegate")
 }
 
+/// Keeps the variables that oncegate reads from being inherited.
+fn without_settings(command: &mut Command) -> &mut Command {
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ONCEGATE_")) {
+        command.env_remove(name);
+    }
+    command.env_remove("KUBERNETES_SERVICE_HOST")
+}
+
 /// The admin token of every test proxy.
 pub const ADMIN_TOKEN: &str = "admin-token-of-the-tests";
 
@@ -230,8 +238,7 @@ impl Proxy {
     }
 
     fn spawn_command(config: ProxyBuilder, mut command: Command) -> Self {
-        let mut child = command
-            .env_remove("ONCEGATE_CONFIG")
+        let mut child = without_settings(&mut command)
             .env_remove("RUST_LOG")
             .envs(config.environment.iter().cloned())
             .stdin(Stdio::null())
@@ -563,10 +570,15 @@ pub fn run_cli(args: &[&str]) -> CliOutput {
 
 /// Runs `oncegate` to completion in `dir`.
 pub fn run_cli_in(dir: &Path, args: &[&str]) -> CliOutput {
-    let mut child = Command::new(binary())
+    run_cli_with_env(dir, args, &[])
+}
+
+/// Runs `oncegate` to completion in `dir`, with these environment variables.
+pub fn run_cli_with_env(dir: &Path, args: &[&str], variables: &[(&str, &str)]) -> CliOutput {
+    let mut child = without_settings(&mut Command::new(binary()))
         .args(args)
         .current_dir(dir)
-        .env_remove("ONCEGATE_CONFIG")
+        .envs(variables.iter().copied())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -6,8 +6,8 @@ use http::HeaderMap;
 
 use super::{AdminArgs, CliError};
 use crate::{
-    cli::{admin_client::AdminClient, derive_id, output},
-    config::Settings,
+    cli::{admin_client::AdminClient, config_lookup, derive_id, output},
+    config::{Flags, Settings},
     idempotency::{
         IdempotencyKey, RecordId,
         caller::{CallerError, UpstreamIdentity, VerifiedIdentity},
@@ -71,10 +71,12 @@ impl RecordSelector {
             let record_id = record_id.parse::<RecordId>().map_err(CliError::usage)?;
             return Ok((connection.client()?, record_id));
         }
-        let client = connection.client_with_config()?;
-        let Some(settings) = &client.settings else {
+        let source = config_lookup::locate(connection.config.as_deref(), Flags::default());
+        if source.is_empty() {
             return Err(CliError::usage("--key needs the configuration to compute the record ID: pass --config FILE"));
-        };
+        }
+        let settings = &source.load()?.settings;
+        let client = connection.client()?;
         let record_id = self.derive_id(settings)?;
         if client.find_record::<serde_json::Value>(record_id)?.is_none() {
             // If this configuration differs from the running instance's, the computed ID is wrong. Print a note, so

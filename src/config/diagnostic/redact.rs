@@ -13,7 +13,7 @@ use crate::config::schema::is_public_setting;
 
 /// Matches a table header, an assignment, or a flag of `oncegate run`. Any other line is masked from its start.
 static RECOGNIZED_LINE: LazyLock<Regex> =
-    LazyLock::new(|| regex(r"^\s*(\[+[\w.]+\]*\s*(#|$)|[\w.-]+\s*=\s*[^=\s]|--[a-z-]+ |ONCEGATE_WAIT_REPLICAS )"));
+    LazyLock::new(|| regex(r"^\s*(\[+[\w.]+\]*\s*(#|$)|[\w.-]+\s*=\s*[^=\s]|--[a-z-]+ )"));
 /// Text that a secret could follow: `NAME =` (group `key`), the `#` of a comment, the `?` of a query, the `:-` of a
 /// variable's default, or a colon that may precede a URL's credentials (group `url`).
 static BOUNDARY: LazyLock<Regex> = LazyLock::new(|| regex(r#"(?<key>[\w-]*)["']?\s*=\s*|#|\?|:-|(?<url>:/*)"#));
@@ -28,11 +28,11 @@ fn regex(pattern: &str) -> Regex {
 
 /// Prepares `text` to be quoted. `name` is the file name to show.
 pub(in crate::config) fn source(name: impl Into<String>, text: &str) -> Source {
-    Source { name: name.into(), redacted: redact(text) }
+    Source { name: name.into(), redacted: redact(text), appended: Vec::new() }
 }
 
 /// Returns `text` with everything masked that could be a secret. Byte offsets and columns are preserved.
-fn redact(text: &str) -> String {
+pub(in crate::config) fn redact(text: &str) -> String {
     let mut redacted = String::new();
     for line in text.split_inclusive('\n') {
         let visible = visible_length(line);

@@ -58,7 +58,7 @@ fn resolve_hash_key(store: &file::Store, report: &mut Report) -> HashKey {
     let secret = store.hash_key.value.0.as_ref();
     if secret.is_none() && store.encryption_key.keyring().primary().is_some() && !report.is_invalid(&store.hash_key) {
         let hint = "generate a second key with `openssl rand -base64 32` and set `hash_key = \
-             \"${file:/run/secrets/oncegate-hash.key}\"`. In the container image, set ONCEGATE_HASH_KEY";
+             \"${file:/run/secrets/oncegate-hash.key}\"`, or ONCEGATE_HASH_KEY";
         report.error(store.hash_key.span.clone(), "`store.encryption_key` requires `store.hash_key`").hint(hint);
     }
     secret.map_or(HashKey::PLAIN, StoreKey::hash_key)
@@ -70,8 +70,8 @@ fn resolve_wait_replicas(store: &file::Store, report: &mut Report) -> u32 {
     if has_failover && store.wait_replicas.value.0.is_none() && !report.is_invalid(&store.wait_replicas) {
         let hint = "set it to the number of replicas per primary: a failover then loses no records, but each write \
              waits for the replicas, and new keys get 503 while one is down. With 0, new keys are accepted without \
-             replicas, but a failover can lose records, and their retries execute again. In the container image or \
-             without a configuration file, set ONCEGATE_WAIT_REPLICAS";
+             replicas, but a failover can lose records, and their retries execute again. Its variable is \
+             ONCEGATE_WAIT_REPLICAS";
         report.error(store.url.span.clone(), "Sentinel and Cluster require `store.wait_replicas`").hint(hint);
     }
     store.wait_replicas.value.0.unwrap_or(0)
@@ -174,13 +174,6 @@ mod tests {
             assert_eq!(load(url, "wait_replicas = 0").unwrap().wait_replicas, 0);
             assert_eq!(load(url, "wait_replicas = \"${UNSET:-2}\"").unwrap().wait_replicas, 2);
             assert_eq!(load(url, "wait_replicas = 101").unwrap_err().lines().count(), 1);
-
-            let from_flags = |value: Option<&str>| {
-                let env = |name: &str| value.filter(|_| name == "ONCEGATE_WAIT_REPLICAS").map(str::to_owned);
-                let loaded = config::from_flags("http://127.0.0.1:9", None, None, Some(url), None, &[], &env);
-                loaded.ok().map(|loaded| loaded.settings.store.wait_replicas)
-            };
-            assert_eq!((from_flags(None), from_flags(Some("1"))), (None, Some(1)));
         }
         assert_eq!(load("redis://localhost", "").unwrap().wait_replicas, 0);
     }

@@ -19,7 +19,6 @@ fn usage_errors_exit_2() {
         &[],
         &["nonsense"],
         &["run", "--nonsense"],
-        &["run", "--config", "x.toml", "--upstream", "http://127.0.0.1:1"],
         &["check", "--format", "nonsense"],
         &["explain", "--config"],
         &["healthcheck", "--nonsense"],

@@ -1,10 +1,10 @@
-//! Commands use `./oncegate.toml` when no configuration file is named.
+//! How commands find the configuration file, and combine it with variables and flags.
 
 use std::fs;
 
 use crate::support::{
     client::Req,
-    proxy::{Proxy, run_cli, run_cli_in},
+    proxy::{Proxy, run_cli, run_cli_in, run_cli_with_env},
     upstream::Upstream,
 };
 
@@ -61,4 +61,99 @@ fn check_without_any_file_suggests_init() {
     let output = run_cli(&["check"]);
     assert_eq!(output.code, 78);
     assert!(output.stderr.contains("oncegate init"), "{output:?}");
+}
+
+const ROUTES: &str = "[[route]]\nname = 'pay'\npath = '/pay'\nkey.required = true\n";
+const FREE_PORTS: [&str; 5] = ["run", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
+
+#[test]
+fn variables_and_flags_combine_with_a_file_of_routes() {
+    let upstream = Upstream::payments();
+    let config = Proxy::builder(&upstream)
+        .env("ONCEGATE_UPSTREAM", &upstream.url())
+        .env("ONCEGATE_STORE", "memory:")
+        .env("ONCEGATE_HASH_KEY", "");
+    fs::write(config.file(), ROUTES).unwrap();
+    let proxy = Proxy::spawn_with(&config, &[&FREE_PORTS[..], &["--require", "POST /other"]].concat());
+    for path in ["/pay", "/other"] {
+        proxy.send(&Req::post(path).auth("a")).expect(400, "key-missing", "not-executed");
+    }
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions("k1"), 1);
+    assert!(!config.dir().join("oncegate.db").exists());
+}
+
+#[test]
+fn only_the_upstream_flag_without_a_file_shares_anonymous_keys() {
+    let upstream = Upstream::payments();
+    let (url, config) = (upstream.url(), Proxy::builder(&upstream).env("ONCEGATE_STORE", "memory:"));
+    let status = |config, flags: &[&str]| {
+        Proxy::spawn_with(config, &[&FREE_PORTS[..], flags].concat()).send(&Req::post("/a").key("k1")).status
+    };
+    let with_variable = config.clone().env("ONCEGATE_UPSTREAM", &url);
+    assert_eq!(status(&with_variable, &[]), 400);
+    fs::write(config.file(), "not TOML").unwrap();
+    assert_eq!(status(&config, &["--upstream", &url]), 201);
+    fs::write(config.file(), ROUTES).unwrap();
+    assert_eq!(status(&config, &["--upstream", &url, "--config", "oncegate.toml"]), 400);
+    let with_named_file = config.clone().env("ONCEGATE_CONFIG", "oncegate.toml");
+    assert_eq!(status(&with_named_file, &["--upstream", &url]), 400);
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn run_check_and_doctor_report_overridden_values_and_unknown_variables() {
+    let upstream = Upstream::payments();
+    let variables = [("ONCEGATE_STORE", "memory:"), ("ONCEGATE_ADMIN_TOKEN", "new-S3"), ("ONCEGATE_LISTN", "S3")];
+    let config = Proxy::builder(&upstream).store("redis://:old-S3@127.0.0.1:1");
+    let proxy = variables.iter().fold(config, |config, (name, value)| config.env(name, value)).start();
+    proxy.wait_event("ready");
+    let outputs = ["check", "doctor"].map(|command| run_cli_with_env(proxy.config.dir(), &[command], &variables));
+    for text in outputs.map(|output| output.stdout + &output.stderr).into_iter().chain([proxy.log_text()]) {
+        for expected in [
+            "`store.url` is overridden by ONCEGATE_STORE",
+            "`admin.token` is overridden by ONCEGATE_ADMIN_TOKEN",
+            "unknown variable ONCEGATE_LISTN",
+        ] {
+            assert!(text.contains(expected) && !text.contains("-S3"), "{text}");
+        }
+    }
+}
+
+#[test]
+fn run_needs_an_explicit_store_in_kubernetes() {
+    let upstream = Upstream::payments();
+    let (url, config) = (upstream.url(), Proxy::builder(&upstream));
+    fs::write(config.file(), ROUTES).unwrap();
+    let pod = [("KUBERNETES_SERVICE_HOST", "10.0.0.1"), ("ONCEGATE_UPSTREAM", &url), ("ONCEGATE_STORE", "")];
+    for (flags, variable) in [
+        (&[][..], ("ONCEGATE_STORE_URL", "redis://a")),
+        (&[], ("ONCEGATE_DEFAULTS", "container")),
+        (&["--upstream", &url], ("ONCEGATE_DEFAULTS", "")),
+    ] {
+        let args = [&FREE_PORTS[..], flags].concat();
+        let output = run_cli_with_env(config.dir(), &args, &[&pod[..], &[variable]].concat());
+        assert!(output.code == 78 && output.stderr.contains("`store.url` must be set"), "{output:?}");
+    }
+    assert_eq!(run_cli_with_env(config.dir(), &["check"], &pod).code, 0);
+    let config = pod.iter().fold(config, |config, (name, value)| config.env(name, value));
+    Proxy::spawn_with(&config.env("ONCEGATE_STORE", "file:oncegate.db"), &FREE_PORTS).wait_ready();
+}
+
+#[test]
+fn admin_commands_need_only_the_admin_section() {
+    let proxy = Proxy::builder(&Upstream::payments()).start();
+    let config = proxy.config.clone().set("admin", &format!("listen = \"{}\"", proxy.admin_address()));
+    for text in [
+        config.clone().store("${UNSET}").defaults("retension = 1").toml(),
+        config.clone().set("admin", "lisen = 1").toml(),
+        config.toml() + "[[route]\nname = ",
+    ] {
+        fs::write(config.file(), &text).unwrap();
+        for command in [&["keys", "list"][..], &["report"], &["token"], &["healthcheck"]] {
+            let output = run_cli_in(config.dir(), &[command, &["--config", "oncegate.toml"]].concat());
+            assert_eq!(output.code, 0, "{command:?} {text}: {output:?}");
+        }
+    }
 }

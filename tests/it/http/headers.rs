@@ -237,15 +237,11 @@ fn first_dropped_forwarding_header_logs_the_setting_that_keeps_it() {
 }
 
 #[test]
-fn trusted_proxies_can_be_set_by_flag_and_image_variable() {
+fn trusted_proxies_can_be_set_by_flag_and_variable() {
     let upstream = Upstream::payments();
     let (url, networks) = (upstream.url(), "10.0.0.0/8,127.0.0.1");
-    let builder = Proxy::builder(&upstream)
-        .env("ONCEGATE_LISTEN", "127.0.0.1:0")
-        .env("ONCEGATE_UPSTREAM", &url)
-        .env("ONCEGATE_STORE", "memory:");
-    let image = crate::support::repo::read_repo_file("config/sidecar.toml").replace("0.0.0.0:9180", "127.0.0.1:0");
-    std::fs::write(builder.file(), image).unwrap();
+    let builder = Proxy::builder(&upstream);
+    builder.write();
     let flags = ["run", "--upstream", &url, "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--store", "memory:"];
     for (proxy, expected) in [
         (Proxy::spawn_with(&builder, &[&flags[..], &["--trusted-proxies", networks]].concat()), "https"),

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use oncegate::config::{self, Severity};
+use oncegate::config::{self, ConfigSource, Severity};
 
 fn example_files() -> Vec<PathBuf> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("config");
@@ -21,8 +21,8 @@ fn example_configs_load_without_warnings() {
     let names: Vec<_> = files.iter().map(|path| path.file_name().unwrap().to_str().unwrap()).collect();
     assert_eq!(names, ["minimal.toml", "oncegate.toml", "payments.toml", "sidecar.toml"]);
     for file in files {
-        let loaded =
-            config::load(&file, &|_| None).unwrap_or_else(|diagnostics| panic!("{}", diagnostics.render(false)));
+        let source = ConfigSource { file: Some(file), ..ConfigSource::default() };
+        let loaded = source.load().unwrap_or_else(|diagnostics| panic!("{}", diagnostics.render(false)));
         let warnings: Vec<_> =
             loaded.warnings.iter().filter(|diagnostic| diagnostic.severity != Severity::Note).collect();
         assert!(warnings.is_empty(), "{}", config::render(&loaded.warnings, false));

@@ -1,0 +1,601 @@
+//! Combines the layers of the configuration. A flag overrides a variable, which overrides the file, which overrides the
+//! defaults.
+//!
+//! The layers are merged into the file's TOML tree, so that later steps treat all values alike. Diagnostics need source
+//! text, so each flag and variable is also appended to the file's text as one line.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::{Arc, LazyLock},
+};
+
+use http::Method;
+use regex::Regex;
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue},
+};
+
+use super::{
+    diagnostic::redact::redact,
+    file::ConfigFile,
+    report::Report,
+    route_section::{Route, RouteSelector},
+    suggest::closest_match,
+    types::strings::ValidRouteName,
+    value::{FromText, Located, NO_SPAN, ParseError, Span, parse_value},
+};
+use crate::routes::{Matcher, PathTemplate};
+
+/// The variable that names the configuration file.
+pub(crate) const FILE_VARIABLE: &str = "ONCEGATE_CONFIG";
+/// Selects [`CONTAINER_DEFAULTS`] if it is `container`, as in the image.
+const DEFAULTS_VARIABLE: &str = "ONCEGATE_DEFAULTS";
+
+/// Each variable and the key that it sets.
+const VARIABLES: [(&str, &str); 12] = [
+    ("ONCEGATE_LISTEN", "server.listen"),
+    ("ONCEGATE_TRUSTED_PROXIES", "server.trusted_proxies"),
+    ("ONCEGATE_SHUTDOWN_DELAY", "server.shutdown_delay"),
+    ("ONCEGATE_UPSTREAM", "upstream.url"),
+    ("ONCEGATE_STORE", "store.url"),
+    ("ONCEGATE_STORE_PASSWORD", "store.password"),
+    ("ONCEGATE_WAIT_REPLICAS", "store.wait_replicas"),
+    ("ONCEGATE_ENCRYPTION_KEY", "store.encryption_key"),
+    ("ONCEGATE_HASH_KEY", "store.hash_key"),
+    ("ONCEGATE_ADMIN_TOKEN", "admin.token"),
+    ("ONCEGATE_ADMIN_TOKEN_FILE", "admin.token_file"),
+    ("ONCEGATE_LOG", "log.level"),
+];
+
+const CONTAINER_DEFAULTS: [(&str, &str); 7] = [
+    ("server.listen", "0.0.0.0:8080"),
+    // Fits the 30 seconds that orchestrators usually allow for a stop.
+    ("server.shutdown_grace", "25s"),
+    ("upstream.url", "http://127.0.0.1:9000"),
+    ("store.url", "file:/var/lib/oncegate/oncegate.db"),
+    // Health probes come from outside the container.
+    ("admin.listen", "0.0.0.0:9180"),
+    ("admin.token_file", "/var/lib/oncegate/oncegate.token"),
+    ("log.format", "json"),
+];
+
+/// Matches the `NAME=VALUE` pairs that Kubernetes sets for each Service, which may be named `oncegate` or `oncegate-…`.
+static SERVICE_VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
+    let pattern = r"^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=\w+://)";
+    Regex::new(pattern).expect("the pattern is valid")
+});
+
+/// The inputs that the configuration is loaded from. Has no `Debug`, because they contain secrets.
+#[derive(Clone, Default)]
+pub struct ConfigSource {
+    /// The configuration file, if there is one.
+    pub file: Option<PathBuf>,
+    /// The flags of `oncegate run`.
+    pub flags: Flags,
+    /// The environment, for `ONCEGATE_*` variables and `${VAR}` references.
+    pub variables: BTreeMap<String, String>,
+}
+
+/// The flags of `oncegate run` that are settings.
+#[derive(Clone, Default)]
+pub struct Flags {
+    /// `upstream.url`
+    pub upstream: Option<String>,
+    /// `server.listen`
+    pub listen: Option<String>,
+    /// `admin.listen`
+    pub admin: Option<String>,
+    /// `store.url`
+    pub store: Option<String>,
+    /// `server.trusted_proxies`
+    pub trusted_proxies: Option<String>,
+    /// Routes that require a key, each written as `POST /path`.
+    pub require: Vec<String>,
+}
+
+impl Flags {
+    /// Returns the name, key and value of each flag that was given, except `--require`.
+    fn given(&self) -> impl Iterator<Item = (&'static str, &'static str, &str)> {
+        let all = [
+            ("--upstream", "upstream.url", &self.upstream),
+            ("--listen", "server.listen", &self.listen),
+            ("--admin", "admin.listen", &self.admin),
+            ("--store", "store.url", &self.store),
+            ("--trusted-proxies", "server.trusted_proxies", &self.trusted_proxies),
+        ];
+        all.into_iter().filter_map(|(name, key, value)| Some((name, key, value.as_deref()?)))
+    }
+}
+
+impl ConfigSource {
+    /// Returns a source with `file`, this process's environment and no flags.
+    #[must_use]
+    pub fn new(file: Option<PathBuf>) -> Self {
+        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+        let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
+        Self { file, flags: Flags::default(), variables }
+    }
+
+    /// Returns the name to show in messages.
+    pub(crate) fn name(&self) -> String {
+        let without_file = if self.flags.upstream.is_some() { "command line" } else { "environment" };
+        self.file.as_ref().map_or(without_file.to_owned(), |file| file.display().to_string())
+    }
+
+    /// Returns a variable, unless it is empty. Compose files and manifests use an empty value to mean unset.
+    pub(crate) fn variable(&self, name: &str) -> Option<&str> {
+        self.variables.get(name).map(String::as_str).filter(|value| !value.is_empty())
+    }
+
+    /// Returns whether there is neither a file nor an upstream, which is the one required setting.
+    pub(crate) fn is_empty(&self) -> bool {
+        let upstream = self.variable("ONCEGATE_UPSTREAM").or(self.variable(DEFAULTS_VARIABLE));
+        self.file.is_none() && self.flags.upstream.is_none() && upstream.is_none()
+    }
+
+    /// Returns whether `anonymous` defaults to `"share"`. That is unsafe for an API with users, so only the quick start
+    /// gets it.
+    pub(crate) fn is_quick_start(&self) -> bool {
+        self.file.is_none() && self.flags.upstream.is_some()
+    }
+
+    /// Returns the directory that the file's relative paths are resolved against.
+    pub(super) fn base_dir(&self) -> &Path {
+        self.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""))
+    }
+
+    /// Merges the other layers into the file's tree, whose references must not have been expanded yet.
+    pub(super) fn merge(&self, root: &mut DeTable<'_>, report: &mut Report) {
+        for (name, key) in VARIABLES {
+            let has_flag = self.flags.given().any(|(_, flag_key, _)| flag_key == key);
+            let Some(value) = self.variable(name).filter(|_| !has_flag) else { continue };
+            // Like a `${…}` reference, the variable is shown by name, because its value may be a secret.
+            let span = append_variable(name, report);
+            report.expanded.insert(span.clone(), name.to_owned());
+            if value.contains(char::REPLACEMENT_CHARACTER) {
+                report.reject(span.clone(), format!("the value of {name} is not UTF-8"));
+            }
+            self.set(root, key, name, Spanned::new(span, value), report);
+        }
+        let profile = match self.variable(DEFAULTS_VARIABLE) {
+            None => &[][..],
+            Some("container") => &CONTAINER_DEFAULTS,
+            Some(_) => {
+                let span = append_variable(DEFAULTS_VARIABLE, report);
+                report.error(Some(span), format!("{DEFAULTS_VARIABLE} must be `container` or empty"));
+                &[]
+            }
+        };
+        for (name, key, value) in self.flags.given() {
+            self.set(root, key, name, Spanned::new(append_flag(name, value, report), value), report);
+        }
+        let token_file = self.file.is_none().then_some(("admin.token_file", "oncegate.token"));
+        let anonymous = self.is_quick_start().then_some(("defaults.anonymous", "share"));
+        for (key, value) in profile.iter().copied().chain(token_file).chain(anonymous) {
+            if let Some((section, key)) = section_of(root, key) {
+                let value = Spanned::new(NO_SPAN, DeValue::String(value.into()));
+                section.entry(Spanned::new(NO_SPAN, key.into())).or_insert(value);
+            }
+        }
+    }
+
+    /// Sets `key` to the `value` of the flag or variable `name`, and warns if that replaces a value of the file.
+    fn set(&self, root: &mut DeTable<'_>, key: &'static str, name: &str, value: Spanned<&str>, report: &mut Report) {
+        let Some((section, last)) = section_of(root, key) else { return };
+        // The value is literal: a password may contain `${`.
+        let text = self.with_absolute_paths(key, value.get_ref()).replace("${", "$${");
+        let value = Spanned::new(value.span(), DeValue::String(text.into()));
+        if let Some(written) = section.insert(Spanned::new(NO_SPAN, last.into()), value)
+            && !written.get_ref().as_str().is_some_and(|text| text.starts_with("${") && refers_to(text, name))
+        {
+            let hint = format!("remove it from the file, or do not set {name}");
+            report.warning(Some(written.span()), format!("`{key}` is overridden by {name}")).hint(hint);
+        }
+    }
+
+    /// Resolves the relative paths in a flag or variable against the working directory. Validation would resolve them
+    /// against the file's directory.
+    fn with_absolute_paths(&self, key: &str, value: &str) -> String {
+        let resolve = |prefix: &str, text: &str| {
+            let path = text.trim_start().strip_prefix(prefix).filter(|path| Path::new(path).is_relative())?;
+            Some(format!("{prefix}{}", std::path::absolute(path).ok()?.display()))
+        };
+        let resolve_socket = |text: &str| resolve("unix:", text).unwrap_or_else(|| text.to_owned());
+        let resolved = match key {
+            _ if self.base_dir().as_os_str().is_empty() => None,
+            "admin.token_file" => resolve("", value),
+            "store.url" => resolve("file:", value).or_else(|| resolve("redis+unix:", value)),
+            "server.listen" => resolve("unix:", value),
+            "upstream.url" => Some(value.split(',').map(resolve_socket).collect::<Vec<_>>().join(",")),
+            _ => None,
+        };
+        resolved.unwrap_or_else(|| value.to_owned())
+    }
+
+    /// Warns about each `ONCEGATE_*` variable that has no effect. `text` is the file, which may refer to any variable.
+    pub(super) fn check_variable_names(&self, text: &str, report: &mut Report) {
+        let known = || VARIABLES.iter().map(|(name, _)| *name).chain([FILE_VARIABLE, DEFAULTS_VARIABLE]);
+        for (name, value) in &self.variables {
+            let Some(suffix) = name.strip_prefix("ONCEGATE_").filter(|_| !value.is_empty()) else { continue };
+            let is_used = known().any(|known| known == name) || refers_to(text, name);
+            if is_used || SERVICE_VARIABLE.is_match(&format!("{name}={value}")) {
+                continue;
+            }
+            // The common prefix would make all names look similar.
+            let suggestion = closest_match(suffix, known().map(|known| known.trim_start_matches("ONCEGATE_")));
+            let hint = suggestion.map_or_else(
+                || "see \"Layers\" in docs/reference/configuration.md".to_owned(),
+                |suffix| format!("did you mean ONCEGATE_{suffix}?"),
+            );
+            let span = append_variable(name, report);
+            report.warning(Some(span), format!("unknown variable {name} is ignored")).hint(hint);
+        }
+    }
+
+    /// Applies each `--require`. If the file has a route for the method and path, its other rules are kept.
+    pub(super) fn require_keys(&self, file: &mut ConfigFile, report: &mut Report) {
+        for text in &self.flags.require {
+            let span = append_flag("--require", text, report);
+            let parsed = parse_value(text, Some(span.clone())).map_err(|error| report.value_error(error));
+            let Ok(RequiredRoute { method, path }) = parsed else { continue };
+            let required = |mut route: Route| {
+                route.rules.methods = Located::new(vec![Located::new(method.clone(), span.clone())], span.clone());
+                route.rules.key.required = Located::new(true, span.clone());
+                route
+            };
+            let name = |name: String| Some(Located::new(ValidRouteName(name), span.clone()));
+            let mut has_route_for_all_hosts = false;
+            for mut route in std::mem::take(&mut file.routes) {
+                let Route { selector, rules } = &mut route;
+                let has_path = |own: &Located<PathTemplate>| {
+                    let own = Matcher { path: own.value.clone(), host: None, ignore_case: selector.ignore_case.value };
+                    own.covers(&Matcher { path: path.clone(), ..Matcher::any() })
+                };
+                let methods = &rules.methods.value;
+                if selector.path.as_ref().is_some_and(has_path) && methods.iter().any(|own| own.value == method) {
+                    has_route_for_all_hosts |= selector.host.value.is_none();
+                    if methods.len() == 1 {
+                        route = required(route);
+                    } else {
+                        // The route's other methods must not require a key, so this one gets a copy that matches first.
+                        let mut selector = selector.clone();
+                        selector.name = selector.name.and_then(|own| name(format!("{method} {}", own.value.0)));
+                        file.routes.push(required(Route { selector, rules: rules.clone() }));
+                    }
+                }
+                file.routes.push(route);
+            }
+            if !has_route_for_all_hosts {
+                let selector = RouteSelector {
+                    name: name(format!("{method} {path}")),
+                    path: Some(Located::new(path, span.clone())),
+                    host: Located::new(None, NO_SPAN),
+                    ignore_case: Located::new(false, NO_SPAN),
+                };
+                file.routes.push(required(Route { selector, rules: file.defaults.clone() }));
+            }
+        }
+    }
+}
+
+/// Splits `SECTION.KEY`, and returns the section's table, which is created if necessary, and the key. Returns `None` if
+/// the file has another type of value in its place, which is reported later.
+fn section_of<'r, 'i>(root: &'r mut DeTable<'i>, key: &'static str) -> Option<(&'r mut DeTable<'i>, &'static str)> {
+    let (section, key) = key.split_once('.')?;
+    let empty = Spanned::new(NO_SPAN, DeValue::Table(DeTable::new()));
+    let section = root.entry(Spanned::new(NO_SPAN, section.into())).or_insert(empty);
+    if let DeValue::Table(table) = section.get_mut() { Some((table, key)) } else { None }
+}
+
+/// Returns whether `text` contains `${NAME}` or `${NAME:-…}`.
+fn refers_to(text: &str, name: &str) -> bool {
+    text.split(&format!("${{{name}")).skip(1).any(|rest| rest.starts_with(['}', ':']))
+}
+
+/// Adds a variable's name to the text that diagnostics quote, and returns its span.
+fn append_variable(name: &str, report: &mut Report) -> Span {
+    Arc::make_mut(&mut report.source).append("environment", name)
+}
+
+/// Adds a flag to the text that diagnostics quote, and returns the span of its value.
+fn append_flag(name: &str, value: &str, report: &mut Report) -> Span {
+    // Keep the value on one line, so that it is masked and quoted as a whole.
+    let line = redact(&format!("{name} {}", value.replace('\n', "␊")));
+    let span = Arc::make_mut(&mut report.source).append("command line", &line);
+    span.start + name.len() + 1..span.end
+}
+
+/// The value of a `--require` flag, such as `POST /path`.
+struct RequiredRoute {
+    method: Method,
+    path: PathTemplate,
+}
+
+impl FromText for RequiredRoute {
+    const EXPECTED: &'static str = "a method and a path like \"POST /payments\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let Some((method, path)) = text.trim().split_once(' ') else {
+            let error = ParseError::new(format!("`{text}` is not a method and a path"));
+            return Err(error.hint("for example --require 'POST /payments'"));
+        };
+        Ok(Self { method: FromText::parse(method)?, path: FromText::parse(path.trim_start())? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::{
+        config::{Diagnostics, LoadedConfig, Severity},
+        idempotency::policy::{Anonymous, Mode},
+        proxy::ListenAddress,
+        store::Location,
+        upstream::Target,
+    };
+
+    const UPSTREAM: (&str, &str) = ("ONCEGATE_UPSTREAM", "http://variable");
+    const CONTAINER: (&str, &str) = ("ONCEGATE_DEFAULTS", "container");
+    const ROUTE: &str = "[[route]]\nname = 'pay'\npath = '/pay/{id}'\nretention = '7d'\n";
+
+    /// Loads the layers. `text` is the content of `/etc/a.toml`.
+    fn load(text: Option<&str>, variables: &[(&str, &str)], flags: Flags) -> Result<LoadedConfig, Diagnostics> {
+        let variables = variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
+        ConfigSource { file: text.map(|_| "/etc/a.toml".into()), flags, variables }.load_text(text.unwrap_or_default())
+    }
+
+    fn upstream_flag(url: &str, require: &[&str]) -> Flags {
+        let require = require.iter().map(|&text| text.to_owned()).collect();
+        Flags { upstream: Some(url.to_owned()), require, ..Flags::default() }
+    }
+
+    fn warnings(loaded: &LoadedConfig) -> Vec<&str> {
+        let warnings = loaded.warnings.iter().filter(|diagnostic| diagnostic.severity == Severity::Warning);
+        warnings.map(|diagnostic| diagnostic.message.as_str()).collect()
+    }
+
+    #[test]
+    fn upstream_flag_alone_protects_post_and_patch() {
+        let loaded = load(None, &[], upstream_flag("http://127.0.0.1:9000", &[])).unwrap();
+        let settings = &loaded.settings;
+        assert_eq!(settings.upstream.targets, [Target::Tcp { host: "127.0.0.1".to_owned(), port: 9000 }]);
+        assert_eq!(settings.store.location, Location::File("oncegate.db".into()));
+        assert_eq!(settings.admin.token_file, Some("oncegate.token".into()));
+        assert_eq!(settings.proxy.listen, ListenAddress::Tcp("127.0.0.1:8080".to_owned()));
+        let policy = &settings.routes.defaults.policy;
+        assert_eq!((policy.mode, policy.scope.anonymous), (Mode::Enforce, Anonymous::Share));
+        assert_eq!(policy.methods, [Method::POST, Method::PATCH]);
+        assert_eq!(warnings(&loaded), [""; 0]);
+    }
+
+    #[test]
+    fn anonymous_callers_are_rejected_outside_the_quick_start() {
+        for loaded in [
+            load(None, &[UPSTREAM], Flags::default()),
+            load(None, &[CONTAINER], Flags::default()),
+            load(Some(""), &[], upstream_flag("http://a", &[])),
+        ] {
+            assert_eq!(loaded.unwrap().settings.routes.defaults.policy.scope.anonymous, Anonymous::Reject);
+        }
+    }
+
+    #[test]
+    fn each_layer_overrides_those_below_it() {
+        let listen = |file, variable, flag: Option<&str>| {
+            let flags = Flags { listen: flag.map(str::to_owned), ..Flags::default() };
+            let loaded = load(Some(file), &[CONTAINER, ("ONCEGATE_LISTEN", variable)], flags).unwrap();
+            let ListenAddress::Tcp(address) = &loaded.settings.proxy.listen else { panic!("a TCP address") };
+            format!("{address} {}", warnings(&loaded).concat())
+        };
+        let file = "server.listen = 'file:1'";
+        assert_eq!(listen(file, "variable:1", Some("flag:1")), "flag:1 `server.listen` is overridden by --listen");
+        assert_eq!(listen(file, "variable:1", None), "variable:1 `server.listen` is overridden by ONCEGATE_LISTEN");
+        assert_eq!(listen("", "not used", Some("flag:1")), "flag:1 ");
+        assert_eq!(listen(file, "", None), "file:1 ");
+        assert_eq!(listen("", "", None), "0.0.0.0:8080 ");
+        assert_eq!(listen("server.listen = '${ONCEGATE_LISTEN:-file:1}'", "variable:1", None), "variable:1 ");
+    }
+
+    #[test]
+    fn every_variable_sets_its_key_and_is_never_quoted() {
+        for (name, key) in VARIABLES {
+            let text = format!("{key} = '${{UNSET}}'");
+            let output = match load(Some(&text), &[CONTAINER, (name, "S3 CRET")], Flags::default()) {
+                Ok(loaded) => crate::config::render(&loaded.warnings, false),
+                Err(diagnostics) => diagnostics.render(false),
+            };
+            assert!(output.contains(&format!("`{key}` is overridden by {name}")), "{output}");
+            for unexpected in ["S3", "unknown", "not set"] {
+                assert!(!output.replace("do not set", "").contains(unexpected), "{output}");
+            }
+        }
+    }
+
+    #[test]
+    fn overridden_secrets_are_not_quoted() {
+        let text = "[store]\nurl = 'redis://:S3@a'\npassword = 'S3'\n[admin]\ntoken = 'S3'";
+        let variables = [
+            CONTAINER,
+            ("ONCEGATE_STORE", "redis://localhost"),
+            ("ONCEGATE_STORE_PASSWORD", "a@${file:b}/$${c}"),
+            ("ONCEGATE_ADMIN_TOKEN", "${d}"),
+        ];
+        let loaded = load(Some(text), &variables, Flags::default()).unwrap();
+        assert_eq!(warnings(&loaded).len(), 3);
+        assert!(!crate::config::render(&loaded.warnings, false).contains("S3"));
+        // References in variables are not expanded.
+        assert_eq!(loaded.settings.store.location.credentials().password.as_deref(), Some("a@${file:b}/$${c}"));
+        assert_eq!(loaded.settings.admin.token.as_deref(), Some("${d}"));
+    }
+
+    #[test]
+    fn container_defaults_complete_a_file_of_routes() {
+        let loaded = load(Some(ROUTE), &[CONTAINER], Flags::default()).unwrap();
+        assert_eq!(loaded.settings.store.location, Location::File("/var/lib/oncegate/oncegate.db".into()));
+        assert_eq!(loaded.settings.admin.token_file, Some("/var/lib/oncegate/oncegate.token".into()));
+        assert!(!loaded.has_store_url);
+        let loaded = load(Some("store.url = 'file:a.db'"), &[CONTAINER], Flags::default()).unwrap();
+        assert_eq!((loaded.settings.store.location, loaded.has_store_url), (Location::File("/etc/a.db".into()), true));
+        assert!(load(Some(ROUTE), &[UPSTREAM, ("ONCEGATE_DEFAULTS", "docker")], Flags::default()).is_err());
+    }
+
+    #[test]
+    fn relative_paths_outside_the_file_start_at_the_working_directory() {
+        let variables = [("ONCEGATE_STORE", "file:a.db"), ("ONCEGATE_ADMIN_TOKEN_FILE", "token")];
+        let settings = load(Some(""), &variables, upstream_flag("unix:/a, unix:b", &[])).unwrap().settings;
+        let dir = std::env::current_dir().unwrap();
+        assert_eq!(settings.store.location, Location::File(dir.join("a.db")));
+        assert_eq!(settings.admin.token_file, Some(dir.join("token")));
+        assert_eq!(settings.upstream.targets, [Target::Unix("/a".into()), Target::Unix(dir.join("b"))]);
+    }
+
+    #[test]
+    fn unknown_variables_get_a_warning() {
+        let variables = [
+            UPSTREAM,
+            ("ONCEGATE_STORE_URL", "redis://a"),
+            ("ONCEGATE_PORT", "8080"),
+            ("ONCEGATE_EMPTY", ""),
+            ("ONCEGATE_NAME", "used-by-the-file"),
+            ("ONCEGATE_SERVICE_HOST", "10.0.0.1"),
+            ("ONCEGATE_REDIS_SERVICE_PORT", "6379"),
+            ("ONCEGATE_REDIS_SERVICE_PORT_REDIS", "6379"),
+            ("ONCEGATE_REDIS_PORT", "tcp://10.0.0.2:6379"),
+            ("ONCEGATE_REDIS_PORT_6379_TCP", "tcp://10.0.0.2:6379"),
+            ("ONCEGATE_REDIS_PORT_6379_TCP_ADDR", "10.0.0.2"),
+        ];
+        let loaded = load(Some("store.namespace = '${ONCEGATE_NAME}'"), &variables, Flags::default()).unwrap();
+        assert_eq!(
+            warnings(&loaded),
+            ["unknown variable ONCEGATE_PORT is ignored", "unknown variable ONCEGATE_STORE_URL is ignored"]
+        );
+        let errors = load(Some(""), &[("ONCEGATE_UPSTRAEM", "http://a")], Flags::default()).unwrap_err().to_string();
+        assert!(errors.ends_with("ONCEGATE_UPSTRAEM is ignored (did you mean ONCEGATE_UPSTREAM?)"), "{errors}");
+    }
+
+    #[test]
+    fn list_flags_are_comma_separated() {
+        let load = |networks: &str| {
+            let trusted_proxies = Some(networks.to_owned());
+            load(None, &[], Flags { trusted_proxies, ..upstream_flag("http://a,http://b", &[]) })
+        };
+        let LoadedConfig { settings, .. } = load("10.0.0.0/8, ::1").unwrap();
+        assert_eq!(settings.upstream.targets.len(), 2);
+        assert_eq!(settings.proxy.trusted_proxies, ["10.0.0.0/8", "::1/128"].map(|text| text.parse().unwrap()));
+        let error = load("10.0.0.0/8,balancer").unwrap_err().to_string();
+        assert!(error.starts_with("command line:2:19: `balancer` is not a network"), "{error}");
+    }
+
+    #[test]
+    fn require_flag_adds_route() {
+        let flags = upstream_flag("http://a", &["POST /payments/{id}", "PUT  /b", "PUT /b"]);
+        let LoadedConfig { settings, .. } = load(None, &[], flags).unwrap();
+        let [payments, put] = settings.routes.routes.as_slice() else { panic!("two routes") };
+        assert_eq!(payments.name.to_string(), "POST /payments/{id}");
+        assert_eq!(payments.policy.methods, [Method::POST]);
+        assert!(payments.policy.key.required);
+        assert_eq!(payments.policy.scope.anonymous, Anonymous::Share);
+        assert_eq!((put.matcher.path.as_str(), put.policy.methods.as_slice()), ("/b", [Method::PUT].as_slice()));
+        assert!(!settings.routes.defaults.policy.key.required);
+        assert!(settings.routes.find(&Method::POST, "x", "/payments/1").policy.key.required);
+    }
+
+    #[test]
+    fn require_flag_keeps_the_other_rules_of_a_route_in_the_file() {
+        for methods in ["", "methods = ['POST']"] {
+            let loaded = load(Some(&format!("{ROUTE}{methods}")), &[], upstream_flag("http://a", &["POST /pay/{x}"]));
+            let loaded = loaded.unwrap();
+            let policy = |method| &loaded.settings.routes.find(method, "x", "/pay/1").policy;
+            assert!(policy(&Method::POST).key.required && !policy(&Method::PATCH).key.required);
+            assert_eq!(policy(&Method::POST).retention, Duration::from_secs(7 * 86_400));
+            assert_eq!(warnings(&loaded), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn diagnostics_name_the_layer_of_each_invalid_value() {
+        let flags = Flags {
+            listen: Some("8080".to_owned()),
+            store: Some("redis://:hunter2@".to_owned()),
+            ..upstream_flag("ftp://a", &["/a", "post /b"])
+        };
+        let diagnostics = load(Some("log.path = 1"), &[("ONCEGATE_ADMIN_TOKEN", "two words")], flags).unwrap_err();
+        let expected = "\
+error: expected true or false, found integer
+ --> /etc/a.toml:1:12
+  |
+1 | log.path = 1
+  |            ^
+
+error: invalid value from `ONCEGATE_ADMIN_TOKEN`: the token contains characters that are not allowed in a Bearer token
+ --> environment:1:1
+  |
+1 | ONCEGATE_ADMIN_TOKEN
+  | ^^^^^^^^^^^^^^^^^^^^
+  |
+  = help: use printable ASCII without spaces, such as the output of `openssl rand -hex 32`
+
+error: unsupported URL scheme
+ --> command line:1:12
+  |
+1 | --upstream ftp://a
+  |            ^^^^^^^
+  |
+  = help: use `http://HOST:PORT`, `https://HOST:PORT` or `unix:PATH`
+
+error: `8080` has no host
+ --> command line:2:10
+  |
+2 | --listen 8080
+  |          ^^^^
+  |
+  = help: did you mean `127.0.0.1:8080`?
+
+error: the URL has no valid HOST:PORT
+ --> command line:3:9
+  |
+3 | --store redis://*********
+  |         ^^^^^^^^^^^^^^^^^
+  |
+  = help: use `redis://HOST:PORT/DB`
+
+error: `/a` is not a method and a path
+ --> command line:4:11
+  |
+4 | --require /a
+  |           ^^
+  |
+  = help: for example --require 'POST /payments'
+
+error: method `post` must be uppercase
+ --> command line:5:11
+  |
+5 | --require post /b
+  |           ^^^^^^^
+  |
+  = help: did you mean `POST`?
+";
+        assert_eq!(diagnostics.render(false), expected);
+    }
+
+    #[test]
+    fn wait_replicas_is_read_and_reported_once() {
+        let load = |store, replicas| {
+            load(None, &[UPSTREAM, ("ONCEGATE_STORE", store), ("ONCEGATE_WAIT_REPLICAS", replicas)], Flags::default())
+        };
+        assert_eq!(load("redis+cluster://localhost", "1").unwrap().settings.store.wait_replicas, 1);
+        for (store, replicas) in [
+            ("redis+cluster://localhost", ""),
+            ("redis+cluster://localhost", "two"),
+            ("redis+sentinel://localhost/a", "101"),
+            ("rediz://a", "1"),
+        ] {
+            let errors = load(store, replicas).unwrap_err();
+            assert_eq!(errors.0.len(), 1, "{errors}");
+        }
+    }
+}
