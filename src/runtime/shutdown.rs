@@ -9,7 +9,7 @@ use tokio::sync::watch;
 pub enum Phase {
     /// Shutdown has not started.
     Running,
-    /// The readiness check fails, but requests are still served (`server.shutdown_delay`).
+    /// The readiness check fails and clients are told to reconnect, but requests are served (`server.shutdown_delay`).
     NotReady,
     /// The listener is closed. Running requests finish and new ones get 503 (`server.shutdown_grace`).
     Draining,

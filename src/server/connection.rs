@@ -10,6 +10,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::sync::Notify;
 
 use super::{
     Server,
@@ -139,7 +140,7 @@ async fn serve_until_idle(
     ServeResult::Parked(io)
 }
 
-/// Serves an HTTP/2 connection until it closes. Sends GOAWAY when draining starts.
+/// Serves an HTTP/2 connection until it closes. Sends GOAWAY when shutdown starts.
 pub(super) async fn serve_http2(
     server: &Server,
     settings: &Settings,
@@ -147,8 +148,14 @@ pub(super) async fn serve_http2(
     client: Arc<Client>,
     activity: Arc<Activity>,
 ) {
-    let service =
-        service_fn(|request| handle(Arc::clone(&server.proxy), client.clone(), activity.begin_request(), request));
+    let shutdown = &server.proxy.shutdown;
+    let (is_late, late_request) = (shutdown.phase() > Phase::Running, Notify::new());
+    let service = service_fn(|request| {
+        if is_late {
+            late_request.notify_one();
+        }
+        handle(Arc::clone(&server.proxy), client.clone(), activity.begin_request(), request)
+    });
     let connection =
         http2::Builder::new(StreamExecutor::new(timeouts::stall_timeout(settings.idle_timeout), Arc::clone(&activity)))
             .timer(TokioTimer::new())
@@ -160,7 +167,10 @@ pub(super) async fn serve_http2(
         TimedConnection::new(connection, Arc::clone(&activity), settings.header_timeout, settings.idle_timeout);
     tokio::select! {
         _ = &mut timed => return,
-        () = server.proxy.shutdown.reached(Phase::Draining) => {}
+        () = shutdown.reached(if is_late { Phase::Draining } else { Phase::NotReady }) => {}
+        // A client that connects during `server.shutdown_delay` is still being sent here. With an immediate GOAWAY, it
+        // could reconnect again and again without sending its request.
+        () = late_request.notified() => {}
     }
     timed.connection().graceful_shutdown();
     tokio::select! {

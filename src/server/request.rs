@@ -50,7 +50,7 @@ pub(super) fn handle(
     // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2, so `track_progress` drops them.
     let wants_trailers =
         if version == Version::HTTP_2 { response::wants_trailers(request.headers()) } else { WantsTrailers::Yes };
-    let draining = proxy.shutdown.phase() >= Phase::Draining;
+    let shutdown = proxy.shutdown.clone();
     let (parts, body) = request.into_parts();
     // `keep_alive` forbids reusing the connection after a chunked body that has trailers or is not read to its end.
     let body = KeepAliveBody::new(body, version, upload_guard);
@@ -68,10 +68,12 @@ pub(super) fn handle(
         let close_delimited = version == Version::HTTP_10
             && response.body().size_hint().exact().is_none()
             && !response.headers().contains_key(header::CONTENT_LENGTH);
+        // A load balancer moves only new connections away from a leaving instance, so make the client open one.
+        let is_leaving = shutdown.phase() > Phase::Running;
         // hyper closes the connection if the response precedes the end of the request body. Send `Connection: close`,
         // so that the client does not send another request that would get no response.
         let must_close =
-            (draining || !keep_alive.is_safe() || guard.active.is_uploading()) && version != Version::HTTP_2;
+            (is_leaving || !keep_alive.is_safe() || guard.active.is_uploading()) && version != Version::HTTP_2;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             // Keep the response's `Connection: upgrade` header.
             guard.active.set_upgraded();

@@ -137,6 +137,11 @@ impl H2Client {
         Ok(H2Stream { response, body })
     }
 
+    /// Returns whether the connection accepts no new streams, as after a GOAWAY.
+    pub fn is_going_away(&self) -> bool {
+        self.runtime.block_on(self.sender.clone().ready()).is_err()
+    }
+
     /// Sends a complete request and reads the response.
     pub fn send(&mut self, request: http::request::Builder, body: &'static [u8]) -> H2Response {
         self.try_send(request, body).unwrap()

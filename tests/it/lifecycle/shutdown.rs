@@ -97,6 +97,45 @@ fn shutdown_delay_fails_readiness_but_keeps_serving() {
 }
 
 #[test]
+fn shutdown_delay_moves_http1_clients_to_new_connections() {
+    let (upstream, latch) = blocking_upstream();
+    let proxy = Proxy::builder(&upstream).set("server", "shutdown_delay = \"10m\"").start();
+    let mut idle = proxy.connect();
+    idle.expect_usable(&Req::post("/pay").key("no-caller")).expect(400, "caller-unknown", "not-executed");
+    let running = Req::pay("k1").begin(proxy.address());
+    upstream.wait_executions(1);
+    proxy.sigterm();
+    proxy.wait_not_ready();
+    latch.open();
+    idle.send(&Req::pay("k2").bytes());
+    for mut client in [running, idle, Req::pay("k3").begin(proxy.address())] {
+        assert_eq!(client.response().expect(201, "", "executed").header("connection"), Some("close"));
+        client.expect_closed();
+    }
+    assert_eq!(upstream.executions_total(), 3);
+}
+
+#[test]
+fn shutdown_delay_moves_http2_clients_to_new_connections() {
+    let (upstream, latch) = blocking_upstream();
+    let proxy = Proxy::builder(&upstream).set("server", "shutdown_delay = \"10m\"").start();
+    let mut client = H2Client::connect(proxy.address());
+    let running = client.start(H2Client::pay("k1"), true);
+    upstream.wait_executions(1);
+    proxy.sigterm();
+    proxy.wait_until("the client has received GOAWAY", || client.is_going_away());
+    latch.open();
+    assert_eq!(client.finish(running).unwrap().status, 201);
+
+    // A new connection serves a request before it is closed too.
+    let mut late = H2Client::connect(proxy.address());
+    let stream = late.start(H2Client::pay("k2"), true);
+    assert_eq!(late.finish(stream).unwrap().status, 201);
+    proxy.wait_until("the late client has received GOAWAY", || late.is_going_away());
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
 fn sigint_and_admin_drain_shut_down_gracefully() {
     let upstream = Upstream::payments();
     let mut proxy = Proxy::builder(&upstream).start();
