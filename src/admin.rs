@@ -1,8 +1,7 @@
-//! The admin API: health checks, metrics, draining, record management and the web console.
+//! The admin API: health checks, metrics, reloading, draining, record management and the web console.
 //!
-//! It has its own listener and limits, so it stays reachable when the proxy is overloaded. `/livez`, `/readyz`,
-//! `/metrics` and static files are unauthenticated. All other endpoints require the admin token and are disabled
-//! without one.
+//! It has its own listener and limits, so it stays reachable when the proxy is overloaded. Health checks, `/metrics`
+//! and static files are unauthenticated. All other endpoints require the admin token and are disabled without one.
 
 pub(crate) mod api_types;
 mod audit;
@@ -16,6 +15,7 @@ mod server;
 
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc};
 
+use arc_swap::ArcSwap;
 use axum::{
     Extension, Router,
     extract::State,
@@ -24,15 +24,24 @@ use axum::{
     routing::{get, post},
 };
 use http::{HeaderMap, StatusCode, header};
-use serde_json::json;
-use tokio::{net::TcpListener, sync::Notify};
+use serde_json::{Value, json};
+use tokio::{
+    net::TcpListener,
+    sync::{Notify, mpsc, oneshot},
+};
 
-use self::{api_types::ShadowCounts, auth::Auth, error::ApiError, extract::Json, readiness::ReadinessCheck};
+use self::{
+    api_types::{Reloaded, ShadowCounts},
+    auth::Auth,
+    error::ApiError,
+    extract::Json,
+    readiness::ReadinessCheck,
+};
 use crate::{
     jwt::Verifier,
     routes::RouteTable,
     runtime::shutdown::{Phase, Shutdown},
-    store::Store,
+    store::{self, Store},
     telemetry::{log::with_sources, metrics::Metrics, shadow_stats::ShadowRegistry, timestamp},
 };
 
@@ -76,6 +85,9 @@ impl fmt::Debug for Settings {
     }
 }
 
+/// A `POST /reload`, which waits for the result or for the reason why the previous configuration stays in use.
+pub(crate) type ReloadRequest = oneshot::Sender<Result<Reloaded, String>>;
+
 /// The admin API and the state that its handlers share.
 pub struct Admin {
     auth: Arc<Auth>,
@@ -84,21 +96,27 @@ pub struct Admin {
     shadow_stats: Arc<ShadowRegistry>,
     shutdown: Shutdown,
     drain: Arc<Notify>,
+    reloads: mpsc::Sender<ReloadRequest>,
     metrics: Arc<Metrics>,
+    /// The store and routes in use, as `/overview` shows them.
+    configuration: ArcSwap<Value>,
 }
 
 impl Admin {
-    /// Creates the admin API. `drain` is notified on each `POST /drain`.
-    pub fn new(
+    /// Creates the admin API. `drain` is notified on each `POST /drain`, and `reloads` gets each `POST /reload`.
+    pub(crate) fn new(
         settings: &Settings,
         store: Arc<Store>,
         shadow_stats: Arc<ShadowRegistry>,
         shutdown: Shutdown,
         drain: Arc<Notify>,
+        reloads: mpsc::Sender<ReloadRequest>,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         let readiness_check = ReadinessCheck::new(Arc::clone(&store), shutdown.clone());
-        let admin = Self { auth: Arc::default(), readiness_check, store, shadow_stats, shutdown, drain, metrics };
+        let (auth, configuration) = Default::default();
+        let admin =
+            Self { auth, readiness_check, store, shadow_stats, shutdown, drain, reloads, metrics, configuration };
         admin.reload(settings);
         Arc::new(admin)
     }
@@ -108,10 +126,24 @@ impl Admin {
         self.auth.set_token(settings.token.as_deref());
     }
 
-    /// Sets the dependencies that `/readyz` checks. The store and the JWT signing keys are checked only if at least one
-    /// route enforces idempotency.
-    pub fn configure_readiness(&self, routes: &RouteTable, verifier: Option<Arc<Verifier>>) {
+    /// Sets what `/overview` shows, and the dependencies that `/readyz` checks. The store and the JWT signing keys are
+    /// checked only if at least one route enforces idempotency.
+    pub fn configure(&self, store: &store::Settings, routes: &RouteTable, verifier: Option<Arc<Verifier>>) {
         self.readiness_check.configure(routes.enforcing().next().is_some(), verifier);
+        let routes = routes.routes.iter().chain([&routes.defaults]).map(|route| {
+            json!({
+                "name": route.name.to_string(),
+                "mode": route.policy.mode.as_str(),
+                "methods": route.policy.methods.iter().map(http::Method::as_str).collect::<Vec<_>>(),
+                "host": route.matcher.host.as_ref().map(ToString::to_string),
+                "path": route.template(),
+            })
+        });
+        let store::Settings { location, namespace, .. } = store;
+        self.configuration.store(Arc::new(json!({
+            "store": { "kind": location.kind(), "address": location.address(), "namespace": namespace },
+            "routes": routes.collect::<Vec<_>>(),
+        })));
     }
 
     /// Serves until `stop` completes, then waits briefly for pending responses to be written.
@@ -124,6 +156,7 @@ impl Admin {
         let token_routes: Router = Router::new()
             .merge(records::router(Arc::clone(&self.store), Arc::clone(&self.metrics)))
             .route("/drain", post(drain))
+            .route("/reload", post(reload))
             .route("/overview", get(overview))
             .route("/shadow", get(shadow))
             .method_not_allowed_fallback(method_not_allowed)
@@ -134,9 +167,10 @@ impl Admin {
             .fallback_service(token_routes)
             .layer(middleware::map_request_with_state(Arc::clone(&self.auth), auth::require_token));
         Router::new()
-            .merge(console::router())
+            .merge(console::router(authenticated.clone()))
             .route("/livez", get(async || "ok\n"))
             .route("/readyz", get(readyz))
+            .route("/startupz", get(startupz))
             .route("/metrics", get(metrics))
             .route("/openapi.json", get(openapi))
             .method_not_allowed_fallback(method_not_allowed)
@@ -146,9 +180,16 @@ impl Admin {
 }
 
 async fn readyz(State(admin): State<Arc<Admin>>, uri: http::Uri) -> Result<impl IntoResponse, ApiError> {
-    let reasons = admin.readiness_check.reasons(readiness::excludes_store(uri.query())?).await;
+    Ok(health_response(admin.readiness_check.reasons(readiness::excludes_store(uri.query())?).await))
+}
+
+async fn startupz(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
+    health_response(admin.readiness_check.startup_reason().await.into_iter().collect())
+}
+
+fn health_response(reasons: Vec<&'static str>) -> impl IntoResponse {
     let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    Ok((status, Json(json!({ "ready": reasons.is_empty(), "reasons": reasons }))))
+    (status, Json(json!({ "ready": reasons.is_empty(), "reasons": reasons })))
 }
 
 async fn metrics(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> impl IntoResponse {
@@ -169,6 +210,23 @@ async fn drain(State(admin): State<Arc<Admin>>, Extension(peer): Extension<Socke
     (StatusCode::ACCEPTED, Json(json!({ "draining": true })))
 }
 
+async fn reload(
+    State(admin): State<Arc<Admin>>,
+    Extension(peer): Extension<SocketAddr>,
+) -> Result<Json<Reloaded>, ApiError> {
+    audit::reload_requested(peer);
+    let (request, result) = oneshot::channel();
+    // If nothing receives requests, this drops `request`, which ends the wait.
+    let _ = admin.reloads.send(request).await;
+    match result.await {
+        Ok(Ok(reloaded)) => Ok(Json(reloaded)),
+        Ok(Err(reason)) => Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, format!("not reloaded: {reason}"))),
+        Err(_) => Err(ApiError::conflict(
+            "not reloaded: the instance is shutting down, was interrupted by a signal, or is a demo",
+        )),
+    }
+}
+
 async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
     let exclude_store = false;
     let reasons = admin.readiness_check.reasons(exclude_store).await;
@@ -178,6 +236,7 @@ async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
         "ready": reasons.is_empty(),
         "reasons": reasons,
         "routes": admin.metrics.route_totals(),
+        "configuration": **admin.configuration.load(),
     }))
 }
 
@@ -227,7 +286,9 @@ mod tests {
         let (store, faults) = stub();
         let (shutdown, drain) = (Shutdown::new(), Arc::new(Notify::new()));
         let settings = Settings { listen: None, token_file: None, token: token.map(str::to_owned) };
-        let admin = Admin::new(&settings, store, Arc::default(), shutdown.clone(), Arc::clone(&drain), Metrics::new());
+        let (reloads, _) = mpsc::channel(1);
+        let admin =
+            Admin::new(&settings, store, Arc::default(), shutdown.clone(), Arc::clone(&drain), reloads, Metrics::new());
         Fixture { admin, faults, shutdown, drain }
     }
 
@@ -264,7 +325,8 @@ mod tests {
         for token in [None, Some("t")] {
             let fixture = fixture(token);
             let expected = fixture.request(Method::GET, "/nothing", &[]).await;
-            for path in ["/", "*", "/drain", "/shadow", "/records?limit=x", "/records/%ff", "/records/x/resolve"] {
+            for path in ["*", "/drain", "/reload", "/shadow", "/records?limit=x", "/records/%ff", "/records/x/resolve"]
+            {
                 for method in [Method::GET, Method::POST, Method::OPTIONS, Method::CONNECT] {
                     assert_eq!(fixture.request(method.clone(), path, &[]).await, expected, "{method} {path}");
                 }

@@ -3,6 +3,7 @@
 //! [`App`] connects the store, the proxy and the admin API. [`run`] drives it in response to signals.
 
 mod certificates;
+mod changes;
 pub mod doctor;
 mod error;
 mod fd_limit;
@@ -18,7 +19,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{net::TcpListener, sync::Notify, task::JoinHandle};
+use tokio::{
+    net::TcpListener,
+    sync::{Notify, mpsc},
+    task::JoinHandle,
+};
 
 pub use self::error::AppError;
 use self::{
@@ -27,8 +32,8 @@ use self::{
     systemd::SystemdNotifier,
 };
 use crate::{
-    admin::Admin,
-    config::{ConfigSource, Diagnostic, Diagnostics, LoadedConfig, Settings, Severity, min_lease},
+    admin::{Admin, ReloadRequest, api_types::Reloaded},
+    config::{ConfigSource, Diagnostic, Diagnostics, LoadedConfig, Revision, Settings, Severity, min_lease},
     failpoint,
     jwt::Verifier,
     proxy::{ConfigSnapshot, ListenAddress, Proxy},
@@ -64,6 +69,8 @@ const EXIT_MARGIN: Duration = Duration::from_secs(1);
 /// A running oncegate instance. Dropping it does not stop it: call [`App::stop`].
 pub struct App {
     settings: Settings,
+    /// The content that `settings` was last loaded from.
+    revision: Revision,
     store: Arc<Store>,
     upstream: Arc<Upstream>,
     verifier: Option<Arc<Verifier>>,
@@ -91,7 +98,8 @@ impl App {
     pub async fn start(settings: Settings) -> Result<Self, AppError> {
         let workers =
             Workers::start(1).map_err(|error| AppError::Internal(format!("cannot start worker threads: {error}")))?;
-        Self::start_on(settings, ConfigChange::Refused, &Arc::new(workers)).await.map(|(app, _)| app)
+        let (reloads, _) = mpsc::channel(1);
+        Self::start_on(settings, ConfigChange::Refused, reloads, &Arc::new(workers)).await.map(|(app, _)| app)
     }
 
     /// Opens the store, binds the listeners, then spawns the server tasks on `workers`. `change` states whether the ID
@@ -99,6 +107,7 @@ impl App {
     async fn start_on(
         settings: Settings,
         change: ConfigChange,
+        reloads: mpsc::Sender<ReloadRequest>,
         workers: &Arc<Workers>,
     ) -> Result<(Self, IdCheck), AppError> {
         let metrics = Metrics::new();
@@ -132,11 +141,12 @@ impl App {
             admin_stats,
             shutdown.clone(),
             admin_drain,
+            reloads,
             Arc::clone(&metrics),
         );
         let upstream = Arc::new(Upstream::new(settings.upstream.clone()));
         let verifier = settings.jwt.clone().map(Verifier::new);
-        admin.configure_readiness(&settings.routes, verifier.clone());
+        admin.configure(&settings.store, &settings.routes, verifier.clone());
         let (routes, pool) = (settings.routes.clone(), Arc::clone(&upstream));
         let no_previous_tracer = Tracer::default();
         let tracer = Tracer::start(&settings.telemetry, &no_previous_tracer);
@@ -164,6 +174,7 @@ impl App {
         });
         let app = Self {
             settings,
+            revision: Revision::default(),
             store,
             upstream,
             verifier,
@@ -193,7 +204,7 @@ impl App {
             None => tracing::info!("admin API disabled: health checks, metrics and `oncegate drain` are unavailable"),
         }
         if self.settings.admin.listen.is_some() && self.settings.admin.token.is_none() {
-            tracing::info!("admin.token is not set: the admin API serves only /livez, /readyz and /metrics");
+            tracing::info!("admin.token is not set: the admin API serves only health checks and /metrics");
         } else if let Some(address) = self.admin_address {
             tracing::info!(
                 url = format!("http://{address}/ui/"),
@@ -233,23 +244,47 @@ impl App {
         result
     }
 
-    /// Reloads `source` and reports the result in the log and metrics. The new file is fully validated before any
-    /// setting is applied.
-    async fn reload(&mut self, source: &ConfigSource, log: &Log, id_check: &mut IdCheck) {
+    /// Reloads `source`, and reports the result in the log and metrics and to the `request`, if there is one. The new
+    /// file is fully validated before any setting is applied.
+    async fn reload(
+        &mut self,
+        source: &ConfigSource,
+        log: &Log,
+        id_check: &mut IdCheck,
+        request: Option<ReloadRequest>,
+    ) {
         let file = source.name();
-        let result = self.try_reload(source, log, id_check).await;
+        let mut errors = String::new();
+        let result = self.try_reload(source, log, id_check, &mut errors).await;
         self.metrics.record_reload(result.is_ok());
-        match result {
-            Ok(()) => tracing::info!(file, routes = self.settings.routes.routes.len(), "reloaded"),
+        match &result {
+            Ok(Reloaded { file_changed, changes, .. }) => {
+                if !file_changed && source.file.is_some() {
+                    tracing::info!(file, "the file is unchanged; secrets and certificates were read again");
+                }
+                let (routes, changes) = (self.settings.routes.routes.len(), changes.join("; "));
+                tracing::info!(file, routes, file_changed, changes, "reloaded");
+            }
             Err(reason) => tracing::error!(file, "not reloaded: {reason}"),
+        }
+        if let Some(request) = request {
+            let _ = request.send(result.map_err(|reason| reason + &errors));
         }
     }
 
-    /// Loads and applies `source`. On error, the running configuration is unchanged.
-    async fn try_reload(&mut self, source: &ConfigSource, log: &Log, id_check: &mut IdCheck) -> Result<(), String> {
+    /// Loads and applies `source`. On error, the running configuration is unchanged. The diagnostics of an invalid file
+    /// are logged, and rendered into `errors`.
+    async fn try_reload(
+        &mut self,
+        source: &ConfigSource,
+        log: &Log,
+        id_check: &mut IdCheck,
+        errors: &mut String,
+    ) -> Result<Reloaded, String> {
         let unchanged = |reason: &str| format!("{reason}; keeping the previous configuration");
         let loaded = load_config(source.clone()).await.map_err(unchanged)?.map_err(|diagnostics| {
             log_diagnostics(&diagnostics.0);
+            *errors = format!("\n\n{}", diagnostics.render(false).trim_end());
             unchanged("the file is not valid")
         })?;
         self.validate_leases(&loaded.settings)?;
@@ -268,13 +303,21 @@ impl App {
         id_check.reload(id_settings).await.map_err(|reason| unchanged(&reason))?;
         // Nothing below fails or awaits, so the reload is applied completely or not at all.
         self.verifier = verifier;
+        let old = (self.settings.clone(), std::mem::replace(&mut self.revision, loaded.revision));
         let needs_restart = self.apply_settings(loaded.settings);
         log.reload(self.settings.log);
         if !needs_restart.is_empty() {
             let keys = needs_restart.join(", ");
             tracing::warn!(keys, "changes to these settings require a restart; keeping their previous values");
         }
-        Ok(())
+        let warnings = loaded.warnings.iter().filter(|diagnostic| diagnostic.severity == Severity::Warning);
+        Ok(Reloaded {
+            file: source.file.is_some().then(|| source.name()),
+            file_changed: !self.revision.has_same_file(&old.1),
+            changes: changes::describe((&old.0, &old.1), (&self.settings, &self.revision)),
+            needs_restart: needs_restart.into_iter().map(str::to_owned).collect(),
+            warnings: warnings.map(ToString::to_string).collect(),
+        })
     }
 
     /// Checks that each route's new `lease` is long enough for the `store.timeout` currently in use. The file was
@@ -329,7 +372,7 @@ impl App {
         self.settings = new;
         self.publish_settings();
         self.admin.reload(&self.settings.admin);
-        self.admin.configure_readiness(&self.settings.routes, self.verifier.clone());
+        self.admin.configure(&self.settings.store, &self.settings.routes, self.verifier.clone());
         needs_restart
     }
 
@@ -423,11 +466,13 @@ pub async fn run(
     }
     loaded.settings.admin.load_token_file();
     fd_limit::raise(&loaded.settings);
+    let (reloads, mut reload_requests) = mpsc::channel(1);
     let (mut app, mut id_check) = tokio::select! {
-        started = App::start_on(loaded.settings, change, workers) => started?,
+        started = App::start_on(loaded.settings, change, reloads, workers) => started?,
         // No requests have been accepted yet, so exit without draining.
         () = wait_for_stop_signal(&mut signals) => return Ok(()),
     };
+    app.revision = loaded.revision;
     app.log_startup();
     let systemd = SystemdNotifier::from_environment();
     systemd.ready(&app.address);
@@ -445,6 +490,7 @@ pub async fn run(
     let mut pending_event = None;
     let result = loop {
         let tls = app.settings.proxy.tls.clone();
+        let mut reload_request = None;
         let event = match pending_event.take() {
             Some(event) => event,
             None => tokio::select! {
@@ -458,6 +504,10 @@ pub async fn run(
                     ControlEvent::Drain
                 }
                 () = drain.notified() => ControlEvent::Drain,
+                Some(request) = reload_requests.recv() => {
+                    reload_request = Some(request);
+                    ControlEvent::Reload
+                }
                 result = app.wait_for_proxy() => break result,
             },
         };
@@ -466,7 +516,7 @@ pub async fn run(
             ControlEvent::Reload => {
                 systemd.reloading();
                 tokio::select! {
-                    () = app.reload(&source, &log, &mut id_check) => systemd.ready(&app.address),
+                    () = app.reload(&source, &log, &mut id_check, reload_request) => systemd.ready(&app.address),
                     // A reload can be slow. Cancelling it is safe because it changes nothing before its last await.
                     event = signals.next() => pending_event = Some(event),
                 }

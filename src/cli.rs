@@ -19,6 +19,7 @@ mod keys;
 mod man;
 mod openapi;
 mod output;
+mod reload;
 mod run;
 mod schema;
 mod shadow_report;
@@ -56,7 +57,7 @@ Configuration file (first match wins):
 
 Signals (run):
   SIGTERM, SIGINT  shut down gracefully; a second signal stops immediately
-  SIGHUP           reload the configuration file
+  SIGHUP           reload the configuration, like `oncegate reload`
 
 Environment (a flag overrides a variable, which overrides the file):
   ONCEGATE_UPSTREAM          upstream.url
@@ -89,6 +90,7 @@ enum Command {
     Healthcheck(healthcheck::Args),
     Keys(Box<keys::Args>),
     Token(token::Args),
+    Reload(reload::Args),
     Drain(drain::Args),
     Doctor(doctor::Args),
     Report(shadow_report::Args),
@@ -124,6 +126,7 @@ impl Cli {
             Command::Healthcheck(args) => healthcheck::execute(&args),
             Command::Keys(args) => keys::execute(&args),
             Command::Token(args) => token::execute(&args),
+            Command::Reload(args) => reload::execute(&args),
             Command::Drain(args) => drain::execute(&args),
             Command::Doctor(args) => doctor::execute(&args),
             Command::Report(args) => shadow_report::execute(&args),

@@ -22,6 +22,7 @@ mod interpolate;
 mod jwt_section;
 mod layers;
 mod report;
+mod revision;
 mod rotation;
 mod route_section;
 mod schema;
@@ -43,6 +44,7 @@ pub use self::{
     diagnostic::{Diagnostic, Diagnostics, Severity, render, to_json},
     interpolate::Env,
     layers::{ConfigSource, Flags},
+    revision::Revision,
     schema::schema,
 };
 pub(crate) use self::{
@@ -192,7 +194,8 @@ fn parse_with_layers(
         layers.require_keys(&mut file, &mut report);
         let (mut settings, warnings) = validate::validate(&file, context.base_dir, context.env, report)?;
         settings.store.rotation = credentials.into_rotation(&file.store);
-        return Ok(LoadedConfig { settings, warnings, has_store_url: file.store.url.span.is_some() });
+        let revision = Revision::new(text, root.get_ref());
+        return Ok(LoadedConfig { settings, warnings, revision, has_store_url: file.store.url.span.is_some() });
     }
     // Values recovered from a line with a syntax error are unreliable, so drop other diagnostics for those lines.
     for span in syntax_errors.iter().filter_map(toml::de::Error::span) {
@@ -272,6 +275,8 @@ pub struct LoadedConfig {
     pub settings: Settings,
     /// Warnings and notes, in file order.
     pub warnings: Vec<Diagnostic>,
+    /// Identifies the content, for comparison at a reload.
+    pub revision: Revision,
     /// Whether the file, a variable or a flag sets `store.url`.
     pub has_store_url: bool,
 }

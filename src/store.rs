@@ -330,6 +330,11 @@ impl Store {
         self.suspensions.reason().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
     }
 
+    /// Returns whether `reason` is one of the reasons for which new claims are suspended.
+    pub(crate) fn is_suspended_for(&self, reason: SuspendReason) -> bool {
+        self.suspensions.is_suspended_for(reason)
+    }
+
     /// Starts recording `metrics`, and suspending claims on data loss or low capacity.
     ///
     /// Runs one check before returning, then checks in the background until the store is dropped. Claims are suspended

@@ -9,6 +9,16 @@ use serde::{Deserialize, Serialize};
 use crate::idempotency::shadow::ShadowStats;
 pub(crate) use crate::store::listing::MAX_PAGE_SIZE;
 
+/// The response to `POST /reload`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Reloaded {
+    pub(crate) file: Option<String>,
+    pub(crate) file_changed: bool,
+    pub(crate) changes: Vec<String>,
+    pub(crate) needs_restart: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+}
+
 /// The query string of `GET /records`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

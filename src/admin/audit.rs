@@ -69,6 +69,10 @@ pub(super) fn purge_ended(peer: SocketAddr, request: &PurgeRequest, purged: usiz
     );
 }
 
+pub(super) fn reload_requested(peer: SocketAddr) {
+    tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action = "reload", "reload requested");
+}
+
 pub(super) fn drain_requested(peer: SocketAddr) {
     tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action = "drain", "drain requested");
 }

@@ -36,7 +36,7 @@ impl Auth {
 
     pub(super) fn check(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         let Some(expected) = self.token_hash.load_full() else {
-            let detail = "This endpoint is disabled because `admin.token` is not set. Only /livez, /readyz and \
+            let detail = "This endpoint is disabled because `admin.token` is not set. Only health checks and \
                 /metrics work without a token.";
             return Err(ApiError::new(StatusCode::FORBIDDEN, detail));
         };

@@ -27,9 +27,11 @@ const FILES: [(&str, &str, &str); 10] = [
     ("/ui/resolve.js", JAVASCRIPT, include_str!("console/resolve.js")),
 ];
 
-pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
+/// `fallback` gets the other methods on `/`, which is not a file of the console.
+pub(super) fn router<S: Clone + Send + Sync + 'static>(fallback: Router) -> Router<S> {
     // The target is relative, so that it also works behind a reverse proxy that adds a path prefix.
-    let mut router = Router::new().route("/ui", get(async || Redirect::temporary("ui/")));
+    let redirect = || get(async || Redirect::temporary("ui/"));
+    let mut router = Router::new().route("/", redirect().fallback_service(fallback)).route("/ui", redirect());
     for (path, media_type, content) in FILES {
         let headers = [
             (header::CONTENT_TYPE, media_type),

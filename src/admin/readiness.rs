@@ -1,4 +1,5 @@
-//! The `/readyz` check: whether this instance should receive new requests.
+//! The `/readyz` check: whether this instance should receive new requests. Also `/startupz`: whether a new instance may
+//! replace an old one.
 //!
 //! A store outage fails readiness but never liveness, because restarting oncegate would not fix the store.
 //! Instances that share a store would all fail together, so load balancers use `/readyz?exclude=store`.
@@ -18,7 +19,7 @@ use super::error::ApiError;
 use crate::{
     jwt::Verifier,
     runtime::shutdown::{Phase, Shutdown},
-    store::{Store, StoreError},
+    store::{Store, StoreError, suspension::SuspendReason},
     telemetry::log::with_sources,
 };
 
@@ -77,6 +78,19 @@ impl ReadinessCheck {
             reasons.push(reason);
         }
         reasons
+    }
+
+    /// Returns the reason if this instance has not shown that it can use its store, whatever the routes' modes.
+    pub(super) async fn startup_reason(&self) -> Option<&'static str> {
+        // These come from a store that has accepted the login, and affect the old instances too.
+        const SHARED: [SuspendReason; 3] = [SuspendReason::Full, SuspendReason::LowDisk, SuspendReason::DataLoss];
+        let reason = self.ping_store().await.err()?;
+        let is_reason = |suspension: &SuspendReason| suspension.description() == reason;
+        // A full store may be unable to save the ID settings, and that suspension is the one that a ping reports.
+        let is_shared = |shared: &SuspendReason| {
+            is_reason(shared) || (SuspendReason::ALL.iter().any(is_reason) && self.store.is_suspended_for(*shared))
+        };
+        (!SHARED.iter().any(is_shared)).then_some(reason)
     }
 
     /// Returns the reason if the store is not ready. Logs only when the result changes.

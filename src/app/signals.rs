@@ -11,7 +11,7 @@ pub(super) enum ControlEvent {
     Stop,
     /// `POST /drain` on the admin API
     Drain,
-    /// SIGHUP
+    /// SIGHUP, or `POST /reload` on the admin API
     Reload,
 }
 

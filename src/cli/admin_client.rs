@@ -255,6 +255,8 @@ fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> C
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE | StatusCode::OK => {
             Exit::Unavailable
         }
+        // The instance has refused to reload.
+        StatusCode::UNPROCESSABLE_ENTITY => Exit::Config,
         _ => Exit::Failed,
     };
     CliError::new(exit, format!("{address} returned {}: {detail}", status.as_u16()))

@@ -12,8 +12,8 @@ use crate::config::{self, ConfigSource, Diagnostic, Flags, Severity};
 /// Validate configuration files
 ///
 /// Reports all errors and warnings with line numbers and hints. Applies ONCEGATE_* variables and expands `${VAR}` and
-/// `${file:…}` as `run` does, but does not open the store or bind ports. Exits with 0 if all files are valid, otherwise
-/// 78.
+/// `${file:…}` as `run` does, but does not open the store or bind ports. Exits with 0 if all files are valid,
+/// otherwise 78.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Files to validate [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]

@@ -215,8 +215,8 @@ pub(super) struct Admin {
     /// Address of the admin API, health checks and metrics: `HOST:PORT` or `off`.
     #[schemars(extend("default" = "127.0.0.1:9180"))]
     pub(super) listen: Located<AdminListen>,
-    /// Bearer token for the admin API and the web console. If both this and `token_file` are empty, only `/livez`,
-    /// `/readyz` and `/metrics` work.
+    /// Bearer token for the admin API and the web console. If both this and `token_file` are empty, only health
+    /// checks and `/metrics` work.
     #[schemars(extend("default" = ""))]
     pub(super) token: Located<AdminToken>,
     /// File that holds the token if `token` is empty. `oncegate run` creates a missing file with a random token.

@@ -61,7 +61,7 @@ const CONTAINER_DEFAULTS: [(&str, &str); 7] = [
     ("log.format", "json"),
 ];
 
-/// Matches the `NAME=VALUE` pairs that Kubernetes sets for each Service, which may be named `oncegate` or `oncegate-…`.
+/// Matches the `NAME=VALUE` pairs that Kubernetes sets for each Service, whose name may start with `oncegate`.
 static SERVICE_VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
     let pattern = r"^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=\w+://)";
     Regex::new(pattern).expect("the pattern is valid")

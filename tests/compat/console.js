@@ -165,6 +165,9 @@ const scenarios = {
     await page.locator(".timeline rect.replayed").first().waitFor();
     const shadowCells = await page.locator("#shadow-rows td").allTextContents();
     assert.deepEqual(shadowCells, ["create-refund", "0", "0", "0", "0", "1", "0", "0"]);
+    const routeCells = await page.locator("#route-rows td:nth-child(-n+2)").allTextContents();
+    assert.deepEqual(routeCells, ["create-payment", "enforce", "create-refund", "shadow", "_defaults", "enforce"]);
+    await waitForText(page, /^127\.0\.0\.1:\d+\/0 · namespace oncegate$/);
 
     const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
     const light = await background();

@@ -99,6 +99,8 @@ fn admin_document_is_valid_and_describes_real_responses() {
     let resolve = r#"{"executed": true, "status": 201, "reason": "r"}"#;
     let calls = [
         ("get", "/readyz", "", 200),
+        ("get", "/startupz", "", 200),
+        ("post", "/reload", "", 200),
         ("get", "/overview", "", 200),
         ("get", "/shadow", "", 200),
         ("get", "/records", "", 200),

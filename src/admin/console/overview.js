@@ -18,6 +18,7 @@ export async function refreshOverview() {
     const detail = [...overview.reasons, `oncegate ${overview.version} at ${location.host}`].join(" · ");
     showFigure("health", overview.ready ? "Ready" : "Not ready", overview.ready ? "success" : "error");
     byId("health-detail").textContent = detail;
+    showConfiguration(overview.configuration);
     showRoutes(overview);
     showShadow(Object.entries(shadow.routes));
   } catch (error) {
@@ -46,6 +47,16 @@ export async function refreshUnknownCount() {
 
 function showFigure(id, textContent, tone) {
   Object.assign(byId(id), { textContent, className: `figure ${tone}` });
+}
+
+function showConfiguration({ store, routes }) {
+  byId("store").textContent = store.kind;
+  byId("store-detail").textContent = [store.address, `namespace ${store.namespace}`].filter(Boolean).join(" · ");
+  const rows = routes.map(({ name, mode, methods, host, path }) => {
+    const cells = [name, mode, methods.join(", "), path === null ? "All other paths" : (host ?? "") + path];
+    return element("tr", {}, ...cells.map((text) => element("td", {}, text)));
+  });
+  byId("route-rows").replaceChildren(...rows);
 }
 
 function showRoutes({ since, routes }) {

@@ -188,7 +188,7 @@ fn check_certificates(file: &ConfigFile, settings: &Settings, report: &mut Repor
             "upstream.tls.cert",
             upstream,
             &file.upstream.tls.cert,
-            "the upstream rejects an invalid certificate and clients get 502; replace the file and reload (SIGHUP)",
+            "the upstream rejects an invalid certificate and clients get 502; replace the file and reload",
         ),
         (
             "store.tls.cert",

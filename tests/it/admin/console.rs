@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::support::{
     client::Req,
     proxy::{ADMIN_TOKEN, Proxy},
-    upstream::{Script, Upstream},
+    upstream::{Script, Upstream, refused_port},
 };
 
 #[test]
@@ -16,7 +16,9 @@ fn page_needs_no_token_and_has_a_strict_policy() {
     assert_eq!(page.status, 200);
     assert!(policy.starts_with("default-src 'none'") && policy.contains("frame-ancestors 'none'"), "{policy}");
     assert!(!policy.contains("unsafe"), "{policy}");
-    assert_eq!(proxy.admin_get("/ui").header("Location"), Some("ui/"));
+    for path in ["/", "/ui"] {
+        assert_eq!(proxy.admin_get(path).header("Location"), Some("ui/"));
+    }
     for path in ["/overview", "/ui/../overview", "/ui/records"] {
         assert_eq!(proxy.admin_get(path).status, 401, "{path}");
     }
@@ -58,5 +60,23 @@ fn overview_counts_protected_requests() {
     assert_eq!(
         overview["routes"],
         json!({ "_defaults": { "executed": 2, "replayed": 3, "rejected": 4, "unknown": 1 } })
+    );
+}
+
+#[test]
+fn overview_has_the_store_without_credentials_and_each_route() {
+    let address = format!("127.0.0.1:{}/2", refused_port());
+    let config = Proxy::builder(&Upstream::payments()).store(&format!("redis://user:secret@{address}"));
+    let proxy = config.defaults("mode = 'shadow'").route("name = 'a'\npath = '/a'\nhost = 'b'\nmode = 'off'").start();
+    let methods = ["POST", "PATCH"];
+    assert_eq!(
+        Req::get("/overview").auth(ADMIN_TOKEN).send(proxy.admin()).json()["configuration"],
+        json!({
+            "store": { "kind": "redis", "address": address, "namespace": "oncegate" },
+            "routes": [
+                { "name": "a", "mode": "off", "methods": methods, "host": "b", "path": "/a" },
+                { "name": "_defaults", "mode": "shadow", "methods": methods, "host": null, "path": null },
+            ],
+        })
     );
 }

@@ -1,10 +1,10 @@
-//! SIGHUP reloads the configuration atomically, without affecting in-flight requests.
+//! SIGHUP and `oncegate reload` reload the configuration atomically, without affecting in-flight requests.
 
 use std::time::Duration;
 
 use crate::support::{
     client::Req,
-    proxy::{Proxy, ProxyBuilder},
+    proxy::{ADMIN_TOKEN, CliOutput, Proxy, ProxyBuilder, run_cli},
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -196,4 +196,69 @@ fn lease_is_validated_against_active_store_timeout() {
     proxy.send(&Req::pay("k1").body("other")).expect(422, "key-reused", "mismatch");
     reload(&proxy, &good);
     proxy.wait_event("reloaded");
+}
+
+/// Overwrites the config file and runs `oncegate reload`.
+fn reload_command(proxy: &Proxy, config: &str) -> CliOutput {
+    std::fs::write(proxy.config.file(), config).unwrap();
+    run_cli(&["reload", "--admin", &proxy.admin_address(), "--token", ADMIN_TOKEN])
+}
+
+#[test]
+fn reload_command_prints_what_changed() {
+    let upstream = Upstream::payments();
+    let base = Proxy::builder(&upstream);
+    let pay = "name = 'pay'\npath = '/pay'\nmethods = ['POST']";
+    let proxy = base.clone().route(&format!("{pay}\nmode = 'shadow'")).route("name = 'a'\npath = '/a'").start();
+    assert_eq!(retry_status(&proxy, "before"), "");
+    let changed = base
+        .set("store", "namespace = 'other'")
+        .set("server", "idle_timeout = '9s'")
+        .route("name = 'b'\npath = '/b'\nmode = 'off'")
+        .route(&format!("{pay}\nkey.required = true"));
+    let output = reload_command(&proxy, &changed.toml());
+    assert_eq!(output.code, 0, "{output:?}");
+    let expected = [
+        &format!("reloaded {}", proxy.config.file().display()),
+        "  route b: added in off mode",
+        "  route pay: shadow -> enforce",
+        "  route a: removed",
+        "  server.idle_timeout changed",
+        "  route pay: key.required changed",
+        "  [store] is NOT applied until a restart",
+    ];
+    assert_eq!(output.stdout.lines().collect::<Vec<_>>(), expected);
+    assert_eq!(retry_status(&proxy, "after"), "replayed");
+    assert_eq!((upstream.executions("before"), upstream.executions("after")), (2, 1));
+
+    let overview = Req::get("/overview").auth(ADMIN_TOKEN).send(proxy.admin()).json();
+    assert_eq!(overview["configuration"]["routes"][1]["mode"], "enforce");
+    assert_eq!(overview["configuration"]["store"]["namespace"], "oncegate");
+}
+
+#[test]
+fn reload_command_prints_the_errors_of_the_instance() {
+    let proxy = Proxy::builder(&Upstream::payments()).set("server", "shutdown_delay = '10m'").start();
+    for (line, expected) in [("retension = '1h'", "did you mean `retention`?"), ("scope = []", "changes record IDs")] {
+        let output = reload_command(&proxy, &proxy.config.clone().defaults(line).toml());
+        assert!(output.code == 78 && output.stderr.contains(expected) && output.stdout.is_empty(), "{output:?}");
+    }
+    assert!(reload_command(&proxy, &proxy.config.toml()).stdout.contains("is unchanged"));
+    proxy.sigterm();
+    proxy.wait_not_ready();
+    let output = reload_command(&proxy, &proxy.config.toml());
+    assert!(output.code == 1 && output.stderr.contains("shutting down"), "{output:?}");
+}
+
+#[test]
+fn reload_of_an_unchanged_file_says_so_and_rereads_secrets() {
+    let config = Proxy::builder(&Upstream::payments()).set("admin", "token = '${file:token}'");
+    std::fs::write(config.dir().join("token"), ADMIN_TOKEN).unwrap();
+    let proxy = config.start();
+    std::fs::write(config.dir().join("token"), "rotated").unwrap();
+    let CliOutput { code, stdout, .. } = reload_command(&proxy, &config.toml());
+    assert!(code == 0 && stdout.contains("oncegate.toml is unchanged") && !stdout.contains("rotated"), "{stdout}");
+    assert!(stdout.ends_with("  admin.token changed\n"), "{stdout}");
+    proxy.wait_log_text("the file is unchanged");
+    assert_eq!(Req::get("/records").auth("rotated").send(proxy.admin()).status, 200);
 }

@@ -1,4 +1,5 @@
-//! `/readyz?exclude=store` keeps an instance in its load balancer while Redis is down or full.
+//! `/readyz?exclude=store` keeps an instance in its load balancer while Redis is down or full. `/startupz` stops a
+//! rollout only if the new instance cannot use Redis at all.
 
 use crate::support::{
     client::Req,
@@ -38,4 +39,45 @@ fn running_and_starting_instances_stay_ready_until_they_drain() {
     }
     proxy.sigterm();
     proxy.wait_until("the instance drains", || proxy.admin_get("/readyz?exclude=store").status == 503);
+}
+
+fn wait_for_startup(proxy: &Proxy) {
+    proxy.wait_until("the startup check passes", || proxy.admin_get("/startupz").status == 200);
+}
+
+#[test]
+fn startup_check_fails_without_a_login_in_every_mode() {
+    let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let config = Proxy::builder(&upstream).store(&redis.url()).skip_ready_wait();
+    let shadow = config.clone().defaults("mode = 'shadow'");
+    redis.command(&["CONFIG", "SET", "requirepass", "a@b"]);
+    assert_eq!(shadow.start().admin_get("/startupz").status, 503);
+    wait_for_startup(&config.clone().env("ONCEGATE_STORE_PASSWORD", "a@b").start());
+    redis.kill();
+    for config in [config, shadow] {
+        assert_eq!(config.start().admin_get("/startupz").status, 503);
+    }
+}
+
+#[test]
+fn startup_check_passes_while_redis_is_full_or_quarantined() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let config = Proxy::builder(&upstream).store(&redis.url()).skip_ready_wait();
+    let start = |reason: &str| {
+        let proxy = config.start();
+        wait_for_startup(&proxy);
+        assert!(proxy.admin_get("/readyz").text().contains(reason));
+    };
+    redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
+    start("store: ");
+    redis.command(&["CONFIG", "SET", "maxmemory", "0"]);
+    let old = config.start();
+    old.wait_ready();
+    old.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
+    start("store: ");
+    redis.command(&["CONFIG", "SET", "maxmemory", "0"]);
+    redis.command(&["FLUSHALL"]);
+    old.wait_until("the loss is detected", || old.admin_get("/readyz").text().contains("data loss"));
+    start("data loss");
 }
