@@ -1,10 +1,11 @@
 # The oncegate image. It has no shell, runs as a non-root user and supports a read-only root file system.
 #
 #   docker build -t oncegate .
-#   docker run -p 8080:8080 -e ONCEGATE_UPSTREAM=http://api:9000 -v oncegate:/var/lib/oncegate oncegate
+#   docker run --name oncegate -p 8080:8080 -p 127.0.0.1:9180:9180 -e ONCEGATE_UPSTREAM=http://api:9000 \
+#       -v oncegate:/var/lib/oncegate oncegate
 #
-# The built-in configuration, config/sidecar.toml, lists the environment variables that it reads. For other settings,
-# mount your own file at /etc/oncegate/oncegate.toml.
+# `oncegate --help` lists the environment variables. For routes and other settings, also mount a directory that contains
+# your oncegate.toml at /etc/oncegate.
 #
 # To package an existing binary without compiling, name an image whose /out directory was written by `docker/layout`:
 #
@@ -39,10 +40,9 @@ LABEL org.opencontainers.image.title="oncegate" \
       org.opencontainers.image.revision="${ONCEGATE_COMMIT}" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
 
-# The binary, its manual page and shell completions.
+# The binary, an empty configuration file, the manual page and shell completions.
 COPY --from=program /out/root /
 COPY LICENSE /usr/share/doc/oncegate/LICENSE
-COPY config/sidecar.toml /etc/oncegate/oncegate.toml
 # The embedded store's directory. Mount a persistent volume here.
 COPY --from=program --chown=65532:65532 /out/state /var/lib/oncegate
 
@@ -50,8 +50,10 @@ COPY --from=program --chown=65532:65532 /out/state /var/lib/oncegate
 USER 65532:65532
 VOLUME ["/var/lib/oncegate"]
 WORKDIR /var/lib/oncegate
-# Without this, a file named oncegate.toml in the writable volume would take precedence.
+# Naming the file makes a mount without it an error, and ignores an oncegate.toml in the writable volume.
 ENV ONCEGATE_CONFIG=/etc/oncegate/oncegate.toml
+# Changes only defaults, such as the listen addresses and the store's path, so that your file can override them.
+ENV ONCEGATE_DEFAULTS=container
 # The proxy listener and the admin listener.
 EXPOSE 8080 9180
 STOPSIGNAL SIGTERM

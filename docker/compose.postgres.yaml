@@ -20,14 +20,15 @@ services:
       context: ..
     network_mode: "service:pod"
     environment:
-      ONCEGATE_LISTEN: 0.0.0.0:8080
       # Load balancers whose X-Forwarded-* headers are kept, separated by commas.
       ONCEGATE_TRUSTED_PROXIES: ""
       ONCEGATE_UPSTREAM: http://127.0.0.1:9000
-      ONCEGATE_STORE: "postgres://oncegate:${STORE_PASSWORD:?set it in docker/.env}@postgres/oncegate"
-      ONCEGATE_ADMIN_TOKEN_FILE: /var/lib/oncegate/oncegate.token
+      ONCEGATE_STORE: postgres://oncegate@postgres/oncegate
+      ONCEGATE_STORE_PASSWORD: "${STORE_PASSWORD:?set it in docker/.env}"
       ONCEGATE_ADMIN_TOKEN: "${ONCEGATE_ADMIN_TOKEN:-}"
     volumes:
+      # A mount of the file itself would not show edits that replace it.
+      - ./config:/etc/oncegate:ro
       - state:/var/lib/oncegate
     depends_on:
       api:
@@ -35,7 +36,7 @@ services:
       postgres:
         condition: service_healthy
     healthcheck:
-      test: ["CMD", "/oncegate", "healthcheck", "--ready"]
+      test: ["CMD", "oncegate", "healthcheck", "--ready"]
       interval: 5s
       timeout: 3s
       retries: 3

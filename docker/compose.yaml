@@ -6,7 +6,7 @@
 # Send the request twice. The second response has `Idempotent-Replayed: true`, and
 # `curl http://localhost:8080/api/payments` lists one payment.
 #
-# The web console is at http://localhost:9180/ui/. Print its token with `docker compose exec oncegate /oncegate token`.
+# The web console is at http://localhost:9180/. Print its token with `docker compose exec oncegate oncegate token`.
 #
 # Run `docker compose up -d` after the Docker daemon restarts. The daemon ignores dependency order, so services that
 # use the network of `pod` may fail to start.
@@ -49,7 +49,7 @@ services:
       retries: 5
     restart: unless-stopped
 
-  # Uses the image's built-in configuration, config/sidecar.toml, which reads the variables below.
+  # The routes are in ./config/oncegate.toml. The variables below override that file, unless they are empty.
   oncegate:
     image: oncegate
     build:
@@ -58,15 +58,15 @@ services:
         ONCEGATE_COMMIT: "${ONCEGATE_COMMIT:-unknown}"
     network_mode: "service:pod"
     environment:
-      ONCEGATE_LISTEN: 0.0.0.0:8080
       # Load balancers whose X-Forwarded-* headers are kept, separated by commas.
       ONCEGATE_TRUSTED_PROXIES: ""
       ONCEGATE_UPSTREAM: http://127.0.0.1:9000
       ONCEGATE_STORE: redis://redis:6379/0
-      # Unless you set a token, oncegate generates one in this file on its first start.
-      ONCEGATE_ADMIN_TOKEN_FILE: /var/lib/oncegate/oncegate.token
+      # Unless you set a token, oncegate generates one in its volume on its first start.
       ONCEGATE_ADMIN_TOKEN: "${ONCEGATE_ADMIN_TOKEN:-}"
     volumes:
+      # A mount of the file itself would not show edits that replace it.
+      - ./config:/etc/oncegate:ro
       - state:/var/lib/oncegate
     depends_on:
       api:
@@ -74,7 +74,7 @@ services:
       redis:
         condition: service_healthy
     healthcheck:
-      test: ["CMD", "/oncegate", "healthcheck", "--ready"]
+      test: ["CMD", "oncegate", "healthcheck", "--ready"]
       interval: 5s
       timeout: 3s
       retries: 3

@@ -15,6 +15,7 @@ fn files_name_the_current_versions() {
     for (file, text) in [
         ("Dockerfile", format!("FROM rust:{}-", env!("CARGO_PKG_RUST_VERSION"))),
         ("Dockerfile", format!("image.version=\"{version}\"")),
+        ("docker/kubernetes/sidecar/deployment.yaml", format!("oncegate:{version}\n")),
         ("CHANGELOG.md", format!("## [{version}]")),
     ] {
         assert!(read_repo_file(file).contains(&text), "{file}: {text}");

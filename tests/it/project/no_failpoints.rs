@@ -7,7 +7,7 @@ use crate::support::{
     client::Req,
     http1::find,
     proxy::{Proxy, binary, run_cli},
-    repo::{read_repo_file, repo_root},
+    repo::{list_files, read_repo_file},
     upstream::Upstream,
 };
 
@@ -55,9 +55,8 @@ fn release_builds_do_not_enable_failpoints() {
         "docs/guides/systemd.md".to_owned(),
         "config/sidecar.toml".to_owned(),
     ];
-    for entry in std::fs::read_dir(repo_root().join("docker")).unwrap() {
-        files.push(format!("docker/{}", entry.unwrap().file_name().to_str().unwrap()));
-    }
+    files.push("docker/layout".to_owned());
+    files.extend(["yaml", "toml", "service"].iter().flat_map(|extension| list_files("docker", extension)));
     let mut builds = 0;
     for file in files {
         for line in read_repo_file(&file).lines() {

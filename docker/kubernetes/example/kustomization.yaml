@@ -1,0 +1,5 @@
+# Stands for your own application. ../redis and ../postgresql add oncegate to it.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+
+resources: [api.yaml]

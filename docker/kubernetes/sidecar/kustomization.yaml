@@ -1,0 +1,24 @@
+# Adds oncegate to each Deployment that has the label `oncegate: enabled`, and sends the traffic of each Service with
+# that label through it. Requires Kubernetes 1.33 or later (native sidecars). See docs/guides/kubernetes.md.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+
+configMapGenerator:
+  - name: oncegate-config
+    files: [oncegate.toml]
+
+patches:
+  - target: { group: apps, kind: Deployment, labelSelector: oncegate=enabled }
+    path: deployment.yaml
+  # Keep the API running while oncegate drains: shutdown_delay (10s) + shutdown_grace (25s) + margin. This replaces the
+  # hooks of the first container.
+  - target: { group: apps, kind: Deployment, labelSelector: oncegate=enabled }
+    patch: |
+      - op: add
+        path: /spec/template/spec/containers/0/lifecycle
+        value: { preStop: { sleep: { seconds: 37 } } }
+  - target: { kind: Service, labelSelector: oncegate=enabled }
+    patch: |
+      - op: add
+        path: /spec/ports/0/targetPort
+        value: oncegate
