@@ -35,6 +35,24 @@ jobs:
           key: ${{ strategy.job-index }}
       - run: ${{ matrix.command }}
 
+  kubernetes:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup update stable
+      - uses: Swatinem/rust-cache@v2
+      - uses: helm/kind-action@v1
+        with:
+          cluster_name: oncegate
+          version: v0.30.0
+          node_image: kindest/node:v1.34.0
+          kubectl_version: v1.34.0
+      - run: tests/run --install kubernetes
+        env:
+          KUBE_CONTEXT: kind-oncegate
+          KUBE_LOAD_IMAGE: kind load image-archive --name oncegate
+
   fuzz:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
