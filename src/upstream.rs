@@ -5,14 +5,14 @@
 //! failure, [`SendError::state`] reports how much of the request the upstream may have received, which determines
 //! whether a retry is safe.
 //!
-//! Each URL in `upstream.url` is a [`Target`]. Each address that it resolves to is a [`Backend`] with its own pools.
+//! Each URL in `upstream.url` is a [`Target`]. Each address that it resolves to is an [`Endpoint`] with its own pools.
 //! [`headers`] rewrites messages for forwarding. The caller is responsible for retries and for all timeouts except
 //! `connect_timeout`.
 
-mod backend;
-mod backends;
 mod body;
 mod connect;
+mod endpoint;
+mod endpoints;
 pub mod headers;
 mod http1;
 mod http2;
@@ -34,14 +34,14 @@ use tokio::{
 };
 
 pub use self::{
-    backend::Backend,
     body::{UpstreamBody, check_http2_end},
+    endpoint::Endpoint,
     headers::{forwarded::ViaPseudonym, presence::HeaderFlags},
     http1::tracked_io::WriteProgress,
     socket::limit_unsent_bytes,
 };
 use self::{
-    backends::Backends,
+    endpoints::Endpoints,
     http1::{Http1Checkout, Uploads},
     http2::Http2Stream,
 };
@@ -184,7 +184,7 @@ pub enum ForwardedStyle {
 #[derive(Debug)]
 pub struct Upstream {
     settings: Settings,
-    backends: Backends,
+    endpoints: Endpoints,
     uploads: Arc<Uploads>,
     permits: Arc<Semaphore>,
     /// See [`Self::try_acquire_drain_permit`] for these two.
@@ -225,7 +225,7 @@ pub enum Purpose {
 pub struct Connection {
     inner: ConnectionKind,
     reused: bool,
-    backend: Arc<Backend>,
+    endpoint: Arc<Endpoint>,
 }
 
 #[derive(Debug)]
@@ -303,7 +303,7 @@ impl Upstream {
     pub fn new(settings: Settings) -> Self {
         let limit = settings.max_connections.min(Semaphore::MAX_PERMITS);
         Self {
-            backends: Backends::new(&settings),
+            endpoints: Endpoints::new(&settings),
             settings,
             uploads: Arc::default(),
             permits: Arc::new(Semaphore::new(limit)),
@@ -350,63 +350,63 @@ impl Upstream {
             Freshness::Recent => Some(self.settings.idle_reuse),
             Freshness::New => None,
         };
-        let first = self.backends.next(started);
-        if let (Some(backend), Some(max_idle)) = (&first, reuse_within)
-            && !backend.is_down()
-            && let Some(inner) = backend.take_idle(purpose, started, max_idle)
+        let first = self.endpoints.next(started);
+        if let (Some(endpoint), Some(max_idle)) = (&first, reuse_within)
+            && !endpoint.is_down()
+            && let Some(inner) = endpoint.take_idle(purpose, started, max_idle)
         {
-            return Ok(Connection { inner, reused: true, backend: Arc::clone(backend) });
+            return Ok(Connection { inner, reused: true, endpoint: Arc::clone(endpoint) });
         }
         // Boxed to keep this future small: most requests reuse a connection.
         Box::pin(self.connect(first, purpose, started, reuse_within)).await
     }
 
-    /// Opens a new connection to `backend` only, for a request that may already have reached it.
-    pub async fn reconnect(&self, backend: &Arc<Backend>, purpose: Purpose) -> Result<Connection, ConnectError> {
+    /// Opens a new connection to `endpoint` only, for a request that may already have reached it.
+    pub async fn reconnect(&self, endpoint: &Arc<Endpoint>, purpose: Purpose) -> Result<Connection, ConnectError> {
         let reuse_within = None;
-        let connecting = backend.connect(&self.settings, &self.uploads, purpose, Instant::now(), reuse_within);
+        let connecting = endpoint.connect(&self.settings, &self.uploads, purpose, Instant::now(), reuse_within);
         let result = timeout(self.settings.connect_timeout, connecting).await;
         let inner = result.unwrap_or(Err(ConnectError::ConnectTimeout))?;
-        Ok(Connection { inner, reused: false, backend: Arc::clone(backend) })
+        Ok(Connection { inner, reused: false, endpoint: Arc::clone(endpoint) })
     }
 
     /// Tries each address until one provides a connection, starting with `first`. Connecting sends no request bytes.
     /// `reuse_within` is how long a pooled connection may have been idle, or `None` to reuse none.
     async fn connect(
         &self,
-        first: Option<Arc<Backend>>,
+        first: Option<Arc<Endpoint>>,
         purpose: Purpose,
         started: Instant,
         reuse_within: Option<Duration>,
     ) -> Result<Connection, ConnectError> {
         let deadline = tokio::time::Instant::from_std(started) + self.settings.connect_timeout;
-        let candidates = timeout_at(deadline, self.backends.candidates(first.as_ref())).await;
+        let candidates = timeout_at(deadline, self.endpoints.candidates(first.as_ref())).await;
         let candidates = candidates.unwrap_or(Err(ConnectError::ConnectTimeout))?;
         let mut failure = None;
-        for (index, backend) in candidates.iter().enumerate() {
+        for (index, endpoint) in candidates.iter().enumerate() {
             let left = deadline.saturating_duration_since(tokio::time::Instant::now());
             if left.is_zero() {
                 break;
             }
             // If `first` is down, it was chosen because it is due for a retry. Only a new connection shows recovery.
-            let is_retry = index == 0 && first.is_some() && backend.is_down();
+            let is_retry = index == 0 && first.is_some() && endpoint.is_down();
             let reuse_within = if is_retry { None } else { reuse_within };
             if let Some(max_idle) = reuse_within
-                && let Some(inner) = backend.take_idle(purpose, Instant::now(), max_idle)
+                && let Some(inner) = endpoint.take_idle(purpose, Instant::now(), max_idle)
             {
-                return Ok(Connection { inner, reused: true, backend: Arc::clone(backend) });
+                return Ok(Connection { inner, reused: true, endpoint: Arc::clone(endpoint) });
             }
             // Leave half of the time for the next address, unless it is known to be down and this one is not.
-            let has_fallback = candidates.get(index + 1).is_some_and(|next| !next.is_down() || backend.is_down());
-            let connecting = backend.connect(&self.settings, &self.uploads, purpose, started, reuse_within);
+            let has_fallback = candidates.get(index + 1).is_some_and(|next| !next.is_down() || endpoint.is_down());
+            let connecting = endpoint.connect(&self.settings, &self.uploads, purpose, started, reuse_within);
             let result = timeout(if has_fallback { left / 2 } else { left }, connecting).await;
             let result = result.unwrap_or(Err(ConnectError::ConnectTimeout));
             // Never mark the only address as down, but do record its recovery.
-            if candidates.len() > 1 || backend.is_down() {
-                backend.record_attempt(result.as_ref().err(), Instant::now());
+            if candidates.len() > 1 || endpoint.is_down() {
+                endpoint.record_attempt(result.as_ref().err(), Instant::now());
             }
             match result {
-                Ok(inner) => return Ok(Connection { inner, reused: false, backend: Arc::clone(backend) }),
+                Ok(inner) => return Ok(Connection { inner, reused: false, endpoint: Arc::clone(endpoint) }),
                 // Keep the earlier error. A refusal says little, because it may come from an unused IPv6 address.
                 Err(ConnectError::Connect(_)) if failure.is_some() => {}
                 Err(error) => failure = Some(error),
@@ -425,8 +425,8 @@ impl Connection {
 
     /// Returns the address that the connection leads to, for [`Upstream::reconnect`].
     #[must_use]
-    pub fn backend(&self) -> &Arc<Backend> {
-        &self.backend
+    pub fn endpoint(&self) -> &Arc<Endpoint> {
+        &self.endpoint
     }
 
     /// Attaches `permit`, which is held until the connection is available for reuse or closed.
@@ -459,9 +459,9 @@ impl Connection {
         self,
         request: impl Into<Box<Request<RequestBody>>>,
     ) -> impl Future<Output = Result<Response<UpstreamBody>, SendError>> {
-        let (Self { inner, backend, .. }, mut request) = (self, request.into());
+        let (Self { inner, endpoint, .. }, mut request) = (self, request.into());
         // `Host` was set for the first URL, before an address was chosen. Replace it if this address has its own.
-        if let Some(host) = &backend.host
+        if let Some(host) = &endpoint.host
             && let Some(value) = request.headers_mut().get_mut(header::HOST)
         {
             value.clone_from(host);

@@ -234,7 +234,7 @@ async fn send_tracked(
             return Err(ForwardError::connect_failed(error));
         }
     };
-    let (reused, backend) = (connection.is_reused(), Arc::clone(connection.backend()));
+    let (reused, endpoint) = (connection.is_reused(), Arc::clone(connection.endpoint()));
     if !request.body().is_end_stream() {
         upload.track_connection(&connection);
     }
@@ -260,7 +260,7 @@ async fn send_tracked(
         // Only a request that the upstream has not processed moves to another address.
         let connection = match state {
             SendState::NeverWritten | SendState::Refused => upstream.checkout(Freshness::New, purpose).await,
-            SendState::HeadIncomplete | SendState::ResponseLost => upstream.reconnect(&backend, purpose).await,
+            SendState::HeadIncomplete | SendState::ResponseLost => upstream.reconnect(&endpoint, purpose).await,
         };
         let connection = connection
             .map(attach_permit)

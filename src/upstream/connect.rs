@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{
-    Backend, ConnectError, Settings, Target,
+    ConnectError, Endpoint, Settings, Target,
     http1::{Http1Connection, Uploads, tracked_io::WriteTracker},
     socket::{Socket, limit_unsent_bytes},
 };
@@ -39,20 +39,20 @@ pub(super) struct ConnectedSocket {
     pub(super) negotiated_http2: bool,
 }
 
-/// Connects to `backend`. For a TLS target, also performs the handshake, offering the `alpn` protocols.
+/// Connects to `endpoint`. For a TLS target, also performs the handshake, offering the `alpn` protocols.
 pub(super) async fn dial(
-    backend: &Backend,
+    endpoint: &Endpoint,
     settings: &Settings,
     alpn: &[&[u8]],
 ) -> Result<ConnectedSocket, ConnectError> {
     let plaintext = |socket| ConnectedSocket { socket, negotiated_http2: false };
-    let stream = match (&backend.target, backend.address) {
+    let stream = match (&endpoint.target, endpoint.address) {
         (Target::Unix(path), _) => return connect_unix(path).await.map(plaintext),
-        // A TCP or TLS backend always has an address, so the `Option` becomes a slice of one element.
+        // A TCP or TLS endpoint always has an address, so the `Option` becomes a slice of one element.
         (_, address) => TcpStream::connect(address.as_slice()).await.map_err(ConnectError::Connect)?,
     };
     set_socket_options(&stream);
-    let Target::Tls { host, .. } = &backend.target else { return Ok(plaintext(Socket::Tcp(stream))) };
+    let Target::Tls { host, .. } = &endpoint.target else { return Ok(plaintext(Socket::Tcp(stream))) };
     // Configuration validation always sets `tls` for an https URL.
     let Some(client) = &settings.tls else {
         return Err(ConnectError::Tls("upstream.tls is not configured".to_owned()));

@@ -200,7 +200,7 @@ async fn body_text(response: Response<UpstreamBody>) -> String {
 }
 
 fn idle_count(upstream: &Upstream) -> usize {
-    upstream.backends.next(Instant::now()).unwrap().pool.len()
+    upstream.endpoints.next(Instant::now()).unwrap().pool.len()
 }
 
 /// Waits until the pool holds at least `count` connections.

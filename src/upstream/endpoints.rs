@@ -1,6 +1,6 @@
 //! The current addresses of `upstream.url`, and the order in which requests use them.
 //!
-//! A background task looks up each host name. Each address is a `Backend` with its own connections, so an address that
+//! A background task looks up each host name. Each address is an `Endpoint` with its own connections, so an address that
 //! disappears from DNS gets no further request, however busy its connections are.
 
 use std::{
@@ -17,7 +17,7 @@ use arc_swap::ArcSwap;
 use tokio::{net::lookup_host, sync::watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Backend, ConnectError, Settings, Target};
+use super::{ConnectError, Endpoint, Settings, Target};
 
 /// The time between DNS lookups. The system resolver does not report a record's TTL.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
-pub(super) struct Backends {
+pub(super) struct Endpoints {
     table: Arc<Table>,
     /// The round-robin counter.
     turn: AtomicUsize,
@@ -39,25 +39,25 @@ pub(super) struct Backends {
 /// The addresses, shared with the lookup tasks that update them.
 #[derive(Debug, Default)]
 struct Table {
-    backends: ArcSwap<Vec<Arc<Backend>>>,
+    endpoints: ArcSwap<Vec<Arc<Endpoint>>>,
     /// For each name that has been looked up, the error of its last lookup, or `None` if that succeeded.
     errors: watch::Sender<Vec<(Target, Option<String>)>>,
 }
 
-impl Backends {
+impl Endpoints {
     /// Starts a lookup task for each host name, which requires a runtime.
     pub(super) fn new(settings: &Settings) -> Self {
         let (mut fixed, mut names) = (Vec::new(), Vec::new());
         for target in &settings.targets {
             match target {
-                Target::Unix(_) => fixed.push(Backend::new(target, None, settings)),
+                Target::Unix(_) => fixed.push(Endpoint::new(target, None, settings)),
                 Target::Tcp { host, port } | Target::Tls { host, port } => match host.parse::<IpAddr>() {
-                    Ok(ip) => fixed.push(Backend::new(target, Some((ip, *port).into()), settings)),
+                    Ok(ip) => fixed.push(Endpoint::new(target, Some((ip, *port).into()), settings)),
                     Err(_) => names.push((target.clone(), (host.clone(), *port))),
                 },
             }
         }
-        let table = Arc::new(Table { backends: ArcSwap::from_pointee(fixed), ..Table::default() });
+        let table = Arc::new(Table { endpoints: ArcSwap::from_pointee(fixed), ..Table::default() });
         let lookups = names.into_iter().map(|(target, name)| {
             let lookup = move || lookup_host(name.clone());
             AbortOnDropHandle::new(tokio::spawn(Arc::clone(&table).keep_resolved(target, settings.clone(), lookup)))
@@ -66,15 +66,15 @@ impl Backends {
     }
 
     /// Returns the next address in turn that is reachable or due for a retry. Only one caller gets each retry.
-    pub(super) fn next(&self, now: Instant) -> Option<Arc<Backend>> {
-        let backends = self.table.backends.load();
-        if let [only] = backends.as_slice() {
+    pub(super) fn next(&self, now: Instant) -> Option<Arc<Endpoint>> {
+        let endpoints = self.table.endpoints.load();
+        if let [only] = endpoints.as_slice() {
             return Some(Arc::clone(only));
         }
-        for _ in 0..backends.len() {
-            let backend = &backends[self.turn.fetch_add(1, Relaxed) % backends.len()];
-            if !backend.is_down() || backend.claim_retry(now) {
-                return Some(Arc::clone(backend));
+        for _ in 0..endpoints.len() {
+            let endpoint = &endpoints[self.turn.fetch_add(1, Relaxed) % endpoints.len()];
+            if !endpoint.is_down() || endpoint.claim_retry(now) {
+                return Some(Arc::clone(endpoint));
             }
         }
         None
@@ -82,21 +82,21 @@ impl Backends {
 
     /// Returns all addresses in the order to try them: `first`, the reachable ones, then the others. If there is none
     /// yet, waits for the first lookups.
-    pub(super) async fn candidates(&self, first: Option<&Arc<Backend>>) -> Result<Vec<Arc<Backend>>, ConnectError> {
-        let Table { backends, errors } = &*self.table;
+    pub(super) async fn candidates(&self, first: Option<&Arc<Endpoint>>) -> Result<Vec<Arc<Endpoint>>, ConnectError> {
+        let Table { endpoints, errors } = &*self.table;
         let name_count = self.lookup_tasks.len();
         // `errors` has one entry per name that has been looked up. The sender is alive, so waiting cannot fail.
-        let _ = errors.subscribe().wait_for(|errors| errors.len() == name_count || !backends.load().is_empty()).await;
-        let mut all = Vec::clone(&backends.load());
+        let _ = errors.subscribe().wait_for(|errors| errors.len() == name_count || !endpoints.load().is_empty()).await;
+        let mut all = Vec::clone(&endpoints.load());
         if all.is_empty() {
             let error = errors.borrow().iter().find_map(|(_, error)| error.clone());
             return Err(ConnectError::Resolve(error.unwrap_or_else(|| "no addresses".to_owned())));
         }
         let start = self.turn.load(Relaxed) % all.len();
         all.rotate_left(start);
-        let is_first = |backend: &Arc<Backend>| first.is_some_and(|first| Arc::ptr_eq(first, backend));
+        let is_first = |endpoint: &Arc<Endpoint>| first.is_some_and(|first| Arc::ptr_eq(first, endpoint));
         // `false` sorts before `true`. The keys are cached because `is_down` can change during the sort.
-        all.sort_by_cached_key(|backend| (!is_first(backend), backend.is_down()));
+        all.sort_by_cached_key(|endpoint| (!is_first(endpoint), endpoint.is_down()));
         Ok(all)
     }
 }
@@ -137,15 +137,15 @@ impl Table {
 
     /// Sets the addresses of `target`. One that it already had keeps its connections.
     fn replace(&self, target: &Target, addresses: Vec<SocketAddr>, settings: &Settings) {
-        self.backends.rcu(|backends| {
-            let mut backends = Vec::clone(backends);
-            backends.retain(|old| old.target != *target || addresses.iter().any(|&new| old.address == Some(new)));
+        self.endpoints.rcu(|endpoints| {
+            let mut endpoints = Vec::clone(endpoints);
+            endpoints.retain(|old| old.target != *target || addresses.iter().any(|&new| old.address == Some(new)));
             for &address in &addresses {
-                if !backends.iter().any(|old| old.target == *target && old.address == Some(address)) {
-                    backends.push(Backend::new(target, Some(address), settings));
+                if !endpoints.iter().any(|old| old.target == *target && old.address == Some(address)) {
+                    endpoints.push(Endpoint::new(target, Some(address), settings));
                 }
             }
-            backends
+            endpoints
         });
     }
 }
@@ -162,27 +162,27 @@ mod tests {
         Target::Tcp { host: host.to_owned(), port: 80 }
     }
 
-    fn fixed(hosts: &[&str]) -> Backends {
-        Backends::new(&Settings { targets: hosts.iter().map(|host| target(host)).collect(), ..settings(target("")) })
+    fn fixed(hosts: &[&str]) -> Endpoints {
+        Endpoints::new(&Settings { targets: hosts.iter().map(|host| target(host)).collect(), ..settings(target("")) })
     }
 
     /// Returns the last octet of the next `count` addresses.
-    fn turns(backends: &Backends, now: Instant, count: usize) -> String {
-        let next = || backends.next(now).map_or('-', |backend| backend.target.authority().pop().unwrap());
+    fn turns(endpoints: &Endpoints, now: Instant, count: usize) -> String {
+        let next = || endpoints.next(now).map_or('-', |endpoint| endpoint.target.authority().pop().unwrap());
         std::iter::repeat_with(next).take(count).collect()
     }
 
     #[test]
     fn unreachable_address_is_skipped_with_growing_delays() {
-        let (backends, start) = (fixed(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]), Instant::now());
-        let first = backends.next(start).unwrap();
+        let (endpoints, start) = (fixed(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]), Instant::now());
+        let first = endpoints.next(start).unwrap();
         first.record_attempt(Some(&ConnectError::ConnectTimeout), start);
-        assert_eq!(turns(&backends, start, 6), "232323");
-        let retries = |second: &u64| turns(&backends, start + Duration::from_secs(*second), 6).matches('1').count();
+        assert_eq!(turns(&endpoints, start, 6), "232323");
+        let retries = |second: &u64| turns(&endpoints, start + Duration::from_secs(*second), 6).matches('1').count();
         let seconds: Vec<_> = (0..100).flat_map(|second| vec![second; retries(&second)]).collect();
         assert_eq!(seconds, [1, 2, 4, 8, 16, 32, 62, 92]);
         first.record_attempt(None, start);
-        assert_eq!(turns(&backends, start, 6).matches('1').count(), 2);
+        assert_eq!(turns(&endpoints, start, 6).matches('1').count(), 2);
     }
 
     #[tokio::test(start_paused = true)]
@@ -195,24 +195,25 @@ mod tests {
             std::future::ready(octets.map(addresses))
         };
         let task = tokio::spawn(Arc::clone(&table).keep_resolved(target("api"), settings(target("api")), lookup));
-        let backends = Backends { table, turn: AtomicUsize::new(0), lookup_tasks: vec![AbortOnDropHandle::new(task)] };
-        let names = |all: &[Arc<Backend>]| all.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let endpoints =
+            Endpoints { table, turn: AtomicUsize::new(0), lookup_tasks: vec![AbortOnDropHandle::new(task)] };
+        let names = |all: &[Arc<Endpoint>]| all.iter().map(ToString::to_string).collect::<Vec<_>>();
 
-        let before = backends.candidates(None).await.unwrap();
+        let before = endpoints.candidates(None).await.unwrap();
         assert_eq!(names(&before), ["10.0.0.1:80", "10.0.0.2:80"]);
         *answer.lock() = Some(vec![3, 2]);
         sleep(Duration::from_secs(6)).await;
-        let after = backends.candidates(None).await.unwrap();
+        let after = endpoints.candidates(None).await.unwrap();
         assert_eq!(names(&after), ["10.0.0.2:80", "10.0.0.3:80"]);
         assert!(Arc::ptr_eq(&before[1], &after[0]), "an unchanged address keeps its connections");
 
         *answer.lock() = None;
         sleep(Duration::from_secs(25)).await;
-        assert_eq!(backends.candidates(None).await.unwrap().len(), 2);
+        assert_eq!(endpoints.candidates(None).await.unwrap().len(), 2);
         sleep(Duration::from_secs(6)).await;
-        assert!(backends.candidates(None).await.unwrap_err().to_string().ends_with("DNS is down"));
+        assert!(endpoints.candidates(None).await.unwrap_err().to_string().ends_with("DNS is down"));
         *answer.lock() = Some(vec![4]);
         sleep(Duration::from_secs(2)).await;
-        assert_eq!(names(&backends.candidates(None).await.unwrap()), ["10.0.0.4:80"]);
+        assert_eq!(names(&endpoints.candidates(None).await.unwrap()), ["10.0.0.4:80"]);
     }
 }

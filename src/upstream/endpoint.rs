@@ -28,7 +28,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// One address of one entry in `upstream.url`. Dropping it closes its idle connections.
 #[derive(Debug)]
-pub struct Backend {
+pub struct Endpoint {
     pub(super) target: Target,
     /// `None` for a Unix socket.
     pub(super) address: Option<SocketAddr>,
@@ -51,7 +51,7 @@ pub struct Backend {
     outage: Mutex<Option<Range<Instant>>>,
 }
 
-impl Backend {
+impl Endpoint {
     pub(super) fn new(target: &Target, address: Option<SocketAddr>, settings: &Settings) -> Arc<Self> {
         let has_own_host = settings.host == HostPolicy::Upstream && settings.targets.len() > 1;
         Arc::new(Self {
@@ -187,7 +187,7 @@ impl Backend {
     }
 }
 
-impl fmt::Display for Backend {
+impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.address {
             Some(address) => address.fmt(f),
