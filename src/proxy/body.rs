@@ -41,6 +41,8 @@ pub(crate) const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// How much each received byte extends the deadline. An upload that delivers 1 KiB per second does not time out.
 const MAX_TIME_PER_BYTE: Duration = Duration::from_nanos(1_000_000_000 / 1024);
 
+const NO_MEMORY: Rejection = Rejection::Overloaded(Overload::BodyMemory);
+
 /// A response extension with the memory, in bytes, that a body holds to produce its next frames.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StreamingMemory {
@@ -217,33 +219,19 @@ pub(super) async fn buffer_request(
     timeout: Duration,
     memory: &MemoryBudget,
 ) -> Result<Bytes, Rejection> {
-    const NO_MEMORY: Rejection = Rejection::Overloaded(Overload::BodyMemory);
     if body.size_hint().lower() > limit {
         return Err(Rejection::RequestTooLarge { limit });
     }
     let started = Instant::now();
     let mut buffer = RequestBuffer::new(memory, body.head_bytes(), started);
-    let (mut deadline, mut credited_bytes) = (started + timeout, 0);
+    let mut deadline = UploadDeadline { at: started + timeout, timeout, credited_bytes: 0 };
     loop {
         let frame = if let Some(frame) = poll_immediate(body.frame()).await {
             frame
         } else {
-            // Each byte received since the last wait extends the deadline. The deadline is never more than `timeout`
-            // away, so that a fast start does not allow a long stall.
-            let credit = MAX_TIME_PER_BYTE * u32::try_from(buffer.length() - credited_bytes).unwrap_or(u32::MAX);
-            deadline = (deadline + credit).min(Instant::now() + timeout);
-            credited_bytes = buffer.length();
-            let next = if body.is_end_stream() {
-                // All data has arrived, so the upload must not be shed.
-                timeout_at(deadline, body.frame()).await
-            } else {
-                // `wait` lends the buffer to the budget, and returns `None` if the upload is shed or does not fit.
-                // The future is boxed because it is rarely needed: most bodies arrive together with their head.
-                let (kept, next) = Box::pin(buffer.wait(timeout_at(deadline, body.frame()))).await.ok_or(NO_MEMORY)?;
-                buffer = kept;
-                next
-            };
-            next.map_err(|_| Rejection::RequestTimeout)?
+            deadline.extend(buffer.length());
+            // Boxed because it is rarely needed: most bodies arrive together with their head.
+            Box::pin(wait_for_frame(body, &mut buffer, deadline.at)).await?
         };
         let Some(frame) = frame else { return buffer.finish().ok_or(NO_MEMORY) };
         let frame = frame.map_err(|_| Rejection::RequestInvalid(InvalidRequest::BodyBroken))?;
@@ -255,6 +243,36 @@ pub(super) async fn buffer_request(
             return Err(NO_MEMORY);
         }
     }
+}
+
+/// The time by which more of an upload must arrive.
+struct UploadDeadline {
+    at: Instant,
+    timeout: Duration,
+    credited_bytes: u64,
+}
+
+impl UploadDeadline {
+    /// Adds time for each new byte of an upload that now has `length` bytes. The deadline is never more than `timeout`
+    /// away, so that a fast start does not allow a long stall.
+    fn extend(&mut self, length: u64) {
+        let credit = MAX_TIME_PER_BYTE * u32::try_from(length - self.credited_bytes).unwrap_or(u32::MAX);
+        self.at = (self.at + credit).min(Instant::now() + self.timeout);
+        self.credited_bytes = length;
+    }
+}
+
+/// Waits for the next frame of `body`. Fails at `deadline`, or if the budget sheds the upload or has no room for it.
+async fn wait_for_frame(
+    body: &mut impl Upload,
+    buffer: &mut RequestBuffer<'_>,
+    deadline: Instant,
+) -> Result<Option<Result<Frame<Bytes>, BoxError>>, Rejection> {
+    // An upload whose data has all arrived must not be shed.
+    let may_shed = !body.is_end_stream();
+    let next = timeout_at(deadline, body.frame());
+    let frame = if may_shed { buffer.lend_during(next).await.ok_or(NO_MEMORY)? } else { next.await };
+    frame.map_err(|_| Rejection::RequestTimeout)
 }
 
 /// Returns whether the client sent `Expect: 100-continue` (RFC 9110 §10.1.1). Reading such a body makes hyper send `100

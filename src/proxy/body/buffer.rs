@@ -2,7 +2,7 @@
 //!
 //! When the budget is short of memory, it can *shed* an unfinished upload: it frees the data, and the request fails.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -87,15 +87,15 @@ impl<'a> RequestBuffer<'a> {
     }
 
     /// Waits for `input`, and lends the blocks to the budget meanwhile, so that it can shed the upload by freeing them.
-    /// Returns `None` if the budget has no room for the upload, or sheds it.
-    pub(super) async fn wait<F: Future>(mut self, input: F) -> Option<(Self, F::Output)> {
+    /// Returns `None` if the budget has no room for the upload, or sheds it. The buffer is then unusable.
+    pub(super) async fn lend_during<F: Future>(&mut self, input: F) -> Option<F::Output> {
         if !self.reserve_with_overhead() {
             return None;
         }
-        let waiting =
-            self.memory.wait_for_upload((self.blocks, self.reservation), self.length, self.last_progress, input);
-        let ((blocks, reservation), output) = waiting.await?;
-        Some((Self { blocks, reservation, ..self }, output))
+        let lent = (mem::take(&mut self.blocks), mem::replace(&mut self.reservation, self.memory.reserve()));
+        let (returned, output) = self.memory.wait_for_upload(lent, self.length, self.last_progress, input).await?;
+        (self.blocks, self.reservation) = returned;
+        Some(output)
     }
 
     /// Returns the body, or `None` if the budget has no room to run the request. An upload's overhead stays reserved
@@ -182,7 +182,7 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
 
     /// Removes the bytes read so far, without spare capacity, which the budget does not count.
     pub(crate) fn take_bytes(&mut self) -> Bytes {
-        let bytes = std::mem::take(&mut self.bytes);
+        let bytes = mem::take(&mut self.bytes);
         // `shrink_to_fit` would let the allocator keep the excess.
         if bytes.len() == bytes.capacity() { bytes.into() } else { Bytes::copy_from_slice(&bytes) }
     }
