@@ -48,13 +48,13 @@ impl FromStr for ReleaseRule {
     }
 }
 
-/// Returns whether a response releases the key because it is a 301 or 302 to the request's own URL, except for a
+/// Returns whether a response releases the key because it is a 301 to the request's own URL, except for a
 /// trailing slash. Such a response comes from a router, such as Django's, before any handler has run.
 ///
-/// A 302 that removes the slash does not count: Rails handles `POST /orders/` and then redirects to the list `/orders`.
+/// A 302 never counts, because a handler sends it too: it saves `POST /orders` and redirects to the list `/orders/`.
 #[must_use]
 pub fn is_slash_redirect(policy: &Policy, request: &RequestHead<'_>, status: StatusCode, headers: &HeaderMap) -> bool {
-    // This applies only to a 301 or 302 that the route's `outcome` does not classify itself.
+    // This applies only to a 301 that the route's `outcome` does not classify itself.
     if !policy.outcome.is_default_redirect(status) {
         return false;
     }
@@ -68,11 +68,10 @@ pub fn is_slash_redirect(policy: &Policy, request: &RequestHead<'_>, status: Sta
     };
     let [(old_path, old_query), (new_path, new_query)] =
         [request.target, target].map(|target| target.split_once('?').unwrap_or((target, "")));
-    let removes_slash = status == StatusCode::MOVED_PERMANENTLY && old_path.strip_suffix('/') == Some(new_path);
     normalize_authority(authority) == normalize_authority(request.authority)
         && old_query == new_query
         && new_path.starts_with('/')
-        && (new_path.strip_suffix('/') == Some(old_path) || removes_slash)
+        && (new_path.strip_suffix('/') == Some(old_path) || old_path.strip_suffix('/') == Some(new_path))
 }
 
 #[cfg(test)]

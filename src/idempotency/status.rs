@@ -32,8 +32,6 @@ pub struct StatusClasses {
     /// Whether a 301 that only corrects a trailing slash releases the key. True unless the route uses a preset or
     /// classifies 301 itself.
     default_301: bool,
-    /// The same for 302.
-    default_302: bool,
 }
 
 /// A set of statuses in the configuration. If patterns overlap, the most specific one wins.
@@ -140,7 +138,6 @@ impl StatusClasses {
             let Some(class) = configured_class(lists, status)? else { continue };
             classes.table[usize::from(status - MIN_STATUS)] = class;
             classes.default_301 &= status != 301;
-            classes.default_302 &= status != 302;
             classes.default_503 &= status != 503;
         }
         Ok(classes)
@@ -191,19 +188,19 @@ impl StatusClasses {
         index.and_then(|index| self.table.get(index)).copied().unwrap_or(StatusClass::Unknown)
     }
 
-    /// Returns whether `status` is a 301 or 302 that releases the key if it only corrects a trailing slash.
+    /// Returns whether `status` is a 301 that releases the key if it only corrects a trailing slash.
     #[must_use]
     pub fn is_default_redirect(&self, status: StatusCode) -> bool {
-        (status.as_u16() == 301 && self.default_301) || (status.as_u16() == 302 && self.default_302)
+        self.default_301 && status == StatusCode::MOVED_PERMANENTLY
     }
 
-    /// Builds a table without the special cases for 301, 302 and 503.
+    /// Builds a table without the special cases for 301 and 503.
     fn from_fn(class: impl Fn(u16) -> StatusClass) -> Self {
         let mut table = Box::new([StatusClass::Unknown; STATUS_COUNT]);
         for (status, slot) in (MIN_STATUS..=MAX_STATUS).zip(table.iter_mut()) {
             *slot = class(status);
         }
-        Self { table, default_503: false, default_301: false, default_302: false }
+        Self { table, default_503: false, default_301: false }
     }
 }
 
@@ -237,7 +234,7 @@ impl Default for StatusClasses {
             ..=199 => StatusClass::Unknown,
             _ => StatusClass::Store,
         });
-        Self { default_503: true, default_301: true, default_302: true, ..classes }
+        Self { default_503: true, default_301: true, ..classes }
     }
 }
 

@@ -23,40 +23,54 @@ fn retry_that_starts_before_the_redirect_gets_the_replay() {
     for rules in ["", "key.per_path = true", "key.sources = ['request-hash']"] {
         let upstream = upstream();
         let proxy = Proxy::builder(&upstream).route(&format!("name = 'pay'\npath = '/payments'\n{rules}")).start();
-        for status in [301, 302, 307, 308] {
+        for status in [301, 307, 308] {
             let request = |path| Req::post(path).auth("a").key(&status.to_string()).body(status.to_string());
             let first = request("/payments").header("X-Redirect", &format!("{status} /payments/"));
             proxy.send(&first).expect(status, "", "released");
             proxy.send(&request("/payments/")).expect(201, "", "executed");
             proxy.send(&first).expect(201, "", "replayed");
         }
-        assert_eq!(upstream.executions_total(), 4, "{rules}");
+        assert_eq!(upstream.executions_total(), 3, "{rules}");
     }
 }
 
 #[test]
 fn only_a_redirect_that_differs_by_the_slash_releases_the_key() {
     let upstream = upstream();
-    let proxy = Proxy::builder(&upstream).route("name = 'own'\npath = '/own'\noutcome.store = [302]").start();
+    let proxy = Proxy::builder(&upstream).route("name = 'own'\npath = '/own'\noutcome.store = [301]").start();
     for (target, redirect, expected) in [
         ("/pay/", "301 /pay", "released"),
         ("/pay?a=1", "301 /pay/?a=1", "released"),
-        ("/pay", "302 https://API.test:443/pay/", "released"),
-        ("/own", "301 /own/", "released"),
-        ("/own", "302 /own/", "executed"),
+        ("/pay", "301 https://API.test:443/pay/", "released"),
+        ("/own", "301 /own/", "executed"),
+        ("/pay", "302 /pay/", "executed"),
         ("/pay/", "302 /pay", "executed"),
         ("/pay", "303 /pay/", "executed"),
-        ("/pay", "302 /pay", "executed"),
-        ("/pay", "302 /pay/1", "executed"),
-        ("/pay", "302 /pay/?done", "executed"),
-        ("/pay", "302 /pay/#done", "executed"),
-        ("/pay?a=1", "302 /pay/", "executed"),
-        ("/pay", "302 http://other.test/pay/", "executed"),
-        ("/", "302 http://api.test", "executed"),
+        ("/pay", "301 /pay", "executed"),
+        ("/pay", "301 /pay/1", "executed"),
+        ("/pay", "301 /pay/?done", "executed"),
+        ("/pay", "301 /pay/#done", "executed"),
+        ("/pay?a=1", "301 /pay/", "executed"),
+        ("/pay", "301 http://other.test/pay/", "executed"),
+        ("/", "301 http://api.test", "executed"),
     ] {
         let request = Req::post(target).auth("a").key(&format!("{target} {redirect}")).header("X-Redirect", redirect);
         assert_eq!(proxy.send(&request).idempotency_status(), expected, "{target} {redirect}");
     }
+}
+
+#[test]
+fn handler_that_saves_and_redirects_to_its_list_executes_once() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(302, &[("Location", "/orders/")], b"");
+    }));
+    let proxy = Proxy::builder(&upstream).start();
+    for status in ["executed", "replayed", "replayed"] {
+        let response = proxy.send(&Req::post("/orders").auth("a").key("k"));
+        assert_eq!(response.expect(302, "", status).header("location"), Some("/orders/"));
+    }
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
