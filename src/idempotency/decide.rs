@@ -20,6 +20,7 @@ use super::{
     policy::{InFlight, Mode, OnUnknown, Policy, ScopeSource, StatusClass},
     record::{State, StoredRecord, UnknownReason, WallMillis},
     rejection::{InvalidRequest, Overload, Rejection},
+    release_rule::is_slash_redirect,
     response::{StoredBody, StoredResponse},
     swap::Expect,
 };
@@ -275,13 +276,16 @@ impl Decision {
 
 /// The result of forwarding a request to the upstream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum Outcome<'a> {
     /// The upstream sent a final status and headers. The body may be incomplete.
     Responded {
         /// The response status.
         status: StatusCode,
-        /// Whether the response has a `Retry-After` header.
-        retry_after: bool,
+        /// All response headers, including those that are not stored.
+        headers: &'a HeaderMap,
+        /// The complete body without content coding, for the `json:` rules of `outcome.release_if`. `None` if there is
+        /// no such rule or the body is unreadable.
+        content: Option<&'a [u8]>,
         /// The storable part of the response, with the same status.
         response: StoredResponse,
     },
@@ -291,21 +295,29 @@ pub enum Outcome {
     Lost(UnknownReason),
 }
 
-/// Decides how to record the outcome of an execution.
+/// Decides how to record the outcome of executing `request`.
 ///
-/// A response is classified by its status, even if its body is too large, streamed or incomplete.
+/// A response is classified by its status, even if its body is too large, streamed or incomplete. One whose status is
+/// stored releases the key instead if it matches `outcome.release_if` or only corrects a trailing slash.
 #[must_use]
-pub fn settle(policy: &Policy, outcome: Outcome) -> Settlement {
-    match outcome {
-        Outcome::NotSent => Settlement::Release,
-        Outcome::Lost(reason) => Settlement::Unknown { reason, response: None },
-        Outcome::Responded { status, retry_after, response } => match policy.outcome.class(status, retry_after) {
-            StatusClass::Store => Settlement::Complete(response),
-            StatusClass::Release => Settlement::Release,
-            StatusClass::Unknown => {
-                Settlement::Unknown { reason: UnknownReason::UpstreamStatus(status), response: Some(response) }
-            }
-        },
+pub fn settle(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'_>) -> Settlement {
+    let (status, headers, content, response) = match outcome {
+        Outcome::NotSent => return Settlement::Release,
+        Outcome::Lost(reason) => return Settlement::Unknown { reason, response: None },
+        Outcome::Responded { status, headers, content, response } => (status, headers, content, response),
+    };
+    let is_refusal = || {
+        let json = content.and_then(|content| serde_json::from_slice(content).ok());
+        policy.release_if.iter().any(|rule| rule.matches(headers, json))
+            || is_slash_redirect(policy, request, status, headers)
+    };
+    match policy.outcome.class(status, headers.contains_key(header::RETRY_AFTER)) {
+        StatusClass::Store if is_refusal() => Settlement::Release,
+        StatusClass::Store => Settlement::Complete(response),
+        StatusClass::Release => Settlement::Release,
+        StatusClass::Unknown => {
+            Settlement::Unknown { reason: UnknownReason::UpstreamStatus(status), response: Some(response) }
+        }
     }
 }
 

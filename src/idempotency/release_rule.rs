@@ -22,10 +22,15 @@ pub struct ReleaseRule {
 }
 
 impl ReleaseRule {
+    /// Returns whether any of `rules` reads the response body.
+    #[must_use]
+    pub fn any_reads_body(rules: &[Self]) -> bool {
+        rules.iter().any(|rule| rule.source.reads_body())
+    }
+
     /// Returns whether a response has exactly the rule's value. `json` is its body, or `None` if that is unreadable. A
     /// repeated header or member does not match.
-    #[must_use]
-    pub fn matches(&self, headers: &HeaderMap, json: Option<&RawValue>) -> bool {
+    pub(super) fn matches(&self, headers: &HeaderMap, json: Option<&RawValue>) -> bool {
         if let FieldSource::Json(pointer) = &self.source {
             return json.and_then(|json| pointer.scalar(json)).is_some_and(|found| found == self.value);
         }
@@ -52,8 +57,12 @@ impl FromStr for ReleaseRule {
 /// trailing slash. Such a response comes from a router, such as Django's, before any handler has run.
 ///
 /// A 302 never counts, because a handler sends it too: it saves `POST /orders` and redirects to the list `/orders/`.
-#[must_use]
-pub fn is_slash_redirect(policy: &Policy, request: &RequestHead<'_>, status: StatusCode, headers: &HeaderMap) -> bool {
+pub(super) fn is_slash_redirect(
+    policy: &Policy,
+    request: &RequestHead<'_>,
+    status: StatusCode,
+    headers: &HeaderMap,
+) -> bool {
     // This applies only to a 301 that the route's `outcome` does not classify itself.
     if !policy.outcome.is_default_redirect(status) {
         return false;

@@ -42,7 +42,7 @@ use crate::{
     idempotency::{
         NotStored, Outcome, RecordId, Rejection, Settlement, StoredBody, StoredResponse, UnknownReason, decide,
         rejection::Overload,
-        release_rule::is_slash_redirect,
+        release_rule::ReleaseRule,
         response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
     },
     routes::Route,
@@ -222,9 +222,15 @@ impl Execution {
 
     /// Decides how the claim ends: completed, released or unknown.
     fn settlement(&self, result: &UpstreamResult) -> Settlement {
-        let settlement = decide::settle(&self.route.policy, self.outcome(result));
-        let is_released = matches!(settlement, Settlement::Complete(_)) && self.matches_release_rule(result);
-        if is_released { Settlement::Release } else { settlement }
+        let policy = &self.route.policy;
+        let content = if let UpstreamResult::Complete { head, bytes, .. } = result
+            && ReleaseRule::any_reads_body(&policy.release_if)
+        {
+            content_coding::decode_small(&head.headers, bytes)
+        } else {
+            None
+        };
+        decide::settle(policy, &request_head(&self.inbound), self.outcome(result, content.as_deref()))
     }
 
     fn record_upstream_metrics(&self, result: &UpstreamResult, elapsed: Duration) {
@@ -239,7 +245,7 @@ impl Execution {
     }
 
     /// Converts the result into an [`Outcome`], keeping only the headers that may be replayed.
-    fn outcome(&self, result: &UpstreamResult) -> Outcome {
+    fn outcome<'r>(&self, result: &'r UpstreamResult, content: Option<&'r [u8]>) -> Outcome<'r> {
         let (head, body) = match result {
             UpstreamResult::NotSent(_) => return Outcome::NotSent,
             UpstreamResult::Lost(reason) => return Outcome::Lost(*reason),
@@ -269,24 +275,10 @@ impl Execution {
         }
         Outcome::Responded {
             status: head.status,
-            retry_after: head.headers.contains_key(header::RETRY_AFTER),
+            headers: &head.headers,
+            content,
             response: StoredResponse { status: Some(head.status), headers, body },
         }
-    }
-
-    /// Returns whether the response matches a rule in `outcome.release_if`, or only corrects a trailing slash.
-    fn matches_release_rule(&self, result: &UpstreamResult) -> bool {
-        let rules = &self.route.policy.release_if;
-        let (head, body) = match result {
-            UpstreamResult::NotSent(_) | UpstreamResult::Lost(_) => return false,
-            UpstreamResult::Complete { head, bytes, .. } => (head, Some(bytes)),
-            UpstreamResult::Streaming { head, .. } | UpstreamResult::Truncated { head } => (head, None),
-        };
-        let needed_body = body.filter(|_| rules.iter().any(|rule| rule.source.reads_body()));
-        let decoded = needed_body.and_then(|body| content_coding::decode_small(&head.headers, body));
-        let json = decoded.as_deref().and_then(|body| serde_json::from_slice(body).ok());
-        rules.iter().any(|rule| rule.matches(&head.headers, json))
-            || is_slash_redirect(&self.route.policy, &request_head(&self.inbound), head.status, &head.headers)
     }
 
     /// Builds the client's reply, without the first `offset` bytes of its body, which `recording` has already sent. The

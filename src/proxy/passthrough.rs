@@ -72,11 +72,7 @@ fn has_protocol_other_than_h2c(protocols: &HeaderValue) -> bool {
 /// The outcome of forwarding an unprotected request, as recorded in shadow mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ForwardOutcome {
-    Responded {
-        status: StatusCode,
-        /// Whether the response has a `Retry-After` header.
-        retry_after: bool,
-    },
+    Responded,
     /// The upstream provably did not process the request.
     NotSent,
     /// The upstream may have received the request, but did not respond.
@@ -178,7 +174,6 @@ async fn await_response(
         }
         Ok(response) => {
             let (head, body) = response.into_parts();
-            let (status, retry_after) = (head.status, head.headers.contains_key(header::RETRY_AFTER));
             let proxy = Arc::clone(&context.proxy);
             let body = body.map_err(move |error| {
                 // A failed upload also aborts the response, which is not an upstream error.
@@ -189,7 +184,7 @@ async fn await_response(
                 error
             });
             let body = context.abort_on_disconnect(body.boxed_unsync(), HalfCloseGrace::Short);
-            (Response::from_parts(head, body), ForwardOutcome::Responded { status, retry_after })
+            (Response::from_parts(head, body), ForwardOutcome::Responded)
         }
     }
 }

@@ -31,12 +31,12 @@ use crate::{
     BoxError,
     idempotency::{
         Admission, BypassReason, Caller, Claim, ClaimRequest, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection,
+        Settlement,
         acquire::Event,
         caller::VerifiedIdentity,
         decide,
         policy::Mode,
         record::UnknownReason,
-        release_rule::is_slash_redirect,
         shadow::{self, BodyHasher, ShadowDecision},
     },
     routes::Route,
@@ -92,18 +92,36 @@ pub(super) async fn forward(
     upgrade: Option<Upgrade>,
     access: &mut AccessLog,
 ) -> Response<Body> {
-    let (outcome_sender, forward_outcome) = oneshot::channel();
-    let upload = start_observer(context, Arc::clone(&route), key, upload, forward_outcome);
+    let (sender, forwarded) = oneshot::channel();
+    let upload = start_observer(context, Arc::clone(&route), key, upload, forwarded);
     let inbound = Arc::clone(&context.inbound);
-    let (response, mut forward_outcome) = passthrough::forward(context, upload, upgrade, access).await;
-    // Enforcement releases the key after a redirect that only corrects a trailing slash, as if nothing had been sent.
-    if is_slash_redirect(&route.policy, &context::request_head(&inbound), response.status(), response.headers()) {
-        forward_outcome = ForwardOutcome::NotSent;
-    }
+    let (response, outcome) = passthrough::forward(context, upload, upgrade, access).await;
+    let (status, headers) = (response.status(), response.headers());
+    let (status, outcome) = match outcome {
+        // The body is not observed, so no `json:` rule in `outcome.release_if` matches.
+        ForwardOutcome::Responded => {
+            (Some(status), Outcome::Responded { status, headers, content: None, response: shadow::status_only(status) })
+        }
+        ForwardOutcome::NotSent => (None, Outcome::NotSent),
+        ForwardOutcome::Lost => (None, Outcome::Lost(UnknownReason::ResponseLost)),
+    };
+    let settlement = decide::settle(&route.policy, &context::request_head(&inbound), outcome);
     // The receiver is gone if the observation was skipped.
-    let _ = outcome_sender.send(forward_outcome);
+    let _ = sender.send(Forwarded { status, settlement });
     key_forwarding::warn_about_resending_proxy(&route, response.headers());
     response
+}
+
+/// The upstream's status, if it responded, and what enforcement would have recorded.
+struct Forwarded {
+    status: Option<StatusCode>,
+    settlement: Settlement,
+}
+
+impl Forwarded {
+    /// Stands in for the result of a request that was cancelled.
+    const CANCELLED: Self =
+        Self { status: None, settlement: Settlement::Unknown { reason: UnknownReason::ResponseLost, response: None } };
 }
 
 /// Spawns the observer task and returns the body to forward in place of `upload`.
@@ -112,7 +130,7 @@ fn start_observer(
     route: Arc<Route>,
     key: Option<Result<IdempotencyKey, Rejection>>,
     upload: impl Upload,
-    forward_outcome: oneshot::Receiver<ForwardOutcome>,
+    forwarded: oneshot::Receiver<Forwarded>,
 ) -> Body {
     let proxy = &context.proxy;
     if limits::refuses_new_keys(&proxy.store, &context.config.routes, &route) {
@@ -144,7 +162,7 @@ fn start_observer(
         route,
     };
     tokio::spawn(async move {
-        observer.run(request, forward_outcome).await;
+        observer.run(request, forwarded).await;
         drop(permit);
     });
     upload
@@ -199,7 +217,7 @@ impl Observer {
     async fn run(
         self,
         request: Result<(PendingRequest, oneshot::Receiver<ObservedBody>), Rejection>,
-        forward_outcome: oneshot::Receiver<ForwardOutcome>,
+        forwarded: oneshot::Receiver<Forwarded>,
     ) {
         let claim = match request {
             Ok((pending, observed_body)) => self.build_claim(pending, observed_body.await.ok()).await,
@@ -208,7 +226,7 @@ impl Observer {
         let claim = match claim {
             Ok(claim) => claim,
             Err(NoClaim::Rejected(rejection)) => {
-                let status = status_of(forward_outcome.await.ok());
+                let status = forwarded.await.unwrap_or(Forwarded::CANCELLED).status;
                 return self.report_prediction(None, &ShadowDecision::Reject(rejection.label()), status);
             }
             Err(NoClaim::NoKey) => return self.proxy.shadow.report.record_without_key(&self.route.name),
@@ -218,11 +236,11 @@ impl Observer {
         let Ok(Some((prediction, owns_claim))) = attempt else {
             return self.report_skipped("the store is unavailable or is not accepting new keys");
         };
-        let forward_outcome = forward_outcome.await.ok();
+        let Forwarded { status, settlement } = forwarded.await.unwrap_or(Forwarded::CANCELLED);
         if owns_claim {
-            self.store_outcome(&claim, forward_outcome.unwrap_or(ForwardOutcome::Lost)).await;
+            self.store_outcome(&claim, settlement).await;
         }
-        self.report_prediction(Some(&claim), &prediction, status_of(forward_outcome));
+        self.report_prediction(Some(&claim), &prediction, status);
     }
 
     fn report_prediction(&self, claim: Option<&Claim>, prediction: &ShadowDecision, status: Option<StatusCode>) {
@@ -311,15 +329,8 @@ impl Observer {
     }
 
     /// Stores the outcome in the shadow record. If this fails, a later retry is reported as a concurrent duplicate.
-    async fn store_outcome(&self, claim: &Claim, forward_outcome: ForwardOutcome) {
-        let outcome = match forward_outcome {
-            ForwardOutcome::Responded { status, retry_after } => {
-                Outcome::Responded { status, retry_after, response: shadow::status_only(status) }
-            }
-            ForwardOutcome::NotSent => Outcome::NotSent,
-            ForwardOutcome::Lost => Outcome::Lost(UnknownReason::ResponseLost),
-        };
-        let write = claim.settle(decide::settle(&self.route.policy, outcome));
+    async fn store_outcome(&self, claim: &Claim, settlement: Settlement) {
+        let write = claim.settle(settlement);
         for _ in 0..STORE_ATTEMPTS {
             match self.proxy.store.swap(&claim.id, Expect::HeldBy(claim.token), &write).await {
                 Ok(_) => return,
@@ -334,13 +345,6 @@ enum NoClaim {
     NoKey,
     Rejected(Rejection),
     Skipped(&'static str),
-}
-
-fn status_of(forward_outcome: Option<ForwardOutcome>) -> Option<StatusCode> {
-    match forward_outcome {
-        Some(ForwardOutcome::Responded { status, .. }) => Some(status),
-        Some(ForwardOutcome::NotSent | ForwardOutcome::Lost) | None => None,
-    }
 }
 
 /// What has been observed of a request body.

@@ -1,11 +1,11 @@
 //! Drives the real `Acquire` state machine, and simulates the I/O that the proxy performs for each of its steps.
 
-use std::time::Duration;
+use std::{sync::LazyLock, time::Duration};
 
-use http::StatusCode;
+use http::{HeaderMap, Method, StatusCode};
 use oncegate::idempotency::{
-    Claim, ClaimRequest, Expect, Outcome, Policy, ProbePlan, Rejection, Settlement, StoreFailure, StoredResponse,
-    SwapResult,
+    Claim, ClaimRequest, Expect, Outcome, Policy, ProbePlan, Rejection, RequestHead, Settlement, StoreFailure,
+    StoredResponse, SwapResult,
     acquire::{self, Acquire, Conditions, LocalExecution, ProbeOutcome},
     decide,
     policy::OnUnknown,
@@ -21,6 +21,8 @@ use super::{
 };
 
 const STORE_TIMEOUT: acquire::Event = acquire::Event::StoreFailed(StoreFailure::Indeterminate);
+
+static NO_HEADERS: LazyLock<HeaderMap> = LazyLock::new(HeaderMap::new);
 
 impl Protocol {
     pub(super) fn arrive(&self, world: &mut World, attempt: u8) {
@@ -285,9 +287,10 @@ impl Protocol {
     }
 
     /// Sends the write that stores the outcome of an upstream call.
-    pub(super) fn settle(&self, world: &mut World, attempt: u8, outcome: Outcome) {
+    pub(super) fn settle(&self, world: &mut World, attempt: u8, outcome: Outcome<'_>) {
         let lost = matches!(outcome, Outcome::Lost(_));
-        let op = match decide::settle(&self.policy, outcome) {
+        let request = RequestHead { method: &Method::POST, authority: "", target: "/", headers: &NO_HEADERS };
+        let op = match decide::settle(&self.policy, &request, outcome) {
             Settlement::Unknown { .. } if lost && self.mutant == Some(Mutant::ReleaseOnLostResponse) => {
                 StoreOp::Release
             }
@@ -306,9 +309,9 @@ impl Protocol {
         world.send(Command { token: world.token(attempt), op, awaited: true });
     }
 
-    pub(super) fn response_outcome(token: Token, status: StatusCode) -> Outcome {
+    pub(super) fn response_outcome(token: Token, status: StatusCode) -> Outcome<'static> {
         let response = StoredResponse { status: Some(status), ..response_for(token) };
-        Outcome::Responded { status, retry_after: false, response }
+        Outcome::Responded { status, headers: &NO_HEADERS, content: None, response }
     }
 
     /// An acknowledged renewal restarts the lease from the time the renewal was sent.

@@ -506,13 +506,26 @@ fn takeover_requires_retry_policy() {
 
 // settle
 
-fn responded(status: u16, retry_after: bool, body: StoredBody) -> Outcome {
+/// Settles `POST /orders`.
+fn settle(policy: &Policy, outcome: Outcome<'_>) -> Settlement {
+    let headers = HeaderMap::new();
+    let request = RequestHead { method: &Method::POST, authority: "api.test", target: "/orders", headers: &headers };
+    super::settle(policy, &request, outcome)
+}
+
+fn responded(status: u16, headers: &HeaderMap, body: StoredBody) -> Outcome<'_> {
     let status = StatusCode::from_u16(status).expect("a status");
-    Outcome::Responded { status, retry_after, response: response(Some(status.as_u16()), body) }
+    let content = Some(&br#"{"error": "throttled"}"#[..]);
+    Outcome::Responded { status, headers, content, response: response(Some(status.as_u16()), body) }
 }
 
 fn classified(policy: &Policy, status: u16, retry_after: bool) -> StatusClass {
-    match settle(policy, responded(status, retry_after, full_body(b"x"))) {
+    classified_with(policy, status, if retry_after { ("retry-after", "1") } else { ("x-other", "1") })
+}
+
+fn classified_with(policy: &Policy, status: u16, (name, value): (&str, &str)) -> StatusClass {
+    let headers = HeaderMap::from_iter([(name.parse().unwrap(), value.parse().unwrap())]);
+    match settle(policy, responded(status, &headers, full_body(b"x"))) {
         Settlement::Complete(_) => StatusClass::Store,
         Settlement::Release => StatusClass::Release,
         Settlement::Unknown { .. } => StatusClass::Unknown,
@@ -559,6 +572,23 @@ fn default_status_classes() {
 }
 
 #[test]
+fn release_rules_and_slash_redirects_release_only_a_stored_status() {
+    for (rule, status, header, expected) in [
+        ("json:/error=throttled", 200, ("x-error", "none"), StatusClass::Release),
+        ("json:/error=throttled", 502, ("x-error", "none"), StatusClass::Unknown),
+        ("json:/error=other", 200, ("x-error", "none"), StatusClass::Store),
+        ("header:x-error=busy", 500, ("x-error", "busy"), StatusClass::Release),
+        ("header:x-error=busy", 504, ("x-error", "busy"), StatusClass::Unknown),
+        ("header:x-error=busy", 301, ("location", "/orders/"), StatusClass::Release),
+        ("header:x-error=busy", 301, ("location", "/orders/1"), StatusClass::Store),
+        ("header:x-error=busy", 302, ("location", "/orders/"), StatusClass::Store),
+    ] {
+        let policy = Policy { release_if: vec![rule.parse().unwrap()], ..samples::policy() };
+        assert_eq!(classified_with(&policy, status, header), expected, "{rule} {status} {header:?}");
+    }
+}
+
+#[test]
 fn status_class_does_not_depend_on_body() {
     let policy = samples::policy();
     for body in [
@@ -568,12 +598,12 @@ fn status_class_does_not_depend_on_body() {
         StoredBody::NotStored(NotStored::Broken),
     ] {
         let stored = response(Some(200), body.clone());
-        assert_eq!(settle(&policy, responded(200, false, body.clone())), Settlement::Complete(stored));
-        assert_eq!(settle(&policy, responded(409, false, body.clone())), Settlement::Release);
+        assert_eq!(settle(&policy, responded(200, &HeaderMap::new(), body.clone())), Settlement::Complete(stored));
+        assert_eq!(settle(&policy, responded(409, &HeaderMap::new(), body.clone())), Settlement::Release);
         let unknown_response = Some(response(Some(502), body.clone()));
         let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
         assert_eq!(
-            settle(&policy, responded(502, false, body)),
+            settle(&policy, responded(502, &HeaderMap::new(), body)),
             Settlement::Unknown { reason, response: unknown_response }
         );
     }

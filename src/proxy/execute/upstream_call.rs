@@ -13,6 +13,7 @@ use crate::{
     failpoint::{self, Point},
     idempotency::{
         HeaderList, NotStored, Policy, UnknownReason,
+        release_rule::ReleaseRule,
         stamp::{Insertion, Place, Stamp},
     },
     proxy::{
@@ -289,7 +290,7 @@ impl UpstreamCall<'_> {
             && !matches!(head.status.as_u16(), 204 | 304)
             && self.outgoing.inbound.parts.method != Method::HEAD;
         // A release rule that reads the body needs all of it before the client gets the head.
-        let may_stream = has_content && !self.policy.release_if.iter().any(|rule| rule.source.reads_body());
+        let may_stream = has_content && !ReleaseRule::any_reads_body(&self.policy.release_if);
         let (deadline, reason_at_deadline) = if may_stream {
             (Instant::now() + STREAM_AFTER, NotStored::Streamed)
         } else {
