@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::{
     BoxError,
     idempotency::{HeaderList, NotStored},
-    runtime::memory_budget::{MemoryBudget, Reservation},
+    runtime::memory_budget::{MemoryBudget, Reservation, SMALL_RESPONSE_BYTES},
 };
 
 /// A body is kept in blocks of this size, because a growing buffer wastes up to half of its capacity. Starting a block
@@ -130,6 +130,12 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
     /// Prepares to read up to `limit` bytes.
     pub(crate) fn new(body: B, limit: u64, memory: &MemoryBudget) -> Self {
         Self { bytes: Vec::new(), trailers: HeaderList::new(), body, reservation: memory.reserve(), limit }
+    }
+
+    /// Reserves the size of a small response in advance. Such a response may exceed the budget, and thousands of slow
+    /// ones can be open, so new requests must be rejected before they have grown.
+    pub(crate) fn reserve_for_slow_body(&mut self) {
+        self.reservation.ensure_for_response(usize::try_from(self.limit.min(SMALL_RESPONSE_BYTES)).unwrap_or_default());
     }
 
     /// Returns the bytes read so far, but withholds the last byte of a `Content-Length` body, which ends the message.

@@ -23,7 +23,7 @@ use crate::{
         body::{Body, ResponseBuffer},
         response::{IdempotencyStatus, Reply},
     },
-    runtime::{memory_budget::SMALL_RESPONSE_BYTES, shutdown::Phase},
+    runtime::shutdown::Phase,
     telemetry::metrics,
     upstream::UpstreamBody,
 };
@@ -51,10 +51,8 @@ pub(super) async fn record(
     timings: Timings,
 ) -> UpstreamResult {
     let UpstreamResult::Streaming { head, mut buffer, .. } = result else { return result };
-    // A small response may exceed the memory budget, and nothing limits the number of recordings. Reserve that much
-    // now, so that new requests are rejected before the recordings grow beyond the budget.
+    buffer.reserve_for_slow_body();
     let limit = execution.route.policy.max_response_body;
-    buffer.reservation.ensure_for_response(usize::try_from(limit.min(SMALL_RESPONSE_BYTES)).unwrap_or_default());
     let max_bytes = buffer.body.size_hint().exact().map_or(limit, |unread| unread + buffer.before_end().len() as u64);
 
     let (chunks, chunk_receiver) = mpsc::channel(1);

@@ -5,7 +5,7 @@
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{Method, Request, Response, request, response::Parts};
+use http::{Method, Request, Response, Version, header::CONTENT_LENGTH, request, response::Parts};
 use http_body::Body as _;
 use tokio::time::Instant;
 
@@ -30,7 +30,7 @@ use crate::{
     },
 };
 
-/// A response that is not complete this long after its head is streamed.
+/// A response that is not complete this long after its head is *slow*, and is streamed if that is safe.
 const STREAM_AFTER: Duration = Duration::from_millis(100);
 
 /// A complete request that can be rebuilt if the first attempt provably did not reach the upstream.
@@ -285,26 +285,51 @@ impl UpstreamCall<'_> {
         failpoint::hit(Point::ResponseHead);
         let (mut head, body) = response.into_parts();
         head.headers = response::strip_idempotency_headers(head.headers);
+        let may_stream = self.may_stream(&head, &body);
+        let mut buffer = ResponseBuffer::new(body, self.policy.max_response_body, &self.proxy.memory);
+        let (stall_timeout, shutdown) = (self.policy.response_timeout, &self.proxy.shutdown);
+        let end = match read_until(&mut buffer, Instant::now() + STREAM_AFTER, stall_timeout, shutdown).await {
+            Some(end) => end,
+            None if may_stream => Err(NotStored::Streamed),
+            None => {
+                // Like a stream, this response may last long, so it stops counting against `upstream.max_connections`.
+                buffer.body = buffer.body.release_permit();
+                self.permit = None;
+                buffer.reserve_for_slow_body();
+                let deadline = self.execution_deadline.unwrap_or_else(Instant::now);
+                read_until(&mut buffer, deadline, stall_timeout, shutdown).await.unwrap_or(Err(NotStored::Broken))
+            }
+        };
+        UpstreamResult::new(head, buffer, end)
+    }
+
+    /// Returns whether the client may receive the start of a slow response before it is stored.
+    fn may_stream(&self, head: &Parts, body: &UpstreamBody) -> bool {
+        let request = &self.outgoing.inbound.parts;
         // The head of a response without content is also its end, which must not be sent before it is stored.
         let has_content = body.size_hint().exact() != Some(0)
             && !matches!(head.status.as_u16(), 204 | 304)
-            && self.outgoing.inbound.parts.method != Method::HEAD;
+            && request.method != Method::HEAD;
+        // On HTTP/1.0, a body of unknown length ends with the connection (RFC 9112 §6.3), so an aborted one looks
+        // complete. A TCP reset is not enough: Unix sockets have none, and TLS libraries and port forwarders hide it.
+        let is_abort_detectable = request.version > Version::HTTP_10 || head.headers.contains_key(CONTENT_LENGTH);
         // A release rule that reads the body needs all of it before the client gets the head.
-        let may_stream = has_content && !ReleaseRule::any_reads_body(&self.policy.release_if);
-        let (deadline, reason_at_deadline) = if may_stream {
-            (Instant::now() + STREAM_AFTER, NotStored::Streamed)
-        } else {
-            (self.execution_deadline.unwrap_or_else(Instant::now), NotStored::Broken)
-        };
-        let stall_timeout = self.policy.response_timeout;
-        let mut buffer = ResponseBuffer::new(body, self.policy.max_response_body, &self.proxy.memory);
-        let end = tokio::select! {
-            biased;
-            end = buffer.read_to_end(stall_timeout) => end,
-            () = tokio::time::sleep_until(deadline) => Err(reason_at_deadline),
-            () = self.proxy.shutdown.reached(Phase::GraceExpired) => Err(NotStored::Broken),
-        };
-        UpstreamResult::new(head, buffer, end)
+        has_content && is_abort_detectable && !ReleaseRule::any_reads_body(&self.policy.release_if)
+    }
+}
+
+/// Fills `buffer` until the body ends or cannot be stored. Returns `None` if `deadline` comes first.
+async fn read_until(
+    buffer: &mut ResponseBuffer<UpstreamBody>,
+    deadline: Instant,
+    stall_timeout: Duration,
+    shutdown: &Shutdown,
+) -> Option<Result<(), NotStored>> {
+    tokio::select! {
+        biased;
+        end = buffer.read_to_end(stall_timeout) => Some(end),
+        () = tokio::time::sleep_until(deadline) => None,
+        () = shutdown.reached(Phase::GraceExpired) => Some(Err(NotStored::Broken)),
     }
 }
 

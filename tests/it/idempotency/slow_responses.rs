@@ -9,6 +9,7 @@ use crate::{
         h2_client::H2Client,
         proxy::{ADMIN_TOKEN, Proxy},
         sync::Latch,
+        tls::{TestCa, TlsClient, tls_proxy},
         upstream::{Exchange, Script, Upstream, incompressible_bytes},
     },
 };
@@ -174,4 +175,53 @@ fn route_whose_outcome_depends_on_the_body_keeps_buffering() {
     assert!(client.is_silent_for(Duration::from_millis(400)));
     latch.open();
     client.response().expect(200, "", "released");
+}
+
+fn http_1_0(request: &Req) -> String {
+    String::from_utf8(request.bytes()).unwrap().replace("HTTP/1.1", "HTTP/1.0")
+}
+
+#[test]
+fn http_1_0_client_is_told_that_a_body_of_unknown_length_broke_off() {
+    let ca = TestCa::new();
+    for transport in ["tcp", "tls", "unix"] {
+        let (upstream, latch) = paused(CHUNKED, |exchange| exchange.close());
+        let proxy = match transport {
+            "tls" => tls_proxy(&ca, &upstream, "").start(),
+            "unix" => Proxy::builder(&upstream).set("server", "listen = 'unix:proxy.sock'").start(),
+            _ => Proxy::builder(&upstream).start(),
+        };
+        let connect =
+            || if transport == "tls" { TlsClient::trusting(&ca).connect(proxy.address()) } else { proxy.connect() };
+        let mut client = connect();
+        client.send(http_1_0(&request()).as_bytes());
+        latch.wait_for_waiters(1);
+        assert!(client.is_silent_for(Duration::from_millis(400)), "{transport}");
+        latch.open();
+        client.response().expect(502, "answer-not-kept", "executed");
+        connect().expect_usable(&request()).expect(409, "answer-not-kept", "executed");
+        assert_eq!(upstream.executions("k"), 1);
+    }
+}
+
+#[test]
+fn http_1_0_response_is_streamed_only_with_a_length_and_holds_no_upstream_connection() {
+    for head in [SIZED, CHUNKED] {
+        let (upstream, latch) = paused(head, move |exchange| finish(exchange, head));
+        let proxy = Proxy::builder(&upstream).set("upstream", "max_connections = 1").start();
+        let mut client = proxy.send_raw(http_1_0(&request()));
+        latch.wait_for_waiters(1);
+        upstream.set_script(Script::pay());
+        proxy.send(&Req::pay("other")).expect(201, "", "executed");
+        if head == SIZED {
+            client.read_until(b"first");
+            latch.open();
+            client.read_until(b"last");
+        } else {
+            latch.open();
+            assert_eq!(client.response().expect(201, "", "executed").header("content-length"), Some("9"));
+        }
+        assert_eq!(proxy.send(&request()).expect(201, "", "replayed").text(), "firstlast");
+        assert_eq!(upstream.executions("k"), 1);
+    }
 }
