@@ -190,6 +190,7 @@ pub struct Proxy {
     executions: Arc<limits::ExecutionLimiter>,
     /// Counts each route's waiting duplicates, in the same way as `executions` counts its running executions.
     waiting: Arc<limits::ExecutionLimiter>,
+    abandoned: limits::AbandonedLimiter,
     new_keys: limits::NewKeyLimiter,
     pub(crate) memory: MemoryBudget,
     shadow: shadow::ShadowState,
@@ -228,6 +229,7 @@ impl Proxy {
             probe_checks: probe::check::ProbeChecks::default(),
             executions: Arc::default(),
             waiting: Arc::default(),
+            abandoned: limits::AbandonedLimiter::default(),
             new_keys: limits::NewKeyLimiter::default(),
             memory,
             shadow,

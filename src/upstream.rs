@@ -187,9 +187,6 @@ pub struct Upstream {
     endpoints: Endpoints,
     uploads: Arc<Uploads>,
     permits: Arc<Semaphore>,
-    /// See [`Self::try_acquire_drain_permit`] for these two.
-    slow_drain_permits: Arc<Semaphore>,
-    drain_permits: Arc<Semaphore>,
 }
 
 /// A permit counted against `upstream.max_connections`. It is released when the last clone is dropped.
@@ -307,8 +304,6 @@ impl Upstream {
             settings,
             uploads: Arc::default(),
             permits: Arc::new(Semaphore::new(limit)),
-            slow_drain_permits: Arc::new(Semaphore::new(limit)),
-            drain_permits: Arc::new(Semaphore::new(limit)),
         }
     }
 
@@ -323,16 +318,6 @@ impl Upstream {
         let permit = timeout(self.settings.connect_timeout, Arc::clone(&self.permits).acquire_owned()).await;
         // The semaphore is never closed.
         permit.ok()?.ok().map(|permit| UpstreamPermit { _permit: Arc::new(permit) })
-    }
-
-    /// Acquires a permit to keep reading a response after its client has disconnected, or returns `None` at the limit.
-    ///
-    /// These permits are separate from request permits, so abandoned responses cannot starve protected requests. Slow
-    /// responses may never end, so they have their own limit. Each limit equals `max_connections`.
-    pub fn try_acquire_drain_permit(&self, is_slow: bool) -> Option<UpstreamPermit> {
-        let semaphore = if is_slow { &self.slow_drain_permits } else { &self.drain_permits };
-        let permit = Arc::clone(semaphore).try_acquire_owned();
-        permit.ok().map(|permit| UpstreamPermit { _permit: Arc::new(permit) })
     }
 
     /// Waits for unfinished uploads, which occur when the upstream responds before it has read the whole request body.

@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::{
     types::{
-        AutoBool, BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, WhenInFlight, WhenUnknown,
+        Auto, BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, WhenInFlight, WhenUnknown,
         outcome::OutcomeSetting, strings::ValidRouteName,
     },
     value::{FromText, List, Located, ParseError},
@@ -133,9 +133,10 @@ pub(super) struct Rules {
     /// Header filtering and authorization for replayed responses.
     pub(super) replay: Replay,
     /// Maximum concurrent executions per route, or `0` for no limit. Further requests get 503. Probes, `forward-auth`
-    /// lookups, `replay.authorize` requests and bypassed requests count too.
-    #[schemars(extend("default" = 0))]
-    pub(super) max_executions: Located<BoundedInt<0, 1_000_000>>,
+    /// lookups, `replay.authorize` requests and bypassed requests count too. `"auto"` is 512 on a `[[route]]`, and no
+    /// limit for requests that match no route.
+    #[schemars(extend("default" = "auto"))]
+    pub(super) max_executions: Located<Auto<BoundedInt<0, 1_000_000>>>,
     /// Handling of requests while the store is unreachable: `reject` (503) or `bypass` (forward unprotected).
     #[schemars(extend("default" = "reject"))]
     pub(super) store_down: Located<OnStoreDown>,
@@ -175,7 +176,7 @@ pub(super) struct Key {
     /// Put the request path into the record ID, so that one key can be used on several paths. A path with a dot segment
     /// or `%2F` then gets 400. `"auto"` is `true` only with `outcome = "webhook"`.
     #[schemars(extend("default" = "auto"))]
-    pub(super) per_path: Located<AutoBool>,
+    pub(super) per_path: Located<Auto<bool>>,
 }
 
 /// A route's `fingerprint` table: the parts of a retry that must match the original request.

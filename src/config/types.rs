@@ -85,20 +85,22 @@ impl FromText for ReplicaCount {
     }
 }
 
-/// `true`, `false`, or `auto` for a default that depends on other settings.
+/// A value, or `None` for `auto`: a default that depends on other settings.
 #[derive(Clone, Copy)]
-pub(super) struct AutoBool(pub(super) Option<bool>);
+pub(super) struct Auto<T>(pub(super) Option<T>);
 
-impl FromText for AutoBool {
-    const EXPECTED: &'static str = "true, false or \"auto\"";
+impl<T: FromText> FromText for Auto<T> {
+    const EXPECTED: &'static str = T::EXPECTED;
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let error = |_| ParseError::new(format!("expected {}", Self::EXPECTED));
-        if text == "auto" { Ok(Self(None)) } else { text.parse().map(|value| Self(Some(value))).map_err(error) }
+        if text == "auto" {
+            return Ok(Self(None));
+        }
+        T::parse(text).map(|value| Self(Some(value))).map_err(|error| error.hint("the default is \"auto\""))
     }
 
     fn schema() -> Schema {
-        json_schema!({ "anyOf": [bool::schema(), { "type": "string", "enum": ["auto"] }] })
+        json_schema!({ "anyOf": [T::schema(), { "type": "string", "enum": ["auto"] }] })
     }
 }
 

@@ -22,7 +22,7 @@ use super::{
     jwt_section,
     report::Report,
     route_section::Rules,
-    types::WhenInFlight,
+    types::{BoundedInt, WhenInFlight},
     value::{List, Located},
 };
 use crate::{
@@ -37,6 +37,10 @@ use crate::{
     telemetry::{log, otlp},
     upstream::{self, Target},
 };
+
+/// The default `max_executions` of a `[[route]]`. It admits a burst of 500 requests. That many slow responses reserve an
+/// eighth of the default `limits.body_memory`.
+const ROUTE_MAX_EXECUTIONS: usize = 512;
 
 /// Returns the settings and warnings of `file`. Fails if there is any error, including one that is already in `report`.
 pub(super) fn validate(
@@ -270,6 +274,8 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
     route_rules::check(rules, file, report);
     let key_sources = distinct_values(&key_sources::effective(rules, file));
     let outcome = rules.outcome.classes(report);
+    // Requests that match no route are unrelated, so a limit would only let them block each other.
+    let auto_max_executions = if path.is_some() { ROUTE_MAX_EXECUTIONS } else { 0 };
     Policy {
         mode: rules.mode.value,
         methods: distinct_values(&rules.methods),
@@ -311,7 +317,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
         reference: reference::resolve(rules, file, report),
         // The path is stored as a reference, so it needs a free slot.
         keep_path: rules.keep_path.value && rules.reference.value.len() < MAX_REFERENCES,
-        max_executions: rules.max_executions.value.as_usize(),
+        max_executions: rules.max_executions.value.0.map_or(auto_max_executions, BoundedInt::as_usize),
         store_down: rules.store_down.value,
     }
 }

@@ -71,6 +71,22 @@ impl Drop for ExecutionPermit {
     }
 }
 
+/// Counts each route's responses that are still read after their client has disconnected. Slow responses may never end,
+/// so they are counted apart from large ones.
+#[derive(Debug, Default)]
+pub(super) struct AbandonedLimiter {
+    slow: Arc<ExecutionLimiter>,
+    large: Arc<ExecutionLimiter>,
+}
+
+impl AbandonedLimiter {
+    /// Returns a permit unless `route` already has `limit` responses that were not buffered for the same `reason`.
+    pub(super) fn try_acquire(&self, route: &RouteName, reason: NotStored, limit: usize) -> Option<ExecutionPermit> {
+        let limiter = if reason == NotStored::Streamed { &self.slow } else { &self.large };
+        limiter.try_acquire(route, limit)
+    }
+}
+
 /// Enforces `limits.new_keys_per_caller`, unless it is 0. Each caller has a bucket with one second's worth of tokens.
 ///
 /// Buckets are keyed by caller tag, a hash of the full credentials. If they were keyed by the subject of an unverified

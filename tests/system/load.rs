@@ -4,6 +4,7 @@ mod concurrent_duplicates;
 mod hostile_connections;
 mod keys_list;
 mod large_bodies;
+mod many_streams;
 mod resource_limits;
 mod slow_store;
 mod stalled_uploads;

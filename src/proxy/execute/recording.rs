@@ -89,8 +89,8 @@ async fn relay(
             biased;
             () = chunks.closed(), if drain_permit.is_none() => {
                 // The client is gone. Reading on needs a permit, from a limit for slow responses, which may be endless.
-                let is_slow = true;
-                drain_permit = execution.config.upstream.try_acquire_drain_permit(is_slow);
+                let limit = execution.config.upstream.settings().max_connections;
+                drain_permit = execution.proxy.abandoned.try_acquire(&execution.route.name, NotStored::Streamed, limit);
                 if drain_permit.is_none() {
                     tracing::warn!(
                         record_id = %execution.record_id, route = %execution.route.name,

@@ -2,8 +2,8 @@
 //!
 //! The outcome has already been written, and the upstream is read only as fast as the client reads. If the client
 //! disconnects, the rest is read and discarded for up to `max_execution`, so that an upstream that is still working is
-//! not interrupted. At most `upstream.max_connections` large responses, and as many slow ones, are drained at once.
-//! Further ones are aborted.
+//! not interrupted. At most `upstream.max_connections` large responses, and as many slow ones, are drained at once on
+//! each route. Further ones are aborted.
 
 use std::{
     pin::Pin,
@@ -28,7 +28,7 @@ use crate::{
     },
     runtime::shutdown::Phase,
     telemetry::metrics,
-    upstream::UpstreamBody,
+    upstream::{self, UpstreamBody},
 };
 
 /// Counts an execution towards `max_executions` and the running-executions gauge until dropped.
@@ -40,8 +40,8 @@ pub(super) struct StreamingBody {
     prefix: Bytes,
     /// `None` once the body has ended or failed.
     rest: Option<UpstreamBody>,
-    /// Whether the body was too slow to store, rather than too large. Selects the drain limit.
-    is_slow: bool,
+    /// Why the body is not stored. Selects the drain limit.
+    reason: NotStored,
     /// Released when the body ends or the client disconnects, so that an abandoned endless stream does not hold a
     /// permit.
     running: Option<RunningGuard>,
@@ -75,7 +75,7 @@ impl StreamingBody {
         let body = Self {
             prefix: buffer.reservation.attach_to(prefix),
             rest: Some(buffer.body),
-            is_slow: reason == NotStored::Streamed,
+            reason,
             running: Some(running),
             record_id: *record_id,
             route: route.name.clone(),
@@ -133,14 +133,14 @@ impl http_body::Body for StreamingBody {
 impl Drop for StreamingBody {
     fn drop(&mut self) {
         let (Some(mut rest), Ok(runtime)) = (self.rest.take(), Handle::try_current()) else { return };
-        let Some(permit) = self.config.upstream.try_acquire_drain_permit(self.is_slow) else {
+        let upstream::Settings { max_connections, max_execution, .. } = *self.config.upstream.settings();
+        let Some(permit) = self.proxy.abandoned.try_acquire(&self.route, self.reason, max_connections) else {
             return tracing::info!(
                 record_id = %self.record_id, route = %self.route,
                 "aborted an upstream response after its client disconnected; too many responses are being drained"
             );
         };
         let proxy = Arc::clone(&self.proxy);
-        let max_execution = self.config.upstream.settings().max_execution;
         let tracker = self.proxy.requests.clone();
         runtime.spawn(tracker.track_future(async move {
             let reading = async { while let Some(Ok(_)) = rest.frame().await {} };

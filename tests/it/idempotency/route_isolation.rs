@@ -92,3 +92,30 @@ fn lookups_and_probes_count_towards_max_executions() {
         assert_eq!(["k1", "k2", "k3", "bystander"].map(|key| upstream.executions(key)), [1; 4]);
     }
 }
+
+#[test]
+fn abandoned_streams_are_counted_per_route() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        exchange.execute();
+        exchange.begin_events(b"hello");
+        script_latch.wait();
+        exchange.last_chunk(&[]);
+    }));
+    let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 1");
+    let proxy = builder.route("name = 'events'\npath = '/events'").route("name = 'pay'\npath = '/pay'").start();
+    let requests = [Req::post("/events").auth("a").key("k1"), Req::pay("k2"), Req::post("/events").auth("a").key("k3")];
+    for (index, request) in requests.iter().enumerate() {
+        let mut client = request.begin(proxy.address());
+        client.read_until(b"hello");
+        client.reset();
+        proxy.wait_until("the disconnect is logged", || proxy.log_count("\"bytes\":5,") == index + 1);
+    }
+    proxy.send_until_not(&requests[2], "in-progress").expect(409, "answer-not-kept", "executed");
+    latch.open();
+    for request in &requests[..2] {
+        assert_eq!(proxy.send_until_not(request, "in-progress").expect(200, "", "replayed").text(), "hello");
+    }
+    assert_eq!(upstream.executions_total(), 3);
+}
