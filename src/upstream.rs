@@ -346,6 +346,24 @@ impl Upstream {
         Box::pin(self.connect(first, purpose, started, reuse_within)).await
     }
 
+    /// Records the `result` of [`Connection::send`], so that an address whose application is dead is skipped although
+    /// something accepts its connections. Do not pass a failure of the client's upload.
+    pub fn record_result(&self, endpoint: &Endpoint, result: Result<&Response<UpstreamBody>, &SendError>) {
+        let has_failed = match result {
+            Ok(response) => match response.status().as_u16() {
+                502 | 504 => true,
+                503 => !response.headers().contains_key(header::RETRY_AFTER),
+                _ => false,
+            },
+            Err(error) => match error.state {
+                SendState::HeadIncomplete | SendState::ResponseLost => true,
+                // The request is sent again, so nothing was lost.
+                SendState::NeverWritten | SendState::Refused => return,
+            },
+        };
+        if has_failed { self.endpoints.record_failure(endpoint, Instant::now()) } else { endpoint.record_success() }
+    }
+
     /// Opens a new connection to `endpoint` only, for a request that may already have reached it.
     pub async fn reconnect(&self, endpoint: &Arc<Endpoint>, purpose: Purpose) -> Result<Connection, ConnectError> {
         let reuse_within = None;
@@ -373,7 +391,7 @@ impl Upstream {
             if left.is_zero() {
                 break;
             }
-            // If `first` is down, it was chosen because it is due for a retry. Only a new connection shows recovery.
+            // If `first` is down, it was chosen because it is due for a retry. That must test connecting too.
             let is_retry = index == 0 && first.is_some() && endpoint.is_down();
             let reuse_within = if is_retry { None } else { reuse_within };
             if let Some(max_idle) = reuse_within
@@ -408,7 +426,7 @@ impl Connection {
         self.reused
     }
 
-    /// Returns the address that the connection leads to, for [`Upstream::reconnect`].
+    /// Returns the address that the connection leads to, for [`Upstream::record_result`] and [`Upstream::reconnect`].
     #[must_use]
     pub fn endpoint(&self) -> &Arc<Endpoint> {
         &self.endpoint

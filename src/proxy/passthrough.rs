@@ -40,8 +40,8 @@ use crate::{
         otlp::UpstreamSpan,
     },
     upstream::{
-        ConnectError, Connection, Freshness, Purpose, RequestBody, SendError, SendState, Upstream, UpstreamBody,
-        UpstreamPermit, WriteProgress, headers,
+        ConnectError, Connection, Endpoint, Freshness, Purpose, RequestBody, SendError, SendState, Upstream,
+        UpstreamBody, UpstreamPermit, WriteProgress, headers,
     },
 };
 
@@ -233,7 +233,14 @@ async fn send_tracked(
     if !request.body().is_end_stream() {
         upload.track_connection(&connection);
     }
-    let (error, unsent_request) = match connection.send(request).await {
+    let record = |endpoint: &Endpoint, result: &Result<Response<UpstreamBody>, SendError>| {
+        if !upload.failed.load(Relaxed) {
+            upstream.record_result(endpoint, result.as_ref());
+        }
+    };
+    let result = connection.send(request).await;
+    record(&endpoint, &result);
+    let (error, unsent_request) = match result {
         Ok(response) => return Ok(response),
         Err(SendError { state, request, source }) => {
             (ForwardError { state, phase: upstream_call::failure_phase(state), source }, request)
@@ -261,7 +268,10 @@ async fn send_tracked(
             .map(attach_permit)
             .map_err(|error| ForwardError { state, ..ForwardError::connect_failed(error) })?;
         upload.track_connection(&connection);
-        connection.send(retry).await.map_err(ForwardError::from)
+        let endpoint = Arc::clone(connection.endpoint());
+        let result = connection.send(retry).await;
+        record(&endpoint, &result);
+        result.map_err(ForwardError::from)
     })
     .await
 }

@@ -1,12 +1,11 @@
-//! One address of the upstream, with its pooled connections, its choice of HTTP version and its reachability.
+//! One address of the upstream, with its pooled connections, its choice of HTTP version and its health.
 
 use std::{
     fmt,
     net::SocketAddr,
-    ops::Range,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -22,9 +21,26 @@ use super::{
 };
 use crate::tls;
 
-/// An unreachable address is skipped for as long as it has been unreachable, within these bounds.
+/// An address that is down is skipped for as long as it has been down, within these bounds.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Whether an address takes requests, from best to worst. One that is not `Up` is *down*, and is skipped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    Up,
+    /// It accepts connections, but loses responses or returns gateway errors. Only another response shows recovery.
+    Failing,
+    /// The last attempt to connect failed.
+    Unreachable,
+}
+
+#[derive(Debug)]
+struct Outage {
+    health: Health,
+    started: Instant,
+    retry_at: Instant,
+}
 
 /// One address of one entry in `upstream.url`. Dropping it closes its idle connections.
 #[derive(Debug)]
@@ -47,8 +63,9 @@ pub struct Endpoint {
     prefers_http1: AtomicBool,
     /// Whether `outage` is set, readable without the lock.
     is_down: AtomicBool,
-    /// Set while the address is unreachable: `start` is the first failure, and `end` is when the next retry is due.
-    outage: Mutex<Option<Range<Instant>>>,
+    outage: Mutex<Option<Outage>>,
+    /// The number of consecutive requests that failed after they were sent.
+    failures: AtomicU32,
 }
 
 impl Endpoint {
@@ -65,37 +82,64 @@ impl Endpoint {
             prefers_http1: AtomicBool::new(false),
             is_down: AtomicBool::new(false),
             outage: Mutex::default(),
+            failures: AtomicU32::new(0),
         })
     }
 
-    /// Returns whether the last attempt to connect failed.
     pub(super) fn is_down(&self) -> bool {
         self.is_down.load(Relaxed)
     }
 
-    /// Returns whether the caller should try this unreachable address again. Only one caller gets `true` per delay.
+    pub(super) fn health(&self) -> Health {
+        self.outage.lock().as_ref().map_or(Health::Up, |outage| outage.health)
+    }
+
+    /// Returns whether the caller should try this address although it is down. Only one caller gets `true` per delay.
     pub(super) fn claim_retry(&self, now: Instant) -> bool {
         let mut outage = self.outage.lock();
-        let Some(outage) = outage.as_mut().filter(|outage| outage.end <= now) else { return false };
-        outage.end = now + now.duration_since(outage.start).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        let Some(outage) = outage.as_mut().filter(|outage| outage.retry_at <= now) else { return false };
+        outage.retry_at = now + now.duration_since(outage.started).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         true
     }
 
     /// Records the result of an attempt to connect, and logs a change.
     pub(super) fn record_attempt(&self, error: Option<&ConnectError>, now: Instant) {
-        let mut outage = self.outage.lock();
-        match (error, outage.is_some()) {
-            (Some(error), false) => {
-                *outage = Some(now..now + MIN_RETRY_DELAY);
-                tracing::warn!(address = %self, %error, "skipping an unreachable upstream address");
-            }
-            (None, true) => {
-                *outage = None;
-                tracing::info!(address = %self, "an upstream address is reachable again");
-            }
-            (Some(_), true) | (None, false) => {}
+        let Some(error) = error else { return self.end_outage(Health::Unreachable) };
+        if self.begin_outage(Health::Unreachable, now) {
+            tracing::warn!(address = %self, %error, "skipping an unreachable upstream address");
         }
-        self.is_down.store(error.is_some(), Relaxed);
+    }
+
+    /// Records a response that shows that the application is running.
+    pub(super) fn record_success(&self) {
+        // Usually nothing changes, so avoid writes to memory that all workers share.
+        if self.failures.load(Relaxed) > 0 || self.is_down() {
+            self.failures.store(0, Relaxed);
+            self.end_outage(Health::Failing);
+        }
+    }
+
+    /// Records a lost response or a gateway error, and returns the number of consecutive ones.
+    pub(super) fn record_failure(&self) -> u32 {
+        self.failures.fetch_add(1, Relaxed).saturating_add(1)
+    }
+
+    /// Starts to skip the address. Returns `false` if it is already down.
+    pub(super) fn begin_outage(&self, health: Health, now: Instant) -> bool {
+        let mut outage = self.outage.lock();
+        let was_up = outage.is_none();
+        outage.get_or_insert(Outage { health, started: now, retry_at: now + MIN_RETRY_DELAY });
+        self.is_down.store(true, Relaxed);
+        was_up
+    }
+
+    /// Stops skipping the address if it has this `health`.
+    fn end_outage(&self, health: Health) {
+        let mut outage = self.outage.lock();
+        if outage.take_if(|outage| outage.health == health).is_some() {
+            self.is_down.store(false, Relaxed);
+            tracing::info!(address = %self, "an upstream address is reachable again");
+        }
     }
 
     /// Returns a pooled connection that has been idle for at most `max_idle`.

@@ -14,10 +14,11 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use tokio::{net::lookup_host, sync::watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{ConnectError, Endpoint, Settings, Target};
+use super::{ConnectError, Endpoint, Settings, Target, endpoint::Health};
 
 /// The time between DNS lookups. The system resolver does not report a record's TTL.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,6 +28,10 @@ const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How long addresses outlive failing lookups. A DNS outage and a deleted name cannot be told apart.
 const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
+
+/// An address is skipped after this many consecutive lost responses or gateway errors. Fewer can be caused by a restart
+/// or by one request.
+const MAX_FAILURES: u32 = 3;
 
 #[derive(Debug)]
 pub(super) struct Endpoints {
@@ -42,6 +47,8 @@ struct Table {
     endpoints: ArcSwap<Vec<Arc<Endpoint>>>,
     /// For each name that has been looked up, the error of its last lookup, or `None` if that succeeded.
     errors: watch::Sender<Vec<(Target, Option<String>)>>,
+    /// Held while deciding whether one more failing address may be skipped.
+    skip_lock: Mutex<()>,
 }
 
 impl Endpoints {
@@ -65,7 +72,7 @@ impl Endpoints {
         Self { lookup_tasks: lookups.collect(), table, turn: AtomicUsize::new(0) }
     }
 
-    /// Returns the next address in turn that is reachable or due for a retry. Only one caller gets each retry.
+    /// Returns the next address in turn that is up or due for a retry. Only one caller gets each retry.
     pub(super) fn next(&self, now: Instant) -> Option<Arc<Endpoint>> {
         let endpoints = self.table.endpoints.load();
         if let [only] = endpoints.as_slice() {
@@ -80,10 +87,10 @@ impl Endpoints {
         None
     }
 
-    /// Returns all addresses in the order to try them: `first`, the reachable ones, then the others. If there is none
-    /// yet, waits for the first lookups.
+    /// Returns all addresses in the order to try them: `first`, then the healthiest. If there is none yet, waits for the
+    /// first lookups.
     pub(super) async fn candidates(&self, first: Option<&Arc<Endpoint>>) -> Result<Vec<Arc<Endpoint>>, ConnectError> {
-        let Table { endpoints, errors } = &*self.table;
+        let Table { endpoints, errors, .. } = &*self.table;
         let name_count = self.lookup_tasks.len();
         // `errors` has one entry per name that has been looked up. The sender is alive, so waiting cannot fail.
         let _ = errors.subscribe().wait_for(|errors| errors.len() == name_count || !endpoints.load().is_empty()).await;
@@ -95,9 +102,29 @@ impl Endpoints {
         let start = self.turn.load(Relaxed) % all.len();
         all.rotate_left(start);
         let is_first = |endpoint: &Arc<Endpoint>| first.is_some_and(|first| Arc::ptr_eq(first, endpoint));
-        // `false` sorts before `true`. The keys are cached because `is_down` can change during the sort.
-        all.sort_by_cached_key(|endpoint| (!is_first(endpoint), endpoint.is_down()));
+        // `false` sorts before `true`. The keys are cached because the health can change during the sort.
+        all.sort_by_cached_key(|endpoint| (!is_first(endpoint), endpoint.health()));
         Ok(all)
+    }
+
+    /// Records a lost response or a gateway error from `endpoint`, and skips it if that keeps happening.
+    ///
+    /// At least half of the reachable addresses stay in use, because the cause may be common to all of them, or be the
+    /// requests themselves.
+    pub(super) fn record_failure(&self, endpoint: &Endpoint, now: Instant) {
+        if endpoint.record_failure() < MAX_FAILURES {
+            return;
+        }
+        let (_guard, all) = (self.table.skip_lock.lock(), self.table.endpoints.load());
+        let count = |health| all.iter().filter(|other| other.health() == health).count();
+        let failing = count(Health::Failing);
+        let reachable = failing + count(Health::Up);
+        if failing < reachable / 2 && endpoint.begin_outage(Health::Failing, now) {
+            tracing::warn!(
+                address = %endpoint,
+                "skipping an upstream address that keeps losing responses or returning gateway errors"
+            );
+        }
     }
 }
 
@@ -152,7 +179,6 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use parking_lot::Mutex;
     use tokio::time::sleep;
 
     use super::*;
@@ -183,6 +209,27 @@ mod tests {
         assert_eq!(seconds, [1, 2, 4, 8, 16, 32, 62, 92]);
         first.record_attempt(None, start);
         assert_eq!(turns(&endpoints, start, 6).matches('1').count(), 2);
+    }
+
+    #[test]
+    fn failing_addresses_are_skipped_up_to_half_and_until_they_respond() {
+        let (endpoints, now) = (fixed(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5"]), Instant::now());
+        let all = endpoints.table.endpoints.load_full();
+        let fail = |index: usize, count| (0..count).for_each(|_| endpoints.record_failure(&all[index], now));
+        fail(0, MAX_FAILURES - 1);
+        all[0].record_success();
+        fail(0, MAX_FAILURES - 1);
+        assert_eq!(turns(&endpoints, now, 5), "12345");
+        (0..5).for_each(|index| fail(index, MAX_FAILURES));
+        all[0].record_attempt(None, now);
+        assert_eq!(turns(&endpoints, now, 3), "345");
+        assert_eq!(turns(&endpoints, now + Duration::from_secs(1), 8), "12345345");
+        all[0].record_success();
+        assert_eq!(turns(&endpoints, now, 4), "1345");
+        // Unreachable addresses cannot take over the requests.
+        all[3..].iter().for_each(|endpoint| endpoint.record_attempt(Some(&ConnectError::ConnectTimeout), now));
+        fail(2, MAX_FAILURES);
+        assert_eq!(turns(&endpoints, now, 2), "13");
     }
 
     #[tokio::test(start_paused = true)]

@@ -263,12 +263,15 @@ impl UpstreamCall<'_> {
         let started = Instant::now();
         let execution_deadline = *self.execution_deadline.get_or_insert(started + settings.max_execution);
         let response_deadline = started + self.policy.response_timeout;
-        let progress = connection.progress();
+        let (progress, endpoint) = (connection.progress(), Arc::clone(connection.endpoint()));
         let waited = {
             let sending = std::pin::pin!(connection.send(request));
             wait_for_response(sending, on_response_timeout, response_deadline, execution_deadline, &self.proxy.shutdown)
                 .await
         };
+        if let WaitResult::Response(result) = &waited {
+            self.config.upstream.record_result(&endpoint, result.as_deref().map_err(Box::as_ref));
+        }
         let WaitResult::Aborted(reason) = waited else { return waited };
         // Dropping the send future closes the connection. If no byte was written, the claim can still be released.
         match progress {

@@ -1,11 +1,13 @@
 //! Several entries in `upstream.url`: spreading, failover, and which requests may move to another address.
 
+use std::time::Instant;
+
 use crate::support::{
     client::Req,
     h2_upstream::FrameUpstream,
     proxy::{Proxy, ProxyBuilder, run_cli},
     tls::TestCa,
-    upstream::{BlackHole, Script, Upstream},
+    upstream::{BlackHole, Exchange, Script, Upstream},
 };
 
 const SKIPPED: &str = "skipping an unreachable upstream address";
@@ -70,6 +72,63 @@ fn stopped_instance_is_skipped_and_later_retried() {
     assert_eq!((first.executions_total(), second.executions_total()), (4, 8 + sent));
     proxy.wait_event("an upstream address is reachable again");
     assert_eq!(proxy.log_count(SKIPPED), 1);
+}
+
+/// Sends 40 keys in turn, and returns how many got an unknown outcome.
+fn count_unknown(proxy: &Proxy) -> usize {
+    (0..40).filter(|number| proxy.send(&Req::pay(&format!("k{number}"))).idempotency_status() == "unknown").count()
+}
+
+#[test]
+fn instance_that_accepts_connections_but_fails_is_skipped_until_it_responds() {
+    let failures: [fn(&mut Exchange); 4] = [
+        |exchange| exchange.close(),
+        |exchange| exchange.respond(502, &[], b""),
+        |exchange| exchange.respond(503, &[], b""),
+        |exchange| exchange.respond(504, &[], b""),
+    ];
+    for failure in failures {
+        let (dead, working) = (Upstream::start(Script::on_request(failure)), Upstream::payments());
+        let proxy = builder(&[dead.url(), working.url()]).start();
+        let started = Instant::now();
+        let unknown = count_unknown(&proxy);
+        // Three failures, and on a slow machine one more try after 1, 2, 4, … seconds.
+        let tries = started.elapsed().as_secs().checked_ilog2().map_or(0, |log| log as usize + 1);
+        assert!((3..=3 + tries).contains(&unknown), "{unknown}");
+        assert_eq!((dead.requests().len(), working.executions_total()), (unknown, 40 - unknown));
+
+        dead.set_script(Script::pay());
+        proxy.wait_until("the instance is tried again", || {
+            proxy.send(&Req::get("/"));
+            dead.executions_total() == 1
+        });
+        pay(&proxy, "after", 4);
+        assert_eq!(dead.executions_total(), 3);
+    }
+}
+
+#[test]
+fn application_errors_and_broken_uploads_skip_nothing_and_gateway_errors_at_most_half() {
+    let respond = |status, headers: &'static [_]| {
+        Upstream::start(Script::on_request(move |exchange| exchange.respond(status, headers, b"")))
+    };
+    for upstreams in
+        [[respond(500, &[]), respond(201, &[])], [respond(503, &[("Retry-After", "1")]), respond(201, &[])]]
+    {
+        let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
+        for _ in 0..8 {
+            let head = Req::new("POST", "/upload").header("Transfer-Encoding", "chunked").head_bytes();
+            assert_eq!(proxy.send_raw([&head[..], b"1\r\na\r\nzz\r\n"].concat()).response().status, 400);
+        }
+        assert_eq!(count_unknown(&proxy), 0);
+        let payments = |upstream: &Upstream| upstream.requests().iter().filter(|sent| sent.target == "/pay").count();
+        assert_eq!((upstreams.each_ref().map(payments), proxy.log_count("skipping")), ([20, 20], 0));
+    }
+    let upstreams = [(); 3].map(|()| respond(502, &[]));
+    let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
+    assert_eq!(count_unknown(&proxy), 40);
+    assert_eq!(upstreams.iter().map(|upstream| upstream.requests().len()).sum::<usize>(), 40);
+    assert_eq!(proxy.log_count("skipping"), 1);
 }
 
 #[test]
