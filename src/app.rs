@@ -299,8 +299,19 @@ impl App {
             check_credentials(changed).await.map_err(rejected)?;
             tracing::info!("the store accepts the new credentials");
         }
+        // The rest of `[store]` applies only after a restart, but refuse now what that restart would refuse. It compares
+        // nothing in a store that starts empty, and on a server each namespace is a separate store.
+        let (namespace, hash_key) = match store.location {
+            store::Location::Memory => (&store.namespace, &store.hash_key),
+            store::Location::File(_) => (&loaded.settings.store.namespace, &loaded.settings.store.hash_key),
+            store::Location::Postgres(_)
+            | store::Location::Redis(_)
+            | store::Location::Sentinel(_)
+            | store::Location::Cluster(_) => (&store.namespace, &loaded.settings.store.hash_key),
+        };
+        let after_restart = IdSettings::new(&loaded.settings.routes, namespace, hash_key);
         let id_settings = IdSettings::new(&loaded.settings.routes, &store.namespace, &store.hash_key);
-        id_check.reload(id_settings).await.map_err(|reason| unchanged(&reason))?;
+        id_check.reload(id_settings, &after_restart).await.map_err(|reason| unchanged(&reason))?;
         // Nothing below fails or awaits, so the reload is applied completely or not at all.
         self.verifier = verifier;
         let old = (self.settings.clone(), std::mem::replace(&mut self.revision, loaded.revision));

@@ -67,10 +67,11 @@ impl IdSettings {
         self.is_enforcing
     }
 
-    /// Returns whether these settings protect requests under rules that `old` did not enforce.
+    /// Returns whether these settings may protect requests that `old` did not: a route starts to enforce, or one that
+    /// did not enforce is removed.
     #[must_use]
     pub fn enforces_more_than(&self, old: &Self) -> bool {
-        self.is_enforcing && (!old.is_enforcing || self.routes.keys().any(|name| !old.routes.contains_key(name)))
+        self.is_enforcing && (!old.is_enforcing || !old.unprotected.is_subset(&self.unprotected))
     }
 
     /// Describes each difference from `old` that can change a record ID, naming the route and the setting.

@@ -110,6 +110,14 @@ pub fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Fi
     }
 }
 
+/// Which differences from the accepted settings pass a check.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tolerance {
+    Nothing,
+    Rollback,
+    Anything,
+}
+
 /// Why a check did not pass.
 enum CheckError {
     Mismatch(Mismatch),
@@ -121,7 +129,7 @@ pub struct IdCheck {
     store: Arc<Store>,
     own: IdSettings,
     /// Set until the check at startup has passed.
-    pending: Option<ConfigChange>,
+    pending: Option<Tolerance>,
     /// The stored value when a check last passed.
     last_seen: Option<Bytes>,
     /// How many data losses the store had detected when `last_seen` was last written back to it.
@@ -134,7 +142,8 @@ impl IdCheck {
     /// # Errors
     /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts that.
     pub async fn start(store: Arc<Store>, own: IdSettings, change: ConfigChange) -> Result<Self, Mismatch> {
-        let mut check = Self { store, own, pending: Some(change), last_seen: None, data_losses: 0 };
+        let tolerance = if change == ConfigChange::Accepted { Tolerance::Anything } else { Tolerance::Rollback };
+        let mut check = Self { store, own, pending: Some(tolerance), last_seen: None, data_losses: 0 };
         check.check_pending().await?;
         Ok(check)
     }
@@ -160,35 +169,37 @@ impl IdCheck {
     }
 
     /// Adopts the settings of a reloaded file. A route that starts to enforce is checked against the store first.
+    /// `after_restart` is `new` plus the changes in the file that only a restart applies.
     ///
     /// # Errors
-    /// Returns the reason if `new` changes record IDs, or if that cannot be ruled out.
-    pub async fn reload(&mut self, new: IdSettings) -> Result<(), String> {
+    /// Returns the reason if either changes record IDs, or if that cannot be ruled out.
+    pub async fn reload(&mut self, new: IdSettings, after_restart: &IdSettings) -> Result<(), String> {
         let refuse = |mismatch| format!("{mismatch}. To apply the change, restart with --accept-config-change");
-        let changes = new.changes_from(&self.own);
+        let changes = [new.changes_from(&self.own), after_restart.changes_from(&new)].concat();
         if !changes.is_empty() {
             return Err(refuse(Mismatch(changes.join("; "))));
         }
+        // An instance that has the previous settings may keep them, but a route must not return to them through shadow
+        // mode without a restart.
+        let tolerance = if new.enforces_more_than(&self.own) { Tolerance::Nothing } else { Tolerance::Rollback };
         // Save every change, so that a new shadow route can later start to enforce without --accept-config-change.
-        // A failure matters only if more routes enforce now.
-        let checked = if new == self.own { Ok(()) } else { self.check(&new, ConfigChange::Refused).await };
-        if let Err(error) = checked
-            && new.enforces_more_than(&self.own)
-        {
-            return Err(match error {
-                CheckError::Mismatch(mismatch) => refuse(mismatch),
-                CheckError::Store(error) => {
-                    format!("cannot compare the settings for record IDs with the store's: {}", with_sources(&error))
-                }
-            });
+        let checked = if new == self.own { Ok(()) } else { self.check(&new, tolerance).await };
+        match checked {
+            Err(CheckError::Mismatch(mismatch)) => return Err(refuse(mismatch)),
+            Err(CheckError::Store(error)) if new.enforces_more_than(&self.own) => {
+                let error = with_sources(&error);
+                return Err(format!("cannot compare the settings for record IDs with the store's: {error}"));
+            }
+            // Protection can be reduced while the store is down.
+            Ok(()) | Err(CheckError::Store(_)) => {}
         }
         self.own = new;
         Ok(())
     }
 
     async fn check_pending(&mut self) -> Result<(), Mismatch> {
-        let Some(change) = self.pending else { return Ok(()) };
-        match self.check(&self.own.clone(), change).await {
+        let Some(tolerance) = self.pending else { return Ok(()) };
+        match self.check(&self.own.clone(), tolerance).await {
             Ok(()) => {
                 self.pending = None;
                 self.store.suspensions().resume(SuspendReason::ConfigUnverified);
@@ -203,25 +214,25 @@ impl IdCheck {
     }
 
     /// Compares `own` with the store, and saves it there if it passes.
-    async fn check(&mut self, own: &IdSettings, change: ConfigChange) -> Result<(), CheckError> {
+    async fn check(&mut self, own: &IdSettings, tolerance: Tolerance) -> Result<(), CheckError> {
         if !own.is_enforcing() {
             return Ok(());
         }
         // The swap returns the value that is stored afterwards. Without a new value, it only reads.
         let mut stored = self.store.swap_settings(None, None).await.map_err(CheckError::Store)?;
         for _ in 0..MAX_ATTEMPTS {
-            let (verdict, next) = match compare(own, stored.as_deref()) {
-                (Verdict::Changed(mismatch), _) if change == ConfigChange::Refused => {
-                    return Err(CheckError::Mismatch(mismatch));
-                }
-                passed => passed,
+            let (verdict, next) = compare(own, stored.as_deref());
+            let verdict = match (verdict, tolerance) {
+                (Verdict::Changed(mismatch), Tolerance::Nothing | Tolerance::Rollback)
+                | (Verdict::Rollback(mismatch), Tolerance::Nothing) => return Err(CheckError::Mismatch(mismatch)),
+                (passed, _) => passed,
             };
             let next = serde_json::to_vec(&next).expect("invariant: all map keys are strings");
             if stored.as_deref() != Some(&next) {
                 stored = self.store.swap_settings(stored.as_deref(), Some(&next)).await.map_err(CheckError::Store)?;
             }
             if stored.as_deref() == Some(&next) {
-                log(&verdict, change);
+                log(&verdict, tolerance);
                 self.last_seen = stored;
                 return Ok(());
             }
@@ -230,13 +241,13 @@ impl IdCheck {
     }
 }
 
-fn log(verdict: &Verdict, change: ConfigChange) {
+fn log(verdict: &Verdict, tolerance: Tolerance) {
     match verdict {
         Verdict::New => tracing::info!(
             "initialising a new namespace; if `store.namespace` or `store.url` was changed, retries of earlier \
              requests can execute again"
         ),
-        Verdict::Same if change == ConfigChange::Refused => {}
+        Verdict::Same if tolerance != Tolerance::Anything => {}
         Verdict::Same => {
             tracing::warn!("the store already has these settings; omit --accept-config-change on the next deploy");
         }

@@ -153,6 +153,41 @@ fn route_with_the_default_settings_keeps_them_in_shadow_mode() {
 }
 
 #[test]
+fn route_cannot_return_to_the_default_settings_through_shadow_mode() {
+    let upstream = Upstream::payments();
+    // The route's settings are either the only ones in the store, or replace previous ones that a restart accepts.
+    for has_previous in [false, true] {
+        let builder = Backend::Embedded.proxy(&upstream);
+        let (per_path, key) = (orders(&builder, &["key.per_path = true"]), has_previous.to_string());
+        if has_previous {
+            drop(builder.start());
+        }
+        let proxy = per_path.clone().flag(ACCEPT_FLAG).start();
+        proxy.send(&order(&key)).expect(201, "", "executed");
+        proxy.reload(&orders(&builder, &[SHADOW])).unwrap();
+        for changed in [orders(&builder, &[]), builder.clone()] {
+            assert!(proxy.reload(&changed).unwrap_err().contains("route `orders`: `key.per_path`"));
+        }
+        proxy.reload(&per_path).unwrap();
+        proxy.send(&order(&key)).expect(201, "", "replayed");
+        assert_eq!(upstream.executions(&key), 1);
+    }
+}
+
+#[test]
+fn reload_refuses_store_settings_with_which_a_restart_would_fail() {
+    let upstream = Upstream::payments();
+    let changes = [(format!("hash_key = {OTHER:?}"), "`hash_key`"), ("namespace = 'two'".into(), "`namespace`")];
+    for mode in ["mode = 'enforce'", SHADOW] {
+        let builder = Backend::Embedded.proxy(&upstream);
+        let proxy = builder.clone().defaults(mode).start();
+        for (line, change) in &changes {
+            assert!(proxy.reload(&builder.clone().set("store", line)).unwrap_err().contains(change));
+        }
+    }
+}
+
+#[test]
 fn ignore_case_is_a_change_if_the_path_is_in_the_id() {
     let upstream = Upstream::payments();
     let builder = Backend::Embedded.proxy(&upstream).defaults("key.per_path = true");
