@@ -74,6 +74,13 @@ impl IdSettings {
         self.is_enforcing && (!old.is_enforcing || !old.unprotected.is_subset(&self.unprotected))
     }
 
+    /// Returns whether `old` has a `store.hash_key` and these settings have none.
+    #[must_use]
+    pub fn drops_hash_key(&self, old: &Self) -> bool {
+        let has_key = |settings: &Self| settings.store.get("hash_key").is_some_and(|digest| !digest.is_empty());
+        has_key(old) && !has_key(self)
+    }
+
     /// Describes each difference from `old` that can change a record ID, naming the route and the setting.
     #[must_use]
     pub fn changes_from(&self, old: &Self) -> Vec<String> {

@@ -74,9 +74,11 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
         return (Verdict::Changed(Mismatch(unreadable)), first());
     };
     let changes = own.changes_from(&accepted);
+    // A missing secret looks like a return to the settings before encryption, which may be months old.
+    let is_rollback = |previous| own.changes_from(previous).is_empty() && !own.drops_hash_key(&accepted);
     let verdict = if changes.is_empty() {
         Verdict::Same
-    } else if previous.as_ref().is_some_and(|previous| own.changes_from(previous).is_empty()) {
+    } else if previous.as_ref().is_some_and(is_rollback) {
         Verdict::Rollback(Mismatch(changes.join("; ")))
     } else {
         Verdict::Changed(Mismatch(changes.join("; ")))

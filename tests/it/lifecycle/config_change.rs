@@ -231,6 +231,22 @@ fn hash_key_and_namespace_are_checked_and_the_key_is_not_stored() {
 }
 
 #[test]
+fn dropping_the_hash_key_is_never_a_rollback() {
+    let upstream = Upstream::payments();
+    let builder = Backend::Embedded.proxy(&upstream).set("store", "hash_key = '${HASH_KEY:-}'");
+    let plain = builder.set("store", "encryption_key = '${KEY:-}'");
+    let encrypted = plain.clone().env("HASH_KEY", HASH_KEY).env("KEY", KEY);
+    drop(plain.start());
+    encrypted.clone().flag(ACCEPT_FLAG).start().send(&order("k")).expect(201, "", "executed");
+    for _ in 0..3 {
+        expect_refused(&plain, "[store]: `hash_key`");
+        encrypted.start().send(&order("k")).expect(201, "", "replayed");
+    }
+    assert_eq!(upstream.executions("k"), 1);
+    plain.flag(ACCEPT_FLAG).start().wait_log_text("accepted by --accept-config-change");
+}
+
+#[test]
 fn equal_id_from_another_forward_auth_field_gets_no_replay() {
     let api = |me: &'static [u8]| {
         Script::on_request(move |exchange| match exchange.request.target.as_str() {
