@@ -6,7 +6,7 @@ use crate::{
     config::{
         file::ConfigFile,
         report::Report,
-        route_section::Rules,
+        route_section::{Fingerprint, Rules},
         types::units::format_duration,
         value::{List, Located, Span, later_span},
     },
@@ -90,11 +90,36 @@ fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: 
         let hint = "in `scope`, list a credential that identifies the caller";
         report.error(later_span(entry.span.as_ref(), span), message).hint(hint);
     }
+    if is_in_ignored_array(field, rules) {
+        let message = format!("`{field}` is inside an array that the fingerprint ignores");
+        let hint = "a later batch with the same element gets a replay, and its other events are lost; use \
+             `request-hash`, or an ID of the whole delivery";
+        report.warning(span.cloned(), message).hint(hint);
+    }
     let FieldSource::Header(header) = field else { return };
     if matches!(header.as_str(), "authorization" | "cookie" | "set-cookie") {
         let message = format!("`{header}` cannot be the key header");
         report.error(span.cloned(), message).hint("use a dedicated header such as `Idempotency-Key`");
     }
+}
+
+/// Returns whether `field` selects one element of an array whose other elements the fingerprint does not cover.
+fn is_in_ignored_array(field: &FieldSource, rules: &Rules) -> bool {
+    let Fingerprint { body, ignore, .. } = &rules.fingerprint;
+    // The pointer to the outermost array, or the name of a form's array in PHP's syntax.
+    let array = match field {
+        FieldSource::Json(pointer) => {
+            let is_index = |(at, _): &(usize, &str)| {
+                pointer.as_str()[at + 1..].split('/').next().is_some_and(|segment| segment.parse::<usize>().is_ok())
+            };
+            pointer.as_str().match_indices('/').find(is_index).map(|(at, _)| &pointer.as_str()[..at])
+        }
+        FieldSource::Form(name) => name.split_once("[0]").map(|(array, _)| array),
+        FieldSource::Header(_) | FieldSource::Query(_) => None,
+    };
+    let Some(array) = array else { return false };
+    let contains_array = |ignored: &Located<String>| format!("{array}/").starts_with(&format!("{}/", ignored.value));
+    body.value == BodyFormat::None || ignore.value.iter().any(contains_array)
 }
 
 fn check_request_hash(span: Option<&Span>, rules: &Rules, report: &mut Report) {
@@ -200,6 +225,23 @@ mod tests {
         };
         assert!(warns(""));
         assert!(!warns("key.sources = ['request-hash']"));
+    }
+
+    #[test]
+    fn key_inside_an_ignored_array_is_a_warning() {
+        for (source, fingerprint, expected) in [
+            ("'json:/events/0/id'", "body = 'none'", true),
+            ("'json:/0'", "body = 'none'", true),
+            ("['json:/type', 'json:/a/events/12/id']", "body = 'json', ignore = ['/a']", true),
+            ("'form:events[0][id]'", "body = 'none'", true),
+            ("'json:/events/0/id'", "body = 'json', ignore = ['/event', '/events/0/time']", false),
+            ("'json:/events/0/id'", "body = 'raw'", false),
+            ("'json:/v2/id'", "body = 'none'", false),
+        ] {
+            let loaded = load("", &format!("key.sources = [{source}]\nfingerprint = {{ {fingerprint} }}")).unwrap();
+            let warns = loaded.warnings.iter().any(|warning| warning.message.contains("inside an array"));
+            assert_eq!(warns, expected, "{source} {fingerprint}");
+        }
     }
 
     #[test]

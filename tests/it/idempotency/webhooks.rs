@@ -311,3 +311,26 @@ fn event_that_is_dropped_by_an_ambiguous_key_is_counted() {
     }
     assert_eq!(upstream.executions_total(), 1);
 }
+
+#[test]
+fn batch_recipe_loses_no_event() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(&recipe("batch")).start();
+    let batches = [r#"{"events":[{"id":"A"}]}"#, r#"{"events":[{"id":"A"},{"id":"B"}]}"#];
+    for status in ["executed", "replayed"] {
+        for batch in batches {
+            proxy.send(&Req::post("/webhooks/batch").header("X-Signature", status).body(batch)).expect(201, "", status);
+        }
+    }
+    let handled: Vec<_> = upstream.requests().into_iter().map(|request| request.body.bytes).collect();
+    assert_eq!(handled, batches.map(str::as_bytes));
+}
+
+#[test]
+fn check_warns_about_a_key_inside_a_batch() {
+    let route = recipe("stripe").replace("json:/id", "json:/events/0/id");
+    let builder = Proxy::builder(&Upstream::payments()).route(&route);
+    builder.write();
+    let output = run_cli(&["check", "--config", builder.file().to_str().unwrap()]);
+    assert!(output.stderr.contains("`json:/events/0/id` is inside an array"), "{output:?}");
+}
