@@ -16,6 +16,7 @@ use crate::{
         value::{FromText, List, Located, ParseError, Span, ValueError, parse_value},
     },
     idempotency::{
+        extract::FieldSource,
         policy::{StatusClass, StatusClasses, StatusPattern},
         release_rule::ReleaseRule,
     },
@@ -87,6 +88,14 @@ impl OutcomeSetting {
     pub(in crate::config) fn release_rules(&self) -> Vec<ReleaseRule> {
         let Self::Lists(lists) = self else { return Vec::new() };
         lists.release_if.value.iter().map(|rule| rule.value.clone()).collect()
+    }
+
+    /// Returns the source of each `release_if` rule, with the rule's location.
+    pub(in crate::config) fn release_sources(&self) -> Vec<Located<FieldSource>> {
+        let Self::Lists(lists) = self else { return Vec::new() };
+        let source =
+            |rule: &Located<ReleaseRule>| Located { value: rule.value.source.clone(), span: rule.span.clone() };
+        lists.release_if.value.iter().map(source).collect()
     }
 
     /// Builds the status classification, reporting every status that appears in two lists.

@@ -2,6 +2,7 @@
 
 use http::{Method, header};
 
+use super::key_sources;
 use crate::{
     config::{
         Settings,
@@ -16,7 +17,7 @@ use crate::{
             BoundedDuration, WhenUnknown,
             units::{format_duration, format_size},
         },
-        value::Span,
+        value::{Located, Span},
     },
     idempotency::{
         WallMillis,
@@ -42,6 +43,7 @@ pub(super) fn report_warnings(file: &ConfigFile, settings: &Settings, env: Env<'
     check_jwt(file, settings, report);
     check_forward_auth(file, report);
     check_path_syntax(file, report);
+    check_name_syntax(file, report);
     check_unreachable_routes(file, settings, report);
     note_opaque_credentials(file, settings, report);
 }
@@ -309,6 +311,26 @@ fn check_path_syntax(file: &ConfigFile, report: &mut Report) {
     }
 }
 
+/// Warns about `*` in the name of a header, cookie, field or JSON member, which would then never be found.
+fn check_name_syntax(file: &ConfigFile, report: &mut Report) {
+    fn check<T: ToString>(names: &[Located<T>], report: &mut Report) {
+        for name in names.iter().filter(|name| name.value.to_string().contains('*')) {
+            let hint = "write the exact name, or list each one; in a JSON Pointer, an array element needs its index";
+            report.warning(name.span.clone(), "`*` is not a wildcard and only matches literally").hint(hint);
+        }
+    }
+    for rules in file.all_rules() {
+        check(&key_sources::effective(rules, file).value, report);
+        check(&rules.scope.value, report);
+        check(&rules.fingerprint.ignore.value, report);
+        check(&rules.fingerprint.headers.value, report);
+        check(&rules.reference.value, report);
+        check(&rules.replay.drop_headers.value, report);
+        check(&rules.replay.keep_headers.value, report);
+        check(&rules.outcome.release_sources(), report);
+    }
+}
+
 fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut Report) {
     for unreachable in settings.routes.unreachable() {
         // A route has the same index in `file` and `settings`, because `settings` is built only if no route was
@@ -525,6 +547,24 @@ mod tests {
         }
         for path in ["/payments/{id}", "/payments/{*rest}", "/documents:import", "/a*", "/payments/%2A"] {
             assert_eq!(route(path), NO_WARNINGS, "{path}");
+        }
+    }
+
+    #[test]
+    fn warns_once_about_a_star_in_any_name() {
+        for line in [
+            "key.header = 'X-*'",
+            "key.sources = [['form:a', 'json:/*/id']]",
+            "scope = ['query:token*']",
+            "fingerprint = { body = 'form', ignore = ['utm_*'] }",
+            "fingerprint.headers = ['X-*']",
+            "reference = ['json:/items/*/sku']",
+            "replay.drop_headers = ['X-Secret-*']",
+            "replay.keep_headers = ['X-RateLimit-*']",
+            "outcome.release_if = ['json:/errors/*/code=BUSY', 'header:X-Limit=*']",
+        ] {
+            let warnings = warnings_for(&format!("[defaults]\n{line}\n[[route]]\nname = 'a'\npath = '/a'"));
+            assert!(matches!(&warnings[..], [only] if only.contains("`*` is not a wildcard")), "{line}: {warnings:?}");
         }
     }
 

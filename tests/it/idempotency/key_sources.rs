@@ -226,3 +226,17 @@ fn request_hash_is_not_replayed_to_other_cookies() {
         assert_eq!(upstream.executions_total(), 2);
     }
 }
+
+#[test]
+fn check_says_that_a_star_is_not_a_wildcard() {
+    for line in [
+        "key.sources = ['json:/*/id']",
+        "fingerprint = { body = 'json', ignore = ['/*/id'] }",
+        "scope = ['cookie:session*']",
+    ] {
+        let builder = Proxy::builder(&Upstream::payments()).route(&format!("name = 'pay'\npath = '/pay'\n{line}"));
+        builder.write();
+        let output = crate::support::proxy::run_cli(&["check", "--config", builder.file().to_str().unwrap()]);
+        assert!(output.stderr.contains("`*` is not a wildcard"), "{line}: {output:?}");
+    }
+}
