@@ -141,8 +141,9 @@ fn warn_if_unverified_jwt(caller: &Caller) {
     if caller.uses_unverified_jwt() && !WARNED.swap(true, Relaxed) {
         tracing::warn!(
             "callers are sending JWTs that oncegate does not verify, so a retry with a refreshed token gets 409 \
-             caller-changed instead of a replay; set scope = [\"jwt:sub\"] and configure [jwt] to verify them, or \
-             use scope = [\"forward-auth\"]"
+             caller-changed instead of a replay, or executes again if the claim that identifies the user (such as \
+             `id`) changes with each token; set scope = [\"jwt:sub\"] and configure [jwt] to verify them, or use \
+             scope = [\"forward-auth\"]"
         );
     }
 }
