@@ -166,3 +166,38 @@ fn moving_a_byte_from_body_to_path_is_a_mismatch() {
     proxy.send(&Req::post("/pay").auth("a").key("k").body("xbody")).expect(201, "", "executed");
     proxy.send(&Req::post("/payx").auth("a").key("k").body("body")).expect(422, "key-reused", "mismatch");
 }
+
+#[test]
+fn large_json_and_forms_are_compared_byte_for_byte() {
+    let padding = "x".repeat(1 << 20);
+    let (first, reordered) = (format!(r#"{{"a":1,"b":"{padding}"}}"#), format!(r#"{{"b":"{padding}","a":1}}"#));
+    assert_fingerprints(r#"{ body = "json" }"#, "application/json", &first, &[&first], &[&reordered]);
+    let (first, reordered) = ("a&b&".repeat(5001), "b&a&".repeat(5001));
+    assert_fingerprints(r#"{ body = "form" }"#, "application/x-www-form-urlencoded", &first, &[&first], &[&reordered]);
+}
+
+#[test]
+fn boundary_of_a_large_upload_is_ignored() {
+    let upstream = Upstream::payments();
+    let proxy = start_proxy(&upstream, "{}");
+    for (boundary, status) in [("one", "executed"), ("two", "replayed")] {
+        let body = format!("--{boundary}\r\n\r\n{}\r\n--{boundary}--", "x".repeat(2 << 20));
+        proxy
+            .send(&post_body(&format!("multipart/form-data; boundary={boundary}"), "k", &body))
+            .expect(201, "", status);
+    }
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
+fn request_hash_refuses_a_body_that_is_too_large_to_skip_its_ignored_fields() {
+    let upstream = Upstream::payments();
+    let route = "name = 'pay'\npath = '/pay'\nkey.sources = ['request-hash']\nfingerprint.body = 'json'";
+    let request = Req::pay("k").body(format!(r#"{{"sent_at":1,"file":"{}"}}"#, "x".repeat(1 << 20)));
+    let ignoring = Proxy::builder(&upstream).route(&format!("{route}\nfingerprint.ignore = ['/sent_at']")).start();
+    ignoring.send(&request).expect(400, "key-invalid", "not-executed");
+    let proxy = Proxy::builder(&upstream).route(route).start();
+    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).expect(201, "", "replayed");
+    assert_eq!(upstream.executions_total(), 1);
+}
