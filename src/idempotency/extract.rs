@@ -16,8 +16,8 @@ use super::{
     request::{RequestHead, has_content_encoding, split_unquoted, trim_ows, unquote},
 };
 
-/// The longest value, and the longest head of a multipart part, in bytes before decoding.
-const MAX_VALUE_BYTES: usize = 64 << 10;
+/// The longest value, in bytes before decoding.
+const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The location of a value in a message. `FromStr` and `Display` use the configuration syntax.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -36,7 +36,7 @@ impl FieldSource {
     /// Returns the decoded value, which may be empty, or `None` if `message` does not contain it.
     ///
     /// # Errors
-    /// Fails if the value is repeated, is not text or exceeds 64 KiB, or if it is in a body that cannot be parsed.
+    /// Fails if the value is repeated, is not text or exceeds 1 MiB, or if it is in a body that cannot be parsed.
     pub fn extract(&self, message: &Message<'_>) -> Result<Option<String>, ExtractError> {
         match self {
             Self::Header(name) => at_most_one(message.headers.get_all(name).iter())?
@@ -310,7 +310,8 @@ fn find_in_multipart(content: &[u8], boundary: &str, name: &str) -> Result<Optio
 /// Returns the name and value of a `multipart/form-data` part (RFC 7578 §4.2). Returns `None` if it has no name, or if
 /// another parser could find a different one: in a folded line, after a bare line ending, or in `name*=`.
 fn form_field(part: &[u8]) -> Option<(String, &[u8])> {
-    let end = part.windows(4).take(MAX_VALUE_BYTES).position(|bytes| bytes == b"\r\n\r\n")?;
+    const MAX_HEAD_BYTES: usize = 16 << 10;
+    let end = part.windows(4).take(MAX_HEAD_BYTES).position(|bytes| bytes == b"\r\n\r\n")?;
     let mut disposition = None;
     for line in part[..end + 2].split_inclusive(|&byte| byte == b'\n') {
         let line = line.strip_suffix(b"\r\n").filter(|line| !line.contains(&b'\r'))?;
