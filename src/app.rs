@@ -299,8 +299,8 @@ impl App {
             check_credentials(changed).await.map_err(rejected)?;
             tracing::info!("the store accepts the new credentials");
         }
-        // The rest of `[store]` applies only after a restart, but refuse now what that restart would refuse. It compares
-        // nothing in a store that starts empty, and on a server each namespace is a separate store.
+        // The rest of `[store]` applies only after a restart, but refuse now what that restart would refuse. It
+        // compares nothing in a store that starts empty, and on a server each namespace is a separate store.
         let (namespace, hash_key) = match store.location {
             store::Location::Memory => (&store.namespace, &store.hash_key),
             store::Location::File(_) => (&loaded.settings.store.namespace, &loaded.settings.store.hash_key),

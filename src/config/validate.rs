@@ -38,8 +38,8 @@ use crate::{
     upstream::{self, Target},
 };
 
-/// The default `max_executions` of a `[[route]]`. It admits a burst of 500 requests. That many slow responses reserve an
-/// eighth of the default `limits.body_memory`.
+/// The default `max_executions` of a `[[route]]`. It admits a burst of 500 requests. That many slow responses reserve
+/// an eighth of the default `limits.body_memory`.
 const ROUTE_MAX_EXECUTIONS: usize = 512;
 
 /// Returns the settings and warnings of `file`. Fails if there is any error, including one that is already in `report`.

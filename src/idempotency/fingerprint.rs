@@ -43,7 +43,7 @@ impl Fingerprint {
     ///
     /// The body is normalized according to `rules.body`. It is hashed raw instead if it has a content encoding other
     /// than `identity`, a syntax error, a duplicate JSON member or, for `form`, a different content type, and if it is
-    /// [too large to normalize](is_too_large_to_normalize).
+    /// JSON or a form of over 1 MiB, or has over 10,000 form fields.
     #[must_use]
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
         let mut digest = Digest::new(DOMAIN);

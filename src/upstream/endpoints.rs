@@ -1,7 +1,7 @@
 //! The current addresses of `upstream.url`, and the order in which requests use them.
 //!
-//! A background task looks up each host name. Each address is an `Endpoint` with its own connections, so an address that
-//! disappears from DNS gets no further request, however busy its connections are.
+//! A background task looks up each host name. Each address is an `Endpoint` with its own connections, so an address
+//! that disappears from DNS gets no further request, however busy its connections are.
 
 use std::{
     io,
@@ -87,8 +87,8 @@ impl Endpoints {
         None
     }
 
-    /// Returns all addresses in the order to try them: `first`, then the healthiest. If there is none yet, waits for the
-    /// first lookups.
+    /// Returns all addresses in the order to try them: `first`, then the healthiest. If there is none yet, waits for
+    /// the first lookups.
     pub(super) async fn candidates(&self, first: Option<&Arc<Endpoint>>) -> Result<Vec<Arc<Endpoint>>, ConnectError> {
         let Table { endpoints, errors, .. } = &*self.table;
         let name_count = self.lookup_tasks.len();
