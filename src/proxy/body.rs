@@ -233,7 +233,7 @@ pub(super) async fn buffer_request(
             // Boxed because it is rarely needed: most bodies arrive together with their head.
             Box::pin(wait_for_frame(body, &mut buffer, deadline.at)).await?
         };
-        let Some(frame) = frame else { return buffer.finish().ok_or(NO_MEMORY) };
+        let Some(frame) = frame else { return buffer.finish().await.ok_or(NO_MEMORY) };
         let frame = frame.map_err(|_| Rejection::RequestInvalid(InvalidRequest::BodyBroken))?;
         let Ok(data) = frame.into_data() else { continue };
         if buffer.length() + data.len() as u64 > limit {
@@ -461,10 +461,10 @@ mod tests {
         assert_eq!(memory.usage().0, 0);
     }
 
-    #[test]
-    fn running_request_counts_the_buffer_of_its_head() {
+    #[tokio::test]
+    async fn running_request_counts_the_buffer_of_its_head() {
         let memory = MemoryBudget::new(64 << 20);
-        let _body = RequestBuffer::new(&memory, 60_000, Instant::now()).finish().unwrap();
+        let _body = RequestBuffer::new(&memory, 60_000, Instant::now()).finish().await.unwrap();
         assert_eq!(memory.usage().0, (32 << 10) + 3 * 60_000);
     }
 

@@ -11,7 +11,10 @@ use tokio::time::Instant;
 use crate::{
     BoxError,
     idempotency::{HeaderList, NotStored},
-    runtime::memory_budget::{MemoryBudget, Reservation, SMALL_RESPONSE_BYTES},
+    runtime::{
+        blocking,
+        memory_budget::{MemoryBudget, Reservation, SMALL_RESPONSE_BYTES},
+    },
 };
 
 /// A body is kept in blocks of this size, because a growing buffer wastes up to half of its capacity. Starting a block
@@ -100,12 +103,19 @@ impl<'a> RequestBuffer<'a> {
 
     /// Returns the body, or `None` if the budget has no room to run the request. An upload's overhead stays reserved
     /// with the body, because the connection keeps its buffers.
-    pub(super) fn finish(self) -> Option<Bytes> {
+    pub(super) async fn finish(self) -> Option<Bytes> {
         let Self { memory, mut reservation, whole, blocks, length, head_memory, .. } = self;
         let total_bytes = length + memory.cap_overhead(RUNNING_OVERHEAD + head_memory);
         // The body's `length` selects the share of the budget that the request may use.
-        let fits = reservation.ensure_for_request(total_bytes, length);
-        fits.then(|| reservation.attach_to(whole.unwrap_or_else(|| blocks.concat().into())))
+        if !reservation.ensure_for_request(total_bytes, length) {
+            return None;
+        }
+        if let Some(whole) = whole {
+            return Some(reservation.attach_to(whole));
+        }
+        // Joining the blocks of a large body takes about as long as hashing it, and briefly doubles its memory.
+        let join = move || reservation.attach_to(blocks.concat().into());
+        Box::pin(blocking::run_for_body(length, join)).await.ok()
     }
 
     fn reserve_with_overhead(&mut self) -> bool {
