@@ -97,6 +97,12 @@ impl Insertion {
         if is_signed(request) {
             return Err(NotStamped::Signed);
         }
+        // Frameworks such as Rails merge the query and the form, so that one value would hide the other.
+        let name = field.name().trim_start_matches('/');
+        let has = |other: FieldSource| other != *field && matches!(other.extract(request), Ok(Some(_)));
+        if has(FieldSource::Query(name.to_owned())) || has(FieldSource::Form(name.to_owned())) {
+            return Err(NotStamped::Present);
+        }
         match field {
             FieldSource::Json(pointer) => {
                 let found = request.read_body(|body| Ok(Some(Self::in_json(pointer, body))))?;
@@ -248,6 +254,13 @@ mod tests {
         assert_eq!(stamped("query:r", "/p", &[], "").unwrap(), "/p?r=S");
         assert_eq!(stamped("query:r", "/p?a=%2f", &[], "").unwrap(), "/p?a=%2f&r=S");
         assert_eq!(stamped("query:r", "/p?%72", &[], ""), Err(Present));
+    }
+
+    #[test]
+    fn same_name_in_the_query_or_form_counts_as_present() {
+        assert_eq!(stamped("query:r", "/p", &[FORM], "r=1"), Err(Present));
+        assert_eq!(stamped("form:r", "/p?r=1", &[FORM], "a=1"), Err(Present));
+        assert_eq!(stamped("json:/r", "/p?r=1", &[], "{}"), Err(Present));
     }
 
     #[test]

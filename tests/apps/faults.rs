@@ -93,14 +93,15 @@ impl<A: App> Faults<A> {
         Upstream::start(Script::on_request(move |exchange| faults.upgrade().unwrap().relay(exchange)))
     }
 
-    /// Checks that every planned fault has occurred, and returns the number of each kind.
-    pub(crate) fn assert_all_injected(&self, operations: usize) -> BTreeMap<Fault, usize> {
+    /// Checks that each of the `finished` operations has had its planned fault. An operation that is held may never have
+    /// reached the application. Returns the number of faults of each kind.
+    pub(crate) fn assert_all_injected(&self, finished: impl Iterator<Item = usize>) -> BTreeMap<Fault, usize> {
         let (_finished, injected) = (self.exclusive.lock().unwrap(), self.injected.lock().unwrap());
-        let mut counts = BTreeMap::new();
-        for (operation, fault) in (0..operations).filter_map(|operation| Some((operation, planned_fault(operation)?))) {
-            assert_eq!(injected.get(&operation), Some(&fault), "operation {operation}");
-            *counts.entry(fault).or_default() += 1;
+        for operation in finished {
+            assert_eq!(injected.get(&operation).copied(), planned_fault(operation), "operation {operation}");
         }
+        let mut counts = BTreeMap::new();
+        injected.values().for_each(|fault| *counts.entry(*fault).or_default() += 1);
         counts
     }
 

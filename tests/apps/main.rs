@@ -127,7 +127,8 @@ impl<A: App> Deployment<A> {
         let replays = responses().flatten().filter(|response| response.is_replay()).count();
         let unfinished = OPERATIONS - responses().flatten().count();
         println!("{name}: {OPERATIONS} operations, {requests} requests, {replays} replays, {unfinished} unfinished");
-        println!("{name}: {:?}", self.faults.assert_all_injected(OPERATIONS));
+        let finished = (0..OPERATIONS).filter(|number| results[*number].0.is_some());
+        println!("{name}: {:?}", self.faults.assert_all_injected(finished));
         responses().map(|response| response.map(Response::json)).collect()
     }
 }

@@ -99,9 +99,19 @@ impl ProbePlan {
         }
         let counts =
             format!("{} of {} results are recent and satisfy probe.match", recent_matches.len(), elements.len());
+        let is_reformatted = |element: &&RawValue| {
+            let is_equal = |(at, text): &(&JsonPointer, String)| {
+                at.scalar(element).is_some_and(|found| is_same_decimal(&found, text))
+            };
+            age(element) != Age::Old && differences(&expected, element).all(is_equal)
+        };
         let is_absent = match (&recent_matches[..], &search.results, &search.total) {
             ([element], ..) => return Ok(Verdict::Executed(Some(element))),
             ([_, _, ..], ..) => false,
+            // Neither verdict is safe for an element that may be the operation's, with `10.50` in place of `10.5`.
+            ([], ..) if elements.iter().any(is_reformatted) => {
+                return Err("a result differs from probe.match only in the format of a number".to_owned());
+            }
             ([], None, _) => elements.iter().all(|object| age(object) == Age::Old),
             // Without a total, the array may be one page of a list whose filter the API ignored.
             ([], Some(_), None) => elements.is_empty(),
@@ -163,6 +173,10 @@ fn differences<'a, 's>(
     element: &RawValue,
 ) -> impl Iterator<Item = &'a (&'s JsonPointer, String)> {
     expected.iter().filter(move |(pointer, text)| pointer.scalar(element).as_ref() != Some(text))
+}
+
+fn is_same_decimal(one: &str, other: &str) -> bool {
+    (one.contains('.') || other.contains('.')) && one.parse::<f64>().is_ok_and(|number| other.parse() == Ok(number))
 }
 
 /// Returns the response's `Date` (RFC 9110 §6.6.1) in Unix seconds, if it shows that the upstream's clock is like ours.
@@ -256,6 +270,7 @@ mod tests {
             ("results", "", "", "inconclusive"),
             ("results total", "9", "[{M}]", "executed"),
             ("results total", "2", "[{X}, {X}]", "not executed"),
+            ("results total", "1", r#"[{"r": "12345678901234567890123.00"}]"#, "inconclusive"),
             ("results total", "0", "[]", "not executed"),
             ("results total", "3", "[{X}, {X}]", "inconclusive"),
             ("results total", "1", "[]", "inconclusive"),
