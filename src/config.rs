@@ -66,7 +66,7 @@ impl ConfigSource {
     /// # Errors
     /// Returns all errors and warnings if the file is unreadable or the configuration is invalid.
     pub fn load(&self) -> Result<LoadedConfig, Diagnostics> {
-        let bytes = self.read().map_err(|error| Diagnostics(vec![error]))?;
+        let bytes = self.read()?;
         let text = std::str::from_utf8(&bytes).map_err(|error| {
             let source = Arc::new(redact::source(self.name(), &String::from_utf8_lossy(&bytes)));
             let offset = error.valid_up_to();
@@ -92,7 +92,7 @@ impl ConfigSource {
         let text = if syntax_error.is_some() { admin_lines(&text).into() } else { text };
         let (mut root, _, mut report) = parse_tree(&text, &self.name(), self);
         // The diagnostics so far may be about other keys.
-        report.diagnostics = read.as_ref().err().cloned().into_iter().collect();
+        report.diagnostics = read.as_ref().err().map(|errors| errors.0.clone()).unwrap_or_default();
         if syntax_error.is_some() {
             let hint = "run `oncegate check` to find the error";
             report.warning(None, "invalid TOML; using the `[admin]` settings that can still be read").hint(hint);
@@ -107,11 +107,11 @@ impl ConfigSource {
     }
 
     /// Returns the content of the file, which is empty if there is none.
-    #[expect(clippy::result_large_err, reason = "called once per load")]
-    fn read(&self) -> Result<Vec<u8>, Diagnostic> {
+    fn read(&self) -> Result<Vec<u8>, Diagnostics> {
         let Some(path) = &self.file else { return Ok(Vec::new()) };
         let file_error = |message: String, hint: Option<String>| {
-            Diagnostic::new(&Arc::new(redact::source(self.name(), "")), Severity::Error, None, message, hint)
+            let source = Arc::new(redact::source(self.name(), ""));
+            Diagnostics(vec![Diagnostic::new(&source, Severity::Error, None, message, hint)])
         };
         if path.is_dir() {
             let hint = path.join("oncegate.toml");
