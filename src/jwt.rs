@@ -14,7 +14,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use self::refresh::{CachedKeys, KeyCache};
 pub use self::{
-    key_set::{KeySet, KeySetError},
+    key_set::KeySet,
     refresh::{FETCH_TIMEOUT, NO_KEYS},
     verify::{ClaimRules, TokenError, unverified_claims, verify},
 };

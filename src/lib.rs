@@ -4,7 +4,8 @@
 //! stores the response, and replays it to every retry. If the response is lost or the process crashes, the outcome is
 //! *unknown*, and by default the request is not sent again.
 //!
-//! This library is the implementation of the `oncegate` binary. Its API is not stable.
+//! This library is the implementation of the `oncegate` binary, which uses only [`Cli`]. Its modules are private,
+//! so read them with `cargo doc --document-private-items`.
 //!
 //! # Where to start
 //!
@@ -15,30 +16,38 @@
 //!
 //! `docs/architecture.md` has the full module map, the request flow, the record state diagram and the invariants.
 
+#![allow(rustdoc::private_intra_doc_links, reason = "the documentation is built with the private items")]
+#![allow(unreachable_pub, reason = "not all items are restricted to the crate yet")]
+
 // `idempotency` and `routes` are pure: the lints forbid clocks, randomness and I/O in them.
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
-pub mod idempotency;
+mod idempotency;
 
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
-pub mod routes;
+mod routes;
 
-pub mod admin;
-pub mod app;
-pub mod cli;
-pub mod config;
-pub mod failpoint;
-pub mod http_client;
-pub mod jwt;
-pub mod proxy;
-pub mod runtime;
-pub mod server;
-pub mod store;
-pub mod telemetry;
-pub mod tls;
-pub mod upstream;
+mod admin;
+mod app;
+mod cli;
+mod config;
+mod failpoint;
+mod http_client;
+mod jwt;
+mod proxy;
+mod runtime;
+mod server;
+mod store;
+mod telemetry;
+mod tls;
+mod upstream;
+
+#[doc(hidden)]
+pub mod internal;
+
+pub use cli::Cli;
 
 /// A type-erased error.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Formats `host:port`, with an IPv6 address in brackets.
 fn format_host_port(host: &str, port: u16) -> String {

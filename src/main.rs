@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use mimalloc::MiMalloc;
-use oncegate::cli::Cli;
+use oncegate::Cli;
 
 /// A request makes about 100 allocations, many of them too large for glibc's per-thread cache.
 #[global_allocator]

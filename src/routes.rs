@@ -14,9 +14,9 @@ mod path;
 
 use std::{cell::OnceCell, sync::Arc};
 
-pub use host::{HostError, HostPattern};
+pub use host::HostPattern;
 use http::Method;
-pub use path::{PathTemplate, TemplateError, canonical};
+pub use path::{PathTemplate, canonical};
 
 use crate::idempotency::{
     Admission, BypassReason, IdempotencyKey, Policy, Rejection, RequestHead, RouteName, decide,

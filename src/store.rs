@@ -44,11 +44,11 @@ use tokio::{sync::Notify, time::timeout};
 
 pub use self::{
     backend::Backend,
-    credentials::{CredentialReader, CredentialSource, Credentials, Rotation},
+    credentials::{CredentialSource, Credentials, Rotation},
     error::{LoadError, OpenError, StoreError},
     health::Health,
     listing::{Cursor, IndexProgress, ListedRecord, Page},
-    open::{open, open_backend, open_or_retry, open_with_budget},
+    open::{open, open_or_retry, open_with_budget},
     settings::{
         ClusterAddress, Location, PostgresAddress, PostgresTls, QUARANTINE, RedisAddress, RedisEndpoint,
         SentinelAddress, Settings,

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use oncegate::{
+use oncegate::internal::{
     app::{App, log},
     config::ConfigSource,
 };

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use oncegate::store::{self, OpenError, Store};
+use oncegate::internal::store::{self, OpenError, Store};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 

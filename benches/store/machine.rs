@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use oncegate::telemetry::timestamp;
+use oncegate::internal::telemetry::timestamp;
 
 use crate::Result;
 

@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use oncegate::store;
+use oncegate::internal::store;
 use redis::{Client, Connection, InfoDict, cmd};
 
 use crate::{Result, server::Redis, workload};

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use http::{HeaderValue, Method, StatusCode, header::CONTENT_TYPE};
-use oncegate::{
+use oncegate::internal::{
     app::App,
     idempotency::{
         CallerTag, Claim, ClaimToken, Expect, Fingerprint, RecordId, RouteName, Settlement, StoredBody, StoredResponse,

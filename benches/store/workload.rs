@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use http::StatusCode;
-use oncegate::{
+use oncegate::internal::{
     config,
     idempotency::{
         CallerTag, ClaimToken, Expect, Fingerprint, Record, RecordId, RouteName, State, StoredBody, StoredResponse,

@@ -7,7 +7,7 @@ use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
 use super::{extract::FieldSource, probe::ProbePlan, reference::ReferenceSource, release_rule::ReleaseRule};
 pub use super::{
     key::{KeyPattern, KeyRules, KeySource},
-    status::{StatusClass, StatusClasses, StatusConflict, StatusPattern},
+    status::{StatusClass, StatusClasses, StatusPattern},
 };
 
 /// The idempotency settings of one route.

@@ -23,8 +23,7 @@ use prometheus_client::{
 
 pub use self::{
     label_values::{
-        CertificateRole, CodeClass, Limit, ProbeVerdict, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp,
-        UpstreamPhase,
+        CertificateRole, Limit, ProbeVerdict, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase,
     },
     route::{RouteMetrics, RouteTotals},
     series::{GaugeGuard, Sample},

@@ -1,6 +1,6 @@
 //! Concurrent swaps on one record: exactly one succeeds.
 
-use oncegate::idempotency::State;
+use oncegate::internal::idempotency::State;
 use tokio::{sync::Barrier, task::JoinSet};
 
 use super::*;

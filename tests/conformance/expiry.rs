@@ -1,6 +1,6 @@
 //! Tests lease expiry and retention on every store.
 
-use oncegate::idempotency::State;
+use oncegate::internal::idempotency::State;
 
 use super::*;
 

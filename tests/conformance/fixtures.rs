@@ -5,7 +5,7 @@ pub(crate) use std::{any::Any, path::PathBuf, sync::Arc, time::Duration};
 use async_trait::async_trait;
 pub(crate) use bytes::Bytes;
 pub(crate) use http::{HeaderName, HeaderValue, StatusCode};
-pub(crate) use oncegate::{
+pub(crate) use oncegate::internal::{
     idempotency::{
         CallerTag, Claim, ClaimToken, Expect, Fingerprint, Keyring, RecordId, RouteName, Settlement, StoreKey,
         StoredBody, StoredRecord, StoredResponse, SwapResult, UnknownReason, WallMillis, Write,
@@ -22,7 +22,7 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-use oncegate::{
+use oncegate::internal::{
     runtime::memory_budget::MemoryBudget,
     store::{
         Backend, Health,
@@ -182,7 +182,7 @@ pub(crate) fn settings(location: Location) -> Settings {
         allow_eviction: false,
         assume_noeviction: false,
         quarantine: QUARANTINE,
-        hash_key: oncegate::idempotency::HashKey::PLAIN,
+        hash_key: oncegate::internal::idempotency::HashKey::PLAIN,
         max_size: MAX_SIZE,
         keys: Keyring::none(),
         tls: None,
@@ -212,7 +212,7 @@ pub(crate) fn address_of(server: &RedisServer) -> RedisAddress {
 
 fn postgres_location(server: &PostgresServer) -> Location {
     let text = format!("[upstream]\nurl = \"http://127.0.0.1:9\"\n[store]\nurl = {:?}\n", server.url());
-    oncegate::config::parse(&text, "test.toml", ".".as_ref(), &|_| None).unwrap().settings.store.location
+    oncegate::internal::config::parse(&text, "test.toml", ".".as_ref(), &|_| None).unwrap().settings.store.location
 }
 
 pub(crate) fn cluster_location(cluster: &RedisCluster, credentials: store::Credentials) -> Location {

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use oncegate::idempotency::{Record, RecordSlot, State, StoreTime};
+use oncegate::internal::idempotency::{Record, RecordSlot, State, StoreTime};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! A claim that someone else ended stays ended, whichever instance its holder uses.
 
-use oncegate::{
+use oncegate::internal::{
     idempotency::{State, swap::WriteKind},
     store::{Backend, backend::Change, memory::MemoryBackend},
 };

@@ -1,6 +1,6 @@
 //! Tests every record state transition on every store.
 
-use oncegate::idempotency::State;
+use oncegate::internal::idempotency::State;
 
 use super::*;
 
@@ -316,7 +316,7 @@ async fn records_are_independent(store: Instances) {
 }
 
 async fn all_record_states_round_trip(store: Instances) {
-    use oncegate::idempotency::NotStored;
+    use oncegate::internal::idempotency::NotStored;
     let not_stored = |reason| StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(reason) };
     let unknown = |reason| State::Unknown { reason, response: None };
     let states = [

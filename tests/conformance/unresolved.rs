@@ -1,6 +1,6 @@
 //! Tests the index of unresolved records on every store.
 
-use oncegate::store::{IndexProgress, Page, unresolved::count};
+use oncegate::internal::store::{IndexProgress, Page, unresolved::count};
 
 use super::*;
 

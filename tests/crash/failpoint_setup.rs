@@ -1,7 +1,7 @@
 //! Checks the failpoint mechanism itself: the binary warns that failpoints are enabled, rejects unknown names, and
 //! every failpoint and defect is used by a test.
 
-use oncegate::failpoint;
+use oncegate::internal::failpoint;
 use strum::VariantNames;
 
 use crate::support::{

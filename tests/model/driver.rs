@@ -3,7 +3,7 @@
 use std::{sync::LazyLock, time::Duration};
 
 use http::{HeaderMap, Method, StatusCode};
-use oncegate::idempotency::{
+use oncegate::internal::idempotency::{
     Claim, ClaimRequest, Expect, Outcome, Policy, ProbePlan, Rejection, RequestHead, Settlement, StoreFailure,
     StoredResponse, SwapResult,
     acquire::{self, Acquire, Conditions, LocalExecution, ProbeOutcome},

@@ -20,7 +20,7 @@ mod store;
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use http::StatusCode;
-use oncegate::{
+use oncegate::internal::{
     config,
     idempotency::{
         CallerTag, Claim, ClaimToken, Fingerprint, Outcome, Policy, RecordId, RouteName, UnknownReason, WallMillis,

@@ -1,6 +1,6 @@
 //! Deliberate protocol bugs. Each must violate a property, which shows that the model can detect that kind of bug.
 
-use oncegate::idempotency::{Expect, Record, RecordSlot, State, StoreTime, SwapResult, Write};
+use oncegate::internal::idempotency::{Expect, Record, RecordSlot, State, StoreTime, SwapResult, Write};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mutant {

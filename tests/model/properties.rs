@@ -2,7 +2,7 @@
 //!
 //! The reachability properties ensure that the others do not hold vacuously.
 
-use oncegate::idempotency::policy::{InFlight, OnUnknown};
+use oncegate::internal::idempotency::policy::{InFlight, OnUnknown};
 use stateright::Property;
 
 use super::{

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use oncegate::idempotency::{
+use oncegate::internal::idempotency::{
     Claim, Expect, Record, RecordSlot, Settlement, State, StoreTime, StoredBody, StoredRecord, StoredResponse,
     SwapResult, UnknownReason, Write,
 };

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
-use oncegate::config;
+use oncegate::internal::config;
 
 fuzz_target!(|text: &str| {
     // A `file:` reference would read an arbitrary path chosen by the fuzzer.

@@ -9,7 +9,7 @@ use http_body_util::Full;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use libfuzzer_sys::fuzz_target;
-use oncegate::{
+use oncegate::internal::{
     config,
     idempotency::{
         Decision, Policy, RecordId, StoredBody, StoredRecord, codec, decide,

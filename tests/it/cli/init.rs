@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use oncegate::config;
+use oncegate::internal::config;
 
 use crate::support::{
     proxy::{run_cli, run_cli_in},
@@ -17,7 +17,7 @@ fn fixture(name: &str) -> String {
 fn routes(text: &str) -> Vec<(String, String, String, String, bool)> {
     let loaded = config::parse(text, "generated.toml", Path::new(""), &|_| None)
         .unwrap_or_else(|diagnostics| panic!("{}\n{text}", diagnostics.render(false)));
-    let route = |route: &std::sync::Arc<oncegate::routes::Route>| {
+    let route = |route: &std::sync::Arc<oncegate::internal::routes::Route>| {
         let methods: Vec<_> = route.policy.methods.iter().map(ToString::to_string).collect();
         let key = &route.policy.key;
         let path = route.matcher.path.to_string();

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use oncegate::{
+use oncegate::internal::{
     app::Workers,
     config,
     idempotency::{ClaimToken, Expect, Record, RecordId, SwapResult, Write},

@@ -9,7 +9,7 @@ const TABLE_HEADER: &str = "| Key | Type | Default | Description |\n|---|---|---
 
 #[test]
 fn key_tables_are_up_to_date() {
-    let schema = oncegate::config::schema();
+    let schema = oncegate::internal::config::schema();
     let mut page = read_repo_file(PAGE);
     let mut tables = Vec::new();
     for (name, section) in schema["properties"].as_object().unwrap() {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use oncegate::{config, store::Location};
+use oncegate::internal::{config, store::Location};
 
 use crate::support::{
     proxy::run_cli,

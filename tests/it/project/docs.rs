@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use oncegate::config::{self, Severity};
+use oncegate::internal::config::{self, Severity};
 
 use crate::support::{
     proxy::{run_cli, run_cli_in},
@@ -143,7 +143,7 @@ fn enum_labels<T: strum::VariantNames>() -> BTreeSet<String> {
 fn idempotency_status_table_matches_source() {
     assert_eq!(
         table_column(HTTP_REFERENCE, "Idempotency-Status values", 0),
-        enum_labels::<oncegate::proxy::IdempotencyStatus>()
+        enum_labels::<oncegate::internal::proxy::IdempotencyStatus>()
     );
 }
 
@@ -151,7 +151,7 @@ fn idempotency_status_table_matches_source() {
 fn unknown_reason_table_matches_source() {
     assert_eq!(
         table_column("docs/reference/records.md", "Unknown reasons", 0),
-        enum_labels::<oncegate::idempotency::record::UnknownReasonKind>()
+        enum_labels::<oncegate::internal::idempotency::record::UnknownReasonKind>()
     );
 }
 

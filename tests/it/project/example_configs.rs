@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use oncegate::config::{self, ConfigSource, Severity};
+use oncegate::internal::config::{self, ConfigSource, Severity};
 
 fn example_files() -> Vec<PathBuf> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("config");

@@ -30,10 +30,10 @@ const LAYERS: &[(&str, &str)] = &[
 /// Modules that must not use I/O, clocks, tasks, threads or randomness.
 const PURE: [&str; 2] = ["idempotency", "routes"];
 
-/// Returns the top-level module that contains `file`, or `None` for `lib.rs` and `main.rs`.
+/// Returns the top-level module that contains `file`, or `None` for the files that are above all layers.
 fn top_module(file: &str) -> Option<&str> {
     let name = file.strip_prefix("src/")?.split('/').next()?.trim_end_matches(".rs");
-    (!["lib", "main"].contains(&name)).then_some(name)
+    (!["lib", "main", "internal"].contains(&name)).then_some(name)
 }
 
 /// Returns the imports in `text` that [`LAYERS`] does not allow for `file`.

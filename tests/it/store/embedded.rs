@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
-use oncegate::idempotency::State;
+use oncegate::internal::idempotency::State;
 
 use crate::conformance::fixtures::*;
 

@@ -1,7 +1,7 @@
 //! Large Redis records are read in chunks. A read returns a consistent record or fails, and is skipped when the
 //! response is not needed.
 
-use oncegate::{
+use oncegate::internal::{
     idempotency::{State, codec},
     store::LoadError,
 };

@@ -1,6 +1,6 @@
 //! The index of unresolved records on Redis: its upkeep, its failures, and cluster changes.
 
-use oncegate::store::{Credentials, IndexProgress};
+use oncegate::internal::store::{Credentials, IndexProgress};
 
 use super::redis::{open_redis, redis_key};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::{os::unix::fs::FileTypeExt, thread, time::Instant};
 
-use oncegate::{
+use oncegate::internal::{
     idempotency::{State, codec},
     runtime::memory_budget::MemoryBudget,
     store::suspension::SuspendReason,

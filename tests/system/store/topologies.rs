@@ -1,6 +1,6 @@
 //! Store-level tests on replicated Redis and Redis Cluster: replica acknowledgement, slot migration and ACLs.
 
-use oncegate::store::Credentials;
+use oncegate::internal::store::Credentials;
 
 use crate::{
     conformance::fixtures::*,
@@ -128,12 +128,15 @@ async fn records_are_routed_correctly_during_slot_migration() {
             // This record is read in several chunks, each of which is redirected.
             let again = Claim { fingerprint: old.fingerprint, ..new.clone() };
             let stored = expect_conflict(store.swap(&old.id, Expect::Absent, &again.acquire()).await).unwrap();
-            assert_eq!(stored.record.state, oncegate::idempotency::State::Completed(stored_response(vec![1; 100_000])));
+            assert_eq!(
+                stored.record.state,
+                oncegate::internal::idempotency::State::Completed(stored_response(vec![1; 100_000]))
+            );
         }
         cluster.finish_slot_migration(slot, to);
         assert!(is_at(to, &old));
         let stored = expect_conflict(store.swap(&new.id, Expect::Absent, &new.acquire()).await).unwrap();
-        assert!(matches!(stored.record.state, oncegate::idempotency::State::Completed(_)));
+        assert!(matches!(stored.record.state, oncegate::internal::idempotency::State::Completed(_)));
     }
     store.ping().await.unwrap();
 }
