@@ -5,6 +5,7 @@
 
 mod certificate;
 pub mod server;
+mod verifier;
 
 use std::{
     fmt, io,
@@ -17,14 +18,10 @@ use std::{
 
 use memchr::memmem;
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, ProtocolVersion,
-    RootCertStore, SignatureScheme, WantsVerifier,
-    client::{
-        ResolvesClientCert, WantsClientCert,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature},
-    pki_types::{CertificateDer, InvalidDnsNameError, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    AlertDescription, CertificateError, ClientConfig, Error, ProtocolVersion, RootCertStore, SignatureScheme,
+    client::ResolvesClientCert,
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, InvalidDnsNameError, PrivateKeyDer, ServerName, pem::PemObject},
     sign::CertifiedKey,
 };
 use tokio::{
@@ -33,7 +30,11 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-pub use self::certificate::{ExpiryStatus, Identity, Validity};
+use self::verifier::Verifier;
+pub use self::{
+    certificate::{ExpiryStatus, Identity, Validity},
+    verifier::Verification,
+};
 
 /// The ALPN protocol ID of HTTP/2.
 pub const ALPN_H2: &[u8] = b"h2";
@@ -51,8 +52,8 @@ pub struct ClientSettings {
     pub key: Option<Vec<u8>>,
     /// The name expected in the server's certificate. Defaults to the host being connected to.
     pub server_name: Option<String>,
-    /// Whether to skip verification of the server's certificate.
-    pub unverified: bool,
+    /// How the server's certificate is verified.
+    pub verification: Verification,
 }
 
 impl fmt::Debug for ClientSettings {
@@ -63,7 +64,7 @@ impl fmt::Debug for ClientSettings {
             .field("cert", &self.cert.is_some())
             .field("key", &self.key.as_ref().map(|_| "***"))
             .field("server_name", &self.server_name)
-            .field("unverified", &self.unverified)
+            .field("verification", &self.verification)
             .finish()
     }
 }
@@ -126,10 +127,16 @@ impl Client {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| invalid(Setting::Ca, error.to_string()))?;
-        let builder = if settings.unverified {
-            without_verification(builder, provider())
-        } else {
+        let builder = if settings.verification == Verification::Standard {
             builder.with_root_certificates(roots(settings.ca.as_deref())?)
+        } else {
+            let trusted = settings.ca.as_deref().map(certificates).transpose();
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(Verifier {
+                verification: settings.verification,
+                trusted: trusted.map_err(|reason| invalid(Setting::Ca, reason))?.unwrap_or_default(),
+                roots: if settings.ca.is_some() { roots(settings.ca.as_deref())? } else { RootCertStore::empty() },
+                algorithms: provider().signature_verification_algorithms,
+            }))
         };
         let mut validity = None;
         let mut config = match (&settings.cert, &settings.key) {
@@ -163,6 +170,11 @@ impl Client {
     /// Returns the rustls configuration, which does not include [`ClientSettings::server_name`].
     pub(crate) fn config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.config)
+    }
+
+    /// Returns [`ClientSettings::verification`].
+    pub(crate) fn verification(&self) -> Verification {
+        self.settings.verification
     }
 
     /// Returns [`ClientSettings::server_name`].
@@ -386,55 +398,6 @@ pub(crate) fn find_tls_error<'e>(mut error: &'e (dyn std::error::Error + 'static
     }
 }
 
-/// Disables the issuer, host name and expiry checks on `builder`.
-fn without_verification(
-    builder: ConfigBuilder<ClientConfig, WantsVerifier>,
-    provider: Arc<CryptoProvider>,
-) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-    builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
-}
-
-/// A verifier that accepts any server certificate, for `upstream.tls.verify = false`.
-///
-/// Handshake signatures are still verified, so the server must hold the key of the certificate it presents.
-#[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -457,7 +420,7 @@ mod tests {
             cert: cert.map(<[u8]>::to_vec),
             key: key.map(<[u8]>::to_vec),
             server_name: None,
-            unverified: false,
+            verification: Verification::Standard,
         };
         Client::new(with(Some(&cert), Some(&cert), Some(&key))).unwrap();
         Client::new(with(Some(&cert), None, None)).unwrap();
@@ -492,7 +455,7 @@ mod tests {
             cert: Some(cert),
             key: Some(key),
             server_name: None,
-            unverified: false,
+            verification: Verification::Standard,
         };
         let client = Client::new(settings).unwrap();
         assert!(!format!("{client:?}").contains("PRIVATE"), "{client:?}");

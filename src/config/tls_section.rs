@@ -13,7 +13,7 @@ use super::{
     value::{FromText, Located, ParseError, Span},
 };
 use crate::tls::{
-    Client, ClientSettings, Setting, SettingsError,
+    Client, ClientSettings, Setting, SettingsError, Verification,
     server::{self, ClientAuth, Server, ServerSettings},
 };
 
@@ -168,7 +168,7 @@ impl ClientOptions<'_> {
             cert: cert.ok()?,
             key: key.ok()?,
             server_name,
-            unverified: self.skip_verify,
+            verification: if self.skip_verify { Verification::None } else { Verification::Standard },
         };
         match Client::new(settings) {
             Ok(client) => Some(client),

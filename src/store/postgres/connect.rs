@@ -122,7 +122,7 @@ impl Connector {
             Some(client) => (client.clone(), SslMode::Require),
             // Like libpq, `prefer` does not verify: an attacker could simply decline TLS.
             None => (
-                tls::Client::new(tls::ClientSettings { unverified: true, ..Default::default() })
+                tls::Client::new(tls::ClientSettings { verification: tls::Verification::None, ..Default::default() })
                     .map_err(|error| ConnectError::Unusable(error.reason))?,
                 if address.tls == PostgresTls::Disable { SslMode::Disable } else { SslMode::Prefer },
             ),
