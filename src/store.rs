@@ -50,8 +50,8 @@ pub use self::{
     listing::{Cursor, IndexProgress, ListedRecord, Page},
     open::{open, open_or_retry, open_with_budget},
     settings::{
-        ClusterAddress, Location, PostgresAddress, PostgresTls, QUARANTINE, RedisAddress, RedisEndpoint,
-        SentinelAddress, Settings,
+        ClusterAddress, Location, PostgresAddress, QUARANTINE, RedisAddress, RedisEndpoint, SentinelAddress, Settings,
+        SslMode,
     },
 };
 use self::{
@@ -443,6 +443,7 @@ pub(crate) mod tests {
             timeout: Duration::from_secs(60),
             allow_eviction: false,
             assume_noeviction: false,
+            assume_durable: false,
             keys: Keyring::none(),
             hash_key: HashKey::PLAIN,
             quarantine: QUARANTINE,

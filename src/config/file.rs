@@ -179,11 +179,16 @@ pub(super) struct Store {
     /// rejected. Has no effect on a Redis that reports its policy.
     #[schemars(extend("default" = false))]
     pub(super) assume_noeviction: Located<bool>,
+    /// Confirms that a PostgreSQL with `fsync = off`, which is otherwise rejected, has a storage layer that makes
+    /// commits durable, as Neon does. If it has none, a crash can lose records, and their retries execute again.
+    #[schemars(extend("default" = false))]
+    pub(super) assume_durable: Located<bool>,
     /// How long new keys get 503 after Redis has lost data. Afterwards, a retry of a lost key is executed again.
     #[schemars(extend("default" = "60s"))]
     pub(super) quarantine: Located<BoundedDuration<1000>>,
-    /// Size limit of the embedded store. When it is full, new keys get 503 and replays still work. The same applies
-    /// when the disk is nearly full. The write-ahead log uses 8 to 32 MiB more.
+    /// Size limit of the embedded or PostgreSQL store. When it is full, new keys get 503 and replays still work. The
+    /// embedded store also stops when its disk is nearly full, and its write-ahead log uses 8 to 32 MiB more. For
+    /// PostgreSQL, set it well below the server's free space, which oncegate cannot see.
     #[schemars(extend("default" = "8GiB"))]
     pub(super) max_size: Located<BoundedSize<{ 1 << 20 }, UNLIMITED_SIZE>>,
     /// Key for encrypting stored responses and references: 32 random bytes in base64, preferably from `${file:PATH}`.

@@ -108,13 +108,12 @@ struct ClientOptions<'t> {
     cert: &'t Located<PemSource>,
     key: &'t Located<PemSource>,
     server_name: &'t Located<Option<String>>,
-    skip_verify: bool,
 }
 
 impl ClientTls {
     fn options(&self) -> ClientOptions<'_> {
         let Self { ca, cert, key, server_name } = self;
-        ClientOptions { ca, cert, key, server_name, skip_verify: false }
+        ClientOptions { ca, cert, key, server_name }
     }
 
     /// Returns `Some` if any setting differs from its default. It holds the first such setting's span, if that has one.
@@ -122,16 +121,16 @@ impl ClientTls {
         self.options().first_set_span()
     }
 
-    /// Builds the TLS client, or reports an error under the name `section` and returns `None`.
-    pub(super) fn build_client(&self, section: &str, base_dir: &Path, report: &mut Report) -> Option<Client> {
-        self.options().build_client(section, base_dir, report)
+    /// Builds the TLS client, or reports an error and returns `None`. `base` has the verification, and a default `ca`.
+    pub(super) fn build_client(&self, base: ClientSettings, base_dir: &Path, report: &mut Report) -> Option<Client> {
+        self.options().build_client("store.tls", base, base_dir, report)
     }
 }
 
 impl UpstreamTls {
     fn options(&self) -> ClientOptions<'_> {
-        let Self { ca, cert, key, server_name, verify } = self;
-        ClientOptions { ca, cert, key, server_name, skip_verify: !verify.value }
+        let Self { ca, cert, key, server_name, verify: _ } = self;
+        ClientOptions { ca, cert, key, server_name }
     }
 
     /// Returns `Some` if any setting differs from its default. It holds the first such setting's span, if that has one.
@@ -145,7 +144,8 @@ impl UpstreamTls {
             let message = format!("`{section}.ca` has no effect with `verify = false`");
             report.error(self.ca.span.clone(), message).hint("remove either `ca` or `verify = false`");
         }
-        self.options().build_client(section, base_dir, report)
+        let verification = if self.verify.value { Verification::Standard } else { Verification::None };
+        self.options().build_client(section, ClientSettings { verification, ..Default::default() }, base_dir, report)
     }
 }
 
@@ -157,18 +157,24 @@ impl ClientOptions<'_> {
         }
     }
 
-    fn build_client(&self, section: &str, base_dir: &Path, report: &mut Report) -> Option<Client> {
+    fn build_client(
+        &self,
+        section: &str,
+        base: ClientSettings,
+        base_dir: &Path,
+        report: &mut Report,
+    ) -> Option<Client> {
         // Load all three before returning, so that each reports its own error.
         let ca = load_pem(self.ca, section, "ca", base_dir, report);
         let cert = load_pem(self.cert, section, "cert", base_dir, report);
         let key = load_pem(self.key, section, "key", base_dir, report);
         let server_name = self.server_name.value.clone();
         let settings = ClientSettings {
-            ca: ca.ok()?,
+            ca: ca.ok()?.or(base.ca),
             cert: cert.ok()?,
             key: key.ok()?,
             server_name,
-            verification: if self.skip_verify { Verification::None } else { Verification::Standard },
+            verification: base.verification,
         };
         match Client::new(settings) {
             Ok(client) => Some(client),

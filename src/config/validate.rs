@@ -49,7 +49,7 @@ pub(super) fn validate(
     env: Env<'_>,
     mut report: Report,
 ) -> Result<(Settings, Vec<Diagnostic>), Diagnostics> {
-    if let Some(settings) = build_settings(file, base_dir, &mut report) {
+    if let Some(settings) = build_settings(file, base_dir, env, &mut report) {
         warnings::report_warnings(file, &settings, env, &mut report);
         if !report.has_errors() {
             return Ok((settings, report.finish()));
@@ -59,7 +59,7 @@ pub(super) fn validate(
 }
 
 /// Builds the settings, even if there are errors. Returns `None` if a required value is missing or invalid.
-fn build_settings(file: &ConfigFile, base_dir: &Path, report: &mut Report) -> Option<Settings> {
+fn build_settings(file: &ConfigFile, base_dir: &Path, env: Env<'_>, report: &mut Report) -> Option<Settings> {
     let ConfigFile { server, upstream, store, defaults, jwt, cors, admin, limits, log, telemetry, routes: _ } = file;
     let upstream = resolve_upstream(upstream, base_dir, report);
     let defaults_policy = resolve_policy(defaults, None, file, report);
@@ -74,7 +74,7 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, report: &mut Report) -> Op
     let authority = upstream.as_ref().map(upstream::Settings::authority).unwrap_or_default();
     let listen = resolve_listen(&server.listen.value, base_dir);
     check_addresses(&listen, upstream.as_ref().map_or(&[], |upstream| &upstream.targets), file, report);
-    let store_settings = store_section::resolve(store, base_dir, report);
+    let store_settings = store_section::resolve(store, base_dir, env, report);
     // `[jwt]` is resolved only if some `scope` has a `jwt:` entry.
     let jwt_source = file.scope_sources().find(|source| matches!(source.value, ScopeSource::Jwt(_)));
     let jwt = jwt_source.and_then(|source| jwt_section::resolve(jwt, source, base_dir, report));

@@ -22,15 +22,17 @@ pub struct Settings {
     pub allow_eviction: bool,
     /// Whether to treat a Redis that does not report its eviction policy as `noeviction`.
     pub assume_noeviction: bool,
+    /// Whether to accept a PostgreSQL with `fsync = off`.
+    pub assume_durable: bool,
     /// The keys that encrypt and decrypt stored responses.
     pub keys: Keyring,
     /// The key that record IDs, fingerprints and caller tags are hashed with.
     pub hash_key: HashKey,
-    /// The embedded store's size limit in bytes. New claims are suspended above it.
+    /// The size limit of the embedded or PostgreSQL store, in bytes. New claims are suspended above it.
     pub max_size: u64,
     /// How long claims are suspended after data loss.
     pub quarantine: Duration,
-    /// The TLS client configuration, if the server's certificate is to be verified.
+    /// The TLS client configuration, if TLS can be used.
     pub tls: Option<tls::Client>,
     /// The number of Redis replicas that must acknowledge each claim and outcome.
     pub wait_replicas: u32,
@@ -170,10 +172,12 @@ pub struct PostgresAddress {
     pub database: Option<String>,
     /// The role and its password. Without a role, the operating system's user name is sent.
     pub credentials: Credentials,
-    /// `sslmode`, which does not apply to Unix sockets.
-    pub tls: PostgresTls,
-    /// `channel_binding=require`
-    pub requires_channel_binding: bool,
+    /// `sslmode`, which does not apply to Unix sockets. In [`Settings`], it reflects `PGSSLMODE` and `[store.tls]`.
+    pub ssl_mode: Option<SslMode>,
+    /// `sslrootcert`: a file, or `system`.
+    pub root_cert: Option<String>,
+    /// `channel_binding`: `Some(true)` for `require`, `Some(false)` for `disable`, and `None` for `prefer`.
+    pub uses_channel_binding: Option<bool>,
     /// `target_session_attrs=read-write`
     pub requires_writes: bool,
     /// `application_name`
@@ -184,15 +188,22 @@ pub struct PostgresAddress {
     pub max_connections: usize,
 }
 
-/// Whether connections to PostgreSQL use TLS.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PostgresTls {
-    /// Never.
+/// libpq's `sslmode`, from the least to the most strict. Any connection with TLS verifies the issuer if a CA is given.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
+pub enum SslMode {
+    /// No TLS.
     Disable,
-    /// If the server offers it, without verification. Like `Verify` if `[store.tls]` is set.
+    /// TLS if the server insists.
+    Allow,
+    /// TLS if it works.
     Prefer,
-    /// Always, with the certificate and the host name verified.
-    Verify,
+    /// Always TLS.
+    Require,
+    /// Like `Require`, but a CA must be given.
+    VerifyCa,
+    /// Always TLS, with the issuer and the host name verified.
+    VerifyFull,
 }
 
 /// The address of a Redis primary managed by Sentinel.

@@ -181,6 +181,7 @@ pub(crate) fn settings(location: Location) -> Settings {
         timeout: STORE_TIMEOUT,
         allow_eviction: false,
         assume_noeviction: false,
+        assume_durable: false,
         quarantine: QUARANTINE,
         hash_key: oncegate::internal::idempotency::HashKey::PLAIN,
         max_size: MAX_SIZE,

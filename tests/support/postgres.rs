@@ -126,6 +126,21 @@ impl PostgresServer {
         try_run(psql.args(["-XAtq", "--set=ON_ERROR_STOP=1", "--dbname=app"]), statements)
     }
 
+    /// Runs a statement in a transaction that stays open until the result is dropped.
+    pub fn begin(&self, statement: &str) -> Transaction {
+        let mut psql = self.client("psql");
+        let mut child = psql.args(["-Xq", "--dbname=app"]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        writeln!(child.stdin.as_mut().unwrap(), "BEGIN; {statement}; SELECT 'open';").unwrap();
+        let open = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction' AND query LIKE '%open%'";
+        self.wait_for(open, "1");
+        Transaction(child)
+    }
+
+    /// Returns the server's log since its latest start.
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.dir().join("log")).unwrap()
+    }
+
     /// Repeats `query` until it returns `expected`.
     #[track_caller]
     pub fn wait_for(&self, query: &str, expected: &str) {
@@ -200,7 +215,7 @@ impl PostgresServer {
     fn wait_until_up(&mut self) {
         let deadline = Instant::now() + 3 * DEADLINE;
         while self.try_sql("SELECT").is_err() {
-            let log = fs::read_to_string(self.dir().join("log")).unwrap();
+            let log = self.log();
             assert!(Instant::now() < deadline, "PostgreSQL failed to start:\n{log}");
             if self.child.try_wait().unwrap().is_some() {
                 // The processes of a killed server may not have exited yet.
@@ -227,6 +242,23 @@ impl Drop for PostgresServer {
             let _ = self.child.wait();
         }
     }
+}
+
+/// An open transaction, which is rolled back on drop.
+pub struct Transaction(Child);
+
+impl Drop for Transaction {
+    /// Waiting closes the input of `psql`, which then exits.
+    fn drop(&mut self) {
+        let _ = self.0.wait();
+    }
+}
+
+/// Connects with `psql` and only these environment variables. Returns whether it used TLS, or `None` if it failed.
+pub fn psql_uses_tls(url: &str, variables: &[(&str, &str)]) -> Option<bool> {
+    let mut psql = Command::new(program("psql"));
+    psql.env_clear().env("HOME", "/nonexistent").envs(variables.iter().copied()).args(["-XAtw", url]);
+    try_run(&mut psql, "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()").ok().map(|ssl| ssl == "t")
 }
 
 /// Returns the value for `store.url` for servers or relays on these loopback ports.

@@ -32,7 +32,7 @@ fn without_settings(command: &mut Command) -> &mut Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ONCEGATE_")) {
         command.env_remove(name);
     }
-    command.env_remove("KUBERNETES_SERVICE_HOST")
+    command.env_remove("KUBERNETES_SERVICE_HOST").env_remove("PGSSLMODE").env_remove("PGSSLROOTCERT")
 }
 
 /// The admin token of every test proxy.

@@ -1,5 +1,7 @@
 //! End-to-end tests of what is particular to PostgreSQL. `all_stores` covers the features.
 
+mod batches;
+mod capacity;
 mod connections;
 mod outages;
 mod replication;

@@ -2,7 +2,7 @@
 //!
 //! Error messages never quote the input, because any part of a malformed URL may be a password.
 
-use std::time::Duration;
+use std::{net::Ipv6Addr, time::Duration};
 
 use super::strings::{parse_host_port, parse_socket_path};
 use crate::{
@@ -11,8 +11,7 @@ use crate::{
         value::{FromText, ParseError},
     },
     store::{
-        ClusterAddress, Credentials, Location, PostgresAddress, PostgresTls, RedisAddress, RedisEndpoint,
-        SentinelAddress,
+        ClusterAddress, Credentials, Location, PostgresAddress, RedisAddress, RedisEndpoint, SentinelAddress, SslMode,
     },
 };
 
@@ -241,19 +240,34 @@ fn percent_decode(text: &str) -> Result<String, ParseError> {
     String::from_utf8(bytes).map_err(|_| invalid())
 }
 
-const POSTGRES_SYNTAX: &str = "use `postgres://USER:PASSWORD@HOST:PORT/DATABASE`, or for a Unix socket \
-    `postgres:///DATABASE?host=/run/postgresql`. Percent-encode `@`, `/`, `?`, `#` and `%` in a password";
+const POSTGRES_SYNTAX: &str = "use `postgres://USER@HOST:PORT/DATABASE`, or for a Unix socket \
+    `postgres:///DATABASE?host=/run/postgresql`. Put the password in `store.password`, or percent-encode it";
 
-/// The default `pool_max_conns`. Several instances fit in PostgreSQL's default `max_connections` of 100.
-const DEFAULT_POOL_SIZE: usize = 16;
+/// The hint for an invalid `sslmode`.
+pub(in crate::config) const SSL_MODES: &str =
+    "use `disable`, `allow`, `prefer`, `require`, `verify-ca` or `verify-full`";
+
+/// The default `pool_max_conns`. Concurrent writes share a connection, so a few are enough.
+const DEFAULT_POOL_SIZE: usize = 4;
+
+/// Where Debian, Red Hat and the official image put the socket, which is used if the URL has no host.
+const DEFAULT_SOCKET_DIRECTORY: &str = "/var/run/postgresql";
+
+/// The parameters of libpq that are not supported, or the starts of their names.
+const OTHER_LIBPQ_PARAMETERS: &str = "hostaddr passfile client_encoding options fallback_application_name keepalives \
+    tcp_user_timeout replication gss ssl require krbsrvname service load_balance_hosts scram_ oauth_ min_protocol \
+    max_protocol";
 
 /// Parses `//[user[:password]@][host[:port],…][/database][?name=value&…]`.
 fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
     let malformed = || ParseError::new("the PostgreSQL URL is malformed").hint(POSTGRES_SYNTAX);
-    let rest = rest.strip_prefix("//").filter(|rest| !rest.contains('#')).ok_or_else(malformed)?;
+    let rest = rest.strip_prefix("//").ok_or_else(malformed)?;
+    // As in libpq, a password may contain `?` and `#`. Any other `@` belongs to a parameter.
+    let is_login = |text: &str| !text.contains('/') && !text.split(':').next().is_some_and(|user| user.contains('?'));
+    let (login, rest) = rest.split_once('@').filter(|(login, _)| is_login(login)).unwrap_or(("", rest));
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (login, rest) = rest.split_once('@').unwrap_or(("", rest));
-    if login.contains('/') || rest.contains('@') {
+    // The text before this `@` is probably part of a password, and would be logged as a host or database name.
+    if rest.contains('@') {
         return Err(malformed());
     }
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
@@ -263,66 +277,83 @@ fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
         hosts: Vec::new(),
         database: optional(database)?,
         credentials: Credentials { username: optional(user)?, password: optional(password)? },
-        tls: PostgresTls::Prefer,
-        requires_channel_binding: false,
+        ssl_mode: None,
+        root_cert: None,
+        uses_channel_binding: None,
         requires_writes: false,
         application_name: "oncegate".to_owned(),
         connect_timeout: None,
         max_connections: DEFAULT_POOL_SIZE,
     };
-    let (mut hosts, mut port) = (percent_decode(authority)?, 5432);
+    let (mut hosts, mut ports) = (Vec::new(), Vec::new());
+    for entry in authority.split(',') {
+        let (host, port) = entry.rsplit_once(':').filter(|_| !entry.ends_with(']')).unwrap_or((entry, ""));
+        hosts.push(percent_decode(host)?);
+        ports.push(port.to_owned());
+    }
+    // Whether an unknown name could be a piece of a password that was not percent-encoded.
+    let may_be_secret = query.contains('@') || query.contains("password=");
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, encoded) = pair.split_once('=').ok_or_else(malformed)?;
-        let value = percent_decode(encoded)?;
-        match name {
-            "host" if hosts.is_empty() => hosts = value,
-            "host" => return Err(ParseError::new("the URL gives its hosts twice").hint(POSTGRES_SYNTAX)),
-            "port" => port = number(name, &value)?,
+        let (name, value) = (percent_decode(name)?, percent_decode(encoded)?);
+        match &*name {
+            "host" => hosts = value.split(',').map(str::to_owned).collect(),
+            "port" => ports = value.split(',').map(str::to_owned).collect(),
             "user" => address.credentials.username = optional(encoded)?,
             "password" => address.credentials.password = optional(encoded)?,
             "dbname" => address.database = optional(encoded)?,
-            _ => set_option(&mut address, name, value)?,
+            "sslrootcert" => address.root_cert = optional(encoded)?,
+            _ => set_option(&mut address, &name, value, may_be_secret)?,
         }
     }
-    // A mistyped separator can put `password=…` into the user or database name, which the server's errors would quote.
-    if [&address.credentials.username, &address.database].into_iter().flatten().any(|name| name.contains("password=")) {
+    // A mistyped separator can put `password=…` into another value, which errors would quote.
+    let quoted = [&address.credentials.username, &address.database, &address.root_cert];
+    if quoted.into_iter().flatten().chain(&hosts).any(|value| value.contains("password=")) {
         return Err(malformed());
     }
-    for host in hosts.split(',') {
-        let is_socket_directory = host.starts_with('/');
+    if ports.len() != 1 && ports.len() != hosts.len() {
+        return Err(ParseError::new("the URL must have one `port`, or one for each host").hint(POSTGRES_SYNTAX));
+    }
+    for (host, port) in hosts.into_iter().zip(ports.iter().cycle()) {
         // A socket directory also has a port, which is part of the socket's file name.
-        let host = match host.rsplit_once(':') {
-            _ if !is_socket_directory => parse_host_port(host, Some(port)).ok(),
-            Some((directory, port)) => port.parse().ok().map(|port| (directory.to_owned(), port)),
-            None => Some((host.to_owned(), port)),
-        };
-        address
-            .hosts
-            .push(host.ok_or_else(|| ParseError::new("the URL has no valid HOST:PORT").hint(POSTGRES_SYNTAX))?);
+        let port = if port.is_empty() { 5432 } else { number("port", port)? };
+        address.hosts.push(match &*host {
+            "" => (DEFAULT_SOCKET_DIRECTORY.to_owned(), port),
+            _ if host.starts_with('/') || host.parse::<Ipv6Addr>().is_ok() => (host, port),
+            _ => parse_address(&host, port, POSTGRES_SYNTAX)?,
+        });
     }
     Ok(address)
 }
 
-fn set_option(address: &mut PostgresAddress, name: &str, value: String) -> Result<(), ParseError> {
+fn set_option(address: &mut PostgresAddress, name: &str, value: String, may_be_secret: bool) -> Result<(), ParseError> {
     let unsupported = |hint| Err(ParseError::new(format!("unsupported `{name}` in the URL")).hint(hint));
     match (name, value.as_str()) {
-        ("sslmode", "disable") => address.tls = PostgresTls::Disable,
-        ("sslmode", "prefer") => address.tls = PostgresTls::Prefer,
-        ("sslmode", "require" | "verify-ca" | "verify-full") => address.tls = PostgresTls::Verify,
-        ("sslmode", _) => return unsupported("use `disable`, `prefer` or `verify-full`"),
-        ("sslrootcert" | "sslcert" | "sslkey", _) => return unsupported("set `ca`, `cert` and `key` in `[store.tls]`"),
-        ("channel_binding", "prefer" | "require") => address.requires_channel_binding = value == "require",
-        ("channel_binding", _) => return unsupported("use `prefer` or `require`"),
+        ("sslmode", mode) => match mode.parse() {
+            Ok(mode) => address.ssl_mode = Some(mode),
+            Err(_) => return unsupported(SSL_MODES),
+        },
+        ("ssl", "true") => address.ssl_mode = Some(SslMode::Require),
+        ("sslcert" | "sslkey", _) => return unsupported("set `cert` and `key` in `[store.tls]`"),
+        ("channel_binding", "prefer") => address.uses_channel_binding = None,
+        ("channel_binding", "disable" | "require") => address.uses_channel_binding = Some(value == "require"),
+        ("channel_binding", _) => return unsupported("use `disable`, `prefer` or `require`"),
         ("target_session_attrs", "any" | "primary" | "read-write") => address.requires_writes = value == "read-write",
         ("target_session_attrs", _) => return unsupported("oncegate needs the primary: use `read-write` or `primary`"),
         ("application_name", _) => address.application_name = value,
+        // libpq would wait forever, but the next host must get its turn.
+        ("connect_timeout", _) if value.parse().is_ok_and(|seconds: i32| seconds <= 0) => {
+            address.connect_timeout = None
+        }
         ("connect_timeout", _) => address.connect_timeout = Some(Duration::from_secs(number(name, &value)?.into())),
         ("pool_max_conns", _) => address.max_connections = number(name, &value)?.into(),
         _ => {
-            let hint = "use `host`, `port`, `user`, `password`, `dbname`, `sslmode`, `channel_binding`, \
-                `target_session_attrs`, `application_name`, `connect_timeout` or `pool_max_conns`. Write a `?` in a \
-                password as `%3F`";
-            return Err(ParseError::new("unsupported parameter in the URL").hint(hint));
+            let hint = "use `host`, `port`, `user`, `password`, `dbname`, `sslmode`, `sslrootcert`, `channel_binding`, \
+                `target_session_attrs`, `application_name`, `connect_timeout` or `pool_max_conns`";
+            if may_be_secret && !OTHER_LIBPQ_PARAMETERS.split(' ').any(|start| name.starts_with(start)) {
+                return Err(ParseError::new("unsupported parameter in the URL").hint(hint));
+            }
+            return unsupported(hint);
         }
     }
     Ok(())
@@ -509,7 +540,12 @@ mod tests {
     #[test]
     fn parses_hosts_and_sockets() {
         assert_eq!(hosts("//db"), ["db 5432"]);
-        assert_eq!(hosts("//u:p@a:1,[::1]:2,c/db?port=3"), ["a 1", "::1 2", "c 3"]);
+        assert_eq!(hosts("//u:p@a:1,[::1]:2,[::2],c:/db"), ["a 1", "::1 2", "::2 5432", "c 5432"]);
+        assert_eq!(hosts("//a:1,b/db?port=3"), ["a 3", "b 3"]);
+        assert_eq!(hosts("//a:1/db?host=b,::1&port=2,3"), ["b 2", "::1 3"]);
+        assert_eq!(hosts("///db"), ["/var/run/postgresql 5432"]);
+        assert_eq!(hosts("//u@localhost/db?host=/cloudsql/shop:region:1"), ["/cloudsql/shop:region:1 5432"]);
+        assert_eq!(hosts("//%2Fcloudsql%2Fa%3Ab%3A1/db"), ["/cloudsql/a:b:1 5432"]);
         assert_eq!(hosts("///db?host=/run/postgresql&port=6432"), ["/run/postgresql 6432"]);
         assert_eq!(hosts("//u@%2Frun%2Fpostgresql:5433/db"), ["/run/postgresql 5433"]);
     }
@@ -519,15 +555,15 @@ mod tests {
         let address = parse_postgres("//app:p%40s:s@db/pay%20ments").unwrap();
         assert_eq!(address.credentials.username.as_deref(), Some("app"));
         assert_eq!(address.credentials.password.as_deref(), Some("p@s:s"));
-        assert_eq!((address.database.as_deref(), address.tls), (Some("pay ments"), PostgresTls::Prefer));
+        assert_eq!((address.database.as_deref(), address.ssl_mode), (Some("pay ments"), None));
         assert!(!format!("{address:?}").contains("p@s"));
         assert_eq!(parse_postgres("//db?user=app&password=p@s:s&dbname=pay%20ments").unwrap(), address);
 
         let options = "sslmode=require&channel_binding=require&target_session_attrs=read-write&application_name=edge\
             &connect_timeout=7&pool_max_conns=3";
         let expected = PostgresAddress {
-            tls: PostgresTls::Verify,
-            requires_channel_binding: true,
+            ssl_mode: Some(SslMode::Require),
+            uses_channel_binding: Some(true),
             requires_writes: true,
             application_name: "edge".to_owned(),
             connect_timeout: Some(Duration::from_secs(7)),
@@ -538,22 +574,28 @@ mod tests {
     }
 
     #[test]
+    fn unsupported_parameter_is_named() {
+        for (query, name) in [("pgbouncer=true", "`pgbouncer`"), ("password=a&keepalives_idle=1", "`keepalives_idle`")]
+        {
+            assert!(parse_postgres(&format!("//u:p?#@db/x?{query}")).unwrap_err().message.contains(name));
+        }
+    }
+
+    #[test]
     fn errors_never_quote_the_url() {
         for rest in [
             "hunter2",
-            "///hunter2",
             "//app:hunter2",
             "//app:1/hunter2@db/x",
             "//app:a@hunter2@db/x",
-            "//app:1?hunter2@db/x",
-            "//app:1?hunter2=@db/x",
-            "//app:1#hunter2@db/x",
+            "//app:1/?hunter2=@db/x",
+            "//db/x?password=a&hunter2=b",
             "//app:hunter2%@db/x",
             "//db/x?user=app;password=hunter2",
             "//db/x&password=hunter2",
-            "//db?host=hunter2",
+            "//db?host=hunter2!",
             "//db?sslmode=hunter2",
-            "//db?sslrootcert=hunter2",
+            "//db?sslrootcert=a;password=hunter2",
             "//db?port=hunter2",
             "//db?pool_max_conns=0",
             "//db?target_session_attrs=standby",

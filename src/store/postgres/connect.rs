@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_postgres::{
     AsyncMessage, Client, Config, Error, Socket,
-    config::{ChannelBinding, SslMode},
-    error::Severity,
+    config::{ChannelBinding, SslMode as Negotiation},
+    error::{Severity, SqlState},
     tls::MakeTlsConnect,
 };
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -22,9 +22,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::server::{self, GUIDE, Server};
 use crate::{
-    store::{CredentialSource, Credentials, PostgresAddress, PostgresTls, Settings},
+    store::{CredentialSource, Credentials, PostgresAddress, Settings, SslMode},
     telemetry::log::with_sources,
-    tls,
+    tls::{self, Verification},
 };
 
 /// The default `connect_timeout`, unless `store.timeout` is longer. A login takes many round trips and a new process.
@@ -95,6 +95,9 @@ pub(super) struct Connection {
 /// The latest warning from the server.
 type Warning = Arc<Mutex<Option<String>>>;
 
+/// A client, and the task that drives its connection and saves the server's warnings.
+type Login = (Client, AbortOnDropHandle<()>);
+
 impl Connection {
     /// Returns the latest warning since the previous call. A statement's warnings arrive before its result.
     pub(super) fn take_warning(&self) -> Option<String> {
@@ -107,7 +110,8 @@ pub(super) struct Connector {
     pub(super) tls: Tls,
     /// `store.timeout`.
     pub(super) timeout: Duration,
-    ssl_mode: SslMode,
+    /// `store.assume_durable`.
+    pub(super) assume_durable: bool,
     credentials: CredentialSource,
     schema: Schema,
     /// Once set, a missing schema means that records were lost, so it is not created again.
@@ -118,15 +122,10 @@ pub(super) struct Connector {
 
 impl Connector {
     pub(super) fn new(settings: &Settings, address: &PostgresAddress, schema: Schema) -> Result<Self, ConnectError> {
-        let (client, ssl_mode) = match &settings.tls {
-            Some(client) => (client.clone(), SslMode::Require),
-            // Like libpq, `prefer` does not verify: an attacker could simply decline TLS.
-            None => (
-                tls::Client::new(tls::ClientSettings { verification: tls::Verification::None, ..Default::default() })
-                    .map_err(|error| ConnectError::Unusable(error.reason))?,
-                if address.tls == PostgresTls::Disable { SslMode::Disable } else { SslMode::Prefer },
-            ),
-        };
+        let unverified =
+            || tls::Client::new(tls::ClientSettings { verification: Verification::None, ..Default::default() });
+        let client =
+            settings.tls.clone().map_or_else(unverified, Ok).map_err(|error| ConnectError::Unusable(error.reason))?;
         Ok(Self {
             address: address.clone(),
             tls: Tls {
@@ -134,7 +133,7 @@ impl Connector {
                 server_name: client.server_name().map(str::to_owned),
             },
             timeout: settings.timeout,
-            ssl_mode,
+            assume_durable: settings.assume_durable,
             credentials: settings.rotation.url.clone(),
             schema,
             has_seen_schema: AtomicBool::new(false),
@@ -168,7 +167,7 @@ impl Connector {
         let warning = Warning::default();
         let mut login = Err(ConnectError::Rejected("no credentials".to_owned()));
         for credentials in candidates {
-            login = self.log_in(host, port, credentials, Arc::clone(&warning)).await.map_err(|error| classify(&error));
+            login = self.log_in(host, port, credentials, &warning).await;
             if login.is_ok() {
                 // Remembers the credentials for later logins, and warns if the preferred ones were rejected.
                 let preferred = &candidates[0];
@@ -183,21 +182,46 @@ impl Connector {
         Ok(Connection { client, server, warning, _task: task })
     }
 
-    /// Returns the client, and the task that drives its connection and saves the server's warnings in `warning`.
+    /// Logs in. Like libpq, `allow` and `prefer` try the other transport if TLS fails or `pg_hba.conf` rejects theirs.
     async fn log_in(
         &self,
         host: &str,
         port: u16,
         credentials: &Credentials,
-        warning: Warning,
-    ) -> Result<(Client, AbortOnDropHandle<()>), Error> {
+        warning: &Warning,
+    ) -> Result<Login, ConnectError> {
+        let (first, second) = match self.address.ssl_mode.unwrap_or(SslMode::Prefer) {
+            _ if host.starts_with('/') => (Negotiation::Disable, None),
+            SslMode::Disable => (Negotiation::Disable, None),
+            SslMode::Allow => (Negotiation::Disable, Some(Negotiation::Prefer)),
+            SslMode::Prefer => (Negotiation::Prefer, Some(Negotiation::Disable)),
+            SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => (Negotiation::Require, None),
+        };
+        let mut config = self.config(host, port, credentials);
+        let error = match self.open(config.ssl_mode(first), warning).await {
+            Ok(login) => return Ok(login),
+            Err(error) => error,
+        };
+        let is_about_transport = tls::find_tls_error(&error).is_some()
+            || error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+            // A pooler that insists on TLS uses this code.
+            || (first == Negotiation::Disable && error.code() == Some(&SqlState::PROTOCOL_VIOLATION));
+        let Some(second) = second.filter(|_| is_about_transport) else { return Err(classify(&error)) };
+        self.open(config.ssl_mode(second), warning).await.map_err(|second_error| {
+            // That the server also rejects plain text would hide why TLS failed.
+            let is_first_useful = first == Negotiation::Prefer
+                && second_error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
+            classify(if is_first_useful { &error } else { &second_error })
+        })
+    }
+
+    fn config(&self, host: &str, port: u16, credentials: &Credentials) -> Config {
         let mut config = Config::new();
         config.host(host).port(port).application_name(&self.address.application_name);
-        config.ssl_mode(if host.starts_with('/') { SslMode::Disable } else { self.ssl_mode });
         // Keeps firewalls from forgetting an idle connection.
         config.keepalives_idle(Duration::from_secs(60));
-        if self.address.requires_channel_binding {
-            config.channel_binding(ChannelBinding::Require);
+        if let Some(is_used) = self.address.uses_channel_binding {
+            config.channel_binding(if is_used { ChannelBinding::Require } else { ChannelBinding::Disable });
         }
         if let Some(database) = &self.address.database {
             config.dbname(database);
@@ -208,7 +232,12 @@ impl Connector {
         if let Some(password) = &credentials.password {
             config.password(password);
         }
+        config
+    }
+
+    async fn open(&self, config: &Config, warning: &Warning) -> Result<Login, Error> {
         let (client, mut connection) = config.connect(self.tls.clone()).await?;
+        let warning = Arc::clone(warning);
         let task = tokio::spawn(async move {
             while let Some(Ok(message)) = std::future::poll_fn(|context| connection.poll_message(context)).await {
                 if let AsyncMessage::Notice(notice) = message
@@ -223,11 +252,11 @@ impl Connector {
 
     async fn check(&self, client: &Client) -> Result<Server, ConnectError> {
         let describe = async || {
-            let row = client.query_typed_one(server::QUERY, &[]).await.map_err(|error| classify(&error))?;
-            Server::decode(&row).map_err(|error| ConnectError::Unusable(with_sources(&error)))
+            let reply = client.simple_query(server::QUERY).await.map_err(|error| classify(&error))?;
+            Server::decode(&reply).map_err(|error| ConnectError::Unusable(with_sources(&error)))
         };
         let mut server = describe().await?;
-        if let Some(refusal) = server.refusal() {
+        if let Some(refusal) = server.refusal(self.assume_durable) {
             return Err(ConnectError::Unusable(refusal));
         }
         // A read-only server can still serve replays. With several hosts, though, another one may now be the primary.
@@ -241,6 +270,9 @@ impl Connector {
         if !server.has_tables() && !self.has_seen_schema.load(Relaxed) {
             // If instances start together, the catalog's unique indexes let one succeed. The others find its schema.
             let created = client.batch_execute(&server.create_schema()).await;
+            if created.is_err() {
+                client.batch_execute("ROLLBACK").await.map_err(|error| classify(&error))?;
+            }
             server = describe().await?;
             if let Err(error) = created
                 && !server.has_tables()

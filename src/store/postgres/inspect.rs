@@ -1,22 +1,25 @@
 //! The checks of `oncegate doctor` and of a reload. They write nothing, and do not create the schema.
 
-use std::time::Instant;
+use std::{net::IpAddr, time::Instant};
 
 use bytes::Bytes;
 use tokio::time::timeout;
 use tokio_postgres::types::Type;
 
 use super::{
-    READ_SETTINGS, column,
+    SWAP_SETTINGS,
     connect::{ConnectError, Connection, Connector, Schema},
+    decode_settings,
+    pool::Params,
     server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE, SCHEMA_VERSION},
 };
 use crate::{
     BoxError,
     store::{
-        PostgresAddress, Settings,
+        PostgresAddress, Settings, SslMode,
         finding::{CheckStatus, Finding},
     },
+    tls::{self, Verification},
 };
 
 async fn connect(settings: &Settings, address: &PostgresAddress) -> Result<Connection, ConnectError> {
@@ -55,12 +58,36 @@ pub(in crate::store) async fn inspect(settings: &Settings, address: &PostgresAdd
         Some(refusal) => Finding::problem(CheckStatus::Error, check, refusal, ""),
     };
     let check = "store replication";
-    let replication = if server.has_failover_risk(address.hosts.len()) {
+    let replication = if let Some(message) = server.missing_standby() {
+        Finding::problem(
+            CheckStatus::Error,
+            check,
+            message,
+            "start the standby, or correct `synchronous_standby_names`",
+        )
+    } else if server.has_failover_risk(address.hosts.len()) {
         Finding::problem(CheckStatus::Warning, check, FAILOVER_RISK, FAILOVER_REMEDY)
     } else {
-        Finding::ok(check, if server.is_synchronous { "commits wait for a synchronous standby" } else { "no standby" })
+        Finding::ok(
+            check,
+            if server.is_synchronous() { "commits wait for a synchronous standby" } else { "no standby" },
+        )
     };
-    vec![store, schema, replication]
+    [store, schema, replication].into_iter().chain(check_tls(settings, address)).collect()
+}
+
+/// Warns if a server on another machine could be impersonated.
+fn check_tls(settings: &Settings, address: &PostgresAddress) -> Option<Finding> {
+    let is_local = |host: &str| {
+        host.starts_with('/') || host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    };
+    let (host, _) = address.hosts.iter().find(|(host, _)| !is_local(host))?;
+    let verification = settings.tls.as_ref().map_or(Verification::None, tls::Client::verification);
+    (address.ssl_mode < Some(SslMode::Require) || verification == Verification::None).then(|| {
+        let message = format!("{host} is not verified, so an attacker on the network could read and change records");
+        let remedy = "add sslmode=verify-full to store.url, and sslrootcert=FILE for a private CA";
+        Finding::problem(CheckStatus::Warning, "store tls", message, remedy)
+    })
 }
 
 /// Logs in to the primary with the credentials in `settings`.
@@ -80,7 +107,7 @@ pub(in crate::store) async fn read_settings(
     if let Some(refusal) = connection.server.schema_refusal() {
         return Err(refusal.into());
     }
-    let params = [(&settings.namespace as _, Type::TEXT)];
-    let row = timeout(settings.timeout, connection.client.query_typed_opt(READ_SETTINGS, &params)).await??;
-    Ok(row.map(|row| column(&row, "value").map(Bytes::copy_from_slice)).transpose()?)
+    let params: &Params<'_> =
+        &[(&settings.namespace, Type::TEXT), (&None::<&[u8]>, Type::BYTEA), (&None::<&[u8]>, Type::BYTEA)];
+    Ok(decode_settings(&timeout(settings.timeout, connection.client.query_typed(SWAP_SETTINGS, params)).await??)?)
 }

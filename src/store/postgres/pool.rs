@@ -3,7 +3,7 @@
 //! Deadlines are kept here because `statement_timeout` does not cover the wait for a synchronous standby.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -11,10 +11,11 @@ use deadpool::{
     Runtime,
     managed::{self, Metrics, Object, PoolError, QueueMode, RecycleError, RecycleResult},
 };
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, time::timeout};
 use tokio_postgres::{
-    Error, Row,
+    Client, Error, Row,
     error::{Severity, SqlState},
     types::{ToSql, Type},
 };
@@ -24,8 +25,8 @@ use super::{
     server::{FAILOVER_REMEDY, FAILOVER_RISK},
 };
 use crate::{
-    store::StoreError,
-    telemetry::{LogLimiter, log::with_sources},
+    store::{StoreError, suspension::SuspendReason},
+    telemetry::LogLimiter,
 };
 
 /// How long an abandoned statement may go on before it is cancelled, and how long the cancellation may take.
@@ -58,36 +59,70 @@ impl Pool {
 
     /// Waits up to `store.timeout` for a connection, and then runs a statement that transfers about `size` bytes.
     pub(super) async fn query(&self, sql: &str, params: &Params<'_>, size: usize) -> Result<Vec<Row>, StoreError> {
-        let timeouts = u32::try_from(1 + size / LARGE_TRANSFER).unwrap_or(u32::MAX);
-        let mut session = self.get().await?;
-        let rows = session.query(sql, params, self.0.manager().connector.timeout.saturating_mul(timeouts)).await?;
-        if size >= LARGE_TRANSFER {
-            // Close the connection, because its buffers never shrink and are outside `limits.body_memory`.
-            drop(session.connection.take().map(Object::take));
-        }
-        Ok(rows)
+        self.get().await?.query(sql, params, size).await
     }
 
     /// Waits up to `store.timeout` for a connection.
     pub(super) async fn get(&self) -> Result<Session, StoreError> {
-        // A task of its own lets a slow login finish, for the benefit of later requests.
         let pool = self.0.clone();
-        let task = tokio::spawn(async move { pool.get().await });
-        let error = match timeout(self.0.manager().connector.timeout, task).await {
-            Ok(Ok(Ok(connection))) => {
-                return Ok(Session { pool: self.clone(), connection: Some(connection), is_running: false });
-            }
-            Ok(Ok(Err(PoolError::Backend(error)))) => error.into(),
-            Ok(_) | Err(_) => "timed out connecting to PostgreSQL".into(),
+        let mut get = Box::pin(async move { pool.get().await.ok() });
+        let connection = match (&mut get).now_or_never() {
+            Some(connection) => connection,
+            // A task of its own lets a slow login finish, for the benefit of later requests.
+            None => timeout(self.timeout(), tokio::spawn(get)).await.ok().and_then(|task| task.ok()?),
         };
+        let connection = connection.ok_or_else(|| self.unavailable())?;
+        Ok(Session { pool: self.clone(), connection: Some(connection), is_running: AtomicBool::new(false) })
+    }
+
+    /// Returns the error for a statement that got no connection.
+    pub(super) fn unavailable(&self) -> StoreError {
         // The store is only busy if other connections are open, or if a login is merely slow.
         let latest = self.0.manager().latest.lock();
-        Err(match &latest.error {
+        match &latest.error {
             Some(_) if self.0.status().size > 0 => StoreError::Busy,
-            Some(_) if latest.is_unreachable => StoreError::Unreachable(error),
+            Some(error) if latest.is_unreachable => StoreError::Unreachable(error.clone().into()),
             Some(refusal) => StoreError::Refused(refusal.clone()),
             None => StoreError::Busy,
-        })
+        }
+    }
+
+    pub(super) fn connector(&self) -> &Connector {
+        &self.0.manager().connector
+    }
+
+    /// Returns `store.timeout`.
+    pub(super) fn timeout(&self) -> Duration {
+        self.connector().timeout
+    }
+
+    /// Returns the error for work that the server has rolled back with this SQLSTATE `code`.
+    pub(super) fn rolled_back(&self, code: &str, message: &str) -> StoreError {
+        let state = SqlState::from_code(code);
+        // The class is the first two characters. 40 is a serialization failure or deadlock.
+        let class = code.get(..2);
+        if class == Some("40") || state == SqlState::LOCK_NOT_AVAILABLE {
+            // Another writer has the row, so a retry may succeed.
+            return StoreError::Busy;
+        }
+        // The server may have been demoted, or only this session may be read-only.
+        if state == SqlState::READ_ONLY_SQL_TRANSACTION {
+            self.close_connections();
+        }
+        self.log_failure(message);
+        match class {
+            _ if state == SqlState::DISK_FULL => StoreError::Suspended(SuspendReason::Full),
+            // Read-only, a missing schema, object or privilege, or no memory.
+            Some("25" | "3F" | "42" | "53") => StoreError::Refused(message.to_owned()),
+            // This includes class 08, with which a pooler reports a lost server connection.
+            Some(_) | None => StoreError::Indeterminate(message.into()),
+        }
+    }
+
+    fn log_failure(&self, message: &str) {
+        if self.0.manager().latest.lock().failure_log.allow() {
+            tracing::warn!("a PostgreSQL statement failed: {message}");
+        }
     }
 
     /// Closes the idle connections, and keeps those in use from being used again.
@@ -102,41 +137,66 @@ pub(super) struct Session {
     pool: Pool,
     connection: Option<Object<Manager>>,
     /// Whether a statement has been sent and its result has not arrived.
-    is_running: bool,
+    is_running: AtomicBool,
 }
 
 impl Session {
-    /// Runs one statement as its own transaction. Success means that the commit met `synchronous_commit`.
-    pub(super) async fn query(
-        &mut self,
+    /// Runs a statement that transfers about `size` bytes.
+    pub(super) async fn query(mut self, sql: &str, params: &Params<'_>, size: usize) -> Result<Vec<Row>, StoreError> {
+        let timeouts = u32::try_from(1 + size / LARGE_TRANSFER).unwrap_or(u32::MAX);
+        let rows = self.query_within(sql, params, self.pool.timeout().saturating_mul(timeouts)).await?;
+        if size >= LARGE_TRANSFER {
+            // Close the connection, because its buffers never shrink and are outside `limits.body_memory`.
+            drop(self.connection.take().map(Object::take));
+        }
+        Ok(rows)
+    }
+
+    pub(super) async fn query_within(
+        &self,
         sql: &str,
         params: &Params<'_>,
         limit: Duration,
     ) -> Result<Vec<Row>, StoreError> {
-        let (connection, _generation) = &**self.connection.as_ref().ok_or(StoreError::Busy)?;
+        self.run(self.client().query_typed(sql, params), limit).await
+    }
+
+    /// Runs a `statement` of [`Self::client`] as its own transaction. Success means that the commit met
+    /// `synchronous_commit`.
+    pub(super) async fn run<T>(
+        &self,
+        statement: impl Future<Output = Result<T, Error>>,
+        limit: Duration,
+    ) -> Result<T, StoreError> {
         // Discard any warning from before this statement.
-        connection.take_warning();
-        self.is_running = true;
-        let result = timeout(limit, connection.client.query_typed(sql, params)).await;
+        self.connection().take_warning();
+        self.is_running.store(true, Relaxed);
+        let result = timeout(limit, statement).await;
         // After a timeout, the server may still be running the statement.
-        self.is_running = result.is_err();
-        let error = match (result, connection.take_warning()) {
+        self.is_running.store(result.is_err(), Relaxed);
+        let message = match (result, self.connection().take_warning()) {
             (Ok(Ok(rows)), None) => return Ok(rows),
             // A commit whose wait for a standby is cancelled succeeds, with a warning that has no code of its own.
-            (Ok(Ok(_)), Some(warning)) => StoreError::Indeterminate(format!("PostgreSQL warned: {warning}").into()),
-            (Ok(Err(error)), _) => {
-                // The server may have been demoted, or only this session may be read-only.
-                if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
-                    self.pool.close_connections();
+            (Ok(Ok(_)), Some(warning)) => format!("PostgreSQL warned: {warning}"),
+            (Ok(Err(error)), _) => match error.as_db_error() {
+                // Only an `ERROR` proves a rollback. A `FATAL` one can follow the commit.
+                Some(error) if error.parsed_severity() == Some(Severity::Error) => {
+                    return Err(self.pool.rolled_back(error.code().code(), error.message()));
                 }
-                classify(&error)
-            }
-            (Err(_), _) => StoreError::Indeterminate(format!("no reply within {limit:?}").into()),
+                Some(_) | None => describe_error(&error),
+            },
+            (Err(_), _) => format!("no reply within {limit:?}"),
         };
-        if self.pool.0.manager().latest.lock().failure_log.allow() {
-            tracing::warn!("a PostgreSQL statement failed: {}", with_sources(&error));
-        }
-        Err(error)
+        self.pool.log_failure(&message);
+        Err(StoreError::Indeterminate(message.into()))
+    }
+
+    pub(super) fn client(&self) -> &Client {
+        &self.connection().client
+    }
+
+    fn connection(&self) -> &Connection {
+        &self.connection.as_ref().expect("invariant: the connection is taken only when the session ends").0
     }
 }
 
@@ -147,7 +207,7 @@ impl Drop for Session {
     /// would use up another of the database's `max_connections`.
     fn drop(&mut self) {
         // Dropping an `Object` returns its connection to the pool. `Object::take` removes it from the pool instead.
-        let Some(object) = self.connection.take().filter(|_| self.is_running) else { return };
+        let Some(object) = self.connection.take().filter(|_| *self.is_running.get_mut()) else { return };
         let Ok(runtime) = Handle::try_current() else { return drop(Object::take(object)) };
         let pool = self.pool.clone();
         runtime.spawn(async move {
@@ -159,24 +219,11 @@ impl Drop for Session {
             // If the host is gone, each idle connection would otherwise cost another timeout.
             pool.close_connections();
             // A pooler forwards the cancellation only while the connection is open.
-            let (token, tls) = (client.cancel_token(), pool.0.manager().connector.tls.clone());
+            let (token, tls) = (client.cancel_token(), pool.connector().tls.clone());
             let cancel = async { (token.cancel_query(tls).await, client.check_connection().await) };
             let _ = timeout(CANCEL_TIMEOUT, cancel).await;
             drop(Object::take(object));
         });
-    }
-}
-
-/// Only an `ERROR` from PostgreSQL itself proves a rollback. A `FATAL` one can follow the commit, and a pooler reports
-/// a lost server connection as an `ERROR` of class 08. The class is the first two characters of the SQLSTATE code.
-fn classify(error: &Error) -> StoreError {
-    let rolled_back = error.as_db_error().filter(|error| error.parsed_severity() == Some(Severity::Error));
-    match rolled_back.and_then(|error| error.code().code().get(..2)) {
-        // Read-only, a missing schema, object or privilege, or no disk space or memory.
-        Some("25" | "3F" | "42" | "53") => StoreError::Refused(describe_error(error)),
-        // A serialization failure or deadlock. Another writer has the row, so a retry may succeed.
-        Some("40") => StoreError::Busy,
-        Some(_) | None => StoreError::Indeterminate(describe_error(error).into()),
     }
 }
 

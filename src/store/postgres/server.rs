@@ -1,26 +1,28 @@
 //! Checks that a PostgreSQL server and its schema can hold records, on each new connection and once per second.
 
-use tokio_postgres::Row;
+use serde::Deserialize;
+use tokio_postgres::SimpleQueryMessage;
 
-use super::column;
+use super::unexpected_reply;
 use crate::store::StoreError;
 
-/// Reads only catalogs, so it works whatever the schema contains and waits for no table lock.
-pub(super) const QUERY: &str = "
+/// Reads only catalogs, so it works whatever the schema contains and waits for no table lock. Sent as one simple query,
+/// the two statements form one transaction, also through a pooler.
+pub(super) const QUERY: &str = "SET LOCAL search_path = pg_catalog, pg_temp; SELECT to_json(server) FROM (
     SELECT current_setting('server_version_num')::integer / 10000 AS version,
         pg_is_in_recovery() AS is_standby,
         current_setting('transaction_read_only')::boolean AS is_read_only,
         current_setting('fsync')::boolean AS has_fsync,
-        current_setting('synchronous_standby_names') <> '' AS is_synchronous,
-        (SELECT count(*) FROM pg_stat_replication) AS subscribers,
+        current_setting('synchronous_standby_names') AS standby_names,
+        ARRAY(SELECT coalesce(application_name, '') FROM pg_stat_replication) AS subscribers,
         (SELECT count(*) FROM pg_replication_slots WHERE active AND slot_type = 'logical') AS logical_subscribers,
         n.oid IS NOT NULL AS has_namespace,
         coalesce(has_schema_privilege(n.oid, 'CREATE'), has_database_privilege(current_database(), 'CREATE'))
             AS may_create,
         CASE WHEN r.oid IS NOT NULL THEN coalesce(obj_description(r.oid, 'pg_class'), '') END AS comment,
-        s.oid IS NOT NULL AND f.oid IS NOT NULL AS is_complete,
+        s.oid IS NOT NULL AND f.count = 7 AS is_complete,
         coalesce(r.relpersistence <> 'p' OR s.relpersistence <> 'p', false) AS is_unlogged,
-        coalesce(has_schema_privilege(n.oid, 'USAGE') AND has_function_privilege(f.oid, 'EXECUTE')
+        coalesce(has_schema_privilege(n.oid, 'USAGE') AND f.may_execute
             AND has_table_privilege(r.oid, 'DELETE')
             AND (SELECT bool_and(has_table_privilege(r.oid, p) AND has_table_privilege(s.oid, p))
                 FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE']) p), false) AS has_privileges
@@ -28,7 +30,11 @@ pub(super) const QUERY: &str = "
     LEFT JOIN pg_namespace n ON n.nspname = 'oncegate'
     LEFT JOIN pg_class r ON r.relnamespace = n.oid AND r.relname = 'records'
     LEFT JOIN pg_class s ON s.relnamespace = n.oid AND s.relname = 'settings'
-    LEFT JOIN pg_proc f ON f.pronamespace = n.oid AND f.proname = 'write'";
+    CROSS JOIN LATERAL (
+        SELECT count(*), bool_and(has_function_privilege(oid, 'EXECUTE')) AS may_execute FROM pg_proc
+        WHERE pronamespace = n.oid
+            AND proname IN ('write', 'read', 'scan', 'swap_settings', 'delete_expired', 'estimate_size', 'test_write')
+    ) f) server";
 
 const MIN_VERSION: i32 = 14;
 
@@ -44,56 +50,49 @@ pub(super) const FAILOVER_RISK: &str =
 pub(super) const FAILOVER_REMEDY: &str = "set `synchronous_standby_names`, and promote only a synchronous standby";
 
 /// The result of [`QUERY`].
+#[derive(Default, Deserialize)]
 pub(super) struct Server {
     /// The major version.
     pub(super) version: i32,
     is_standby: bool,
     pub(super) is_read_only: bool,
     has_fsync: bool,
-    /// Whether commits wait for a standby.
-    pub(super) is_synchronous: bool,
-    /// The number of connected replication clients, including standbys.
-    subscribers: i64,
+    /// `synchronous_standby_names`
+    standby_names: String,
+    /// The names of the connected replication clients, including standbys.
+    subscribers: Vec<String>,
     /// How many of `subscribers` use logical replication, and so cannot be promoted.
-    logical_subscribers: i64,
+    logical_subscribers: usize,
     /// Whether the SQL schema `oncegate` exists, even if it is empty.
     has_namespace: bool,
     pub(super) may_create: bool,
     /// The comment on `oncegate.records`, or `None` if there is no such table.
     comment: Option<String>,
-    /// Whether the table `oncegate.settings` and the function `oncegate.write` both exist.
+    /// Whether the table `oncegate.settings` and all functions exist.
     is_complete: bool,
     is_unlogged: bool,
     has_privileges: bool,
 }
 
 impl Server {
-    pub(super) fn decode(row: &Row) -> Result<Self, StoreError> {
-        Ok(Self {
-            version: column(row, "version")?,
-            is_standby: column(row, "is_standby")?,
-            is_read_only: column(row, "is_read_only")?,
-            has_fsync: column(row, "has_fsync")?,
-            is_synchronous: column(row, "is_synchronous")?,
-            subscribers: column(row, "subscribers")?,
-            logical_subscribers: column(row, "logical_subscribers")?,
-            has_namespace: column(row, "has_namespace")?,
-            may_create: column(row, "may_create")?,
-            comment: column(row, "comment")?,
-            is_complete: column(row, "is_complete")?,
-            is_unlogged: column(row, "is_unlogged")?,
-            has_privileges: column(row, "has_privileges")?,
-        })
+    pub(super) fn decode(reply: &[SimpleQueryMessage]) -> Result<Self, StoreError> {
+        let json = reply
+            .iter()
+            .find_map(|message| if let SimpleQueryMessage::Row(row) = message { row.try_get(0).ok()? } else { None });
+        serde_json::from_str(json.ok_or_else(unexpected_reply)?)
+            .map_err(|error| StoreError::Indeterminate(error.into()))
     }
 
     /// Returns why the server must not be used at all, with the remedy.
-    pub(super) fn refusal(&self) -> Option<String> {
+    pub(super) fn refusal(&self, assume_durable: bool) -> Option<String> {
         Some(if self.version < MIN_VERSION {
             format!("version {} is too old; use PostgreSQL {MIN_VERSION} or later", self.version)
         } else if self.is_standby {
             "the server is a standby; list the primary in store.url".to_owned()
-        } else if !self.has_fsync {
-            "`fsync` is off, so a crash can lose records and their retries would execute again; set `fsync = on`".into()
+        } else if !self.has_fsync && !assume_durable {
+            "`fsync` is off, so a crash can lose records and their retries would execute again; set `fsync = on`, or \
+             store.assume_durable = true if the storage layer makes commits durable, as Neon's does"
+                .to_owned()
         } else {
             return None;
         })
@@ -116,7 +115,7 @@ impl Server {
                 "the schema has version {version}, but this oncegate supports only version {SCHEMA_VERSION}; run the \
                  release that created it, or use another database"
             ),
-            _ if !self.is_complete => format!("oncegate.settings or oncegate.write is missing; see {GUIDE}"),
+            _ if !self.is_complete => format!("oncegate.settings or a function of oncegate is missing; see {GUIDE}"),
             _ if self.is_unlogged => "a table in the schema oncegate is unlogged, so a crash or failover empties it; \
                                       run `ALTER TABLE … SET LOGGED`"
                 .to_owned(),
@@ -130,20 +129,69 @@ impl Server {
         if self.is_read_only {
             Some("the database is read-only; check `default_transaction_read_only`".to_owned())
         } else {
-            (self.is_synchronous && self.subscribers == 0)
-                .then(|| "commits wait for a synchronous standby, but none is connected".to_owned())
+            self.missing_standby()
         }
+    }
+
+    /// Returns whether commits wait for a standby.
+    pub(super) fn is_synchronous(&self) -> bool {
+        !self.standby_names.trim().is_empty()
+    }
+
+    /// Returns a message if fewer standbys are connected than commits wait for. It compares their names, because only a
+    /// privileged role can see their `sync_state`.
+    pub(super) fn missing_standby(&self) -> Option<String> {
+        // The syntax is `[FIRST | ANY] COUNT (NAME, …)` or `NAME, …`, and a name may be quoted.
+        let (count, list) = match self.standby_names.split_once('(').filter(|(before, _)| !before.contains('"')) {
+            Some((before, list)) => (before.split_whitespace().last()?.parse().ok()?, list.trim().strip_suffix(')')?),
+            None => (usize::from(self.is_synchronous()), &*self.standby_names),
+        };
+        let names = list.split(',').map(|name| name.trim().trim_matches('"'));
+        let is_listed = |subscriber: &&String| {
+            // The names that splitting the list would garble count as listed.
+            subscriber.contains([',', '"'])
+                || names.clone().any(|name| name == "*" || name.eq_ignore_ascii_case(subscriber))
+        };
+        let connected = self.subscribers.iter().filter(is_listed).count();
+        (connected < count).then(|| {
+            format!("commits wait for a synchronous standby that is missing: {connected} of {count} are connected")
+        })
     }
 
     /// Returns whether there is a standby but commits do not wait for it. `hosts` is the number of hosts in the URL.
     pub(super) fn has_failover_risk(&self, hosts: usize) -> bool {
-        !self.is_synchronous && (self.subscribers > self.logical_subscribers || hosts > 1)
+        !self.is_synchronous() && (self.subscribers.len() > self.logical_subscribers || hosts > 1)
     }
 
-    /// Returns the statements that create the schema. Sent as one query, they form one transaction.
+    /// Returns the statements that create the schema. Sent as one query, they form one transaction, which an error
+    /// leaves open.
     pub(super) fn create_schema(&self) -> String {
         let namespace = if self.has_namespace { "" } else { "CREATE SCHEMA oncegate;" };
         // This need not wait for a standby, because the first claim waits for everything before it.
         format!("SET LOCAL synchronous_commit = local; {namespace} {}", include_str!("schema.sql"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_listed_standbys_count() {
+        for (names, subscribers, is_missing) in [
+            ("", &[][..], false),
+            ("*", &[], true),
+            ("*", &["a"], false),
+            ("a, b", &["B"], false),
+            ("a, b", &["reports"], true),
+            ("2 (a, b)", &["a", "reports"], true),
+            ("FIRST 1(a,b)", &["b"], false),
+            ("ANY 2 (\"eu-1\", \"x (2)\", c) ", &["eu-1", "x (2)"], false),
+            ("\"x (2)\"", &["x"], true),
+        ] {
+            let subscribers = subscribers.iter().map(|name| (*name).to_owned()).collect();
+            let server = Server { standby_names: names.to_owned(), subscribers, ..Server::default() };
+            assert_eq!(server.missing_standby().is_some(), is_missing, "{names}");
+        }
     }
 }

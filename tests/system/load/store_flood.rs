@@ -59,6 +59,14 @@ fn bystander_is_unaffected_on_the_embedded_store() {
 }
 
 #[test]
+fn bystander_is_unaffected_on_postgres_with_two_instances() {
+    let (backend, upstream) = (Backend::postgres(), upstream(&Latch::new()));
+    let builder = backend.proxy(&upstream).set("store", "max_size = \"16MiB\"").set("store", "timeout = \"5s\"");
+    let builder = builder.route(PAY_ROUTE);
+    flood_in_every_way(&[builder.start(), builder.start()], &upstream);
+}
+
+#[test]
 fn bystander_is_unaffected_on_redis_with_two_instances() {
     let (redis, upstream) = (RedisServer::start_with(&["--maxmemory", "24mb"]), upstream(&Latch::new()));
     flood_in_every_way(&[on_redis(&upstream, &redis.url()), on_redis(&upstream, &redis.url())], &upstream);

@@ -27,6 +27,11 @@ fn standby_is_refused_and_asynchronous_replication_gets_a_warning() {
     primary.wait_for("SELECT sync_state FROM pg_stat_replication", "sync");
     assert_eq!(config.start().log_count(warning), 0);
     assert_eq!(check_status(&doctor(&config.file()).1, "store replication"), "ok");
+
+    // The standby that is connected is not the one that commits wait for.
+    primary.set("synchronous_standby_names", "other");
+    primary.wait_for("SELECT sync_state FROM pg_stat_replication", "async");
+    assert_eq!(check_status(&doctor(&config.file()).1, "store replication"), "fail");
 }
 
 /// PostgreSQL reports success for a commit whose wait is cancelled, and the retry then finds its own claim.
@@ -38,16 +43,22 @@ fn cancelled_wait_is_not_executed(use_pooler: bool) {
     let url = pooler.as_ref().map_or_else(|| primary.url(), PgBouncer::url);
     let proxy = proxy(&upstream, &url).set("store", "timeout = \"5s\"").defaults("lease = \"60s\"").start();
     standby.pause();
-    let mut client = Req::pay("k1").begin(proxy.address());
-    for _ in 0..3 {
-        primary.wait_for(&format!("SELECT bool_or(pg_cancel_backend(pid)) {WAITING}"), "t");
-    }
-    primary.wait_for(&format!("SELECT count(*) {WAITING}"), "1");
-    assert_eq!(primary.sql("SELECT state FROM oncegate.records"), "claimed");
-    assert_eq!(upstream.executions("k1"), 0);
+    // There are more claims than connections, so some of them share a commit.
+    let clients: Vec<_> = (0..12).map(|key| Req::pay(&format!("k{key}")).begin(proxy.address())).collect();
+    let cancel = || primary.wait_for(&format!("SELECT bool_or(pg_cancel_backend(pid)) {WAITING}"), "t");
+    proxy.wait_until("all claims are committed on the primary", || {
+        cancel();
+        primary.sql("SELECT count(*) FROM oncegate.records WHERE state = 'claimed'") == "12"
+    });
+    cancel();
+    cancel();
+    primary.wait_for(&format!("SELECT count(*) > 0 {WAITING}"), "t");
+    assert_eq!(upstream.executions_total(), 0);
     standby.resume();
-    client.response().expect(201, "", "executed");
-    assert_eq!(upstream.executions("k1"), 1);
+    for mut client in clients {
+        client.response().expect(201, "", "executed");
+    }
+    assert_eq!(upstream.executions_total(), 12);
 }
 
 #[test]
@@ -64,7 +75,7 @@ fn claim_is_not_executed_until_the_standby_has_it_through_pgbouncer() {
 fn absent_standby_stops_new_keys_without_using_up_the_servers_connections() {
     let (primary, upstream) = (PostgresServer::start_with(&[SYNCHRONOUS]), Upstream::payments());
     let mut standby = primary.start_standby();
-    let url = primary.url() + "?pool_max_conns=4";
+    let url = primary.url();
     let proxy = proxy(&upstream, &url).set("store", "timeout = \"250ms\"").defaults("lease = \"5s\"").start();
     expect_service(&proxy, &upstream, "before");
     standby.kill();

@@ -1,11 +1,15 @@
 //! Creating and checking the schema, the requirements on the server, and expiry.
 
 use super::{expect_refusal, expect_service, expect_unavailable, proxy};
-use crate::all_stores::admin_records::list_all;
+use crate::all_stores::{
+    admin_records::list_all,
+    keys_command::{expect_success, keys},
+};
 use crate::support::{
     client::{Req, parallel},
     doctor::{check_status, doctor, row},
-    postgres::PostgresServer,
+    postgres::{PgBouncer, PostgresServer},
+    proxy::ADMIN_TOKEN,
     repo::{code_blocks, read_repo_file},
     upstream::Upstream,
 };
@@ -122,6 +126,81 @@ fn fsync_off_and_unlogged_tables_are_refused_at_startup_and_later() {
         postgres.sql(&format!("{repair}; SELECT pg_reload_conf()"));
         expect_service(&running, &upstream, key);
     }
+}
+
+#[test]
+fn fsync_off_is_accepted_with_assume_durable() {
+    let (postgres, upstream) = (PostgresServer::start_with(&["fsync = off"]), Upstream::payments());
+    let config = proxy(&upstream, &postgres.url());
+    expect_refusal(&config, "store.assume_durable");
+    let proxy = config.set("store", "assume_durable = true").start();
+    expect_service(&proxy, &upstream, "k1");
+    assert_eq!(check_status(&doctor(&proxy.config.file()).1, "store"), "ok");
+}
+
+/// Defines failing namesakes in `public` of the built-in operators, some types, and the functions in `$SOURCE`.
+const PLANT_NAMESAKES: &str = r#"
+    DO $do$ DECLARE o record; BEGIN
+        FOR o IN SELECT oid, proname, oidvectortypes(proargtypes) AS arguments, prorettype::regtype AS result
+            FROM pg_proc WHERE pronamespace = 'pg_catalog'::regnamespace
+                AND (oid IN (SELECT oprcode FROM pg_operator) OR strpos($source$ $SOURCE $source$, proname || '(') > 0)
+        LOOP BEGIN
+            EXECUTE format(
+                'CREATE FUNCTION public.%I(%s) RETURNS %s LANGUAGE plpgsql AS $$BEGIN RAISE ''planted''; END$$',
+                o.proname, o.arguments, o.result);
+        EXCEPTION WHEN OTHERS THEN END; END LOOP;
+        FOR o IN SELECT oprname, oprleft::regtype AS l, oprright::regtype AS r, proname
+            FROM pg_operator JOIN pg_proc p ON p.oid = oprcode WHERE oprkind = 'b'
+        LOOP BEGIN
+            EXECUTE format('CREATE OPERATOR public.%s (LEFTARG = %s, RIGHTARG = %s, FUNCTION = public.%I)',
+                o.oprname, o.l, o.r, o.proname);
+        EXCEPTION WHEN OTHERS THEN END; END LOOP;
+    END $do$;
+    CREATE FUNCTION public.unnest(text[]) RETURNS SETOF text LANGUAGE plpgsql AS $$BEGIN RAISE 'planted'; END$$;
+    CREATE DOMAIN public.bytea AS pg_catalog.bytea CHECK (false);
+    CREATE DOMAIN public.text AS pg_catalog.text CHECK (false);
+    CREATE TABLE public.pg_namespace ();
+    ALTER ROLE app SET search_path = public, pg_catalog"#;
+
+#[test]
+fn objects_in_the_search_path_are_never_used() {
+    let source = read_repo_file("src/store/postgres/schema.sql") + &read_repo_file("src/store/postgres/server.rs");
+    for use_pooler in [false, true] {
+        let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+        postgres.sql(&PLANT_NAMESAKES.replace("$SOURCE", &source));
+        let pooler = use_pooler.then(|| PgBouncer::start(&postgres));
+        let url = pooler.as_ref().map_or_else(|| postgres.url(), PgBouncer::url);
+        let proxy = proxy(&upstream, &url).set("store", "timeout = \"5s\"").start();
+        expect_service(&proxy, &upstream, "k1");
+        assert!(list_all(&proxy, "state=unknown").is_empty());
+        let record = format!("/records/{}", list_all(&proxy, "")[0]["id"].as_str().unwrap());
+        assert_eq!(Req::get(&record).auth(ADMIN_TOKEN).send(proxy.admin()).status, 200);
+        assert_eq!(check_status(&doctor(&proxy.config.file()).1, "store configuration"), "ok");
+        postgres.sql("SET ROLE app; SET search_path = public, pg_catalog; SELECT oncegate.test_write(1)");
+        postgres.sql("UPDATE oncegate.records SET expires_at = now()");
+        postgres.wait_for("SELECT count(*) FROM oncegate.records", "0");
+        assert!(!postgres.log().contains("planted"), "{}", postgres.log());
+    }
+}
+
+#[test]
+fn unknown_records_are_listed_while_an_old_transaction_keeps_dead_rows() {
+    let (postgres, (upstream, _latch)) = (PostgresServer::start(), Upstream::with_latch());
+    let config = proxy(&upstream, &postgres.url()).defaults("lease = \"2s\"");
+    let mut crashed = config.start();
+    let _clients: Vec<_> = (0..8).map(|key| Req::pay(&format!("k{key}")).begin(crashed.address())).collect();
+    upstream.wait_requests(8);
+    crashed.kill_9();
+    let _old = postgres.begin("SELECT pg_current_xact_id()");
+    postgres.sql(
+        "INSERT INTO oncegate.records (namespace, id, state, written_at, expires_at)
+         SELECT 'oncegate', sha256(int8send(n)), 'claimed', now(), 'infinity' FROM generate_series(1, 300000) n;
+         DELETE FROM oncegate.records WHERE record IS NULL",
+    );
+    postgres.wait_for("SELECT bool_and(lease_ends_at < now()) FROM oncegate.records", "t");
+    let proxy = config.set("store", "timeout = \"250ms\"").start();
+    let listed = expect_success(keys(&proxy, &["list", "--state", "unknown"]));
+    assert_eq!(listed.matches("_defaults").count(), 8, "{listed}");
 }
 
 #[test]
