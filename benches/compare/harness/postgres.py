@@ -1,11 +1,13 @@
-"""Measures the PostgreSQL store against pgbench, with many records, and under a short retention."""
+"""Measures the PostgreSQL store's cost and latency, a bystander during a flood, and the table's growth."""
 
 import argparse
+import collections
 import concurrent.futures
+import contextlib
 import glob
+import http.client
 import json
 import os
-import re
 import signal
 import statistics
 import subprocess
@@ -14,11 +16,12 @@ import tempfile
 import time
 import urllib.request
 
-from .load import LoadRunner, post
+from .load import BODY, HEADERS, LoadRunner, post, run_load_generator
 from .processes import BenchmarkError, free_port, returns_200, version
 from .testbed import Server, Testbed
 
 CONNECTIONS = 32
+FLOOD_CONNECTIONS = 1000
 UNKNOWN = 50
 TOKEN = "admin-token-of-the-benchmark"
 NOBODY = 65534
@@ -34,23 +37,31 @@ url = "http://127.0.0.1:{upstream}"
 response_timeout = "3s"
 max_execution = "4s"
 [store]
-url = "postgres://postgres@127.0.0.1:{postgres}/postgres"
-timeout = "2s"
+url = "postgres://postgres@127.0.0.1:{postgres}/{database}"
+timeout = "{timeout}"
 [defaults]
 lease = "8s"
 retention = "{retention}"
 [log]
 level = "error"
+[[route]]
+name = "pay"
+host = "pay.test"
+path = "/200"
+[[route]]
+name = "other"
+path = "/200"
 """
 
-# The two statements of a first execution.
+# The least that an idempotency table inside the application costs: one prepared statement each for claim and outcome.
+MINIMAL_TABLE = """
+CREATE TABLE minimal (id bytea PRIMARY KEY, created_at timestamptz, response bytea);
+CREATE INDEX ON minimal (created_at)
+"""
 PGBENCH = r"""
 \set key random(1, 9000000000000000000)
-SELECT * FROM oncegate.write('pgbench', sha256(int8send(:key)), '{absent}', NULL, 0, NULL, 'claimed', '_defaults',
-    int8send(:key) || int8send(:key), 1800000000000, 8000, 86400000, :claim, true, false);
-SELECT * FROM oncegate.write('pgbench', sha256(int8send(:key)), '{running,lease_expired,unknown,absent,released}',
-    int8send(:key) || int8send(:key), 0, NULL, 'completed', '_defaults', int8send(:key) || int8send(:key),
-    1800000000000, 8000, 86400000, :outcome, true, false);
+INSERT INTO minimal VALUES (sha256(int8send(:key)), now(), NULL) ON CONFLICT DO NOTHING;
+UPDATE minimal SET response = :response WHERE id = sha256(int8send(:key));
 """
 
 # Copies of one real record under other IDs. Nothing decodes them.
@@ -84,12 +95,27 @@ class Postgres:
     def sql(self, *statements):
         return run([f"{self.programs}/psql", "-XAtq", *self.login, *(f"--command={text}" for text in statements)])
 
-    def pgbench(self, script, sizes, seconds):
-        """Returns the transactions per second. Like oncegate, it sends unnamed statements with parameters."""
-        records = [f"--define={name}=\\x{os.urandom(size).hex()}" for name, size in sizes.items()]
-        options = ["--no-vacuum", "--protocol=extended", f"--client={CONNECTIONS}", f"--time={seconds}"]
-        output = run([f"{self.programs}/pgbench", *self.login, *options, *records, f"--file={script}", "postgres"])
-        return float(re.search(r"tps = ([\d.]+)", output).group(1))
+    def cpu(self):
+        """Returns the server's CPU time in microseconds, including that of the sessions that have ended."""
+        ticks = 0
+        for pid in self.process.pids():
+            with contextlib.suppress(OSError), open(f"/proc/{pid}/stat") as stat:
+                # utime, stime, cutime and cstime; see proc_pid_stat(5).
+                ticks += sum(map(int, stat.read().rsplit(")", 1)[1].split()[11:15]))
+        return ticks * 1e6 / os.sysconf("SC_CLK_TCK")
+
+    def cost(self, table, work):
+        """Calls `work`, and returns the CPU microseconds for each row that it adds to `table`."""
+        count_query = f"SELECT count(*) FROM {table}"
+        rows, cpu = int(self.sql(count_query)), self.cpu()
+        work()
+        cpu = self.cpu() - cpu
+        return cpu / (int(self.sql(count_query)) - rows)
+
+    def pgbench(self, script, seconds):
+        options = ["--no-vacuum", "--protocol=prepared", f"--client={CONNECTIONS}", f"--time={seconds}"]
+        response = f"--define=response=\\x{os.urandom(400).hex()}"
+        run([f"{self.programs}/pgbench", *self.login, *options, response, f"--file={script}", "postgres"])
 
 
 def run(command):
@@ -99,26 +125,25 @@ def run(command):
     return result.stdout.strip()
 
 
-def start_oncegate(testbed, postgres, retention):
+def start_oncegate(testbed, postgres, retention="24h", timeout="2s", binary=None, database="postgres"):
     port, admin = free_port(), free_port()
     ports = {"port": port, "admin": admin, "upstream": testbed.upstream_port, "postgres": postgres.port}
-    file = testbed.write(f"oncegate-{port}.toml", CONFIG.format(token=TOKEN, retention=retention, **ports))
-    process = testbed.start([testbed.binary, "run", "--config", file], "oncegate", port, {"TOKIO_WORKER_THREADS": "1"})
+    text = CONFIG.format(token=TOKEN, retention=retention, timeout=timeout, database=database, **ports)
+    command = [binary or testbed.binary, "run", "--config", testbed.write(f"oncegate-{port}.toml", text)]
+    process = testbed.start(command, "oncegate", port, {"TOKIO_WORKER_THREADS": "1"})
     process.wait_until(lambda: returns_200(f"http://127.0.0.1:{admin}/readyz"), "become ready")
     server = Server("oncegate", process, port)
     server.admin = admin
     return server
 
 
-def create_unknown_records(testbed, postgres, server):
-    """Holds requests in the upstream and then fails them. Returns the size of a claim."""
+def create_unknown_records(testbed, server):
+    """Holds requests in the upstream and then fails them."""
     with concurrent.futures.ThreadPoolExecutor(UNKNOWN) as clients:
         for number in range(UNKNOWN):
             clients.submit(post, server.port, "/held", f"unknown-{number}")
         testbed.upstream.wait_until(lambda: len(testbed.blocking_upstream.held) == UNKNOWN, "hold the requests")
-        size = int(postgres.sql("SELECT min(length(record)) FROM oncegate.records WHERE state <> 'completed'"))
         testbed.blocking_upstream.close_all()
-    return size
 
 
 def list_unknown(server):
@@ -138,25 +163,30 @@ def spread(rates):
     return f"{statistics.median(rates):,.0f} ({min(rates):,.0f}–{max(rates):,.0f})"
 
 
-def measure_throughput(testbed, postgres, load, options):
-    server = start_oncegate(testbed, postgres, "24h")
+def measure_cpu(testbed, postgres, load, options):
+    server = start_oncegate(testbed, postgres)
     script = testbed.write("pgbench.sql", PGBENCH)
+    postgres.sql(MINIMAL_TABLE)
     load.run(server, "first", "/200", CONNECTIONS, 3)
-    sizes = {"outcome": int(postgres.sql("SELECT max(length(record)) FROM oncegate.records"))}
-    sizes["claim"] = create_unknown_records(testbed, postgres, server)
+    create_unknown_records(testbed, server)
 
     def rounds(label):
         """Alternates between the two, so that a change in the machine's speed affects both."""
-        pgbench, oncegate = [], []
-        for _ in range(options.rounds):
-            pgbench.append(postgres.pgbench(script, sizes, options.seconds))
-            oncegate.append(load.run(server, "first", "/200", CONNECTIONS, options.seconds).rate)
-        ratio = statistics.median(oncegate) / statistics.median(pgbench)
-        print(f"| {label} | {spread(oncegate)} | {spread(pgbench)} | {ratio:.0%} |", flush=True)
-        return statistics.median(oncegate)
+        pgbench, oncegate, rates = [], [], []
 
-    print("| Records at the start | oncegate, first executions/s | pgbench, transactions/s | Ratio |")
-    print("|---|---|---|---|")
+        def first_executions():
+            rates.append(load.run(server, "first", "/200", CONNECTIONS, options.seconds).rate)
+
+        for _ in range(options.rounds):
+            pgbench.append(postgres.cost("minimal", lambda: postgres.pgbench(script, options.seconds)))
+            oncegate.append(postgres.cost("oncegate.records", first_executions))
+        ratio = statistics.median(ours / floor for ours, floor in zip(oncegate, pgbench))
+        print(f"| {label} | {spread(rates)} | {spread(oncegate)} | {spread(pgbench)} | {ratio:.2f} |", flush=True)
+        return statistics.median(rates)
+
+    print(f"With {CONNECTIONS} connections:\n")
+    print("| Records at the start | First executions/s | Database CPU for each, µs | For pgbench, µs | Ratio |")
+    print("|---|---|---|---|---|")
     empty = rounds("Few")
     postgres.sql(FILL.format(records=options.records), "VACUUM ANALYZE oncegate.records", "CHECKPOINT")
     size = postgres.sql("SELECT pg_total_relation_size('oncegate.records') / count(*) FROM oncegate.records")
@@ -167,9 +197,57 @@ def measure_throughput(testbed, postgres, load, options):
     testbed.stop(server.process)
 
 
+def measure_latency(testbed, postgres, load, options):
+    """Gives each binary a database of its own, because their schemas may differ."""
+    servers = {}
+    for name, binary in {"oncegate": options.binary, "baseline": options.baseline}.items():
+        if binary:
+            postgres.sql(f"CREATE DATABASE {name}")
+            servers[name] = start_oncegate(testbed, postgres, binary=binary, database=name)
+    medians = {name: [] for name in servers}
+    for _ in range(options.rounds):
+        for name, server in servers.items():
+            medians[name].append(load.run(server, "first", "/200", 1, options.seconds).p50)
+    print(f"With one connection, the median first execution takes {spread(medians['oncegate'])} µs.")
+    if options.baseline:
+        ratio = statistics.median(ours / theirs for ours, theirs in zip(*medians.values()))
+        print(f"The baseline takes {spread(medians['baseline'])} µs, and the ratio is {ratio:.2f}.")
+    print(flush=True)
+    for server in servers.values():
+        testbed.stop(server.process)
+
+
+def pay(port, key):
+    """Returns the status, the `Idempotency-Status` and any problem type of a request on the route `pay`."""
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        connection.request("POST", "/200", BODY, {**HEADERS, "Host": "pay.test", "Idempotency-Key": key})
+        response = connection.getresponse()
+        problem = "" if response.status == 200 else " " + json.load(response)["type"].rsplit(":", 1)[1]
+        return f"{response.status} {response.getheader('Idempotency-Status')}{problem}"
+
+
+def measure_flood(testbed, postgres, load, options):
+    """Uses the default `store.timeout`. `commit_delay` adds 10 ms to each flush of the write-ahead log."""
+    postgres.sql("CREATE DATABASE flood", "ALTER DATABASE flood SET commit_delay = 10000")
+    postgres.sql("ALTER DATABASE flood SET commit_siblings = 0")
+    server = start_oncegate(testbed, postgres, timeout="250ms", database="flood")
+    command = load.command(server, "/200", "new", load.prefix(), FLOOD_CONNECTIONS, options.rounds * options.seconds)
+    with concurrent.futures.ThreadPoolExecutor(100) as clients:
+        flood, payments = clients.submit(run_load_generator, command), []
+        while not flood.done():
+            payments.append(clients.submit(pay, server.port, f"payment-{len(payments)}"))
+            time.sleep(0.05)
+    results = collections.Counter(payment.result() for payment in payments)
+    requests, errors = flood.result()["requests"], flood.result()["error_responses"]
+    print(f"With 10 ms commits, {FLOOD_CONNECTIONS:,} connections sent {requests:,} new keys; {errors:,} were refused.")
+    print("Payments on another route:", ", ".join(f"{count} × `{result}`" for result, count in results.items()), "\n")
+    testbed.stop(server.process)
+
+
 def measure_growth(testbed, postgres, load, options):
     """Shortens the interval of autovacuum along with the retention, so that several cycles fit in the run."""
-    postgres.sql("TRUNCATE oncegate.records", "ALTER SYSTEM SET autovacuum_naptime = '5s'", "SELECT pg_reload_conf()")
+    postgres.sql("DROP SCHEMA IF EXISTS oncegate CASCADE")
+    postgres.sql("ALTER SYSTEM SET autovacuum_naptime = '5s'", "SELECT pg_reload_conf()")
     server = start_oncegate(testbed, postgres, "10s")
     print('With `retention = "10s"` and `autovacuum_naptime = 5s`:\n')
     print("| Seconds | First executions/s | Rows | Table and indexes, MiB |\n|---|---|---|---|")
@@ -182,8 +260,11 @@ def measure_growth(testbed, postgres, load, options):
 
 
 def main():
+    parts = {"cpu": measure_cpu, "latency": measure_latency, "flood": measure_flood, "growth": measure_growth}
     parser = argparse.ArgumentParser(prog="benches/postgres")
     parser.add_argument("--binary", required=True, type=os.path.abspath)
+    parser.add_argument("--baseline", type=os.path.abspath)
+    parser.add_argument("--only", action="append", choices=parts)
     for name, default in {"records": 1_000_000, "rounds": 3, "seconds": 5, "growth-seconds": 80}.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     options = parser.parse_args()
@@ -195,9 +276,9 @@ def main():
         try:
             postgres, load = Postgres(testbed), LoadRunner(testbed)
             server = version(f"{postgres.programs}/postgres", "--version")
-            print(f"PostgreSQL {server}, {CONNECTIONS} connections, medians of {options.rounds} rounds (range):\n")
-            measure_throughput(testbed, postgres, load, options)
-            measure_growth(testbed, postgres, load, options)
+            print(f"PostgreSQL {server}, medians of {options.rounds} rounds (range):\n")
+            for part in options.only or parts:
+                parts[part](testbed, postgres, load, options)
         except BenchmarkError as error:
             sys.exit(str(error))
         finally:
