@@ -8,7 +8,7 @@
 //! - `scripts`: the Lua scripts.
 //! - `index`: the advisory index of unresolved records.
 //! - `conn`: connections to one node, and replica acknowledgement.
-//! - `topology`: routing to the right node, and reconnection.
+//! - `router`: routing to the right node, and reconnection.
 //! - `preflight`, `inspect`: checks of server settings and permissions, when connecting and for `oncegate doctor`.
 //! - `monitor`: detection of data loss and low memory.
 
@@ -20,9 +20,9 @@ mod inspect;
 mod monitor;
 mod preflight;
 mod record;
+mod router;
 mod scan;
 mod scripts;
-mod topology;
 
 use std::{sync::Arc, time::Duration};
 
@@ -42,8 +42,8 @@ use self::{
     index::{Index, shard::Member},
     monitor::Monitor,
     record::{CHUNK_SIZE, ConditionalWrite, MISSING, non_string_row, query, to_row},
+    router::{Preflight, Router},
     scripts::EvalMode,
-    topology::{Preflight, Topology},
 };
 pub(super) use self::{
     id_settings::read_settings,
@@ -66,7 +66,7 @@ use crate::{
 /// A backend on standalone Redis, Sentinel or Cluster.
 #[derive(Debug)]
 pub struct RedisBackend {
-    topology: Arc<Topology>,
+    topology: Arc<Router>,
     monitor: Monitor,
     index: Index,
     namespace: String,
@@ -80,7 +80,7 @@ impl RedisBackend {
     /// Returns [`OpenError::Unusable`] if Redis fails the preflight checks. An unreachable server is not an error.
     pub(super) async fn open(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Self, OpenError> {
         let opened_at = std::time::Instant::now();
-        let topology = Arc::new(Topology::start(settings, workers)?);
+        let topology = Arc::new(Router::start(settings, workers)?);
         let monitor = Monitor::new(Arc::clone(&topology), settings, opened_at)
             .map_err(|error| OpenError::Unusable(format!("the OS random number generator failed: {error}")))?;
         topology.wait_for_first_connect().await.map_err(OpenError::Unusable)?;
@@ -212,7 +212,7 @@ impl RedisBackend {
         };
         let deadline = Instant::now() + self.timeout;
         let Some((conns, is_last_node)) = self.topology.nth_primary(node, deadline).await? else { return Ok(None) };
-        // Bypasses `Topology::run`, so that a missing `SCAN` permission does not hold up claims.
+        // Bypasses `Router::run`, so that a missing `SCAN` permission does not hold up claims.
         let listed = timeout_at(deadline, scan::page(&conns, &self.namespace, position, pending, limit, deadline));
         let timed_out = |_| StoreError::Indeterminate("no reply within store.timeout".into());
         let (records, rest) = listed.await.map_err(timed_out)??;

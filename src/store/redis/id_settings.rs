@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use super::{
     conn::{NodeConnections, errors::to_store_error},
+    router::{Preflight, Router},
     scripts::Script,
-    topology::{Preflight, Topology},
 };
 use crate::{
     BoxError,
@@ -21,7 +21,7 @@ static SWAP_SETTINGS: LazyLock<Script> = LazyLock::new(|| Script::new(include_st
 
 /// Stores `new`, if given, provided that the stored value equals `expected`. Returns the value stored afterwards.
 pub(super) async fn swap(
-    topology: &Topology,
+    topology: &Router,
     namespace: &str,
     expected: Option<&[u8]>,
     new: Option<&[u8]>,
@@ -45,7 +45,7 @@ pub(super) async fn swap(
 pub(in crate::store) async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxError> {
     let no_workers = Arc::default();
     // Waiting for replicas writes a key, and reads do not need it.
-    let topology = Topology::start(&Settings { wait_replicas: 0, ..settings.clone() }, &no_workers)?;
+    let topology = Router::start(&Settings { wait_replicas: 0, ..settings.clone() }, &no_workers)?;
     topology.wait_for_first_connect().await?;
     let (expected, new) = (None, None);
     Ok(swap(&topology, &settings.namespace, expected, new, Instant::now() + settings.timeout).await?)

@@ -38,9 +38,9 @@ use self::shard::{Entries, Range, Remote, Shard};
 use super::{
     conn::{NodeConnections, errors::to_store_error},
     redis_key_for,
+    router::{Preflight, Primary, Router, supervisor::SupervisedNode},
     scan::{Rows, locate_summaries, scan},
     scripts::Script,
-    topology::{Preflight, Primary, Topology, supervisor::SupervisedNode},
 };
 use crate::{
     idempotency::{RecordId, codec, swap::Phase},
@@ -61,7 +61,7 @@ const DELAY_AFTER_RESHARDING: Duration = Duration::from_secs(3);
 /// Tracks which shard belongs to which primary, and lists and rebuilds the shards.
 #[derive(Debug)]
 pub(super) struct Index {
-    topology: Arc<Topology>,
+    topology: Arc<Router>,
     namespace: String,
     timeout: Duration,
     layout: Mutex<Layout>,
@@ -76,7 +76,7 @@ struct Layout {
 }
 
 impl Index {
-    pub(super) fn new(topology: Arc<Topology>, settings: &Settings) -> Self {
+    pub(super) fn new(topology: Arc<Router>, settings: &Settings) -> Self {
         Self { topology, namespace: settings.namespace.clone(), timeout: settings.timeout, layout: Mutex::default() }
     }
 
@@ -297,7 +297,7 @@ impl Index {
     }
 }
 
-/// Runs `operation` on a node. Bypasses `Topology::run`, so that a rejected index command does not hold up claims.
+/// Runs `operation` on a node. Bypasses `Router::run`, so that a rejected index command does not hold up claims.
 async fn on_node<T, F>(
     node: &SupervisedNode,
     deadline: Instant,

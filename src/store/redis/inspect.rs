@@ -13,7 +13,7 @@ use super::{
         errors::TopologyKind,
     },
     preflight::{self, Requirements},
-    topology::{discovery::Discovery, sentinel, slots::ClusterView},
+    router::{discovery::Discovery, sentinel, slots::ClusterView},
 };
 use crate::store::{
     Location, RedisEndpoint, SentinelAddress, Settings,

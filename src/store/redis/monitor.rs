@@ -50,7 +50,7 @@ use self::{
 };
 use super::{
     conn::{NodeConnections, errors, with_deadline},
-    topology::{Primary, Topology},
+    router::{Primary, Router},
 };
 use crate::store::{Health, RedisEndpoint, Settings, StoreError, health::DataLoss, suspension::SuspendReason};
 
@@ -92,7 +92,7 @@ impl Monitor {
     /// Creates a monitor, which starts at the first [`check`](Self::check). Fails if the OS random number generator
     /// fails.
     pub(super) fn new(
-        topology: Arc<Topology>,
+        topology: Arc<Router>,
         settings: &Settings,
         opened_at: Instant,
     ) -> Result<Self, getrandom::Error> {

@@ -15,8 +15,8 @@ use redis::{Cmd, FromRedisValue, Pipeline, RedisError, Value, pipe};
 
 use super::{
     conn::{NodeConnections, errors::to_store_error, routed::RoutedConnection},
+    router::slots::{hash_tag_for, slot},
     scripts::{EvalMode, Script},
-    topology::slots::{hash_tag_for, slot},
 };
 use crate::{
     idempotency::{

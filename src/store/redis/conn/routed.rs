@@ -1,6 +1,6 @@
 //! A per-operation connection wrapper that records redirects and sends `ASKING` during slot migration.
 //!
-//! `Topology::run` follows the recorded redirect.
+//! `Router::run` follows the recorded redirect.
 
 use std::sync::Arc;
 

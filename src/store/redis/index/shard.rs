@@ -22,8 +22,8 @@ use crate::{
         StoreError,
         redis::{
             conn::{NodeConnections, errors::to_store_error},
+            router::slots::{Keyspace, hash_tag_for},
             scripts::Script,
-            topology::slots::{Keyspace, hash_tag_for},
         },
     },
 };

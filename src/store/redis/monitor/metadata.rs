@@ -25,8 +25,8 @@ use crate::{
         RedisEndpoint, Settings, StoreError,
         redis::{
             conn::NodeConnections,
+            router::slots::{Keyspace, hash_tag_for},
             scripts::Script,
-            topology::slots::{Keyspace, hash_tag_for},
         },
     },
 };
@@ -172,7 +172,7 @@ impl Epochs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::redis::topology::slots::slot;
+    use crate::store::redis::router::slots::slot;
 
     #[test]
     fn standalone_key_names_are_stable() {

@@ -21,7 +21,7 @@ use crate::{
         redis::{
             conn::connect::format_endpoint,
             redis_key_for,
-            topology::{Topology, slots::slot},
+            router::{Router, slots::slot},
         },
         suspension::SuspendReason,
         usage::Space,
@@ -32,7 +32,7 @@ use crate::{
 /// State that belongs to no single primary, because slots and their records move between nodes.
 #[derive(Debug)]
 pub(super) struct Shared {
-    pub(super) topology: Arc<Topology>,
+    pub(super) topology: Arc<Router>,
     pub(super) settings: Settings,
     pub(super) opened_at: Instant,
     /// The metadata that this instance last read. A change reveals a flush or rollback.

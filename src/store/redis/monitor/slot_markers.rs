@@ -26,7 +26,7 @@ use crate::{
                 errors::{self, to_store_error},
             },
             record::MISSING,
-            topology::{Preflight, Topology, slots::hash_tag_for},
+            router::{Preflight, Router, slots::hash_tag_for},
         },
     },
 };
@@ -80,7 +80,7 @@ impl SlotMarker {
     }
 
     /// Reads the keys separately, because during a migration each can be on either node.
-    pub(super) async fn read(&self, topology: &Topology, timeout: Duration) -> Result<SlotStatus, StoreError> {
+    pub(super) async fn read(&self, topology: &Router, timeout: Duration) -> Result<SlotStatus, StoreError> {
         let Self { key, quarantine_key, .. } = self;
         let marker_ms = query_routed(topology, key, Cmd::pttl(key), timeout).await?;
         let quarantine_ms = query_routed(topology, quarantine_key, Cmd::pttl(quarantine_key), timeout).await?;
@@ -116,7 +116,7 @@ impl SlotQuarantines {
 ///
 /// A cluster is new if no node has a metadata key. The monitor's first poll writes those keys, so this must succeed
 /// before it. Otherwise another instance could mistake a marker that is not written yet for data loss.
-pub(super) async fn initialize(topology: &Topology, settings: &Settings) -> Result<bool, StoreError> {
+pub(super) async fn initialize(topology: &Router, settings: &Settings) -> Result<bool, StoreError> {
     let Settings { namespace, timeout, .. } = settings;
     let (primaries, all_slots_served) = topology.primaries();
     let keyspaces = join_all(primaries.iter().map(|primary| topology.keyspace(primary.endpoint.as_ref()))).await;
@@ -146,7 +146,7 @@ pub(super) async fn initialize(topology: &Topology, settings: &Settings) -> Resu
 async fn create_markers(
     conns: &NodeConnections,
     slots: &[u16],
-    topology: &Topology,
+    topology: &Router,
     settings: &Settings,
 ) -> Result<(), StoreError> {
     for slots in slots.chunks(BATCH_SIZE) {
@@ -216,7 +216,7 @@ pub(super) async fn query_local<T: FromRedisValue>(
 
 /// Runs `command` on whichever node has `key`.
 async fn query_routed<T: FromRedisValue>(
-    topology: &Topology,
+    topology: &Router,
     key: &str,
     command: Cmd,
     timeout: Duration,
@@ -231,7 +231,7 @@ async fn query_routed<T: FromRedisValue>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::redis::topology::slots::{SLOTS, slot};
+    use crate::store::redis::router::slots::{SLOTS, slot};
 
     #[test]
     fn marker_keys_hash_to_their_slot() {

@@ -40,7 +40,7 @@ use crate::{
             info::info_number,
             record::{self, MISSING},
             redis_key_for,
-            topology::slots::Keyspace,
+            router::slots::Keyspace,
         },
         suspension::SuspendReason,
     },

@@ -39,7 +39,7 @@ const MAX_IMMEDIATE_REDIRECTS: u32 = 4;
 
 /// A single primary (standalone or Sentinel) or a cluster.
 #[derive(Debug)]
-pub(super) enum Topology {
+pub(super) enum Router {
     Single(TopologyKind, Arc<SupervisedNode>),
     Cluster(Box<Cluster>),
 }
@@ -69,7 +69,7 @@ enum Destination {
     Asking(RedisEndpoint),
 }
 
-impl Topology {
+impl Router {
     /// Starts connecting to the configured deployment.
     pub(super) fn start(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Self, OpenError> {
         let options = ConnectOptions { workers: Arc::clone(workers), ..ConnectOptions::for_redis(settings) };
