@@ -26,7 +26,7 @@ pub mod idempotency {
         pub use crate::idempotency::acquire::{Acquire, Conditions, Event, LocalExecution, ProbeOutcome, Step};
     }
     pub mod codec {
-        pub use crate::idempotency::codec::{DecodeError, HEADER_LEN, SUMMARY_LEN, decode, encode, response_offset};
+        pub use crate::idempotency::codec::{DecodeError, HEADER_LEN, decode, encode, response_offset};
     }
     pub mod decide {
         pub use crate::idempotency::decide::{on_existing, settle};

@@ -24,7 +24,7 @@ const LIMITS: Limits = Limits { timeout: Duration::from_secs(3), max_body_bytes:
 /// Prints one line per check and suggests a fix for each problem. Run it as the same user as oncegate.
 ///
 /// Connects to the upstream without sending a request. For Redis, checks the version, role, eviction policy,
-/// persistence, replicas, clock, memory, ACL and latency, including on failover candidates. For PostgreSQL, checks the
+/// persistence, replicas, clock, memory and ACL, including on failover candidates. For PostgreSQL, checks the
 /// version, role, fsync, schema, privileges and standbys. For the embedded store, checks the file, free space and sync
 /// time. Test writes are removed afterwards. Also checks certificates, unknown outcomes and the readiness of a running
 /// instance.

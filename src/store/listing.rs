@@ -20,15 +20,22 @@ pub enum Cursor {
     Start,
     /// After this record ID, for stores that keep records sorted.
     After(RecordId),
-    /// A Redis `SCAN` position.
+    /// In the middle of a Redis `SCAN`.
     Scan {
-        /// The index of the primary; 0 outside a cluster.
-        node: u16,
-        /// The `SCAN` cursor, which is 0 at both the start and the end.
-        position: u64,
+        /// Where the scan continues, or `None` if it has ended.
+        next: Option<ScanPosition>,
         /// IDs already scanned that did not fit on the previous page.
         pending: Vec<RecordId>,
     },
+}
+
+/// A position in a `SCAN` of each Redis primary in turn. The default is the start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScanPosition {
+    /// The index of the primary; 0 outside a cluster.
+    pub node: u16,
+    /// The cursor on that primary.
+    pub cursor: u64,
 }
 
 impl Cursor {
@@ -83,8 +90,11 @@ impl fmt::Display for Cursor {
         match self {
             Self::Start => Ok(()),
             Self::After(id) => write!(f, "b{id}"),
-            Self::Scan { node, position, pending } => {
-                write!(f, "s{node}-{position:x}")?;
+            Self::Scan { next, pending } => {
+                match next {
+                    Some(ScanPosition { node, cursor }) => write!(f, "s{node}-{cursor:x}")?,
+                    None => f.write_str("e")?,
+                }
                 pending.iter().try_for_each(|id| write!(f, "-{id}"))
             }
         }
@@ -99,17 +109,18 @@ impl FromStr for Cursor {
         let cursor = match text.split_at_checked(1) {
             None => Self::Start,
             Some(("b", id)) => Self::After(id.parse().map_err(|_| InvalidCursor)?),
-            Some(("s", scan)) => {
+            Some((kind @ ("s" | "e"), scan)) => {
                 let mut parts = scan.split('-');
-                let node = parts.next().and_then(|node| node.parse().ok()).ok_or(InvalidCursor)?;
-                let position =
-                    parts.next().and_then(|position| u64::from_str_radix(position, 16).ok()).ok_or(InvalidCursor)?;
+                let node = parts.next().and_then(|node| node.parse().ok());
+                let mut position =
+                    || Some(ScanPosition { node: node?, cursor: u64::from_str_radix(parts.next()?, 16).ok()? });
+                let next = if kind == "s" { Some(position().ok_or(InvalidCursor)?) } else { None };
                 let pending: Vec<RecordId> =
                     parts.map(str::parse).collect::<Result<_, _>>().map_err(|_| InvalidCursor)?;
                 if pending.len() > MAX_PENDING_IDS {
                     return Err(InvalidCursor);
                 }
-                Self::Scan { node, position, pending }
+                Self::Scan { next, pending }
             }
             Some(_) => return Err(InvalidCursor),
         };
@@ -126,8 +137,12 @@ mod tests {
         let cursors = [
             Cursor::Start,
             Cursor::After(RecordId([0xAB; 32])),
-            Cursor::Scan { node: 0, position: 0, pending: Vec::new() },
-            Cursor::Scan { node: u16::MAX, position: u64::MAX, pending: vec![RecordId([1; 32]); MAX_PENDING_IDS] },
+            Cursor::Scan { next: Some(ScanPosition::default()), pending: Vec::new() },
+            Cursor::Scan { next: None, pending: vec![RecordId([1; 32])] },
+            Cursor::Scan {
+                next: Some(ScanPosition { node: u16::MAX, cursor: u64::MAX }),
+                pending: vec![RecordId([1; 32]); MAX_PENDING_IDS],
+            },
         ];
         for cursor in cursors {
             assert_eq!(cursor.to_string().parse(), Ok(cursor.clone()), "{cursor}");
@@ -142,7 +157,7 @@ mod tests {
         let many = format!("s0-0{}", format!("-{}", "ab".repeat(32)).repeat(MAX_PENDING_IDS + 1));
         for text in [
             "x", "b", "b00", "s", "s0", "s-1", "s0-", "s0-xyz", "s00-1", "s0-01", "s+1-1", "s70000-1", "é", "s0-1-",
-            "s0-1-ab", &upper, &long, &many,
+            "s0-1-ab", "e0", "e-", &upper, &long, &many,
         ] {
             assert_eq!(text.parse::<Cursor>(), Err(InvalidCursor), "{text}");
         }

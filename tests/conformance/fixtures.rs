@@ -227,9 +227,11 @@ pub(crate) fn token(number: u8) -> ClaimToken {
     ClaimToken([number; 16])
 }
 
+/// Returns IDs in the order of their numbers. The first 64 are each in another Redis partition.
 pub(crate) fn record_id(number: u64) -> RecordId {
     let mut bytes = [0xC7; 32];
-    bytes[..8].copy_from_slice(&number.to_be_bytes());
+    bytes[0] = u8::try_from(number.saturating_mul(4)).unwrap_or(u8::MAX);
+    bytes[1..9].copy_from_slice(&number.to_be_bytes());
     RecordId(bytes)
 }
 

@@ -141,7 +141,7 @@ async fn expired_records_are_not_listed(store: Instances) {
 
 async fn cursor_from_another_store_is_rejected(store: Instances) {
     let cursors = [0, 60_000]
-        .map(|node| Cursor::Scan { node, position: 0, pending: Vec::new() })
+        .map(|node| format!("s{node}-0").parse::<Cursor>().unwrap())
         .into_iter()
         .chain([Cursor::After(record_id(1))]);
     let mut accepted = 0;

@@ -356,6 +356,7 @@ fn run_with_too_little_coverage_is_rejected() {
         injected: injected.to_vec(),
         behavior_counts: std::collections::HashMap::new(),
         violations: Vec::new(),
+        false_quarantines: Vec::new(),
         unexpected_requests: Vec::new(),
     };
     let minimum = MinimumCoverage { operations: 1, faults: 2, each_fault: 2, unknown_per_mille: 1000 };

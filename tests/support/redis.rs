@@ -17,6 +17,21 @@ use super::{
     port::ReservedPort,
 };
 
+/// The hash tag of each partition. They are repeated here because key names must never change.
+const PARTITION_TAGS: &str = "mm ry lb bu aa qt ap ax tb kv dn df wo wg gc xw cs sf lc sw pc pk \
+                              on pz ja zt ul jx fm yy va iu si sa ce cm pd op pu oa jf ur zj zb \
+                              ik ic yg fs bk bc rg ms af an qj qb dx dp kh da xi xa he hm";
+
+/// Returns the Redis key `name` in each partition, in slot order.
+pub fn partition_keys(namespace: &str, name: &str) -> Vec<String> {
+    PARTITION_TAGS.split(' ').map(|tag| format!("{namespace}:{{{tag}}}:{name}")).collect()
+}
+
+/// Returns the Redis key `name` in the partition of the record with this hex ID.
+pub fn key_beside(namespace: &str, id: &str, name: &str) -> String {
+    partition_keys(namespace, name).swap_remove(usize::from_str_radix(&id[..2], 16).unwrap() / 4)
+}
+
 /// A running `redis-server`, killed on drop.
 pub struct RedisServer {
     child: Child,
@@ -168,11 +183,9 @@ impl RedisServer {
     pub fn record_keys(&self) -> Vec<String> {
         let reply = self.command(&["KEYS", "*"]);
         let is_record_key = |name: &&str| {
-            !name.contains('{')
-                && name
-                    .rsplit(':')
-                    .next()
-                    .is_some_and(|hex| hex.len() == 64 && hex.bytes().all(|byte| byte.is_ascii_hexdigit()))
+            name.rsplit(':')
+                .next()
+                .is_some_and(|hex| hex.len() == 64 && hex.bytes().all(|byte| byte.is_ascii_hexdigit()))
         };
         reply.split("\r\n").filter(is_record_key).map(str::to_owned).collect()
     }

@@ -4,13 +4,17 @@
 //! here to fail over or migrate slots.
 
 use std::{
+    collections::BTreeSet,
     io::Write,
     process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
 
-use super::{redis::RedisServer, upstream::refused_port};
+use super::{
+    redis::{RedisServer, partition_keys},
+    upstream::refused_port,
+};
 
 /// Arguments for every node: data survives SIGKILL (but not power loss), and replicas sync without delay. `appendfsync
 /// no` hands each write to the kernel before acknowledging it, which `everysec` does not guarantee.
@@ -321,6 +325,17 @@ impl RedisCluster {
         reply.trim_start_matches(':').trim().parse().unwrap()
     }
 
+    /// Returns the slot of each of oncegate's partitions, in ascending order.
+    pub fn partition_slots(&self) -> Vec<u16> {
+        partition_keys("oncegate", "epoch").iter().map(|key| self.slot(key)).collect()
+    }
+
+    /// Returns the slots in which `node` has records.
+    pub fn used_slots(&self, node: usize) -> Vec<u16> {
+        let slots: BTreeSet<u16> = self.nodes[node].record_keys().iter().map(|key| self.slot(key)).collect();
+        slots.into_iter().collect()
+    }
+
     /// Waits until all live nodes report full slot coverage and all live replicas are in sync.
     pub fn wait_healthy(&self) {
         wait_for("the cluster to become healthy", || {
@@ -385,23 +400,36 @@ impl RedisCluster {
     pub fn finish_slot_migration(&self, slot: u16, to: usize) {
         let from = self.owner(slot);
         let slot = slot.to_string();
-        let port = self.nodes[to].port().to_string();
         loop {
-            let reply = self.nodes[from].command(&["CLUSTER", "GETKEYSINSLOT", &slot, "100"]);
+            // Small batches leave a slot's keys on both nodes for longer.
+            let reply = self.nodes[from].command(&["CLUSTER", "GETKEYSINSLOT", &slot, "8"]);
             let keys = bulk_strings(&reply);
             if keys.is_empty() {
                 break;
             }
-            let mut migrate = vec!["MIGRATE", "127.0.0.1", &port, "", "0", "5000", "KEYS"];
-            migrate.extend(keys);
-            let reply = self.nodes[from].command(&migrate);
-            assert!(reply.starts_with("+OK") || reply.starts_with("+NOKEY"), "{reply}");
+            self.migrate_keys(from, to, &keys);
         }
         let id = self.id(to);
         let others = self.primaries().into_iter().filter(|index| *index != to && *index != from);
         for node in [to, from].into_iter().chain(others) {
             self.nodes[node].command(&["CLUSTER", "SETSLOT", &slot, "NODE", &id]);
         }
+    }
+
+    /// Moves some keys of a migrating slot.
+    pub fn migrate_keys(&self, from: usize, to: usize, keys: &[&str]) {
+        let port = self.nodes[to].port().to_string();
+        let reply =
+            self.nodes[from].command(&[&["MIGRATE", "127.0.0.1", &port, "", "0", "5000", "KEYS"], keys].concat());
+        assert!(reply.starts_with("+OK") || reply.starts_with("+NOKEY"), "{reply}");
+    }
+
+    /// Runs `redis-cli --cluster SUBCOMMAND` on the first node.
+    pub fn run_tool(&self, subcommand: &str, options: &[&str]) {
+        let address = format!("127.0.0.1:{}", self.nodes[0].port());
+        let output =
+            Command::new("redis-cli").args(["--cluster", subcommand, &address]).args(options).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
     }
 
     /// Assigns `slots` to `to` on a single node, without migrating any keys.

@@ -29,13 +29,6 @@ fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
     Proxy::builder(upstream).store(url).set("store", "timeout = \"1s\"").defaults("lease = \"4s\"")
 }
 
-/// Returns the Redis keys of all records on `server`.
-fn record_keys(server: &RedisServer) -> Vec<String> {
-    let reply = server.command(&["KEYS", "oncegate:*"]);
-    let is_record = |line: &&str| line.len() == "oncegate:".len() + 64 && line.starts_with("oncegate:");
-    reply.split("\r\n").filter(is_record).map(str::to_owned).collect()
-}
-
 const CLIENTS: usize = 4;
 /// The load continues until more keys than this have been executed.
 const MIN_EXECUTED: usize = 20;

@@ -10,23 +10,19 @@ mod batching;
 pub(super) mod connect;
 pub(super) mod errors;
 pub(super) mod replica_wait;
-pub(super) mod routed;
 
 use std::{
     future::poll_fn,
     io,
     pin::{Pin, pin},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     task::Poll,
     time::Duration,
 };
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use redis::{RedisError, aio::MultiplexedConnection, cmd};
+use redis::{Pipeline, RedisError, Value, aio::MultiplexedConnection, cmd};
 use tokio::{
     runtime::Handle,
     task::{JoinSet, yield_now},
@@ -38,7 +34,6 @@ use self::{
     connect::{ConnectOptions, Drivers, open, open_batched},
     errors::to_store_error,
     replica_wait::{Confirmation, ReplicaWaitQueue},
-    routed::{RedirectTracker, RoutedConnection},
 };
 use super::info::info_field;
 use crate::{
@@ -52,17 +47,17 @@ pub(super) const MAX_MISSED_HEARTBEATS: u32 = 3;
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 
-/// A handle to a node's connections, with the redirect state of one operation.
-#[derive(Clone, Debug)]
-pub(super) struct NodeConnections {
-    connections: Arc<Connections>,
-    asking: bool,
-    redirects: RedirectTracker,
+/// Selects the connection for a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Size {
+    Small,
+    /// A transfer that would delay small commands.
+    Large,
 }
 
-/// The connections stay open until their I/O tasks ([`Drivers`]) are dropped, regardless of these handles.
+/// The connections stay open until their I/O tasks ([`Drivers`]) are dropped, regardless of this handle.
 #[derive(Debug)]
-struct Connections {
+pub(super) struct NodeConnections {
     /// Unique within this process.
     id: u64,
     endpoint: RedisEndpoint,
@@ -173,7 +168,7 @@ impl NodeConnections {
                 Some(replicas)
             }
         };
-        let connections = Connections {
+        let connections = Self {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             endpoint: endpoint.clone(),
             run_id: process.run_id,
@@ -183,63 +178,45 @@ impl NodeConnections {
             replicas,
             write_error: Mutex::default(),
         };
-        Ok((Self { connections: Arc::new(connections), asking: false, redirects: RedirectTracker::default() }, drivers))
+        Ok((connections, drivers))
     }
 
-    /// Returns an ID that is shared by clones and changes on every reconnect.
+    /// Returns an ID that changes on every reconnect.
     pub(crate) fn id(&self) -> u64 {
-        self.connections.id
+        self.id
     }
 
     pub(crate) fn endpoint(&self) -> &RedisEndpoint {
-        &self.connections.endpoint
+        &self.endpoint
     }
 
     /// Returns the ID of the server process, or an empty string if `INFO` omits it.
     pub(super) fn run_id(&self) -> &str {
-        &self.connections.run_id
+        &self.run_id
     }
 
-    pub(super) fn worker_connection_count(&self) -> u64 {
-        self.connections.per_worker.iter().flatten().count() as u64
+    pub(super) fn worker_connections(&self) -> u64 {
+        self.per_worker.iter().flatten().count() as u64
     }
 
-    /// Returns whether this operation is following an `ASK` redirect.
-    pub(super) fn is_asking(&self) -> bool {
-        self.asking
+    /// Sends `commands` and returns their replies, which may be errors. Small commands use the current worker's
+    /// connection, if it has one.
+    pub(super) async fn send(&self, size: Size, commands: &Pipeline) -> Result<Vec<Value>, RedisError> {
+        let own = || self.per_worker.get(workers::current_index().checked_sub(1)?)?.as_ref();
+        let shared = if size == Size::Large { &self.large } else { own().unwrap_or(&self.small) };
+        let _in_flight = shared.batcher.enter();
+        shared.connection.clone().send_packed_commands(commands, 0, commands.len()).await
     }
 
-    /// Returns a handle for one operation, and a tracker of its redirects. Set `asking` after an `ASK` redirect.
-    pub(super) fn for_operation(&self, asking: bool) -> (Self, RedirectTracker) {
-        let redirects = RedirectTracker::default();
-        (Self { connections: Arc::clone(&self.connections), asking, redirects: redirects.clone() }, redirects)
-    }
-
-    /// Returns the current worker's connection for small commands, or the shared one if this thread has none.
-    pub(crate) fn connection(&self) -> RoutedConnection {
-        let worker = workers::current_index().checked_sub(1);
-        let own = worker.and_then(|index| self.connections.per_worker.get(index)?.as_ref());
-        self.routed(own.unwrap_or(&self.connections.small))
-    }
-
-    /// Returns the connection for large records, whose transfer would delay small commands.
-    pub(super) fn large_connection(&self) -> RoutedConnection {
-        self.routed(&self.connections.large)
-    }
-
-    /// Returns the same connection on every thread, for commands that must arrive in order.
-    pub(super) fn ordered_connection(&self) -> RoutedConnection {
-        self.routed(&self.connections.small)
-    }
-
-    fn routed(&self, SharedConnection { connection, batcher }: &SharedConnection) -> RoutedConnection {
-        RoutedConnection::new(connection.clone(), batcher.clone(), self.asking, self.redirects.clone())
+    /// Returns the shared connection for small commands.
+    pub(super) fn connection(&self) -> MultiplexedConnection {
+        self.small.connection.clone()
     }
 
     /// Pings the two shared connections. Workers ping their own, so that a busy worker is not mistaken for an outage.
     pub(crate) async fn ping(&self) -> Result<(), StoreError> {
-        for shared in [&self.connections.small, &self.connections.large] {
-            cmd("PING").query_async::<()>(&mut self.routed(shared)).await.map_err(to_store_error)?;
+        for shared in [&self.small, &self.large] {
+            cmd("PING").query_async::<()>(&mut shared.connection.clone()).await.map_err(to_store_error)?;
         }
         Ok(())
     }
@@ -249,7 +226,7 @@ impl NodeConnections {
     /// # Errors
     /// Returns `Indeterminate` if too few replicas acknowledge in time, or `Refused` if a permission is missing.
     pub(super) async fn wait_for_replicas(&self) -> Result<(), StoreError> {
-        let Some(replicas) = &self.connections.replicas else { return Ok(()) };
+        let Some(replicas) = &self.replicas else { return Ok(()) };
         match replicas.confirm().await {
             Confirmation::Replicated => Ok(()),
             Confirmation::Unconfirmed(text) => Err(StoreError::Indeterminate(text.into())),
@@ -259,21 +236,21 @@ impl NodeConnections {
 
     /// Returns whether `store.wait_replicas` is set.
     pub(super) fn waits_for_replicas(&self) -> bool {
-        self.connections.replicas.is_some()
+        self.replicas.is_some()
     }
 
     /// Returns the error of the last replica wait, if it failed.
     pub(super) fn replica_error(&self) -> Option<String> {
-        self.connections.replicas.as_ref()?.last_error()
+        self.replicas.as_ref()?.last_error()
     }
 
     /// Returns the error of the last preflight test write, if Redis rejected it.
     pub(crate) fn write_error(&self) -> Option<String> {
-        self.connections.write_error.lock().clone()
+        self.write_error.lock().clone()
     }
 
     pub(super) fn set_write_error(&self, write_error: Option<String>) {
-        *self.connections.write_error.lock() = write_error;
+        *self.write_error.lock() = write_error;
     }
 }
 
@@ -323,4 +300,25 @@ pub(super) async fn with_deadline<T>(deadline: Instant, mut operation: Pin<&mut 
         Poll::Pending => Poll::Ready(None),
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn reply_ready_at_deadline_is_used() {
+        let (sender, receiver) = oneshot::channel();
+        // This task is runnable but has not been polled when the deadline passes.
+        tokio::spawn(async move { sender.send("done") });
+        assert_eq!(with_deadline(Instant::now(), pin!(receiver)).await, Some(Ok("done")));
+    }
+
+    #[tokio::test]
+    async fn pending_operation_times_out() {
+        let (_sender, receiver) = oneshot::channel::<()>();
+        assert_eq!(with_deadline(Instant::now(), pin!(receiver)).await, None);
+    }
 }

@@ -1,51 +1,36 @@
-//! The index of unresolved (claimed or unknown) records: one sorted set, called a *shard*, on each primary.
+//! The index of unresolved (claimed or unknown) records: one sorted set in each partition.
 //!
 //! Each claim pipeline adds a member after its `SET`, so the index costs no round trip and contains the claims of an
-//! instance that dies. A member is the record ID plus part of the claim's token. Removing it can therefore wait for a
-//! later pipeline, without racing with a new claim of the same record.
+//! instance that dies. A member is the record ID plus part of the claim's token, and has a score of 0, so members sort
+//! by ID. No two claims share one. Removing it can therefore wait, without racing with a new claim of the same record.
+//! A listing checks every member against its record, and removes the stale ones that remain.
 //!
-//! A listing merges the indexes of all primaries in ID order. It checks every member against its record, and removes
-//! the stale ones that remain.
-//!
-//! # Rebuilding
-//!
-//! An incomplete index is completed by scanning its primary.
-//!
-//! The state of an index is one of its members, the *marker*, so both are lost together:
-//!
-//! | Marker | State |
-//! |---|---|
-//! | `~SLOTS` | Complete. `SLOTS` is a hash of the primary's slots, so resharding invalidates it. |
-//! | `~SLOTS:RUN_ID:NONCE:CURSOR` | Being rebuilt. A `SCAN` cursor is valid only in the process that returned it. |
-//! | Anything else, or none | Incomplete. |
-//!
-//! Each step advances the marker by compare-and-swap. An instance that loses the swap pauses, and any instance can
-//! resume the scan of one that stopped.
+//! One more member, the *marker*, says whether the set is complete, so that both are lost together. If any set is not,
+//! one scan of the whole store rebuilds them all. Its progress is stored in Redis and advanced by compare-and-swap. An
+//! instance that loses the swap pauses, and any instance can resume the scan of one that stopped.
 
-pub(super) mod shard;
-
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Arc, LazyLock, atomic::Ordering::Relaxed},
-    time::Duration,
+use std::sync::{
+    Arc, LazyLock,
+    atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use futures_util::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
-use tokio::time::{Instant, timeout_at};
+use futures_util::future::{join_all, try_join_all};
+use parking_lot::Mutex;
+use redis::{Cmd, Pipeline, RedisWrite, ToRedisArgs, Value, cmd, pipe};
+use tokio::time::Instant;
 
-use self::shard::{Entries, Range, Remote, Shard};
 use super::{
-    conn::{NodeConnections, errors::to_store_error},
-    redis_key_for,
-    router::{Preflight, Primary, Router, supervisor::SupervisedNode},
-    scan::{Rows, locate_summaries, scan},
-    scripts::Script,
+    conn::errors,
+    partition::{PARTITIONS, Partition},
+    record::RecordKey,
+    router::{Purpose, Route, Router},
+    scan,
+    scripts::{self, Script},
 };
 use crate::{
-    idempotency::{RecordId, codec, swap::Phase},
+    idempotency::{ClaimToken, RecordId, codec, swap::Phase},
     store::{
-        Settings, StoreError,
+        StoreError,
         backend::{Row, RowPage},
         listing::{Cursor, IndexProgress, Page},
     },
@@ -53,272 +38,308 @@ use crate::{
 
 static SWAP_MARKER: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap_index_marker.lua")));
 
-/// Keeps each script to a millisecond or two, during which Redis serves no claims.
-const KEYS_PER_STEP: usize = 500;
-/// Longer than the slot map's polling interval, so that all instances write to the new index before its scan starts.
-const DELAY_AFTER_RESHARDING: Duration = Duration::from_secs(3);
+/// The markers. They start with `~`, so they sort after all IDs.
+const COMPLETE: &str = "~complete";
+const BUILDING: &str = "~building";
+/// The length of a record ID in hex.
+const ID_LEN: usize = 64;
+/// How many members one `ZREM` removes. A claim adds one member, so removals keep up.
+const REMOVALS_PER_COMMAND: usize = 8;
+/// Further removals from a partition are dropped. The next listing prunes their members instead.
+const MAX_QUEUED_REMOVALS: usize = 128;
+/// How many partitions a listing reads at once. More would save round trips, but read members that fit on no page.
+const PARTITIONS_PER_READ: usize = 16;
+const RECORDS_PER_REBUILD_STEP: usize = 500;
 
-/// Tracks which shard belongs to which primary, and lists and rebuilds the shards.
+/// A record ID and eight more bytes, in hex.
 #[derive(Debug)]
-pub(super) struct Index {
-    topology: Arc<Router>,
-    namespace: String,
-    timeout: Duration,
-    layout: Mutex<Layout>,
+pub(super) struct Member([u8; ID_LEN + 16]);
+
+impl Member {
+    /// Returns the member for one claim attempt.
+    pub(super) fn new(id: &RecordId, token: ClaimToken) -> Self {
+        let mut digits = [0; ID_LEN + 16];
+        let (id_digits, token_digits) = digits.split_at_mut(ID_LEN);
+        // These fail only for a buffer of the wrong length.
+        let _ = (hex::encode_to_slice(id.0, id_digits), hex::encode_to_slice(&token.0[8..], token_digits));
+        Self(digits)
+    }
+
+    /// Returns a member that no listing can be about to remove as stale.
+    fn random(id: &RecordId) -> Self {
+        let mut token = ClaimToken([0; 16]);
+        // A failure only makes the member predictable.
+        let _ = getrandom::fill(&mut token.0);
+        Self::new(id, token)
+    }
 }
 
-/// The shards as of one version of the slot map.
-#[derive(Clone, Debug, Default)]
-struct Layout {
-    version: Option<u64>,
-    shards: Vec<(Primary, Arc<Shard>)>,
-    covers_all_keys: bool,
+impl ToRedisArgs for Member {
+    fn write_redis_args<W: ?Sized + RedisWrite>(&self, out: &mut W) {
+        out.write_arg(&self.0);
+    }
+}
+
+/// Members that were read in order, each with the record that it names.
+type Members = Vec<(RecordId, String)>;
+
+/// Updates, lists and rebuilds the index.
+#[derive(Debug)]
+pub(super) struct Index {
+    router: Arc<Router>,
+    /// By partition, the members whose claim attempt found an existing record, or whose record was resolved.
+    removals: [Mutex<Vec<Member>>; PARTITIONS],
+    /// Whether the index may lack one of this instance's claims, even though it is marked complete. That causes a
+    /// rebuild. Retrying the addition instead would cost every request a round trip while the failure lasts.
+    missed_write: AtomicBool,
 }
 
 impl Index {
-    pub(super) fn new(topology: Arc<Router>, settings: &Settings) -> Self {
-        Self { topology, namespace: settings.namespace.clone(), timeout: settings.timeout, layout: Mutex::default() }
+    pub(super) fn new(router: Arc<Router>) -> Self {
+        Self { router, removals: std::array::from_fn(|_| Mutex::default()), missed_write: AtomicBool::new(false) }
     }
 
-    /// Returns the node's shard, or `None` for a cluster node that is not known to serve any slot.
-    pub(super) fn shard_of(&self, conns: &NodeConnections) -> Option<Arc<Shard>> {
-        let is_node = |primary: &Primary| primary.endpoint.as_ref().is_none_or(|known| known == conns.endpoint());
-        self.layout().shards.iter().find(|(primary, _)| is_node(primary)).map(|(_, shard)| Arc::clone(shard))
+    /// Appends the `ZADD` that follows a claim's `SET`, and a `ZREM` if enough removals are queued.
+    pub(super) fn add_commands(&self, partition: &Partition, member: &Member, commands: &mut Pipeline) {
+        let mut add = Cmd::with_capacity(4, partition.index_key.len() + member.0.len() + 8);
+        add.arg("ZADD").arg(&partition.index_key).arg("0").arg(member);
+        commands.add_command(add);
+        let mut removals = self.removals[partition.number].lock();
+        if let Some(kept) = removals.len().checked_sub(REMOVALS_PER_COMMAND) {
+            commands.zrem(&partition.index_key, &removals[kept..]);
+            removals.truncate(kept);
+        }
     }
 
-    /// Adds a member in a separate round trip, for the rare write that no claim pipeline has indexed. On failure, the
-    /// shard is rebuilt.
-    pub(super) async fn add(&self, id: &RecordId, redis_key: &str) {
-        let owner = self.layout().shards.iter().find(|(_, shard)| shard.keyspace.contains(redis_key)).cloned();
-        let Some((primary, shard)) = owner else { return };
-        let shard = &*shard;
-        let update =
-            |conns: Arc<NodeConnections>| async move { shard.update(&conns, &[id.to_string()], Remote::Add).await };
+    /// Checks the reply to the `ZADD` of a claim that succeeded.
+    pub(super) async fn confirm_addition(&self, key: &RecordKey<'_>, reply: &Value) {
+        if *reply == Value::Int(0) {
+            // The member was added before the record existed, or by an earlier attempt. It may look stale to a listing.
+            Box::pin(self.add(key)).await;
+        } else if *reply != Value::Int(1) {
+            self.missed_write.store(true, Relaxed);
+        }
+    }
+
+    /// Adds a member in a separate round trip, for the rare write that no claim pipeline has indexed.
+    pub(super) async fn add(&self, key: &RecordKey<'_>) {
         // Use a short timeout, because a request is waiting and its lease is running.
-        if on_node(&primary.supervised, Instant::now() + self.timeout / 4, update).await.is_err() {
-            shard.report_missed_write();
+        let route = Route { deadline: Instant::now() + self.router.settings.timeout / 4, ..self.route(key.partition) };
+        if add_member(route, key.partition, &key.id).await.is_err() {
+            self.missed_write.store(true, Relaxed);
         }
     }
 
-    fn deadline(&self) -> Instant {
-        Instant::now() + self.timeout
+    /// Makes a later claim or listing remove `member`.
+    pub(super) fn queue_removal(&self, partition: &Partition, member: Member) {
+        let mut removals = self.removals[partition.number].lock();
+        if removals.len() < MAX_QUEUED_REMOVALS {
+            removals.push(member);
+        }
     }
 
-    /// Returns the layout, after updating it if the slot map has been polled. Shards are matched by their slots, not by
-    /// node: the index is replicated, so it survives a failover, but a primary whose slots change gets a new shard.
-    fn layout(&self) -> MutexGuard<'_, Layout> {
-        let version = Some(self.topology.version());
-        let mut layout = self.layout.lock();
-        if layout.version != version {
-            let (primaries, covers_all_keys) = self.topology.primaries();
-            let with_shard = |primary: Primary| {
-                let keyspace = self.topology.known_keyspace(primary.endpoint.as_ref());
-                let is_resharded = !layout.shards.is_empty();
-                let shard = match layout.shards.iter().find(|(_, shard)| shard.keyspace.slots() == keyspace.slots()) {
-                    Some((_, shard)) => Arc::clone(shard),
-                    None => Arc::new(Shard::new(&self.namespace, keyspace, is_resharded)),
-                };
-                (primary, shard)
-            };
-            let shards = primaries.into_iter().map(with_shard).collect();
-            *layout = Layout { version, shards, covers_all_keys };
-        }
-        layout
-    }
-
-    /// Returns up to `limit` unresolved records that follow `after`, in ID order. A primary that fails only makes the
-    /// page incomplete, so that the records on the others are still counted.
-    pub(crate) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
-        let layout = self.layout().clone();
-        let mut reads = Vec::new();
-        // One more member than needed shows whether there is a next page.
-        for (primary, shard) in &layout.shards {
-            reads.push(self.read_entries(primary, shard, after, limit + 1));
-        }
-        let entries = join_all(reads).await;
-        let mut is_complete = layout.covers_all_keys && entries.iter().all(|entries| entries.is_complete);
-        // The page ends at the `limit`th member. A record can have several, so the page may hold fewer records.
-        let mut merged: Vec<RecordId> =
-            entries.iter().flat_map(|entries| &entries.members).map(|(id, _)| *id).collect();
-        merged.sort_unstable();
-        let next = merged.get(limit - 1).copied().filter(|_| merged.len() > limit);
-
-        let mut reads = Vec::new();
-        for ((primary, shard), Entries { mut members, .. }) in layout.shards.iter().zip(entries) {
-            members.retain(|(id, _)| next.is_none_or(|last| *id <= last));
-            if !members.is_empty() {
-                reads.push(self.read_and_prune(primary, shard, members));
+    /// Returns up to `limit` unresolved records that follow `after`, in ID order. A partition that fails only makes the
+    /// page incomplete, so that the records in the others are still counted.
+    pub(super) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
+        let (mut members, mut is_complete) = (Members::new(), !self.missed_write.load(Relaxed));
+        let first = after.as_ref().map_or(0, Partition::number_of);
+        for partitions in self.router.partitions[first..].chunks(PARTITIONS_PER_READ) {
+            // One more member than needed shows whether there is a next page.
+            let reads = join_all(partitions.iter().map(|partition| self.read_members(partition, after, limit + 1)));
+            // `maintain` reads the same keys, and reports any error.
+            for (found, is_whole) in reads.await.into_iter().map(Result::unwrap_or_default) {
+                members.extend(found);
+                is_complete &= is_whole;
+            }
+            if members.len() > limit {
+                break;
             }
         }
-        // A record whose slot has moved can be in two indexes.
-        let mut records = BTreeMap::new();
-        for read in join_all(reads).await {
+        // The page ends at the `limit`th member. A record can have several, so the page may hold fewer records.
+        let last = (members.len() > limit).then(|| members[limit - 1].0);
+        members.retain(|(id, _)| last.is_none_or(|last| *id <= last));
+        let groups = members.chunk_by(|(one, _), (other, _)| Partition::number_of(one) == Partition::number_of(other));
+        let reads = join_all(groups.map(|members| self.read_and_prune(members)));
+        let mut records = Vec::new();
+        for read in reads.await {
             is_complete &= read.is_ok();
             records.extend(read.unwrap_or_default());
         }
-        Page { records: records.into_iter().collect(), next: next.map(Cursor::After), is_complete }
+        Page { records, next: last.map(Cursor::After), is_complete }
     }
 
-    /// Reads up to `limit` members that follow the record `after`, and deletes the shard's index if it is corrupt.
-    async fn read_entries(&self, primary: &Primary, shard: &Shard, after: Option<RecordId>, limit: usize) -> Entries {
-        let read = |conns: Arc<NodeConnections>| async move {
-            let Range { entries, is_corrupt } = shard.read_range(&conns, after, limit).await?;
-            if is_corrupt {
-                // A rebuild visits only records, so it would not remove an invalid member. Deleting the index also
-                // deletes its marker, which starts the rebuild.
-                shard.delete(&conns).await?;
-                tracing::warn!(index = shard.key, "the index of unresolved records is corrupt; rebuilding it");
-            }
-            Ok(entries)
-        };
-        // An error yields empty, incomplete entries. `maintain` reads the same key, and reports the error.
-        on_node(&primary.supervised, self.deadline(), read).await.unwrap_or_default()
-    }
-
-    /// Returns the records of `members` that are unresolved or unreadable, and removes the other members.
-    async fn read_and_prune(
+    /// Returns up to `limit` members that follow the record `after`, and whether the partition's set is complete.
+    async fn read_members(
         &self,
-        primary: &Primary,
-        shard: &Shard,
-        members: Vec<(RecordId, String)>,
-    ) -> Result<Rows, StoreError> {
+        partition: &Partition,
+        after: Option<RecordId>,
+        limit: usize,
+    ) -> Result<(Members, bool), StoreError> {
+        type Range = Vec<Vec<u8>>;
+        let queued = std::mem::take(&mut *self.removals[partition.number].lock());
+        self.remove(partition, &queued).await;
+        // `~` sorts after every hex digit, so this skips all members of `after`.
+        let from = after.map_or_else(|| "-".to_owned(), |id| format!("({id}~"));
+        let mut commands = pipe();
+        // The marker is read twice, because the set may be deleted or completed between these commands.
+        commands.add_command(read_marker(partition));
+        commands.add_command(zrange(partition, "BYLEX", &from, "(~", limit));
+        commands.add_command(read_marker(partition));
+        // `BYLEX` can omit members unless all scores are equal, so look for a score other than 0.
+        commands.add_command(zrange(partition, "BYSCORE", "-inf", "(0", 1));
+        commands.add_command(zrange(partition, "BYSCORE", "(0", "+inf", 1));
+        let (marker_before, found, marker_after, below_zero, above_zero): (Range, Range, Range, Range, Range) =
+            self.route(partition).query(&commands).await?;
+
+        let parse = |member: &Vec<u8>| {
+            let member = str::from_utf8(member).ok()?;
+            let id = member.get(..ID_LEN)?.parse().ok().filter(|id| Partition::number_of(id) == partition.number)?;
+            Some((id, member.to_owned()))
+        };
+        let members: Members = found.iter().filter_map(parse).collect();
+        if members.len() != found.len() || !below_zero.is_empty() || !above_zero.is_empty() {
+            // A rebuild visits only records, so it would not remove an invalid member.
+            self.route(partition).command::<()>(Cmd::del(&partition.index_key)).await?;
+            tracing::warn!(index = partition.index_key, "the index of unresolved records is corrupt; rebuilding it");
+            return Ok((members, false));
+        }
+        Ok((members, marker_before == marker_after && marker_after == [COMPLETE.as_bytes()]))
+    }
+
+    /// Returns the records of one partition's `members` that are unresolved or unreadable, and removes the others.
+    async fn read_and_prune(&self, members: &[(RecordId, String)]) -> Result<Vec<(RecordId, Row)>, StoreError> {
         let mut ids: Vec<RecordId> = members.iter().map(|(id, _)| *id).collect();
         ids.dedup();
-        let ids = &ids[..];
-        let read = |conns: Arc<NodeConnections>| async move { locate_summaries(&conns, &self.namespace, ids).await };
-        let (mut records, moved) = on_node(&primary.supervised, self.deadline(), read).await?;
-        let mut reads = Vec::new();
-        for id in moved {
-            reads.push(self.read_moved(id));
-        }
-        for read in join_all(reads).await {
-            records.extend(read?);
-        }
-        records
-            .retain(|(id, row)| !codec::decode_header(id, &row.bytes).is_ok_and(|head| head.phase == Phase::Completed));
-
-        let live: BTreeSet<RecordId> = records.iter().map(|(id, _)| *id).collect();
-        let stale: Vec<_> =
-            members.into_iter().filter(|(id, _)| !live.contains(id)).map(|(_, member)| member).collect();
-        // `update` checks each record again. `Remote` decides only for records that are on another cluster node.
-        let prune = |conns: Arc<NodeConnections>| async move { shard.update(&conns, &stale, Remote::Remove).await };
-        // Listing must work while Redis rejects writes.
-        if let Err(error) = on_node(&primary.supervised, self.deadline(), prune).await {
-            tracing::debug!(%error, "failed to remove stale index entries");
+        let mut records = scan::read_summaries(&self.router, &ids).await?;
+        records.retain(|record| phase(record) != Some(Phase::Completed));
+        let is_stale = |id| records.binary_search_by_key(&id, |(id, _)| id).is_err();
+        let stale: Vec<&str> = members.iter().filter(|(id, _)| is_stale(id)).map(|(_, member)| &**member).collect();
+        if let Some(id) = ids.first() {
+            self.remove(self.router.partition_of(id), &stale).await;
         }
         Ok(records)
     }
 
-    /// Reads a record whose slot has moved or is migrating, following redirects.
-    async fn read_moved(&self, id: RecordId) -> Result<Option<(RecordId, Row)>, StoreError> {
-        let read = |conns: NodeConnections| async move {
-            match locate_summaries(&conns, &self.namespace, &[id]).await {
-                Ok((mut records, moved)) if moved.is_empty() => Ok(records.pop()),
-                Ok(_) => Err(StoreError::Refused("the record is on another cluster node".to_owned())),
-                Err(error) => Err(error),
-            }
-        };
-        self.topology.run(&redis_key_for(&self.namespace, &id), Preflight::NotRequired, self.deadline(), read).await
+    /// Removes `members` if it can. Listing must work while Redis rejects writes.
+    async fn remove(&self, partition: &Partition, members: &[impl ToRedisArgs]) {
+        if members.is_empty() {
+            return;
+        }
+        let route = self.route(partition);
+        if let Err(StoreError::Refused(text)) = route.command::<()>(Cmd::zrem(&partition.index_key, members)).await
+            && errors::is_permission_error(&text)
+        {
+            // The set would grow without limit.
+            let _ = route.command::<()>(Cmd::del(&partition.index_key)).await;
+        }
     }
 
-    /// Runs one rebuild step on each primary. Errors are returned only once no primary makes progress.
+    /// Runs one step of a rebuild, or starts one if the index is incomplete.
     pub(super) async fn maintain(&self) -> Result<IndexProgress, StoreError> {
-        let layout = self.layout().clone();
-        let mut steps = Vec::new();
-        for (primary, shard) in &layout.shards {
-            steps.push(self.maintain_shard(primary, shard));
-        }
-        let results = join_all(steps).await;
-        if results.iter().any(|result| matches!(result, Ok(IndexProgress::Rebuilding))) {
-            return Ok(IndexProgress::Rebuilding);
-        }
-        results.into_iter().find_map(Result::err).map_or(Ok(IndexProgress::Idle), Err)
-    }
-
-    /// Removes the marker of every primary. The entries stay, so their records are still counted during the rebuild.
-    pub(super) async fn invalidate(&self) -> Result<(), StoreError> {
-        let layout = self.layout().clone();
-        if !layout.covers_all_keys {
-            return Err(StoreError::Unreachable("some cluster slots are not served by any node".into()));
-        }
-        for (primary, shard) in &layout.shards {
-            self.remove_marker(primary, shard).await?;
-        }
-        Ok(())
-    }
-
-    async fn remove_marker(&self, primary: &Primary, shard: &Shard) -> Result<(), StoreError> {
-        let remove = |conns: Arc<NodeConnections>| async move { swap_marker(&conns, shard, "*", "").await };
-        on_node(&primary.supervised, self.deadline(), remove).await.map(drop)
-    }
-
-    async fn maintain_shard(&self, primary: &Primary, shard: &Shard) -> Result<IndexProgress, StoreError> {
-        if shard.missed_write.load(Relaxed) {
-            self.remove_marker(primary, shard).await?;
-            shard.missed_write.store(false, Relaxed);
+        if self.missed_write.load(Relaxed) {
+            self.invalidate().await?;
+            self.missed_write.store(false, Relaxed);
             // Pause, so that a failure that persists does not cause continuous scanning.
             return Ok(IndexProgress::Idle);
         }
-        if shard.resharded_at.is_some_and(|at| at.elapsed() < DELAY_AFTER_RESHARDING) {
+        // The progress is the layout for which the scan is valid, a cursor and a random number that shows who won the
+        // swap. It is empty between rebuilds.
+        let (home, layout) = (&self.router.partitions[0], self.router.layout().await?);
+        let key = home.key("reindex");
+        let stored: Option<Vec<u8>> = self.route(home).command(Cmd::get(&key)).await?;
+        let cursor = stored.as_deref().and_then(|progress| {
+            str::from_utf8(progress).ok()?.strip_prefix(&layout)?.split_once(' ')?.0.parse::<Cursor>().ok()
+        });
+        let next = match cursor {
+            Some(cursor) => self.index_page(&cursor).await?,
+            None if self.mark_incomplete_sets().await? => Some(Cursor::Start),
+            None => return Ok(IndexProgress::Idle),
+        };
+        let nonce = getrandom::u32().unwrap_or_default();
+        let progress = next.as_ref().map(|cursor| format!("{layout}{cursor} {nonce}")).unwrap_or_default();
+        let swap = scripts::swap(self.route(home), &key, stored.as_deref(), progress.as_bytes(), None);
+        if swap.await?.take_last::<Option<Vec<u8>>>()?.is_none_or(|stored| stored != progress.as_bytes()) {
             return Ok(IndexProgress::Idle);
         }
-        let step = |conns: Arc<NodeConnections>| async move { self.rebuild_step(&conns, shard).await };
-        on_node(&primary.supervised, self.deadline(), step).await
+        if next.is_none() {
+            // A set that was deleted during the scan has lost its marker, so it waits for the next rebuild.
+            self.swap_markers(&self.router.partitions, BUILDING, COMPLETE).await?;
+            tracing::info!("built the index of unresolved records");
+        }
+        Ok(IndexProgress::Rebuilding)
     }
 
-    /// Starts a rebuild, or indexes the next batch of keys. Does nothing if the shard is complete.
-    async fn rebuild_step(&self, conns: &NodeConnections, shard: &Shard) -> Result<IndexProgress, StoreError> {
-        let marker = match shard.read_marker().query_async::<Vec<String>>(&mut conns.connection()).await {
-            Ok(mut markers) => markers.pop().unwrap_or_default(),
-            Err(error) if error.code() == Some("WRONGTYPE") => String::new(),
-            Err(error) => return Err(to_store_error(error)),
-        };
-        if marker == shard.complete_marker {
-            return Ok(IndexProgress::Idle);
-        }
-        let prefix = format!("{}:{}:", shard.complete_marker, conns.run_id());
-        let next = match parse_progress(&marker, &prefix) {
-            Some((nonce, position)) => {
-                let (position, ids) = scan(conns, &self.namespace, position, KEYS_PER_STEP).await?;
-                shard.update(conns, &Vec::from_iter(ids.iter().map(ToString::to_string)), Remote::Add).await?;
-                if position == 0 { shard.complete_marker.clone() } else { format!("{prefix}{nonce}:{position}") }
+    /// Marks each set that is not complete as being built, and returns whether there is one.
+    async fn mark_incomplete_sets(&self) -> Result<bool, StoreError> {
+        let partitions = &self.router.partitions;
+        let read = |partition| self.route(partition).command::<Vec<Vec<u8>>>(read_marker(partition));
+        let markers = join_all(partitions.iter().map(read));
+        let mut incomplete = Vec::new();
+        for (partition, marker) in partitions.iter().zip(markers.await) {
+            match marker {
+                Ok(marker) if marker == [COMPLETE.as_bytes()] => {}
+                // `Corrupt` means that the key is not a sorted set.
+                Ok(_) | Err(StoreError::Corrupt(_)) => incomplete.push(partition),
+                Err(error) => return Err(error),
             }
-            // Start a rebuild. The new nonce makes any step still running for an earlier rebuild lose its swap.
-            None => {
-                let nonce = getrandom::u32().map_err(|error| StoreError::Unreachable(error.to_string().into()))?;
-                format!("{prefix}{nonce}:0")
-            }
-        };
-        let is_advanced = swap_marker(conns, shard, &marker, &next).await?;
-        if is_advanced && next == shard.complete_marker {
-            tracing::info!(index = shard.key, "built the index of unresolved records");
         }
-        Ok(if is_advanced { IndexProgress::Rebuilding } else { IndexProgress::Idle })
+        let is_incomplete = !incomplete.is_empty();
+        self.swap_markers(incomplete, "*", BUILDING).await.map(|()| is_incomplete)
+    }
+
+    /// Adds the unresolved records on one page of a scan, and returns the next page's cursor.
+    async fn index_page(&self, cursor: &Cursor) -> Result<Option<Cursor>, StoreError> {
+        let Some(page) = scan::page(&self.router, cursor, RECORDS_PER_REBUILD_STEP).await? else {
+            return Ok(Some(Cursor::Start));
+        };
+        let unresolved = page.records.iter().filter(|record| phase(record).is_some_and(|is| is != Phase::Completed));
+        let additions = try_join_all(unresolved.map(|(id, _)| {
+            let partition = self.router.partition_of(id);
+            add_member(self.route(partition), partition, id)
+        }));
+        additions.await.map(|_| page.next)
+    }
+
+    /// Removes every marker. The members stay, so their records are still counted during the rebuild.
+    pub(super) async fn invalidate(&self) -> Result<(), StoreError> {
+        self.swap_markers(&self.router.partitions, "*", "").await
+    }
+
+    /// Replaces each marker that is `expected`. `"*"` matches any, and `""` means no marker.
+    async fn swap_markers(
+        &self,
+        partitions: impl IntoIterator<Item = &Partition>,
+        expected: &str,
+        new: &str,
+    ) -> Result<(), StoreError> {
+        let mut swaps = Vec::new();
+        for partition in partitions {
+            swaps.push(SWAP_MARKER.query::<()>(self.route(partition), &partition.index_key, (expected, new)));
+        }
+        join_all(swaps).await.into_iter().collect()
+    }
+
+    fn route<'a>(&'a self, partition: &'a Partition) -> Route<'a> {
+        Route { purpose: Purpose::Listing, ..self.router.route(&partition.prefix) }
     }
 }
 
-/// Runs `operation` on a node. Bypasses `Router::run`, so that a rejected index command does not hold up claims.
-async fn on_node<T, F>(
-    node: &SupervisedNode,
-    deadline: Instant,
-    operation: impl FnOnce(Arc<NodeConnections>) -> F,
-) -> Result<T, StoreError>
-where
-    F: Future<Output = Result<T, StoreError>>,
-{
-    let conns = node.get(deadline).await?;
-    let result = timeout_at(deadline, operation(conns)).await;
-    result.unwrap_or_else(|_| Err(StoreError::Indeterminate("no reply within store.timeout".into())))
+async fn add_member(route: Route<'_>, partition: &Partition, id: &RecordId) -> Result<(), StoreError> {
+    scripts::allow_oom(route, "ZADD", &partition.index_key, (0, Member::random(id))).await
 }
 
-/// Returns the nonce and the `SCAN` cursor of a marker that starts with `prefix`.
-fn parse_progress(marker: &str, prefix: &str) -> Option<(u32, u64)> {
-    let (nonce, position) = marker.strip_prefix(prefix)?.split_once(':')?;
-    Some((nonce.parse().ok()?, position.parse().ok()?))
+/// Returns the stored phase, or `None` if the record is unreadable.
+fn phase((id, row): &(RecordId, Row)) -> Option<Phase> {
+    codec::decode_header(id, &row.bytes).ok().map(|header| header.phase)
 }
 
-/// Replaces the marker if it is `expected`, and returns whether it did. `""` means no marker, and `"*"` matches any.
-async fn swap_marker(conns: &NodeConnections, shard: &Shard, expected: &str, new: &str) -> Result<bool, StoreError> {
-    let arguments = vec![expected.to_owned(), new.to_owned()];
-    SWAP_MARKER.query(&mut conns.connection(), std::slice::from_ref(&shard.key), arguments).await
+fn read_marker(partition: &Partition) -> Cmd {
+    zrange(partition, "BYLEX", "[~", "+", 1)
+}
+
+/// Returns the command that reads up to `limit` members between two bounds. `order` is `BYLEX` or `BYSCORE`.
+fn zrange(partition: &Partition, order: &str, from: &str, to: &str, limit: usize) -> Cmd {
+    let mut command = cmd("ZRANGE");
+    command.arg(&partition.index_key).arg(from).arg(to).arg(order).arg("LIMIT").arg(0).arg(limit);
+    command
 }

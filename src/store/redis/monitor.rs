@@ -1,337 +1,282 @@
-//! Decides whether each Redis primary can accept new claims.
-//!
-//! One `task` per primary runs two separate checks: data loss (`node_state`) and memory (`capacity`).
-//! Standalone Redis and Sentinel have one primary.
+//! Decides whether each partition can accept new claims.
 //!
 //! A lost record would let a retry execute again, so a detected loss starts a *quarantine* that suspends new claims.
 //! Each detection covers a different failure:
 //!
-//! - **Flush or empty restart.** A metadata key holds a random *epoch*, which changes after every loss. Each claim
-//!   reads this key in the same pipeline.
-//! - **Rollback** to an old dump or a lagging replica. The epoch survives this, so each poll also writes a counter, and
-//!   checks the latest claim after a reconnect. A new connection is polled before its first claim.
-//! - **Eviction and clock jumps**, detected through `INFO`.
-//! - **A deleted claim**, detected when its holder recreates a record that has no tombstone.
-//! - **A cluster slot reassigned without its keys**, detected through a marker key stored in each slot.
+//! | Failure | Detected by | Quarantines |
+//! |---|---|---|
+//! | A partition loses its keys, as in a flush | Its [`epoch`], which each claim reads | The partition |
+//! | Rollback to an old dump or a lagging replica | A counter, and the latest claim | The server's partitions |
+//! | Eviction or a clock jump | `INFO` | The server's partitions |
+//! | A deleted claim | Its holder, who finds no tombstone | The server's partitions |
 //!
-//! In a cluster, each primary is quarantined separately. A quarantined slot stays quarantined if it moves.
-//!
-//! Nested locks are taken in this order: node list, node health, slots, claims.
+//! Each primary is [polled](poll) once per second, and before the first claim on a new connection. A quarantine is
+//! stored in its partition, so it follows the partition to another node.
 
 pub(super) mod capacity;
-mod metadata;
-mod node_state;
+mod epoch;
+mod loss;
+mod poll;
 mod recent_claims;
-mod shared;
-mod slot_markers;
-mod task;
 
 use std::{
+    collections::HashMap,
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
-    time::Instant,
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
 };
 
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
-use redis::{Pipeline, RedisError, Value};
-use tokio::runtime::Handle;
+use redis::{Cmd, Value};
 
 use self::{
-    metadata::{Epochs, current_epoch},
-    node_state::{Epoch, LossCause, Observation, Status},
+    epoch::{Counter, Epoch},
+    loss::{LossCause, LossCounter, Quarantine},
+    poll::Server,
     recent_claims::RecentClaims,
-    shared::{Scan, Shared},
-    slot_markers::{SlotMarker, SlotStatus},
-    task::{NodeMonitor, Trigger},
 };
 use super::{
-    conn::{NodeConnections, errors, with_deadline},
+    conn::{errors, with_deadline},
+    partition::{PARTITIONS, Partition},
     router::{Primary, Router},
 };
-use crate::store::{Health, RedisEndpoint, Settings, StoreError, health::DataLoss, suspension::SuspendReason};
+use crate::store::{Health, StoreError, health::DataLoss, suspension::SuspendReason};
 
-/// Owns the task of each primary, and admits claims based on their results.
+/// Polls the primaries, and admits claims based on the results.
 #[derive(Debug)]
 pub(super) struct Monitor {
-    shared: Arc<Shared>,
-    /// Set by the first [`check`](Self::check).
-    is_started: AtomicBool,
-    nodes: Mutex<Vec<Arc<NodeMonitor>>>,
-    /// The runtime for the tasks, regardless of which worker first uses a node.
-    runtime: Handle,
+    router: Arc<Router>,
+    opened_at: Instant,
+    /// A random ID in the name of this instance's counters.
+    instance_id: u64,
+    /// When claims may start. Set by the first [`check`](Self::check) that reaches the store.
+    starts_at: OnceLock<Instant>,
+    partitions: [Mutex<PartitionState>; PARTITIONS],
+    /// By the description of each primary. After a Sentinel failover, that stays the same.
+    servers: Mutex<HashMap<String, Arc<Server>>>,
+    claims: Mutex<RecentClaims>,
+    losses: Mutex<LossCounter>,
 }
 
-/// The values that a claim pipeline must read back for the claim to be valid.
-#[derive(Debug)]
-pub(super) struct ExpectedMetadata {
-    epoch: Arc<Epoch>,
-    marker: Option<SlotMarker>,
+/// What this instance knows about one partition.
+#[derive(Clone, Copy, Debug, Default)]
+struct PartitionState {
+    /// The epoch that it last read.
+    epoch: Option<Epoch>,
+    /// The connection on which a poll last completed every check. A new one may lead to a restarted or promoted server.
+    verified_on: Option<u64>,
+    /// The latest quarantine, which may be over.
+    quarantine: Option<Quarantine>,
+    /// A loss that is not yet stored in Redis for other instances.
+    unreported_loss: Option<LossCause>,
+    counter: Option<Counter>,
+    is_full: bool,
 }
 
-impl ExpectedMetadata {
-    /// Appends the commands that read the values.
-    pub(super) fn add_reads(&self, commands: &mut Pipeline) {
-        commands.get(&self.epoch.key);
-        if let Some(marker) = &self.marker {
-            marker.add_reads(commands);
+/// The conditions under which the absence of a record proves that its key is new.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Admission {
+    /// The claim is sent on this connection.
+    pub(super) connection: u64,
+    /// It reads this epoch.
+    epoch: Epoch,
+}
+
+impl PartitionState {
+    fn admit(&self) -> Result<Admission, SuspendReason> {
+        match (self.active_quarantine(), self.verified_on.zip(self.epoch)) {
+            (Some(_), _) => Err(SuspendReason::DataLoss),
+            (None, None) => Err(SuspendReason::DataUnverified),
+            (None, Some(_)) if self.is_full => Err(SuspendReason::Full),
+            (None, Some((connection, epoch))) => Ok(Admission { connection, epoch }),
         }
     }
 
-    /// Returns whether `replies` show unchanged metadata and there is no slot to check, which is the common case.
-    /// Otherwise the claim needs [`Monitor::verify_claim`].
-    pub(super) fn is_unchanged(&self, replies: &[Result<Value, RedisError>]) -> bool {
-        matches!(replies, [Ok(Value::BulkString(found))] if current_epoch(found) == Some(&self.epoch.id[..]))
+    fn active_quarantine(&self) -> Option<Quarantine> {
+        self.quarantine.filter(|quarantine| Instant::now() < quarantine.until)
+    }
+
+    /// Starts a quarantine. A running one is never shortened.
+    fn extend_quarantine(&mut self, cause: LossCause, length: Duration) {
+        let until = Instant::now() + length;
+        self.quarantine = Some(Quarantine { until: self.quarantine.map_or(until, |old| old.until.max(until)), cause });
     }
 }
 
 impl Monitor {
     /// Creates a monitor, which starts at the first [`check`](Self::check). Fails if the OS random number generator
     /// fails.
-    pub(super) fn new(
-        topology: Arc<Router>,
-        settings: &Settings,
-        opened_at: Instant,
-    ) -> Result<Self, getrandom::Error> {
-        let shared = Arc::new(Shared {
-            topology,
-            settings: settings.clone(),
+    pub(super) fn new(router: Arc<Router>, opened_at: Instant) -> Result<Self, getrandom::Error> {
+        Ok(Self {
+            router,
             opened_at,
-            epochs: Epochs::new()?,
+            instance_id: getrandom::u64()?,
+            starts_at: OnceLock::new(),
+            partitions: std::array::from_fn(|_| Mutex::default()),
+            servers: Mutex::default(),
             claims: Mutex::default(),
-            slots: Mutex::default(),
             losses: Mutex::default(),
-        });
-        Ok(Self { shared, is_started: AtomicBool::new(false), nodes: Mutex::default(), runtime: Handle::current() })
+        })
     }
 
-    /// Checks that the node can accept a claim, polling it first if the connection is new.
-    ///
-    /// Returns the metadata that the claim pipeline must find, or `None` if the monitor has not started.
+    /// Returns the conditions for a claim, or `None` if the monitor has not started, as in a command-line tool.
+    pub(super) fn admit(&self, partition: &Partition) -> Result<Option<Admission>, SuspendReason> {
+        self.starts_at.get().map(|_| self.state(partition).admit()).transpose()
+    }
+
+    /// Polls the partition's primary, unless that has been done on its current connection. The caller must then ask for
+    /// admission again.
+    pub(super) async fn verify(&self, partition: &Partition, deadline: tokio::time::Instant) -> Result<(), StoreError> {
+        let primary = self
+            .router
+            .primary_of(partition)
+            .ok_or_else(|| StoreError::Unreachable("no node serves the partition".into()))?;
+        let poll = async {
+            let server = self.server(&primary);
+            let mut history = server.history.lock().await;
+            if primary.node.try_get().is_some_and(|conns| self.state(partition).verified_on == Some(conns.id())) {
+                return Ok(());
+            }
+            match self.poll(&primary, &mut history).await {
+                // A partition moved during the poll, or a key of the monitor holds the wrong type.
+                Ok(_) | Err(StoreError::Suspended(_) | StoreError::Corrupt(_)) => Ok(()),
+                Err(error) => Err(error),
+            }
+        };
+        with_deadline(deadline, pin!(poll)).await.ok_or_else(errors::timed_out)?
+    }
+
+    /// Checks the `epoch` that a claim read after it was written.
     ///
     /// # Errors
-    /// Fails if claims are suspended or the poll fails.
-    pub(super) async fn admit_claim(
+    /// Returns `UnsafeClaim` if the partition has lost data, or `Indeterminate` if the epoch could not be read.
+    pub(super) fn confirm_claim(
         &self,
-        conns: &NodeConnections,
-        redis_key: &str,
-    ) -> Result<Option<ExpectedMetadata>, StoreError> {
-        if !self.is_started() {
-            return Ok(None);
-        }
-        let node = self.node_for(conns);
-        if node.health().loss.needs_poll(conns.id()) {
-            match Box::pin(node.poll(conns, Trigger::Claim)).await {
-                // The connection stays unverified, so the claim fails below as suspended.
-                Err(StoreError::Refused(text)) if errors::is_cluster_down(&text) => {}
-                result => result?,
-            }
-        }
-        self.expected_metadata(&node, conns, redis_key).map(Some).map_err(StoreError::Suspended)
-    }
-
-    /// Returns what a claim on `conns` must read back, or the reason that the node or slot accepts no claims.
-    fn expected_metadata(
-        &self,
-        node: &NodeMonitor,
-        conns: &NodeConnections,
-        redis_key: &str,
-    ) -> Result<ExpectedMetadata, SuspendReason> {
-        let marker = self.shared.marker_for(redis_key);
-        let is_slot_lost = marker.as_ref().is_some_and(|marker| self.shared.slots.lock().is_quarantined(marker.slot));
-        let (health, now) = (node.health(), Instant::now());
-        match health.loss.status(now) {
-            Status::Quarantined { .. } => Err(SuspendReason::DataLoss),
-            _ if is_slot_lost => Err(SuspendReason::DataLoss),
-            Status::Open { epoch, connection } if connection == conns.id() => {
-                health.suspend_reason(now).map_or(Ok(ExpectedMetadata { epoch, marker }), Err)
-            }
-            Status::Open { .. } | Status::Unverified => Err(SuspendReason::DataUnverified),
-        }
-    }
-
-    /// Checks the `replies` to [`ExpectedMetadata::add_reads`] after a claim was written.
-    ///
-    /// # Errors
-    /// Returns `Suspended` if the claim must be released. Any other error means that it could not be verified.
-    pub(super) async fn verify_claim(
-        &self,
-        conns: &NodeConnections,
-        redis_key: &str,
-        expected: &ExpectedMetadata,
-        replies: &[Result<Value, RedisError>],
+        partition: &Partition,
+        admission: Admission,
+        epoch: Option<&Value>,
     ) -> Result<(), StoreError> {
-        let node = self.node_for(conns);
-        if let Some(marker) = &expected.marker {
-            let status = match replies {
-                [_epoch, Ok(Value::Int(marker_ms)), Ok(Value::Int(quarantine_ms))] if !conns.is_asking() => {
-                    SlotStatus::from_ttls(*marker_ms, *quarantine_ms)
-                }
-                // A redirect (`ASK`) means that the slot is migrating, so its marker may be on either node. Read it
-                // again. The claim stays in place meanwhile.
-                _ => self.read_slot(marker).await?,
-            };
-            if status != SlotStatus::Intact {
-                self.report_lost_slot(conns, marker.slot, status);
-                return Err(StoreError::Suspended(SuspendReason::DataLoss));
-            }
-        }
-        let found = match replies.first() {
-            Some(Ok(Value::BulkString(metadata))) => current_epoch(metadata),
-            Some(Ok(Value::Nil)) => None,
-            // The metadata key's slot moved. The claim is valid if a new poll of the node finds no data loss.
-            Some(Err(error)) if errors::is_redirect(error) => {
-                node.observe(Observation::MetadataChanged);
-                return self.admit_claim(conns, redis_key).await.map(drop);
-            }
-            Some(_) | None => {
-                return Err(StoreError::Indeterminate("failed to read the metadata key after the claim".into()));
-            }
+        let cause = match epoch {
+            Some(epoch) if epoch::is_current(epoch, admission.epoch) => return Ok(()),
+            Some(Value::BulkString(_)) => LossCause::EpochReplaced,
+            Some(Value::Nil) => LossCause::EpochMissing,
+            Some(_) | None => return Err(StoreError::Indeterminate("failed to read the epoch after the claim".into())),
         };
-        let cause = match found {
-            None => LossCause::MetadataMissing,
-            Some(epoch) if epoch != expected.epoch.id => LossCause::EpochChanged,
-            Some(_) => return Ok(()),
-        };
-        node.observe(Observation::WrongEpoch(cause));
-        Err(StoreError::Suspended(SuspendReason::DataLoss))
+        let mut state = self.state(partition);
+        // A poll may already have found a more specific cause. Otherwise the next one reports the loss.
+        let cause = state.active_quarantine().map_or(cause, |known| known.cause);
+        state.extend_quarantine(cause, self.router.settings.quarantine);
+        state.verified_on = None;
+        Err(StoreError::UnsafeClaim(SuspendReason::DataLoss))
     }
 
-    async fn read_slot(&self, marker: &SlotMarker) -> Result<SlotStatus, StoreError> {
-        marker.read(&self.shared.topology, self.shared.settings.timeout / 4).await
-    }
-
-    /// Quarantines `slot` in this instance. If its quarantine is already in Redis, only the remaining time applies.
-    fn report_lost_slot(&self, conns: &NodeConnections, slot: u16, status: SlotStatus) {
-        let (node, mut length) = (self.node_for(conns), self.shared.settings.quarantine);
-        if let SlotStatus::Quarantined(left) = status {
-            length = length.min(left);
-        } else {
-            // Checking all slot markers finds any other lost slots, and reports them all to other instances.
-            node.health().request_scan(Scan::AllSlots);
-        }
-        self.shared.quarantine_slots(&[slot], Instant::now() + length);
-        node.health().log_lost_slots(conns.endpoint(), 1);
-    }
-
-    /// Quarantines a node that lost a claim during its execution, unless only the claim's cluster slot lost data.
-    pub(super) async fn report_lost_claim(&self, conns: &NodeConnections, redis_key: &str) {
+    /// Starts a quarantine after a claim was lost during its execution.
+    pub(super) async fn report_missing_record(&self, partition: &Partition) {
         // The claim may have been evicted, which this setting accepts. The epoch still reveals a flush.
-        if self.shared.settings.allow_eviction {
+        if self.router.settings.allow_eviction {
             return;
         }
-        if let Some(marker) = self.shared.marker_for(redis_key) {
-            let is_quarantined = self.shared.slots.lock().is_quarantined(marker.slot);
-            if is_quarantined || self.read_slot(&marker).await.is_ok_and(|status| status != SlotStatus::Intact) {
-                return;
-            }
-        }
-        self.node_for(conns).observe(Observation::Loss(LossCause::RecordMissing));
+        let stored = self.router.route(&partition.prefix).command(Cmd::get(&partition.epoch_key)).await;
+        let known = *self.state(partition);
+        let is_partition_lost = known.active_quarantine().is_some()
+            || stored.ok().zip(known.epoch).is_some_and(|(stored, known)| !epoch::is_current(&stored, known));
+        // If the whole partition was lost, the record says nothing about the rest of its server.
+        let primary = self.router.primary_of(partition).filter(|_| !is_partition_lost);
+        self.report_loss(&primary.map_or(vec![partition], |primary| primary.partitions), LossCause::RecordMissing);
     }
 
-    /// Suspends claims on a node that replied `OOM`, until a poll finds free memory.
-    pub(super) fn report_full(&self, conns: &NodeConnections) -> StoreError {
-        self.node_for(conns).health().low_capacity.get_or_insert_with(capacity::out_of_memory);
+    /// Quarantines `partitions` in this instance. The next poll stores the quarantine for the others.
+    fn report_loss(&self, partitions: &[&Partition], cause: LossCause) {
+        for partition in partitions {
+            let mut state = self.state(partition);
+            state.extend_quarantine(cause, self.router.settings.quarantine);
+            state.unreported_loss = Some(cause);
+        }
+    }
+
+    /// Suspends claims in a partition for which Redis replied `OOM`, until a poll finds free memory.
+    pub(super) fn report_full(&self, partition: &Partition) -> StoreError {
+        self.state(partition).is_full = true;
         StoreError::Suspended(SuspendReason::Full)
     }
 
     pub(super) fn recent_claims(&self) -> MutexGuard<'_, RecentClaims> {
-        self.shared.claims.lock()
+        self.claims.lock()
     }
 
-    /// Returns the most restrictive suspension on any cluster node or slot. A single primary's suspensions apply to the
-    /// whole store, so [`check`](Self::check) reports them instead.
+    /// Returns the most restrictive suspension of any partition in a sharded store. A single primary's suspensions
+    /// apply to the whole store, so [`check`](Self::check) reports them instead.
     pub(super) fn shard_suspension(&self) -> Option<SuspendReason> {
-        if !self.shared.topology.is_cluster() || !self.is_started() {
-            return None;
-        }
-        let lost = self.shared.slots.lock().is_any_quarantined().then_some(SuspendReason::DataLoss);
-        let (primaries, _) = self.shared.topology.primaries();
-        let now = Instant::now();
-        let nodes = self.nodes.lock();
-        let serving = nodes.iter().filter(|node| primaries.iter().any(|primary| primary.endpoint == node.endpoint));
-        serving.filter_map(|node| node.health().suspend_reason(now)).chain(lost).min()
+        let reasons = self.router.partitions.iter().filter_map(|partition| self.admit(partition).err());
+        self.router.is_sharded().then(|| reasons.min())?
     }
 
-    /// Polls all primaries and returns the store's health. An unreachable primary blocks only its own slots.
+    /// Polls all primaries and returns the store's health. An unreachable primary blocks only its own partitions.
     pub(super) async fn check(&self) -> Result<Health, StoreError> {
-        let Shared { topology, settings, .. } = &*self.shared;
-        // An empty node is either new or has lost its data. With `may_be_new`, a poll that finds one may delay claims
-        // so that other instances can report a loss. A cluster needs that only if its slot markers were just created.
-        let mut may_be_new = !topology.is_cluster();
-        if topology.is_cluster() && !self.is_started() {
-            may_be_new = slot_markers::initialize(topology, settings).await?;
-        }
-        self.is_started.store(true, SeqCst);
-        let (primaries, _) = topology.primaries();
-        self.remove_other_nodes(&primaries);
-        Ok(self.store_health(&self.poll_all(&primaries, Trigger::Check { may_be_new }).await?))
-    }
-
-    /// Returns the nodes that replied within `store.timeout`, or an error if none did.
-    async fn poll_all(&self, primaries: &[Primary], trigger: Trigger) -> Result<Vec<Arc<NodeMonitor>>, StoreError> {
-        let deadline = tokio::time::Instant::now() + self.shared.settings.timeout;
-        let results = join_all(primaries.iter().map(|primary| async move {
-            let (conns, node) = (primary.supervised.get(deadline).await?, self.node(primary.endpoint.as_ref()));
-            let result = with_deadline(deadline, pin!(node.poll(&conns, trigger))).await;
-            if let Some(Err(StoreError::Refused(text))) = &result {
-                primary.supervised.report_rejection(text);
+        let starts_at = match self.starts_at.get() {
+            Some(starts_at) => *starts_at,
+            None => {
+                let delay = self.initialize().await?;
+                *self.starts_at.get_or_init(|| Instant::now() + delay)
             }
-            result.ok_or_else(|| StoreError::Indeterminate("no reply within store.timeout".into()))?.map(|()| node)
-        }))
-        .await;
-        if results.iter().any(Result::is_ok) {
-            return Ok(results.into_iter().flatten().collect());
+        };
+        let mut primaries = self.router.primaries();
+        primaries.retain(|primary| !primary.partitions.is_empty());
+        self.servers.lock().retain(|name, _| primaries.iter().any(|primary| primary.node.description() == name));
+        let polls = join_all(primaries.iter().map(|primary| self.check_primary(primary)));
+        let results = polls.await;
+        if results.iter().all(Result::is_err) {
+            let error = results.into_iter().find_map(Result::err);
+            return Err(error.unwrap_or_else(|| StoreError::Unreachable("no node is known".into())));
         }
-        let error = results.into_iter().find_map(Result::err);
-        Err(error.unwrap_or_else(|| StoreError::Unreachable("no cluster node is known".into())))
-    }
 
-    /// Returns the conditions that apply to the whole store. Those of a cluster node affect only its own claims.
-    fn store_health(&self, polled: &[Arc<NodeMonitor>]) -> Health {
-        let now = Instant::now();
-        let grace_period = polled.iter().map(|node| node.health().grace_left(now)).min().unwrap_or_default();
-        let spaces = polled.iter().filter_map(|node| node.health().space);
-        let space = spaces.max_by(|one, other| one.ratio().total_cmp(&other.ratio()));
-        let (data_losses, is_sharded) = (self.shared.losses.lock().count, self.shared.topology.is_cluster());
-        let mut store = Health { grace_period, space, data_losses, is_sharded, ..Health::default() };
-        if !is_sharded && let Some(only_primary) = polled.first() {
-            let node = only_primary.health();
-            store.low_capacity.clone_from(&node.low_capacity);
-            if let Status::Quarantined { until, cause } = node.loss.status(now) {
-                store.data_loss = Some(DataLoss { message: cause.message().to_owned(), quarantine_left: until - now });
-            }
+        let (now, is_sharded) = (Instant::now(), self.router.is_sharded());
+        let quarantine = self.partitions.iter().filter_map(|state| state.lock().quarantine).max_by_key(|q| q.until);
+        let spaces = results.iter().flatten().filter_map(|capacity| capacity.space);
+        let mut health = Health {
+            grace_period: starts_at.saturating_duration_since(now),
+            space: spaces.max_by(|one, other| one.ratio().total_cmp(&other.ratio())),
+            data_losses: self.losses.lock().count(quarantine, self.router.settings.quarantine),
+            is_sharded,
+            ..Health::default()
+        };
+        if !is_sharded {
+            health.low_capacity = results.into_iter().flatten().find_map(|capacity| capacity.low);
+            health.data_loss = quarantine.filter(|quarantine| now < quarantine.until).map(|quarantine| DataLoss {
+                message: quarantine.cause.message().to_owned(),
+                quarantine_left: quarantine.until - now,
+            });
         }
-        store
+        Ok(health)
     }
 
-    fn is_started(&self) -> bool {
-        self.is_started.load(SeqCst)
+    fn state(&self, partition: &Partition) -> MutexGuard<'_, PartitionState> {
+        self.partitions[partition.number].lock()
     }
 
-    /// Stops the monitors of nodes that are not among `primaries`, once they are not quarantined.
-    fn remove_other_nodes(&self, primaries: &[Primary]) {
-        self.nodes.lock().retain(|node| {
-            primaries.iter().any(|primary| primary.endpoint == node.endpoint)
-                || node.health().loss.quarantine(Instant::now()).is_some()
-        });
+    fn server(&self, primary: &Primary<'_>) -> Arc<Server> {
+        Arc::clone(self.servers.lock().entry(primary.node.description().to_owned()).or_default())
     }
+}
 
-    fn node_for(&self, conns: &NodeConnections) -> Arc<NodeMonitor> {
-        self.node(self.shared.topology.is_cluster().then(|| conns.endpoint()))
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// Returns a primary's monitor, starting it if needed. `endpoint` is `None` outside a cluster.
-    fn node(&self, endpoint: Option<&RedisEndpoint>) -> Arc<NodeMonitor> {
-        let mut nodes = self.nodes.lock();
-        if let Some(node) = nodes.iter().find(|node| node.endpoint.as_ref() == endpoint) {
-            return Arc::clone(node);
+    #[test]
+    fn only_a_verified_partition_with_room_and_no_quarantine_admits_claims() {
+        let mut state = PartitionState { epoch: Some([1; 16]), ..PartitionState::default() };
+        assert_eq!(state.admit(), Err(SuspendReason::DataUnverified));
+        state.verified_on = Some(7);
+        state.extend_quarantine(LossCause::Evicted, Duration::ZERO);
+        assert_eq!(state.admit(), Ok(Admission { connection: 7, epoch: [1; 16] }));
+        state.is_full = true;
+        assert_eq!(state.admit(), Err(SuspendReason::Full));
+        // The second call must not shorten the quarantine.
+        for length in [Duration::from_secs(600), Duration::ZERO] {
+            state.extend_quarantine(LossCause::Evicted, length);
+            assert_eq!(state.admit(), Err(SuspendReason::DataLoss));
         }
-        let node = Arc::new(NodeMonitor::spawn(&self.runtime, &self.shared, endpoint.cloned()));
-        nodes.push(Arc::clone(&node));
-        node
     }
 }

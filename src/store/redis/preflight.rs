@@ -1,38 +1,24 @@
 //! Checks that a Redis server can safely hold records. Runs on every new connection and periodically afterwards.
 //!
-//! Settings are read from `INFO`, so the `CONFIG` permission is not needed. Permissions are verified by writing,
-//! reading and deleting a test record.
+//! Settings are read from `INFO`, so the `CONFIG` permission is not needed. Permissions are verified by running
+//! each command on a key that does not exist.
 
 pub(super) mod acl;
 
-use std::time::Duration;
+use redis::{RedisError, cmd};
 
-use redis::{RedisError, cmd, pipe};
-
-use self::acl::setuser_hint;
+use self::acl::{Need, setuser_hint};
 use super::{
     conn::{
         NodeConnections,
         errors::{self, TopologyKind},
     },
     info::info_field,
-    record::{self, ConditionalWrite},
-    scripts::EvalMode,
 };
 use crate::{
-    idempotency::{
-        CallerTag, ClaimToken, Fingerprint, Record, RecordId, RouteName, State, WallMillis, codec,
-        swap::{Condition, Phase, WriteKind},
-    },
-    store::{
-        Settings, StoreError,
-        backend::{Change, NewRow},
-    },
+    store::{Settings, StoreError},
     tls,
 };
-
-/// How many random keys to try per round trip when searching for one that a cluster node serves.
-const KEY_SEARCH_BATCHES: [u64; 4] = [8, 64, 192, 256];
 
 /// The store settings that a server is checked against.
 #[derive(Clone, Debug)]
@@ -270,106 +256,22 @@ pub(super) async fn check_commands(
     conns: &NodeConnections,
     requirements: &Requirements,
 ) -> Result<Option<String>, NodeError> {
-    check_result(conns.ping().await, requirements)?;
-    if requirements.kind == TopologyKind::Cluster {
-        // `ASKING` is needed during slot migration. It applies to the next command, so `PING` consumes it.
-        let reply = pipe().cmd("ASKING").cmd("PING").query_async::<()>(&mut conns.connection()).await;
-        check_result(reply.map_err(first_error).map_err(errors::to_store_error), requirements)?;
+    let forbidden = |text: &str| NodeError::Unusable(format!("{text}. {}", setuser_hint(requirements)));
+    let permissions = acl::required(requirements).filter(|permission| permission.need != Need::Listing);
+    let tested = acl::test(&mut conns.connection(), requirements, permissions).await;
+    let acl::TestResult { denied, write_error } = tested.map_err(|error| classify_error(&error, requirements))?;
+    if let Some((_, text)) = denied.first() {
+        return Err(forbidden(text));
     }
-    // A node that appears to serve no slots will receive no claims.
-    let Some(redis_key) = find_test_key(conns, requirements).await? else { return Ok(None) };
-    let write_error = check_record_commands(conns, &redis_key, requirements).await?;
-    // Test the permissions for `store.wait_replicas`, if it is set.
+    // The second connection must work too, and the first claim must know whether replicas are missing.
+    match conns.ping().await {
+        Err(StoreError::Indeterminate(error)) => return Err(NodeError::Unreachable(error.to_string())),
+        Ok(()) | Err(_) => {}
+    }
     match conns.wait_for_replicas().await {
-        // Too few replicas acknowledged. That is transient and is logged separately.
-        Err(StoreError::Indeterminate(_)) => Ok(write_error),
-        confirmed => check_result(confirmed, requirements).map(|()| write_error),
-    }
-}
-
-/// Writes, reads and deletes a test record. Returns the error message if Redis is temporarily rejecting writes.
-async fn check_record_commands(
-    conns: &NodeConnections,
-    redis_key: &str,
-    requirements: &Requirements,
-) -> Result<Option<String>, NodeError> {
-    let id = RecordId([0; 32]);
-    let token = ClaimToken([0; 16]);
-    let record = Record {
-        token,
-        fingerprint: Fingerprint([0; 32]),
-        caller: CallerTag([0; 32]),
-        lease: Duration::from_millis(1),
-        retention: Duration::from_secs(1),
-        started_at: WallMillis(0),
-        details: None,
-        route: RouteName::from("_rehearsal"),
-        state: State::Claimed,
-    };
-    let row = Some(NewRow { record: &record, bytes: codec::encode(&id, &record).into() });
-    let (put, delete) = (Change { kind: WriteKind::Renewal, row }, Change { kind: WriteKind::Release, row: None });
-    let phases = &[Phase::Absent, Phase::Running, Phase::LeaseExpired];
-    let if_absent_or_claimed = Condition { phases, token: Some(token), min_unknown_for: Duration::ZERO };
-    let if_claimed = Condition { phases: &[Phase::Running, Phase::LeaseExpired], ..if_absent_or_claimed };
-    let write = |change, when| ConditionalWrite { id: &id, redis_key, when, change, purge_marker: None };
-
-    // The write tests the `EVAL` permission, and the deletion tests `EVALSHA`.
-    let claimed = write(&put, &if_absent_or_claimed).run(conns, EvalMode::BySource).await;
-    let write_error = match &claimed {
-        Err(StoreError::Refused(text)) if errors::is_write_blocked(text) => Some(text.clone()),
-        Ok(_) | Err(_) => None,
-    };
-    check_result(claimed, requirements)?;
-    check_result(record::head(conns, &id, redis_key).await, requirements)?;
-    // Claims also use `GET`. Their other commands are tested by the Lua script that performs the write and deletion.
-    let read = cmd("GET").arg(redis_key).query_async::<()>(&mut conns.connection()).await;
-    check_result(read.map_err(errors::to_store_error), requirements)?;
-    check_result(write(&delete, &if_claimed).run(conns, EvalMode::ByHash).await, requirements)?;
-    Ok(write_error)
-}
-
-/// Returns a key that the node serves and that is never listed as a record. It is random, to avoid collisions with
-/// other instances' checks.
-async fn find_test_key(conns: &NodeConnections, requirements: &Requirements) -> Result<Option<String>, NodeError> {
-    for count in KEY_SEARCH_BATCHES {
-        let random = getrandom::u64().map_err(|error| NodeError::Unreachable(error.to_string()))?;
-        let key = |number: u64| format!("{}:preflight-{random:016x}-{number}", requirements.namespace);
-        if requirements.kind != TopologyKind::Cluster {
-            return Ok(Some(key(0)));
-        }
-        let mut commands = pipe();
-        for number in 0..count {
-            commands.pttl(key(number));
-        }
-        let replies = commands.ignore_errors().query_async(&mut conns.connection()).await;
-        let replies: Vec<Result<i64, RedisError>> = replies.map_err(|error| classify_error(&error, requirements))?;
-        let local = (0..).zip(replies).find(|(_, reply)| !reply.as_ref().is_err_and(errors::is_redirect));
-        if let Some((number, reply)) = local {
-            // Redis checks permissions before the slot, so a forbidden command does not show that the key is local.
-            check_result(reply.map_err(errors::to_store_error), requirements)?;
-            return Ok(Some(key(number)));
-        }
-    }
-    Ok(None)
-}
-
-/// Unwraps the first server error from a pipeline error.
-fn first_error(error: RedisError) -> RedisError {
-    let first = error.clone().into_server_errors().and_then(|errors| errors.first().map(|(_, error)| error.clone()));
-    first.map_or(error, RedisError::from)
-}
-
-/// Fails if a test command was forbidden or got no reply.
-fn check_result<T>(outcome: Result<T, StoreError>, requirements: &Requirements) -> Result<(), NodeError> {
-    match outcome {
-        Err(StoreError::Refused(text)) if errors::is_permission_error(&text) => {
-            Err(NodeError::Unusable(format!("{text}. {}", setuser_hint(requirements))))
-        }
-        Err(StoreError::Unreachable(error) | StoreError::Indeterminate(error)) => {
-            Err(NodeError::Unreachable(error.to_string()))
-        }
-        // A full disk or full memory is transient, and replays still work.
-        Ok(_) | Err(_) => Ok(()),
+        Err(StoreError::Refused(text)) => Err(forbidden(&text)),
+        // Too few replicas may have acknowledged. That is transient and is logged separately.
+        Ok(()) | Err(_) => Ok(write_error),
     }
 }
 

@@ -1,87 +1,82 @@
-//! Runs Lua scripts.
+//! Runs Lua scripts, each on one key.
 //!
 //! Scripts are called with `EVALSHA`, falling back to `EVAL`. Unlike `SCRIPT LOAD`, this needs no extra permission and
 //! recovers from a restart or cache flush at any time.
 
-use redis::{Cmd, FromRedisValue, ToRedisArgs, Value, cmd};
+use std::{sync::LazyLock, time::Duration};
 
-use super::conn::{
-    errors::{self, to_store_error},
-    routed::RoutedConnection,
+use redis::{Cmd, FromRedisValue, Pipeline, ToRedisArgs};
+
+use super::{
+    conn::errors,
+    router::{Replies, Route},
 };
-use crate::store::StoreError;
+use crate::{idempotency::codec, store::StoreError};
+
+static ALLOW_OOM: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/allow_oom.lua")));
+static SWAP: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap.lua")));
 
 /// A Lua script and its SHA-1 hash.
-pub(crate) struct Script {
+pub(super) struct Script {
     text: &'static str,
     hash: String,
 }
 
-/// How to invoke a script.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum EvalMode {
-    /// `EVALSHA`, falling back to `EVAL` if the script is not cached.
-    ByHash,
-    /// Always `EVAL`. Used to verify that the Redis user may run `EVAL`.
-    BySource,
-}
-
 impl Script {
-    pub(crate) fn new(text: &'static str) -> Self {
+    pub(super) fn new(text: &'static str) -> Self {
         Self { text, hash: redis::Script::new(text).get_hash().to_owned() }
     }
 
-    /// Starts an `EVALSHA` command. The caller appends the key count, keys and arguments.
-    pub(crate) fn by_hash(&self) -> Cmd {
-        // Large enough for a typical completed record.
-        let mut command = Cmd::with_capacity(12, 1 << 10);
-        command.arg("EVALSHA").arg(&self.hash);
-        command
-    }
-
-    /// Starts an `EVAL` command, which also caches the script.
-    pub(crate) fn by_source(&self) -> Cmd {
-        let mut command = cmd("EVAL");
-        command.arg(self.text);
-        command
-    }
-
-    /// Runs the script on `keys` and converts the reply.
-    pub(crate) async fn query<T: FromRedisValue>(
+    /// Runs the script on `key`. The result has one value.
+    pub(super) async fn run(
         &self,
-        connection: &mut RoutedConnection,
-        keys: &[String],
-        arguments: impl ToRedisArgs + Send,
-    ) -> Result<T, StoreError> {
-        let arguments = move |command: &mut Cmd| {
-            command.arg(keys).arg(&arguments);
+        route: Route<'_>,
+        key: &str,
+        arguments: &impl ToRedisArgs,
+    ) -> Result<Replies, StoreError> {
+        let call = |name: &str, script: &str| {
+            // Large enough for a typical completed record.
+            let (mut command, mut commands) = (Cmd::with_capacity(12, 1 << 10), Pipeline::with_capacity(1));
+            command.arg(name).arg(script).arg(1).arg(key).arg(arguments);
+            commands.add_command(command);
+            commands
         };
-        let reply = self.call(connection, EvalMode::ByHash, keys.len(), arguments).await?;
-        redis::from_redis_value(reply).map_err(|_| StoreError::Indeterminate("unexpected Redis reply to script".into()))
+        match route.send(&call("EVALSHA", &self.hash)).await {
+            Err(StoreError::Refused(text)) if errors::is_unknown_script(&text) => {}
+            replies => return replies,
+        }
+        Box::pin(route.send(&call("EVAL", self.text))).await
     }
 
-    /// Runs the script. `arguments` appends `key_count` key names and then the script's arguments.
-    pub(crate) fn call<'a>(
-        &'a self,
-        connection: &'a mut RoutedConnection,
-        mode: EvalMode,
-        key_count: usize,
-        arguments: impl Fn(&mut Cmd) + Send + 'a,
-    ) -> impl Future<Output = Result<Value, StoreError>> + Send + 'a {
-        // Not an `async fn`, whose future would store the arguments twice.
-        let with_arguments = move |mut command: Cmd| {
-            command.arg(key_count);
-            arguments(&mut command);
-            command
-        };
-        async move {
-            if mode == EvalMode::ByHash {
-                match with_arguments(self.by_hash()).query_async::<Value>(connection).await {
-                    Err(error) if errors::is_unknown_script(&error) => {}
-                    reply => return reply.map_err(to_store_error),
-                }
-            }
-            with_arguments(self.by_source()).query_async::<Value>(connection).await.map_err(to_store_error)
-        }
+    /// Runs the script on `key` and converts its reply.
+    pub(super) async fn query<T: FromRedisValue>(
+        &self,
+        route: Route<'_>,
+        key: &str,
+        arguments: impl ToRedisArgs,
+    ) -> Result<T, StoreError> {
+        self.run(route, key, &arguments).await?.take_last()
     }
+}
+
+/// Runs the command `name` on `key`, even if Redis is full.
+pub(super) async fn allow_oom(
+    route: Route<'_>,
+    name: &str,
+    key: &str,
+    arguments: impl ToRedisArgs,
+) -> Result<(), StoreError> {
+    ALLOW_OOM.query(route, key, (name, arguments)).await
+}
+
+/// Replaces the value of `key` if it is `expected`, even if Redis is full. The reply is the value afterwards.
+pub(super) async fn swap(
+    route: Route<'_>,
+    key: &str,
+    expected: Option<&[u8]>,
+    new: &[u8],
+    ttl: Option<Duration>,
+) -> Result<Replies, StoreError> {
+    let expected = expected.map_or(("absent", &[][..]), |value| ("equal", value));
+    SWAP.run(route, key, &(expected, new, ttl.map(|ttl| ("PX", codec::millis(ttl))))).await
 }

@@ -31,6 +31,12 @@ pub(crate) struct Deployment {
     store: Mutex<StoreServers>,
     /// The send time of the latest request that got an `executed` response.
     served: Watched<Duration>,
+    /// The reports of data loss by instances that have since been restarted.
+    earlier_losses: Mutex<Vec<String>>,
+}
+
+fn reported_losses(proxy: &Proxy) -> Vec<String> {
+    proxy.log_lines().into_iter().filter(|line| line.contains("data loss")).take(3).collect()
 }
 
 impl Deployment {
@@ -44,7 +50,16 @@ impl Deployment {
             .collect();
         let addresses = proxies.iter().map(|proxy| RwLock::new(proxy.address().clone())).collect();
         let proxies = proxies.into_iter().map(Mutex::new).collect();
-        Self { clock, upstream, proxies, addresses, networks, store: Mutex::new(store), served: Watched::default() }
+        Self {
+            clock,
+            upstream,
+            proxies,
+            addresses,
+            networks,
+            store: Mutex::new(store),
+            served: Watched::default(),
+            earlier_losses: Mutex::default(),
+        }
     }
 
     /// Returns the time since the start of the run.
@@ -64,6 +79,7 @@ impl Deployment {
     /// Restarts an instance that has exited and waits until it is ready.
     pub(crate) fn restart(&self, number: usize) {
         let mut proxy = self.proxy(number);
+        self.earlier_losses.lock().unwrap().extend(reported_losses(&proxy));
         proxy.restart();
         *self.addresses[number].write().unwrap() = proxy.address().clone();
     }
@@ -92,6 +108,12 @@ impl Deployment {
         for (number, proxy) in self.proxies.iter().enumerate() {
             std::fs::write(dir.join(format!("proxy-{number}.log")), proxy.lock().unwrap().log_text()).unwrap();
         }
+    }
+
+    /// Returns the log lines in which any instance has reported data loss.
+    pub(crate) fn reported_losses(&self) -> Vec<String> {
+        let earlier = self.earlier_losses.lock().unwrap().clone();
+        self.proxies.iter().flat_map(|proxy| reported_losses(&proxy.lock().unwrap())).chain(earlier).collect()
     }
 
     pub(crate) fn wait_ready(&self) {

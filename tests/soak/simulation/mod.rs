@@ -95,6 +95,7 @@ pub(crate) fn recover_and_check(
         injected: faults,
         behavior_counts: deployment.upstream.behavior_counts(),
         violations,
+        false_quarantines: deployment.reported_losses(),
         unexpected_requests: deployment.upstream.unexpected_requests(),
     }
 }

@@ -24,6 +24,8 @@ pub(crate) struct Report {
     pub(crate) injected: Vec<InjectedFault>,
     pub(crate) behavior_counts: HashMap<Behavior, usize>,
     pub(crate) violations: Vec<Violation>,
+    /// The log lines that report data loss, which no fault causes.
+    pub(crate) false_quarantines: Vec<String>,
     /// Requests received by the upstream that no client sent.
     pub(crate) unexpected_requests: Vec<String>,
 }
@@ -198,7 +200,7 @@ impl Report {
     /// first violations.
     #[track_caller]
     pub(crate) fn assert_passed(&self, minimum: &MinimumCoverage, planned: &[Fault]) {
-        let mut errors: Vec<String> = self.unexpected_requests.clone();
+        let mut errors: Vec<String> = [&self.unexpected_requests[..], &self.false_quarantines].concat();
         errors.extend(self.violations.iter().take(40).map(ToString::to_string));
         let operations: BTreeSet<Operation> =
             self.violations.iter().take(5).map(|violation| violation.operation).collect();

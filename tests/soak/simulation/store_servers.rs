@@ -189,16 +189,14 @@ impl StoreServers {
         }
     }
 
-    /// Migrates several slots to another primary, one key at a time.
+    /// Migrates the slots of a quarter of the partitions to other primaries, a few keys at a time.
     pub(crate) fn move_slots(&mut self, first: usize, duration: Duration) {
-        const SLOTS: usize = 16_384;
-        const MOVED: usize = 24;
+        const MOVED: usize = 16;
         let Self::Cluster(cluster) = self else { return };
-        for number in 0..MOVED {
-            let slot = u16::try_from((first * 977 + number * (SLOTS / MOVED)) % SLOTS).unwrap();
+        for slot in cluster.partition_slots().into_iter().skip(first % 4).step_by(4) {
             let from = cluster.owner(slot);
             let primaries = cluster.primaries();
-            let to = primaries.into_iter().find(|primary| *primary != from).expect("a cluster has several primaries");
+            let to = primaries.iter().copied().find(|primary| *primary > from).unwrap_or(primaries[0]);
             cluster.begin_slot_migration(slot, to);
             thread::sleep(duration / MOVED as u32);
             cluster.finish_slot_migration(slot, to);

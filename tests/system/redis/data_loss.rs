@@ -6,7 +6,7 @@ use crate::{
         client::Req,
         fault_relay::FaultRelay,
         proxy::{ADMIN_TOKEN, Proxy},
-        redis::RedisServer,
+        redis::{RedisServer, partition_keys},
         sync::Latch,
         upstream::{Script, Upstream},
     },
@@ -171,6 +171,59 @@ fn first_start_and_proxy_restart_are_not_data_loss() {
 }
 
 #[test]
+fn interrupted_first_start_is_not_data_loss() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    for key in &partition_keys("oncegate", "epoch")[..20] {
+        redis.command(&["SET", key, ""]);
+    }
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+}
+
+#[test]
+fn partition_lost_while_no_instance_ran_is_detected() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let builder = || Proxy::builder(&upstream).store(&redis.url());
+    builder().start().send(&Req::pay("k1")).expect(201, "", "executed");
+    let record_key = redis.record_keys().remove(0);
+    let (prefix, _) = record_key.rsplit_once(':').unwrap();
+    redis.command(&["DEL", &record_key, &format!("{prefix}:epoch")]);
+    let proxy = builder().skip_ready_wait().start();
+    expect_quarantined(&proxy, &upstream, "k1");
+    expect_loss_reported(&proxy, "Redis lost");
+}
+
+/// Each instance that detects a loss starts an epoch, and Redis keeps only the last eight.
+#[test]
+fn loss_reported_by_many_instances_is_not_reported_again() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    let (key, epochs) = (&partition_keys("oncegate", "epoch")[5], "e".repeat(8 * 16));
+    redis.command(&["SET", &key.replace("epoch", "quarantine"), "evicted", "PX", "60000"]);
+    redis.command(&["SET", key, &epochs]);
+    expect_loss_reported(&proxy, "has evicted keys");
+    assert!(redis.command(&["GET", key]).contains(&epochs));
+}
+
+#[test]
+fn rollback_of_polls_without_claims_is_detected() {
+    let (mut redis, upstream) = (RedisServer::start_with(&["--dbfilename", "dump.rdb"]), Upstream::payments());
+    let builder = || Proxy::builder(&upstream).store(&redis.url());
+    let idle = builder().start();
+    let counter = redis.command(&["KEYS", "*:counter:*"]).lines().last().unwrap().to_owned();
+    let count = || redis.command(&["GET", &counter]).lines().last().unwrap().parse::<u64>().unwrap();
+    redis.command(&["SAVE"]);
+    let saved = count();
+    // The instance that made the claim is gone by the time that it is lost.
+    builder().start().send(&Req::pay("k1")).expect(201, "", "executed");
+    idle.wait_until("a later poll is confirmed", || count() > saved + 1);
+    redis.restart();
+    expect_loss_reported(&idle, "rolled back acknowledged writes");
+    expect_quarantined(&idle, &upstream, "k1");
+}
+
+#[test]
 fn records_deleted_along_with_an_active_claim_are_data_loss() {
     let redis = RedisServer::start();
     let latch = Latch::new();
@@ -263,7 +316,7 @@ fn release_through_another_instance_is_not_data_loss_for_the_whole_retention() {
         Req::post(&format!("/records/{record_id}/release")).auth(ADMIN_TOKEN).body("{\"reason\": \"a test\"}");
     assert_eq!(release.send(two.admin()).status, 200);
     // Let three days pass for the tombstone.
-    let age = "local key = redis.call('KEYS', '*:released:*')[1] \
+    let age = "local key = redis.call('KEYS', '*:tombstone')[1] \
                return redis.call('EXPIRE', key, redis.call('TTL', key) - 3 * 86400)";
     assert_eq!(redis.command(&["EVAL", age, "0"]), ":1\r\n");
     redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);

@@ -152,7 +152,7 @@ fn record_deleted_before_takeover_is_not_reexecuted() {
     proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
     let name = redis.record_keys().remove(0);
     // Stall the takeover script.
-    relay.hold_at(format!(":released:{{{name}}}").as_bytes());
+    relay.hold_at(format!("{name}:tombstone").as_bytes());
     let mut retry = Req::pay("k1").begin(proxy.address());
     relay.wait_held();
     redis.command(&["DEL", &name]);

@@ -39,16 +39,11 @@ fn healthy_redis_passes_and_is_not_modified() {
         "store eviction",
         "store persistence",
         "store memory",
-        "store connections",
         "store clock",
         "store permissions",
         "admin",
     ] {
         assert_eq!(check_status(&rows, check), "ok", "{}", row(&rows, check));
-    }
-    // Latency depends on machine load.
-    for check in ["store latency", "store write latency"] {
-        assert!(["ok", "warn"].contains(&check_status(&rows, check)), "{}", row(&rows, check));
     }
     assert!(row(&rows, "store persistence").contains("appendfsync always"));
     let product =
@@ -165,16 +160,15 @@ fn write_config_and_run_doctor(config: &ProxyBuilder) -> (i32, Vec<Value>) {
 }
 
 /// The checks that run on every Redis node.
-const NODE_CHECKS: [&str; 8] =
-    ["server", "eviction", "persistence", "memory", "connections", "clock", "permissions", "latency"];
+const NODE_CHECKS: [&str; 6] = ["server", "eviction", "persistence", "memory", "clock", "permissions"];
 
 /// Asserts that each node passed the checks for its role.
 fn expect_nodes_checked(rows: &[Value], nodes: &[RedisServer], primary: impl Fn(usize) -> bool, replicas: bool) {
     for (index, node) in nodes.iter().enumerate() {
         let name = format!("store 127.0.0.1:{}", node.port());
         let (role, role_checks): (_, &[&str]) = match (primary(index), replicas) {
-            (true, true) => ("master", &["replicas", "write latency"]),
-            (true, false) => ("master", &["write latency"]),
+            (true, true) => ("master", &["replicas"]),
+            (true, false) => ("master", &[]),
             (false, _) => ("slave", &["replication"]),
         };
         for check in NODE_CHECKS.iter().chain(role_checks) {
@@ -183,7 +177,7 @@ fn expect_nodes_checked(rows: &[Value], nodes: &[RedisServer], primary: impl Fn(
         }
         let server = row(rows, &format!("{name} server"));
         assert!(server.contains(": Redis ") && server.contains(role), "{server}");
-        for role_check in ["replicas", "write latency", "replication"] {
+        for role_check in ["replicas", "replication"] {
             let is_present = rows.iter().any(|row| row["check"] == format!("{name} {role_check}"));
             assert_eq!(is_present, role_checks.contains(&role_check), "{name} {role_check}");
         }
@@ -208,8 +202,7 @@ fn checks_sentinels_primary_and_replicas() {
         replicas.contains("1 connected, 1 online, at most") && replicas.contains("wait_replicas is 1"),
         "{replicas}"
     );
-    assert!(row(&rows, &format!("store {address} write latency")).contains("confirmed by 1"), "{rows:?}");
-    assert_eq!(redis.servers[primary].command(&["DBSIZE"]), ":0\r\n", "doctor should remove its test key");
+    assert_eq!(redis.servers[primary].command(&["DBSIZE"]), ":0\r\n", "doctor should write nothing");
 
     // This setting would make the replica unusable after a promotion.
     let replica = &redis.servers[1 - primary];
@@ -236,12 +229,10 @@ fn checks_sentinels_primary_and_replicas() {
     assert_eq!(check_status(&rows, &format!("store {address} permissions")), "ok");
     let acl_row = row(&rows, &format!("store 127.0.0.1:{} permissions", replica.port()));
     assert!(acl_row.contains("missing permissions: strlen"), "{acl_row}");
-    // A suspended replica neither acknowledges writes nor replies.
+    // A suspended replica does not reply.
     replica.pause();
     let (code, rows) = write_config_and_run_doctor(&config());
     assert_eq!(code, 69, "{rows:?}");
-    let write = row(&rows, &format!("store {address} write latency"));
-    assert!(write.contains("0 of 1 replicas confirmed") && write.contains("store.wait_replicas"), "{write}");
     assert_eq!(check_status(&rows, &format!("store 127.0.0.1:{}", replica.port())), "fail");
     replica.resume();
 
@@ -269,9 +260,8 @@ fn checks_every_cluster_node() {
     assert_eq!(check_status(&rows, "store cluster"), "ok");
     assert!(row(&rows, "store cluster").contains("3 primaries serve 16384 of 16384 slots"), "{rows:?}");
     expect_nodes_checked(&rows, &cluster.nodes, |index| index < 3, true);
-    // Replicas apply the deletion asynchronously, so check the primaries.
-    for node in &cluster.nodes[..3] {
-        assert_eq!(node.command(&["DBSIZE"]), ":0\r\n", "doctor should remove its test key");
+    for node in &cluster.nodes {
+        assert_eq!(node.command(&["DBSIZE"]), ":0\r\n", "doctor should write nothing");
     }
     // A bad setting is reported only for the node that has it.
     cluster.nodes[1].command(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
@@ -282,6 +272,11 @@ fn checks_every_cluster_node() {
         assert_eq!(server == "fail", index == 1, "{rows:?}");
     }
     cluster.nodes[1].command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
+    cluster.nodes[2].command(&["CONFIG", "SET", "min-replicas-to-write", "2"]);
+    let (code, rows) = write_config_and_run_doctor(&config);
+    let permissions = row(&rows, &format!("store 127.0.0.1:{} permissions", cluster.nodes[2].port()));
+    assert!(code == 1 && permissions.contains("writes are rejected: NOREPLICAS"), "{rows:?}");
+    cluster.nodes[2].command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     // Keys in an unassigned slot cannot be claimed.
     cluster.nodes[0].command(&["CLUSTER", "DELSLOTS", "5"]);
     let (code, rows) = write_config_and_run_doctor(&config);

@@ -6,7 +6,7 @@ use crate::support::{
     fault_relay::FaultRelay,
     metrics::Scrape,
     proxy::{Proxy, ProxyBuilder},
-    redis::RedisServer,
+    redis::{RedisServer, partition_keys},
     redis_topology::{RedisCluster, wait_for},
     upstream::Upstream,
 };
@@ -71,7 +71,7 @@ fn expect_full_until_memory_is_freed(redis: &RedisServer, config: &ProxyBuilder,
     proxy.wait_ready();
     proxy.send(&Req::pay("k")).expect(201, "", "executed");
     assert_eq!(upstream.executions("k"), 1);
-    assert_eq!(redis.command(&["EXISTS", "oncegate:{agreement}:unused"]), ":0\r\n");
+    assert_eq!(redis.command(&["KEYS", "*:test"]), "*0\r\n");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn policy_that_can_evict_the_metadata_is_named_before_and_after_the_loss() {
     proxy.wait_log_text("use a volatile-* policy");
     let (_, rows) = doctor(&proxy.config.file());
     assert!(rows.iter().any(|row| row.to_string().contains("use a volatile-* policy")), "{rows:?}");
-    redis.command(&["DEL", "oncegate:{agreement}:record"]);
+    redis.command(&["DEL", &partition_keys("oncegate", "epoch")[7]]);
     proxy.wait_log_text("an allkeys-* policy evicted");
 }
 

@@ -13,12 +13,10 @@ use crate::{
         fault_relay::FaultRelay,
         metrics::Scrape,
         proxy::{ADMIN_TOKEN, Proxy, run_cli},
-        redis::RedisServer,
+        redis::{RedisServer, key_beside, partition_keys},
         upstream::Upstream,
     },
 };
-
-const INDEX: &str = "oncegate:{index}:unresolved";
 
 fn gauge(proxy: &Proxy, name: &str) -> f64 {
     Scrape::fetch(proxy).get(&format!("oncegate_unknown_{name}{{route=\"_defaults\"}}"))
@@ -95,7 +93,7 @@ fn lost_index_hides_no_record_and_clears_no_warning() {
 
     // The missing permission prevents a rebuild.
     redis.command(&["ACL", "SETUSER", "default", "-zadd"]);
-    redis.command(&["DEL", INDEX]);
+    partition_keys("oncegate", "unresolved").iter().for_each(|index| drop(redis.command(&["DEL", index])));
     assert_eq!(list_all(&proxy, "state=unknown").len(), 3);
     let continued = get(&proxy, &format!("/records?state=unknown&cursor={cursor}")).json();
     assert_eq!(continued["records"].as_array().unwrap().len(), 3, "the listing restarts as a scan");
@@ -118,7 +116,8 @@ fn operator_can_request_a_rebuild() {
     wait_index_complete(&proxy, 1.0);
     proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
-    redis.command(&["ZREMRANGEBYLEX", INDEX, &format!("[{id}"), &format!("({id}~")]);
+    let index = &key_beside("oncegate", &id, "unresolved");
+    redis.command(&["ZREMRANGEBYLEX", index, &format!("[{id}"), &format!("({id}~")]);
     assert!(list_all(&proxy, "state=unknown").is_empty());
 
     assert_eq!(Req::new("POST", "/records/reindex").send(proxy.admin()).status, 401);
@@ -126,5 +125,5 @@ fn operator_can_request_a_rebuild() {
     assert!(expect_success(output).contains("being rebuilt"));
     proxy.wait_log_text("index rebuild requested");
     assert_eq!(id_of(&single_record(&proxy, "state=unknown")), id);
-    proxy.wait_until("the entry is restored", || redis.command(&["ZRANGE", INDEX, "0", "-1"]).contains(&id));
+    proxy.wait_until("the entry is restored", || redis.command(&["ZRANGE", index, "0", "-1"]).contains(&id));
 }

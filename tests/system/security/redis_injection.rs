@@ -39,9 +39,6 @@ fn requests_cannot_inject_redis_commands() {
         }
         commands.push(line.to_ascii_lowercase());
     }
-    // The background count reads the summary of a record that it finds in the index.
-    let summary_argument = format!("\"{}\"\r\n", oncegate::internal::idempotency::codec::SUMMARY_LEN - 1);
-    commands.retain(|line| line.contains("flushall") || !line.ends_with(&summary_argument));
     // Count only commands on records, excluding those issued by Lua scripts. The periodic checks use other keys.
     let keys = redis.record_keys();
     let is_direct = |line: &&String| !line.contains("[0 lua]") && keys.iter().any(|key| line.contains(key));

@@ -5,16 +5,8 @@ use crate::{
     support::{client::Req, proxy::Proxy, redis::RedisServer},
 };
 
-fn record_keys(redis: &RedisServer) -> Vec<String> {
-    let reply = redis.command(&["KEYS", "oncegate:*"]);
-    let is_record_key = |line: &&str| line.strip_prefix("oncegate:").is_some_and(|name| name.len() == 64);
-    let mut keys: Vec<_> = reply.lines().filter(is_record_key).map(str::to_owned).collect();
-    keys.sort();
-    keys
-}
-
 fn only_record_key(redis: &RedisServer) -> String {
-    let keys = record_keys(redis);
+    let keys = redis.record_keys();
     assert_eq!(keys.len(), 1, "{keys:?}");
     keys[0].clone()
 }
@@ -48,7 +40,7 @@ fn record_copied_to_another_id_is_not_replayed() {
         proxy.send(&Req::pay("k1").auth("victim")).expect(201, "", "executed");
         let victim_key = only_record_key(&redis);
         proxy.send(&Req::pay("k1").auth("attacker")).expect(201, "", "executed");
-        let attacker_key = record_keys(&redis).into_iter().find(|record_key| *record_key != victim_key).unwrap();
+        let attacker_key = redis.record_keys().into_iter().find(|record_key| *record_key != victim_key).unwrap();
         let reply = redis.command(&["COPY", &victim_key, &attacker_key, "REPLACE"]);
         assert_eq!(reply, ":1\r\n");
         assert_unreadable(&proxy, &Req::pay("k1").auth("attacker"));
@@ -64,9 +56,9 @@ fn modified_encrypted_record_is_rejected() {
     // Offsets within the token, lease, retention, fingerprint, caller, time, route, key ID, nonce and response.
     for (number, offset) in [3, 25, 31, 60, 90, 119, 124, 135, 150, 180].into_iter().enumerate() {
         let request = Req::pay(&format!("k{number}"));
-        let before = record_keys(&redis);
+        let before = redis.record_keys();
         proxy.send(&request).expect(201, "", "executed");
-        let record_key = record_keys(&redis).into_iter().find(|record_key| !before.contains(record_key)).unwrap();
+        let record_key = redis.record_keys().into_iter().find(|record_key| !before.contains(record_key)).unwrap();
         proxy.send(&request).expect(201, "", "replayed");
         corrupt_byte(&redis, &record_key, offset);
         assert_unreadable(&proxy, &request);

@@ -11,7 +11,13 @@ use crate::{
     support::redis_topology::RedisCluster,
 };
 
-const INDEX: &str = "test:{index}:unresolved";
+/// The index of the last partition, which holds all records from number 64 on.
+const INDEX: &str = "test:{hm}:unresolved";
+
+/// Returns a claim in the partition of [`INDEX`].
+fn last(number: u64, owner: u8) -> Claim {
+    claim(64 + number, owner)
+}
 
 async fn indexed_redis() -> (RedisServer, Arc<Store>) {
     let server = RedisServer::start_with(&[]);
@@ -28,16 +34,16 @@ fn entries(server: &RedisServer) -> usize {
 async fn completions_and_replays_leave_few_entries() {
     let (server, store) = indexed_redis().await;
     for number in 0..100 {
-        execute(&store, &claim(number, 1)).await;
+        execute(&store, &last(number, 1)).await;
     }
-    assert_eq!(entries(&server), 100 % 32, "a claim removes 32 earlier entries at a time");
+    assert_eq!(entries(&server), 100 % 8, "a claim removes 8 earlier entries at a time");
     // Another instance prunes what an idle or dead one left.
     assert_eq!(indexed(&*open_redis(&server).await).await, Some(vec![]));
     assert_eq!(entries(&server), 0);
     for number in 0..100 {
-        expect_conflict(store.swap(&record_id(number), Expect::Absent, &claim(number, 2).acquire()).await).unwrap();
+        expect_conflict(store.swap(&last(number, 1).id, Expect::Absent, &last(number, 2).acquire()).await).unwrap();
     }
-    assert_eq!(entries(&server), 200 % 32);
+    assert_eq!(entries(&server), 8, "the last batch waits for the next claim");
     assert_eq!(indexed(&store).await, Some(vec![]));
     assert_eq!(entries(&server), 0);
 }
@@ -45,22 +51,22 @@ async fn completions_and_replays_leave_few_entries() {
 #[tokio::test]
 async fn late_removal_keeps_a_new_claim_of_the_same_id() {
     let (server, store) = indexed_redis().await;
-    let id = acquire(&store, &claim(1, 1)).await;
+    let id = acquire(&store, &last(1, 1)).await;
     expect_applied(store.swap(&id, Expect::HeldBy(token(1)), &Write::Delete).await);
-    acquire(&*open_redis(&server).await, &claim(1, 2)).await;
+    acquire(&*open_redis(&server).await, &last(1, 2)).await;
     for number in 2..40 {
-        execute(&store, &claim(number, 1)).await;
+        execute(&store, &last(number, 1)).await;
     }
-    assert!(entries(&server) < 32, "the removals were sent");
+    assert!(entries(&server) <= 8, "the removals were sent");
     assert_eq!(indexed(&store).await, Some(vec![id]));
 }
 
 #[tokio::test]
 async fn duplicates_of_a_running_claim_do_not_hide_it_or_repeat_it() {
     let (_server, store) = indexed_redis().await;
-    let ids = [acquire(&store, &claim(1, 1)).await, acquire(&store, &claim(2, 1)).await];
+    let ids = [acquire(&store, &last(1, 1)).await, acquire(&store, &last(2, 1)).await];
     for owner in 2..60 {
-        expect_conflict(store.swap(&ids[0], Expect::Absent, &claim(1, owner).acquire()).await).unwrap();
+        expect_conflict(store.swap(&ids[0], Expect::Absent, &last(1, owner).acquire()).await).unwrap();
         assert_eq!(indexed(&store).await, Some(ids.to_vec()));
     }
 }
@@ -72,21 +78,22 @@ async fn index_failure_changes_no_swap_and_is_repaired() {
         &["SET", INDEX, "not a sorted set"],
         &["ZADD", INDEX, "0", "00 is not a record ID"],
         &["EVAL", r"redis.call('ZADD', KEYS[1], 0, '00\255')", "1", INDEX],
+        &["ZADD", INDEX, "0", &"0".repeat(80)],
         &["ZADD", INDEX, "-1", "~"],
         &["ZADD", INDEX, "1", "0"],
         &["ACL", "SETUSER", "default", "-zadd"],
         &["ACL", "SETUSER", "default", "-zrem"],
         &["ACL", "SETUSER", "default", "-zrange"],
-        &["ACL", "SETUSER", "default", "resetkeys", "~test:[^{]*"],
+        &["ACL", "SETUSER", "default", "resetkeys", "~test:{??}:[^u]*"],
     ] {
         let (server, store) = indexed_redis().await;
         let observer = open_redis(&server).await;
-        let before = acquire(&store, &claim(1, 1)).await;
+        let before = acquire(&store, &last(1, 1)).await;
         assert!(!server.command(fault).starts_with('-'), "{fault:?}");
-        execute(&store, &claim(2, 1)).await;
-        expect_conflict(store.swap(&record_id(2), Expect::Absent, &claim(2, 2).acquire()).await).unwrap();
-        let during = acquire(&store, &claim(3, 1)).await;
-        expect_applied(store.swap(&during, Expect::HeldBy(token(1)), &mark_unknown(&claim(3, 1))).await);
+        execute(&store, &last(2, 1)).await;
+        expect_conflict(store.swap(&last(2, 1).id, Expect::Absent, &last(2, 2).acquire()).await).unwrap();
+        let during = acquire(&store, &last(3, 1)).await;
+        expect_applied(store.swap(&during, Expect::HeldBy(token(1)), &mark_unknown(&last(3, 1))).await);
         // An instance that failed to add an entry tells the others in its next maintenance step.
         if fault.contains(&"-zadd") {
             assert_eq!(indexed(&store).await, None);
@@ -109,11 +116,11 @@ async fn index_failure_changes_no_swap_and_is_repaired() {
 #[tokio::test]
 async fn index_is_rebuilt_on_a_full_redis_and_listed_on_a_read_only_one() {
     let (server, store) = indexed_redis().await;
-    let (open, done) = (acquire(&store, &claim(1, 1)).await, acquire(&store, &claim(2, 1)).await);
+    let (open, done) = (acquire(&store, &last(1, 1)).await, acquire(&store, &last(2, 1)).await);
     server.command(&["SET", INDEX, "not a sorted set"]);
     server.command(&["CONFIG", "SET", "maxmemory", "1"]);
     build_index(&store).await;
-    expect_applied(store.swap(&done, Expect::HeldBy(token(1)), &complete(&claim(2, 1), "paid")).await);
+    expect_applied(store.swap(&done, Expect::HeldBy(token(1)), &complete(&last(2, 1), "paid")).await);
     server.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     assert_eq!(indexed(&store).await, Some(vec![open]));
 }
@@ -121,15 +128,15 @@ async fn index_is_rebuilt_on_a_full_redis_and_listed_on_a_read_only_one() {
 #[tokio::test]
 async fn interrupted_rebuild_is_finished_by_another_instance() {
     let (server, store) = indexed_redis().await;
-    server.command(&["EVAL", "for i = 1, 3000 do redis.call('SET', 'other:' .. i, '') end", "0"]);
+    server.command(&["EVAL", "for i = 1, 40000 do redis.call('SET', 'other:' .. i, '') end", "0"]);
     let mut expected = Vec::new();
     for number in 0..40 {
-        expected.push(acquire(&store, &claim(number, 1)).await);
+        expected.push(acquire(&store, &last(number, 1)).await);
     }
-    // The second deletion discards the progress of the first rebuild.
+    // The second deletion loses what the scan has found so far, so another scan must follow it.
     for _ in 0..2 {
         server.command(&["DEL", INDEX]);
-        for _ in 0..3 {
+        for _ in 0..2 {
             assert_eq!(store.rebuild_index(false).await.unwrap(), IndexProgress::Rebuilding);
         }
         assert_eq!(indexed(&store).await, None);
@@ -176,16 +183,16 @@ async fn index_survives_resharding() {
     for (number, to) in migrations {
         cluster.finish_slot_migration(slot_of(number), to);
     }
-    // The highest slot holds an index.
-    for slot in [slot_of(0), slot_of(1), 16_383] {
+    for slot in [slot_of(0), slot_of(1), slot_of(63)] {
         cluster.move_slot(slot, (cluster.owner(slot) + 1) % 3);
     }
     for number in 32..50 {
         expected.push(acquire(&store, &claim(number, 1)).await);
     }
-    expect_rebuilt(&store, &expected).await;
+    assert_eq!(indexed(&store).await.as_ref(), Some(&expected), "the index moves with its records");
     let moved = expected.remove(0);
     expect_applied(store.swap(&moved, Expect::HeldBy(token(1)), &complete(&claim(0, 1), "paid")).await);
+    store.rebuild_index(true).await.unwrap();
     expect_rebuilt(&store, &expected).await;
 }
 

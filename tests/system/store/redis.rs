@@ -11,7 +11,7 @@ use tokio::{runtime, sync::oneshot};
 
 use crate::{
     conformance::fixtures::*,
-    support::{fault_relay::FaultRelay, upstream::incompressible_bytes},
+    support::{fault_relay::FaultRelay, redis::key_beside, upstream::incompressible_bytes},
 };
 
 pub(super) async fn open_redis(server: &RedisServer) -> Arc<Store> {
@@ -33,7 +33,8 @@ async fn preflight_error(address: RedisAddress) -> String {
 }
 
 pub(super) fn redis_key(claim: &Claim) -> String {
-    format!("test:{}", claim.id)
+    let id = claim.id.to_string();
+    key_beside("test", &id, &id)
 }
 
 /// Writes arbitrary bytes under the claim's Redis key.
@@ -98,15 +99,14 @@ async fn claims_and_replays_run_no_script() {
 #[test]
 fn delayed_poll_does_not_decrease_the_rollback_counter() {
     let server = RedisServer::start_with(&[]);
-    let poll = |count: &str| {
-        let epoch = "m".repeat(16);
-        let script = include_str!("../../../src/store/redis/scripts/check_epoch.lua");
-        let keys = ["record", "loss", "counter"];
-        let args = [epoch.as_str(), "", "0", "0", count, "", "1000"];
-        server.command(&[&["EVAL", script, "3"], keys.as_slice(), &args].concat());
+    let poll = |expected: [&str; 2], count: &str| {
+        let script = include_str!("../../../src/store/redis/scripts/swap.lua");
+        server.command(&["EVAL", script, "1", "counter", expected[0], expected[1], count, "PX", "60000"]);
         server.command(&["GET", "counter"])
     };
-    assert_eq!([poll("7"), poll("6"), poll("8")], ["$1\r\n7\r\n", "$1\r\n7\r\n", "$1\r\n8\r\n"]);
+    let counts =
+        [poll(["absent", ""], "6"), poll(["equal", "6"], "7"), poll(["equal", "5"], "6"), poll(["absent", ""], "1")];
+    assert_eq!(counts, ["6", "7", "7", "7"].map(|count| format!("$1\r\n{count}\r\n")));
 }
 
 #[tokio::test]
@@ -236,7 +236,7 @@ async fn listing_among_unrelated_keys_is_bounded_and_complete() {
     assert_eq!(server.command(&["EVAL", fill, "0"]), ":1\r\n");
     // Add a non-record key in this namespace and a record key in another.
     server.command(&["SET", "test:config", "x"]);
-    server.command(&["SET", &format!("test2:{}", claim(1, 1).id), "x"]);
+    server.command(&["SET", &redis_key(&claim(9, 1)).replace("test:", "test2:"), "x"]);
     for number in 0..5 {
         let mine = claim(number, 1);
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);

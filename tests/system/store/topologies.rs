@@ -2,6 +2,7 @@
 
 use oncegate::internal::store::Credentials;
 
+use super::redis::redis_key;
 use crate::{
     conformance::fixtures::*,
     support::redis_topology::{RedisCluster, Replicated},
@@ -99,14 +100,13 @@ async fn wait_replicas_requires_wait_permission() {
 async fn records_are_routed_correctly_during_slot_migration() {
     let cluster = RedisCluster::start(3, 0);
     let store = open(cluster_location(&cluster, Credentials::default())).await.unwrap();
-    let name = |claim: &Claim| format!("test:{}", claim.id);
     let is_at = |node: usize, claim: &Claim| {
         // A node that does not serve the slot replies with MOVED or ASK.
-        cluster.nodes[node].command(&["EXISTS", &name(claim)]) == ":1\r\n"
+        cluster.nodes[node].command(&["EXISTS", &redis_key(claim)]) == ":1\r\n"
     };
-    for number in 0..6 {
+    for number in [0, 11, 22, 33, 44, 55] {
         let (old, new) = (claim(number, 1), claim(number, 2));
-        let slot = cluster.slot(&name(&old));
+        let slot = cluster.slot(&redis_key(&old));
         let (from, to) = (cluster.owner(slot), (cluster.owner(slot) + 1) % 3);
         if number % 2 == 0 {
             expect_applied(store.swap(&old.id, Expect::Absent, &old.acquire()).await);
@@ -151,7 +151,7 @@ async fn cluster_needs_exactly_the_documented_permissions() {
     let store = store::open(&settings).await.unwrap();
     let mine = claim(1, 1);
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
-    let slot = cluster.slot(&format!("test:{}", mine.id));
+    let slot = cluster.slot(&redis_key(&mine));
     cluster.begin_slot_migration(slot, (cluster.owner(slot) + 1) % 3);
     expect_applied(store.swap(&mine.id, Expect::HeldBy(mine.token), &complete(&mine, "paid")).await);
     cluster.finish_slot_migration(slot, (cluster.owner(slot) + 1) % 3);
@@ -187,6 +187,6 @@ async fn listing_covers_every_node() {
         }
     }
     assert_eq!(listed, inserted);
-    let beyond = Cursor::Scan { node: 3, position: 0, pending: Vec::new() };
+    let beyond: Cursor = "s3-0".parse().unwrap();
     assert_eq!(store.list(Selection::All, &beyond, 7).await.unwrap(), None);
 }

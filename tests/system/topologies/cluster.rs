@@ -1,9 +1,11 @@
 //! Tests `redis+cluster://`: routing by slot, failover, slot migration and node outages.
 
+use std::{collections::HashSet, ops::Range};
+
 use super::*;
 use crate::{
     all_stores::admin_records::{execute_and_disconnect, list_all},
-    support::redis_topology::RedisCluster,
+    support::{client::parallel, proxy::ADMIN_TOKEN, redis_topology::RedisCluster},
 };
 
 #[test]
@@ -18,7 +20,7 @@ fn records_are_distributed_across_nodes() {
     for key in &keys {
         proxy.send(&Req::pay(key)).expect(201, "", "replayed");
     }
-    let found: Vec<_> = cluster.nodes.iter().map(|node| record_keys(node).len()).collect();
+    let found: Vec<_> = cluster.nodes.iter().map(|node| node.record_keys().len()).collect();
     assert!(found.iter().all(|count| *count > 0) && found.iter().sum::<usize>() == 30, "{found:?}");
     // One seed node is enough to discover the cluster.
     let seed = format!("redis+cluster://127.0.0.1:{}", cluster.nodes[2].port());
@@ -41,7 +43,7 @@ fn unknown_records_are_found_by_reference_on_every_node() {
         assert!(found.iter().all(|record| record["id"] == problem["record_id"]), "{found:?}");
         assert_eq!(found[0]["references"]["key"], key);
     }
-    assert!(cluster.nodes.iter().all(|node| !record_keys(node).is_empty()));
+    assert!(cluster.nodes.iter().all(|node| !node.record_keys().is_empty()));
     assert_eq!(upstream.executions_total(), 30);
 }
 
@@ -74,18 +76,14 @@ fn slot_migration_under_load_causes_no_loss_or_duplicates() {
     }
     let load = under_load(&proxy, &upstream, || {
         for node in 0..3 {
-            let slots: Vec<_> =
-                record_keys(&cluster.nodes[node]).iter().take(12).map(|redis_key| cluster.slot(redis_key)).collect();
-            for slot in slots {
-                if cluster.owner(slot) == node {
-                    cluster.begin_slot_migration(slot, (node + 1) % 3);
-                    thread::sleep(Duration::from_millis(5));
-                    cluster.finish_slot_migration(slot, (node + 1) % 3);
-                }
+            for slot in cluster.used_slots(node).into_iter().take(12) {
+                cluster.begin_slot_migration(slot, (node + 1) % 3);
+                thread::sleep(Duration::from_millis(5));
+                cluster.finish_slot_migration(slot, (node + 1) % 3);
             }
         }
     });
-    assert_eq!(load.unknown, 0);
+    assert_eq!((load.unknown, proxy.log_count("data loss")), (0, 0));
     expect_replays(&proxy, &upstream, &load);
     for number in 0..20 {
         proxy.send(&Req::pay(&format!("before{number}"))).expect(201, "", "replayed");
@@ -101,7 +99,7 @@ fn node_outage_does_not_bypass_records_on_other_nodes() {
     for number in 0..30 {
         proxy.send(&Req::pay(&format!("k{number}"))).expect(201, "", "executed");
     }
-    let reachable = record_keys(&cluster.nodes[1]).len() + record_keys(&cluster.nodes[2]).len();
+    let reachable = cluster.nodes[1].record_keys().len() + cluster.nodes[2].record_keys().len();
     cluster.nodes[0].kill();
     proxy.wait_not_ready();
     let retries: Vec<_> = (0..30).map(|number| proxy.send(&Req::pay(&format!("k{number}")))).collect();
@@ -114,14 +112,15 @@ fn node_outage_does_not_bypass_records_on_other_nodes() {
 fn unfinished_slot_migration_does_not_block_requests() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    let owner = cluster.owner(100);
-    cluster.begin_slot_migration(100, (owner + 1) % 3);
-    // As the first instance on this cluster, it writes the slot markers.
+    let slot = cluster.partition_slots()[0];
+    let owner = cluster.owner(slot);
+    cluster.begin_slot_migration(slot, (owner + 1) % 3);
+    // As the first instance on this cluster, it creates the epochs.
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     for number in 0..12 {
         proxy.send(&Req::pay(&format!("k{number}"))).expect(201, "", "executed");
     }
-    let slot = cluster.slot(&record_keys(&cluster.nodes[owner])[0]);
+    let slot = cluster.used_slots(owner).pop().unwrap();
     cluster.begin_slot_migration(slot, (owner + 1) % 3);
     assert_eq!(list_all(&proxy, "limit=500").len(), 12);
     for number in 0..12 {
@@ -148,19 +147,90 @@ fn node_outage_returns_503_only_for_its_keys() {
     assert_eq!(upstream.executions_total(), 30);
 }
 
+/// Asserts that the first `primaries` nodes each hold an equal share of the keys in `records`, within 10%.
+fn expect_equal_shares(cluster: &RedisCluster, primaries: usize, records: &HashSet<String>) {
+    let count = |node: &RedisServer| node.record_keys().iter().filter(|key| records.contains(*key)).count();
+    let (shares, equal): (Vec<_>, _) = (cluster.nodes.iter().map(count).collect(), records.len() / primaries);
+    assert_eq!(shares.iter().sum::<usize>(), records.len());
+    assert!(shares[..primaries].iter().all(|share| share.abs_diff(equal) * 10 <= equal), "{shares:?}");
+}
+
 #[test]
-fn preflight_of_a_node_with_one_slot_does_not_try_keys_one_by_one() {
+fn primaries_hold_equal_shares_before_and_after_a_rebalance_under_load() {
     let cluster = RedisCluster::start_with_spare(3, 1);
-    cluster.move_slot(100, 3);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
-    let stats = || cluster.nodes[3].command(&["INFO", "commandstats"]);
-    proxy.wait_until("the node is polled", || stats().contains("cmdstat_evalsha:"));
-    let stats = stats();
-    assert!(
-        stats.lines().all(|line| !line.starts_with("cmdstat_eval:") || line.contains("rejected_calls=0")),
-        "{stats}"
-    );
+    let proxy = cluster_monitoring::proxy_on(&cluster.url(), &upstream).start();
+    parallel(4, |client| {
+        for number in 0..500 {
+            proxy.send_until_settled(&Req::pay(&format!("before{client}-{number}"))).expect(201, "", "executed");
+        }
+    });
+    let records: HashSet<_> = cluster.nodes.iter().flat_map(RedisServer::record_keys).collect();
+    expect_equal_shares(&cluster, 3, &records);
+    let load = under_load(&proxy, &upstream, || cluster.run_tool("rebalance", &["--cluster-use-empty-masters"]));
+    expect_equal_shares(&cluster, 4, &records);
+    expect_replays(&proxy, &upstream, &load);
+    assert_eq!((load.unknown, proxy.log_count("data loss")), (0, 0));
+    assert_eq!(upstream.executions_total(), load.executed.len() + 2000);
+}
+
+#[test]
+fn data_imported_from_a_single_server_is_replayed() {
+    let (single, cluster, upstream) = (RedisServer::start(), RedisCluster::start(3, 0), Upstream::payments());
+    let pay_all = |url: &str, status| {
+        let proxy = proxy_on(url, &upstream).start();
+        for number in 0..30 {
+            proxy.send_until_settled(&Req::pay(&format!("k{number}"))).expect(201, "", status);
+        }
+        proxy
+    };
+    pay_all(&single.url(), "executed");
+    cluster.run_tool("import", &["--cluster-from", &format!("127.0.0.1:{}", single.port())]);
+    let proxy = pay_all(&cluster.url(), "replayed");
+    proxy.send(&Req::pay("new")).expect(201, "", "executed");
+    assert_eq!((upstream.executions_total(), proxy.log_count("data loss")), (31, 0));
+}
+
+#[test]
+fn partitions_with_keys_on_two_nodes_work_normally() {
+    // With and without the epochs on the node that receives the new records.
+    for moved in ["*:epoch", "*:*:????????????????????????????????*"] {
+        let (cluster, upstream) = (RedisCluster::start(2, 0), Upstream::payments());
+        let builder = || cluster_monitoring::proxy_on(&cluster.url(), &upstream);
+        let proxy = builder().start();
+        let pay_all = |proxy: &Proxy, numbers: Range<usize>, status| {
+            for number in numbers {
+                proxy.send_until_settled(&Req::pay(&format!("k{number}"))).expect(201, "", status);
+            }
+        };
+        pay_all(&proxy, 0..20, "executed");
+        let slots = &cluster.partition_slots()[..32];
+        slots.iter().for_each(|slot| cluster.begin_slot_migration(*slot, 1));
+        for key in cluster.nodes[0].command(&["KEYS", moved]).lines().filter(|line| line.starts_with("oncegate:")) {
+            cluster.migrate_keys(0, 1, &[key]);
+        }
+        pay_all(&proxy, 20..40, "executed");
+        let operator = builder().start();
+        pay_all(&operator, 0..40, "replayed");
+
+        // The first instance expects its claims to exist after a reconnect, unless it finds their tombstones.
+        for record in list_all(&operator, "limit=500") {
+            let path = format!("/records/{}/release", record["id"].as_str().unwrap());
+            let release = Req::post(&path).auth(ADMIN_TOKEN).body("{\"reason\": \"a test\"}");
+            assert_eq!(release.send(operator.admin()).status, 200);
+        }
+        let tombstones = cluster.nodes.iter().map(|node| node.command(&["KEYS", "*:tombstone"]).matches('{').count());
+        assert_eq!(tombstones.sum::<usize>(), 40);
+        cluster.nodes.iter().for_each(|node| drop(node.command(&["CLIENT", "KILL", "TYPE", "normal"])));
+        pay_all(&proxy, 0..40, "executed");
+        slots.iter().for_each(|slot| cluster.finish_slot_migration(*slot, 1));
+        pay_all(&proxy, 0..40, "replayed");
+        pay_all(&operator, 40..60, "executed");
+        assert_eq!(
+            (upstream.executions_total(), proxy.log_count("data loss"), operator.log_count("data loss")),
+            (100, 0, 0)
+        );
+    }
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn tenant_request(key: &str) -> Req {
 
 /// Executes `count` new keys, alternating between `proxies`. Returns each key with its node.
 fn execute_keys(cluster: &RedisCluster, proxies: &[&Proxy], prefix: &str, count: usize) -> Vec<(String, usize)> {
-    let counts = || cluster.nodes.iter().map(|node| record_keys(node).len()).collect::<Vec<_>>();
+    let counts = || cluster.nodes.iter().map(|node| node.record_keys().len()).collect::<Vec<_>>();
     let mut before = counts();
     let keys = (0..count).map(|number| {
         let key = format!("{prefix}{number}");
@@ -37,7 +37,7 @@ fn execute_keys(cluster: &RedisCluster, proxies: &[&Proxy], prefix: &str, count:
 
 /// Asserts that new keys are rejected on the `suspended` nodes and executed on the others.
 fn expect_suspended(cluster: &RedisCluster, proxy: &Proxy, upstream: &Upstream, prefix: &str, suspended: &[usize]) {
-    let record_count = |node: usize| record_keys(&cluster.nodes[node]).len();
+    let record_count = |node: usize| cluster.nodes[node].record_keys().len();
     let before: Vec<_> = suspended.iter().map(|node| record_count(*node)).collect();
     let mut rejected = 0;
     let started = Instant::now();
@@ -132,7 +132,7 @@ fn empty_restart_quarantines_only_that_primary() {
     expect_suspended(&cluster, &proxy, &upstream, "new", &[1]);
 }
 
-/// Simulates a lagging replica of node 2: the metadata keys exist, but the last claim is missing. `reconnect` gets the
+/// Simulates a lagging replica of node 2: the epochs exist, but the last claim is missing. `reconnect` gets the
 /// claim's slot, and must make the proxy use a new connection for it.
 fn lose_last_claim(replicas: usize, reconnect: impl FnOnce(&mut RedisCluster, u16)) -> (RedisCluster, Proxy, Upstream) {
     let mut cluster = RedisCluster::start(3, replicas);
@@ -141,7 +141,7 @@ fn lose_last_claim(replicas: usize, reconnect: impl FnOnce(&mut RedisCluster, u1
     let keys = execute_keys(&cluster, &[&proxy], "k", 20);
     let (lost, _) = keys.iter().rfind(|(_, node)| *node == 2).unwrap();
     let ttl = |redis_key: &String| cluster.nodes[2].command(&["PEXPIRETIME", redis_key]);
-    let redis_key = record_keys(&cluster.nodes[2]).into_iter().max_by_key(ttl).unwrap();
+    let redis_key = cluster.nodes[2].record_keys().into_iter().max_by_key(ttl).unwrap();
     cluster.nodes[2].command(&["DEL", &redis_key]);
     let slot = cluster.slot(&redis_key);
     reconnect(&mut cluster, slot);
@@ -241,15 +241,16 @@ fn long_node_outage_affects_only_its_own_keys() {
 }
 
 #[test]
-fn migrating_metadata_keys_neither_causes_nor_hides_data_loss() {
+fn migrating_the_counter_neither_causes_nor_hides_data_loss() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxies = [proxy_on(&cluster.url(), &upstream).start(), proxy_on(&cluster.url(), &upstream).start()];
     let mut keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 20);
-    // Repeatedly migrate node 1's first and last slots, which hold its metadata keys.
+    // Repeatedly migrate node 1's first partition, which holds its counters, and its last.
+    let slots = cluster.partition_slots();
     for round in 0..3 {
-        cluster.move_slot(10_921 - round, 2);
-        cluster.move_slot(5_461 + round, 0);
+        cluster.move_slot(slots[42 - round], 2);
+        cluster.move_slot(slots[21 + round], 0);
         keys.extend(execute_keys(&cluster, &[&proxies[0], &proxies[1]], &format!("r{round}-"), 9));
     }
     for proxy in &proxies {
@@ -296,14 +297,14 @@ fn new_node_is_monitored_once_it_has_slots() {
     let cluster = RedisCluster::start_with_spare(3, 1);
     let upstream = Upstream::payments();
     let proxy = proxy_on(&cluster.url(), &upstream).start();
-    for slot in 100..500 {
+    for slot in cluster.partition_slots().into_iter().take(2) {
         cluster.move_slot(slot, 3);
     }
     cluster.wait_healthy();
     proxy.wait_until("the new node has a record", || {
         let number = upstream.executions_total();
         proxy.send_until_settled(&tenant_request(&format!("k{number}"))).expect(201, "", "executed");
-        !record_keys(&cluster.nodes[3]).is_empty()
+        !cluster.nodes[3].record_keys().is_empty()
     });
     let keys: Vec<_> = (0..upstream.executions_total()).map(|number| format!("k{number}")).collect();
     assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
@@ -321,7 +322,7 @@ fn operator_release_is_not_data_loss() {
     let mut clients: Vec<_> =
         (0..6).map(|number| tenant_request(&format!("k{number}")).begin(proxy.address())).collect();
     upstream.wait_requests(6);
-    for redis_key in cluster.nodes.iter().flat_map(record_keys) {
+    for redis_key in cluster.nodes.iter().flat_map(RedisServer::record_keys) {
         let record_id = redis_key.rsplit(':').next().unwrap().to_owned();
         let release = Req::post(&format!("/records/{record_id}/release"))
             .auth(ADMIN_TOKEN)

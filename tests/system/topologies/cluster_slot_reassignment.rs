@@ -9,7 +9,7 @@ use crate::{
 
 /// Executes `count` new keys and returns them grouped by node.
 fn execute_keys(cluster: &RedisCluster, proxies: &[&Proxy], prefix: &str, count: usize) -> Vec<Vec<String>> {
-    let counts = || cluster.nodes.iter().map(|node| record_keys(node).len()).collect::<Vec<_>>();
+    let counts = || cluster.nodes.iter().map(|node| node.record_keys().len()).collect::<Vec<_>>();
     let mut keys = vec![Vec::new(); cluster.nodes.len()];
     let mut before = counts();
     for number in 0..count {
@@ -125,7 +125,7 @@ fn loss_of_middle_slots_is_detected_without_traffic() {
     cluster.nodes[0].kill();
     reassign(&cluster, 0, (1, 5459), 2);
     // Background monitoring must detect the loss.
-    wait_for("the loss", || proxies.iter().any(|proxy| proxy.log_count("slots that lost data") > 0).then_some(()));
+    wait_for("the loss", || proxies.iter().any(|proxy| proxy.log_count("partitions that lost data") > 0).then_some(()));
     expect_quarantined(&proxies, &upstream, &keys[0], Duration::from_secs(3));
     expect_loss_reported(&cluster, &proxies, &[2]);
 }
@@ -139,7 +139,7 @@ fn slots_of_emptied_primary_stay_quarantined_when_reassigned() {
         let proxies = start_two_proxies(&cluster.url(), &upstream);
         let proxies = [&proxies[0], &proxies[1]];
         let keys = execute_keys(&cluster, &proxies, "k", 60);
-        let used: Vec<_> = record_keys(&cluster.nodes[0]).iter().map(|redis_key| cluster.slot(redis_key)).collect();
+        let used = cluster.used_slots(0);
         cluster.nodes[0].restart_empty();
         let moved: Vec<u16> = match slots {
             "keys" => used,
@@ -174,7 +174,7 @@ fn slots_repaired_by_redis_cli_are_quarantined() {
     expect_quarantined(&proxies, &upstream, &keys[0], Duration::from_secs(10));
     expect_replayed(&proxies, &upstream, &[&keys[1][..], &keys[2][..]].concat());
     // `redis-cli` distributes the slots arbitrarily, so the reported node varies.
-    assert!(proxies.iter().all(|proxy| proxy.log_count("slots that lost data") > 0));
+    assert!(proxies.iter().all(|proxy| proxy.log_count("partitions that lost data") > 0));
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn slots_taken_from_healthy_primary_without_keys_are_quarantined() {
     let upstream = Upstream::payments();
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 40);
-    let slots: Vec<_> = record_keys(&cluster.nodes[0]).iter().map(|redis_key| cluster.slot(redis_key)).collect();
+    let slots = cluster.used_slots(0);
     for node in [1, 2, 0] {
         cluster.set_slots(node, &slots, 1);
     }
@@ -201,7 +201,7 @@ fn quarantine_follows_slots_across_migrations() {
     let proxies = start_two_proxies(&cluster.url(), &upstream);
     let proxies = [&proxies[0], &proxies[1]];
     let keys = execute_keys(&cluster, &proxies, "k", 40);
-    let slots: Vec<_> = record_keys(&cluster.nodes[0]).iter().map(|redis_key| cluster.slot(redis_key)).collect();
+    let slots = cluster.used_slots(0);
     for slot in &slots {
         cluster.move_slot(*slot, 3);
     }
@@ -227,7 +227,7 @@ fn failover_after_slot_migration_is_not_data_loss() {
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 40);
     cluster.move_slot(0, 1);
-    let used: Vec<_> = record_keys(&cluster.nodes[0]).iter().map(|redis_key| cluster.slot(redis_key)).collect();
+    let used = cluster.used_slots(0);
     for slot in used.iter().take(5) {
         cluster.move_slot(*slot, 2);
     }
@@ -246,7 +246,7 @@ fn failover_after_slot_migration_is_not_data_loss() {
     for number in 0..30 {
         proxy.send_until_settled(&Req::pay(&format!("after{number}"))).expect(201, "", "executed");
     }
-    assert_eq!(proxy.log_count("new claims suspended in cluster slots"), 0, "{}", proxy.log_text());
+    assert_eq!(proxy.log_count("lost data"), 0, "{}", proxy.log_text());
     assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
     assert_eq!(upstream.executions_total(), 40 + 30);
 }
@@ -258,7 +258,7 @@ fn removing_a_drained_node_is_not_data_loss() {
     let proxies = start_two_proxies(&cluster.url(), &upstream);
     // Use a spare node with only a few slots, so that draining it is fast.
     let keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 30);
-    let slots: Vec<_> = record_keys(&cluster.nodes[2]).iter().map(|redis_key| cluster.slot(redis_key)).collect();
+    let slots = cluster.used_slots(2);
     for (to, proxy) in [(3, &proxies[0]), (1, &proxies[1])] {
         for slot in &slots {
             cluster.move_slot(*slot, to);
@@ -273,7 +273,7 @@ fn removing_a_drained_node_is_not_data_loss() {
     cluster.nodes[3].kill();
     expect_replayed(&[&proxies[0], &proxies[1]], &upstream, &keys.concat());
     for proxy in &proxies {
-        assert_eq!(proxy.log_count("new claims suspended in cluster slots"), 0, "{}", proxy.log_text());
+        assert_eq!(proxy.log_count("lost data"), 0, "{}", proxy.log_text());
     }
     assert_eq!(upstream.executions_total(), 30 + 40);
 }
@@ -326,7 +326,7 @@ fn instance_with_stale_slot_map_respects_the_quarantine() {
     let upstream = Upstream::payments();
     let proxies = start_two_proxies(&cluster.url(), &upstream);
     let keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 40);
-    let slots: Vec<_> = record_keys(&cluster.nodes[0]).iter().map(|redis_key| cluster.slot(redis_key)).collect();
+    let slots = cluster.used_slots(0);
     // While one instance is suspended, the slots move to another node, lose their keys and move back.
     proxies[1].sigstop();
     for slot in &slots {
@@ -338,10 +338,11 @@ fn instance_with_stale_slot_map_respects_the_quarantine() {
         cluster.set_slots(node, &slots, 0);
     }
     cluster.nodes[0].command(&["CLUSTER", "BUMPEPOCH"]);
-    // This instance has already verified the slot markers on that node, but its next claim detects the loss.
+    // This instance has already verified those partitions on that node, but its next claim detects the loss.
     expect_quarantined(&[&proxies[0]], &upstream, &keys[0], Duration::from_secs(3));
-    proxies[0]
-        .wait_log("the loss", |event| event["level"] == "ERROR" && event.to_string().contains("slots that lost data"));
+    proxies[0].wait_log("the loss", |event| {
+        event["level"] == "ERROR" && event.to_string().contains("partitions that lost data")
+    });
     proxies[1].sigcont();
     expect_quarantined(&[&proxies[1]], &upstream, &keys[0], Duration::from_secs(3));
 }
@@ -358,16 +359,17 @@ fn second_instance_quarantines_only_the_lost_slots() {
     cluster.nodes[0].kill();
     reassign(&cluster, 0, (0, 5460), 1);
     expect_quarantined(&[proxies[0]], &upstream, &keys[0], Duration::from_secs(3));
-    proxies[0]
-        .wait_log("the loss", |event| event["level"] == "ERROR" && event.to_string().contains("slots that lost data"));
+    proxies[0].wait_log("the loss", |event| {
+        event["level"] == "ERROR" && event.to_string().contains("partitions that lost data")
+    });
     proxies[1].sigcont();
     expect_quarantined(&[proxies[1]], &upstream, &keys[0], Duration::from_secs(3));
-    let before = record_keys(&cluster.nodes[1]).len();
+    let before = cluster.nodes[1].record_keys().len();
     let executed = (0..60).filter(|number| proxies[1].send(&Req::pay(&format!("new{number}"))).status == 201).count();
     assert!(
-        record_keys(&cluster.nodes[1]).len() > before,
+        cluster.nodes[1].record_keys().len() > before,
         "{executed} of 60 executed, none on node 1\n{}",
         proxies[1].log_text()
     );
-    assert_eq!(proxies[1].log_count("new claims suspended on a cluster node"), 0, "{}", proxies[1].log_text());
+    proxies[1].wait_log_text("has 21 of 64 partitions that lost data");
 }

@@ -10,7 +10,7 @@ fn proxy_with_wait(redis: &Replicated, upstream: &Upstream) -> ProxyBuilder {
 /// Asserts that `key` was not executed and that the record count returns to `before`.
 fn expect_claim_released(redis: &Replicated, upstream: &Upstream, key: &str, before: usize) {
     assert_eq!(upstream.executions(key), 0);
-    wait_for("the claim to be released", || (record_keys(&redis.primary).len() == before).then_some(()));
+    wait_for("the claim to be released", || (redis.primary.record_keys().len() == before).then_some(()));
 }
 
 #[test]

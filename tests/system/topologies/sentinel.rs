@@ -69,8 +69,8 @@ fn proxy_leaves_old_primary_that_was_not_demoted() {
         let response = proxy.send(&Req::pay(key));
         assert_eq!(upstream.executions(key), usize::from(response.status == 201), "{response:?}");
     }
-    assert_eq!(record_keys(old), [""; 0]);
-    assert_eq!(record_keys(&redis.servers[new]).len(), upstream.executions_total());
+    assert_eq!(old.record_keys(), [""; 0]);
+    assert_eq!(redis.servers[new].record_keys().len(), upstream.executions_total());
 }
 
 #[test]

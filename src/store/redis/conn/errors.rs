@@ -3,7 +3,7 @@
 //! Redis validates a command before running it, and the write script changes the record last, so a known error code
 //! proves that nothing was written. Timeouts and unrecognized errors are indeterminate.
 
-use redis::{ErrorKind, RedisError, ServerErrorKind};
+use redis::{ErrorKind, FromRedisValue, RedisError, Value};
 
 use crate::{idempotency::codec::DecodeError, store::StoreError};
 
@@ -87,26 +87,18 @@ pub(crate) fn rejection_message(error: &RedisError) -> Option<String> {
     Some(if detail.is_empty() { format!("{code}: {remedy}") } else { format!("{code}: {remedy} ({detail})") })
 }
 
-/// Returns the message for an operation that ran out of time while following redirects.
-pub(crate) fn redirect_timeout_message(kind: TopologyKind, redirect: &Redirect, original: &str) -> String {
-    match (kind, redirect) {
-        (TopologyKind::Standalone, _) => original.to_owned(),
-        (TopologyKind::Sentinel, Redirect::Demoted) => {
-            "READONLY: the primary has changed; querying the Sentinels for the new one".to_owned()
-        }
-        (TopologyKind::Sentinel, Redirect::Moved(..) | Redirect::Ask(_) | Redirect::TryAgain) => {
-            UNEXPECTED_CLUSTER_NODE.to_owned()
-        }
-        (TopologyKind::Cluster, Redirect::Demoted) => {
-            "READONLY: the primary of this slot has changed; refreshing the slot map".to_owned()
-        }
-        (TopologyKind::Cluster, Redirect::Moved(..) | Redirect::Ask(_)) => {
-            "MOVED: the command was still being redirected when store.timeout expired".to_owned()
-        }
-        (TopologyKind::Cluster, Redirect::TryAgain) => {
-            "CLUSTERDOWN: the cluster is not serving this slot: check CLUSTER INFO for failed nodes".to_owned()
-        }
-    }
+/// Converts a reply that is not an error.
+pub(crate) fn convert<T: FromRedisValue>(reply: Value) -> Result<T, StoreError> {
+    redis::from_redis_value(reply).map_err(|_| unexpected_reply())
+}
+
+/// An unexpected reply is indeterminate, because it may come from a proxy in front of Redis.
+pub(crate) fn unexpected_reply() -> StoreError {
+    StoreError::Indeterminate("unexpected Redis reply".into())
+}
+
+pub(crate) fn timed_out() -> StoreError {
+    StoreError::Indeterminate("no reply within store.timeout".into())
 }
 
 /// Returns whether the error will persist until an operator changes the configuration.
@@ -138,29 +130,7 @@ pub(crate) fn is_out_of_memory(message: &str) -> bool {
 
 /// Returns whether a [`rejection_message`] reports that Redis temporarily accepts only reads.
 pub(crate) fn is_write_blocked(message: &str) -> bool {
-    ["NOREPLICAS:", "MISCONF:", "OOM:"].iter().any(|code| message.starts_with(code))
-}
-
-/// Returns whether the key's slot is on another node, migrating or unserved.
-pub(crate) fn is_redirect(error: &RedisError) -> bool {
-    matches!(error.code(), Some("MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN"))
-}
-
-/// Converts the error for a slot that has moved or is migrating to `None`.
-///
-/// `CLUSTERDOWN` remains an error. A restarted node sends it for its own slots for about two seconds, so skipping
-/// such a key would skip a data loss check just when it is needed.
-pub(crate) fn unless_moved<T>(result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
-    let is_moved = |message: &str| ["MOVED:", "ASK:", "TRYAGAIN:"].iter().any(|code| message.starts_with(code));
-    match result {
-        Err(StoreError::Refused(message)) if is_moved(&message) => Ok(None),
-        result => result.map(Some),
-    }
-}
-
-/// Returns whether a [`rejection_message`] reports that the cluster is not serving the key.
-pub(crate) fn is_cluster_down(message: &str) -> bool {
-    message.starts_with("CLUSTERDOWN:")
+    ["NOREPLICAS:", "MISCONF:"].iter().any(|code| message.starts_with(code))
 }
 
 /// Returns whether a [`rejection_message`] reports a lost permission or a demotion to replica. Both require a new
@@ -169,28 +139,13 @@ pub(crate) fn needs_immediate_recheck(message: &str) -> bool {
     is_permission_error(message) || ["READONLY:", "MASTERDOWN:"].iter().any(|code| message.starts_with(code))
 }
 
-/// Returns whether `EVALSHA` failed because the script is not cached.
-pub(crate) fn is_unknown_script(error: &RedisError) -> bool {
-    error.kind() == ErrorKind::Server(ServerErrorKind::NoScript)
-}
-
-/// An error reply that requires retrying the operation on another node or later.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Redirect {
-    /// The slot with this number has moved permanently to this address (`MOVED`).
-    Moved(u16, String),
-    /// Only this command should go to this address (`ASK`).
-    Ask(String),
-    /// The slot is migrating or unserved (`TRYAGAIN`, `CLUSTERDOWN`).
-    TryAgain,
-    /// The node has become a replica (`READONLY`, `MASTERDOWN`).
-    Demoted,
+/// Returns whether a [`rejection_message`] reports that `EVALSHA` failed because the script is not cached.
+pub(crate) fn is_unknown_script(message: &str) -> bool {
+    message.starts_with("NOSCRIPT:")
 }
 
 #[cfg(test)]
 mod tests {
-    use redis::Value;
-
     use super::*;
 
     /// Parses a RESP error line.
@@ -274,16 +229,5 @@ mod tests {
     fn missing_detail_is_omitted() {
         let message = rejection_message(&(ErrorKind::AuthenticationFailed, "authentication failed").into()).unwrap();
         assert!(message.starts_with("WRONGPASS: ") && !message.ends_with("()"), "{message}");
-    }
-
-    #[test]
-    fn cluster_down_is_not_a_moved_slot() {
-        let reply = |line| unless_moved::<()>(Err(to_store_error(error(line))));
-        for line in ["-MOVED 1 127.0.0.1:1", "-ASK 1 127.0.0.1:1", "-TRYAGAIN migrating"] {
-            assert!(matches!(reply(line), Ok(None)), "{line}");
-        }
-        for line in ["-CLUSTERDOWN The cluster is down", "-LOADING loading"] {
-            assert!(reply(line).is_err(), "{line}");
-        }
     }
 }

@@ -1,37 +1,21 @@
-//! Diagnostics for one Redis node: version, persistence, memory, replication, clock, permissions and latency.
-//!
-//! The checks leave no data behind. Permissions are tested on a nonexistent key, and write latency on short-lived keys
-//! that cannot be mistaken for records.
+//! Diagnostics for one Redis node: version, persistence, memory, replication, clock and permissions. They write nothing.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use redis::{RedisError, Value, aio::MultiplexedConnection, cmd};
+use redis::{aio::MultiplexedConnection, cmd};
 
 use super::{query, unreachable_finding};
-use crate::{
-    idempotency::RecordId,
-    store::{
-        RedisEndpoint,
-        finding::{CheckStatus, Finding},
-        redis::{
-            conn::{
-                connect::{ConnectOptions, Drivers, format_endpoint, open},
-                errors::TopologyKind,
-            },
-            info::{info_field, info_number},
-            monitor::capacity::{MemoryUsage, SUSPEND_PERCENT, format_mib, makes_room, memory_usage},
-            preflight::{self, Requirements, acl},
-            redis_key_for,
-        },
+use crate::store::{
+    RedisEndpoint,
+    finding::{CheckStatus, Finding},
+    redis::{
+        conn::connect::{ConnectOptions, Drivers, format_endpoint, open, with_timeout},
+        info::{info_field, info_number},
+        monitor::capacity::{MemoryUsage, SUSPEND_PERCENT, format_mib, makes_room, memory_usage},
+        preflight::{self, Requirements, acl},
     },
 };
 
-const PING_SAMPLES: usize = 20;
-const WRITE_SAMPLES: usize = 10;
-/// Warning threshold for write latency. Each new key waits for two writes.
-const SLOW_WRITE: Duration = Duration::from_millis(20);
-/// Maximum number of random keys to try when searching for ones that a cluster node serves.
-const MAX_KEY_ATTEMPTS: usize = 500;
 /// A larger skew makes timestamps in logs and records hard to correlate.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(2);
 /// Warning threshold for replication lag. Promoting a lagging replica loses records.
@@ -112,17 +96,12 @@ impl NodeInspector<'_> {
         }
         findings.push(self.persistence(&info, &mut connection).await);
         findings.push(self.memory(&info));
-        findings.push(self.connections(&info));
         findings.extend(match self.role {
             Role::Primary => self.replicas(&info),
             Role::Replica => Some(self.replication(&info)),
         });
         findings.extend(self.clock(&info, info_ran_at));
         findings.push(self.permissions(&mut connection).await);
-        findings.push(self.latency(&mut connection).await);
-        if self.role == Role::Primary {
-            findings.extend(self.write_latency(&info, &mut connection).await);
-        }
         let count = info_number(&info, "connected_slaves").unwrap_or_default();
         let replicas = (0..count).filter_map(|index| ReplicaInfo::find(&info, index));
         replicas
@@ -200,17 +179,6 @@ impl NodeInspector<'_> {
         }
     }
 
-    fn connections(&self, info: &str) -> Finding {
-        let check = self.check_name("connections");
-        let count = |name| info_number(info, name).unwrap_or_default();
-        let (connected, max) = (count("connected_clients"), count("maxclients"));
-        let message = format!("{connected} of {max}");
-        if max > 0 && connected.saturating_mul(10) > max.saturating_mul(9) {
-            return Finding::problem(CheckStatus::Warning, check, message, "raise maxclients in Redis");
-        }
-        Finding::ok(check, message)
-    }
-
     fn replicas(&self, info: &str) -> Option<Finding> {
         let connected = info_number(info, "connected_slaves")?;
         let required = self.requirements.wait_replicas;
@@ -282,122 +250,25 @@ impl NodeInspector<'_> {
     /// Runs each required command on a nonexistent key, without side effects.
     async fn permissions(&self, connection: &mut MultiplexedConnection) -> Finding {
         let check = self.check_name("permissions");
-        let mut id = RecordId([0; 32]);
-        if let Err(error) = getrandom::fill(&mut id.0) {
-            return Finding::problem(CheckStatus::Warning, check, error.to_string(), "");
+        let test = acl::test(connection, self.requirements, acl::required(self.requirements));
+        let acl::TestResult { denied, write_error } = match with_timeout(self.store_timeout, test).await {
+            Ok(result) => result,
+            Err(error) => return unreachable_finding(&check, preflight::classify_error(&error, self.requirements)),
+        };
+        if denied.is_empty() {
+            let remedy = "new keys get 503 until writes succeed: see the other checks and the Redis log";
+            return match write_error.filter(|_| self.role == Role::Primary) {
+                Some(text) => {
+                    Finding::problem(CheckStatus::Error, check, format!("writes are rejected: {text}"), remedy)
+                }
+                None => Finding::ok(check, "all required commands are allowed"),
+            };
         }
-        let redis_key = redis_key_for(&self.requirements.namespace, &id);
-        let mut missing = Vec::new();
-        for permission in acl::required(self.requirements) {
-            let Some(command) = permission.test_command(&redis_key) else { continue };
-            match query::<Value>(connection, &command, self.store_timeout).await {
-                Err(error) if error.code() == Some("NOPERM") => missing.push(permission.acl_name()),
-                // Other errors, such as redirects or a full memory, are unrelated to permissions.
-                Ok(_) | Err(_) => {}
-            }
-        }
-        if missing.is_empty() {
-            return Finding::ok(check, "all required commands are allowed");
-        }
-        let message = format!("missing permissions: {}", missing.join(", "));
-        // These commands are needed only to list and count records.
-        let is_advisory = missing.iter().all(|name| ["scan", "zadd", "zrem", "zrange"].contains(name));
+        let names: Vec<_> = denied.iter().map(|(permission, _)| permission.name).collect();
+        let message = format!("missing permissions: {}", names.join(", "));
+        let is_advisory = denied.iter().all(|(permission, _)| permission.need == acl::Need::Listing);
         let severity = if is_advisory { CheckStatus::Warning } else { CheckStatus::Error };
         Finding::problem(severity, check, message, acl::setuser_hint(self.requirements))
-    }
-
-    async fn latency(&self, connection: &mut MultiplexedConnection) -> Finding {
-        let check = self.check_name("latency");
-        let mut times = Vec::with_capacity(PING_SAMPLES);
-        for _ in 0..PING_SAMPLES {
-            let started = Instant::now();
-            if let Err(error) = query::<Value>(connection, &cmd("PING"), self.store_timeout).await {
-                return unreachable_finding(&check, preflight::classify_error(&error, self.requirements));
-            }
-            times.push(started.elapsed());
-        }
-        let (message, max) = summarize(times);
-        if max * 2 > self.store_timeout {
-            let remedy = "raise store.timeout, or reduce network latency or the load on Redis";
-            return Finding::problem(CheckStatus::Warning, check, message, remedy);
-        }
-        Finding::ok(check, message)
-    }
-
-    /// Times `SET NX PX`, the command that claims a key, including any fsync and wait for replicas. Returns `None` if
-    /// writing is forbidden.
-    async fn write_latency(&self, info: &str, connection: &mut MultiplexedConnection) -> Option<Finding> {
-        let check = self.check_name("write latency");
-        let required = self.requirements.wait_replicas;
-        let mut times = Vec::with_capacity(WRITE_SAMPLES);
-        for _ in 0..MAX_KEY_ATTEMPTS {
-            let mut id = RecordId([0; 32]);
-            getrandom::fill(&mut id.0).ok()?;
-            // The suffix keeps this from parsing as a record key.
-            let redis_key = format!("{}:doctor", redis_key_for(&self.requirements.namespace, &id));
-            let started = Instant::now();
-            // The TTL removes the key if the check is interrupted.
-            let write = cmd("SET").arg(&redis_key).arg("").arg("NX").arg("PX").arg(1000).to_owned();
-            match query::<Value>(connection, &write, self.store_timeout).await {
-                Err(error) if error.code() == Some("MOVED") && self.requirements.kind == TopologyKind::Cluster => {
-                    continue;
-                }
-                Err(error) => return self.write_failure(&check, &error),
-                Ok(_) => {}
-            }
-            if required > 0 {
-                let wait = cmd("WAIT").arg(required).arg(self.store_timeout.as_millis() as u64).to_owned();
-                match query::<u32>(connection, &wait, self.store_timeout * 2).await {
-                    Ok(confirmed) if confirmed < required => {
-                        let message =
-                            format!("{confirmed} of {required} replicas confirmed a write within store.timeout");
-                        let remedy = "new keys get 503: restore the replicas, or lower store.wait_replicas";
-                        return Some(Finding::problem(CheckStatus::Error, check, message, remedy));
-                    }
-                    Ok(_) => {}
-                    Err(error) => return self.write_failure(&check, &error),
-                }
-            }
-            times.push(started.elapsed());
-            let _ = query::<Value>(connection, cmd("DEL").arg(&redis_key), self.store_timeout).await;
-            if times.len() == WRITE_SAMPLES {
-                break;
-            }
-        }
-        if times.is_empty() {
-            return Some(Finding::problem(
-                CheckStatus::Warning,
-                check,
-                "not measured: no test key maps to this cluster node",
-                "",
-            ));
-        }
-        let (mut message, max) = summarize(times);
-        let has_aof = info_field(info, "aof_enabled") == Some("1");
-        message += if has_aof { ", including any fsync required by appendfsync" } else { ", without fsync" };
-        if required > 0 {
-            message += &format!(", confirmed by {required} replicas");
-        }
-        let delayed = info_number(info, "aof_delayed_fsync").unwrap_or_default();
-        if delayed > 0 {
-            message += &format!("; {delayed} writes delayed by fsync so far");
-        }
-        Some(if max > SLOW_WRITE {
-            let remedy = "check the disk (appendfsync) and load of Redis: each new key waits for two writes";
-            Finding::problem(CheckStatus::Warning, check, message, remedy)
-        } else {
-            Finding::ok(check, message)
-        })
-    }
-
-    fn write_failure(&self, check: &str, error: &RedisError) -> Option<Finding> {
-        // Already reported by the permissions check.
-        if error.code() == Some("NOPERM") {
-            return None;
-        }
-        let message = format!("test write failed: {error}");
-        let remedy = "new keys get 503 until writes succeed: see the other checks and the Redis log";
-        Some(Finding::problem(CheckStatus::Error, check, message, remedy))
     }
 }
 
@@ -414,16 +285,6 @@ impl<'a> ReplicaInfo<'a> {
     }
 }
 
-/// Returns a text summary of the samples and their maximum.
-fn summarize(mut times: Vec<Duration>) -> (String, Duration) {
-    times.sort_unstable();
-    let (median, max) = (times.get(times.len() / 2).copied(), times.last().copied().unwrap_or_default());
-    let millis = |time: Duration| format!("{:.2} ms", time.as_secs_f64() * 1000.0);
-    let message =
-        format!("median {}, max {} ({} samples)", millis(median.unwrap_or_default()), millis(max), times.len());
-    (message, max)
-}
-
 /// Returns the server's name and version. Valkey also reports the version of Redis from which it was forked.
 fn product(info: &str) -> String {
     match info_field(info, "valkey_version") {
@@ -437,7 +298,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::store::redis::monitor::capacity;
+    use crate::store::redis::{conn::errors::TopologyKind, monitor::capacity};
 
     #[test]
     fn doctor_and_monitor_use_same_memory_threshold() {
@@ -477,7 +338,7 @@ mod tests {
             let info = format!("used_memory:{used}\r\nmem_not_counted_for_evict:{uncounted}\r\nmaxmemory:{max}\r\n");
             let finding = inspector.memory(&info);
             assert_eq!(finding.severity, severity, "{finding:?}");
-            let full = capacity::check(capacity::measure(&info, false), false).is_some();
+            let full = capacity::check_space(capacity::measure(&info, false), false).is_some();
             assert_eq!(full, severity == CheckStatus::Error, "{info}");
         }
     }

@@ -2,13 +2,14 @@
 
 use redis::cmd;
 
-use super::metadata::MetadataKeys;
 use crate::store::{
     StoreError,
     health::LowCapacity,
     redis::{
-        conn::{NodeConnections, errors},
+        conn::errors,
         info::{info_field, info_number},
+        partition::Partition,
+        router::Router,
     },
     suspension::SuspendReason,
     usage::Space,
@@ -17,6 +18,38 @@ use crate::store::{
 /// Claims are suspended above this percentage of `maxmemory`, until usage falls to [`RESUME_PERCENT`].
 pub(crate) const SUSPEND_PERCENT: u64 = 85;
 const RESUME_PERCENT: u64 = 80;
+
+/// A primary's memory usage.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Capacity {
+    /// `None` if the node has no known limit or makes room by eviction.
+    pub(super) space: Option<Space>,
+    /// Set while there is too little free memory for new claims.
+    pub(super) low: Option<LowCapacity>,
+}
+
+/// Returns the capacity of the primary that sent `info` and serves `partition`.
+pub(super) async fn check(
+    router: &Router,
+    partition: &Partition,
+    info: &str,
+    previous: &Capacity,
+) -> Result<Capacity, StoreError> {
+    let space = measure(info, router.settings.allow_eviction);
+    if space.is_some() || info_number(info, "maxmemory") == Some(0) {
+        return Ok(Capacity { space, low: check_space(space, previous.low.is_some()) });
+    }
+    // The limit may be hidden, or the node may have nothing left to evict. `SET XX` on a key that never exists writes
+    // nothing, but Redis checks its memory first.
+    let (key, mut write) = (partition.key("test"), cmd("SET"));
+    write.arg(&key).arg("").arg("XX");
+    let is_full = match router.route(&key).command(write).await {
+        Err(StoreError::Refused(text)) => errors::is_out_of_memory(&text),
+        reply => reply.map(|()| false)?,
+    };
+    let message = "Redis rejected a write because it is out of memory: raise maxmemory".to_owned();
+    Ok(Capacity { space, low: is_full.then_some(LowCapacity { reason: SuspendReason::Full, message }) })
+}
 
 /// Returns whether the node makes room for new records by eviction, so that it is normal for it to be full.
 pub(crate) fn makes_room(info: &str, allow_eviction: bool) -> bool {
@@ -30,7 +63,7 @@ pub(crate) fn measure(info: &str, allow_eviction: bool) -> Option<Space> {
 }
 
 /// Returns a report if there is too little free memory. `was_full` selects the lower threshold.
-pub(crate) fn check(space: Option<Space>, was_full: bool) -> Option<LowCapacity> {
+pub(crate) fn check_space(space: Option<Space>, was_full: bool) -> Option<LowCapacity> {
     let Space { used, limit: max } = space?;
     let max_percent = if was_full { RESUME_PERCENT } else { SUSPEND_PERCENT };
     (used.saturating_mul(100) > max.saturating_mul(max_percent)).then(|| LowCapacity {
@@ -42,26 +75,6 @@ pub(crate) fn check(space: Option<Space>, was_full: bool) -> Option<LowCapacity>
             format_mib(max)
         ),
     })
-}
-
-/// Returns a report if the node rejects writes for lack of memory. `SET XX` on a key that never exists writes nothing,
-/// but Redis checks its memory first. While the slot of `keys` is migrating, the test cannot detect a full node.
-pub(super) async fn test_write(
-    conns: &NodeConnections,
-    keys: &MetadataKeys,
-) -> Result<Option<LowCapacity>, StoreError> {
-    let mut command = cmd("SET");
-    command.arg(keys.unused()).arg("").arg("XX");
-    match command.query_async::<()>(&mut conns.ordered_connection()).await.map_err(errors::to_store_error) {
-        Err(StoreError::Refused(text)) => Ok(errors::is_out_of_memory(&text).then(out_of_memory)),
-        reply => reply.map(|()| None),
-    }
-}
-
-/// Returns the report for a node that replied `OOM`.
-pub(super) fn out_of_memory() -> LowCapacity {
-    let message = "Redis rejected a write because it is out of memory: raise maxmemory".to_owned();
-    LowCapacity { reason: SuspendReason::Full, message }
 }
 
 /// A node's memory usage and limit.
@@ -95,7 +108,7 @@ mod tests {
     fn claims_stop_above_85_percent_and_resume_at_80() {
         for (used, was_full, is_full) in [(85, false, false), (86, false, true), (81, true, true), (80, true, false)] {
             assert_eq!(
-                check(measure(&format!("used_memory:{used}\nmaxmemory:100"), false), was_full).is_some(),
+                check_space(measure(&format!("used_memory:{used}\nmaxmemory:100"), false), was_full).is_some(),
                 is_full,
                 "{used}"
             );
@@ -104,8 +117,8 @@ mod tests {
 
     #[test]
     fn node_without_a_known_limit_does_not_stay_full() {
-        assert_eq!(check(measure("used_memory:99\nmaxmemory:0", false), true), None);
-        assert_eq!(check(measure("redis_version:7.0.0", false), true), None);
+        assert_eq!(check_space(measure("used_memory:99\nmaxmemory:0", false), true), None);
+        assert_eq!(check_space(measure("redis_version:7.0.0", false), true), None);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::{
 
 use crate::{idempotency::RecordId, store::redis::record::PURGE_MARKER_TTL};
 
-/// Enough to include a claim on every primary of a large cluster.
+/// Enough to include a claim in every partition.
 const MAX_CLAIMS: usize = 512;
 
 #[derive(Debug, Default)]
@@ -75,17 +75,17 @@ impl RecentClaims {
 
     /// Returns the claims whose records must exist but have not been verified on `connection`, newest first.
     pub(super) fn unverified(&self, connection: u64) -> Vec<RecordId> {
-        let now = Instant::now();
-        let claims =
-            self.claims.iter().rev().filter(|claim| claim.connection != connection && now < claim.exists_until);
-        claims.map(|claim| claim.id).collect()
+        self.expected(connection).map(|claim| claim.id).collect()
     }
 
-    /// Returns the time since the latest claim on `id` that has not been verified on `connection`. Claims on
-    /// `connection` itself are ignored, because they may have been written after the record was found missing.
+    /// Returns the time since the latest claim on `id`, if it is still among the [unverified](Self::unverified) ones.
     pub(super) fn age(&self, id: &RecordId, connection: u64) -> Option<Duration> {
-        let claim = self.claims.iter().rfind(|claim| claim.id == *id && claim.connection != connection);
-        claim.map(|claim| claim.acknowledged_at.elapsed())
+        self.expected(connection).find(|claim| claim.id == *id).map(|claim| claim.acknowledged_at.elapsed())
+    }
+
+    fn expected(&self, connection: u64) -> impl Iterator<Item = &RecentClaim> {
+        let now = Instant::now();
+        self.claims.iter().rev().filter(move |claim| claim.connection != connection && now < claim.exists_until)
     }
 
     pub(super) fn set_verified(&mut self, ids: &[RecordId], connection: u64) {

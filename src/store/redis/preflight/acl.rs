@@ -1,139 +1,111 @@
-//! The Redis ACL permissions that oncegate needs, used in error messages and by `oncegate doctor`.
+//! The Redis ACL permissions that oncegate needs, and a test of them that has no side effects.
 
-use redis::{Cmd, cmd};
+use redis::{RedisError, Value, aio::MultiplexedConnection, pipe};
 
 use super::Requirements;
-use crate::store::redis::conn::errors::TopologyKind;
+use crate::store::redis::{
+    conn::errors::{self, TopologyKind},
+    partition::Partition,
+};
 
-/// A Redis command that oncegate uses, in the order of `docs/guides/redis.md`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Permission {
-    Ping,
-    Info,
-    Select,
-    Get,
-    GetRange,
-    StrLen,
-    Set,
-    Del,
-    Pttl,
-    Eval,
-    EvalSha,
-    Scan,
-    ZAdd,
-    ZRem,
-    ZRange,
-    Wait,
-    Asking,
-    ClusterSlots,
-    ClusterInfo,
+/// A Redis command that oncegate uses.
+#[derive(Debug)]
+pub(crate) struct Permission {
+    /// The name in `ACL SETUSER`.
+    pub(crate) name: &'static str,
+    pub(crate) need: Need,
+    /// A command that needs the permission. Empty if connecting already tests it.
+    test: &'static [&'static str],
 }
 
-impl Permission {
-    pub(crate) const ALL: [Self; 19] = [
-        Self::Ping,
-        Self::Info,
-        Self::Select,
-        Self::Get,
-        Self::GetRange,
-        Self::StrLen,
-        Self::Set,
-        Self::Del,
-        Self::Pttl,
-        Self::Eval,
-        Self::EvalSha,
-        Self::Scan,
-        Self::ZAdd,
-        Self::ZRem,
-        Self::ZRange,
-        Self::Wait,
-        Self::Asking,
-        Self::ClusterSlots,
-        Self::ClusterInfo,
-    ];
+/// When a permission is needed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    Always,
+    /// Only to list and count records.
+    Listing,
+    Replicas,
+    Cluster,
+}
 
-    /// Returns the name used in `ACL SETUSER`.
-    pub(crate) fn acl_name(self) -> &'static str {
-        match self {
-            Self::Ping => "ping",
-            Self::Info => "info",
-            Self::Select => "select",
-            Self::Get => "get",
-            Self::GetRange => "getrange",
-            Self::StrLen => "strlen",
-            Self::Set => "set",
-            Self::Del => "del",
-            Self::Pttl => "pttl",
-            Self::Eval => "eval",
-            Self::EvalSha => "evalsha",
-            Self::Scan => "scan",
-            Self::ZAdd => "zadd",
-            Self::ZRem => "zrem",
-            Self::ZRange => "zrange",
-            Self::Wait => "wait",
-            Self::Asking => "asking",
-            Self::ClusterSlots => "cluster|slots",
-            Self::ClusterInfo => "cluster|info",
-        }
-    }
+/// Stands for a key that does not exist.
+const KEY: &str = "KEY";
 
-    fn is_required(self, requirements: &Requirements) -> bool {
-        match self {
-            Self::Ping
-            | Self::Info
-            | Self::Select
-            | Self::Get
-            | Self::GetRange
-            | Self::StrLen
-            | Self::Set
-            | Self::Del
-            | Self::Pttl
-            | Self::Eval
-            | Self::EvalSha
-            | Self::Scan
-            | Self::ZAdd
-            | Self::ZRem
-            | Self::ZRange => true,
-            Self::Wait => requirements.wait_replicas > 0,
-            Self::Asking | Self::ClusterSlots | Self::ClusterInfo => requirements.kind == TopologyKind::Cluster,
-        }
-    }
+/// In the order of `docs/guides/redis.md`.
+static PERMISSIONS: [Permission; 19] = [
+    Permission { name: "ping", need: Need::Always, test: &["PING"] },
+    Permission { name: "info", need: Need::Always, test: &[] },
+    Permission { name: "select", need: Need::Always, test: &[] },
+    Permission { name: "get", need: Need::Always, test: &["GET", KEY] },
+    Permission { name: "getrange", need: Need::Always, test: &["GETRANGE", KEY, "0", "0"] },
+    Permission { name: "strlen", need: Need::Always, test: &["STRLEN", KEY] },
+    Permission { name: "set", need: Need::Always, test: &["SET", KEY, "", "XX", "PX", "1"] },
+    Permission { name: "del", need: Need::Always, test: &["DEL", KEY] },
+    Permission { name: "pttl", need: Need::Always, test: &["PTTL", KEY] },
+    Permission { name: "eval", need: Need::Always, test: &["EVAL", "return 1", "1", KEY] },
+    Permission { name: "evalsha", need: Need::Always, test: &["EVALSHA", "no such script", "1", KEY] },
+    Permission { name: "scan", need: Need::Listing, test: &["SCAN", "0", "MATCH", KEY, "COUNT", "1"] },
+    Permission { name: "zadd", need: Need::Listing, test: &["ZADD", KEY, "XX", "0", ""] },
+    Permission { name: "zrem", need: Need::Listing, test: &["ZREM", KEY, ""] },
+    Permission { name: "zrange", need: Need::Listing, test: &["ZRANGE", KEY, "0", "0"] },
+    Permission { name: "wait", need: Need::Replicas, test: &["WAIT", "0", "1"] },
+    Permission { name: "asking", need: Need::Cluster, test: &["ASKING"] },
+    Permission { name: "cluster|slots", need: Need::Cluster, test: &["CLUSTER", "SLOTS"] },
+    Permission { name: "cluster|info", need: Need::Cluster, test: &["CLUSTER", "INFO"] },
+];
 
-    /// Returns a command that tests the permission on a nonexistent key without side effects, or `None` if connecting
-    /// already tests it.
-    pub(crate) fn test_command(self, redis_key: &str) -> Option<Cmd> {
-        Some(match self {
-            Self::Info | Self::Select => return None,
-            Self::Ping => cmd("PING"),
-            Self::Get => cmd("GET").arg(redis_key).to_owned(),
-            Self::GetRange => cmd("GETRANGE").arg(redis_key).arg(0).arg(0).to_owned(),
-            Self::StrLen => cmd("STRLEN").arg(redis_key).to_owned(),
-            Self::Set => cmd("SET").arg(redis_key).arg("").arg("XX").arg("PX").arg(1).to_owned(),
-            Self::Del => cmd("DEL").arg(redis_key).to_owned(),
-            Self::Pttl => cmd("PTTL").arg(redis_key).to_owned(),
-            Self::Eval => cmd("EVAL").arg("return 1").arg(1).arg(redis_key).to_owned(),
-            // The hash of a script that does not exist.
-            Self::EvalSha => cmd("EVALSHA").arg("0".repeat(40)).arg(1).arg(redis_key).to_owned(),
-            Self::Scan => cmd("SCAN").arg(0).arg("MATCH").arg(redis_key).arg("COUNT").arg(1).to_owned(),
-            Self::ZAdd => cmd("ZADD").arg(redis_key).arg("XX").arg(0).arg("").to_owned(),
-            Self::ZRem => cmd("ZREM").arg(redis_key).arg("").to_owned(),
-            Self::ZRange => cmd("ZRANGE").arg(redis_key).arg(0).arg(0).to_owned(),
-            Self::Wait => cmd("WAIT").arg(0).arg(1).to_owned(),
-            Self::Asking => cmd("ASKING"),
-            Self::ClusterSlots => cmd("CLUSTER").arg("SLOTS").to_owned(),
-            Self::ClusterInfo => cmd("CLUSTER").arg("INFO").to_owned(),
-        })
-    }
+/// The result of [`test`].
+#[derive(Debug, Default)]
+pub(crate) struct TestResult {
+    /// The commands that are forbidden or unsupported, each with its error message.
+    pub(crate) denied: Vec<(&'static Permission, String)>,
+    /// Set if Redis temporarily accepts only reads.
+    pub(crate) write_error: Option<String>,
 }
 
 /// Returns the permissions required with these settings.
-pub(crate) fn required(requirements: &Requirements) -> impl Iterator<Item = Permission> {
-    Permission::ALL.into_iter().filter(|permission| permission.is_required(requirements))
+pub(crate) fn required(requirements: &Requirements) -> impl Iterator<Item = &'static Permission> {
+    PERMISSIONS.iter().filter(|permission| match permission.need {
+        Need::Always | Need::Listing => true,
+        Need::Replicas => requirements.wait_replicas > 0,
+        Need::Cluster => requirements.kind == TopologyKind::Cluster,
+    })
+}
+
+/// Tests `permissions` in one round trip. Redis checks a permission before it redirects a command, so any node will do.
+pub(crate) async fn test(
+    connection: &mut MultiplexedConnection,
+    requirements: &Requirements,
+    permissions: impl Iterator<Item = &'static Permission>,
+) -> Result<TestResult, RedisError> {
+    let permissions: Vec<_> = permissions.filter(|permission| !permission.test.is_empty()).collect();
+    let (key, mut commands) = (Partition::new(&requirements.namespace, 0).key("test"), pipe());
+    for Permission { test, .. } in &permissions {
+        let arguments = test[1..].iter().map(|argument| if *argument == KEY { &*key } else { argument });
+        commands.cmd(test[0]).arg(Vec::from_iter(arguments));
+    }
+    if requirements.kind == TopologyKind::Cluster {
+        // A redirected `SET` does not show whether this node accepts writes, but a script that has no keys does.
+        commands.cmd("EVAL").arg("#!lua flags=allow-oom\nreturn 1").arg(0);
+    }
+    let mut result = TestResult::default();
+    for (index, reply) in connection.send_packed_commands(&commands, 0, commands.len()).await?.into_iter().enumerate() {
+        let Value::ServerError(error) = reply else { continue };
+        match (errors::rejection_message(&error.into()), permissions.get(index)) {
+            (Some(text), _) if errors::is_write_blocked(&text) => result.write_error = Some(text),
+            (Some(text), Some(permission)) if errors::is_permission_error(&text) => {
+                result.denied.push((permission, text))
+            }
+            // Other errors, such as redirects or a full memory, are unrelated to permissions.
+            _ => {}
+        }
+    }
+    Ok(result)
 }
 
 /// Returns a hint with the `ACL SETUSER` command that grants all required permissions.
 pub(crate) fn setuser_hint(requirements: &Requirements) -> String {
-    let rules: String = required(requirements).map(|permission| format!(" +{}", permission.acl_name())).collect();
+    let rules: String = required(requirements).map(|permission| format!(" +{}", permission.name)).collect();
     format!(
         "Required permissions: ACL SETUSER oncegate on >PASSWORD ~{}:* resetchannels -@all{rules}",
         requirements.namespace

@@ -10,12 +10,13 @@ use tokio::{
     runtime::Handle,
     sync::{Notify, watch},
     task::AbortHandle,
-    time::{Instant, timeout, timeout_at},
+    time::{Instant, timeout},
 };
 
 use super::{
+    Primary,
     discovery::{Discovery, PeerReply},
-    slots::{ClusterView, SLOTS, is_cluster_disabled},
+    slots::{ClusterView, SLOTS, is_cluster_disabled, slot},
     supervisor::{SupervisedNode, Target},
 };
 use crate::{
@@ -23,6 +24,7 @@ use crate::{
         RedisEndpoint, StoreError,
         redis::{
             conn::connect::{ConnectOptions, format_endpoint},
+            partition::Partition,
             preflight::{self, NodeError, Requirements},
         },
     },
@@ -63,17 +65,15 @@ struct SlotMap {
     nodes: Vec<Node>,
     /// Set if the last poll failed or none has finished yet.
     error: Option<NodeError>,
-    /// Whether a `MOVED` reply has changed the map since the last successful poll.
-    patched: bool,
-    /// The number of finished polls.
-    polls: u64,
+    /// Whether any poll has finished.
+    is_polled: bool,
 }
 
 /// A cluster node and its connections, which a supervisor task checks and reopens.
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
-    pub(crate) endpoint: RedisEndpoint,
-    pub(crate) supervised: Arc<SupervisedNode>,
+struct Node {
+    endpoint: RedisEndpoint,
+    supervised: Arc<SupervisedNode>,
     last_used: Instant,
 }
 
@@ -99,7 +99,7 @@ impl Cluster {
     ) -> Self {
         let error = NodeError::Unreachable("no cluster node has replied yet".to_owned());
         let owners = vec![None; usize::from(SLOTS)];
-        let map = SlotMap { owners, nodes: Vec::new(), error: Some(error), patched: false, polls: 0 };
+        let map = SlotMap { owners, nodes: Vec::new(), error: Some(error), is_polled: false };
         let map = Arc::new(watch::Sender::new(map));
         let refresh = Arc::new(Notify::new());
         let factory = NodeFactory { options, requirements, store_timeout, runtime: Handle::current() };
@@ -119,7 +119,7 @@ impl Cluster {
     /// Returns a message if a node fails the preflight checks. An unreachable cluster is not an error.
     pub(crate) async fn wait_for_first_connect(&self) -> Result<(), String> {
         let mut watcher = self.map.subscribe();
-        let nodes = match watcher.wait_for(|map| map.polls > 0).await.as_deref() {
+        let nodes = match watcher.wait_for(|map| map.is_polled).await.as_deref() {
             Ok(SlotMap { error: Some(NodeError::Unusable(text)), .. }) => {
                 return Err(format!("the cluster cannot be used: {text}"));
             }
@@ -132,22 +132,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the primary for `slot`, waiting until `deadline` for the first poll if necessary.
-    pub(crate) async fn owner(&self, slot: u16, deadline: Instant) -> Result<Node, StoreError> {
-        let mut watcher = self.map.subscribe();
-        let _ = timeout_at(deadline, watcher.wait_for(|map| map.polls > 0)).await;
+    /// Returns the primary for `slot`.
+    pub(crate) fn owner(&self, slot: u16) -> Result<Arc<SupervisedNode>, StoreError> {
         let map = self.map.borrow();
-        match map.owners.get(usize::from(slot)).copied().flatten().and_then(|owner| map.nodes.get(owner)) {
-            Some(node) => Ok(node.clone()),
-            None => Err(match &map.error {
-                Some(error) => error.clone().into(),
-                None => StoreError::Unreachable("no cluster node serves this slot".into()),
-            }),
-        }
+        map.owner(slot).map(|node| Arc::clone(&node.supervised)).ok_or_else(|| {
+            self.refresh();
+            map.unserved_error()
+        })
     }
 
     /// Returns the node at `endpoint`, connecting to it if it is new.
-    pub(crate) fn node(&self, endpoint: &RedisEndpoint) -> Node {
+    pub(crate) fn node(&self, endpoint: &RedisEndpoint) -> Arc<SupervisedNode> {
         let mut found = None;
         // Returning `false` changes the map without waking its watchers, which wait only for polls.
         self.map.send_if_modified(|map| {
@@ -155,7 +150,7 @@ impl Cluster {
             found = map.nodes.get(index).cloned();
             false
         });
-        found.unwrap_or_else(|| self.factory.node(endpoint))
+        found.unwrap_or_else(|| self.factory.node(endpoint)).supervised
     }
 
     /// Applies a `MOVED` reply to the map and requests a full refresh.
@@ -163,7 +158,6 @@ impl Cluster {
         self.map.send_if_modified(|map| {
             let index = map.find_or_insert(endpoint, &self.factory);
             if let Some(owner) = map.owners.get_mut(usize::from(slot)) {
-                map.patched |= *owner != Some(index);
                 *owner = Some(index);
             }
             false
@@ -176,50 +170,39 @@ impl Cluster {
         self.refresh.notify_one();
     }
 
-    /// Returns the known primaries and whether they cover all slots.
-    pub(crate) fn known_primaries(&self) -> (Vec<Node>, bool) {
+    /// Returns the known primaries in address order, each with those of `partitions` that it serves.
+    pub(super) fn primaries<'a>(&self, partitions: &'a [Partition]) -> Vec<Primary<'a>> {
         let map = self.map.borrow();
-        (map.serving().cloned().collect(), map.owners.iter().all(Option::is_some))
-    }
-
-    /// Returns the sorted slots of the node at `endpoint`. After a `MOVED` reply, waits briefly for a full refresh,
-    /// because other slots may have moved too.
-    pub(crate) async fn slots_of(&self, endpoint: &RedisEndpoint) -> Vec<u16> {
-        let mut watcher = self.map.subscribe();
-        let _ = timeout(self.factory.store_timeout / 4, watcher.wait_for(|map| !map.patched)).await;
-        self.known_slots_of(endpoint)
-    }
-
-    /// Returns the number of finished polls.
-    pub(crate) fn polls(&self) -> u64 {
-        self.map.borrow().polls
-    }
-
-    /// Returns the sorted slots of the node at `endpoint` in the current map.
-    pub(crate) fn known_slots_of(&self, endpoint: &RedisEndpoint) -> Vec<u16> {
-        let map = self.map.borrow();
-        let Some(index) = map.nodes.iter().position(|node| node.endpoint == *endpoint) else { return Vec::new() };
-        (0..SLOTS).filter(|slot| map.owners.get(usize::from(*slot)) == Some(&Some(index))).collect()
-    }
-
-    /// Returns all primaries, or an error if the cluster is unusable or a slot has no primary.
-    pub(crate) fn all_primaries(&self) -> Result<Vec<Node>, StoreError> {
-        let map = self.map.borrow();
-        if let Some(NodeError::Unusable(text)) = &map.error {
-            return Err(StoreError::Refused(text.clone()));
+        let mut primaries: Vec<_> =
+            map.serving().map(|node| Primary { node: Arc::clone(&node.supervised), partitions: Vec::new() }).collect();
+        primaries.sort_by(|one, other| one.node.description().cmp(other.node.description()));
+        for partition in partitions {
+            let Some(owner) = map.owner(slot(&partition.prefix)) else { continue };
+            if let Some(primary) = primaries.iter_mut().find(|primary| Arc::ptr_eq(&primary.node, &owner.supervised)) {
+                primary.partitions.push(partition);
+            }
         }
-        if map.owners.iter().any(Option::is_none) {
-            let text = match &map.error {
-                Some(NodeError::Unreachable(text) | NodeError::Unusable(text)) => text.clone(),
-                None => "some cluster slots are not served by any node".to_owned(),
-            };
-            return Err(StoreError::Unreachable(text.into()));
-        }
-        Ok(map.serving().cloned().collect())
+        primaries
+    }
+
+    /// Fails if the cluster is unusable or a slot has no primary.
+    pub(crate) fn check_coverage(&self) -> Result<(), StoreError> {
+        let map = self.map.borrow();
+        let is_covered = !matches!(map.error, Some(NodeError::Unusable(_))) && map.owners.iter().all(Option::is_some);
+        if is_covered { Ok(()) } else { Err(map.unserved_error()) }
     }
 }
 
 impl SlotMap {
+    fn owner(&self, slot: u16) -> Option<&Node> {
+        self.nodes.get((*self.owners.get(usize::from(slot))?)?)
+    }
+
+    fn unserved_error(&self) -> StoreError {
+        let unassigned = || StoreError::Unreachable("some cluster slots are not served by any node".into());
+        self.error.clone().map_or_else(unassigned, StoreError::from)
+    }
+
     /// Returns the node's index in `nodes`, adding the node if it is new.
     fn find_or_insert(&mut self, endpoint: &RedisEndpoint, factory: &NodeFactory) -> usize {
         if let Some(index) = self.nodes.iter().position(|node| node.endpoint == *endpoint) {
@@ -262,7 +245,7 @@ impl SlotMap {
                 nodes.push(node.clone());
             }
         }
-        (self.owners, self.nodes, self.error, self.patched) = (owners, nodes, None, false);
+        (self.owners, self.nodes, self.error) = (owners, nodes, None);
     }
 }
 
@@ -302,7 +285,7 @@ impl SlotMapPoller {
                 tracing::info!("the cluster is reachable again");
             }
             self.map.send_modify(|map| {
-                map.polls += 1;
+                map.is_polled = true;
                 match &view {
                     Ok(view) => map.update(view, &self.factory),
                     // Keep the previous assignments. Each node's supervisor tracks its health separately.

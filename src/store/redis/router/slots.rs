@@ -1,6 +1,6 @@
-//! Redis Cluster key hashing and parsing of slot maps.
+//! Redis Cluster key hashing, and parsing of slot maps and redirects.
 
-use redis::{RedisError, Value, from_redis_value};
+use redis::{RedisError, ServerError, Value, from_redis_value};
 
 use crate::store::{RedisEndpoint, redis::info::info_field};
 
@@ -20,43 +20,46 @@ fn crc(text: &str) -> u16 {
     })
 }
 
-/// Returns a short, deterministic, alphanumeric hash tag that maps to `slot`. One exists for every slot.
-///
-/// The tag is a number followed by two bytes, which are computed by running the CRC backwards from `slot`. Successive
-/// numbers are tried until both bytes are alphanumeric.
-pub(crate) fn hash_tag_for(slot: u16) -> Option<String> {
-    // Four 16-bit CRCs map to each slot. Appending two bytes XORs them into the CRC and then shifts it 16 times, so
-    // undoing the shifts gives the four possible values of `crc(start) ^ end`.
-    let unshifted = [0, 1, 2, 3].map(|quarter| {
-        let target_crc = slot % SLOTS + quarter * SLOTS;
-        (0..16).fold(target_crc, |crc, _| if crc & 1 == 0 { crc >> 1 } else { ((crc ^ 0x1021) >> 1) | 0x8000 })
-    });
-    (0..1000).find_map(|number| {
-        let start = number.to_string();
-        let start_crc = crc(&start);
-        let mut ends = unshifted.iter().map(|value| (value ^ start_crc).to_be_bytes());
-        let end = ends.find(|end| end.iter().all(u8::is_ascii_alphanumeric))?;
-        Some(start + &end.map(char::from).iter().collect::<String>())
-    })
+/// An error reply that requires sending the command to another node, or later.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Redirect {
+    /// The slot with this number has moved permanently to this node (`MOVED`).
+    Moved(u16, RedisEndpoint),
+    /// Only this command should go to this node (`ASK`).
+    Ask(RedisEndpoint),
+    /// The slot is migrating or unserved (`TRYAGAIN`, `CLUSTERDOWN`).
+    TryAgain,
+    /// The node has become a replica (`READONLY`, `MASTERDOWN`).
+    Demoted,
 }
 
-/// The keys that one node serves.
-#[derive(Debug)]
-pub(crate) enum Keyspace {
-    /// Every key (standalone Redis or Sentinel).
-    All,
-    /// The sorted slots of a cluster node.
-    Slots(Vec<u16>),
-}
-
-impl Keyspace {
-    pub(crate) fn contains(&self, redis_key: &str) -> bool {
-        matches!(self, Self::All) || self.slots().binary_search(&slot(redis_key)).is_ok()
+impl Redirect {
+    /// Parses an error reply from `source`.
+    pub(crate) fn parse(source: &RedisEndpoint, error: &ServerError) -> Option<Self> {
+        let target = || {
+            // "<slot> <host>:<port>". Redis sends IPv6 addresses without brackets.
+            let (slot, address) = error.details()?.split_once(' ')?;
+            let (host, port) = address.rsplit_once(':')?;
+            Some((slot.parse().ok()?, resolve_endpoint(source, host, port.parse().ok()?)))
+        };
+        match error.code() {
+            "MOVED" => target().map(|(slot, node)| Self::Moved(slot, node)),
+            "ASK" => target().map(|(_, node)| Self::Ask(node)),
+            "TRYAGAIN" | "CLUSTERDOWN" => Some(Self::TryAgain),
+            "READONLY" | "MASTERDOWN" => Some(Self::Demoted),
+            _ => None,
+        }
     }
 
-    /// Returns the sorted slots. There are none outside a cluster.
-    pub(crate) fn slots(&self) -> &[u16] {
-        if let Self::Slots(slots) = self { slots } else { &[] }
+    /// Returns the message for a command that got this redirect just before its deadline.
+    pub(crate) fn timeout_message(&self) -> &'static str {
+        match self {
+            Self::Moved(..) | Self::Ask(_) => {
+                "MOVED: the command was still being redirected when store.timeout expired"
+            }
+            Self::TryAgain => "CLUSTERDOWN: the cluster is not serving this slot: check CLUSTER INFO for failed nodes",
+            Self::Demoted => "READONLY: the primary has changed; looking for the new one",
+        }
     }
 }
 
@@ -122,13 +125,6 @@ fn resolve_endpoint(source: &RedisEndpoint, host: &str, port: u16) -> RedisEndpo
     }
 }
 
-/// Parses the address in a `MOVED` or `ASK` reply from `source`.
-pub(crate) fn parse_redirect_address(source: &RedisEndpoint, text: &str) -> Option<RedisEndpoint> {
-    // Redis sends IPv6 addresses without brackets.
-    let (host, port) = text.rsplit_once(':')?;
-    Some(resolve_endpoint(source, host, port.parse().ok()?))
-}
-
 /// Returns whether the error shows that the server is not in cluster mode.
 pub(crate) fn is_cluster_disabled(error: &RedisError) -> bool {
     error.code() == Some("ERR") && error.detail().is_some_and(|text| text.contains("cluster support disabled"))
@@ -192,21 +188,24 @@ mod tests {
     }
 
     #[test]
-    fn redirect_address_defaults_to_source_host() {
-        let source = tcp("seed", 1);
-        assert_eq!(parse_redirect_address(&source, "10.0.0.1:7000"), Some(tcp("10.0.0.1", 7000)));
-        assert_eq!(parse_redirect_address(&source, "::1:7000"), Some(tcp("::1", 7000)));
-        assert_eq!(parse_redirect_address(&source, ":7000"), Some(tcp("seed", 7000)));
-        assert_eq!(parse_redirect_address(&source, "?:7000"), Some(tcp("seed", 7000)));
-        assert_eq!(parse_redirect_address(&source, "7000"), None);
-        assert_eq!(parse_redirect_address(&source, "a:b"), None);
-    }
-
-    #[test]
-    fn every_slot_has_a_tag() {
-        for wanted in 0..SLOTS {
-            let tag = hash_tag_for(wanted).unwrap();
-            assert!(tag.len() <= 5 && slot(&format!("oncegate:{{{tag}}}:record")) == wanted, "{wanted}: {tag}");
+    fn redirects_are_parsed() {
+        for (line, redirect) in [
+            ("-MOVED 3999 10.0.0.1:7000", Some(Redirect::Moved(3999, tcp("10.0.0.1", 7000)))),
+            ("-MOVED 3999 ::1:7000", Some(Redirect::Moved(3999, tcp("::1", 7000)))),
+            ("-MOVED 3999 :7000", Some(Redirect::Moved(3999, tcp("seed", 7000)))),
+            ("-ASK 1 ?:7000", Some(Redirect::Ask(tcp("seed", 7000)))),
+            ("-TRYAGAIN Multiple keys", Some(Redirect::TryAgain)),
+            ("-CLUSTERDOWN The cluster is down", Some(Redirect::TryAgain)),
+            ("-READONLY You can't write", Some(Redirect::Demoted)),
+            ("-MASTERDOWN Link", Some(Redirect::Demoted)),
+            ("-MOVED", None),
+            ("-MOVED x a:1", None),
+            ("-MOVED 1 7000", None),
+            ("-ASK 1 a:b", None),
+            ("-ERR else", None),
+        ] {
+            let Value::ServerError(error) = value(&format!("{line}\n")) else { panic!("{line}") };
+            assert_eq!(Redirect::parse(&tcp("seed", 1), &error), redirect, "{line}");
         }
     }
 }

@@ -100,6 +100,10 @@ impl SupervisedNode {
         Self { description, state, recheck_requested, write_error_log: LogLimiter::new(), task }
     }
 
+    pub(crate) fn description(&self) -> &str {
+        &self.description
+    }
+
     /// Waits for the current connection attempt. Fails only if the node is misconfigured.
     pub(super) async fn wait_for_connect(&self) -> Result<(), String> {
         let mut watcher = self.state.subscribe();

@@ -4,20 +4,18 @@
 -- The record is written last, so an error means that it did not change. The allow-oom flag lets running executions store
 -- their outcomes when Redis is full; new claims use a plain SET, which Redis then rejects.
 --
--- The other keys are in the record's slot. They are not in KEYS because, during slot migration, Redis replies TRYAGAIN
--- to a multi-key command if one key is missing.
+-- The tombstone is not in KEYS, because Redis refuses a multi-key script while the partition moves to another node.
 --
 -- Returns 'created', 'changed', 'absent' or, for a conflict with a record, {head, pttl, length}.
 local key = KEYS[1]
 local phases = ARGV[1]          -- the names of the allowed phases, separated by commas
 local token = ARGV[2]           -- the token that an existing record must have, or '' for any
 local id_prefix = ARGV[3]       -- identifies the record ID in the header
-local row = ARGV[4]             -- the new record, or '' to delete it
-local retention_ms = ARGV[5]
-local tombstone_key = ARGV[6]
-local min_unknown_ms = ARGV[7]  -- this and the following are omitted for most writes
-local leave = ARGV[8]           -- 'tombstone', 'purge_marker' or 'nothing'
-local marker_key, marker_ttl_ms = ARGV[9], ARGV[10]
+local min_unknown_ms = tonumber(ARGV[4])
+local row = ARGV[5]             -- the new record, or '' to delete it
+local retention_ms = ARGV[6]
+local tombstone_key = ARGV[7]
+local leaves_tombstone = ARGV[8] == '1'
 
 local pttl = redis.call('PTTL', key)
 if pttl == -2 then
@@ -45,19 +43,17 @@ if pttl >= 0 and #header == 122 then
     phase = 'completed'
   end
 end
-if not phase or not string.find(phases, phase, 1, true) or (min_unknown_ms and unknown_ms < tonumber(min_unknown_ms)) then
+if not phase or not string.find(phases, phase, 1, true) or unknown_ms < min_unknown_ms then
   return {redis.call('GETRANGE', key, 0, 16383), pttl, redis.call('STRLEN', key)} -- HEAD_LEN in backend.rs
 end
 
-if leave == 'tombstone' then
-  -- Holds the last 16 tokens. It cannot be written while the slot migrates; its absence then counts as data loss.
+if leaves_tombstone then
+  -- Holds the last 16 tokens. While the partition moves, the read can fail, and the caller writes the tombstone.
   local earlier = redis.pcall('GET', tombstone_key)
   if type(earlier) ~= 'table' then
     local ttl_ms = math.max(pttl, redis.call('PTTL', tombstone_key), 1)
     redis.call('SET', tombstone_key, string.sub(earlier or '', -15 * 16) .. token, 'PX', string.format('%.0f', ttl_ms))
   end
-elseif leave == 'purge_marker' then
-  redis.call('SET', marker_key, '', 'PX', marker_ttl_ms)
 end
 if row == '' then redis.call('DEL', key) else redis.call('SET', key, row, 'PX', retention_ms) end
 return 'changed'
