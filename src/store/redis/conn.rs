@@ -81,11 +81,10 @@ impl SharedConnection {
     async fn open(
         endpoint: &RedisEndpoint,
         options: &ConnectOptions,
-        store_timeout: Duration,
         drivers: &mut Drivers,
     ) -> Result<Self, RedisError> {
         let batcher = WriteBatcher::default();
-        let connection = open_batched(&batcher, endpoint, options, store_timeout, drivers).await?;
+        let connection = open_batched(&batcher, endpoint, options, drivers).await?;
         Ok(Self { connection, batcher })
     }
 
@@ -97,26 +96,25 @@ impl SharedConnection {
         worker: &Handle,
         endpoint: &RedisEndpoint,
         options: &ConnectOptions,
-        store_timeout: Duration,
         run_id: &str,
     ) -> Option<(Self, Drivers)> {
         // An empty task shows whether the worker is responsive.
-        timeout(store_timeout / 2, worker.spawn(async {})).await.ok()?.ok()?;
-        let (endpoint, options) = (endpoint.clone(), options.clone());
+        timeout(options.timeout / 2, worker.spawn(async {})).await.ok()?.ok()?;
+        // Each step of connecting has its own timeout, so allow for all of them.
+        let (endpoint, options, limit) = (endpoint.clone(), options.clone(), options.timeout * 8);
         // The `JoinSet` aborts the task if this future is dropped.
         let mut opening = JoinSet::new();
         opening.spawn_on(
             async move {
                 let mut drivers = Drivers::new();
-                let shared = Self::open(&endpoint, &options, store_timeout, &mut drivers).await?;
-                let process = server_identity(&shared.connection, store_timeout).await?;
-                drivers.spawn(wait_until_unresponsive(shared.connection.clone(), store_timeout));
+                let shared = Self::open(&endpoint, &options, &mut drivers).await?;
+                let process = server_identity(&shared.connection, options.timeout).await?;
+                drivers.spawn(wait_until_unresponsive(shared.connection.clone(), options.timeout));
                 Ok::<_, RedisError>((shared, drivers, process.run_id))
             },
             worker,
         );
-        // Each step of connecting has its own timeout, so allow for all of them.
-        let Ok(Some(Ok(opened))) = timeout(store_timeout * 8, opening.join_next()).await else { return None };
+        let Ok(Some(Ok(opened))) = timeout(limit, opening.join_next()).await else { return None };
         let (shared, drivers, actual_run_id) = opened.ok()?;
         (actual_run_id == run_id).then_some((shared, drivers))
     }
@@ -127,18 +125,16 @@ impl NodeConnections {
     pub(crate) async fn connect(
         endpoint: &RedisEndpoint,
         options: &ConnectOptions,
-        store_timeout: Duration,
     ) -> Result<(Self, Drivers), RedisError> {
         let mut drivers = Drivers::new();
-        let small = SharedConnection::open(endpoint, options, store_timeout, &mut drivers).await?;
-        let large = SharedConnection::open(endpoint, options, store_timeout, &mut drivers).await?;
-        let process = server_identity(&small.connection, store_timeout).await?;
-        if process.run_id != server_identity(&large.connection, store_timeout).await?.run_id {
+        let small = SharedConnection::open(endpoint, options, &mut drivers).await?;
+        let large = SharedConnection::open(endpoint, options, &mut drivers).await?;
+        let process = server_identity(&small.connection, options.timeout).await?;
+        if process.run_id != server_identity(&large.connection, options.timeout).await?.run_id {
             return Err(server_changed_error());
         }
         let workers = options.workers.iter();
-        let opening =
-            workers.map(|worker| SharedConnection::open_on(worker, endpoint, options, store_timeout, &process.run_id));
+        let opening = workers.map(|worker| SharedConnection::open_on(worker, endpoint, options, &process.run_id));
         let mut per_worker = Vec::new();
         for opened in join_all(opening).await {
             per_worker.push(opened.map(|(shared, mut worker_drivers)| {
@@ -152,18 +148,12 @@ impl NodeConnections {
         }
         let replicas = match options.wait_replicas {
             0 => None,
-            required => {
-                let wait_connection = open(endpoint, options, store_timeout, &mut drivers).await?;
-                if process.run_id != server_identity(&wait_connection, store_timeout).await?.run_id {
+            1.. => {
+                let wait_connection = open(endpoint, options, &mut drivers).await?;
+                if process.run_id != server_identity(&wait_connection, options.timeout).await?.run_id {
                     return Err(server_changed_error());
                 }
-                let (replicas, waiter) = replica_wait::waiter(
-                    wait_connection,
-                    &options.namespace,
-                    required,
-                    process.replication_id,
-                    store_timeout,
-                );
+                let (replicas, waiter) = replica_wait::waiter(wait_connection, options, process.replication_id);
                 drivers.spawn(waiter);
                 Some(replicas)
             }

@@ -4,7 +4,7 @@ mod node;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use redis::{Cmd, RedisError, Value, aio::MultiplexedConnection, cmd, from_redis_value};
+use redis::{Cmd, RedisError, aio::MultiplexedConnection, cmd, from_redis_value};
 
 use self::node::{NodeInspector, Role};
 use super::{
@@ -12,8 +12,8 @@ use super::{
         connect::{ConnectOptions, Drivers, format_endpoint, open, with_timeout},
         errors::TopologyKind,
     },
-    preflight::{self, Requirements},
-    router::{discovery::Discovery, sentinel, slots::ClusterView},
+    preflight::{self, NodeError},
+    router::{cluster, discovery::Discovery, sentinel, slots::SLOTS},
 };
 use crate::store::{
     Location, RedisEndpoint, SentinelAddress, Settings,
@@ -22,29 +22,24 @@ use crate::store::{
 
 /// Inspects every primary, and every replica that a failover could promote.
 pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
-    let (endpoints, mut findings, options, requirements) = match discover(settings).await {
+    let options = ConnectOptions::for_redis(settings);
+    let (endpoints, mut findings) = match discover(settings).await {
         Ok(found) => found,
         Err(findings) => return findings,
     };
-    let multi_node = endpoints.len() > 1 || requirements.kind != TopologyKind::Standalone;
+    let multi_node = endpoints.len() > 1 || options.kind != TopologyKind::Standalone;
     let name = |endpoint: &RedisEndpoint| {
         if multi_node { format!("store {}", format_endpoint(endpoint)) } else { "store".to_owned() }
     };
-    let inspector = |endpoint: RedisEndpoint, role| NodeInspector {
-        name: name(&endpoint),
-        endpoint,
-        role,
-        options: &options,
-        requirements: &requirements,
-        store_timeout: settings.timeout,
-    };
+    let inspector =
+        |endpoint: RedisEndpoint, role| NodeInspector { name: name(&endpoint), endpoint, role, options: &options };
     let mut replicas = BTreeSet::new();
     for endpoint in endpoints {
         let own_replicas = inspector(endpoint, Role::Primary).inspect(&mut findings).await;
         replicas.extend(own_replicas);
     }
     // Skip the replicas of a standalone server, which are not promoted automatically.
-    if requirements.kind != TopologyKind::Standalone {
+    if options.kind != TopologyKind::Standalone {
         for (host, port) in replicas {
             inspector(RedisEndpoint::Tcp(host, port), Role::Replica).inspect(&mut findings).await;
         }
@@ -54,7 +49,8 @@ pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
 
 /// Logs in to each primary with the credentials in `settings`, and returns the first failure.
 pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(), String> {
-    let (endpoints, _, options, requirements) = match discover(settings).await {
+    let options = ConnectOptions::for_redis(settings);
+    let (endpoints, _) = match discover(settings).await {
         Ok(found) => found,
         Err(findings) => return findings.into_iter().next().map_or(Ok(()), |finding| Err(finding.message)),
     };
@@ -62,58 +58,33 @@ pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(
         // Holds the task that performs the connection's I/O. Dropping it closes the connection.
         let mut drivers = Drivers::new();
         let ping = async {
-            let mut connection = open(&endpoint, &options, settings.timeout, &mut drivers).await?;
+            let mut connection = open(&endpoint, &options, &mut drivers).await?;
             query::<()>(&mut connection, &cmd("PING"), settings.timeout).await
         };
         if let Err(error) = ping.await {
-            let (preflight::NodeError::Unreachable(text) | preflight::NodeError::Unusable(text)) =
-                preflight::classify_error(&error, &requirements);
+            let (NodeError::Unreachable(text) | NodeError::Unusable(text)) =
+                preflight::classify_error(&error, &options);
             return Err(format!("Redis at {}: {text}", format_endpoint(&endpoint)));
         }
     }
     Ok(())
 }
 
-/// The primaries, the findings from discovering them, and the settings to connect to them and to check them against.
-type Discovered = (Vec<RedisEndpoint>, Vec<Finding>, ConnectOptions, Requirements);
-
-/// Finds the primaries, or returns the findings that explain why there are none.
-async fn discover(settings: &Settings) -> Result<Discovered, Vec<Finding>> {
-    let node_options = ConnectOptions::for_redis(settings);
-    let requirements = Requirements::new(settings, node_options.kind);
-    match &settings.location {
-        Location::Redis(address) => Ok((vec![address.endpoint.clone()], Vec::new(), node_options, requirements)),
-        Location::Sentinel(address) => {
-            match inspect_sentinels(address, ConnectOptions::for_sentinels(settings), settings.timeout).await {
-                (Some(primary), finding) => Ok((vec![primary], vec![finding], node_options, requirements)),
-                (None, finding) => Err(vec![finding]),
-            }
-        }
-        Location::Cluster(address) => {
-            let seeds = address.seeds.iter().map(|(host, port)| RedisEndpoint::Tcp(host.clone(), *port)).collect();
-            let (finding, primaries) = inspect_cluster(seeds, &node_options, &requirements, settings.timeout).await;
-            if primaries.is_empty() {
-                Err(vec![finding])
-            } else {
-                Ok((primaries, vec![finding], node_options, requirements))
-            }
-        }
-        Location::Memory | Location::File(_) | Location::Postgres(_) => Err(Vec::new()),
-    }
+/// Returns the primaries and any finding from discovering them, or the findings that explain why there are none.
+async fn discover(settings: &Settings) -> Result<(Vec<RedisEndpoint>, Vec<Finding>), Vec<Finding>> {
+    let (primaries, finding) = match &settings.location {
+        Location::Redis(address) => return Ok((vec![address.endpoint.clone()], Vec::new())),
+        Location::Sentinel(address) => inspect_sentinels(address, ConnectOptions::for_sentinels(settings)).await,
+        Location::Cluster(address) => inspect_cluster(&address.seeds, ConnectOptions::for_redis(settings)).await,
+        Location::Memory | Location::File(_) | Location::Postgres(_) => return Err(Vec::new()),
+    };
+    if primaries.is_empty() { Err(vec![finding]) } else { Ok((primaries, vec![finding])) }
 }
 
-/// Returns the primary reported by the Sentinels, and a finding on their health.
-async fn inspect_sentinels(
-    address: &SentinelAddress,
-    options: ConnectOptions,
-    store_timeout: Duration,
-) -> (Option<RedisEndpoint>, Finding) {
+/// Returns the primary reported by the Sentinels, if any, and a finding on their health.
+async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -> (Vec<RedisEndpoint>, Finding) {
     let (check, name) = ("store sentinels", &address.master);
-    let endpoints: Vec<_> =
-        address.sentinels.iter().map(|(host, port)| RedisEndpoint::Tcp(host.clone(), *port)).collect();
-    let mut discovery = Discovery::new(options, store_timeout);
-    discovery.set_endpoints(&endpoints);
-    let replies = discovery.query_all(&sentinel::primary_query(name)).await;
+    let replies = Discovery::new(&address.sentinels, options).query_all(&sentinel::primary_query(name)).await;
     let unreachable: Vec<String> = replies
         .iter()
         .filter_map(|(endpoint, reply)| Some(format!("{}: {}", format_endpoint(endpoint), reply.as_ref().err()?)))
@@ -130,13 +101,13 @@ async fn inspect_sentinels(
     let (quorum, flags) = (detail("quorum").map_or("?", String::as_str), detail("flags").map_or("?", String::as_str));
     let primary = match sentinel::select_primary(name, replies) {
         Ok(primary) => primary,
-        Err(error) => return (None, unreachable_finding(check, error)),
+        Err(error) => return (Vec::new(), unreachable_finding(check, error)),
     };
     let message = format!(
         "{name} is at {}; {} of {} Sentinels replied; quorum is {quorum}",
         format_endpoint(&primary),
-        endpoints.len() - unreachable.len(),
-        endpoints.len(),
+        address.sentinels.len() - unreachable.len(),
+        address.sentinels.len(),
     );
     let finding = if !unreachable.is_empty() {
         let remedy = format!("restore the unreachable Sentinels, or failover may not work: {}", unreachable.join("; "));
@@ -148,56 +119,28 @@ async fn inspect_sentinels(
     } else {
         Finding::ok(check, message)
     };
-    (Some(primary), finding)
+    (vec![primary], finding)
 }
 
-/// Returns a finding on slot coverage and the primaries, as reported by the first seed that replies.
-async fn inspect_cluster(
-    seeds: Vec<RedisEndpoint>,
-    options: &ConnectOptions,
-    requirements: &Requirements,
-    store_timeout: Duration,
-) -> (Finding, Vec<RedisEndpoint>) {
+/// Returns the primaries and a finding on slot coverage, as reported by the first seed that replies.
+async fn inspect_cluster(seeds: &[(String, u16)], options: ConnectOptions) -> (Vec<RedisEndpoint>, Finding) {
     let check = "store cluster";
-    let mut last_error = preflight::NodeError::Unreachable("store.url lists no nodes".to_owned());
-    for seed in seeds {
-        let mut drivers = Drivers::new();
-        let replies = async {
-            let mut connection = open(&seed, options, store_timeout, &mut drivers).await?;
-            let slots: Value = query(&mut connection, cmd("CLUSTER").arg("SLOTS"), store_timeout).await?;
-            let info: Value = query(&mut connection, cmd("CLUSTER").arg("INFO"), store_timeout).await?;
-            Ok::<_, RedisError>((slots, info))
-        };
-        match replies.await {
-            Ok((slots, info)) => {
-                let Some(view) = ClusterView::parse(&seed, slots, info) else {
-                    last_error = preflight::NodeError::Unusable(format!(
-                        "{} returned an invalid slot map",
-                        format_endpoint(&seed)
-                    ));
-                    continue;
-                };
-                let primaries: BTreeSet<(String, u16)> = view
-                    .ranges
-                    .iter()
-                    .filter_map(|(_, _, endpoint)| match endpoint {
-                        RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => Some((host.clone(), *port)),
-                        RedisEndpoint::Unix(_) => None,
-                    })
-                    .collect();
-                let message = format!("{} primaries serve {} of 16384 slots", primaries.len(), view.served_slots());
-                let finding = if view.healthy && view.served_slots() == 16_384 {
-                    Finding::ok(check, message)
-                } else {
-                    let remedy = "keys in unserved slots get 503: run redis-cli --cluster check";
-                    Finding::problem(CheckStatus::Error, check, message, remedy)
-                };
-                return (finding, primaries.into_iter().map(|(host, port)| RedisEndpoint::Tcp(host, port)).collect());
-            }
-            Err(error) => last_error = preflight::classify_error(&error, requirements),
-        }
+    let replies = Discovery::new(seeds, options.clone()).query_all(&cluster::view_query()).await;
+    let views = replies.into_iter().map(|(seed, reply)| cluster::parse_view(&seed, reply, &options));
+    let no_seeds = || Err(NodeError::Unreachable("store.url lists no nodes".to_owned()));
+    let view = match views.reduce(Result::or).unwrap_or_else(no_seeds) {
+        Ok(view) => view,
+        Err(error) => return (Vec::new(), unreachable_finding(check, error)),
+    };
+    let mut primaries: Vec<_> = view.ranges.iter().map(|(_, _, primary)| primary.clone()).collect();
+    primaries.sort_by_key(format_endpoint);
+    primaries.dedup();
+    let message = format!("{} primaries serve {} of {SLOTS} slots", primaries.len(), view.served_slots());
+    if view.healthy && view.served_slots() == usize::from(SLOTS) {
+        return (primaries, Finding::ok(check, message));
     }
-    (unreachable_finding(check, last_error), Vec::new())
+    let remedy = "keys in unserved slots get 503: run redis-cli --cluster check";
+    (primaries, Finding::problem(CheckStatus::Error, check, message, remedy))
 }
 
 async fn query<T: redis::FromRedisValue>(
@@ -209,14 +152,12 @@ async fn query<T: redis::FromRedisValue>(
 }
 
 /// Returns the finding for a node that could not be inspected.
-fn unreachable_finding(check: &str, error: preflight::NodeError) -> Finding {
+fn unreachable_finding(check: &str, error: NodeError) -> Finding {
     match error {
-        preflight::NodeError::Unreachable(message) => {
+        NodeError::Unreachable(message) => {
             let remedy = "check store.url, the network, and that Redis is running and replies within store.timeout";
             Finding::problem(CheckStatus::Unreachable, check, message, remedy)
         }
-        preflight::NodeError::Unusable(message) => {
-            Finding::problem(CheckStatus::Unreachable, check, message, "check store.url")
-        }
+        NodeError::Unusable(message) => Finding::problem(CheckStatus::Unreachable, check, message, "check store.url"),
     }
 }

@@ -11,35 +11,12 @@ use self::acl::{Need, setuser_hint};
 use super::{
     conn::{
         NodeConnections,
+        connect::ConnectOptions,
         errors::{self, TopologyKind},
     },
     info::info_field,
 };
-use crate::{
-    store::{Settings, StoreError},
-    tls,
-};
-
-/// The store settings that a server is checked against.
-#[derive(Clone, Debug)]
-pub(super) struct Requirements {
-    /// The prefix of every Redis key.
-    pub(super) namespace: String,
-    /// Whether an eviction policy is acceptable.
-    pub(super) allow_eviction: bool,
-    /// Whether the operator has confirmed that an unreported eviction policy is `noeviction`.
-    pub(super) assume_noeviction: bool,
-    pub(super) kind: TopologyKind,
-    /// The number of replicas that must acknowledge a claim.
-    pub(super) wait_replicas: u32,
-}
-
-impl Requirements {
-    pub(super) fn new(settings: &Settings, kind: TopologyKind) -> Self {
-        let Settings { allow_eviction, assume_noeviction, wait_replicas, .. } = *settings;
-        Self { namespace: settings.namespace.clone(), allow_eviction, assume_noeviction, kind, wait_replicas }
-    }
-}
+use crate::{store::StoreError, tls};
 
 /// Why a Redis node is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,13 +38,13 @@ impl From<NodeError> for StoreError {
 }
 
 /// Classifies an error from connecting to a node or querying its settings.
-pub(super) fn classify_error(error: &RedisError, requirements: &Requirements) -> NodeError {
+pub(super) fn classify_error(error: &RedisError, options: &ConnectOptions) -> NodeError {
     if let Some(text) = tls::explain_error(error, "store.tls") {
         return NodeError::Unusable(text);
     }
     let text = errors::rejection_message(error).unwrap_or_else(|| error.to_string());
     if error.code() == Some("NOPERM") {
-        NodeError::Unusable(format!("{text}. {}", setuser_hint(requirements)))
+        NodeError::Unusable(format!("{text}. {}", setuser_hint(options)))
     } else if errors::is_misconfiguration(error) {
         NodeError::Unusable(text)
     } else {
@@ -143,19 +120,19 @@ impl SettingWarning {
 /// Fetches `INFO` and checks it with [`check_primary_info`].
 pub(super) async fn check_server(
     conns: &NodeConnections,
-    requirements: &Requirements,
+    options: &ConnectOptions,
 ) -> Result<Vec<SettingWarning>, NodeError> {
     let mut connection = conns.connection();
     let info: String =
-        cmd("INFO").query_async(&mut connection).await.map_err(|error| classify_error(&error, requirements))?;
-    check_primary_info(&info, requirements)
+        cmd("INFO").query_async(&mut connection).await.map_err(|error| classify_error(&error, options))?;
+    check_primary_info(&info, options)
 }
 
 /// Checks a primary's version, role, durability settings and replica count.
-pub(super) fn check_primary_info(info: &str, requirements: &Requirements) -> Result<Vec<SettingWarning>, NodeError> {
-    check_version_and_mode(info, requirements)?;
+pub(super) fn check_primary_info(info: &str, options: &ConnectOptions) -> Result<Vec<SettingWarning>, NodeError> {
+    check_version_and_mode(info, options)?;
     if let Some(role) = info_field(info, "role").filter(|role| *role != "master") {
-        return Err(match requirements.kind {
+        return Err(match options.kind {
             TopologyKind::Standalone => {
                 NodeError::Unusable(format!("this Redis is a {role}: point store.url at the primary"))
             }
@@ -165,9 +142,9 @@ pub(super) fn check_primary_info(info: &str, requirements: &Requirements) -> Res
             }
         });
     }
-    let mut warnings = check_durability(info, requirements)?;
+    let mut warnings = check_durability(info, options)?;
     let connected = info_field(info, "connected_slaves").and_then(|count| count.parse::<u32>().ok());
-    match (requirements.wait_replicas, connected) {
+    match (options.wait_replicas, connected) {
         (_, None) => {}
         (0, Some(connected @ 1..)) => warnings.push(SettingWarning::ReplicasNotAwaited { connected }),
         (required, Some(connected)) if connected < required => {
@@ -182,13 +159,13 @@ pub(super) fn check_primary_info(info: &str, requirements: &Requirements) -> Res
 }
 
 /// Checks that a replica would be usable after promotion.
-pub(super) fn check_replica_info(info: &str, requirements: &Requirements) -> Result<Vec<SettingWarning>, NodeError> {
-    check_version_and_mode(info, requirements)?;
-    check_durability(info, requirements)
+pub(super) fn check_replica_info(info: &str, options: &ConnectOptions) -> Result<Vec<SettingWarning>, NodeError> {
+    check_version_and_mode(info, options)?;
+    check_durability(info, options)
 }
 
 /// Checks that the server has finished loading, is Redis 7 or later, and has the expected cluster mode.
-fn check_version_and_mode(info: &str, requirements: &Requirements) -> Result<(), NodeError> {
+fn check_version_and_mode(info: &str, options: &ConnectOptions) -> Result<(), NodeError> {
     let unusable = |text: String| Err(NodeError::Unusable(text));
     if info_field(info, "loading") == Some("1") {
         return Err(NodeError::Unreachable("LOADING: Redis is still loading its data".to_owned()));
@@ -200,7 +177,7 @@ fn check_version_and_mode(info: &str, requirements: &Requirements) -> Result<(),
     if major.is_none_or(|major| major < 7) {
         return unusable(format!("Redis {version} is too old: 7.0 or later is required for script flags"));
     }
-    match (requirements.kind, info_field(info, "cluster_enabled") == Some("1")) {
+    match (options.kind, info_field(info, "cluster_enabled") == Some("1")) {
         (TopologyKind::Standalone | TopologyKind::Sentinel, true) => {
             unusable(errors::UNEXPECTED_CLUSTER_NODE.to_owned())
         }
@@ -212,12 +189,12 @@ fn check_version_and_mode(info: &str, requirements: &Requirements) -> Result<(),
 }
 
 /// Checks the eviction policy, memory limit and persistence.
-fn check_durability(info: &str, requirements: &Requirements) -> Result<Vec<SettingWarning>, NodeError> {
+fn check_durability(info: &str, options: &ConnectOptions) -> Result<Vec<SettingWarning>, NodeError> {
     let mut warnings = Vec::new();
     match eviction_policy(info) {
         Some("noeviction") => {}
-        None if requirements.assume_noeviction => {}
-        Some(_) | None if requirements.allow_eviction => warnings.push(SettingWarning::Evicting),
+        None if options.assume_noeviction => {}
+        Some(_) | None if options.allow_eviction => warnings.push(SettingWarning::Evicting),
         None => {
             let text = "the eviction policy cannot be determined, because INFO does not report maxmemory-policy. If \
                  Redis evicts records, their retries execute again. Check in your provider's settings that the policy \
@@ -254,12 +231,12 @@ pub(super) fn eviction_policy(info: &str) -> Option<&str> {
 /// Returns a message if Redis is temporarily rejecting writes. That is not an error, because replays still work.
 pub(super) async fn check_commands(
     conns: &NodeConnections,
-    requirements: &Requirements,
+    options: &ConnectOptions,
 ) -> Result<Option<String>, NodeError> {
-    let forbidden = |text: &str| NodeError::Unusable(format!("{text}. {}", setuser_hint(requirements)));
-    let permissions = acl::required(requirements).filter(|permission| permission.need != Need::Listing);
-    let tested = acl::test(&mut conns.connection(), requirements, permissions).await;
-    let acl::TestResult { denied, write_error } = tested.map_err(|error| classify_error(&error, requirements))?;
+    let forbidden = |text: &str| NodeError::Unusable(format!("{text}. {}", setuser_hint(options)));
+    let permissions = acl::required(options).filter(|permission| permission.need != Need::Listing);
+    let tested = acl::test(&mut conns.connection(), options, permissions).await;
+    let acl::TestResult { denied, write_error } = tested.map_err(|error| classify_error(&error, options))?;
     if let Some((_, text)) = denied.first() {
         return Err(forbidden(text));
     }
@@ -283,14 +260,8 @@ mod tests {
                        # Persistence\r\nloading:0\r\naof_enabled:1\r\n# Replication\r\nrole:master\r\n# Cluster\r\n\
                        cluster_enabled:0\r\n";
 
-    fn standalone() -> Requirements {
-        Requirements {
-            namespace: "oncegate".to_owned(),
-            allow_eviction: false,
-            assume_noeviction: false,
-            kind: TopologyKind::Standalone,
-            wait_replicas: 0,
-        }
+    fn standalone() -> ConnectOptions {
+        ConnectOptions::for_redis(&crate::store::tests::settings())
     }
 
     fn info_with(from: &str, to: &str) -> String {
@@ -338,7 +309,7 @@ mod tests {
         assert_eq!(
             check_primary_info(
                 &info_with("noeviction", "allkeys-lru"),
-                &Requirements { allow_eviction: true, ..standalone() }
+                &ConnectOptions { allow_eviction: true, ..standalone() }
             ),
             Ok(vec![SettingWarning::Evicting, SettingWarning::EvictingMetadata])
         );

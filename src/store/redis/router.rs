@@ -31,7 +31,6 @@ use super::{
         with_deadline,
     },
     partition::{PARTITIONS, Partition},
-    preflight::Requirements,
 };
 use crate::{
     idempotency::RecordId,
@@ -71,22 +70,15 @@ impl Router {
     /// if a node is misconfigured.
     pub(super) async fn connect(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Self, OpenError> {
         let options = ConnectOptions { workers: Arc::clone(workers), ..ConnectOptions::for_redis(settings) };
-        let (kind, store_timeout) = (options.kind, settings.timeout);
-        let requirements = Requirements::new(settings, kind);
-        let single = |target| {
-            let node = SupervisedNode::start(target, options.clone(), requirements.clone(), store_timeout);
-            Nodes::Single(kind, Arc::new(node))
-        };
+        let single = |target| Nodes::Single(options.kind, Arc::new(SupervisedNode::start(target, options.clone())));
         let nodes = match &settings.location {
             Location::Redis(address) => single(Target::Fixed(address.endpoint.clone())),
             Location::Sentinel(address) => {
                 let options = ConnectOptions::for_sentinels(settings);
-                let sentinels = Sentinels::start(&address.sentinels, &address.master, options, store_timeout);
+                let sentinels = Sentinels::start(&address.sentinels, &address.master, options);
                 single(Target::Sentinels(Arc::new(sentinels)))
             }
-            Location::Cluster(address) => {
-                Nodes::Cluster(Box::new(Cluster::start(&address.seeds, options, requirements, store_timeout)))
-            }
+            Location::Cluster(address) => Nodes::Cluster(Box::new(Cluster::start(&address.seeds, options))),
             Location::Memory | Location::File(_) | Location::Postgres(_) => {
                 return Err(OpenError::Unusable("store.url is not a Redis URL".to_owned()));
             }

@@ -31,7 +31,7 @@ const PIPELINE_BUFFER_SIZE: usize = 1024;
 /// network partition heals.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Connection settings shared by all nodes.
+/// How to connect to any node, and what to require of it.
 #[derive(Clone)]
 pub(crate) struct ConnectOptions {
     /// The credentials at startup.
@@ -44,6 +44,12 @@ pub(crate) struct ConnectOptions {
     pub(crate) wait_replicas: u32,
     pub(crate) namespace: String,
     pub(crate) kind: TopologyKind,
+    /// `store.timeout`, which applies to each step.
+    pub(crate) timeout: Duration,
+    /// Whether an eviction policy is acceptable.
+    pub(crate) allow_eviction: bool,
+    /// Whether the operator has confirmed that an unreported eviction policy is `noeviction`.
+    pub(crate) assume_noeviction: bool,
     /// The worker runtimes, each of which gets its own connection.
     pub(crate) workers: Arc<[Handle]>,
 }
@@ -65,6 +71,9 @@ impl ConnectOptions {
             wait_replicas: settings.wait_replicas,
             namespace: settings.namespace.clone(),
             kind,
+            timeout: settings.timeout,
+            allow_eviction: settings.allow_eviction,
+            assume_noeviction: settings.assume_noeviction,
             workers: Arc::default(),
         }
     }
@@ -86,10 +95,9 @@ pub(crate) type Drivers = JoinSet<()>;
 pub(crate) async fn open(
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
-    store_timeout: Duration,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
-    open_batched(&WriteBatcher::default(), endpoint, options, store_timeout, drivers).await
+    open_batched(&WriteBatcher::default(), endpoint, options, drivers).await
 }
 
 /// Like [`open`], but batches the writes of concurrent operations.
@@ -97,17 +105,16 @@ pub(super) async fn open_batched(
     batcher: &WriteBatcher,
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
-    store_timeout: Duration,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
     // During a password rotation, the server may accept only the old or only the new credentials. Try each in turn.
-    let candidates = options.credential_source.candidates(&options.credentials, store_timeout).await;
+    let candidates = options.credential_source.candidates(&options.credentials, options.timeout).await;
     let mut candidates = candidates.iter();
     let preferred = candidates.next().unwrap_or(&options.credentials);
     let mut credentials = preferred;
     let mut connection = loop {
         // Boxed, because the TLS handshake would make the future of every caller large.
-        match Box::pin(open_as(credentials, batcher, endpoint, options, store_timeout, drivers)).await {
+        match Box::pin(open_as(credentials, batcher, endpoint, options, drivers)).await {
             Err(error) if is_misconfiguration(&error) => credentials = candidates.next().ok_or(error)?,
             result => break result?,
         }
@@ -118,7 +125,7 @@ pub(super) async fn open_batched(
         // The library's own `SELECT` does not distinguish a missing permission from a missing database.
         let mut select = cmd("SELECT");
         select.arg(options.database);
-        with_timeout(store_timeout, select.query_async::<()>(&mut connection)).await?;
+        with_timeout(options.timeout, select.query_async::<()>(&mut connection)).await?;
     }
     Ok(connection)
 }
@@ -129,12 +136,11 @@ async fn open_as(
     batcher: &WriteBatcher,
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
-    store_timeout: Duration,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
     match endpoint {
         RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => {
-            let stream = with_timeout(store_timeout, TcpStream::connect((host.as_str(), *port))).await?;
+            let stream = with_timeout(options.timeout, TcpStream::connect((host.as_str(), *port))).await?;
             stream.set_nodelay(true)?;
             // Reset on close, so that buffered commands are discarded instead of arriving late.
             stream.set_zero_linger()?;
@@ -143,18 +149,18 @@ async fn open_as(
             match &options.tls {
                 // Allow extra time for the handshake's round trips and cryptography.
                 Some(tls) => {
-                    let handshake = with_timeout(store_timeout * 4, async {
+                    let handshake = with_timeout(options.timeout * 4, async {
                         let mut stream = tls.connect(host, stream).await?;
                         confirm_tls_accepted(&mut stream).await.map(|()| stream)
                     });
-                    authenticate(batcher, credentials, handshake.await?, store_timeout, drivers).await
+                    authenticate(batcher, credentials, handshake.await?, options.timeout, drivers).await
                 }
-                None => authenticate(batcher, credentials, stream, store_timeout, drivers).await,
+                None => authenticate(batcher, credentials, stream, options.timeout, drivers).await,
             }
         }
         RedisEndpoint::Unix(path) => {
-            let stream = with_timeout(store_timeout, UnixStream::connect(path)).await?;
-            authenticate(batcher, credentials, stream, store_timeout, drivers).await
+            let stream = with_timeout(options.timeout, UnixStream::connect(path)).await?;
+            authenticate(batcher, credentials, stream, options.timeout, drivers).await
         }
     }
 }
@@ -162,11 +168,7 @@ async fn open_as(
 /// Reads the error that Redis sends before closing a rejected connection (`maxclients`, protected mode).
 ///
 /// Connects without sending anything, because unread data would cause a reset that can discard the error.
-pub(crate) async fn read_rejection(
-    endpoint: &RedisEndpoint,
-    options: &ConnectOptions,
-    store_timeout: Duration,
-) -> Option<RedisError> {
+pub(crate) async fn read_rejection(endpoint: &RedisEndpoint, options: &ConnectOptions) -> Option<RedisError> {
     if options.tls.is_some() {
         return None;
     }
@@ -178,7 +180,7 @@ pub(crate) async fn read_rejection(
             RedisEndpoint::Unix(path) => read_line(UnixStream::connect(path).await?).await,
         }
     };
-    let line: io::Result<Vec<u8>> = timeout(store_timeout, read).await.ok()?;
+    let line: io::Result<Vec<u8>> = timeout(options.timeout, read).await.ok()?;
     redis::parse_redis_value(&line.ok()?).ok()?.extract_error().err()
 }
 
@@ -216,7 +218,7 @@ async fn authenticate(
     batcher: &WriteBatcher,
     credentials: &Credentials,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    store_timeout: Duration,
+    limit: Duration,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
     let mut info = RedisConnectionInfo::default().set_skip_set_lib_name();
@@ -232,7 +234,7 @@ async fn authenticate(
         .set_response_timeout(None)
         .set_pipeline_buffer_size(PIPELINE_BUFFER_SIZE);
     let setup = MultiplexedConnection::new_with_config(&info, stream, config);
-    let (connection, driver) = with_timeout(store_timeout, setup).await?;
+    let (connection, driver) = with_timeout(limit, setup).await?;
     drivers.spawn(batcher.wrap(driver));
     Ok(connection)
 }

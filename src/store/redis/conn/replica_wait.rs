@@ -15,7 +15,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{MAX_MISSED_HEARTBEATS, errors};
+use super::{MAX_MISSED_HEARTBEATS, connect::ConnectOptions, errors};
 use crate::{store::redis::info::info_field, telemetry::LogLimiter};
 
 /// The TTL of the dummy key written before each `WAIT`. Longer than any wait.
@@ -65,19 +65,15 @@ impl ReplicaWaitQueue {
 /// Returns a queue and the task that serves it. The task exits if the server changes role or stops replying.
 pub(crate) fn waiter(
     connection: MultiplexedConnection,
-    namespace: &str,
-    required: u32,
+    options: &ConnectOptions,
     replication_id: String,
-    store_timeout: Duration,
 ) -> (ReplicaWaitQueue, impl Future<Output = ()> + Send + 'static) {
     let (queue, requests) = mpsc::unbounded_channel();
     let last_error = Arc::new(Mutex::new(None));
     let waiter = Waiter {
         connection,
-        namespace: namespace.to_owned(),
-        required,
+        options: options.clone(),
         replication_id,
-        store_timeout,
         key_index: 0,
         key_is_local: false,
         last_error: Arc::clone(&last_error),
@@ -88,10 +84,8 @@ pub(crate) fn waiter(
 
 struct Waiter {
     connection: MultiplexedConnection,
-    namespace: String,
-    required: u32,
+    options: ConnectOptions,
     replication_id: String,
-    store_timeout: Duration,
     /// The numeric suffix of the dummy key written before each `WAIT`.
     key_index: u64,
     /// Whether the key selected by `key_index` is known to be in one of this node's slots.
@@ -153,7 +147,7 @@ impl Waiter {
 
     /// Writes a dummy key and waits for it to replicate. In a cluster, tries key names until one belongs to this node.
     async fn confirm(&mut self) -> Result<(), WaitError> {
-        let deadline = Instant::now() + self.store_timeout * 2;
+        let deadline = Instant::now() + self.options.timeout * 2;
         loop {
             match self.attempt().await {
                 Err(WaitError::WrongNode) if Instant::now() < deadline => {
@@ -168,13 +162,13 @@ impl Waiter {
     /// Writes the current dummy key, waits for it to replicate, and checks that the server is still the primary.
     async fn attempt(&mut self) -> Result<(), WaitError> {
         let unconfirmed = |text: String| Err(WaitError::Unconfirmed(text));
-        // Cannot collide with a record key, whose suffix is hexadecimal.
-        let redis_key = format!("{}:watermark:{}", self.namespace, self.key_index);
+        // Outside the partitions, because a node needs such a key before its first partition has arrived.
+        let redis_key = format!("{}:watermark:{}", self.options.namespace, self.key_index);
         let mut watermark = cmd("EVAL");
         watermark.arg(WATERMARK_SCRIPT).arg(1).arg(redis_key).arg(WATERMARK_TTL_MS);
         if !self.key_is_local {
             // Test a new key on its own, to avoid a pointless `WAIT` if it is redirected.
-            match timeout(self.store_timeout, self.connection.send_packed_command(&watermark)).await {
+            match timeout(self.options.timeout, self.connection.send_packed_command(&watermark)).await {
                 Ok(Ok(reply)) => drop(check_reply(reply)?),
                 Ok(Err(error)) => return unconfirmed(error.to_string()),
                 Err(_) => return Err(WaitError::TimedOut),
@@ -184,10 +178,10 @@ impl Waiter {
         let mut commands = Pipeline::new();
         commands.add_command(watermark);
         // A timeout of zero would wait forever.
-        commands.cmd("WAIT").arg(self.required).arg(self.store_timeout.as_millis().max(1) as u64);
+        commands.cmd("WAIT").arg(self.options.wait_replicas).arg(self.options.timeout.as_millis().max(1) as u64);
         commands.cmd("INFO").arg("replication");
         let send = self.connection.send_packed_commands(&commands, 0, commands.len());
-        let replies = match timeout(self.store_timeout * 2, send).await {
+        let replies = match timeout(self.options.timeout * 2, send).await {
             Ok(Ok(replies)) => replies,
             Ok(Err(error)) => return unconfirmed(error.to_string()),
             Err(_) => return Err(WaitError::TimedOut),
@@ -204,10 +198,10 @@ impl Waiter {
         {
             return Err(WaitError::RoleChanged);
         }
-        if confirmed < self.required {
+        if confirmed < self.options.wait_replicas {
             return unconfirmed(format!(
                 "{confirmed} of {} replicas (store.wait_replicas) confirmed a write within {:?}",
-                self.required, self.store_timeout
+                self.options.wait_replicas, self.options.timeout
             ));
         }
         Ok(())

@@ -12,7 +12,7 @@ use crate::store::{
         conn::connect::{ConnectOptions, Drivers, format_endpoint, open, with_timeout},
         info::{info_field, info_number},
         monitor::capacity::{MemoryUsage, SUSPEND_PERCENT, format_mib, makes_room, memory_usage},
-        preflight::{self, Requirements, acl},
+        preflight::{self, acl},
     },
 };
 
@@ -35,8 +35,6 @@ pub(super) struct NodeInspector<'a> {
     pub(super) endpoint: RedisEndpoint,
     pub(super) role: Role,
     pub(super) options: &'a ConnectOptions,
-    pub(super) requirements: &'a Requirements,
-    pub(super) store_timeout: Duration,
 }
 
 impl NodeInspector<'_> {
@@ -48,18 +46,18 @@ impl NodeInspector<'_> {
     pub(super) async fn inspect(&self, findings: &mut Vec<Finding>) -> Vec<(String, u16)> {
         // Holds the connection's I/O task, which must run until the checks finish.
         let mut drivers = Drivers::new();
-        let mut connection = match open(&self.endpoint, self.options, self.store_timeout, &mut drivers).await {
+        let mut connection = match open(&self.endpoint, self.options, &mut drivers).await {
             Ok(connection) => connection,
             Err(error) => {
-                findings.push(unreachable_finding(&self.name, preflight::classify_error(&error, self.requirements)));
+                findings.push(unreachable_finding(&self.name, preflight::classify_error(&error, self.options)));
                 return Vec::new();
             }
         };
         let started = SystemTime::now();
-        let info: String = match query(&mut connection, &cmd("INFO"), self.store_timeout).await {
+        let info: String = match query(&mut connection, &cmd("INFO"), self.options.timeout).await {
             Ok(info) => info,
             Err(error) => {
-                findings.push(unreachable_finding(&self.name, preflight::classify_error(&error, self.requirements)));
+                findings.push(unreachable_finding(&self.name, preflight::classify_error(&error, self.options)));
                 return Vec::new();
             }
         };
@@ -67,8 +65,8 @@ impl NodeInspector<'_> {
         let info_ran_at = started + elapsed / 2;
         let value = |name| info_field(&info, name).unwrap_or("?");
         let checked = match self.role {
-            Role::Primary => preflight::check_primary_info(&info, self.requirements),
-            Role::Replica => preflight::check_replica_info(&info, self.requirements),
+            Role::Primary => preflight::check_primary_info(&info, self.options),
+            Role::Replica => preflight::check_replica_info(&info, self.options),
         };
         match checked {
             Ok(warnings) => {
@@ -114,7 +112,7 @@ impl NodeInspector<'_> {
         let check = self.check_name("eviction");
         match preflight::eviction_policy(info) {
             Some(policy) => Finding::ok(check, policy),
-            None if self.requirements.assume_noeviction => {
+            None if self.options.assume_noeviction => {
                 Finding::ok(check, "not reported; assumed to be noeviction (store.assume_noeviction)")
             }
             None => Finding::problem(CheckStatus::Warning, check, "not reported", "check your provider's settings"),
@@ -134,7 +132,7 @@ impl NodeInspector<'_> {
             return Finding::problem(CheckStatus::Warning, check, message, "set appendonly yes and appendfsync always");
         }
         let reply: Result<Vec<String>, _> =
-            query(connection, cmd("CONFIG").arg("GET").arg("appendfsync"), self.store_timeout).await;
+            query(connection, cmd("CONFIG").arg("GET").arg("appendfsync"), self.options.timeout).await;
         match reply.ok().and_then(|pair| pair.into_iter().nth(1)).as_deref() {
             Some("always") => Finding::ok(check, "appendonly yes, appendfsync always"),
             Some(other) => {
@@ -148,7 +146,7 @@ impl NodeInspector<'_> {
     fn memory(&self, info: &str) -> Finding {
         let check = self.check_name("memory");
         let evicted = info_number(info, "evicted_keys").unwrap_or_default();
-        if makes_room(info, self.requirements.allow_eviction) {
+        if makes_room(info, self.options.allow_eviction) {
             return Finding::ok(check, format!("{evicted} keys were evicted, which store.allow_eviction accepts"));
         }
         if evicted > 0 {
@@ -181,7 +179,7 @@ impl NodeInspector<'_> {
 
     fn replicas(&self, info: &str) -> Option<Finding> {
         let connected = info_number(info, "connected_slaves")?;
-        let required = self.requirements.wait_replicas;
+        let required = self.options.wait_replicas;
         if connected == 0 && required == 0 {
             return None;
         }
@@ -250,10 +248,10 @@ impl NodeInspector<'_> {
     /// Runs each required command on a nonexistent key, without side effects.
     async fn permissions(&self, connection: &mut MultiplexedConnection) -> Finding {
         let check = self.check_name("permissions");
-        let test = acl::test(connection, self.requirements, acl::required(self.requirements));
-        let acl::TestResult { denied, write_error } = match with_timeout(self.store_timeout, test).await {
+        let test = acl::test(connection, self.options, acl::required(self.options));
+        let acl::TestResult { denied, write_error } = match with_timeout(self.options.timeout, test).await {
             Ok(result) => result,
-            Err(error) => return unreachable_finding(&check, preflight::classify_error(&error, self.requirements)),
+            Err(error) => return unreachable_finding(&check, preflight::classify_error(&error, self.options)),
         };
         if denied.is_empty() {
             let remedy = "new keys get 503 until writes succeed: see the other checks and the Redis log";
@@ -268,7 +266,7 @@ impl NodeInspector<'_> {
         let message = format!("missing permissions: {}", names.join(", "));
         let is_advisory = denied.iter().all(|(permission, _)| permission.need == acl::Need::Listing);
         let severity = if is_advisory { CheckStatus::Warning } else { CheckStatus::Error };
-        Finding::problem(severity, check, message, acl::setuser_hint(self.requirements))
+        Finding::problem(severity, check, message, acl::setuser_hint(self.options))
     }
 }
 
@@ -295,37 +293,17 @@ fn product(info: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
-    use crate::store::redis::{conn::errors::TopologyKind, monitor::capacity};
+    use crate::store::redis::monitor::capacity;
 
     #[test]
     fn doctor_and_monitor_use_same_memory_threshold() {
-        let requirements = Requirements {
-            namespace: "oncegate".to_owned(),
-            allow_eviction: false,
-            assume_noeviction: false,
-            kind: TopologyKind::Standalone,
-            wait_replicas: 0,
-        };
-        let options = ConnectOptions {
-            credentials: Default::default(),
-            credential_source: Default::default(),
-            database: 0,
-            tls: None,
-            wait_replicas: 0,
-            namespace: "oncegate".to_owned(),
-            kind: TopologyKind::Standalone,
-            workers: Arc::default(),
-        };
+        let options = ConnectOptions::for_redis(&crate::store::tests::settings());
         let inspector = NodeInspector {
             name: "store".to_owned(),
             endpoint: RedisEndpoint::Tcp("redis.test".to_owned(), 6379),
             role: Role::Primary,
             options: &options,
-            requirements: &requirements,
-            store_timeout: Duration::from_millis(250),
         };
         for (used, uncounted, max, severity) in [
             (80 << 20, 0, 100 << 20, CheckStatus::Warning),

@@ -2,9 +2,11 @@
 
 use redis::{RedisError, Value, aio::MultiplexedConnection, pipe};
 
-use super::Requirements;
 use crate::store::redis::{
-    conn::errors::{self, TopologyKind},
+    conn::{
+        connect::ConnectOptions,
+        errors::{self, TopologyKind},
+    },
     partition::Partition,
 };
 
@@ -64,27 +66,27 @@ pub(crate) struct TestResult {
 }
 
 /// Returns the permissions required with these settings.
-pub(crate) fn required(requirements: &Requirements) -> impl Iterator<Item = &'static Permission> {
+pub(crate) fn required(options: &ConnectOptions) -> impl Iterator<Item = &'static Permission> {
     PERMISSIONS.iter().filter(|permission| match permission.need {
         Need::Always | Need::Listing => true,
-        Need::Replicas => requirements.wait_replicas > 0,
-        Need::Cluster => requirements.kind == TopologyKind::Cluster,
+        Need::Replicas => options.wait_replicas > 0,
+        Need::Cluster => options.kind == TopologyKind::Cluster,
     })
 }
 
 /// Tests `permissions` in one round trip. Redis checks a permission before it redirects a command, so any node will do.
 pub(crate) async fn test(
     connection: &mut MultiplexedConnection,
-    requirements: &Requirements,
+    options: &ConnectOptions,
     permissions: impl Iterator<Item = &'static Permission>,
 ) -> Result<TestResult, RedisError> {
     let permissions: Vec<_> = permissions.filter(|permission| !permission.test.is_empty()).collect();
-    let (key, mut commands) = (Partition::new(&requirements.namespace, 0).key("test"), pipe());
+    let (key, mut commands) = (Partition::new(&options.namespace, 0).key("test"), pipe());
     for Permission { test, .. } in &permissions {
         let arguments = test[1..].iter().map(|argument| if *argument == KEY { &*key } else { argument });
         commands.cmd(test[0]).arg(Vec::from_iter(arguments));
     }
-    if requirements.kind == TopologyKind::Cluster {
+    if options.kind == TopologyKind::Cluster {
         // A redirected `SET` does not show whether this node accepts writes, but a script that has no keys does.
         commands.cmd("EVAL").arg("#!lua flags=allow-oom\nreturn 1").arg(0);
     }
@@ -104,10 +106,10 @@ pub(crate) async fn test(
 }
 
 /// Returns a hint with the `ACL SETUSER` command that grants all required permissions.
-pub(crate) fn setuser_hint(requirements: &Requirements) -> String {
-    let rules: String = required(requirements).map(|permission| format!(" +{}", permission.name)).collect();
+pub(crate) fn setuser_hint(options: &ConnectOptions) -> String {
+    let rules: String = required(options).map(|permission| format!(" +{}", permission.name)).collect();
     format!(
         "Required permissions: ACL SETUSER oncegate on >PASSWORD ~{}:* resetchannels -@all{rules}",
-        requirements.namespace
+        options.namespace
     )
 }

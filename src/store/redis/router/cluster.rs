@@ -25,7 +25,7 @@ use crate::{
         redis::{
             conn::connect::{ConnectOptions, format_endpoint},
             partition::Partition,
-            preflight::{self, NodeError, Requirements},
+            preflight::{self, NodeError},
         },
     },
     telemetry::LogLimiter,
@@ -51,8 +51,6 @@ pub(crate) struct Cluster {
 #[derive(Clone)]
 struct NodeFactory {
     options: ConnectOptions,
-    requirements: Requirements,
-    store_timeout: Duration,
     /// The runtime for supervisor tasks, regardless of which worker discovers the node.
     runtime: Handle,
 }
@@ -91,22 +89,15 @@ impl Drop for Cluster {
 
 impl Cluster {
     /// Starts discovering the cluster through `seeds` and connecting to its primaries.
-    pub(crate) fn start(
-        seeds: &[(String, u16)],
-        options: ConnectOptions,
-        requirements: Requirements,
-        store_timeout: Duration,
-    ) -> Self {
+    pub(crate) fn start(seeds: &[(String, u16)], options: ConnectOptions) -> Self {
         let error = NodeError::Unreachable("no cluster node has replied yet".to_owned());
         let owners = vec![None; usize::from(SLOTS)];
         let map = SlotMap { owners, nodes: Vec::new(), error: Some(error), is_polled: false };
         let map = Arc::new(watch::Sender::new(map));
         let refresh = Arc::new(Notify::new());
-        let factory = NodeFactory { options, requirements, store_timeout, runtime: Handle::current() };
-        let seeds: Vec<_> = seeds.iter().map(|(host, port)| RedisEndpoint::Tcp(host.clone(), *port)).collect();
+        let factory = NodeFactory { options, runtime: Handle::current() };
         let poller = SlotMapPoller {
-            discovery: Discovery::new(factory.options.clone(), store_timeout),
-            seeds,
+            discovery: Discovery::new(seeds, factory.options.clone()),
             factory: factory.clone(),
             map: Arc::clone(&map),
             refresh: Arc::clone(&refresh),
@@ -253,8 +244,7 @@ impl NodeFactory {
     fn node(&self, endpoint: &RedisEndpoint) -> Node {
         let target = Target::Fixed(endpoint.clone());
         let _runtime_guard = self.runtime.enter();
-        let supervised =
-            SupervisedNode::start(target, self.options.clone(), self.requirements.clone(), self.store_timeout);
+        let supervised = SupervisedNode::start(target, self.options.clone());
         Node { endpoint: endpoint.clone(), supervised: Arc::new(supervised), last_used: Instant::now() }
     }
 }
@@ -262,7 +252,6 @@ impl NodeFactory {
 /// The background task that refreshes the slot map.
 struct SlotMapPoller {
     discovery: Discovery,
-    seeds: Vec<RedisEndpoint>,
     factory: NodeFactory,
     map: Arc<watch::Sender<SlotMap>>,
     refresh: Arc<Notify>,
@@ -271,14 +260,10 @@ struct SlotMapPoller {
 
 impl SlotMapPoller {
     async fn run(mut self) {
-        let mut query = Pipeline::new();
-        query.cmd("CLUSTER").arg("SLOTS");
-        query.cmd("CLUSTER").arg("INFO");
+        let query = view_query();
         loop {
-            let mut endpoints = self.seeds.clone();
-            endpoints.extend(self.map.borrow().nodes.iter().map(|node| node.endpoint.clone()));
-            self.discovery.set_endpoints(&endpoints);
-            let view = best_view(self.discovery.query_all(&query).await, &self.factory.requirements);
+            self.discovery.set_discovered(self.map.borrow().nodes.iter().map(|node| node.endpoint.clone()));
+            let view = best_view(self.discovery.query_all(&query).await, &self.factory.options);
             if let Err(error) = &view {
                 self.log_error(error);
             } else if self.error_log.reset().is_some() {
@@ -313,12 +298,19 @@ impl SlotMapPoller {
     }
 }
 
+/// Returns the pipeline whose replies [`parse_view`] takes.
+pub(crate) fn view_query() -> Pipeline {
+    let mut query = Pipeline::new();
+    query.cmd("CLUSTER").arg("SLOTS").cmd("CLUSTER").arg("INFO");
+    query
+}
+
 /// Returns the most current view among the replies, or the most actionable error if there is none.
-fn best_view(replies: Vec<(RedisEndpoint, PeerReply)>, requirements: &Requirements) -> Result<ClusterView, NodeError> {
+fn best_view(replies: Vec<(RedisEndpoint, PeerReply)>, options: &ConnectOptions) -> Result<ClusterView, NodeError> {
     let mut best: Option<ClusterView> = None;
     let mut errors = Vec::new();
     for (node, reply) in replies {
-        match parse_view(&node, reply, requirements) {
+        match parse_view(&node, reply, options) {
             Ok(view) => best = Some(if let Some(best) = best { best.better(view) } else { view }),
             Err(NodeError::Unusable(text)) => {
                 errors.push(NodeError::Unusable(format!("Redis at {}: {text}", format_endpoint(&node))))
@@ -335,13 +327,17 @@ fn best_view(replies: Vec<(RedisEndpoint, PeerReply)>, requirements: &Requiremen
     })
 }
 
-fn parse_view(node: &RedisEndpoint, reply: PeerReply, requirements: &Requirements) -> Result<ClusterView, NodeError> {
+pub(crate) fn parse_view(
+    node: &RedisEndpoint,
+    reply: PeerReply,
+    options: &ConnectOptions,
+) -> Result<ClusterView, NodeError> {
     let classify = |error| {
         if is_cluster_disabled(&error) {
             let text = "the server is not a cluster node: use redis:// in store.url for standalone Redis";
             return NodeError::Unusable(text.to_owned());
         }
-        preflight::classify_error(&error, requirements)
+        preflight::classify_error(&error, options)
     };
     let mut reply = reply.map_err(classify)?.into_iter();
     let unexpected_reply = || NodeError::Unreachable("unexpected reply to CLUSTER SLOTS or CLUSTER INFO".to_owned());

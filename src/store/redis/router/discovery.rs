@@ -2,8 +2,6 @@
 //!
 //! Connections are reused between queries and reopened after a failure.
 
-use std::time::Duration;
-
 use futures_util::future::join_all;
 use redis::{Pipeline, RedisError, Value, aio::MultiplexedConnection};
 
@@ -18,7 +16,8 @@ use crate::store::{
 /// The servers to query and their connection settings.
 pub(crate) struct Discovery {
     options: ConnectOptions,
-    store_timeout: Duration,
+    /// The servers in `store.url`.
+    configured: Vec<RedisEndpoint>,
     peers: Vec<Peer>,
 }
 
@@ -31,25 +30,29 @@ struct Peer {
 pub(crate) type PeerReply = Result<Vec<Result<Value, RedisError>>, RedisError>;
 
 impl Discovery {
-    pub(crate) fn new(options: ConnectOptions, store_timeout: Duration) -> Self {
-        Self { options, store_timeout, peers: Vec::new() }
+    pub(crate) fn new(addresses: &[(String, u16)], options: ConnectOptions) -> Self {
+        let configured = addresses.iter().map(|(host, port)| RedisEndpoint::Tcp(host.clone(), *port)).collect();
+        let mut discovery = Self { options, configured, peers: Vec::new() };
+        discovery.set_discovered([]);
+        discovery
     }
 
-    /// Replaces the set of servers, keeping the connections to those that remain.
-    pub(crate) fn set_endpoints(&mut self, endpoints: &[RedisEndpoint]) {
+    /// Replaces the servers that are queried besides the configured ones, keeping the connections to those that remain.
+    pub(crate) fn set_discovered(&mut self, discovered: impl IntoIterator<Item = RedisEndpoint>) {
+        let endpoints: Vec<_> = self.configured.iter().cloned().chain(discovered).collect();
         self.peers.retain(|peer| endpoints.contains(&peer.endpoint));
         for endpoint in endpoints {
-            if !self.peers.iter().any(|peer| peer.endpoint == *endpoint) {
-                self.peers.push(Peer { endpoint: endpoint.clone(), connection: None });
+            if !self.peers.iter().any(|peer| peer.endpoint == endpoint) {
+                self.peers.push(Peer { endpoint, connection: None });
             }
         }
     }
 
     /// Sends `query` to every server and collects the replies.
     pub(crate) async fn query_all(&mut self, query: &Pipeline) -> Vec<(RedisEndpoint, PeerReply)> {
-        let (options, store_timeout) = (&self.options, self.store_timeout);
+        let options = &self.options;
         let queries = self.peers.iter_mut().map(|peer| async move {
-            let reply = peer.query(options, query, store_timeout).await;
+            let reply = peer.query(options, query).await;
             // After a rejected command, a new connection may have newer credentials.
             let is_rejected = |value: &Result<Value, RedisError>| value.as_ref().is_err_and(is_misconfiguration);
             if reply.is_err() || reply.iter().flatten().any(is_rejected) {
@@ -62,7 +65,7 @@ impl Discovery {
 }
 
 impl Peer {
-    async fn query(&mut self, options: &ConnectOptions, query: &Pipeline, store_timeout: Duration) -> PeerReply {
+    async fn query(&mut self, options: &ConnectOptions, query: &Pipeline) -> PeerReply {
         // A finished driver (I/O task) means that the connection has closed. Discard it, or this query would fail.
         if self.connection.as_mut().is_some_and(|(_, drivers)| drivers.try_join_next().is_some()) {
             self.connection = None;
@@ -71,11 +74,11 @@ impl Peer {
             Some(existing) => existing,
             none @ None => {
                 let mut drivers = Drivers::new();
-                let connection = open(&self.endpoint, options, store_timeout, &mut drivers).await?;
+                let connection = open(&self.endpoint, options, &mut drivers).await?;
                 none.insert((connection, drivers))
             }
         };
-        let values = with_timeout(store_timeout, connection.send_packed_commands(query, 0, query.len())).await?;
+        let values = with_timeout(options.timeout, connection.send_packed_commands(query, 0, query.len())).await?;
         Ok(values.into_iter().map(Value::extract_error).collect())
     }
 }

@@ -58,18 +58,11 @@ impl Drop for Sentinels {
 
 impl Sentinels {
     /// Starts polling the Sentinels at `addresses` for the primary named `master`.
-    pub(crate) fn start(
-        addresses: &[(String, u16)],
-        master: &str,
-        options: ConnectOptions,
-        store_timeout: Duration,
-    ) -> Self {
+    pub(crate) fn start(addresses: &[(String, u16)], master: &str, options: ConnectOptions) -> Self {
         let initial = NodeError::Unreachable("the Sentinels have not replied yet".to_owned());
         let (sender, latest) = watch::channel(PollResult { number: 0, primary: Err(initial) });
         let refresh = Arc::new(Notify::new());
-        let endpoints: Vec<_> = addresses.iter().map(|(host, port)| RedisEndpoint::Tcp(host.clone(), *port)).collect();
-        let mut discovery = Discovery::new(options, store_timeout);
-        discovery.set_endpoints(&endpoints);
+        let mut discovery = Discovery::new(addresses, options);
         let task_refresh = Arc::clone(&refresh);
         let name = master.to_owned();
         let task = tokio::spawn(async move {

@@ -29,7 +29,7 @@ use crate::{
                 connect::{self, ConnectOptions, Drivers, format_endpoint},
                 errors::{self, TopologyKind},
             },
-            preflight::{self, NodeError, Requirements, SettingWarning},
+            preflight::{self, NodeError, SettingWarning},
         },
     },
     telemetry::LogLimiter,
@@ -76,20 +76,13 @@ struct Rejections {
 
 impl SupervisedNode {
     /// Spawns the supervisor task, which keeps reconnecting until the handle is dropped.
-    pub(crate) fn start(
-        target: Target,
-        options: ConnectOptions,
-        requirements: Requirements,
-        store_timeout: Duration,
-    ) -> Self {
+    pub(crate) fn start(target: Target, options: ConnectOptions) -> Self {
         let recheck_requested = Arc::new(AtomicBool::new(false));
         let state = Arc::new(watch::Sender::new(ConnectionState::Reconnecting));
         let description = target.describe();
         let supervisor = Supervisor {
             target,
             options,
-            requirements,
-            store_timeout,
             state: Arc::clone(&state),
             recheck_requested: Arc::clone(&recheck_requested),
             error_log: LogLimiter::new(),
@@ -218,8 +211,6 @@ impl Drop for SupervisedNode {
 struct Supervisor {
     target: Target,
     options: ConnectOptions,
-    requirements: Requirements,
-    store_timeout: Duration,
     state: Arc<watch::Sender<ConnectionState>>,
     recheck_requested: Arc<AtomicBool>,
     error_log: LogLimiter<60, NodeError>,
@@ -265,14 +256,14 @@ impl Supervisor {
 
     /// Connects and runs the preflight checks.
     async fn connect(&mut self) -> Result<(NodeConnections, Drivers), NodeError> {
-        let endpoint = self.target.endpoint(self.store_timeout).await?;
-        let connected = NodeConnections::connect(&endpoint, &self.options, self.store_timeout).await;
+        let endpoint = self.target.endpoint(self.options.timeout).await?;
+        let connected = NodeConnections::connect(&endpoint, &self.options).await;
         let (conns, drivers) = match connected {
             Ok(established) => established,
             Err(error) => {
                 // Redis sends its reason, such as `maxclients`, before it drops a connection. Reconnect to read it.
                 let rejection = if error.is_connection_dropped() && !error.is_connection_refusal() {
-                    connect::read_rejection(&endpoint, &self.options, self.store_timeout).await
+                    connect::read_rejection(&endpoint, &self.options).await
                 } else {
                     None
                 };
@@ -304,7 +295,7 @@ impl Supervisor {
             (None, _, true) => " (Redis may have reached maxclients, or may require TLS: use rediss:// or store.tls)",
             (Some(_) | None, _, _) => "",
         };
-        match preflight::classify_error(error, &self.requirements) {
+        match preflight::classify_error(error, &self.options) {
             NodeError::Unreachable(text) => NodeError::Unreachable(text + hint),
             failure @ NodeError::Unusable(_) => failure,
         }
@@ -312,12 +303,12 @@ impl Supervisor {
 
     /// Checks the server's settings and permissions.
     async fn run_preflight(&self, conns: &NodeConnections) -> Result<Vec<SettingWarning>, NodeError> {
-        let warnings = match timeout(self.store_timeout, preflight::check_server(conns, &self.requirements)).await {
+        let warnings = match timeout(self.options.timeout, preflight::check_server(conns, &self.options)).await {
             Ok(result) => result?,
             Err(_) => return Err(timed_out()),
         };
         // Allow extra time, because this includes a replica wait that may time out.
-        match timeout(self.store_timeout * 5, preflight::check_commands(conns, &self.requirements)).await {
+        match timeout(self.options.timeout * 5, preflight::check_commands(conns, &self.options)).await {
             Ok(result) => {
                 // `Some` if Redis temporarily rejects writes. The node stays up, because replays still work.
                 conns.set_write_error(result?);
@@ -355,7 +346,7 @@ impl Supervisor {
             };
             let mut alive = true;
             if !needs_preflight {
-                match timeout(self.store_timeout, conns.ping()).await {
+                match timeout(self.options.timeout, conns.ping()).await {
                     Ok(Ok(())) => {}
                     Ok(Err(StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_))) => {
                         needs_preflight = true
