@@ -9,6 +9,7 @@
 //! | `ID:tombstone`, `purged` | Evidence that a record was deleted and not lost. See [`record`](super::record). |
 //! | `epoch`, `quarantine`, `counter:INSTANCE` | What reveals a data loss. See [`monitor`](super::monitor). |
 //! | `unresolved`, `reindex` | The [`index`](super::index), and in the first partition the progress of its rebuild. |
+//! | `watermark` | A dummy value that is written before a wait for replicas. |
 //! | `test` | Nothing. Commands are tested on this key. |
 
 use crate::idempotency::RecordId;

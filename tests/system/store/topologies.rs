@@ -142,6 +142,39 @@ async fn records_are_routed_correctly_during_slot_migration() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn claims_wait_for_the_replica_of_the_node_that_stores_them() {
+    let cluster = RedisCluster::start(2, 1);
+    let settings =
+        wait_for_replica_settings(cluster_location(&cluster, Credentials::default()), Duration::from_secs(1));
+    let store = store::open(&settings).await.unwrap();
+    poll_until(async || store.ping().await.ok()).await;
+    // The partition belongs to node 0, but new records go to node 1, whose replica is node 3.
+    let mine = claim(1, 1);
+    cluster.begin_slot_migration(cluster.slot(&redis_key(&mine)), 1);
+    cluster.nodes[3].pause();
+    let unreplicated = store.swap(&mine.id, Expect::Absent, &mine.acquire()).await;
+    assert!(matches!(unreplicated, Err(StoreError::Indeterminate(_))), "{unreplicated:?}");
+    cluster.nodes[3].resume();
+    let stored = poll_until(async || store.swap(&mine.id, Expect::Absent, &mine.acquire()).await.ok()).await;
+    assert_eq!(expect_conflict(Ok(stored)).unwrap().record.token, mine.token);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn primary_with_only_the_slot_of_one_partition_waits_for_its_replica() {
+    let cluster = RedisCluster::start_with_spare(1, 3);
+    let mine = claim(1, 1);
+    cluster.move_slot(cluster.slot(&redis_key(&mine)), 1);
+    for (replica, primary) in [(2, 0), (3, 1)] {
+        assert_eq!(cluster.nodes[replica].command(&["CLUSTER", "REPLICATE", &cluster.id(primary)]), "+OK\r\n");
+    }
+    cluster.wait_replicated();
+    let settings = wait_for_replica_settings(cluster_location(&cluster, Credentials::default()), STORE_TIMEOUT);
+    let store = store::open(&settings).await.unwrap();
+    poll_until(async || store.ping().await.ok()).await;
+    expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_needs_exactly_the_documented_permissions() {
     let cluster = RedisCluster::start(3, 1);
     let all = format!("{BASE_ACL} +wait +asking +cluster|slots +cluster|info");

@@ -16,14 +16,20 @@ use tokio::{
 };
 
 use super::{MAX_MISSED_HEARTBEATS, connect::ConnectOptions, errors};
-use crate::{store::redis::info::info_field, telemetry::LogLimiter};
+use crate::{
+    store::redis::{
+        info::info_field,
+        partition::{PARTITIONS, Partition},
+    },
+    telemetry::LogLimiter,
+};
 
 /// The TTL of the dummy key written before each `WAIT`. Longer than any wait.
 const WATERMARK_TTL_MS: u64 = 60_000;
 /// How often to check whether missing replicas have returned.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How many names to try for the dummy key, since a cluster node accepts only keys in its own slots.
-const WATERMARK_KEYS: u64 = 4096;
+const WATERMARK_KEYS: usize = 8192;
 /// Writes the dummy key that `WAIT` tracks. `allow-oom` lets replication be confirmed even when Redis is full.
 const WATERMARK_SCRIPT: &str = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], '', 'PX', ARGV[1])";
 
@@ -86,8 +92,8 @@ struct Waiter {
     connection: MultiplexedConnection,
     options: ConnectOptions,
     replication_id: String,
-    /// The numeric suffix of the dummy key written before each `WAIT`.
-    key_index: u64,
+    /// Selects the name of the dummy key written before each `WAIT`.
+    key_index: usize,
     /// Whether the key selected by `key_index` is known to be in one of this node's slots.
     key_is_local: bool,
     last_error: Arc<Mutex<Option<String>>>,
@@ -162,8 +168,11 @@ impl Waiter {
     /// Writes the current dummy key, waits for it to replicate, and checks that the server is still the primary.
     async fn attempt(&mut self) -> Result<(), WaitError> {
         let unconfirmed = |text: String| Err(WaitError::Unconfirmed(text));
-        // Outside the partitions, because a node needs such a key before its first partition has arrived.
-        let redis_key = format!("{}:watermark:{}", self.options.namespace, self.key_index);
+        // A node may have only the slot of one partition, or only other slots while its first partition arrives.
+        let redis_key = match (&self.options.namespace, self.key_index / 2, self.key_index % 2) {
+            (namespace, number, 0) => format!("{namespace}:watermark:{number}"),
+            (namespace, number, _) => Partition::new(namespace, number % PARTITIONS).key("watermark"),
+        };
         let mut watermark = cmd("EVAL");
         watermark.arg(WATERMARK_SCRIPT).arg(1).arg(redis_key).arg(WATERMARK_TTL_MS);
         if !self.key_is_local {
