@@ -200,7 +200,7 @@ outcome = "stripe"
         (["/a".to_owned()].as_slice(), 1)
     );
     assert_eq!((policy.replay.drop_headers.len(), policy.replay.keep_headers.len()), (1, 0));
-    let class = |status| policy.outcome.class(http::StatusCode::from_u16(status).unwrap(), false);
+    let class = |status| policy.outcome.class(http::StatusCode::from_u16(status).unwrap(), &http::HeaderMap::new());
     assert_eq!(class(404), StatusClass::Store, "inherited from the defaults");
     assert_eq!(class(501), StatusClass::Release, "set by the route");
     assert_eq!(class(500), StatusClass::Store, "a list is replaced as a whole");

@@ -311,7 +311,7 @@ pub fn settle(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'_>) 
         policy.release_if.iter().any(|rule| rule.matches(headers, json))
             || is_slash_redirect(policy, request, status, headers)
     };
-    match policy.outcome.class(status, headers.contains_key(header::RETRY_AFTER)) {
+    match policy.outcome.class(status, headers) {
         StatusClass::Store if is_refusal() => Settlement::Release,
         StatusClass::Store => Settlement::Complete(response),
         StatusClass::Release => Settlement::Release,

@@ -4,7 +4,7 @@
 
 use std::{fmt, str::FromStr};
 
-use http::StatusCode;
+use http::{HeaderMap, StatusCode, header};
 
 /// The effect of a response status on the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,10 +178,10 @@ impl StatusClasses {
         !self.default_503 && *self == Self::webhook()
     }
 
-    /// Returns the class of `status`. `retry_after` is whether the response has a `Retry-After` header.
+    /// Returns the class of a response with this `status` and these `headers`.
     #[must_use]
-    pub fn class(&self, status: StatusCode, retry_after: bool) -> StatusClass {
-        if self.default_503 && retry_after && status == StatusCode::SERVICE_UNAVAILABLE {
+    pub fn class(&self, status: StatusCode, headers: &HeaderMap) -> StatusClass {
+        if self.default_503 && status == StatusCode::SERVICE_UNAVAILABLE && headers.contains_key(header::RETRY_AFTER) {
             return StatusClass::Release;
         }
         let index = usize::from(status.as_u16()).checked_sub(usize::from(MIN_STATUS));
@@ -255,7 +255,7 @@ impl fmt::Debug for StatusClasses {
 
 #[cfg(test)]
 mod tests {
-    use http::StatusCode;
+    use http::{HeaderMap, StatusCode, header};
     use proptest::prelude::*;
 
     use super::{
@@ -265,7 +265,11 @@ mod tests {
     };
 
     fn class(classes: &StatusClasses, status: u16) -> super::StatusClass {
-        classes.class(StatusCode::from_u16(status).unwrap(), false)
+        classes.class(StatusCode::from_u16(status).unwrap(), &HeaderMap::new())
+    }
+
+    fn retry_after() -> HeaderMap {
+        HeaderMap::from_iter([(header::RETRY_AFTER, 1.into())])
     }
 
     /// Statuses that release the key by default (503 only with `Retry-After`).
@@ -311,8 +315,8 @@ mod tests {
     #[test]
     fn status_503_releases_only_with_retry_after() {
         let classes = StatusClasses::default();
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, true), Release);
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, false), Unknown);
+        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), Release);
+        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()), Unknown);
     }
 
     #[test]
@@ -320,7 +324,7 @@ mod tests {
         let classes = StatusClasses::default();
         for status in (100..=999).filter(|&status| status != 503) {
             let status = StatusCode::from_u16(status).unwrap();
-            assert_eq!(classes.class(status, true), classes.class(status, false), "{status}");
+            assert_eq!(classes.class(status, &retry_after()), classes.class(status, &HeaderMap::new()), "{status}");
         }
     }
 
@@ -330,8 +334,8 @@ mod tests {
             [(Exact(503), Unknown), (Range(500, 510), Store), (Class(5), Store), (Exact(503), Release)]
         {
             let classes = StatusClasses::new(&[(pattern, listed)]).unwrap();
-            assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, true), listed, "{pattern:?}");
-            assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, false), listed, "{pattern:?}");
+            assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), listed, "{pattern:?}");
+            assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()), listed, "{pattern:?}");
         }
     }
 
@@ -339,8 +343,8 @@ mod tests {
     fn unrelated_patterns_preserve_503_rule() {
         let classes =
             StatusClasses::new(&[(Exact(500), Release), (Class(4), Store), (Range(504, 599), Store)]).unwrap();
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, true), Release);
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, false), Unknown);
+        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), Release);
+        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()), Unknown);
     }
 
     #[test]
@@ -410,7 +414,7 @@ mod tests {
             let expected = if [401, 403, 409, 429].contains(&status) { Release } else { Store };
             assert_eq!(class(&classes, status), expected, "{status}");
         }
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, true), Store);
+        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), Store);
     }
 
     #[test]
@@ -424,7 +428,7 @@ mod tests {
             };
             assert_eq!(class(&classes, status), expected, "{status}");
         }
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, true), Unknown);
+        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), Unknown);
     }
 
     #[test]

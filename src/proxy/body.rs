@@ -239,7 +239,7 @@ pub(super) async fn buffer_request(
         if buffer.length() + data.len() as u64 > limit {
             return Err(Rejection::RequestTooLarge { limit });
         }
-        if !buffer.push(data, body.is_end_stream()) {
+        if !buffer.push(data, body) {
             return Err(NO_MEMORY);
         }
     }

@@ -86,12 +86,20 @@ fn decode(path: &str, slashes: EncodedSlash) -> String {
     while let Some(&byte) = bytes.get(at) {
         at += 1;
         if byte != b'%' {
-            push_byte(&mut decoded, byte, byte.is_ascii());
+            if byte.is_ascii() {
+                decoded.push(char::from(byte));
+            } else {
+                push_escape(&mut decoded, byte);
+            }
             continue;
         }
         match hex_byte(&bytes[at..]) {
             Some(byte) => {
-                push_byte(&mut decoded, byte, (slashes == EncodedSlash::Decode && byte == b'/') || is_unreserved(byte));
+                if (slashes == EncodedSlash::Decode && byte == b'/') || is_unreserved(byte) {
+                    decoded.push(char::from(byte));
+                } else {
+                    push_escape(&mut decoded, byte);
+                }
                 at += 2;
             }
             // Encode a stray `%`, so that it cannot form a new escape with the characters decoded after it.
@@ -101,14 +109,9 @@ fn decode(path: &str, slashes: EncodedSlash) -> String {
     decoded
 }
 
-/// Appends `byte` as it is if `plain`, and percent-encoded otherwise.
-fn push_byte(text: &mut String, byte: u8, plain: bool) {
-    if plain {
-        text.push(char::from(byte));
-    } else {
-        text.push('%');
-        text.push_str(&hex::encode_upper([byte]));
-    }
+fn push_escape(text: &mut String, byte: u8) {
+    text.push('%');
+    text.push_str(&hex::encode_upper([byte]));
 }
 
 /// Decodes the two hexadecimal digits at the start of `text`.

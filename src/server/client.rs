@@ -230,7 +230,13 @@ impl AsyncRead for SocketIo {
             ready!(with_stream!(&*self.0, |stream| stream.poll_read_ready(cx)))?;
             let mut is_short_read = false;
             let read = with_stream!(&*self.0, |stream| {
-                stream.try_io(Interest::READABLE, || read_once(buf, &mut is_short_read, |buf| stream.try_read_buf(buf)))
+                stream.try_io(Interest::READABLE, || {
+                    let capacity = buf.remaining();
+                    // A read that does not fill `buf` has emptied the socket. `WouldBlock` makes tokio clear its
+                    // readiness, which saves a system call.
+                    is_short_read = (1..capacity).contains(&stream.try_read_buf(buf)?);
+                    if is_short_read { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+                })
             });
             match read {
                 Ok(()) => return Poll::Ready(Ok(())),
@@ -241,19 +247,6 @@ impl AsyncRead for SocketIo {
             }
         }
     }
-}
-
-/// Reads once. A read that does not fill `buf` has emptied the socket, so this sets `is_short_read` and returns
-/// `WouldBlock`, which makes tokio clear the socket's readiness. That saves a system call.
-fn read_once(
-    buf: &mut ReadBuf<'_>,
-    is_short_read: &mut bool,
-    read: impl FnOnce(&mut ReadBuf<'_>) -> io::Result<usize>,
-) -> io::Result<()> {
-    let capacity = buf.remaining();
-    let length = read(buf)?;
-    *is_short_read = length > 0 && length < capacity;
-    if *is_short_read { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
 }
 
 impl SocketIo {

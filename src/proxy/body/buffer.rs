@@ -64,11 +64,11 @@ impl<'a> RequestBuffer<'a> {
         self.length as u64
     }
 
-    /// Appends a chunk. Returns `false` if the budget has no room for a body that arrives in several parts.
-    pub(super) fn push(&mut self, chunk: Bytes, is_last: bool) -> bool {
+    /// Appends a chunk of `body`. Returns `false` if the budget has no room for a body that arrives in several parts.
+    pub(super) fn push(&mut self, chunk: Bytes, body: &impl http_body::Body) -> bool {
         self.length += chunk.len();
         self.chunks += 1;
-        if is_last && self.chunks == 1 {
+        if self.chunks == 1 && body.is_end_stream() {
             self.whole = Some(chunk);
             return true;
         }
