@@ -60,16 +60,11 @@ fn check_certificate(role: CertificateRole, validity: Validity, now_seconds: i64
     let remedy = format!("replace {0}.cert and {0}.key", role.config_section());
     match validity.status_at(now_seconds) {
         ExpiryStatus::Valid => Finding::ok(check, format!("valid until {until}")),
-        ExpiryStatus::NotYetValid => Finding::problem(
-            CheckStatus::Error,
-            check,
-            format!("not valid before {}", date(validity.not_before)),
-            remedy,
-        ),
-        ExpiryStatus::ExpiringSoon => {
-            Finding::problem(CheckStatus::Warning, check, format!("expires soon, at {until}"), remedy)
+        ExpiryStatus::NotYetValid => {
+            Finding::error(check, format!("not valid before {}", date(validity.not_before)), remedy)
         }
-        ExpiryStatus::Expired => Finding::problem(CheckStatus::Error, check, format!("expired at {until}"), remedy),
+        ExpiryStatus::ExpiringSoon => Finding::warning(check, format!("expires soon, at {until}"), remedy),
+        ExpiryStatus::Expired => Finding::error(check, format!("expired at {until}"), remedy),
     }
 }
 
@@ -80,7 +75,7 @@ fn check_fd_limit(settings: &Settings) -> Finding {
         Some(allowed) if allowed < needed => {
             let message = format!("limit is {allowed}, but up to {needed} may be needed");
             let remedy = "raise the limit (ulimit -n, or LimitNOFILE for systemd) or lower server.max_connections";
-            Finding::problem(CheckStatus::Warning, check, message, remedy)
+            Finding::warning(check, message, remedy)
         }
         Some(allowed) => Finding::ok(check, format!("limit is {allowed}, up to {needed} needed")),
         None => Finding::ok(check, "no limit"),
@@ -92,7 +87,7 @@ fn check_admin(settings: &Settings) -> Finding {
     match (&settings.admin.listen, &settings.admin.token) {
         (None, _) => {
             let message = "disabled: no health checks or metrics, and unknown outcomes cannot be resolved";
-            Finding::problem(CheckStatus::Warning, check, message, "set admin.listen")
+            Finding::warning(check, message, "set admin.listen")
         }
         (Some(address), None) if let Some(path) = &settings.admin.token_file => match auth::read_token(path) {
             Ok(_) => Finding::ok(check, format!("{address}, token in {}", path.display())),
@@ -101,13 +96,13 @@ fn check_admin(settings: &Settings) -> Finding {
             }
             Err(error) => {
                 let message = format!("cannot read {}: {error}", path.display());
-                Finding::problem(CheckStatus::Warning, check, message, "fix admin.token_file, or set admin.token")
+                Finding::warning(check, message, "fix admin.token_file, or set admin.token")
             }
         },
         (Some(_), None) => {
             let message = "no token: `oncegate keys` and `oncegate drain` will not work";
             let remedy = "set admin.token, for example to \"${file:/run/secrets/oncegate-admin}\"";
-            Finding::problem(CheckStatus::Warning, check, message, remedy)
+            Finding::warning(check, message, remedy)
         }
         (Some(address), Some(_)) => Finding::ok(check, format!("{address}, token configured")),
     }
@@ -150,7 +145,7 @@ pub fn describe_unknown_totals(totals: UnknownTotals, is_complete: bool) -> Find
                 format(totals.earliest_expiry),
             );
             let remedy = "resolve them before they expire: see `oncegate keys list --state unknown`";
-            Finding::problem(CheckStatus::Warning, check, message, remedy)
+            Finding::warning(check, message, remedy)
         }
     }
 }

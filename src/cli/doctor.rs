@@ -71,7 +71,7 @@ fn check_config(name: &str, warnings: &[Diagnostic]) -> Vec<Finding> {
     let mut results = vec![Finding::ok("configuration", format!("{name} is valid"))];
     results.extend(warnings.map(|diagnostic| {
         let message = format!("{}:{}:{}: {}", diagnostic.file, diagnostic.line, diagnostic.column, diagnostic.message);
-        Finding::problem(CheckStatus::Warning, "configuration", message, diagnostic.hint.clone().unwrap_or_default())
+        Finding::warning("configuration", message, diagnostic.hint.clone().unwrap_or_default())
     }));
     results
 }
@@ -114,15 +114,10 @@ async fn check_running_instance(settings: &Settings) -> Option<Finding> {
         Ok((status, body)) => {
             let message = format!("not ready (admin API at {address}): {} {}", status.as_u16(), body.trim());
             let remedy = "see \"Readiness reasons\" in docs/reference/admin-api.md";
-            Finding::problem(CheckStatus::Error, check, message, remedy)
+            Finding::error(check, message, remedy)
         }
         Err(RequestError::Connect(_)) => Finding::ok(check, format!("not running (cannot connect to {address})")),
-        Err(error) => Finding::problem(
-            CheckStatus::Error,
-            check,
-            admin_client::describe_error(&address, &error),
-            "check admin.listen",
-        ),
+        Err(error) => Finding::error(check, admin_client::describe_error(&address, &error), "check admin.listen"),
     })
 }
 

@@ -34,6 +34,16 @@ impl Finding {
         Self { check: check.into(), severity: CheckStatus::Ok, message: message.into(), remedy: String::new() }
     }
 
+    /// Creates a finding with [`CheckStatus::Warning`].
+    pub fn warning(check: impl Into<String>, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::problem(CheckStatus::Warning, check, message, remedy)
+    }
+
+    /// Creates a finding with [`CheckStatus::Error`].
+    pub fn error(check: impl Into<String>, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::problem(CheckStatus::Error, check, message, remedy)
+    }
+
     /// Creates a finding for a problem.
     #[must_use]
     pub fn problem(

@@ -11,11 +11,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Store, StoreError,
-    finding::{CheckStatus, Finding},
-    suspension::SuspendReason,
-};
+use super::{Store, StoreError, finding::Finding, suspension::SuspendReason};
 use crate::{BoxError, routes::id_settings::IdSettings, telemetry::log::with_sources};
 
 /// How often a check that failed is repeated, and how often to check whether the store has lost data.
@@ -100,14 +96,12 @@ pub fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Fi
         Ok(Verdict::Same) => Finding::ok(check, "this file derives the same record IDs"),
         Ok(Verdict::Rollback(mismatch)) => {
             let remedy = "none is needed for a rollback: the previous settings start without a flag";
-            Finding::problem(CheckStatus::Warning, check, mismatch.to_string(), remedy)
+            Finding::warning(check, mismatch.to_string(), remedy)
         }
-        Ok(Verdict::Changed(mismatch)) => {
-            Finding::problem(CheckStatus::Error, check, mismatch.to_string(), Mismatch::REMEDY)
-        }
+        Ok(Verdict::Changed(mismatch)) => Finding::error(check, mismatch.to_string(), Mismatch::REMEDY),
         Err(error) => {
             let remedy = "fix any other problems with the store, and run this command again";
-            Finding::problem(CheckStatus::Warning, check, format!("cannot be read: {error}"), remedy)
+            Finding::warning(check, format!("cannot be read: {error}"), remedy)
         }
     }
 }

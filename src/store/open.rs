@@ -7,7 +7,7 @@ use tokio::{runtime::Handle, task::spawn_blocking, time::sleep};
 
 use super::{
     Backend, Location, OpenError, Rotation, Settings, Store, embedded,
-    finding::{CheckStatus, Finding},
+    finding::Finding,
     memory::MemoryBackend,
     postgres::{self, PostgresBackend},
     redis::{self, RedisBackend},
@@ -97,8 +97,7 @@ pub async fn open_or_retry(settings: &Settings, budget: &MemoryBudget, workers: 
 /// Runs the diagnostics for the configured store. Performs blocking I/O for the embedded store.
 pub async fn inspect(settings: &Settings) -> Vec<Finding> {
     match &settings.location {
-        Location::Memory => vec![Finding::problem(
-            CheckStatus::Warning,
+        Location::Memory => vec![Finding::warning(
             "store",
             "in memory: records are lost when oncegate exits, and retries then execute again",
             "set store.url = \"file:oncegate.db\" for a durable store",

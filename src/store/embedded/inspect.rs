@@ -21,10 +21,7 @@ use super::{
     },
     tables,
 };
-use crate::{
-    BoxError,
-    store::finding::{CheckStatus, Finding},
-};
+use crate::{BoxError, store::finding::Finding};
 
 const SYNC_SAMPLES: usize = 20;
 const PAGE: usize = 4096;
@@ -37,24 +34,17 @@ pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
     let directory = match parent_directory(path) {
         Ok(directory) => directory,
         Err(error) => {
-            return vec![Finding::problem(
-                CheckStatus::Error,
-                "store file",
-                format!("{location}: {error}"),
-                "check store.url",
-            )];
+            return vec![Finding::error("store file", format!("{location}: {error}"), "check store.url")];
         }
     };
-    let file = check_file(path, max_size).unwrap_or_else(|error| {
-        Finding::problem(CheckStatus::Error, "store file", format!("{location}: {error}"), "check store.url")
-    });
+    let file = check_file(path, max_size)
+        .unwrap_or_else(|error| Finding::error("store file", format!("{location}: {error}"), "check store.url"));
     let mut findings = vec![file];
     match File::open(directory) {
         Ok(opened) => findings.push(check_file_system(&opened)),
         Err(error) => {
             let message = format!("{}: {}", directory.display(), with_hint(&error));
-            findings.push(Finding::problem(
-                CheckStatus::Error,
+            findings.push(Finding::error(
                 "store directory",
                 message,
                 "check store.url and the directory's permissions",
@@ -65,8 +55,7 @@ pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
     findings.push(check_free_space(directory));
     findings.push(match measure_syncs(directory) {
         Ok(times) => check_sync_latency(times),
-        Err(error) => Finding::problem(
-            CheckStatus::Error,
+        Err(error) => Finding::error(
             "store sync",
             format!("{}: {}", directory.display(), with_hint(&error)),
             "run this command as the user that runs oncegate, and give that user write access to the directory",
@@ -105,7 +94,7 @@ fn check_file(path: &Path, max_size: u64) -> Result<Finding, FileError> {
     let size = format!("{:.1} MiB", metadata.len() as f64 / f64::from(1 << 20));
     if metadata.mode() & 0o077 != 0 {
         let message = format!("{location}, {size}: contains stored responses and is accessible to other users");
-        return Ok(Finding::problem(CheckStatus::Warning, "store file", message, format!("chmod 600 {location}*")));
+        return Ok(Finding::warning("store file", message, format!("chmod 600 {location}*")));
     }
     let usage = match is_locked(&metadata) {
         Some(true) => "in use by an instance".to_owned(),
@@ -130,19 +119,16 @@ fn check_file_system(directory: &File) -> Finding {
         Ok(found) => {
             let magic_number = found.f_type as u64 & 0xFFFF_FFFF;
             if let Some(reason) = network_fs_error(magic_number) {
-                return Finding::problem(CheckStatus::Error, "store file system", reason, "change store.url");
+                return Finding::error("store file system", reason, "change store.url");
             }
             match file_system_warning(magic_number) {
-                Some(reason) => Finding::problem(
-                    CheckStatus::Warning,
-                    "store file system",
-                    reason,
-                    "set store.url to a path on a persistent local disk",
-                ),
+                Some(reason) => {
+                    Finding::warning("store file system", reason, "set store.url to a path on a persistent local disk")
+                }
                 None => Finding::ok("store file system", "local"),
             }
         }
-        Err(error) => Finding::problem(CheckStatus::Warning, "store file system", error.to_string(), ""),
+        Err(error) => Finding::warning("store file system", error.to_string(), ""),
     }
 }
 
@@ -151,14 +137,11 @@ fn check_free_space(directory: &Path) -> Finding {
     let mut space = SpaceLimits::new(u64::MAX);
     space.refresh(directory);
     match (space.low_capacity(0), space.disk_free()) {
-        (Some(low_capacity), _) => Finding::problem(
-            CheckStatus::Error,
-            "store disk",
-            low_capacity.message,
-            "free disk space or change store.url",
-        ),
+        (Some(low_capacity), _) => {
+            Finding::error("store disk", low_capacity.message, "free disk space or change store.url")
+        }
         (None, Some(free)) => Finding::ok("store disk", format!("{} MiB free", free / (1 << 20))),
-        (None, None) => Finding::problem(CheckStatus::Warning, "store disk", "cannot determine the free space", ""),
+        (None, None) => Finding::warning("store disk", "cannot determine the free space", ""),
     }
 }
 
@@ -183,7 +166,7 @@ fn check_sync_latency(times: Vec<Duration>) -> Finding {
     let message = format!("median {}, max {} over {} syncs", millis(median), millis(max), times.len());
     if median > SLOW_SYNC {
         let remedy = "each execution waits for two syncs; move the store to a faster disk (store.url)";
-        return Finding::problem(CheckStatus::Warning, "store sync", message, remedy);
+        return Finding::warning("store sync", message, remedy);
     }
     Finding::ok("store sync", message)
 }

@@ -35,11 +35,11 @@ pub(in crate::store) async fn inspect(settings: &Settings, address: &PostgresAdd
             let remedy = "check store.url and that PostgreSQL is running; requests with a key get 503 until then";
             return vec![Finding::problem(CheckStatus::Unreachable, "store", error.to_string(), remedy)];
         }
-        Err(error) => return vec![Finding::problem(CheckStatus::Error, "store", error.to_string(), "")],
+        Err(error) => return vec![Finding::error("store", error.to_string(), "")],
     };
     let millis = started.elapsed().as_secs_f64() * 1000.0;
     let store = match server.write_obstacle() {
-        Some(obstacle) => Finding::problem(CheckStatus::Error, "store", obstacle, "new keys get 503 until this ends"),
+        Some(obstacle) => Finding::error("store", obstacle, "new keys get 503 until this ends"),
         None => Finding::ok("store", format!("PostgreSQL {}, a primary; connected in {millis:.1} ms", server.version)),
     };
     let check = "store schema";
@@ -49,24 +49,16 @@ pub(in crate::store) async fn inspect(settings: &Settings, address: &PostgresAdd
         Some(_) if !server.has_tables() && server.may_create => {
             Finding::ok(check, "will be created on the first start")
         }
-        Some(_) if !server.has_tables() => Finding::problem(
-            CheckStatus::Error,
-            check,
-            "missing, and the role cannot create it",
-            format!("see {GUIDE}"),
-        ),
-        Some(refusal) => Finding::problem(CheckStatus::Error, check, refusal, ""),
+        Some(_) if !server.has_tables() => {
+            Finding::error(check, "missing, and the role cannot create it", format!("see {GUIDE}"))
+        }
+        Some(refusal) => Finding::error(check, refusal, ""),
     };
     let check = "store replication";
     let replication = if let Some(message) = server.missing_standby() {
-        Finding::problem(
-            CheckStatus::Error,
-            check,
-            message,
-            "start the standby, or correct `synchronous_standby_names`",
-        )
+        Finding::error(check, message, "start the standby, or correct `synchronous_standby_names`")
     } else if server.has_failover_risk(address.hosts.len()) {
-        Finding::problem(CheckStatus::Warning, check, FAILOVER_RISK, FAILOVER_REMEDY)
+        Finding::warning(check, FAILOVER_RISK, FAILOVER_REMEDY)
     } else {
         Finding::ok(
             check,
@@ -86,7 +78,7 @@ fn check_tls(settings: &Settings, address: &PostgresAddress) -> Option<Finding> 
     (address.ssl_mode < Some(SslMode::Require) || verification == Verification::None).then(|| {
         let message = format!("{host} is not verified, so an attacker on the network could read and change records");
         let remedy = "add sslmode=verify-full to store.url, and sslrootcert=FILE for a private CA";
-        Finding::problem(CheckStatus::Warning, "store tls", message, remedy)
+        Finding::warning("store tls", message, remedy)
     })
 }
 

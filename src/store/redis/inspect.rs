@@ -111,11 +111,11 @@ async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -
     );
     let finding = if !unreachable.is_empty() {
         let remedy = format!("restore the unreachable Sentinels, or failover may not work: {}", unreachable.join("; "));
-        Finding::problem(CheckStatus::Warning, check, message, remedy)
+        Finding::warning(check, message, remedy)
     } else if flags != "master" {
         let message = format!("{message}; the primary's flags are {flags}");
         let remedy = "check the primary and its network path to the Sentinels";
-        Finding::problem(CheckStatus::Warning, check, message, remedy)
+        Finding::warning(check, message, remedy)
     } else {
         Finding::ok(check, message)
     };
@@ -140,7 +140,7 @@ async fn inspect_cluster(seeds: &[(String, u16)], options: ConnectOptions) -> (V
         return (primaries, Finding::ok(check, message));
     }
     let remedy = "keys in unserved slots get 503: run redis-cli --cluster check";
-    (primaries, Finding::problem(CheckStatus::Error, check, message, remedy))
+    (primaries, Finding::error(check, message, remedy))
 }
 
 async fn query<T: redis::FromRedisValue>(

@@ -74,17 +74,11 @@ impl NodeInspector<'_> {
                 findings.push(Finding::ok(self.check_name("server"), message));
                 findings.push(self.eviction(&info));
                 for warning in warnings {
-                    findings.push(Finding::problem(
-                        CheckStatus::Warning,
-                        self.check_name("setting"),
-                        warning.message(),
-                        warning.remedy(),
-                    ));
+                    findings.push(Finding::warning(self.check_name("setting"), warning.message(), warning.remedy()));
                 }
             }
             Err(preflight::NodeError::Unusable(text)) => {
-                findings.push(Finding::problem(
-                    CheckStatus::Error,
+                findings.push(Finding::error(
                     self.check_name("server"),
                     text,
                     "edit redis.conf or the [store] settings",
@@ -115,7 +109,7 @@ impl NodeInspector<'_> {
             None if self.options.assume_noeviction => {
                 Finding::ok(check, "not reported; assumed to be noeviction (store.assume_noeviction)")
             }
-            None => Finding::problem(CheckStatus::Warning, check, "not reported", "check your provider's settings"),
+            None => Finding::warning(check, "not reported", "check your provider's settings"),
         }
     }
 
@@ -124,12 +118,12 @@ impl NodeInspector<'_> {
         for name in ["aof_last_write_status", "aof_last_bgrewrite_status", "rdb_last_bgsave_status"] {
             if let Some(status) = info_field(info, name).filter(|status| *status != "ok") {
                 let remedy = "Redis cannot write to disk: check its log";
-                return Finding::problem(CheckStatus::Error, check, format!("{name} is {status}"), remedy);
+                return Finding::error(check, format!("{name} is {status}"), remedy);
             }
         }
         if info_field(info, "aof_enabled") != Some("1") {
             let message = "no append-only file: a Redis restart loses all records written since the last snapshot";
-            return Finding::problem(CheckStatus::Warning, check, message, "set appendonly yes and appendfsync always");
+            return Finding::warning(check, message, "set appendonly yes and appendfsync always");
         }
         let reply: Result<Vec<String>, _> =
             query(connection, cmd("CONFIG").arg("GET").arg("appendfsync"), self.options.timeout).await;
@@ -137,7 +131,7 @@ impl NodeInspector<'_> {
             Some("always") => Finding::ok(check, "appendonly yes, appendfsync always"),
             Some(other) => {
                 let message = format!("appendfsync {other}: a power failure loses the most recent records");
-                Finding::problem(CheckStatus::Warning, check, message, "set appendfsync always")
+                Finding::warning(check, message, "set appendfsync always")
             }
             None => Finding::ok(check, "appendonly yes; this user cannot read appendfsync, which should be `always`"),
         }
@@ -152,10 +146,10 @@ impl NodeInspector<'_> {
         if evicted > 0 {
             let message = format!("{evicted} keys were evicted, possibly including oncegate records");
             let remedy = "set maxmemory-policy noeviction and raise maxmemory";
-            return Finding::problem(CheckStatus::Error, check, message, remedy);
+            return Finding::error(check, message, remedy);
         }
         let Some(MemoryUsage { used, max }) = memory_usage(info) else {
-            return Finding::problem(CheckStatus::Warning, check, "INFO does not report memory usage", "");
+            return Finding::warning(check, "INFO does not report memory usage", "");
         };
         if max == 0 {
             return Finding::ok(check, format!("{} used, no maxmemory", format_mib(used)));
@@ -165,14 +159,11 @@ impl NodeInspector<'_> {
         match percent {
             SUSPEND_PERCENT.. => {
                 let message = format!("{message}: new keys get 503 above {SUSPEND_PERCENT} %");
-                Finding::problem(CheckStatus::Error, check, message, "raise maxmemory or shorten `retention`")
+                Finding::error(check, message, "raise maxmemory or shorten `retention`")
             }
-            MEMORY_WARNING_PERCENT.. => Finding::problem(
-                CheckStatus::Warning,
-                check,
-                message,
-                format!("raise maxmemory: new keys get 503 above {SUSPEND_PERCENT} %"),
-            ),
+            MEMORY_WARNING_PERCENT.. => {
+                Finding::warning(check, message, format!("raise maxmemory: new keys get 503 above {SUSPEND_PERCENT} %"))
+            }
             _ => Finding::ok(check, message),
         }
     }
@@ -192,9 +183,9 @@ impl NodeInspector<'_> {
         let check = self.check_name("replicas");
         Some(if (online as u64) < u64::from(required) {
             let remedy = "new keys get 503: restore the replicas, or lower store.wait_replicas";
-            Finding::problem(CheckStatus::Error, check, message, remedy)
+            Finding::error(check, message, remedy)
         } else if lag > MAX_LAG_SECONDS {
-            Finding::problem(CheckStatus::Warning, check, message, "check the replicas' network and load")
+            Finding::warning(check, message, "check the replicas' network and load")
         } else {
             Finding::ok(check, message)
         })
@@ -204,8 +195,7 @@ impl NodeInspector<'_> {
     fn replication(&self, info: &str) -> Finding {
         let check = self.check_name("replication");
         if info_field(info, "role") != Some("slave") {
-            return Finding::problem(
-                CheckStatus::Warning,
+            return Finding::warning(
                 check,
                 "expected a replica, but the node is a primary",
                 "a failover may be in progress: run the check again",
@@ -215,7 +205,7 @@ impl NodeInspector<'_> {
         if info_field(info, "master_link_status") != Some("up") {
             let message = format!("no connection to its primary for {} s", count("master_link_down_since_seconds"));
             let remedy = "check the network to the primary, masterauth, and the replica's log";
-            return Finding::problem(CheckStatus::Error, check, message, remedy);
+            return Finding::error(check, message, remedy);
         }
         let idle_seconds = count("master_last_io_seconds_ago");
         // Bytes received but not yet applied.
@@ -224,7 +214,7 @@ impl NodeInspector<'_> {
         // An idle primary pings every ten seconds by default (`repl-ping-replica-period`).
         if idle_seconds > 10 + MAX_LAG_SECONDS {
             let remedy = "check the network to the primary, and the primary's load";
-            return Finding::problem(CheckStatus::Warning, check, message, remedy);
+            return Finding::warning(check, message, remedy);
         }
         Finding::ok(check, message)
     }
@@ -239,7 +229,7 @@ impl NodeInspector<'_> {
         let check = self.check_name("clock");
         Some(if offset > MAX_CLOCK_SKEW {
             let remedy = "run chrony or ntpd on both hosts; leases and retention use only the Redis clock";
-            Finding::problem(CheckStatus::Warning, check, message, remedy)
+            Finding::warning(check, message, remedy)
         } else {
             Finding::ok(check, message)
         })
@@ -256,9 +246,7 @@ impl NodeInspector<'_> {
         if denied.is_empty() {
             let remedy = "new keys get 503 until writes succeed: see the other checks and the Redis log";
             return match write_error.filter(|_| self.role == Role::Primary) {
-                Some(text) => {
-                    Finding::problem(CheckStatus::Error, check, format!("writes are rejected: {text}"), remedy)
-                }
+                Some(text) => Finding::error(check, format!("writes are rejected: {text}"), remedy),
                 None => Finding::ok(check, "all required commands are allowed"),
             };
         }
