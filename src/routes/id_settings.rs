@@ -13,6 +13,8 @@ use crate::idempotency::{HashKey, Policy};
 /// Maps the name of a setting to its values, in the configuration syntax.
 type Values = BTreeMap<String, Vec<String>>;
 
+const OVERLAPPING_ROUTES: &str = "overlapping routes";
+
 /// The settings of a configuration that determine record IDs. Contains no secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdSettings {
@@ -22,8 +24,8 @@ pub struct IdSettings {
     routes: BTreeMap<String, RouteSettings>,
     /// The names of the enforcing routes that derive IDs like `[defaults]`. See [`Self::replacing`].
     like_defaults: BTreeSet<String>,
-    /// The names of the routes that do not enforce. They have no records to lose, so they match any settings.
-    unprotected: BTreeSet<String>,
+    /// The matchers of the routes that do not enforce, by name. These routes derive no IDs, so they match any rules.
+    unprotected: BTreeMap<String, Values>,
     /// Whether `[defaults]` or any route enforces.
     is_enforcing: bool,
 }
@@ -45,13 +47,13 @@ impl IdSettings {
             defaults: rules(&table.defaults),
             routes: BTreeMap::new(),
             like_defaults: BTreeSet::new(),
-            unprotected: BTreeSet::new(),
+            unprotected: BTreeMap::new(),
             is_enforcing: table.enforcing().next().is_some(),
         };
         for route in &table.routes {
             let rules = rules(route);
             if !route.is_enforcing() {
-                settings.unprotected.insert(route.name.to_string());
+                settings.unprotected.insert(route.name.to_string(), matcher(route, table));
             } else if rules != settings.defaults {
                 settings.routes.insert(route.name.to_string(), RouteSettings { matcher: matcher(route, table), rules });
             } else {
@@ -71,7 +73,8 @@ impl IdSettings {
     /// did not enforce is removed.
     #[must_use]
     pub fn enforces_more_than(&self, old: &Self) -> bool {
-        self.is_enforcing && (!old.is_enforcing || !old.unprotected.is_subset(&self.unprotected))
+        self.is_enforcing
+            && (!old.is_enforcing || old.unprotected.keys().any(|name| !self.unprotected.contains_key(name)))
     }
 
     /// Returns whether `old` has a `store.hash_key` and these settings have none.
@@ -90,7 +93,8 @@ impl IdSettings {
         let mut changes = compare("[store]", &old.store, &self.store);
         changes.extend(compare("[defaults]", &old.defaults, &self.defaults));
         for name in old.routes.keys().chain(self.routes.keys()).collect::<BTreeSet<_>>() {
-            if old.unprotected.contains(name) || self.unprotected.contains(name) {
+            if old.unprotected.contains_key(name) || self.unprotected.contains_key(name) {
+                changes.extend(self.moves_from(old, name));
                 continue;
             }
             let (place, before, after) = (format!("route `{name}`"), old.routes.get(name), self.routes.get(name));
@@ -104,18 +108,28 @@ impl IdSettings {
         changes
     }
 
+    /// Describes how the route `name`, which enforced in `old` and no longer does, matches other requests. Those that it
+    /// gives up may fall to an enforcing route that derives other IDs.
+    fn moves_from(&self, old: &Self, name: &str) -> Vec<String> {
+        let (Some(before), Some(after)) = (old.routes.get(name), self.unprotected.get(name)) else { return Vec::new() };
+        // That list depends on the route's rules, which may change while it does not enforce.
+        let [before, after] = [&before.matcher, after]
+            .map(|matcher| matcher.clone().into_iter().filter(|(setting, _)| setting != OVERLAPPING_ROUTES).collect());
+        compare(&format!("route `{name}`"), &before, &after)
+    }
+
     /// Returns what a store that held `old` must remember next. A route that stops enforcing keeps its old settings,
     /// because its records still exist, and other instances may still enforce it.
     #[must_use]
     pub fn replacing(&self, old: &Self) -> Self {
         let mut next = self.clone();
         for (name, route) in &old.routes {
-            if next.unprotected.remove(name) {
+            if self.moves_from(old, name).is_empty() && next.unprotected.remove(name).is_some() {
                 next.routes.insert(name.clone(), route.clone());
             }
         }
         for name in &old.like_defaults {
-            if next.unprotected.remove(name) {
+            if next.unprotected.remove(name).is_some() {
                 next.like_defaults.insert(name.clone());
             }
         }
@@ -125,7 +139,7 @@ impl IdSettings {
     /// Returns a copy without the names of the routes that do not enforce or that derive IDs like `[defaults]`.
     #[must_use]
     pub fn enforced(&self) -> Self {
-        Self { like_defaults: BTreeSet::new(), unprotected: BTreeSet::new(), ..self.clone() }
+        Self { like_defaults: BTreeSet::new(), unprotected: BTreeMap::new(), ..self.clone() }
     }
 }
 
@@ -172,7 +186,7 @@ fn matcher(route: &Route, table: &RouteTable) -> Values {
         ("host", texts(&matcher.host)),
         ("methods", sorted(&policy.methods)),
         ("ignore_case", texts([matcher.ignore_case])),
-        ("overlapping routes", sorted(&others)),
+        (OVERLAPPING_ROUTES, sorted(&others)),
     ])
 }
 

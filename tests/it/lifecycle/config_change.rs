@@ -175,6 +175,23 @@ fn route_cannot_return_to_the_default_settings_through_shadow_mode() {
 }
 
 #[test]
+fn route_cannot_give_up_its_requests_while_it_enters_shadow_mode() {
+    let upstream = Upstream::payments();
+    let builder = Backend::Embedded.proxy(&upstream);
+    let proxy = orders(&builder, &["key.per_path = true"]).start();
+    proxy.send(&order("k")).expect(201, "", "executed");
+    // `/orders` would fall to `[defaults]`, which enforces with other IDs.
+    let moved = builder.clone().route(&format!("name = 'orders'\npath = '/v2/orders'\nkey.per_path = true\n{SHADOW}"));
+    assert!(proxy.reload(&moved).unwrap_err().contains("route `orders`: `path`"));
+    proxy.send(&order("k")).expect(201, "", "replayed");
+    drop(proxy);
+    expect_refused(&moved, "route `orders`: `path`");
+    drop(moved.clone().flag(ACCEPT_FLAG).start());
+    drop(moved.start());
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
 fn reload_refuses_store_settings_with_which_a_restart_would_fail() {
     let upstream = Upstream::payments();
     let changes = [(format!("hash_key = {OTHER:?}"), "`hash_key`"), ("namespace = 'two'".into(), "`namespace`")];
