@@ -287,6 +287,7 @@ impl App {
             *errors = format!("\n\n{}", diagnostics.render(false).trim_end());
             unchanged("the file is not valid")
         })?;
+        source.check_store_is_set(loaded.has_store_url).map_err(str::to_owned)?;
         self.validate_leases(&loaded.settings)?;
         log_diagnostics(&loaded.warnings);
         let jwks_error = |()| unchanged("cannot load signing keys from the new `jwt.jwks`");

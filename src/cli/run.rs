@@ -79,19 +79,15 @@ pub(super) struct Args {
 /// How long to wait for tasks to stop and the store file to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
-const KUBERNETES_NEEDS_STORE: &str = "`store.url` must be set in Kubernetes: with the default, each pod would keep its \
-    records in its own file, and a retry that reaches another pod would execute again\n  hint: set $ONCEGATE_STORE or \
-    `store.url` to a PostgreSQL or Redis URL, or to `file:PATH` on a persistent volume if there is only one replica";
-
 pub(super) fn execute(args: Args) -> Result<Exit, CliError> {
     let Args { config, upstream, listen, admin, store, trusted_proxies, require, accept_config_change } = args;
     let flags = Flags { upstream, listen, admin, store, trusted_proxies, require };
     let source = config_lookup::require(config.as_deref(), flags, "run with")?;
     let loaded = source.load()?;
-    if !loaded.has_store_url && source.variable("KUBERNETES_SERVICE_HOST").is_some() {
+    if let Err(message) = source.check_store_is_set(loaded.has_store_url) {
         // A warning may name a misspelled variable.
         CliError::from(Diagnostics(loaded.warnings)).report();
-        return Err(CliError::new(Exit::Config, KUBERNETES_NEEDS_STORE));
+        return Err(CliError::new(Exit::Config, message));
     }
     // The guard also flushes the log if this thread panics.
     let (log, _flush_guard) = log::install(loaded.settings.log)

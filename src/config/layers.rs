@@ -141,6 +141,15 @@ impl ConfigSource {
         self.file.is_none() && self.flags.upstream.is_some()
     }
 
+    /// Checks that an instance may run, given whether any layer sets `store.url`.
+    pub(crate) fn check_store_is_set(&self, has_store_url: bool) -> Result<(), &'static str> {
+        const MESSAGE: &str = "`store.url` must be set in Kubernetes: with the default, each pod would keep its records \
+            in its own file, and a retry that reaches another pod would execute again\n  hint: set $ONCEGATE_STORE or \
+            `store.url` to a PostgreSQL or Redis URL, or to `file:PATH` on a persistent volume if there is only one \
+            replica";
+        if has_store_url || self.variable("KUBERNETES_SERVICE_HOST").is_none() { Ok(()) } else { Err(MESSAGE) }
+    }
+
     /// Returns the directory that the file's relative paths are resolved against.
     pub(super) fn base_dir(&self) -> &Path {
         self.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""))
@@ -158,6 +167,13 @@ impl ConfigSource {
                 report.reject(span.clone(), format!("the value of {name} is not UTF-8"));
             }
             self.set(root, key, name, Spanned::new(span, value), report);
+            // A token takes precedence over a token file, but only within one layer.
+            if key == "admin.token_file"
+                && self.variable("ONCEGATE_ADMIN_TOKEN").is_none()
+                && let Some(written) = section_of(root, "admin.token").and_then(|(admin, token)| admin.remove(token))
+            {
+                warn_overridden(&written, "admin.token", name, report);
+            }
         }
         let profile = match self.variable(DEFAULTS_VARIABLE) {
             None => &[][..],
@@ -187,11 +203,8 @@ impl ConfigSource {
         // The value is literal: a password may contain `${`.
         let text = self.with_absolute_paths(key, value.get_ref()).replace("${", "$${");
         let value = Spanned::new(value.span(), DeValue::String(text.into()));
-        if let Some(written) = section.insert(Spanned::new(NO_SPAN, last.into()), value)
-            && !written.get_ref().as_str().is_some_and(|text| text.starts_with("${") && refers_to(text, name))
-        {
-            let hint = format!("remove it from the file, or do not set {name}");
-            report.warning(Some(written.span()), format!("`{key}` is overridden by {name}")).hint(hint);
+        if let Some(written) = section.insert(Spanned::new(NO_SPAN, last.into()), value) {
+            warn_overridden(&written, key, name, report);
         }
     }
 
@@ -256,6 +269,9 @@ impl ConfigSource {
                 let methods = &rules.methods.value;
                 if selector.path.as_ref().is_some_and(has_path) && methods.iter().any(|own| own.value == method) {
                     has_route_for_all_hosts |= selector.host.value.is_none();
+                    if let Located { value: false, span: span @ Some(_) } = &rules.key.required {
+                        report.warning(span.clone(), "`key.required` is overridden by --require");
+                    }
                     if methods.len() == 1 {
                         route = required(route);
                     } else {
@@ -287,6 +303,15 @@ fn section_of<'r, 'i>(root: &'r mut DeTable<'i>, key: &'static str) -> Option<(&
     let empty = Spanned::new(NO_SPAN, DeValue::Table(DeTable::new()));
     let section = root.entry(Spanned::new(NO_SPAN, section.into())).or_insert(empty);
     if let DeValue::Table(table) = section.get_mut() { Some((table, key)) } else { None }
+}
+
+/// Warns that the flag or variable `name` replaces the file's value of `key`, unless that refers to it.
+fn warn_overridden(written: &Spanned<DeValue<'_>>, key: &str, name: &str, report: &mut Report) {
+    let is_reference = |text: &str| text.starts_with("${") && refers_to(text, name);
+    if !written.get_ref().as_str().is_some_and(is_reference) {
+        let hint = format!("remove it from the file, or do not set {name}");
+        report.warning(Some(written.span()), format!("`{key}` is overridden by {name}")).hint(hint);
+    }
 }
 
 /// Returns whether `text` contains `${NAME}` or `${NAME:-…}`.
@@ -430,6 +455,17 @@ mod tests {
         // References in variables are not expanded.
         assert_eq!(loaded.settings.store.location.credentials().password.as_deref(), Some("a@${file:b}/$${c}"));
         assert_eq!(loaded.settings.admin.token.as_deref(), Some("${d}"));
+    }
+
+    #[test]
+    fn token_file_and_require_override_the_file() {
+        let text = "admin.token = 'old'\n[[route]]\nname = 'a'\npath = '/a'\nkey.required = false";
+        let loaded =
+            load(Some(text), &[("ONCEGATE_ADMIN_TOKEN_FILE", "t")], upstream_flag("http://a", &["POST /a"])).unwrap();
+        assert_eq!(loaded.settings.admin.token, None);
+        let expected =
+            ["`admin.token` is overridden by ONCEGATE_ADMIN_TOKEN_FILE", "`key.required` is overridden by --require"];
+        assert_eq!(warnings(&loaded), expected);
     }
 
     #[test]

@@ -328,6 +328,18 @@ fn check_name_syntax(file: &ConfigFile, report: &mut Report) {
         check(&rules.replay.drop_headers.value, report);
         check(&rules.replay.keep_headers.value, report);
         check(&rules.outcome.release_sources(), report);
+        let Rules { stamp, probe, .. } = rules;
+        let pointers = [
+            (stamp.value.as_ref().map(|field| field.0.name()), &stamp.span),
+            (probe.results.value.as_ref().map(|pointer| pointer.as_str()), &probe.results.span),
+            (probe.timestamp.value.as_ref().map(|pointer| pointer.0.as_str()), &probe.timestamp.span),
+        ];
+        let members = probe.conditions.iter().map(|(member, value)| (Some(member.as_str()), &value.span));
+        let names = pointers
+            .into_iter()
+            .chain(members)
+            .filter_map(|(name, span)| Some(Located { value: name?, span: span.clone() }));
+        check(&names.collect::<Vec<_>>(), report);
     }
 }
 
@@ -559,6 +571,8 @@ mod tests {
             "fingerprint = { body = 'form', ignore = ['utm_*'] }",
             "fingerprint.headers = ['X-*']",
             "reference = ['json:/items/*/sku']",
+            "stamp = 'json:/*/id'",
+            "probe.match = { '/*/id' = '{key}' }",
             "replay.drop_headers = ['X-Secret-*']",
             "replay.keep_headers = ['X-RateLimit-*']",
             "outcome.release_if = ['json:/errors/*/code=BUSY', 'header:X-Limit=*']",

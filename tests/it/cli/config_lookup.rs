@@ -142,6 +142,16 @@ fn run_needs_an_explicit_store_in_kubernetes() {
 }
 
 #[test]
+fn reload_needs_an_explicit_store_in_kubernetes() {
+    let upstream = Upstream::payments();
+    let builder = Proxy::builder(&upstream).env("KUBERNETES_SERVICE_HOST", "10.0.0.1");
+    let proxy = builder.start();
+    fs::write(builder.file(), builder.toml().replace("url = \"memory:\"", "")).unwrap();
+    proxy.sighup();
+    proxy.wait_log_text("not reloaded: `store.url` must be set");
+}
+
+#[test]
 fn admin_commands_need_only_the_admin_section() {
     let proxy = Proxy::builder(&Upstream::payments()).start();
     let config = proxy.config.clone().set("admin", &format!("listen = \"{}\"", proxy.admin_address()));
