@@ -183,9 +183,10 @@ fn resolve_postgres_tls(
     let from_variable = variable("PGSSLMODE").filter(|_| address.ssl_mode.is_none()).map(|mode| mode.parse());
     let from_variable = from_variable.transpose().map_err(|_| ("invalid `PGSSLMODE`".to_owned(), SSL_MODES))?;
     let mode = match (address.ssl_mode, store.tls.first_set_span()) {
-        // `[store.tls]` requires TLS, and verifies everything unless a mode says otherwise.
+        // `[store.tls]` requires TLS, and verifies everything unless the URL says otherwise. The variable may
+        // be meant for another program.
         (Some(mode), Some(_)) => mode.max(SslMode::Require),
-        (None, Some(_)) => from_variable.filter(|mode| *mode >= SslMode::Require).unwrap_or(SslMode::VerifyFull),
+        (None, Some(_)) => SslMode::VerifyFull,
         (mode, None) => {
             mode.or(from_variable).unwrap_or(if uses_system_cas { SslMode::VerifyFull } else { SslMode::Prefer })
         }
@@ -296,7 +297,7 @@ mod tests {
             ("sslmode=require", "", "", &*ca, (Require, Some(V::Issuer))),
             ("sslrootcert=ca.crt", "", "verify-full", "missing", (VerifyFull, Some(V::IssuerAndName))),
             ("", tls_ca, "disable", "missing", (VerifyFull, Some(V::IssuerAndName))),
-            ("", tls_ca, "verify-ca", "", (VerifyCa, Some(V::Issuer))),
+            ("", tls_ca, "require", "", (VerifyFull, Some(V::IssuerAndName))),
             ("sslmode=prefer", tls_ca, "", "", (Require, Some(V::Issuer))),
             ("sslmode=require", "tls.server_name = 'db'", "", &*ca, (Require, Some(V::IssuerAndName))),
         ] {

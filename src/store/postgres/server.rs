@@ -17,8 +17,8 @@ pub(super) const QUERY: &str = "SET LOCAL search_path = pg_catalog, pg_temp; SEL
         ARRAY(SELECT coalesce(application_name, '') FROM pg_stat_replication) AS subscribers,
         (SELECT count(*) FROM pg_replication_slots WHERE active AND slot_type = 'logical') AS logical_subscribers,
         n.oid IS NOT NULL AS has_namespace,
-        coalesce(has_schema_privilege(n.oid, 'CREATE'), has_database_privilege(current_database(), 'CREATE'))
-            AS may_create,
+        coalesce(has_schema_privilege(n.oid, 'CREATE') AND has_schema_privilege(n.oid, 'USAGE'),
+            has_database_privilege(current_database(), 'CREATE')) AS may_create,
         CASE WHEN r.oid IS NOT NULL THEN coalesce(obj_description(r.oid, 'pg_class'), '') END AS comment,
         s.oid IS NOT NULL AND f.count = 7 AS is_complete,
         coalesce(r.relpersistence <> 'p' OR s.relpersistence <> 'p', false) AS is_unlogged,
