@@ -56,7 +56,7 @@ static PERMISSIONS: [Permission; 19] = [
     Permission { name: "cluster|info", need: Need::Cluster, test: &["CLUSTER", "INFO"] },
 ];
 
-/// The result of [`test`].
+/// The result of [`test()`].
 #[derive(Debug, Default)]
 pub(crate) struct TestResult {
     /// The commands that are forbidden or unsupported, each with its error message.
