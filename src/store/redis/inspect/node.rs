@@ -1,4 +1,5 @@
-//! Diagnostics for one Redis node: version, persistence, memory, replication, clock and permissions. They write nothing.
+//! Diagnostics for one Redis node: version, persistence, memory, replication, clock and permissions.
+//! They write nothing.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
