@@ -220,13 +220,11 @@ impl App {
     }
 
     /// Returns the proxy's bound address, such as `127.0.0.1:8080` or `unix:/path`.
-    #[must_use]
     pub fn address(&self) -> &str {
         &self.address
     }
 
     /// Returns the admin API's bound address, or `None` if it is disabled.
-    #[must_use]
     pub fn admin_address(&self) -> Option<SocketAddr> {
         self.admin_address
     }

@@ -102,7 +102,6 @@ enum Command {
 
 impl Cli {
     /// Parses the process arguments, runs the command and returns its exit code.
-    #[must_use]
     pub fn run() -> Exit {
         match Self::try_parse() {
             Ok(cli) => cli.execute().unwrap_or_else(CliError::report),

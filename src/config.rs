@@ -246,13 +246,11 @@ pub struct Settings {
 
 impl Settings {
     /// Returns the settings that determine record IDs.
-    #[must_use]
     pub fn id_settings(&self) -> IdSettings {
         IdSettings::new(&self.routes, &self.store.namespace, &self.store.hash_key)
     }
 
     /// Returns the configuration keys that differ in `new` and cannot be applied by a reload.
-    #[must_use]
     pub fn needs_restart(&self, new: &Self) -> Vec<&'static str> {
         let mut changed = Vec::new();
         if self.proxy.listen != new.proxy.listen {

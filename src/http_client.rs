@@ -66,7 +66,6 @@ pub struct HttpClient {
 
 impl HttpClient {
     /// Creates a client. Without `tls`, it trusts no certificate and so works only for `http://` URLs.
-    #[must_use]
     pub fn new(tls: Option<&tls::Client>, limits: Limits) -> Self {
         let config = tls.map_or_else(
             || Arc::new(ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()),

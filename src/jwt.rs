@@ -89,7 +89,6 @@ pub enum VerifyError {
 
 impl Verifier {
     /// Creates a verifier and starts loading its keys. Must be called inside a Tokio runtime.
-    #[must_use]
     pub fn new(settings: Settings) -> Arc<Self> {
         let cache = KeyCache::start(settings.jwks.clone());
         Arc::new(Self { settings, cache })
@@ -97,7 +96,6 @@ impl Verifier {
 
     /// Returns a verifier for reloaded settings. If the JWKS location is unchanged, it shares this verifier's cache and
     /// triggers a refresh.
-    #[must_use]
     pub fn reconfigure(&self, settings: Settings) -> Arc<Self> {
         if settings.jwks != self.settings.jwks {
             return Self::new(settings);
@@ -107,7 +105,6 @@ impl Verifier {
     }
 
     /// Returns whether the last JWKS refresh failed.
-    #[must_use]
     pub fn is_failing(&self) -> bool {
         self.cache.is_failing()
     }

@@ -145,7 +145,6 @@ pub struct ConfigSnapshot {
 impl ConfigSnapshot {
     /// Creates a snapshot and registers metrics for its routes. Routes that existed before a reload keep their
     /// counters.
-    #[must_use]
     pub fn new(
         settings: Settings,
         routes: RouteTable,
@@ -205,7 +204,6 @@ pub struct Proxy {
 
 impl Proxy {
     /// Creates a proxy and resizes `memory` to the configured `limits.body_memory`.
-    #[must_use]
     pub fn new(
         config: ConfigSnapshot,
         store: Arc<Store>,
@@ -247,7 +245,6 @@ impl Proxy {
     }
 
     /// Returns the current values of the metrics that are sampled at scrape time.
-    #[must_use]
     pub(crate) fn samples(&self) -> Vec<Sample> {
         let (used, limit) = self.memory.usage();
         let config = self.config.load();

@@ -53,7 +53,6 @@ impl Matcher {
     }
 
     /// Returns a matcher for every path on every host.
-    #[must_use]
     pub fn any() -> Self {
         Self { path: PathTemplate::any(), host: None, ignore_case: false }
     }
@@ -72,19 +71,16 @@ impl Matcher {
 
 impl Route {
     /// Returns the path template, or `None` for the defaults. Unlike a request path, it contains no client data.
-    #[must_use]
     pub fn template(&self) -> Option<&str> {
         (&*self.name.0 != RouteName::DEFAULTS).then(|| self.matcher.path.as_str())
     }
 
     /// Returns whether the route enforces idempotency for at least one method.
-    #[must_use]
     pub fn is_enforcing(&self) -> bool {
         self.policy.mode == Mode::Enforce && !self.policy.methods.is_empty()
     }
 
     /// Decides whether a request on this route is protected, like [`decide::admit`], and applies `key.per_path`.
-    #[must_use]
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
         const AMBIGUOUS: Rejection =
             Rejection::RequestInvalid(InvalidRequest::Http("the path must not contain a dot segment or %2F"));
@@ -109,7 +105,6 @@ impl Route {
     }
 
     /// Ties `key` to the canonical form of `path`, for a route with `key.per_path`.
-    #[must_use]
     pub fn key_on_path(&self, key: IdempotencyKey, path: &str) -> IdempotencyKey {
         let path = canonical(path);
         key.on_path(if self.matcher.ignore_case { path::fold_case(&path) } else { path.into_owned() })
@@ -165,7 +160,6 @@ impl RouteTable {
     /// Some upstreams treat `%2F` as a separator and others as part of a segment. This function first treats it as a
     /// separator. If the resulting route does not require an idempotency key but the route for the other interpretation
     /// does, the latter is returned. A client therefore cannot use `%2F` to bypass `key.required`.
-    #[must_use]
     pub fn find(&self, method: &Method, authority: &str, path: &str) -> &Arc<Route> {
         let route = self.find_canonical(method, authority, &canonical(path));
         if requires_key(route, method) {
@@ -182,7 +176,6 @@ impl RouteTable {
     /// `key.required`.
     ///
     /// `body` is `None` if the body has not been read yet. See [`Admission::NeedsBody`].
-    #[must_use]
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> (&Arc<Route>, Admission) {
         let RequestHead { method, authority, target: path, .. } = *head;
         let route = self.find_canonical(method, authority, &canonical(path));
@@ -216,7 +209,6 @@ impl RouteTable {
 
     /// Rejects a request whose method override header would bypass `key.required`, whether or not the request is
     /// protected. An earlier rejection takes precedence. Call this with the final result of [`admit`](Self::admit).
-    #[must_use]
     pub fn check_method_override(&self, head: &RequestHead<'_>, admission: Admission) -> Admission {
         let bypasses_key =
             |overridden| self.override_bypasses_key(head.method, head.authority, head.target, &overridden);
@@ -238,7 +230,6 @@ impl RouteTable {
     }
 
     /// Returns the routes that can never be selected, because earlier routes match all their requests.
-    #[must_use]
     pub fn unreachable(&self) -> Vec<UnreachableRoute> {
         let check = |(index, route): (usize, &Arc<Route>)| {
             let methods = &route.policy.methods;

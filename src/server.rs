@@ -43,7 +43,6 @@ pub struct Server {
 
 impl Server {
     /// Creates a server for `proxy`. Call [`serve`](Self::serve) to start accepting connections.
-    #[must_use]
     pub fn new(proxy: Arc<Proxy>) -> Arc<Self> {
         Arc::new(Self {
             proxy,
@@ -60,7 +59,6 @@ impl Server {
     }
 
     /// Returns the server's and the proxy's metrics that are sampled at scrape time.
-    #[must_use]
     pub fn samples(&self) -> Vec<Sample> {
         let (open, limit) = (self.connections.len(), self.proxy.config.load().settings.max_connections);
         let mut samples = vec![

@@ -97,7 +97,6 @@ pub struct Store {
 
 impl Store {
     /// Creates a store over `backend` that counts the responses it reads against `budget`.
-    #[must_use]
     pub fn new(backend: Box<dyn Backend>, settings: &Settings, budget: &MemoryBudget) -> Self {
         Self { backend: OnceLock::from(backend), ..Self::without_backend(settings, budget) }
     }
@@ -370,25 +369,21 @@ impl Store {
     }
 
     /// Returns the set of active suspensions.
-    #[must_use]
     pub fn suspensions(&self) -> &Suspensions {
         &self.suspensions
     }
 
     /// Returns how full the store is, without I/O.
-    #[must_use]
     pub fn usage(&self) -> Usage {
         Usage { ratio: self.usage.ratio(), is_suspended: self.suspensions.reason().is_some() }
     }
 
     /// Returns the fraction of the size limit that was in use at the last check, or `None` if there is no known limit.
-    #[must_use]
     pub fn measured_usage(&self) -> Option<f64> {
         self.usage.measured_ratio()
     }
 
     /// Returns [`Health::data_losses`] as of the last check.
-    #[must_use]
     pub fn data_loss_count(&self) -> u64 {
         self.data_losses.load(Relaxed)
     }

@@ -162,7 +162,6 @@ impl Client {
     }
 
     /// Returns the validity period of the client certificate, or `None` if it is absent or cannot be parsed.
-    #[must_use]
     pub fn validity(&self) -> Option<Validity> {
         self.validity
     }
@@ -332,7 +331,6 @@ pub fn identity(pem: &[u8]) -> Result<Option<Identity>, String> {
 /// Describes a failed handshake and how to fix it. Returns `None` if `error` is not a TLS error.
 ///
 /// `config_table` is the table to mention in the advice, such as `store.tls`.
-#[must_use]
 pub fn explain_error(error: &(dyn std::error::Error + 'static), config_table: &str) -> Option<String> {
     let error = find_tls_error(error)?;
     let advice = if let Error::InvalidCertificate(reason) = error {

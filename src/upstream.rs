@@ -99,13 +99,11 @@ pub enum Target {
 
 impl Settings {
     /// Returns the `Host` for a request that has none, or with [`HostPolicy::Upstream`]: that of the first URL.
-    #[must_use]
     pub fn authority(&self) -> String {
         self.targets.first().map(Target::authority).unwrap_or_default()
     }
 
     /// Returns the host (or socket path) and port for trace attributes, or the list if there are several URLs.
-    #[must_use]
     pub fn address(&self) -> (String, Option<u16>) {
         match self.targets.as_slice() {
             [Target::Tcp { host, port } | Target::Tls { host, port }] => (host.clone(), Some(*port)),
@@ -117,7 +115,6 @@ impl Settings {
 
 impl Target {
     /// Returns `host[:port]` with a default port omitted, or `localhost` for a Unix socket.
-    #[must_use]
     pub fn authority(&self) -> String {
         match self {
             Self::Tcp { host, port } => format_authority(host, *port, 80),
@@ -296,7 +293,6 @@ impl SendState {
 
 impl Upstream {
     /// Creates a client. Connections are opened on demand. Host names are looked up in tasks on the current runtime.
-    #[must_use]
     pub fn new(settings: Settings) -> Self {
         let limit = settings.max_connections.min(Semaphore::MAX_PERMITS);
         Self {
@@ -308,7 +304,6 @@ impl Upstream {
     }
 
     /// Returns the settings.
-    #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -421,13 +416,11 @@ impl Upstream {
 
 impl Connection {
     /// Returns whether the connection was reused from a pool.
-    #[must_use]
     pub fn is_reused(&self) -> bool {
         self.reused
     }
 
     /// Returns the address that the connection leads to, for [`Upstream::record_result`] and [`Upstream::reconnect`].
-    #[must_use]
     pub fn endpoint(&self) -> &Arc<Endpoint> {
         &self.endpoint
     }
@@ -443,7 +436,6 @@ impl Connection {
     }
 
     /// Returns a handle to the write progress of the request, or `None` on HTTP/2, where requests share a socket.
-    #[must_use]
     pub fn progress(&self) -> Option<WriteProgress> {
         match &self.inner {
             ConnectionKind::Http1(checkout) => Some(checkout.progress()),

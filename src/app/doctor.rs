@@ -125,7 +125,6 @@ pub async fn check_unknown_in_store(settings: &store::Settings) -> Option<Findin
 }
 
 /// Describes `totals`. `is_complete` states whether they include every unknown record.
-#[must_use]
 pub fn describe_unknown_totals(totals: UnknownTotals, is_complete: bool) -> Finding {
     let check = "unknown outcomes";
     match (totals.count, is_complete) {

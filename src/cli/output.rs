@@ -18,14 +18,12 @@ pub(super) enum Format {
 }
 
 /// Writes to standard output and returns the exit code from [`exit_for_write`].
-#[must_use]
 pub(super) fn print(text: &str) -> Exit {
     let mut out = io::stdout().lock();
     exit_for_write(out.write_all(text.as_bytes()).and_then(|()| out.flush()))
 }
 
 /// Converts the result of writing to standard output into an exit code. A broken pipe (`| head`) counts as success.
-#[must_use]
 pub(super) fn exit_for_write(result: io::Result<()>) -> Exit {
     match result {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {

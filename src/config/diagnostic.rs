@@ -77,7 +77,6 @@ impl Diagnostic {
     }
 
     /// Renders the message, location, underlined source line and hint for a terminal, without a trailing newline.
-    #[must_use]
     pub fn render(&self, color: bool) -> String {
         let renderer = if color { Renderer::styled() } else { Renderer::plain() };
         let title = self.severity.level().primary_title(self.message.as_str());
@@ -97,7 +96,6 @@ impl Diagnostic {
     }
 
     /// Returns `{file, line, column, severity, message, hint}`. `hint` may be null.
-    #[must_use]
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "file": self.file,
@@ -128,7 +126,6 @@ pub struct Diagnostics(pub Vec<Diagnostic>);
 
 impl Diagnostics {
     /// Renders the diagnostics for a terminal. See [`render`].
-    #[must_use]
     pub fn render(&self, color: bool) -> String {
         render(&self.0, color)
     }
@@ -147,14 +144,12 @@ impl fmt::Display for Diagnostics {
 impl std::error::Error for Diagnostics {}
 
 /// Renders diagnostics for a terminal, separated by blank lines. Non-empty output ends with a newline.
-#[must_use]
 pub fn render(diagnostics: &[Diagnostic], color: bool) -> String {
     let rendered: Vec<_> = diagnostics.iter().map(|diagnostic| diagnostic.render(color) + "\n").collect();
     rendered.join("\n")
 }
 
 /// Returns the JSON array printed by `oncegate check --format json`.
-#[must_use]
 pub fn to_json(diagnostics: &[Diagnostic]) -> serde_json::Value {
     diagnostics.iter().map(Diagnostic::to_json).collect()
 }

@@ -111,7 +111,6 @@ impl Flags {
 
 impl ConfigSource {
     /// Returns a source with `file`, this process's environment and no flags.
-    #[must_use]
     pub fn new(file: Option<PathBuf>) -> Self {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();

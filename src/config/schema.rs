@@ -21,7 +21,6 @@ fn derive_schema() -> Schema {
 }
 
 /// Returns the JSON Schema (draft-07) of the configuration file, for editor completion and validation.
-#[must_use]
 pub fn schema() -> Value {
     fn remove_defaults(schema: &mut Schema) {
         schema.remove("default");

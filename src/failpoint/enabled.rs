@@ -116,7 +116,6 @@ pub fn hit(point: Point) {
 }
 
 /// Returns whether `ONCEGATE_DEFECT` selects `defect`.
-#[must_use]
 pub fn is_injected(defect: Defect) -> bool {
     PLAN.as_ref().is_ok_and(|plan| plan.defect == Some(defect))
 }

@@ -91,7 +91,6 @@ pub enum Event {
 impl Event {
     /// Converts the store's reply to a claim. A conflict with the claim's own token is a success: an earlier copy of
     /// the write was applied, and its reply was lost.
-    #[must_use]
     pub fn from_claim(claim: &Claim, result: SwapResult) -> Self {
         match result {
             SwapResult::Applied | SwapResult::Recreated => Self::Done,
@@ -202,7 +201,6 @@ enum IfAbsent {
 
 impl Acquire {
     /// Creates the state for one request and starts its wait timeout.
-    #[must_use]
     pub fn new(policy: &Policy) -> Self {
         Self { wait_remaining: policy.in_flight.wait_timeout(), ..Self::default() }
     }
@@ -275,7 +273,6 @@ impl Acquire {
     }
 
     /// Returns whether the request was rejected because its record changed during every attempt.
-    #[must_use]
     pub fn is_exhausted(&self) -> bool {
         self.conflicts >= MAX_CONFLICTS
     }

@@ -219,20 +219,17 @@ impl Caller {
     }
 
     /// Returns the caller's ID, which is the same for all JWTs of one user and all signatures of one signer.
-    #[must_use]
     pub fn id(&self) -> CallerId {
         self.identity
     }
 
     /// Returns the hash of the caller's full credentials.
-    #[must_use]
     pub fn tag(&self) -> CallerTag {
         self.tag
     }
 
     /// Returns the tag for the record of `key`. For a `request-hash` key it may also cover the cookies, because two
     /// users whom `scope` does not tell apart can send identical requests.
-    #[must_use]
     pub fn tag_for(&self, key: &IdempotencyKey, rules: &ScopeRules, headers: &HeaderMap) -> CallerTag {
         if !rules.caller_headers.compares_cookies || !key.is_request_hash() {
             return self.tag;
@@ -243,7 +240,6 @@ impl Caller {
     }
 
     /// Returns whether the caller was identified by an unverified JWT. The proxy warns about this once per process.
-    #[must_use]
     pub fn uses_unverified_jwt(&self) -> bool {
         self.by_unverified_jwt
     }
@@ -251,7 +247,6 @@ impl Caller {
 
 /// Returns the request's credential and tenant headers, for sending another request on the caller's behalf. Cookies are
 /// limited to those listed in `scope`, except with `forward-auth`.
-#[must_use]
 pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
     let rules = &policy.scope;
     let mut selected =
@@ -275,7 +270,6 @@ pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Returns `target` with the parameters of `query` that `scope` lists, for sending a request on the caller's behalf.
-#[must_use]
 pub fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> String {
     let is_credential = |pair: &&str| {
         form_urlencoded::parse(pair.as_bytes()).any(|(name, _)| rules.query_names().any(|listed| listed == name))
@@ -433,7 +427,6 @@ pub struct RecordId(pub [u8; 32]);
 
 impl RecordId {
     /// Derives the record ID for a caller's key.
-    #[must_use]
     pub fn derive(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> Self {
         match caller.uniqueness {
             Uniqueness::Caller => Self::hash_of(namespace, &caller.identity.0, key),
@@ -442,7 +435,6 @@ impl RecordId {
     }
 
     /// Derives the record ID for a key on a route with `key.uniqueness = "global"`.
-    #[must_use]
     pub fn global(namespace: &str, key: &IdempotencyKey) -> Self {
         Self::hash_of(namespace, b"global", key)
     }

@@ -39,7 +39,6 @@ pub struct ClaimRequest {
 
 impl ClaimRequest {
     /// Creates a claim attempt. `token` must never have been used before. See also [`Claim::previous`].
-    #[must_use]
     pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
         let Self { id, fingerprint, caller, ref route, started_at, lease, retention, window, ref details } = *self;
         // A retry may omit headers, so fill in missing details from the record that it takes over.
@@ -107,7 +106,6 @@ pub struct Claim {
 
 impl Claim {
     /// Returns this claim's record in `state`.
-    #[must_use]
     pub fn record(&self, state: State) -> Record {
         Record {
             token: self.token,
@@ -126,19 +124,16 @@ impl Claim {
     }
 
     /// Returns the write that acquires the claim.
-    #[must_use]
     pub fn acquire(&self) -> Write {
         Write::Claim(self.record(State::Claimed))
     }
 
     /// Returns the write that renews the lease.
-    #[must_use]
     pub fn renew(&self) -> Write {
         Write::Renew(self.record(State::Claimed))
     }
 
     /// Returns the write that ends the claim by storing the response, releasing the key or marking the outcome unknown.
-    #[must_use]
     pub fn settle(&self, settlement: Settlement) -> Write {
         match settlement {
             Settlement::Complete(response) => {
@@ -154,7 +149,6 @@ impl Claim {
 
     /// Returns the write that releases a claim whose request was not executed. If the claim replaced a record with an
     /// unknown outcome, the write restores that record.
-    #[must_use]
     pub fn release(&self) -> Write {
         match &self.previous {
             None => Write::Delete,
@@ -196,7 +190,6 @@ pub struct InvalidAttempt;
 
 impl Attempt {
     /// Returns the attempt of the record that has this token and start time.
-    #[must_use]
     pub fn new(token: ClaimToken, started_at: WallMillis) -> Self {
         let mut digest = Digest::new("oncegate/attempt/v1");
         digest.part(&token.0);

@@ -104,7 +104,6 @@ fn has_details(bytes: &[u8]) -> bool {
 }
 
 /// Returns the version that an encoded record would have without request details, or `None` if `bytes` is empty.
-#[must_use]
 pub fn base_version(bytes: &[u8]) -> Option<u8> {
     bytes.first().map(|&version| if has_details(bytes) { version - WITH_DETAILS } else { version })
 }
@@ -118,20 +117,17 @@ pub(crate) fn set_base_version(bytes: &mut [u8], version: u8) {
 }
 
 /// Returns the part of `id` that is embedded in the record.
-#[must_use]
 pub fn id_prefix(id: &RecordId) -> &[u8] {
     &id.0[..ID_PREFIX_LEN]
 }
 
 /// Converts a duration to milliseconds, rounded up and clamped between 1 and [`MAX_MILLIS`].
-#[must_use]
 pub fn millis(duration: Duration) -> u64 {
     let rounded_up = duration.as_nanos().div_ceil(1_000_000);
     u64::try_from(rounded_up).unwrap_or(MAX_MILLIS).clamp(1, MAX_MILLIS)
 }
 
 /// Encodes `record` for storage under `id`.
-#[must_use]
 pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_LEN + 64 + payload_size(&record.state));
     out.push(if record.details.is_some() { VERSION + WITH_DETAILS } else { VERSION });
@@ -214,7 +210,6 @@ pub const SUMMARY_LEN: usize = 256;
 pub const MAX_SUMMARY_LEN: usize = 4096;
 
 /// Returns a prefix length that is sufficient for [`decode_summary`], for the record that starts with `bytes`.
-#[must_use]
 pub fn summary_len(bytes: &[u8]) -> usize {
     if has_details(bytes) { MAX_SUMMARY_LEN } else { SUMMARY_LEN }
 }

@@ -56,7 +56,6 @@ pub enum BypassReason {
 }
 
 /// Decides whether a request is protected. `body` is `None` if the body has not been read yet.
-#[must_use]
 pub fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
     match policy.mode {
         Mode::Off => Admission::Bypass(BypassReason::Off),
@@ -124,7 +123,6 @@ pub(crate) fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
 ///
 /// Repeated headers are ambiguous, as is a comma-separated list, which an intermediary may produce from them (RFC 9110
 /// §5.3).
-#[must_use]
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     const PREFIX: &[u8] = b"application/grpc";
     let mut lines = headers.get_all(header::CONTENT_TYPE).iter();
@@ -195,7 +193,6 @@ pub enum Decision {
 ///
 /// The caller tag, a hash of the credentials, is compared first, then the fingerprint. The record's state matters only
 /// if both match, except with `outcome = "webhook"`.
-#[must_use]
 pub fn on_existing(policy: &Policy, caller: CallerTag, fingerprint: Fingerprint, current: &StoredRecord) -> Decision {
     let record = &current.record;
     if (record.caller != caller || record.fingerprint != fingerprint)
@@ -299,7 +296,6 @@ pub enum Outcome<'a> {
 ///
 /// A response is classified by its status, even if its body is too large, streamed or incomplete. One whose status is
 /// stored releases the key instead if it matches `outcome.release_if` or only corrects a trailing slash.
-#[must_use]
 pub fn settle(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'_>) -> Settlement {
     let (status, headers, content, response) = match outcome {
         Outcome::NotSent => return Settlement::Release,

@@ -60,7 +60,6 @@ pub struct Reference {
 impl RequestDetails {
     /// Returns the details that a completed record keeps. Almost all records are completed, so they keep only the
     /// configured references and the stamp, which are opt-in.
-    #[must_use]
     pub fn after_completion(&self) -> Option<Arc<Self>> {
         let mut references = self.references.clone();
         if let References::Plain(list) = &mut references {
@@ -90,7 +89,6 @@ impl RequestDetails {
 
 impl References {
     /// Returns the references, or an empty slice if they are encrypted.
-    #[must_use]
     pub fn readable(&self) -> &[Reference] {
         match self {
             Self::Plain(references) => references,
@@ -99,7 +97,6 @@ impl References {
     }
 
     /// Returns whether there are no references, readable or encrypted.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         matches!(self, Self::Plain(references) if references.is_empty())
     }

@@ -49,7 +49,6 @@ impl FieldSource {
     }
 
     /// Like [`extract`](Self::extract), but a JSON value can be any number or a boolean, and an error is `None`.
-    #[must_use]
     pub fn scalar(&self, message: &Message<'_>) -> Option<String> {
         let Self::Json(pointer) = self else { return self.extract(message).ok()? };
         let read = |body: &Body<'_>| {
@@ -60,7 +59,6 @@ impl FieldSource {
     }
 
     /// Returns the part after the colon in the configuration.
-    #[must_use]
     pub fn name(&self) -> &str {
         match self {
             Self::Header(name) => name.as_str(),
@@ -70,7 +68,6 @@ impl FieldSource {
     }
 
     /// Returns whether the value is in the body.
-    #[must_use]
     pub fn reads_body(&self) -> bool {
         matches!(self, Self::Json(_) | Self::Form(_))
     }
@@ -159,7 +156,6 @@ pub enum ExtractError {
 
 impl<'a> Message<'a> {
     /// Returns the view of a request.
-    #[must_use]
     pub fn request(head: &RequestHead<'a>, body: &'a [u8]) -> Self {
         Self { headers: head.headers, query: head.target.split_once('?').map_or("", |(_, query)| query), body }
     }
@@ -350,7 +346,6 @@ impl JsonPointer {
     }
 
     /// Returns the pointer as configured.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
     }

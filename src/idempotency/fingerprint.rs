@@ -44,7 +44,6 @@ impl Fingerprint {
     /// The body is normalized according to `rules.body`. It is hashed raw instead if it has a content encoding other
     /// than `identity`, a syntax error, a duplicate JSON member or, for `form`, a different content type, and if it is
     /// JSON or a form of over 1 MiB, or has over 10,000 form fields.
-    #[must_use]
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
         let mut digest = Digest::new(DOMAIN);
         digest.part(head.method.as_str().as_bytes());
@@ -87,7 +86,6 @@ static METHOD_OVERRIDES: [HeaderName; 3] = [
 ];
 
 /// Returns whether the lowercase header `name` is a method override, treating underscores as hyphens.
-#[must_use]
 pub fn is_method_override(name: &str) -> bool {
     METHOD_OVERRIDES.iter().any(|canonical| is_same_name(canonical.as_str(), name))
 }

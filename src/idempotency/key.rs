@@ -96,13 +96,11 @@ impl IdempotencyKey {
     }
 
     /// Returns the `request-hash` key of a request with this fingerprint.
-    #[must_use]
     pub fn request_hash(fingerprint: &[u8; 32]) -> Self {
         Self { text: format!("{REQUEST_HASH_PREFIX}{}", hex::encode(fingerprint)), path: None }
     }
 
     /// Returns whether this is a `request-hash` key, which neither the client nor the upstream knows.
-    #[must_use]
     pub fn is_request_hash(&self) -> bool {
         self.text.starts_with(REQUEST_HASH_PREFIX)
     }
@@ -133,7 +131,6 @@ impl IdempotencyKey {
     }
 
     /// Returns the key, for hashing and for the probe path. Do not log it.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
     }
@@ -208,19 +205,16 @@ impl KeyRules {
     }
 
     /// Returns whether a client can send the key in the body.
-    #[must_use]
     pub fn has_body_field(&self) -> bool {
         self.fields().any(FieldSource::reads_body)
     }
 
     /// Returns whether a request without a key is identified by its hash.
-    #[must_use]
     pub fn has_request_hash(&self) -> bool {
         self.sources.contains(&KeySource::RequestHash)
     }
 
     /// Returns [`window`](Self::window) if it applies to `key`.
-    #[must_use]
     pub fn window_for(&self, key: &IdempotencyKey) -> Option<Duration> {
         key.is_request_hash().then_some(self.window)
     }
@@ -249,13 +243,11 @@ impl KeyPattern {
     }
 
     /// Returns whether the whole of `key` matches.
-    #[must_use]
     pub fn matches(&self, key: &str) -> bool {
         self.anchored.is_match(key)
     }
 
     /// Returns the pattern as configured.
-    #[must_use]
     pub fn source(&self) -> &str {
         &self.source
     }
@@ -324,13 +316,11 @@ pub enum KeySource {
 
 impl KeySource {
     /// Returns the source `header:NAME`.
-    #[must_use]
     pub fn header(name: HeaderName) -> Self {
         Self::Field(FieldSource::Header(name))
     }
 
     /// Returns the header name of a `header:NAME` source.
-    #[must_use]
     pub fn as_header(&self) -> Option<&HeaderName> {
         match self {
             Self::Field(FieldSource::Header(name)) => Some(name),
@@ -339,7 +329,6 @@ impl KeySource {
     }
 
     /// Returns the values that the client must send for this source.
-    #[must_use]
     pub fn fields(&self) -> &[FieldSource] {
         match self {
             Self::Field(field) => std::slice::from_ref(field),

@@ -14,26 +14,22 @@ pub struct StoreKey([u8; 32]);
 
 impl StoreKey {
     /// Wraps 32 random bytes.
-    #[must_use]
     pub fn new(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
     /// Returns the public ID that refers to this secret in records, in logs and when instances compare their settings.
-    #[must_use]
     pub fn id(&self) -> KeyId {
         let [a, b, c, d, e, f, g, h, ..] = mac(&self.0, "oncegate/key-id/v1", b"");
         KeyId([a, b, c, d, e, f, g, h])
     }
 
     /// Derives the HMAC key for record IDs, fingerprints and caller tags.
-    #[must_use]
     pub fn hash_key(&self) -> HashKey {
         HashKey(Some((self.id(), mac(&self.0, "oncegate/hash-key/v1", b""))))
     }
 
     /// Derives the key that encrypts stored responses.
-    #[must_use]
     pub fn encryption_key(&self) -> [u8; 32] {
         mac(&self.0, "oncegate/sealing-key/v1", b"")
     }
@@ -75,7 +71,6 @@ impl HashKey {
     pub const PLAIN: Self = Self(None);
 
     /// Returns the ID of the secret that this key is derived from, or `None` for [`PLAIN`](Self::PLAIN).
-    #[must_use]
     pub fn id(&self) -> Option<KeyId> {
         self.0.as_ref().map(|(id, _)| *id)
     }
@@ -104,7 +99,6 @@ pub struct Keyring(Vec<Option<StoreKey>>);
 
 impl Keyring {
     /// Creates a keyring, removing duplicates. `None` stands for plaintext, and an empty list is the same as `[None]`.
-    #[must_use]
     pub fn new(listed: impl IntoIterator<Item = Option<StoreKey>>) -> Self {
         let mut keys = Vec::new();
         for key in listed {
@@ -119,13 +113,11 @@ impl Keyring {
     }
 
     /// Returns a keyring that disables encryption.
-    #[must_use]
     pub fn none() -> Self {
         Self::new([])
     }
 
     /// Returns the secret that encrypts new responses, or `None` if they are stored in plaintext.
-    #[must_use]
     pub fn primary(&self) -> Option<&StoreKey> {
         self.0.first().and_then(Option::as_ref)
     }
@@ -136,7 +128,6 @@ impl Keyring {
     }
 
     /// Returns whether unencrypted records are accepted.
-    #[must_use]
     pub fn allows_plaintext(&self) -> bool {
         self.0.contains(&None)
     }

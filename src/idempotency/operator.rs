@@ -122,7 +122,6 @@ pub enum LateOutcome {
 }
 
 /// Compares a claim holder's final `write` with the `current` record that it conflicted with.
-#[must_use]
 pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
     // `Some` if an operator or probe completed the record as executed, and `None` if it belongs to a request.
     let resolver = current.token.resolver();

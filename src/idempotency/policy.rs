@@ -62,13 +62,11 @@ impl Policy {
     ///
     /// Methods are case-sensitive (RFC 9110 §9.1), but some servers treat `post` as `POST`, which must not bypass
     /// protection.
-    #[must_use]
     pub fn has_method(&self, method: &Method) -> bool {
         self.methods.iter().any(|listed| listed.as_str().eq_ignore_ascii_case(method.as_str()))
     }
 
     /// Returns the probe settings, if `unknown = "probe"`.
-    #[must_use]
     pub fn probe(&self) -> Option<&ProbePlan> {
         if let OnUnknown::Probe(plan) = &self.unknown { Some(plan) } else { None }
     }
@@ -116,7 +114,6 @@ pub struct ScopeRules {
 
 impl ScopeRules {
     /// Returns whether `scope` has a `jwt:` entry, which requires a verified JWT.
-    #[must_use]
     pub fn requires_jwt(&self) -> bool {
         self.sources.iter().any(|source| matches!(source, ScopeSource::Jwt(_)))
     }
@@ -201,7 +198,6 @@ impl Ord for HeaderNameOrd {
 
 impl ScopeSource {
     /// Returns the part before the colon in the configuration, such as `header`. It is hashed into record IDs.
-    #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Header(_) => "header",
@@ -215,7 +211,6 @@ impl ScopeSource {
     }
 
     /// Returns the header, cookie, parameter or JWT claim name. Header names are lowercase.
-    #[must_use]
     pub fn name(&self) -> &str {
         match self {
             Self::Header(name) | Self::TrustedHeader(name) => name.0.as_str(),

@@ -57,7 +57,6 @@ impl ProbePlan {
     }
 
     /// Returns `probe.fetch`.
-    #[must_use]
     pub fn fetch(&self) -> Option<&ProbePath> {
         self.search.as_ref()?.fetch.as_ref()
     }
@@ -69,7 +68,6 @@ impl ProbePlan {
 }
 
 /// Percent-encodes all but the unreserved characters (RFC 3986 §2.3).
-#[must_use]
 pub fn escape(value: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(value, ESCAPED).to_string()
@@ -197,7 +195,6 @@ impl ProbePath {
     }
 
     /// Returns whether a placeholder is in the query.
-    #[must_use]
     pub fn has_query_placeholder(&self) -> bool {
         self.0.parts.iter().any(|(before, ..)| before.contains('?'))
     }

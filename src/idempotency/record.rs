@@ -41,7 +41,6 @@ pub struct ClaimToken(pub [u8; 16]);
 
 impl ClaimToken {
     /// Returns a token for a record resolved by `resolver`. `random` makes it unique.
-    #[must_use]
     pub fn for_resolver(resolver: Resolver, random: [u8; 12]) -> Self {
         let mut token = [0; 16];
         let (prefix, rest) = token.split_at_mut(resolver.token_prefix().len());
@@ -98,7 +97,6 @@ impl RouteName {
     pub const SHADOW: &'static str = "_shadow";
 
     /// Returns whether this is the route name of a shadow record.
-    #[must_use]
     pub fn is_shadow(&self) -> bool {
         &*self.0 == Self::SHADOW
     }
@@ -204,13 +202,11 @@ pub struct StoredRecord {
 
 impl StoredRecord {
     /// Returns whether the record is marked `Unknown`, or is a claim with an expired lease.
-    #[must_use]
     pub fn is_outcome_unknown(&self) -> bool {
         self.record.is_outcome_unknown_after(self.idle)
     }
 
     /// Returns how long after it was read the record is certain not to expire.
-    #[must_use]
     pub fn min_time_to_live(&self) -> Duration {
         /// Allows for drift between the local clock and the store's clock.
         const TOLERANCE: Duration = Duration::from_secs(1);
@@ -218,7 +214,6 @@ impl StoredRecord {
     }
 
     /// Returns how long the outcome has been unknown. See [`Record::unknown_for`].
-    #[must_use]
     pub fn unknown_for(&self) -> Option<Duration> {
         self.record.unknown_for(self.idle)
     }
@@ -234,7 +229,6 @@ impl Record {
 
     /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease expires when `idle`
     /// is strictly greater than its duration.
-    #[must_use]
     pub fn is_outcome_unknown_after(&self, idle: Duration) -> bool {
         match self.state {
             State::Claimed => idle > self.lease,
@@ -244,7 +238,6 @@ impl Record {
     }
 
     /// Returns the time since the record was marked unknown or its lease expired, or `None` if neither has happened.
-    #[must_use]
     pub fn unknown_for(&self, idle: Duration) -> Option<Duration> {
         match self.state {
             State::Claimed if idle > self.lease => Some(idle - self.lease),
@@ -257,7 +250,6 @@ impl Record {
     ///
     /// This is false for a claim, even one marked `LeaseExpired`: the holder may still find that the request was not
     /// sent, and delete the record.
-    #[must_use]
     pub fn has_recorded_outcome(&self) -> bool {
         match self.state {
             State::Claimed | State::Unknown { reason: UnknownReason::LeaseExpired, .. } => false,
@@ -275,7 +267,6 @@ impl Record {
     }
 
     /// Returns the time and stamp of the request that created the record, also after a takeover.
-    #[must_use]
     pub fn first_attempt(&self) -> FirstAttempt {
         let details = self.details.as_deref();
         let started_at = details.and_then(|details| details.first_started_at).map_or(self.started_at, WallMillis);
@@ -365,7 +356,6 @@ impl From<&State> for StateKind {
 
 impl RecordSummary {
     /// Summarizes `record`, which was last written `idle` ago.
-    #[must_use]
     pub fn new(record: &Record, idle: Duration) -> Self {
         Self {
             state: StateKind::from(&record.state),
@@ -381,7 +371,6 @@ impl RecordSummary {
     }
 
     /// Returns the state, treating a claim with an expired lease as unknown even if it has not been marked so yet.
-    #[must_use]
     pub fn effective_state(&self) -> StateKind {
         match self.state {
             StateKind::Claimed if self.idle > self.lease => StateKind::Unknown(UnknownReason::LeaseExpired),

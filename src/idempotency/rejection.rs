@@ -110,7 +110,6 @@ pub enum Overload {
 
 impl Rejection {
     /// Returns the name used in logs and metrics, which matches the problem type sent to the client.
-    #[must_use]
     pub fn label(&self) -> &'static str {
         self.into()
     }
@@ -118,7 +117,6 @@ impl Rejection {
 
 /// Returns the `Retry-After` seconds for an operation that has been running for `age`: the age itself, clamped between
 /// 1 and 30.
-#[must_use]
 pub fn retry_after(age: Duration) -> u64 {
     age.as_secs().clamp(1, 30)
 }

@@ -23,7 +23,6 @@ pub struct ReleaseRule {
 
 impl ReleaseRule {
     /// Returns whether any of `rules` reads the response body.
-    #[must_use]
     pub fn any_reads_body(rules: &[Self]) -> bool {
         rules.iter().any(|rule| rule.source.reads_body())
     }

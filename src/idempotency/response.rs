@@ -71,7 +71,6 @@ const MAX_DETACHED_BODY: usize = 64 << 10;
 
 impl StoredResponse {
     /// Returns the total size in bytes of the headers, body and trailers.
-    #[must_use]
     pub fn size(&self) -> usize {
         let size_of =
             |list: &HeaderList| list.iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>();
@@ -126,7 +125,6 @@ impl fmt::Debug for StoredBody {
 /// Returns the headers to store for replay, in order.
 ///
 /// The `upstream` module must already have removed hop-by-hop headers.
-#[must_use]
 pub fn replayable_headers(headers: &HeaderMap, rules: &ReplayRules) -> HeaderList {
     headers
         .iter()
@@ -136,7 +134,6 @@ pub fn replayable_headers(headers: &HeaderMap, rules: &ReplayRules) -> HeaderLis
 }
 
 /// Returns whether the header `name` is included in replays.
-#[must_use]
 pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
     // The proxy sets connection, framing and idempotency headers itself, so `keep_headers` cannot override this list.
     const NEVER: [&str; 10] = [
@@ -169,7 +166,6 @@ pub fn set_trace_link(headers: &mut HeaderList, traceparent: HeaderValue) {
 }
 
 /// Returns the stored [`TRACE_LINK_HEADER`], if any. The value comes from the store and must be treated as untrusted.
-#[must_use]
 pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
     headers.first().filter(|(name, _)| name == TRACE_LINK_HEADER).map(|(_, value)| value)
 }

@@ -41,7 +41,6 @@ pub enum ShadowDecision {
 
 impl ShadowDecision {
     /// Converts the result of [`on_existing`](super::decide::on_existing).
-    #[must_use]
     pub fn from_decision(decision: &Decision) -> Self {
         match decision {
             // The first outcome is unknown, and the route allows executing again.
@@ -58,13 +57,11 @@ impl ShadowDecision {
     }
 
     /// Returns the name used in logs and metrics.
-    #[must_use]
     pub fn label(&self) -> &'static str {
         self.into()
     }
 
     /// Returns the rejection label, or an empty string if the request would not have been rejected.
-    #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Reject(reason) => reason,
@@ -74,7 +71,6 @@ impl ShadowDecision {
 
     /// Returns the first request's outcome as seen by this duplicate: a status, `running` or `unknown`. Returns an
     /// empty string if the request is not a duplicate.
-    #[must_use]
     pub fn first_outcome(&self) -> String {
         match self {
             Self::Replay { first_status } => {
@@ -147,13 +143,11 @@ impl ShadowStats {
     }
 
     /// Returns the number of requests that were counted as executed, replayed, blocked or rejected.
-    #[must_use]
     pub fn observed(&self) -> u64 {
         self.would_execute + self.would_replay + self.would_block + self.would_reject.values().sum::<u64>()
     }
 
     /// Returns the number of duplicates that reached the upstream.
-    #[must_use]
     pub fn total_duplicates(&self) -> u64 {
         self.duplicates.values().sum()
     }
@@ -161,13 +155,11 @@ impl ShadowStats {
 
 /// Derives the ID of a shadow record. Its namespace contains a newline, which no configured namespace can, so enforcing
 /// routes never read shadow records.
-#[must_use]
 pub fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> RecordId {
     RecordId::derive(&format!("{namespace}\n{}", RouteName::SHADOW), caller, key)
 }
 
 /// Returns whether fingerprinting must buffer the body rather than hash it while streaming.
-#[must_use]
 pub fn needs_whole_body(rules: &FingerprintRules, headers: &HeaderMap) -> bool {
     match rules.body {
         BodyFormat::Auto => is_multipart(headers),
@@ -203,14 +195,12 @@ impl BodyHasher {
 }
 
 /// Returns the response stored in a shadow record: a status without headers or body. `TooLarge` is only a placeholder.
-#[must_use]
 pub fn status_only(status: StatusCode) -> StoredResponse {
     StoredResponse { status: Some(status), headers: Vec::new(), body: StoredBody::NotStored(NotStored::TooLarge) }
 }
 
 /// Adapts a claim request for shadow mode. Shadow claims are never renewed, so the lease is extended to cover
 /// `max_execution`.
-#[must_use]
 pub fn claim_request(request: ClaimRequest, policy: &Policy, max_execution: std::time::Duration) -> ClaimRequest {
     ClaimRequest {
         lease: max_execution.max(policy.lease).min(policy.retention),
@@ -248,7 +238,6 @@ impl UnmatchedPaths {
     }
 
     /// Returns the 20 highest counts.
-    #[must_use]
     pub fn busiest(&self) -> BTreeMap<String, u64> {
         let mut all: Vec<_> = self.0.iter().collect();
         all.sort_by_key(|(_, count)| Reverse(**count));

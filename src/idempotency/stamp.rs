@@ -27,13 +27,11 @@ pub struct Stamp {
 
 impl Stamp {
     /// Returns a version 4 UUID (RFC 9562 §5.4) for `field`.
-    #[must_use]
     pub fn new(field: &FieldSource, random: [u8; 16]) -> Self {
         Self { uuid: uuid::Builder::from_random_bytes(random).into_uuid().into_bytes(), field_hash: hash(field) }
     }
 
     /// Returns whether the stamp was sent in `field`.
-    #[must_use]
     pub fn is_in(&self, field: &FieldSource) -> bool {
         self.field_hash == hash(field)
     }
@@ -119,7 +117,6 @@ impl Insertion {
     }
 
     /// Returns the text to insert: the field's name, `stamp`, and their delimiters.
-    #[must_use]
     pub fn text(&self, stamp: Stamp) -> String {
         format!("{}{stamp}{}", self.before, self.after)
     }

@@ -144,7 +144,6 @@ impl StatusClasses {
     }
 
     /// Returns the `stripe` preset: 401, 403, 409 and 429 release the key, and all other responses are stored.
-    #[must_use]
     pub fn stripe() -> Self {
         Self::from_fn(|status| match status {
             401 | 403 | 409 | 429 => StatusClass::Release,
@@ -153,7 +152,6 @@ impl StatusClasses {
     }
 
     /// Returns the `success-only` preset: 2xx and 3xx are stored, 4xx releases the key, and all others are unknown.
-    #[must_use]
     pub fn success_only() -> Self {
         Self::from_fn(|status| match status {
             200..=399 => StatusClass::Store,
@@ -163,7 +161,6 @@ impl StatusClasses {
     }
 
     /// Returns the `webhook` preset: 2xx is stored, and every other status releases the key.
-    #[must_use]
     pub fn webhook() -> Self {
         Self::from_fn(|status| match status {
             200..=299 => StatusClass::Store,
@@ -172,14 +169,12 @@ impl StatusClasses {
     }
 
     /// Returns whether statuses are classified as in the `webhook` preset.
-    #[must_use]
     pub fn is_webhook(&self) -> bool {
         // The first test only avoids building the preset's table for most routes.
         !self.default_503 && *self == Self::webhook()
     }
 
     /// Returns the class of a response with this `status` and these `headers`.
-    #[must_use]
     pub fn class(&self, status: StatusCode, headers: &HeaderMap) -> StatusClass {
         if self.default_503 && status == StatusCode::SERVICE_UNAVAILABLE && headers.contains_key(header::RETRY_AFTER) {
             return StatusClass::Release;
@@ -189,7 +184,6 @@ impl StatusClasses {
     }
 
     /// Returns whether `status` is a 301 that releases the key if it only corrects a trailing slash.
-    #[must_use]
     pub fn is_default_redirect(&self, status: StatusCode) -> bool {
         self.default_301 && status == StatusCode::MOVED_PERMANENTLY
     }

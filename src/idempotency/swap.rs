@@ -55,7 +55,6 @@ pub enum Write {
 
 impl Write {
     /// Returns the record to write, or `None` for a deletion.
-    #[must_use]
     pub fn record(&self) -> Option<&Record> {
         match self {
             Self::Claim(record)
@@ -68,7 +67,6 @@ impl Write {
     }
 
     /// Returns the [size](super::StoredResponse::size) of the response to write, or 0 if there is none.
-    #[must_use]
     pub fn response_size(&self) -> usize {
         match self.record().map(|record| &record.state) {
             Some(State::Completed(response) | State::Unknown { response: Some(response), .. }) => response.size(),
@@ -83,7 +81,6 @@ impl Write {
     /// ([`StoredBody::NotLoaded`]).
     ///
     /// [`StoredBody::NotLoaded`]: super::StoredBody::NotLoaded
-    #[must_use]
     pub fn needs_response(&self, current: &Record) -> bool {
         let is_completed = matches!(current.state, State::Completed(_));
         match self {
@@ -100,14 +97,12 @@ impl Write {
     }
 
     /// Returns whether this write releases a claim, by deleting it or restoring the previous record.
-    #[must_use]
     pub fn is_release(&self) -> bool {
         matches!(self, Self::Delete | Self::Restore(_))
     }
 
     /// Returns whether this `Delete` or `Restore` is no longer needed, because `current` shows that the record is gone
     /// or already restored. Returns `false` for other writes.
-    #[must_use]
     pub fn is_already_released(&self, current: Option<&StoredRecord>) -> bool {
         match (self, current) {
             (Self::Delete | Self::Restore(_), None) => true,
@@ -137,14 +132,12 @@ pub enum SwapResult {
 
 impl SwapResult {
     /// Returns the result of a swap whose condition held although there was no record.
-    #[must_use]
     pub fn created(expect: Expect) -> Self {
         if expect == Expect::Absent { Self::Applied } else { Self::Recreated }
     }
 
     /// Returns the result of a swap whose condition did not hold for `current`. A repeated completion succeeds, and
     /// changes neither the stored response nor its expiry.
-    #[must_use]
     pub fn refused(expect: Expect, write: &Write, current: Option<StoredRecord>) -> Self {
         let is_repeated = matches!(write, Write::Complete(_))
             && current.as_ref().is_some_and(|StoredRecord { record, .. }| {
@@ -185,7 +178,6 @@ pub struct Condition {
 
 impl Condition {
     /// Returns whether the write is allowed on an unexpired record that was last written `idle` ago.
-    #[must_use]
     pub fn matches_record(&self, header: &Header, idle: Duration) -> bool {
         let (phase, unknown_for) = match header.phase {
             Phase::Running if idle > header.lease => (Phase::LeaseExpired, idle - header.lease),
@@ -200,7 +192,6 @@ impl Condition {
     }
 
     /// Returns whether the write is allowed if there is no record.
-    #[must_use]
     pub fn matches_absent(&self, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
         let phase = if self.token.is_some_and(has_tombstone) { Phase::Released } else { Phase::Absent };
         self.phases.contains(&phase)
@@ -293,7 +284,6 @@ pub struct Transition {
 
 impl Transition {
     /// The state transition table. An unlisted combination matches nothing. `Store::swap` handles `Unreadable` itself.
-    #[must_use]
     pub fn new(expect: Expect, write: &Write) -> Self {
         use Phase::{Absent, Completed, LeaseExpired, Released, Running, Unknown};
         use WriteKind as Kind;
@@ -347,13 +337,11 @@ pub struct RecordSlot {
 
 impl RecordSlot {
     /// Creates a slot containing `record`.
-    #[must_use]
     pub fn new(record: Record, written_at: StoreTime) -> Self {
         Self { entry: Some((record, written_at)), tombstones: Vec::new() }
     }
 
     /// Returns the record, unless it has expired by `now`.
-    #[must_use]
     pub fn get(&self, now: StoreTime) -> Option<StoredRecord> {
         let (record, written_at) = self.entry.as_ref()?;
         let idle = now.since(*written_at);

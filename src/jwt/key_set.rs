@@ -68,7 +68,6 @@ impl KeySet {
     }
 
     /// Returns the number of usable keys.
-    #[must_use]
     pub fn count(&self) -> usize {
         self.keys.len()
     }

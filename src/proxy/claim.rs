@@ -143,7 +143,6 @@ impl ClaimGuard {
     ///
     /// Call this after connection checkout, just before each send. Checkout can be slow, and an expired claim may
     /// have been taken over by another request.
-    #[must_use]
     pub(super) fn dispatch(&self) -> bool {
         let may_send = self.in_flight.is_some() && self.lease.is_fresh();
         // Never reset the flag: a refused second attempt does not undo the first dispatch.

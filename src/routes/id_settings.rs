@@ -39,7 +39,6 @@ struct RouteSettings {
 
 impl IdSettings {
     /// Describes `table`, `store.namespace` and `store.hash_key`.
-    #[must_use]
     pub fn new(table: &RouteTable, namespace: &str, hash_key: &HashKey) -> Self {
         let hash_key_id = hash_key.id().map(|id| format!("digest {id}"));
         let mut settings = Self {
@@ -64,28 +63,24 @@ impl IdSettings {
     }
 
     /// Returns whether any request is protected. If not, there are no record IDs to compare.
-    #[must_use]
     pub fn is_enforcing(&self) -> bool {
         self.is_enforcing
     }
 
     /// Returns whether these settings may protect requests that `old` did not: a route starts to enforce, or one that
     /// did not enforce is removed.
-    #[must_use]
     pub fn enforces_more_than(&self, old: &Self) -> bool {
         self.is_enforcing
             && (!old.is_enforcing || old.unprotected.keys().any(|name| !self.unprotected.contains_key(name)))
     }
 
     /// Returns whether `old` has a `store.hash_key` and these settings have none.
-    #[must_use]
     pub fn drops_hash_key(&self, old: &Self) -> bool {
         let has_key = |settings: &Self| settings.store.get("hash_key").is_some_and(|digest| !digest.is_empty());
         has_key(old) && !has_key(self)
     }
 
     /// Describes each difference from `old` that can change a record ID, naming the route and the setting.
-    #[must_use]
     pub fn changes_from(&self, old: &Self) -> Vec<String> {
         if !self.is_enforcing || !old.is_enforcing {
             return Vec::new();

@@ -13,7 +13,6 @@ use percent_encoding::percent_decode_str;
 /// This decodes unreserved characters and `%2F`, removes `;parameters`, merges slashes, resolves dot segments and
 /// removes a trailing slash, in that order. Case, backslashes, suffixes, double encoding and the asterisk form (`*`)
 /// are unchanged.
-#[must_use]
 pub fn canonical(path: &str) -> Cow<'_, str> {
     let path = without_query(path);
     if path == "*" || is_canonical(path) {
@@ -282,19 +281,16 @@ impl PathTemplate {
     }
 
     /// Returns `/{*rest}`, which matches every path.
-    #[must_use]
     pub fn any() -> Self {
         Self { source: "/{*rest}".to_owned(), segments: Vec::new(), rest: true }
     }
 
     /// Returns the template as configured.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.source
     }
 
     /// Returns whether the template has the one-segment parameter `{name}`.
-    #[must_use]
     pub fn has_parameter(&self, name: &str) -> bool {
         self.segment_index_of(name).is_some()
     }
@@ -306,7 +302,6 @@ impl PathTemplate {
 
     /// Returns the decoded value of `{name}` in `path`, a request path as sent. Returns `None` if it is not UTF-8, or
     /// if upstreams could disagree about it because the path matches only after canonicalization changed its segments.
-    #[must_use]
     pub fn parameter(&self, name: &str, path: &str) -> Option<String> {
         let decoded = decode(path, EncodedSlash::Keep);
         if normalize_segments(&decoded) != decoded.trim_end_matches('/')

@@ -23,7 +23,6 @@ impl Default for AtomicInstant {
 
 impl AtomicInstant {
     /// Creates a timestamp set to the current time.
-    #[must_use]
     pub fn now() -> Self {
         Self { created: Instant::now(), last: AtomicU64::new(0) }
     }
@@ -34,13 +33,11 @@ impl AtomicInstant {
     }
 
     /// Returns the time at which this value was created.
-    #[must_use]
     pub fn created(&self) -> Instant {
         self.created
     }
 
     /// Returns the time of the last update, rounded down by up to a millisecond.
-    #[must_use]
     pub fn last(&self) -> Instant {
         self.created + Duration::from_millis(self.last.load(Relaxed))
     }

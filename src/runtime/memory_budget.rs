@@ -126,7 +126,6 @@ impl Drop for WaitingResponse {
 
 impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
-    #[must_use]
     pub fn new(limit: u64) -> Self {
         Self {
             counters: Arc::new(Counters {
@@ -147,7 +146,6 @@ impl MemoryBudget {
     }
 
     /// Returns `(used, limit)` in bytes.
-    #[must_use]
     pub fn usage(&self) -> (u64, u64) {
         (self.counters.used.load(Relaxed), self.counters.limit.load(Relaxed))
     }

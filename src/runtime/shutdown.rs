@@ -31,13 +31,11 @@ impl Default for Shutdown {
 
 impl Shutdown {
     /// Creates a handle in [`Phase::Running`].
-    #[must_use]
     pub fn new() -> Self {
         Self { phase: Arc::new(watch::Sender::new(Phase::Running)) }
     }
 
     /// Returns the current phase.
-    #[must_use]
     pub fn phase(&self) -> Phase {
         *self.phase.borrow()
     }

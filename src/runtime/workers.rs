@@ -28,7 +28,6 @@ pub(crate) fn current_index() -> usize {
 }
 
 /// Returns `TOKIO_WORKER_THREADS` if it is set, and otherwise the number of available CPUs.
-#[must_use]
 pub fn default_count() -> usize {
     let configured = env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse::<NonZero<usize>>().ok());
     configured.or_else(|| thread::available_parallelism().ok()).map_or(1, NonZero::get)

@@ -91,7 +91,6 @@ impl Listener {
     }
 
     /// Returns the bound address, such as `127.0.0.1:8080` or `unix:/path`.
-    #[must_use]
     pub fn local_address(&self) -> &str {
         &self.local_address
     }

@@ -155,7 +155,6 @@ pub struct Row {
 
 impl Row {
     /// Returns whether `bytes` holds the whole row.
-    #[must_use]
     pub fn is_whole(&self) -> bool {
         self.bytes.len() == self.length
     }

@@ -71,7 +71,6 @@ struct State {
 
 impl CredentialSource {
     /// Creates a source that calls `reader` for each new connection.
-    #[must_use]
     pub fn new(reader: CredentialReader) -> Self {
         let source = Self::default();
         source.state.lock().reader = Some(reader);

@@ -55,7 +55,6 @@ pub enum LoadError {
 
 impl StoreError {
     /// Returns the error's category, which determines how the proxy handles a request whose key could not be claimed.
-    #[must_use]
     pub fn failure(&self) -> StoreFailure {
         match self {
             Self::Unreachable(_) => StoreFailure::Unreachable,

@@ -29,7 +29,6 @@ pub enum CheckStatus {
 
 impl Finding {
     /// Creates a finding for a check that passed.
-    #[must_use]
     pub fn ok(check: impl Into<String>, message: impl Into<String>) -> Self {
         Self { check: check.into(), severity: CheckStatus::Ok, message: message.into(), remedy: String::new() }
     }
@@ -45,7 +44,6 @@ impl Finding {
     }
 
     /// Creates a finding for a problem.
-    #[must_use]
     pub fn problem(
         severity: CheckStatus,
         check: impl Into<String>,

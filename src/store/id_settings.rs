@@ -87,7 +87,6 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
 }
 
 /// Reports what a start with `own` would do, given the result of reading the `stored` value.
-#[must_use]
 pub fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Finding {
     let check = "store configuration";
     match stored.map(|stored| compare(own, stored.as_deref()).0) {

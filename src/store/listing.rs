@@ -41,7 +41,6 @@ pub struct ScanPosition {
 impl Cursor {
     /// For a backend that lists in ID order: returns the ID to continue after, which is `Some(None)` at the start.
     /// Returns `None` for the cursor of another kind of backend.
-    #[must_use]
     pub fn in_id_order(&self) -> Option<Option<RecordId>> {
         match self {
             Self::Start => Some(None),

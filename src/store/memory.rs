@@ -68,7 +68,6 @@ impl Default for MemoryBackend {
 
 impl MemoryBackend {
     /// Creates an empty backend.
-    #[must_use]
     pub fn new() -> Self {
         Self { start: Instant::now(), shards: Default::default(), settings: Mutex::default() }
     }

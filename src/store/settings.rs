@@ -44,7 +44,6 @@ pub struct Settings {
 
 impl Settings {
     /// Returns these settings with the credentials of `new`, if those differ and are for the same address.
-    #[must_use]
     pub fn with_credentials_of(&self, new: &Self) -> Option<Self> {
         let is_changed = self.location != new.location || self.sentinel_auth != new.sentinel_auth;
         (is_changed && self.location.has_same_address(&new.location)).then(|| Self {
@@ -88,7 +87,6 @@ pub enum Location {
 
 impl Location {
     /// Returns the backend name used in logs and metrics.
-    #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Memory => "memory",
@@ -101,7 +99,6 @@ impl Location {
     }
 
     /// Returns the address for the log, without credentials.
-    #[must_use]
     pub fn address(&self) -> String {
         match self {
             Self::Memory => String::new(),
@@ -123,7 +120,6 @@ impl Location {
     }
 
     /// Returns the username and password in the URL.
-    #[must_use]
     pub fn credentials(&self) -> Credentials {
         self.clone().split_credentials().1
     }
@@ -140,7 +136,6 @@ impl Location {
     }
 
     /// Returns whether the URLs are equal apart from their credentials.
-    #[must_use]
     pub fn has_same_address(&self, other: &Self) -> bool {
         self.clone().split_credentials().0 == other.clone().split_credentials().0
     }

@@ -143,7 +143,6 @@ impl Suspensions {
     }
 
     /// Returns the most restrictive active reason, or `None` if claims are admitted.
-    #[must_use]
     pub fn reason(&self) -> Option<SuspendReason> {
         if !self.suspended.load(Ordering::SeqCst) {
             return None;
@@ -152,7 +151,6 @@ impl Suspensions {
     }
 
     /// Returns whether `reason` is among the active reasons.
-    #[must_use]
     pub fn is_suspended_for(&self, reason: SuspendReason) -> bool {
         self.reasons.lock().contains_key(&reason)
     }

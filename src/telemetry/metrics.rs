@@ -61,7 +61,6 @@ pub(crate) const NO_ROUTE: &str = "_none";
 
 impl Metrics {
     /// Creates the registry. The startup configuration counts as a successful reload.
-    #[must_use]
     pub fn new() -> Arc<Self> {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(Sampler(process::samples)));
@@ -112,13 +111,11 @@ impl Metrics {
     }
 
     /// Returns the metrics for a route, creating them on first use.
-    #[must_use]
     pub fn route(&self, name: &RouteName, mode: Mode) -> Arc<RouteMetrics> {
         self.route_series(name, mode.as_str())
     }
 
     /// Returns the metrics for requests that were rejected before routing.
-    #[must_use]
     pub fn no_route(&self) -> Arc<RouteMetrics> {
         self.route_series(&RouteName::from(NO_ROUTE), "none")
     }
@@ -130,13 +127,11 @@ impl Metrics {
     }
 
     /// Returns the time at which all counters were zero.
-    #[must_use]
     pub fn started_at(&self) -> WallMillis {
         self.started_at
     }
 
     /// Returns the totals of each route that has enforced idempotency since startup, by route name.
-    #[must_use]
     pub fn route_totals(&self) -> BTreeMap<String, RouteTotals> {
         let routes = self.routes.lock();
         let enforcing = routes.iter().filter(|((_, mode), _)| *mode == Mode::Enforce.as_str());
@@ -144,13 +139,11 @@ impl Metrics {
     }
 
     /// Returns the names of all routes that have been configured since startup, and `_none`.
-    #[must_use]
     pub fn route_labels(&self) -> BTreeSet<Arc<str>> {
         self.routes.lock().keys().map(|(name, _)| Arc::clone(&name.0)).chain([NO_ROUTE.into()]).collect()
     }
 
     /// Returns the sorted names of all routes that have been in shadow mode since startup.
-    #[must_use]
     pub fn shadow_routes(&self) -> Vec<RouteName> {
         let routes = self.routes.lock();
         let mut names: Vec<_> =
@@ -170,7 +163,6 @@ impl Metrics {
     }
 
     /// Registers the store metrics with the given `backend` label. Call this only once.
-    #[must_use]
     pub fn register_store(&self, backend: &str) -> StoreMetrics {
         StoreMetrics::register(&mut self.registry.lock(), backend)
     }
@@ -222,7 +214,6 @@ impl Metrics {
     }
 
     /// Returns the content type and body for `/metrics`: OpenMetrics if `accept` lists it, else Prometheus text.
-    #[must_use]
     pub fn encode(&self, accept: Option<&str>) -> (&'static str, String) {
         let registry = self.registry.lock();
         let mut text = String::with_capacity(16 << 10);

@@ -60,7 +60,6 @@ impl ShadowRegistry {
     }
 
     /// Returns the time at which counting started and the counts per route.
-    #[must_use]
     pub fn snapshot(&self) -> (WallMillis, BTreeMap<String, ShadowStats>) {
         (self.since, self.routes.lock().clone())
     }

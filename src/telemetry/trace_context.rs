@@ -37,7 +37,6 @@ impl fmt::Display for TraceContext {
 
 impl TraceContext {
     /// Parses the `traceparent` header. Returns `None` if it is missing, repeated or invalid.
-    #[must_use]
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let mut values = headers.get_all(TRACEPARENT).iter();
         let value = values.next()?;
@@ -49,7 +48,6 @@ impl TraceContext {
 
     /// Parses a value such as `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`. Versions above 00 may append
     /// more dash-separated fields, which are ignored.
-    #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         // Byte ranges: version 0..2, trace ID 3..35, parent ID 36..52, flags 53..55, with a dash between each.
         let (fixed, rest) = text.split_at_checked(55)?;

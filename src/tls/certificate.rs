@@ -58,7 +58,6 @@ pub enum Identity {
 impl Identity {
     /// Returns an unambiguous encoding of the identity, in which every part is length-prefixed. Record IDs are
     /// derived from it, so it must never change.
-    #[must_use]
     pub fn encoded(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut append = |text: &[u8]| {

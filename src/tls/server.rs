@@ -149,7 +149,6 @@ impl Server {
     }
 
     /// Returns the certificate's validity period, or `None` if it cannot be parsed.
-    #[must_use]
     pub fn validity(&self) -> Option<Validity> {
         self.validity
     }

@@ -239,7 +239,6 @@ fn can_keep_request_headers(
 /// Removes hop-by-hop headers (except `Upgrade` on a 101) and a `Content-Length` overridden by `Transfer-Encoding` (RFC
 /// 9112 §6.3). Preserves `Trailer`, the reason phrase and header case, and does not add `Via`. The version becomes
 /// HTTP/1.1, because a truncated HTTP/1.0 response can appear complete.
-#[must_use]
 pub(super) fn rewrite_response(
     mut parts: response::Parts,
     flags: HeaderFlags,
@@ -301,7 +300,6 @@ fn can_keep_response_headers(headers: &HeaderMap, flags: HeaderFlags, nominated:
 }
 
 /// Returns the names listed in `Connection`, other than `close` and the standard hop-by-hop and framing headers.
-#[must_use]
 pub fn nominated(headers: &HeaderMap) -> NominatedHeaders {
     let values = headers.get_all(header::CONNECTION);
     let mut names = Vec::new();

@@ -5,7 +5,6 @@ use std::{collections::BTreeSet, fmt::Write};
 use crate::{cli::openapi::document::Operation, routes::PathTemplate};
 
 /// Returns a starter configuration whose example routes are commented out.
-#[must_use]
 pub(super) fn without_routes() -> String {
     let mut text = PREAMBLE.to_owned();
     text.push_str(EXAMPLE_ROUTE);
@@ -15,7 +14,6 @@ pub(super) fn without_routes() -> String {
 
 /// Returns a configuration with a route for each operation, and a message for each skipped operation. `source` is the
 /// name of the OpenAPI document.
-#[must_use]
 pub(super) fn from_operations(operations: &[Operation], source: &str) -> (String, Vec<String>) {
     let mut text = PREAMBLE.to_owned();
     let _ = writeln!(

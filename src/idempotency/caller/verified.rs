@@ -21,7 +21,6 @@ pub struct UpstreamIdentity(pub(crate) [u8; 32]);
 
 impl UpstreamIdentity {
     /// Hashes `id`: a header value, the content of a JSON string, or the digits of a JSON integer.
-    #[must_use]
     pub fn new(id: &str) -> Self {
         let mut digest = Digest::new("oncegate/upstream-identity/v1");
         digest.part(id.as_bytes());
@@ -66,7 +65,6 @@ pub enum ClaimValue {
 
 impl VerifiedToken {
     /// Returns the JWT claim `name`, if it is present and can identify a caller.
-    #[must_use]
     pub fn claim(&self, name: &str) -> Option<&ClaimValue> {
         self.claims.iter().find(|(claim, _)| claim == name).map(|(_, value)| value)
     }

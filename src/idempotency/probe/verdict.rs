@@ -21,7 +21,6 @@ const MAX_SKEW: i64 = 2;
 const MAX_BACKDATING: i64 = 5;
 
 /// Returns the value of `{since}`: the earliest time that the element of an attempt made at `started_at` can have.
-#[must_use]
 pub fn since(started_at: WallMillis) -> WallMillis {
     WallMillis(started_at.0.saturating_sub(MAX_BACKDATING.unsigned_abs() * 1000))
 }
@@ -134,7 +133,6 @@ type Expected<'s> = [(&'s JsonPointer, String)];
 impl Search {
     /// Describes how the element that is closest to satisfying `probe.match` differs from it, and its time. The lines
     /// quote the request and the response, so they must not be logged.
-    #[must_use]
     pub fn describe_closest(&self, body: &[u8], values: Values<'_>) -> Vec<String> {
         let (Ok(expected), Ok(elements)) = (self.expected(values), self.elements(body)) else { return Vec::new() };
         let closest = elements.into_iter().min_by_key(|element| differences(&expected, element).count());
@@ -196,7 +194,6 @@ fn seconds(time: WallMillis) -> i64 {
 }
 
 /// Converts an RFC 3339 time, which has an offset, or Unix seconds with an optional fraction, to whole Unix seconds.
-#[must_use]
 pub fn parse_time(text: &str) -> Option<i64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     if whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit()) {

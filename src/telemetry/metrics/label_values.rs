@@ -57,7 +57,6 @@ pub enum RequestOutcome {
 
 impl RequestOutcome {
     /// Returns the outcome for a rejected request.
-    #[must_use]
     pub fn from_rejection(rejection: &Rejection) -> Self {
         match rejection {
             Rejection::KeyMissing => Self::KeyMissing,

@@ -109,13 +109,11 @@ pub struct Sample {
 
 impl Sample {
     /// Creates a counter sample without labels.
-    #[must_use]
     pub fn counter(name: &'static str, help: &'static str, value: f64) -> Self {
         Self { is_counter: true, ..Self::gauge(name, help, value) }
     }
 
     /// Creates a gauge sample without labels.
-    #[must_use]
     pub fn gauge(name: &'static str, help: &'static str, value: f64) -> Self {
         Self { name, help, is_counter: false, labels: Vec::new(), value }
     }

@@ -29,7 +29,6 @@ pub struct UpstreamSpan(());
 
 impl Tracer {
     /// Warns if an `OTEL_*` endpoint is set. Configuration validation already rejects `telemetry.otlp_endpoint`.
-    #[must_use]
     pub fn start(_: &Settings, _: &Self) -> Self {
         if let Some(variable) = endpoint_variable() {
             tracing::warn!(
@@ -43,13 +42,11 @@ impl Tracer {
 
     /// Returns a no-op span.
     #[inline]
-    #[must_use]
     pub fn start_request<'a>(&self, _: impl FnOnce() -> RequestInfo<'a>) -> RequestSpan {
         RequestSpan(())
     }
 
     /// Returns no samples.
-    #[must_use]
     pub fn samples(&self) -> Vec<Sample> {
         Vec::new()
     }
@@ -61,14 +58,12 @@ impl Tracer {
 impl RequestSpan {
     /// Always returns `None`.
     #[inline]
-    #[must_use]
     pub fn trace_id(&self) -> Option<TraceId> {
         None
     }
 
     /// Returns a no-op handle.
     #[inline]
-    #[must_use]
     pub fn as_parent(&self) -> SpanParent {
         SpanParent(())
     }
@@ -89,14 +84,12 @@ impl SpanParent {
 
     /// Returns a no-op span.
     #[inline]
-    #[must_use]
     pub fn start_upstream(&self, _: &Method, _: impl FnOnce() -> (String, Option<u16>)) -> UpstreamSpan {
         UpstreamSpan(())
     }
 
     /// Always returns `None`.
     #[inline]
-    #[must_use]
     pub fn link_context(&self) -> Option<TraceContext> {
         None
     }

@@ -84,13 +84,11 @@ impl RequestSpan {
     }
 
     /// Returns the trace ID, if tracing is enabled.
-    #[must_use]
     pub fn trace_id(&self) -> Option<TraceId> {
         self.0.as_ref().map(|inner| TraceId(inner.as_parent.span.trace_id().to_bytes()))
     }
 
     /// Returns a handle for creating child spans.
-    #[must_use]
     pub fn as_parent(&self) -> SpanParent {
         SpanParent(self.0.as_ref().map(|inner| Box::new(inner.as_parent.clone())))
     }
@@ -137,7 +135,6 @@ impl SpanParent {
     }
 
     /// Starts the span for an upstream request. `upstream` returns its host and port.
-    #[must_use]
     pub fn start_upstream(&self, method: &Method, upstream: impl FnOnce() -> (String, Option<u16>)) -> UpstreamSpan {
         let Some(inner) = &self.0 else { return UpstreamSpan(None) };
         let method = method_attribute(method);
@@ -151,7 +148,6 @@ impl SpanParent {
 
     /// Returns this request's trace context, so that the spans of later replays can link to it. Returns `None` if the
     /// span is not sampled.
-    #[must_use]
     pub fn link_context(&self) -> Option<TraceContext> {
         let inner = self.0.as_ref().filter(|inner| inner.span.is_sampled())?;
         Some(to_trace_context(&inner.span))

@@ -42,7 +42,6 @@ impl Tracer {
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
-    #[must_use]
     pub fn start(settings: &Settings, previous: &Self) -> Self {
         let counts = previous.0.as_ref().map(|inner| Arc::clone(&inner.counts)).unwrap_or_default();
         let (endpoint, source) = if let Some(name) = endpoint_variable() {
@@ -109,13 +108,11 @@ impl Tracer {
 
     /// Starts a request's span. `request_info` is called only if tracing is enabled.
     #[inline]
-    #[must_use]
     pub fn start_request<'a>(&self, request_info: impl FnOnce() -> RequestInfo<'a>) -> RequestSpan {
         self.0.as_ref().map_or_else(RequestSpan::default, |inner| RequestSpan::start(&inner.tracer, &request_info()))
     }
 
     /// Returns the exported and dropped span counters, or no samples if tracing is disabled.
-    #[must_use]
     pub fn samples(&self) -> Vec<Sample> {
         let Some(inner) = &self.0 else { return Vec::new() };
         let exported = inner.counts.exported.load(Relaxed) as f64;

@@ -37,7 +37,6 @@ impl ViaPseudonym {
     }
 
     /// Returns the proxy's name, without the HTTP version that precedes it in `Via`.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.name
     }
@@ -68,7 +67,6 @@ impl From<Option<HeaderValue>> for HeaderEdit {
 }
 
 /// Returns whether `name` is `Forwarded`, `X-Forwarded*` or `X-Real-IP`, treating underscores as hyphens.
-#[must_use]
 pub fn is_forwarding(name: &HeaderName) -> bool {
     const PREFIX: &str = "x-forwarded";
     let name = name.as_str();

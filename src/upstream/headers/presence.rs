@@ -46,7 +46,6 @@ impl HeaderFlags {
     pub const RECORD_ID: Self = Self(1 << 15);
 
     /// Returns the flags for all names in `headers`.
-    #[must_use]
     pub fn scan(headers: &HeaderMap) -> Self {
         headers.keys().fold(Self::default(), |flags, name| flags.union(classify(name)))
     }

@@ -62,7 +62,6 @@ impl WriteProgress {
 
     /// Returns the time of the last write, not counting the first write of a request. The time may therefore predate
     /// the current request.
-    #[must_use]
     pub fn last_write(&self) -> Instant {
         self.0.last_write.last()
     }
