@@ -5,7 +5,7 @@
 
 pub(crate) mod api_types;
 mod audit;
-pub mod auth;
+pub(crate) mod auth;
 mod console;
 mod error;
 mod extract;
@@ -89,7 +89,7 @@ impl fmt::Debug for Settings {
 pub(crate) type ReloadRequest = oneshot::Sender<Result<Reloaded, String>>;
 
 /// The admin API and the state that its handlers share.
-pub struct Admin {
+pub(crate) struct Admin {
     auth: Arc<Auth>,
     readiness_check: ReadinessCheck,
     store: Arc<Store>,
@@ -122,13 +122,13 @@ impl Admin {
     }
 
     /// Applies a new token. Changing the listen address requires a restart.
-    pub fn reload(&self, settings: &Settings) {
+    pub(crate) fn reload(&self, settings: &Settings) {
         self.auth.set_token(settings.token.as_deref());
     }
 
     /// Sets what `/overview` shows, and the dependencies that `/readyz` checks. The store and the JWT signing keys are
     /// checked only if at least one route enforces idempotency.
-    pub fn configure(&self, store: &store::Settings, routes: &RouteTable, verifier: Option<Arc<Verifier>>) {
+    pub(crate) fn configure(&self, store: &store::Settings, routes: &RouteTable, verifier: Option<Arc<Verifier>>) {
         self.readiness_check.configure(routes.enforcing().next().is_some(), verifier);
         let routes = routes.routes.iter().chain([&routes.defaults]).map(|route| {
             json!({
@@ -147,7 +147,7 @@ impl Admin {
     }
 
     /// Serves until `stop` completes, then waits briefly for pending responses to be written.
-    pub async fn serve(self: Arc<Self>, listener: TcpListener, stop: impl Future<Output = ()>) {
+    pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener, stop: impl Future<Output = ()>) {
         server::serve(listener, self.router(), Arc::clone(&self.auth), stop).await;
     }
 

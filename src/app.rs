@@ -4,7 +4,7 @@
 
 mod certificates;
 mod changes;
-pub mod doctor;
+pub(crate) mod doctor;
 mod error;
 mod fd_limit;
 mod scrape_metrics;
@@ -25,7 +25,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-pub use self::error::AppError;
+pub(crate) use self::error::AppError;
 use self::{
     certificates::{CertificateWatcher, certificate_expiry_times},
     signals::{ControlEvent, Signals},
@@ -53,11 +53,8 @@ use crate::{
     tls,
     upstream::Upstream,
 };
-pub use crate::{
-    runtime::workers::{self, Workers},
-    store::id_settings::ConfigChange,
-    telemetry::log,
-};
+pub(crate) use crate::{runtime::workers, store::id_settings::ConfigChange};
+pub use crate::{runtime::workers::Workers, telemetry::log};
 
 /// Extra time after `server.shutdown_grace` for writing the outcomes of the last requests to the store. The rest of
 /// [`EXIT_MARGIN`] is needed to stop the admin API, close the store and flush the log.
@@ -456,7 +453,7 @@ impl fmt::Debug for App {
 /// # Errors
 /// Fails if startup fails, if the proxy stops unexpectedly, or if a store that was unreachable at startup turns out to
 /// have other settings for record IDs.
-pub async fn run(
+pub(crate) async fn run(
     source: ConfigSource,
     mut loaded: LoadedConfig,
     change: ConfigChange,

@@ -28,7 +28,7 @@ mod token;
 use clap::{Parser, Subcommand};
 
 use self::error::CliError;
-pub use self::error::Exit;
+pub(crate) use self::error::Exit;
 use crate::failpoint::VERSION;
 
 /// A reverse proxy that adds Idempotency-Key support to any HTTP API

@@ -40,11 +40,15 @@ use toml::{
 };
 
 use self::{diagnostic::redact, file::ConfigFile, interpolate::Context, report::Report, rotation::CredentialTemplates};
-pub use self::{
-    diagnostic::{Diagnostic, Diagnostics, Severity, render, to_json},
+pub(crate) use self::{
+    diagnostic::{Diagnostic, Diagnostics},
     interpolate::Env,
-    layers::{ConfigSource, Flags},
+    layers::Flags,
     revision::Revision,
+};
+pub use self::{
+    diagnostic::{Severity, render, to_json},
+    layers::ConfigSource,
     schema::schema,
 };
 pub(crate) use self::{

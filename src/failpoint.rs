@@ -9,7 +9,7 @@
 
 /// A location where a crash or panic can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Point {
+pub(crate) enum Point {
     /// After checking that the claim's lease is still valid, and before anything is written to the upstream.
     Dispatch,
     /// After the first request bytes are written to the upstream socket.
@@ -36,18 +36,20 @@ pub enum Point {
 #[cfg(any(test, feature = "failpoints"))]
 mod enabled;
 #[cfg(any(test, feature = "failpoints"))]
-pub use enabled::{Defect, Stage, VERSION, announce, hit, is_injected, names};
+pub use enabled::{Defect, names};
+#[cfg(any(test, feature = "failpoints"))]
+pub(crate) use enabled::{Stage, VERSION, announce, hit, is_injected};
 
 /// The version string printed by `--version`.
 #[cfg(not(any(test, feature = "failpoints")))]
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Does nothing, because failpoints are disabled in this build.
 #[cfg(not(any(test, feature = "failpoints")))]
 #[inline]
-pub fn announce() {}
+pub(crate) fn announce() {}
 
 /// Marks a failpoint. Does nothing, because failpoints are disabled in this build.
 #[cfg(not(any(test, feature = "failpoints")))]
 #[inline]
-pub fn hit(_: Point) {}
+pub(crate) fn hit(_: Point) {}

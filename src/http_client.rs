@@ -22,7 +22,7 @@ use crate::tls;
 
 /// The limits for one request.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub(crate) struct Limits {
     /// Maximum time from the DNS lookup to the last byte of the response.
     pub timeout: Duration,
     /// Maximum size of the response body.
@@ -31,7 +31,7 @@ pub struct Limits {
 
 /// The reason a request failed. Messages omit the URL, which may contain a secret.
 #[derive(Debug, thiserror::Error)]
-pub enum RequestError {
+pub(crate) enum RequestError {
     /// The URL or a header is invalid.
     #[error("invalid URL or header")]
     Invalid(#[from] http::Error),
@@ -59,14 +59,14 @@ pub enum RequestError {
 
 /// A client that buffers responses. Dropping it closes its idle connections.
 #[derive(Debug)]
-pub struct HttpClient {
+pub(crate) struct HttpClient {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     limits: Limits,
 }
 
 impl HttpClient {
     /// Creates a client. Without `tls`, it trusts no certificate and so works only for `http://` URLs.
-    pub fn new(tls: Option<&tls::Client>, limits: Limits) -> Self {
+    pub(crate) fn new(tls: Option<&tls::Client>, limits: Limits) -> Self {
         let config = tls.map_or_else(
             || Arc::new(ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()),
             tls::Client::config,
@@ -81,7 +81,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// Fails unless a complete response arrives within the client's [`Limits`].
-    pub async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, RequestError> {
+    pub(crate) async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, RequestError> {
         let agent = HeaderValue::from_static(concat!("oncegate/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(header::USER_AGENT).or_insert(agent);
         // The metadata is set once a connection exists, which tells a response timeout from a connect timeout.

@@ -31,48 +31,52 @@
 //! A takeover requires `unknown = "retry"`, or a probe that reports "not executed" after the `probe.settle` period. A
 //! record in any state expires when its retention ends, by the store's clock.
 
-pub mod acquire;
-pub mod caller;
-pub mod claim;
-pub mod codec;
-pub mod decide;
-pub mod details;
+pub(crate) mod acquire;
+pub(crate) mod caller;
+pub(crate) mod claim;
+pub(crate) mod codec;
+pub(crate) mod decide;
+pub(crate) mod details;
 pub(crate) mod digest;
-pub mod extract;
-pub mod fingerprint;
-pub mod key;
-pub mod key_lookup;
-pub mod keyring;
+pub(crate) mod extract;
+pub(crate) mod fingerprint;
+pub(crate) mod key;
+pub(crate) mod key_lookup;
+pub(crate) mod keyring;
 mod multipart;
-pub mod operator;
-pub mod policy;
-pub mod probe;
-pub mod record;
-pub mod reference;
-pub mod rejection;
-pub mod release_rule;
+pub(crate) mod operator;
+pub(crate) mod policy;
+pub(crate) mod probe;
+pub(crate) mod record;
+pub(crate) mod reference;
+pub(crate) mod rejection;
+pub(crate) mod release_rule;
 pub(crate) mod request;
-pub mod response;
+pub(crate) mod response;
 #[cfg(test)]
 pub(crate) mod samples;
-pub mod shadow;
-pub mod stamp;
-pub mod status;
-pub mod swap;
+pub(crate) mod shadow;
+pub(crate) mod stamp;
+pub(crate) mod status;
+pub(crate) mod swap;
 
 pub use claim::{Claim, ClaimRequest, Settlement};
-pub use decide::{Admission, BypassReason, Decision, Outcome, StoreFailure};
+pub(crate) use decide::{Admission, BypassReason};
+pub use decide::{Decision, Outcome, StoreFailure};
 pub use fingerprint::{Fingerprint, RequestHead};
 pub use key::IdempotencyKey;
-pub use keyring::{HashKey, KeyId, Keyring, StoreKey};
+pub(crate) use keyring::KeyId;
+pub use keyring::{HashKey, Keyring, StoreKey};
 pub use policy::Policy;
 pub use probe::ProbePlan;
 pub use record::{ClaimToken, Record, RouteName, State, StoreTime, StoredRecord, UnknownReason, WallMillis};
 pub use rejection::Rejection;
-pub use response::{HeaderList, NotStored, StoredBody, StoredResponse};
+pub(crate) use response::HeaderList;
+pub use response::{NotStored, StoredBody, StoredResponse};
 pub use swap::{Expect, RecordSlot, SwapResult, Write};
 
+pub(crate) use self::caller::Caller;
 pub use self::{
-    caller::{Caller, CallerTag, RecordId},
+    caller::{CallerTag, RecordId},
     record::{RecordSummary, StateKind},
 };

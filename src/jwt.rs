@@ -13,7 +13,7 @@ mod verify;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use self::refresh::{CachedKeys, KeyCache};
-pub use self::{
+pub(crate) use self::{
     key_set::KeySet,
     refresh::{FETCH_TIMEOUT, NO_KEYS},
     verify::{ClaimRules, TokenError, unverified_claims, verify},
@@ -28,7 +28,7 @@ use crate::{
 ///
 /// # Errors
 /// Fails if `pem` contains no certificate.
-pub fn certificate_name(pem: &[u8]) -> Result<Option<CertificateName>, String> {
+pub(crate) fn certificate_name(pem: &[u8]) -> Result<Option<CertificateName>, String> {
     Ok(tls::identity(pem)?.map(|identity| CertificateName(identity.encoded().into())))
 }
 

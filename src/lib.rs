@@ -17,7 +17,6 @@
 //! `docs/architecture.md` has the full module map, the request flow, the record state diagram and the invariants.
 
 #![allow(rustdoc::private_intra_doc_links, reason = "the documentation is built with the private items")]
-#![allow(unreachable_pub, reason = "not all items are restricted to the crate yet")]
 
 // `idempotency` and `routes` are pure: the lints forbid clocks, randomness and I/O in them.
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]

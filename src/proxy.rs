@@ -18,7 +18,7 @@ mod claim;
 pub(crate) mod client;
 mod content_coding;
 mod context;
-pub mod cors;
+pub(crate) mod cors;
 mod error;
 mod execute;
 mod forward_auth;

@@ -9,14 +9,14 @@
 //! The table also keeps `%2F` and method override headers from bypassing `key.required`, and finds unreachable routes.
 
 mod host;
-pub mod id_settings;
+pub(crate) mod id_settings;
 mod path;
 
 use std::{cell::OnceCell, sync::Arc};
 
-pub use host::HostPattern;
+pub(crate) use host::HostPattern;
 use http::Method;
-pub use path::{PathTemplate, canonical};
+pub(crate) use path::{PathTemplate, canonical};
 
 use crate::idempotency::{
     Admission, BypassReason, IdempotencyKey, Policy, Rejection, RequestHead, RouteName, decide,

@@ -1,8 +1,8 @@
 //! Process-wide infrastructure: worker threads, graceful shutdown, the body memory budget and clocks.
 
-pub mod atomic_instant;
+pub(crate) mod atomic_instant;
 pub(crate) mod blocking;
 pub(crate) mod boot_time;
-pub mod memory_budget;
-pub mod shutdown;
-pub mod workers;
+pub(crate) mod memory_budget;
+pub(crate) mod shutdown;
+pub(crate) mod workers;

@@ -9,7 +9,7 @@ mod client;
 mod connection;
 mod keep_alive;
 mod lingering_close;
-pub mod listener;
+pub(crate) mod listener;
 mod request;
 mod stall_timeout;
 mod timeouts;

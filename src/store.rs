@@ -8,28 +8,28 @@
 //!
 //! A *suspension* rejects new claims, but no other writes, while the store is full, unverified or has lost data.
 
-pub mod backend;
+pub(crate) mod backend;
 mod compress;
 mod credentials;
-pub mod embedded;
+pub(crate) mod embedded;
 mod encrypt;
 mod error;
 #[cfg(any(test, feature = "failpoints"))]
 mod failpoints;
-pub mod finding;
-pub mod health;
-pub mod id_settings;
-pub mod listing;
-pub mod memory;
+pub(crate) mod finding;
+pub(crate) mod health;
+pub(crate) mod id_settings;
+pub(crate) mod listing;
+pub(crate) mod memory;
 pub mod open;
 mod postgres;
-pub mod redis;
-pub mod retry;
+pub(crate) mod redis;
+pub(crate) mod retry;
 mod rows;
 mod settings;
-pub mod suspension;
-pub mod unresolved;
-pub mod usage;
+pub(crate) mod suspension;
+pub(crate) mod unresolved;
+pub(crate) mod usage;
 
 use std::{
     sync::{
@@ -44,15 +44,12 @@ use tokio::{sync::Notify, time::timeout};
 
 pub use self::{
     backend::Backend,
-    credentials::{CredentialSource, Credentials, Rotation},
+    credentials::{Credentials, Rotation},
     error::{LoadError, OpenError, StoreError},
     health::Health,
     listing::{Cursor, IndexProgress, ListedRecord, Page},
-    open::{open, open_or_retry, open_with_budget},
-    settings::{
-        ClusterAddress, Location, PostgresAddress, QUARANTINE, RedisAddress, RedisEndpoint, SentinelAddress, Settings,
-        SslMode,
-    },
+    open::{open, open_with_budget},
+    settings::{ClusterAddress, Location, RedisAddress, RedisEndpoint, Settings},
 };
 use self::{
     backend::{Change, Part, Selection, When, Written},
@@ -61,6 +58,11 @@ use self::{
     rows::RowCodec,
     suspension::{SuspendReason, Suspensions},
     usage::{MIN_ESTIMATED_BYTES, Usage, UsageEstimate},
+};
+pub(crate) use self::{
+    credentials::CredentialSource,
+    open::open_or_retry,
+    settings::{PostgresAddress, QUARANTINE, SentinelAddress, SslMode},
 };
 use crate::{
     idempotency::{

@@ -4,10 +4,10 @@
 
 pub mod log;
 mod log_limiter;
-pub mod metrics;
-pub mod otlp;
-pub mod shadow_stats;
-pub mod timestamp;
-pub mod trace_context;
+pub(crate) mod metrics;
+pub(crate) mod otlp;
+pub(crate) mod shadow_stats;
+pub(crate) mod timestamp;
+pub(crate) mod trace_context;
 
 pub(crate) use self::log_limiter::LogLimiter;

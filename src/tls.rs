@@ -4,7 +4,7 @@
 //! it can be replayed, which could execute a request twice.
 
 mod certificate;
-pub mod server;
+pub(crate) mod server;
 mod verifier;
 
 use std::{
@@ -31,15 +31,15 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use self::verifier::Verifier;
-pub use self::{
+pub(crate) use self::{
     certificate::{ExpiryStatus, Identity, Validity},
     verifier::Verification,
 };
 
 /// The ALPN protocol ID of HTTP/2.
-pub const ALPN_H2: &[u8] = b"h2";
+pub(crate) const ALPN_H2: &[u8] = b"h2";
 /// The ALPN protocol ID of HTTP/1.1.
-pub const ALPN_H1: &[u8] = b"http/1.1";
+pub(crate) const ALPN_H1: &[u8] = b"http/1.1";
 
 /// Unvalidated settings for a TLS [`Client`]. Certificates and keys are PEM.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -321,7 +321,7 @@ fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 ///
 /// # Errors
 /// Fails if `pem` contains no parsable certificate.
-pub fn identity(pem: &[u8]) -> Result<Option<Identity>, String> {
+pub(crate) fn identity(pem: &[u8]) -> Result<Option<Identity>, String> {
     let certificates = certificates(pem)?;
     // `validity` fails only if the certificate cannot be parsed, which `identity` would report as having no name.
     let leaf = certificates.first().filter(|leaf| certificate::validity(leaf).is_some());
@@ -331,7 +331,7 @@ pub fn identity(pem: &[u8]) -> Result<Option<Identity>, String> {
 /// Describes a failed handshake and how to fix it. Returns `None` if `error` is not a TLS error.
 ///
 /// `config_table` is the table to mention in the advice, such as `store.tls`.
-pub fn explain_error(error: &(dyn std::error::Error + 'static), config_table: &str) -> Option<String> {
+pub(crate) fn explain_error(error: &(dyn std::error::Error + 'static), config_table: &str) -> Option<String> {
     let error = find_tls_error(error)?;
     let advice = if let Error::InvalidCertificate(reason) = error {
         if matches!(reason, CertificateError::UnknownIssuer | CertificateError::BadSignature) {

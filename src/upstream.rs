@@ -13,7 +13,7 @@ mod body;
 mod connect;
 mod endpoint;
 mod endpoints;
-pub mod headers;
+pub(crate) mod headers;
 mod http1;
 mod http2;
 mod socket;
@@ -33,7 +33,7 @@ use tokio::{
     time::{timeout, timeout_at},
 };
 
-pub use self::{
+pub(crate) use self::{
     body::{UpstreamBody, check_http2_end},
     endpoint::Endpoint,
     headers::{forwarded::ViaPseudonym, presence::HeaderFlags},
@@ -48,7 +48,7 @@ use self::{
 use crate::{BoxError, tls};
 
 /// The body of an upstream request. Its `size_hint` and `is_end_stream` determine the framing headers.
-pub type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
+pub(crate) type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
 
 /// The validated `[upstream]` configuration section.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -474,7 +474,7 @@ impl Connection {
 ///
 /// # Errors
 /// Returns the reason the connection failed.
-pub async fn check_connectivity(settings: &Settings) -> Result<(), ConnectError> {
+pub(crate) async fn check_connectivity(settings: &Settings) -> Result<(), ConnectError> {
     Upstream::new(settings.clone()).checkout(Freshness::New, Purpose::Streamed).await.map(drop)
 }
 

@@ -84,7 +84,7 @@ pub(super) async fn require_token(
 ///
 /// # Errors
 /// Fails if the OS random number generator fails.
-pub fn generate_token() -> io::Result<String> {
+pub(crate) fn generate_token() -> io::Result<String> {
     let mut random = [0; 32];
     getrandom::fill(&mut random).map_err(|error| io::Error::other(error.to_string()))?;
     Ok(hex::encode(random))
@@ -94,7 +94,7 @@ pub fn generate_token() -> io::Result<String> {
 ///
 /// # Errors
 /// Fails if the file cannot be read or does not contain a token.
-pub fn read_token(path: &Path) -> io::Result<String> {
+pub(crate) fn read_token(path: &Path) -> io::Result<String> {
     let text = fs::read_to_string(path)?;
     let token = text.trim();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {

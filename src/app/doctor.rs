@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::{certificates, fd_limit};
-pub use crate::store::{
+pub(crate) use crate::store::{
     finding::{CheckStatus, Finding},
     unresolved::UnknownTotals,
 };
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Checks the upstream, the store, the certificates, the file descriptor limit and the admin settings.
-pub async fn run_checks(settings: &Settings) -> Vec<Finding> {
+pub(crate) async fn run_checks(settings: &Settings) -> Vec<Finding> {
     // Run sequentially: the checks measure latency, and the store's disk sync would distort concurrent measurements.
     let mut results = vec![check_upstream(settings).await];
     let store_findings = open::inspect(&settings.store).await;
@@ -110,7 +110,7 @@ fn check_admin(settings: &Settings) -> Finding {
 
 /// Counts the unknown records in the index of a PostgreSQL or Redis store, which works even if no instance is running.
 /// Returns `None` if the server is unusable, and for the stores that only the running instance can open.
-pub async fn check_unknown_in_store(settings: &store::Settings) -> Option<Finding> {
+pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option<Finding> {
     match settings.location {
         Location::Memory | Location::File(_) => None,
         // Opening an unused database would create the schema. Without stored ID settings, it has no records to count.
@@ -125,7 +125,7 @@ pub async fn check_unknown_in_store(settings: &store::Settings) -> Option<Findin
 }
 
 /// Describes `totals`. `is_complete` states whether they include every unknown record.
-pub fn describe_unknown_totals(totals: UnknownTotals, is_complete: bool) -> Finding {
+pub(crate) fn describe_unknown_totals(totals: UnknownTotals, is_complete: bool) -> Finding {
     let check = "unknown outcomes";
     match (totals.count, is_complete) {
         (0, true) => Finding::ok(check, "none"),

@@ -17,7 +17,7 @@ use super::{report::Report, value::ParseError};
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
 /// Looks up an environment variable for `${VAR}` expansion.
-pub type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(crate) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// The environment and directory used to resolve `${…}` references.
 pub(super) struct Context<'a> {

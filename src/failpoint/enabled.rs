@@ -27,7 +27,7 @@ pub enum Defect {
 
 /// The position of a failpoint within a store operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
+pub(crate) enum Stage {
     /// Before the operation is sent.
     Before,
     /// After the operation is sent, before its reply is processed.
@@ -37,7 +37,8 @@ pub enum Stage {
 }
 
 /// The version string printed by `--version`.
-pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " built with the `failpoints` feature: for tests only");
+pub(crate) const VERSION: &str =
+    concat!(env!("CARGO_PKG_VERSION"), " built with the `failpoints` feature: for tests only");
 
 const POINTS: [(&str, Point); 9] = [
     ("dispatch", Point::Dispatch),
@@ -83,7 +84,7 @@ struct Trigger {
 
 /// Logs a warning that this is a test build. Exits with code 2 if a failpoint or defect name is invalid, because the
 /// test would otherwise run without injecting anything.
-pub fn announce() {
+pub(crate) fn announce() {
     match &*PLAN {
         Ok(plan) => {
             tracing::warn!(
@@ -99,7 +100,7 @@ pub fn announce() {
 }
 
 /// Marks a failpoint. Kills the process or panics if the environment selects this point.
-pub fn hit(point: Point) {
+pub(crate) fn hit(point: Point) {
     let Ok(plan) = &*PLAN else { return };
     if plan.crash.fires_at(point) {
         print_stderr(&format!("crashing at {}", point_name(point)));
@@ -116,7 +117,7 @@ pub fn hit(point: Point) {
 }
 
 /// Returns whether `ONCEGATE_DEFECT` selects `defect`.
-pub fn is_injected(defect: Defect) -> bool {
+pub(crate) fn is_injected(defect: Defect) -> bool {
     PLAN.as_ref().is_ok_and(|plan| plan.defect == Some(defect))
 }
 

@@ -19,7 +19,7 @@ use std::{borrow::Cow, fmt, str::FromStr};
 use hex::FromHex;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-pub use self::{
+pub(crate) use self::{
     headers::{
         PeerTrust, compared_headers, is_caller_header, is_credential_header, is_csrf_header, strip_untrusted_headers,
     },
@@ -247,7 +247,7 @@ impl Caller {
 
 /// Returns the request's credential and tenant headers, for sending another request on the caller's behalf. Cookies are
 /// limited to those listed in `scope`, except with `forward-auth`.
-pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
+pub(crate) fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
     let rules = &policy.scope;
     let mut selected =
         filter_headers(headers, |name| is_caller_header(rules, name) && policy.key.headers().all(|key| key != name));
@@ -270,7 +270,7 @@ pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Returns `target` with the parameters of `query` that `scope` lists, for sending a request on the caller's behalf.
-pub fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> String {
+pub(crate) fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> String {
     let is_credential = |pair: &&str| {
         form_urlencoded::parse(pair.as_bytes()).any(|(name, _)| rules.query_names().any(|listed| listed == name))
     };
@@ -361,7 +361,7 @@ fn credential<'a>(
 ///
 /// # Errors
 /// Fails if there is more than one `Authorization` header.
-pub fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, CallerError> {
+pub(crate) fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, CallerError> {
     Ok(single_header(headers, &header::AUTHORIZATION)?.and_then(jwt::bearer).filter(|token| !token.is_empty()))
 }
 

@@ -178,7 +178,7 @@ pub enum Settlement {
 /// A record ID stays the same when a key is released and executed again. An operator's verdict is about one attempt,
 /// so it must not be applied to a later attempt whose outcome is also unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Attempt {
+pub(crate) struct Attempt {
     started_at: WallMillis,
     token_hash: u64,
 }
@@ -186,11 +186,11 @@ pub struct Attempt {
 /// The error returned when parsing a malformed [`Attempt`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`attempt` is not valid; copy it unchanged from the record")]
-pub struct InvalidAttempt;
+pub(crate) struct InvalidAttempt;
 
 impl Attempt {
     /// Returns the attempt of the record that has this token and start time.
-    pub fn new(token: ClaimToken, started_at: WallMillis) -> Self {
+    pub(crate) fn new(token: ClaimToken, started_at: WallMillis) -> Self {
         let mut digest = Digest::new("oncegate/attempt/v1");
         digest.part(&token.0);
         let [a, b, c, d, e, f, g, h, ..] = digest.finish();
@@ -200,7 +200,7 @@ impl Attempt {
     /// Returns whether both attempts have the same start time. Unlike equality, this still holds after resolving a
     /// record has replaced its token. It relies on wall clocks, so use it only for reporting.
     #[must_use]
-    pub fn is_same_request(self, other: Self) -> bool {
+    pub(crate) fn is_same_request(self, other: Self) -> bool {
         self.started_at == other.started_at
     }
 }

@@ -43,13 +43,13 @@ use super::{
 };
 
 /// Version byte of a record that is neither encrypted nor compressed.
-pub const VERSION: u8 = 1;
+pub(crate) const VERSION: u8 = 1;
 
 /// Version byte of a record with an encrypted response. The layout before the response is the same as in version 1.
-pub const VERSION_ENCRYPTED: u8 = 2;
+pub(crate) const VERSION_ENCRYPTED: u8 = 2;
 
 /// Version byte of a record with a compressed response. The layout before the response is the same as in version 1.
-pub const VERSION_COMPRESSED: u8 = 3;
+pub(crate) const VERSION_COMPRESSED: u8 = 3;
 
 /// Added to the version byte of a record that has request details.
 const WITH_DETAILS: u8 = 3;
@@ -60,12 +60,12 @@ pub const HEADER_LEN: usize = 122;
 const FINGERPRINT_OFFSET: usize = 50;
 
 /// Number of record ID bytes embedded in a record, to detect a record stored under the wrong ID.
-pub const ID_PREFIX_LEN: usize = 16;
+pub(crate) const ID_PREFIX_LEN: usize = 16;
 
 /// The maximum lease or retention, about 8,900 years. Longer durations are clamped.
 ///
 /// A Lua number represents this value exactly, and adding it to a timestamp cannot overflow.
-pub const MAX_MILLIS: u64 = 1 << 48;
+pub(crate) const MAX_MILLIS: u64 = 1 << 48;
 
 /// The maximum number of headers, or of trailers, in a record. No upstream response exceeds it: HTTP/1.1 is limited to
 /// 500 headers, and HTTP/2 to 256 KiB at a minimum of 32 bytes each.
@@ -104,7 +104,7 @@ fn has_details(bytes: &[u8]) -> bool {
 }
 
 /// Returns the version that an encoded record would have without request details, or `None` if `bytes` is empty.
-pub fn base_version(bytes: &[u8]) -> Option<u8> {
+pub(crate) fn base_version(bytes: &[u8]) -> Option<u8> {
     bytes.first().map(|&version| if has_details(bytes) { version - WITH_DETAILS } else { version })
 }
 
@@ -117,12 +117,12 @@ pub(crate) fn set_base_version(bytes: &mut [u8], version: u8) {
 }
 
 /// Returns the part of `id` that is embedded in the record.
-pub fn id_prefix(id: &RecordId) -> &[u8] {
+pub(crate) fn id_prefix(id: &RecordId) -> &[u8] {
     &id.0[..ID_PREFIX_LEN]
 }
 
 /// Converts a duration to milliseconds, rounded up and clamped between 1 and [`MAX_MILLIS`].
-pub fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     let rounded_up = duration.as_nanos().div_ceil(1_000_000);
     u64::try_from(rounded_up).unwrap_or(MAX_MILLIS).clamp(1, MAX_MILLIS)
 }
@@ -184,7 +184,7 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
 /// # Errors
 /// Fails if the bytes before the response are invalid. Also fails if the record's state has no response: `prefix` must
 /// come from a longer value, and without a response the remaining bytes indicate corruption.
-pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
+pub(crate) fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
     let (record, kind, mut reader) = decode_metadata(id, prefix)?;
     if !reader.has_response(kind)? {
         return Err(TRAILING_BYTES);
@@ -204,13 +204,13 @@ pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, De
 
 /// The [`summary_len`] of a record without request details. It covers the header, a route name (at most 100
 /// characters) and an [`UnknownReason`].
-pub const SUMMARY_LEN: usize = 256;
+pub(crate) const SUMMARY_LEN: usize = 256;
 
 /// The [`summary_len`] of a record with request details, which also covers the longest encrypted references.
-pub const MAX_SUMMARY_LEN: usize = 4096;
+pub(crate) const MAX_SUMMARY_LEN: usize = 4096;
 
 /// Returns a prefix length that is sufficient for [`decode_summary`], for the record that starts with `bytes`.
-pub fn summary_len(bytes: &[u8]) -> usize {
+pub(crate) fn summary_len(bytes: &[u8]) -> usize {
     if has_details(bytes) { MAX_SUMMARY_LEN } else { SUMMARY_LEN }
 }
 
@@ -220,7 +220,7 @@ pub fn summary_len(bytes: &[u8]) -> usize {
 ///
 /// # Errors
 /// Fails if the metadata or the [`UnknownReason`] is invalid. The response is not validated.
-pub fn decode_summary(id: &RecordId, bytes: &Bytes, idle: Duration) -> Result<RecordSummary, DecodeError> {
+pub(crate) fn decode_summary(id: &RecordId, bytes: &Bytes, idle: Duration) -> Result<RecordSummary, DecodeError> {
     let (Record { lease, retention, started_at, route, token, caller, details, .. }, state, _) =
         decode_metadata(id, bytes)?;
     Ok(RecordSummary { state, lease, retention, started_at, route, token, caller, details, idle })
@@ -238,7 +238,7 @@ fn build_state(kind: StateKind, response: Option<StoredResponse>) -> Result<Stat
 ///
 /// # Errors
 /// Fails if those bytes are invalid, or belong to another record ID.
-pub fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, DecodeError> {
+pub(crate) fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, DecodeError> {
     match base_version(bytes) {
         None => return Err(DecodeError::Corrupt("empty value")),
         Some(VERSION | VERSION_ENCRYPTED | VERSION_COMPRESSED) => {}

@@ -56,7 +56,7 @@ pub enum BypassReason {
 }
 
 /// Decides whether a request is protected. `body` is `None` if the body has not been read yet.
-pub fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+pub(crate) fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
     match policy.mode {
         Mode::Off => Admission::Bypass(BypassReason::Off),
         Mode::Enforce => admit_enforcing(policy, head, body),
@@ -123,7 +123,7 @@ pub(crate) fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
 ///
 /// Repeated headers are ambiguous, as is a comma-separated list, which an intermediary may produce from them (RFC 9110
 /// §5.3).
-pub fn is_grpc(headers: &HeaderMap) -> bool {
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     const PREFIX: &[u8] = b"application/grpc";
     let mut lines = headers.get_all(header::CONTENT_TYPE).iter();
     let (Some(value), None) = (lines.next(), lines.next()) else { return false };
@@ -134,7 +134,7 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 /// Returns whether any `Connection` header lists a name that satisfies `predicate`. Names are passed in lowercase.
 ///
 /// The value is split as bytes, so that a non-ASCII byte cannot hide the other names.
-pub fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
+pub(crate) fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
     headers.get_all(header::CONNECTION).iter().any(|line| {
         line.as_bytes()
             .split(|&byte| byte == b',')

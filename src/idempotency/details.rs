@@ -10,17 +10,17 @@ use http::Method;
 use super::stamp::Stamp;
 
 /// The maximum number of references in a record.
-pub const MAX_REFERENCES: usize = 8;
+pub(crate) const MAX_REFERENCES: usize = 8;
 
 /// The maximum length in bytes of [`Reference::source`].
-pub const MAX_SOURCE_LEN: usize = 128;
+pub(crate) const MAX_SOURCE_LEN: usize = 128;
 
 /// The maximum length in bytes of [`Reference::value`].
-pub const MAX_VALUE_LEN: usize = 255;
+pub(crate) const MAX_VALUE_LEN: usize = 255;
 
 /// The [`Reference::source`] of the path that `keep_path` stores until the record is completed. It is empty, so that it
 /// differs from every entry of the `reference` setting.
-pub const KEPT_PATH: &str = "";
+pub(crate) const KEPT_PATH: &str = "";
 
 /// Describes the request that claimed a record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

@@ -86,14 +86,14 @@ static METHOD_OVERRIDES: [HeaderName; 3] = [
 ];
 
 /// Returns whether the lowercase header `name` is a method override, treating underscores as hyphens.
-pub fn is_method_override(name: &str) -> bool {
+pub(crate) fn is_method_override(name: &str) -> bool {
     METHOD_OVERRIDES.iter().any(|canonical| is_same_name(canonical.as_str(), name))
 }
 
 /// Returns the valid methods in all method override headers, in uppercase.
 ///
 /// Every list element is included, because some frameworks use the first and others the last.
-pub fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> + '_ {
+pub(crate) fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> + '_ {
     headers
         .iter()
         .filter(|(name, _)| is_method_override(name.as_str()))

@@ -9,7 +9,7 @@ use super::{
 
 /// The result of [`find_key`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KeyLookup<'r> {
+pub(crate) enum KeyLookup<'r> {
     /// The key, and the first source that is present.
     Found(IdempotencyKey, &'r KeySource),
     /// No source is present.
@@ -23,7 +23,7 @@ pub enum KeyLookup<'r> {
 ///
 /// # Errors
 /// Fails if that key is invalid or ambiguous, or if the body may contain a key but cannot be parsed.
-pub fn find_key<'r>(
+pub(crate) fn find_key<'r>(
     rules: &'r KeyRules,
     fingerprint: &FingerprintRules,
     head: &RequestHead<'_>,

@@ -11,7 +11,7 @@ use super::{
 
 /// A change that an operator requests through the admin API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum OperatorAction {
+pub(crate) enum OperatorAction {
     /// Sets the result of an operation whose outcome is unknown.
     Resolve(Resolution),
     /// Deletes the record, so that the key can execute again.
@@ -23,7 +23,7 @@ pub enum OperatorAction {
 
 /// The actual outcome of an operation, as determined by an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Resolution {
+pub(crate) enum Resolution {
     /// The upstream did not and will not execute the request. The key becomes free.
     NotExecuted,
     /// The upstream executed the request. Retries receive this response, or `answer-not-kept` if there is none.
@@ -32,7 +32,7 @@ pub enum Resolution {
 
 /// The result of reading the record that an action applies to.
 #[derive(Clone, Copy, Debug)]
-pub enum Lookup<'a> {
+pub(crate) enum Lookup<'a> {
     /// There is no record.
     NotFound,
     /// The record cannot be decoded.
@@ -43,7 +43,7 @@ pub enum Lookup<'a> {
 
 /// The reason an operator action is not allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ActionError {
+pub(crate) enum ActionError {
     /// There is no record.
     NotFound,
     /// The claim is live and its holder will store the outcome. Only a forced release is allowed.
@@ -64,7 +64,11 @@ pub enum ActionError {
 ///
 /// # Errors
 /// Fails if the record's state does not allow the action.
-pub fn decide(action: &OperatorAction, lookup: Lookup<'_>, token: ClaimToken) -> Result<(Expect, Write), ActionError> {
+pub(crate) fn decide(
+    action: &OperatorAction,
+    lookup: Lookup<'_>,
+    token: ClaimToken,
+) -> Result<(Expect, Write), ActionError> {
     let current = match lookup {
         Lookup::NotFound => return Err(ActionError::NotFound),
         Lookup::Unreadable => {
@@ -110,7 +114,7 @@ pub fn decide(action: &OperatorAction, lookup: Lookup<'_>, token: ClaimToken) ->
 /// How a request's result compares with its record, when the record was resolved or claimed again before the request
 /// finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum LateOutcome {
+pub(crate) enum LateOutcome {
     /// The outcome does not contradict the record.
     Consistent,
     /// The request was not executed, but the record was resolved as executed. Retries receive the wrong result.
@@ -122,7 +126,7 @@ pub enum LateOutcome {
 }
 
 /// Compares a claim holder's final `write` with the `current` record that it conflicted with.
-pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
+pub(crate) fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
     // `Some` if an operator or probe completed the record as executed, and `None` if it belongs to a request.
     let resolver = current.token.resolver();
     match (write, resolver) {

@@ -4,9 +4,10 @@ use std::{fmt, time::Duration};
 
 use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
 
+pub use super::key::KeyRules;
 use super::{extract::FieldSource, probe::ProbePlan, reference::ReferenceSource, release_rule::ReleaseRule};
-pub use super::{
-    key::{KeyPattern, KeyRules, KeySource},
+pub(crate) use super::{
+    key::{KeyPattern, KeySource},
     status::{StatusClass, StatusClasses, StatusPattern},
 };
 

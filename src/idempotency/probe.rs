@@ -3,7 +3,7 @@
 //! A probe is answered either by its status or, with `probe.match`, by its JSON body. [`verdict`] interprets the
 //! response, and `proxy::probe` sends the requests.
 
-pub mod verdict;
+pub(crate) mod verdict;
 
 use std::{fmt, time::Duration};
 
@@ -68,7 +68,7 @@ impl ProbePlan {
 }
 
 /// Percent-encodes all but the unreserved characters (RFC 3986 §2.3).
-pub fn escape(value: &str) -> String {
+pub(crate) fn escape(value: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(value, ESCAPED).to_string()
 }
@@ -93,7 +93,7 @@ pub enum Placeholder {
 }
 
 /// Returns the value of a placeholder, or `None` if it is missing or unreadable.
-pub type Values<'a> = &'a (dyn Fn(&Placeholder) -> Option<String> + Sync);
+pub(crate) type Values<'a> = &'a (dyn Fn(&Placeholder) -> Option<String> + Sync);
 
 /// Text with placeholders, such as `/shops/{shop}/payments?order_id={json:/order_id}`. `Display` uses this syntax.
 ///

@@ -22,7 +22,7 @@ pub enum ReferenceSource {
 
 /// Returns the references of a request. Omits values that are missing, empty, repeated or unparsable, and shortens
 /// values to [`MAX_VALUE_LEN`] bytes.
-pub fn collect(
+pub(crate) fn collect(
     sources: &[ReferenceSource],
     head: &RequestHead<'_>,
     body: &[u8],
@@ -42,7 +42,7 @@ pub fn collect(
 
 /// Returns the extra reference in which the `keep_path` setting stores the request path until the record is completed.
 /// `path` must not include the query.
-pub fn kept_path(path: &str) -> Reference {
+pub(crate) fn kept_path(path: &str) -> Reference {
     Reference { source: KEPT_PATH.to_owned(), value: shorten(path.to_owned()) }
 }
 

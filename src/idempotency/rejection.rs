@@ -117,7 +117,7 @@ impl Rejection {
 
 /// Returns the `Retry-After` seconds for an operation that has been running for `age`: the age itself, clamped between
 /// 1 and 30.
-pub fn retry_after(age: Duration) -> u64 {
+pub(crate) fn retry_after(age: Duration) -> u64 {
     age.as_secs().clamp(1, 30)
 }
 

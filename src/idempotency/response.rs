@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use super::policy::ReplayRules;
 
 /// Headers or trailers in order, including repeated names.
-pub type HeaderList = Vec<(HeaderName, HeaderValue)>;
+pub(crate) type HeaderList = Vec<(HeaderName, HeaderValue)>;
 
 /// An upstream response as stored in a record.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -125,7 +125,7 @@ impl fmt::Debug for StoredBody {
 /// Returns the headers to store for replay, in order.
 ///
 /// The `upstream` module must already have removed hop-by-hop headers.
-pub fn replayable_headers(headers: &HeaderMap, rules: &ReplayRules) -> HeaderList {
+pub(crate) fn replayable_headers(headers: &HeaderMap, rules: &ReplayRules) -> HeaderList {
     headers
         .iter()
         .filter(|(name, _)| is_replayable(name, rules))
@@ -161,28 +161,28 @@ pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
 pub const TRACE_LINK_HEADER: &str = REPLAYED_HEADER;
 
 /// Inserts [`TRACE_LINK_HEADER`] as the first header.
-pub fn set_trace_link(headers: &mut HeaderList, traceparent: HeaderValue) {
+pub(crate) fn set_trace_link(headers: &mut HeaderList, traceparent: HeaderValue) {
     headers.insert(0, (HeaderName::from_static(TRACE_LINK_HEADER), traceparent));
 }
 
 /// Returns the stored [`TRACE_LINK_HEADER`], if any. The value comes from the store and must be treated as untrusted.
-pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
+pub(crate) fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
     headers.first().filter(|(name, _)| name == TRACE_LINK_HEADER).map(|(_, value)| value)
 }
 
 /// The header name under which a record stores a short hash of the request body, on a route that does not compare
 /// bodies. It is used only to report replays to a request with a different body. The borrowed name is never replayed.
-pub const BODY_HASH_HEADER: &str = STATUS_HEADER;
+pub(crate) const BODY_HASH_HEADER: &str = STATUS_HEADER;
 
 /// The header name that marks a stored response whose content coding the first request did not accept. The upstream
 /// sends that coding regardless of `Accept-Encoding`, so a replay never decodes it.
 /// The marker is unrelated to `TE`: it only borrows a name that is never replayed.
-pub const UNREQUESTED_CODING_HEADER: &str = "te";
+pub(crate) const UNREQUESTED_CODING_HEADER: &str = "te";
 
 /// The response header that reports how a request with an idempotency key was handled.
-pub const STATUS_HEADER: &str = "idempotency-status";
+pub(crate) const STATUS_HEADER: &str = "idempotency-status";
 /// The response header that marks a replay.
-pub const REPLAYED_HEADER: &str = "idempotent-replayed";
+pub(crate) const REPLAYED_HEADER: &str = "idempotent-replayed";
 
 /// Returns whether a header applies to a single response only, and would be wrong in a later replay.
 fn is_per_response(name: &str) -> bool {

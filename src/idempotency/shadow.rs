@@ -86,10 +86,10 @@ impl ShadowDecision {
 const OUTCOME_UNKNOWN: &str = "outcome-unknown";
 
 /// The log target for shadow decisions, which `oncegate report` filters on.
-pub const LOG_TARGET: &str = concat!(env!("CARGO_CRATE_NAME"), "::shadow");
+pub(crate) const LOG_TARGET: &str = concat!(env!("CARGO_CRATE_NAME"), "::shadow");
 
 /// The label used in place of a decision when a request could not be observed.
-pub const NOT_OBSERVED: &str = "not_observed";
+pub(crate) const NOT_OBSERVED: &str = "not_observed";
 
 /// Shadow mode counters for one route.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,12 +155,12 @@ impl ShadowStats {
 
 /// Derives the ID of a shadow record. Its namespace contains a newline, which no configured namespace can, so enforcing
 /// routes never read shadow records.
-pub fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> RecordId {
+pub(crate) fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> RecordId {
     RecordId::derive(&format!("{namespace}\n{}", RouteName::SHADOW), caller, key)
 }
 
 /// Returns whether fingerprinting must buffer the body rather than hash it while streaming.
-pub fn needs_whole_body(rules: &FingerprintRules, headers: &HeaderMap) -> bool {
+pub(crate) fn needs_whole_body(rules: &FingerprintRules, headers: &HeaderMap) -> bool {
     match rules.body {
         BodyFormat::Auto => is_multipart(headers),
         BodyFormat::Raw | BodyFormat::None => false,
@@ -170,17 +170,17 @@ pub fn needs_whole_body(rules: &FingerprintRules, headers: &HeaderMap) -> bool {
 
 /// Hashes a request body while it streams to the upstream.
 #[derive(Clone, Debug, Default)]
-pub struct BodyHasher(Sha256);
+pub(crate) struct BodyHasher(Sha256);
 
 impl BodyHasher {
     /// Adds the next chunk of the body.
-    pub fn update(&mut self, bytes: &[u8]) {
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
     /// Returns the request's fingerprint. It is comparable only with other fingerprints from a `BodyHasher`.
     #[must_use]
-    pub fn fingerprint(self, rules: &FingerprintRules, head: &RequestHead<'_>) -> Fingerprint {
+    pub(crate) fn fingerprint(self, rules: &FingerprintRules, head: &RequestHead<'_>) -> Fingerprint {
         let bodiless = FingerprintRules { body: BodyFormat::None, ..rules.clone() };
         let mut digest = Digest::new("oncegate/fingerprint/shadow/v1");
         digest.part(&Fingerprint::compute(&bodiless, head, b"").0);
@@ -195,13 +195,17 @@ impl BodyHasher {
 }
 
 /// Returns the response stored in a shadow record: a status without headers or body. `TooLarge` is only a placeholder.
-pub fn status_only(status: StatusCode) -> StoredResponse {
+pub(crate) fn status_only(status: StatusCode) -> StoredResponse {
     StoredResponse { status: Some(status), headers: Vec::new(), body: StoredBody::NotStored(NotStored::TooLarge) }
 }
 
 /// Adapts a claim request for shadow mode. Shadow claims are never renewed, so the lease is extended to cover
 /// `max_execution`.
-pub fn claim_request(request: ClaimRequest, policy: &Policy, max_execution: std::time::Duration) -> ClaimRequest {
+pub(crate) fn claim_request(
+    request: ClaimRequest,
+    policy: &Policy,
+    max_execution: std::time::Duration,
+) -> ClaimRequest {
     ClaimRequest {
         lease: max_execution.max(policy.lease).min(policy.retention),
         route: RouteName::from(RouteName::SHADOW),

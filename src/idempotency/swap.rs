@@ -275,7 +275,7 @@ impl WriteKind {
 
 /// What a swap requires of a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Transition {
+pub(crate) struct Transition {
     /// When the write is applied.
     pub when: Condition,
     /// What the write is for.
@@ -284,7 +284,7 @@ pub struct Transition {
 
 impl Transition {
     /// The state transition table. An unlisted combination matches nothing. `Store::swap` handles `Unreadable` itself.
-    pub fn new(expect: Expect, write: &Write) -> Self {
+    pub(crate) fn new(expect: Expect, write: &Write) -> Self {
         use Phase::{Absent, Completed, LeaseExpired, Released, Running, Unknown};
         use WriteKind as Kind;
         let (kind, phases): (_, &[Phase]) = match (expect, write) {

@@ -18,7 +18,7 @@ const MAX_KEYS: usize = 100;
 
 /// The usable public keys of a JWKS.
 #[derive(Debug)]
-pub struct KeySet {
+pub(crate) struct KeySet {
     keys: Vec<Key>,
     /// Number of entries that were malformed, of an unsupported type or not meant for signatures.
     pub skipped: usize,
@@ -26,7 +26,7 @@ pub struct KeySet {
 
 /// An error parsing a JWKS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum KeySetError {
+pub(crate) enum KeySetError {
     /// The document is not a JSON object with a `keys` array.
     #[error("not a JSON Web Key Set: expected a JSON object with a `keys` array")]
     Malformed,
@@ -54,7 +54,7 @@ impl KeySet {
     ///
     /// # Errors
     /// Fails if the document is malformed, has too many keys or has no usable key.
-    pub fn parse(json: &[u8]) -> Result<Self, KeySetError> {
+    pub(crate) fn parse(json: &[u8]) -> Result<Self, KeySetError> {
         let set: Value = serde_json::from_slice(json).map_err(|_| KeySetError::Malformed)?;
         let listed = set.get("keys").and_then(Value::as_array).ok_or(KeySetError::Malformed)?;
         if listed.len() > MAX_KEYS {
@@ -68,7 +68,7 @@ impl KeySet {
     }
 
     /// Returns the number of usable keys.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.keys.len()
     }
 

@@ -32,10 +32,10 @@ use crate::{
 };
 
 /// The readiness failure reported while no keys are available.
-pub const NO_KEYS: &str = "jwt: no signing keys available";
+pub(crate) const NO_KEYS: &str = "jwt: no signing keys available";
 
 /// Timeout for one JWKS download.
-pub const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 const MAX_JWKS_BYTES: usize = 256 << 10;
 

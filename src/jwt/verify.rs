@@ -125,7 +125,7 @@ impl From<jsonwebtoken::errors::Error> for TokenError {
 ///
 /// # Errors
 /// Fails if the token is malformed, or its signature, validity period, issuer or audience is not accepted.
-pub fn verify(token: &[u8], keys: &KeySet, rules: &ClaimRules) -> Result<VerifiedToken, TokenError> {
+pub(crate) fn verify(token: &[u8], keys: &KeySet, rules: &ClaimRules) -> Result<VerifiedToken, TokenError> {
     // Keys supplied by the token itself (`jwk`, `jku`, `x5c`) are ignored.
     let Header { alg, kid, .. } = parse_header(token)?;
     let kid = kid.as_deref();
@@ -149,7 +149,7 @@ pub fn verify(token: &[u8], keys: &KeySet, rules: &ClaimRules) -> Result<Verifie
 ///
 /// # Errors
 /// Fails if the token cannot be parsed.
-pub fn unverified_claims(token: &[u8]) -> Result<VerifiedToken, TokenError> {
+pub(crate) fn unverified_claims(token: &[u8]) -> Result<VerifiedToken, TokenError> {
     parse_header(token)?;
     jsonwebtoken::dangerous::insecure_decode_claims::<Claims>(token)?.into_identity()
 }

@@ -13,7 +13,7 @@ use percent_encoding::percent_decode_str;
 /// This decodes unreserved characters and `%2F`, removes `;parameters`, merges slashes, resolves dot segments and
 /// removes a trailing slash, in that order. Case, backslashes, suffixes, double encoding and the asterisk form (`*`)
 /// are unchanged.
-pub fn canonical(path: &str) -> Cow<'_, str> {
+pub(crate) fn canonical(path: &str) -> Cow<'_, str> {
     let path = without_query(path);
     if path == "*" || is_canonical(path) {
         return Cow::Borrowed(path);

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// An atomically updatable [`Instant`] with millisecond precision.
 #[derive(Debug)]
-pub struct AtomicInstant {
+pub(crate) struct AtomicInstant {
     created: Instant,
     /// Milliseconds from `created` to the last update.
     last: AtomicU64,
@@ -23,22 +23,22 @@ impl Default for AtomicInstant {
 
 impl AtomicInstant {
     /// Creates a timestamp set to the current time.
-    pub fn now() -> Self {
+    pub(crate) fn now() -> Self {
         Self { created: Instant::now(), last: AtomicU64::new(0) }
     }
 
     /// Sets the timestamp to the current time.
-    pub fn touch(&self) {
+    pub(crate) fn touch(&self) {
         self.last.store(u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX), Relaxed);
     }
 
     /// Returns the time at which this value was created.
-    pub fn created(&self) -> Instant {
+    pub(crate) fn created(&self) -> Instant {
         self.created
     }
 
     /// Returns the time of the last update, rounded down by up to a millisecond.
-    pub fn last(&self) -> Instant {
+    pub(crate) fn last(&self) -> Instant {
         self.created + Duration::from_millis(self.last.load(Relaxed))
     }
 }

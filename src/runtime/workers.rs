@@ -28,7 +28,7 @@ pub(crate) fn current_index() -> usize {
 }
 
 /// Returns `TOKIO_WORKER_THREADS` if it is set, and otherwise the number of available CPUs.
-pub fn default_count() -> usize {
+pub(crate) fn default_count() -> usize {
     let configured = env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse::<NonZero<usize>>().ok());
     configured.or_else(|| thread::available_parallelism().ok()).map_or(1, NonZero::get)
 }
@@ -113,7 +113,7 @@ impl Drop for Assignment {
 ///
 /// # Errors
 /// Fails if the I/O driver cannot be created, for example for lack of file descriptors.
-pub fn build_runtime() -> io::Result<Runtime> {
+pub(crate) fn build_runtime() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().global_queue_interval(3).thread_name("oncegate").build()
 }
 

@@ -23,7 +23,7 @@ use crate::idempotency::{
 };
 
 /// The most bytes of a row that a backend returns, except for [`Part::Full`].
-pub const HEAD_LEN: usize = 16 << 10;
+pub(crate) const HEAD_LEN: usize = 16 << 10;
 
 /// Linearizable storage of rows with expiry, timed by the backend's own clock. A row is absent from the moment that its
 /// retention ends.

@@ -28,7 +28,7 @@ impl fmt::Debug for Credentials {
 }
 
 /// Reads the current credentials from files. It may block. Its error is logged, so it must not contain secrets.
-pub type CredentialReader = Arc<dyn Fn() -> Result<Credentials, String> + Send + Sync>;
+pub(crate) type CredentialReader = Arc<dyn Fn() -> Result<Credentials, String> + Send + Sync>;
 
 /// The sources of newer credentials than those in the store's settings.
 #[derive(Clone, Debug, Default)]

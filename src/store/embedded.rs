@@ -49,7 +49,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to an open embedded store. Dropping it closes the files.
 #[derive(Debug)]
-pub struct EmbeddedBackend {
+pub(crate) struct EmbeddedBackend {
     /// `None` only during drop.
     queue: Option<SyncSender<Command>>,
     timeout: Duration,

@@ -24,7 +24,7 @@ const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes
 
 /// How to handle settings that differ from those in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConfigChange {
+pub(crate) enum ConfigChange {
     /// Fail, unless they are the previous settings.
     Refused,
     /// Store them as the accepted settings (`--accept-config-change`).
@@ -87,7 +87,7 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
 }
 
 /// Reports what a start with `own` would do, given the result of reading the `stored` value.
-pub fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Finding {
+pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Finding {
     let check = "store configuration";
     match stored.map(|stored| compare(own, stored.as_deref()).0) {
         _ if !own.is_enforcing() => Finding::ok(check, "not compared, because no route enforces idempotency"),
@@ -120,7 +120,7 @@ enum CheckError {
 }
 
 /// One instance's check. The owner must keep polling [`watch`](Self::watch).
-pub struct IdCheck {
+pub(crate) struct IdCheck {
     store: Arc<Store>,
     own: IdSettings,
     /// Set until the check at startup has passed.
@@ -136,7 +136,7 @@ impl IdCheck {
     ///
     /// # Errors
     /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts that.
-    pub async fn start(store: Arc<Store>, own: IdSettings, change: ConfigChange) -> Result<Self, Mismatch> {
+    pub(crate) async fn start(store: Arc<Store>, own: IdSettings, change: ConfigChange) -> Result<Self, Mismatch> {
         let tolerance = if change == ConfigChange::Accepted { Tolerance::Anything } else { Tolerance::Rollback };
         let mut check = Self { store, own, pending: Some(tolerance), last_seen: None, data_losses: 0 };
         check.check_pending().await?;
@@ -146,7 +146,7 @@ impl IdCheck {
     /// Completes the check at startup, and returns only if that finds a mismatch. Cancel-safe.
     ///
     /// After a data loss, also writes the settings back if they are missing, so that the next deploy is still checked.
-    pub async fn watch(&mut self) -> Mismatch {
+    pub(crate) async fn watch(&mut self) -> Mismatch {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if let Err(mismatch) = self.check_pending().await {
@@ -168,7 +168,7 @@ impl IdCheck {
     ///
     /// # Errors
     /// Returns the reason if either changes record IDs, or if that cannot be ruled out.
-    pub async fn reload(&mut self, new: IdSettings, after_restart: &IdSettings) -> Result<(), String> {
+    pub(crate) async fn reload(&mut self, new: IdSettings, after_restart: &IdSettings) -> Result<(), String> {
         let refuse = |mismatch| format!("{mismatch}. To apply the change, restart with --accept-config-change");
         let changes = [new.changes_from(&self.own), after_restart.changes_from(&new)].concat();
         if !changes.is_empty() {

@@ -8,10 +8,10 @@ use std::{fmt, str::FromStr};
 use crate::idempotency::{RecordId, RecordSummary, codec::DecodeError};
 
 /// Upper bound on the requested number of records per page.
-pub const MAX_PAGE_SIZE: usize = 500;
+pub(crate) const MAX_PAGE_SIZE: usize = 500;
 
 /// Maximum number of record IDs in a cursor, which has to fit in a URL.
-pub const MAX_PENDING_IDS: usize = 100;
+pub(crate) const MAX_PENDING_IDS: usize = 100;
 
 /// A position in a listing. Only the store that returned it can interpret it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,7 +12,7 @@ const MAX_TIMEOUTS: u32 = 4;
 
 /// The result of [`swap_with_retry`].
 #[derive(Debug)]
-pub struct RetriedSwap {
+pub(crate) struct RetriedSwap {
     /// The result of the last attempt.
     pub swapped: SwapResult,
     /// Whether an earlier attempt got no reply and could still be applied later.
@@ -24,7 +24,7 @@ pub struct RetriedSwap {
 /// # Errors
 /// Returns the last error. An earlier [`StoreError::Indeterminate`] takes precedence over all errors except `Corrupt`
 /// and `UnsafeClaim`, because a later failure does not prove that the earlier write was not applied.
-pub async fn swap_with_retry(
+pub(crate) async fn swap_with_retry(
     store: &Store,
     id: &RecordId,
     expect: Expect,

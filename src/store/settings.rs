@@ -66,7 +66,7 @@ impl Settings {
 }
 
 /// The default `store.quarantine`. Most clients stop retrying automatically within a minute.
-pub const QUARANTINE: Duration = Duration::from_secs(60);
+pub(crate) const QUARANTINE: Duration = Duration::from_secs(60);
 
 /// The parsed `store.url`. In [`Settings`], it includes `store.password`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -151,7 +151,7 @@ struct Watcher {
 }
 
 /// Registers the gauges and starts the task. It stops, and releases `store`, when the listener closes.
-pub fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdown) {
+pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdown) {
     let gauges = Arc::new(ArcSwap::from_pointee(Gauges::default()));
     let (sampled, weak_metrics) = (Arc::clone(&gauges), Arc::downgrade(metrics));
     metrics.register_sampler(move || {

@@ -21,7 +21,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-pub use self::{
+pub(crate) use self::{
     label_values::{
         CertificateRole, Limit, ProbeVerdict, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase,
     },

@@ -20,15 +20,17 @@ mod spans;
 #[cfg(feature = "otlp")]
 mod tracer;
 
+#[cfg(not(feature = "otlp"))]
+pub use noop::Tracer;
+#[cfg(not(feature = "otlp"))]
+pub(crate) use noop::{RequestSpan, SpanParent, UpstreamSpan};
 #[cfg(feature = "otlp")]
-pub use spans::{RequestSpan, SpanParent, UpstreamSpan};
+pub(crate) use spans::{RequestSpan, SpanParent, UpstreamSpan};
 #[cfg(feature = "otlp")]
 pub use tracer::Tracer;
-#[cfg(not(feature = "otlp"))]
-pub use {noop::RequestSpan, noop::SpanParent, noop::Tracer, noop::UpstreamSpan};
 
 /// Whether this binary can export traces.
-pub const BUILT_IN: bool = cfg!(feature = "otlp");
+pub(crate) const BUILT_IN: bool = cfg!(feature = "otlp");
 
 /// The `[telemetry]` section of the configuration. `OTEL_*` variables take precedence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,7 +41,7 @@ pub struct Settings {
 
 /// The environment variables that set the collector's URL, in order of precedence. The first holds a full URL and the
 /// second a base URL.
-pub const ENDPOINT_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+pub(crate) const ENDPOINT_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
 /// Returns the first of [`ENDPOINT_VARS`] that is set, unless export is disabled.
 fn endpoint_variable() -> Option<&'static str> {

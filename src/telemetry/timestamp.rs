@@ -16,7 +16,7 @@ pub fn rfc3339(at: WallMillis) -> String {
 }
 
 /// Like [`rfc3339`], without milliseconds: `2026-12-01T04:18:48Z`.
-pub fn rfc3339_seconds(at: WallMillis) -> String {
+pub(crate) fn rfc3339_seconds(at: WallMillis) -> String {
     humantime::format_rfc3339_seconds(clamp(at)).to_string()
 }
 

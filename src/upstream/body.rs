@@ -94,7 +94,7 @@ impl Body for TrackedBody {
 ///
 /// # Errors
 /// Returns an error if the body was truncated.
-pub fn check_http2_end(body: &impl Body) -> Result<(), BoxError> {
+pub(crate) fn check_http2_end(body: &impl Body) -> Result<(), BoxError> {
     if !body.is_end_stream() { Err("the HTTP/2 stream was reset before the end of the body".into()) } else { Ok(()) }
 }
 

@@ -20,7 +20,7 @@ use http::{
     request, response,
 };
 
-pub use self::forwarded::is_forwarding;
+pub(crate) use self::forwarded::is_forwarding;
 use self::forwarded::{HeaderEdit, ViaPseudonym};
 use super::{HeaderFlags, HostPolicy, Settings};
 use crate::idempotency::{
@@ -30,7 +30,7 @@ use crate::idempotency::{
 
 /// How a request reached the proxy.
 #[derive(Clone, Copy, Debug)]
-pub struct ClientHop<'a> {
+pub(crate) struct ClientHop<'a> {
     /// The peer address, or `None` on a Unix socket.
     pub peer: Option<IpAddr>,
     /// Whether the peer is in `server.trusted_proxies`, so that its forwarding headers are preserved.
@@ -47,7 +47,7 @@ pub struct ClientHop<'a> {
 
 /// How a request is forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestKind {
+pub(crate) enum RequestKind {
     /// The request has claimed its idempotency key, and its body is buffered. `Upgrade`, `Expect` and trailers are
     /// removed.
     Protected,
@@ -60,7 +60,7 @@ pub enum RequestKind {
 
 /// An error from [`rewrite_request`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RewriteError {
+pub(crate) enum RewriteError {
     /// The headers exceed the capacity of a `HeaderMap`.
     #[error("too many headers")]
     TooManyHeaders,
@@ -79,7 +79,7 @@ impl From<header::MaxSizeReached> for RewriteError {
 ///
 /// [`rewrite_request`] stores them in the request extensions so that they are also removed from the trailers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NominatedHeaders {
+pub(crate) struct NominatedHeaders {
     names: Vec<Box<[u8]>>,
     /// Additional names set by [`exclude_from_trailers`]. Hyphens and underscores compare equal.
     excluded_trailers: Arc<[HeaderName]>,
@@ -117,7 +117,7 @@ const FRAMING: [&str; 3] = ["host", "content-length", "transfer-encoding"];
 ///
 /// # Errors
 /// Returns an error if there are too many headers or the authority is invalid.
-pub fn rewrite_request(
+pub(crate) fn rewrite_request(
     mut parts: request::Parts,
     flags: HeaderFlags,
     hop: &ClientHop<'_>,
@@ -300,7 +300,7 @@ fn can_keep_response_headers(headers: &HeaderMap, flags: HeaderFlags, nominated:
 }
 
 /// Returns the names listed in `Connection`, other than `close` and the standard hop-by-hop and framing headers.
-pub fn nominated(headers: &HeaderMap) -> NominatedHeaders {
+pub(crate) fn nominated(headers: &HeaderMap) -> NominatedHeaders {
     let values = headers.get_all(header::CONNECTION);
     let mut names = Vec::new();
     for member in values.iter().flat_map(list_members) {
@@ -317,7 +317,7 @@ pub fn nominated(headers: &HeaderMap) -> NominatedHeaders {
 
 /// Marks `names`, and their spellings with underscores, for removal from the request's trailers. An upstream that
 /// merges trailers into headers would otherwise trust values that the proxy never checked.
-pub fn exclude_from_trailers(head: &mut request::Parts, names: &Arc<[HeaderName]>) {
+pub(crate) fn exclude_from_trailers(head: &mut request::Parts, names: &Arc<[HeaderName]>) {
     head.extensions.get_or_insert_default::<NominatedHeaders>().excluded_trailers = Arc::clone(names);
 }
 
@@ -332,7 +332,7 @@ impl NominatedHeaders {
 }
 
 /// Returns the trimmed, non-empty members of a comma-separated header value (RFC 9110 §5.6.1).
-pub fn list_members(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn list_members(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
     value.as_bytes().split(|byte| *byte == b',').map(trim_ows).filter(|member| !member.is_empty())
 }
 

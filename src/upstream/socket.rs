@@ -20,7 +20,7 @@ use tokio_rustls::client::TlsStream;
 /// By default the kernel buffers megabytes and reports the socket writable only after much of that has drained, so a
 /// slow but steady reader can appear stalled for minutes. Accepted connections inherit the option from their listener.
 /// Errors are ignored.
-pub fn limit_unsent_bytes(tcp: &impl AsFd) {
+pub(crate) fn limit_unsent_bytes(tcp: &impl AsFd) {
     const MAX_UNSENT_BYTES: u32 = 128 << 10;
     let _ = SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
 }

@@ -85,18 +85,18 @@ fn stems<'a>(name: &'a str, endings: &'static [&'static str]) -> impl Iterator<I
 }
 
 /// Returns whether the header's name marks it as a credential, as opposed to a tenant ID.
-pub fn is_credential_header(name: &HeaderName) -> bool {
+pub(crate) fn is_credential_header(name: &HeaderName) -> bool {
     classify(name) == Some(Kind::Credential)
 }
 
 /// Returns whether the header is a CSRF token, such as WordPress's `X-WP-Nonce`, without which the upstream may ignore
 /// a session cookie.
-pub fn is_csrf_header(name: &HeaderName) -> bool {
+pub(crate) fn is_csrf_header(name: &HeaderName) -> bool {
     ["antiforgery", "csrf", "nonce", "requesttoken", "xsrf"].iter().any(|word| name.as_str().contains(word))
 }
 
 /// Returns whether the upstream may use the header `name` to determine the caller or tenant.
-pub fn is_caller_header(rules: &ScopeRules, name: &HeaderName) -> bool {
+pub(crate) fn is_caller_header(rules: &ScopeRules, name: &HeaderName) -> bool {
     rules.caller_headers.include.contains(name)
         || is_in_scope(rules, name)
         || rules.forward_auth.as_ref().is_some_and(|auth| *name == header::COOKIE || auth.headers.contains(name))
@@ -105,7 +105,7 @@ pub fn is_caller_header(rules: &ScopeRules, name: &HeaderName) -> bool {
 
 /// Returns the request's tenant and credential headers that are not listed in `scope` and must not differ in a retry,
 /// sorted by name.
-pub fn compared_headers<'a>(rules: &ScopeRules, headers: &'a HeaderMap) -> Vec<&'a HeaderName> {
+pub(crate) fn compared_headers<'a>(rules: &ScopeRules, headers: &'a HeaderMap) -> Vec<&'a HeaderName> {
     let is_compared = |name: &&HeaderName| {
         if is_in_scope(rules, name) {
             return false;
@@ -152,7 +152,7 @@ fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: 
 
 /// Whether a peer is in `server.trusted_proxies`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PeerTrust {
+pub(crate) enum PeerTrust {
     /// It may set identity headers.
     Trusted,
     /// It may not.
@@ -164,7 +164,7 @@ pub enum PeerTrust {
 /// `names` are the headers that `scope` lists as `trusted-header:NAME`. To prevent spoofing, they are removed unless
 /// the peer is in `server.trusted_proxies`. Aliases that differ only in `_` and `-` are always removed: many servers
 /// treat them as the same header, and a trusted proxy may forward them from a client.
-pub fn strip_untrusted_headers(headers: &HeaderMap, names: &[HeaderName], peer: PeerTrust) -> Option<HeaderMap> {
+pub(crate) fn strip_untrusted_headers(headers: &HeaderMap, names: &[HeaderName], peer: PeerTrust) -> Option<HeaderMap> {
     let is_untrusted = |name: &HeaderName| {
         names.iter().any(|listed| {
             let is_allowed = peer == PeerTrust::Trusted && name == listed;

@@ -21,7 +21,7 @@ const MAX_SKEW: i64 = 2;
 const MAX_BACKDATING: i64 = 5;
 
 /// Returns the value of `{since}`: the earliest time that the element of an attempt made at `started_at` can have.
-pub fn since(started_at: WallMillis) -> WallMillis {
+pub(crate) fn since(started_at: WallMillis) -> WallMillis {
     WallMillis(started_at.0.saturating_sub(MAX_BACKDATING.unsigned_abs() * 1000))
 }
 
@@ -194,7 +194,7 @@ fn seconds(time: WallMillis) -> i64 {
 }
 
 /// Converts an RFC 3339 time, which has an offset, or Unix seconds with an optional fraction, to whole Unix seconds.
-pub fn parse_time(text: &str) -> Option<i64> {
+pub(crate) fn parse_time(text: &str) -> Option<i64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     if whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit()) {
         return whole.parse().ok();

@@ -20,7 +20,7 @@ const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// The name of this proxy in `Via` (RFC 9110 §7.6.3), with precomputed header values.
 #[derive(Clone, Debug)]
-pub struct ViaPseudonym {
+pub(crate) struct ViaPseudonym {
     name: String,
     /// The `Via` values for requests received over HTTP/1.0, HTTP/1.1 and HTTP/2.
     values: [HeaderValue; 3],
@@ -31,13 +31,13 @@ impl ViaPseudonym {
     ///
     /// # Errors
     /// Returns an error if `name` is not valid in a header value.
-    pub fn new(name: &str) -> Result<Self, InvalidHeaderValue> {
+    pub(crate) fn new(name: &str) -> Result<Self, InvalidHeaderValue> {
         let line = |version: &str| HeaderValue::from_str(&[version, " ", name].concat());
         Ok(Self { name: name.to_owned(), values: [line("1.0")?, line("1.1")?, line("2.0")?] })
     }
 
     /// Returns the proxy's name, without the HTTP version that precedes it in `Via`.
-    pub fn as_str(&self) -> &str {
+    pub(crate) fn as_str(&self) -> &str {
         &self.name
     }
 
@@ -67,7 +67,7 @@ impl From<Option<HeaderValue>> for HeaderEdit {
 }
 
 /// Returns whether `name` is `Forwarded`, `X-Forwarded*` or `X-Real-IP`, treating underscores as hyphens.
-pub fn is_forwarding(name: &HeaderName) -> bool {
+pub(crate) fn is_forwarding(name: &HeaderName) -> bool {
     const PREFIX: &str = "x-forwarded";
     let name = name.as_str();
     name == "forwarded"

@@ -10,49 +10,49 @@ use crate::{idempotency::fingerprint::is_method_override, upstream::headers};
 
 /// The categories of header present in a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HeaderFlags(u16);
+pub(crate) struct HeaderFlags(u16);
 
 impl HeaderFlags {
     /// `Content-Length`
-    pub const CONTENT_LENGTH: Self = Self(1 << 0);
+    pub(crate) const CONTENT_LENGTH: Self = Self(1 << 0);
     /// `Transfer-Encoding`
-    pub const TRANSFER_ENCODING: Self = Self(1 << 1);
+    pub(crate) const TRANSFER_ENCODING: Self = Self(1 << 1);
     /// `Upgrade`
-    pub const UPGRADE: Self = Self(1 << 2);
+    pub(crate) const UPGRADE: Self = Self(1 << 2);
     /// `Connection`
-    pub const CONNECTION: Self = Self(1 << 3);
+    pub(crate) const CONNECTION: Self = Self(1 << 3);
     /// `Via`
-    pub const VIA: Self = Self(1 << 4);
+    pub(crate) const VIA: Self = Self(1 << 4);
     /// `Forwarded`, `X-Forwarded-*` or `X-Real-IP`, including spellings with underscores.
-    pub const FORWARDING: Self = Self(1 << 5);
+    pub(crate) const FORWARDING: Self = Self(1 << 5);
     /// `Expect` or `Trailer`
-    pub const EXPECT_OR_TRAILER: Self = Self(1 << 6);
+    pub(crate) const EXPECT_OR_TRAILER: Self = Self(1 << 6);
     /// `Max-Forwards`
-    pub const MAX_FORWARDS: Self = Self(1 << 7);
+    pub(crate) const MAX_FORWARDS: Self = Self(1 << 7);
     /// `Authorization` or `WWW-Authenticate`
-    pub const CREDENTIALS: Self = Self(1 << 8);
+    pub(crate) const CREDENTIALS: Self = Self(1 << 8);
     /// `X-HTTP-Method-Override` and similar headers, including spellings with underscores.
-    pub const METHOD_OVERRIDE: Self = Self(1 << 9);
+    pub(crate) const METHOD_OVERRIDE: Self = Self(1 << 9);
     /// `Host`
-    pub const HOST: Self = Self(1 << 10);
+    pub(crate) const HOST: Self = Self(1 << 10);
     /// A name that is not a token (RFC 9110 §5.6.2). `HeaderName` accepts a double quote, so one can arrive over
     /// HTTP/2.
-    pub const INVALID_NAME: Self = Self(1 << 11);
+    pub(crate) const INVALID_NAME: Self = Self(1 << 11);
     /// Any other hop-by-hop header, such as `TE` or `Keep-Alive`.
-    pub const HOP_BY_HOP: Self = Self(1 << 12);
+    pub(crate) const HOP_BY_HOP: Self = Self(1 << 12);
     /// `traceparent` or `X-Request-Id`
-    pub const CORRELATION_ID: Self = Self(1 << 13);
+    pub(crate) const CORRELATION_ID: Self = Self(1 << 13);
     /// `Idempotency-Record-Id`, including spellings with underscores.
-    pub const RECORD_ID: Self = Self(1 << 15);
+    pub(crate) const RECORD_ID: Self = Self(1 << 15);
 
     /// Returns the flags for all names in `headers`.
-    pub fn scan(headers: &HeaderMap) -> Self {
+    pub(crate) fn scan(headers: &HeaderMap) -> Self {
         headers.keys().fold(Self::default(), |flags, name| flags.union(classify(name)))
     }
 
     /// Returns the flags set in either `self` or `other`.
     #[must_use]
-    pub const fn union(self, other: Self) -> Self {
+    pub(crate) const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
@@ -64,7 +64,7 @@ impl HeaderFlags {
 
     /// Returns whether any flag in `other` is set.
     #[must_use]
-    pub const fn has_any(self, other: Self) -> bool {
+    pub(crate) const fn has_any(self, other: Self) -> bool {
         self.0 & other.0 != 0
     }
 }
