@@ -23,13 +23,13 @@ pub mod idempotency {
         StoredResponse, SwapResult, UnknownReason, WallMillis, Write,
     };
     pub mod acquire {
-        pub use crate::idempotency::acquire::{Acquire, Conditions, Event, LocalExecution, ProbeOutcome, Step};
+        pub use crate::idempotency::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step};
     }
     pub mod codec {
         pub use crate::idempotency::codec::{DecodeError, HEADER_LEN, decode, encode, response_offset};
     }
     pub mod decide {
-        pub use crate::idempotency::decide::{on_existing, settle};
+        pub use crate::idempotency::decide::{LocalExecution, on_existing, settle};
     }
     pub mod details {
         pub use crate::idempotency::details::RequestDetails;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{
     claim::{Claim, ClaimRequest},
-    decide::{self, Decision, StoreFailure},
+    decide::{self, Decision, LocalExecution, StoreFailure},
     policy::{OnStoreDown, Policy},
     record::{FirstAttempt, Record, StoredRecord, WallMillis},
     rejection::{Overload, Rejection},
@@ -111,17 +111,6 @@ pub enum ProbeOutcome {
     Inconclusive,
     /// A limit prevented the probe from completing.
     Overloaded(Overload),
-}
-
-/// The state of another execution of the same key in this process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LocalExecution {
-    /// It holds the claim and is waiting for the upstream.
-    Executing,
-    /// It holds the claim and is writing its outcome.
-    Persisting,
-    /// It is still running, but its claim was replaced or deleted.
-    ClaimLost,
 }
 
 /// The inputs to a transition other than the event. The driver samples them for each call to [`Acquire::next`].

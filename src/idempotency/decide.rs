@@ -10,7 +10,6 @@ use std::time::Duration;
 use http::{HeaderMap, Method, StatusCode, header};
 
 use super::{
-    acquire::LocalExecution,
     caller::{CallerTag, is_caller_header},
     claim::Settlement,
     extract::ExtractError,
@@ -250,6 +249,17 @@ fn on_in_flight(policy: &Policy, started_at: WallMillis) -> Decision {
         InFlight::Wait { .. } => Decision::Wait,
         InFlight::Reject => Decision::Reject(Rejection::InProgress { started_at }),
     }
+}
+
+/// The state of another execution of the same key in this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LocalExecution {
+    /// It holds the claim and is waiting for the upstream.
+    Executing,
+    /// It holds the claim and is writing its outcome.
+    Persisting,
+    /// It is still running, but its claim was replaced or deleted.
+    ClaimLost,
 }
 
 impl Decision {

@@ -6,8 +6,8 @@ use http::{HeaderMap, Method, StatusCode};
 use oncegate::internal::idempotency::{
     Claim, ClaimRequest, Expect, Outcome, Policy, ProbePlan, Rejection, RequestHead, Settlement, StoreFailure,
     StoredResponse, SwapResult,
-    acquire::{self, Acquire, Conditions, LocalExecution, ProbeOutcome},
-    decide,
+    acquire::{self, Acquire, Conditions, ProbeOutcome},
+    decide::{self, LocalExecution},
     policy::OnUnknown,
 };
 
