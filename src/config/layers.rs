@@ -142,10 +142,10 @@ impl ConfigSource {
 
     /// Checks that an instance may run, given whether any layer sets `store.url`.
     pub(crate) fn check_store_is_set(&self, has_store_url: bool) -> Result<(), &'static str> {
-        const MESSAGE: &str = "`store.url` must be set in Kubernetes: with the default, each pod would keep its records \
-            in its own file, and a retry that reaches another pod would execute again\n  hint: set $ONCEGATE_STORE or \
-            `store.url` to a PostgreSQL or Redis URL, or to `file:PATH` on a persistent volume if there is only one \
-            replica";
+        const MESSAGE: &str = "`store.url` must be set in Kubernetes: with the default, each pod would keep its \
+            records in its own file, and a retry that reaches another pod would execute again\n  hint: set \
+            $ONCEGATE_STORE or `store.url` to a PostgreSQL or Redis URL, or to `file:PATH` on a persistent volume if \
+            there is only one replica";
         if has_store_url || self.variable("KUBERNETES_SERVICE_HOST").is_none() { Ok(()) } else { Err(MESSAGE) }
     }
 

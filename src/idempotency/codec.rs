@@ -498,7 +498,7 @@ const REFERENCES_ENCRYPTED: u8 = 1;
 
 /// Appends the request details:
 /// ```text
-/// method │ request ID │ trace ID │ stamp (UUID, field hash) │ time of the first attempt │ 0 (plain) or 1 (encrypted) │ references
+/// method │ request ID │ trace ID │ stamp and field hash │ first attempt's time │ 0 (plain) or 1 (encrypted) │ references
 /// ```
 ///
 /// Each part except the flag has a length prefix, and is empty if the value is absent. Plain references are a sequence

@@ -168,7 +168,10 @@ async fn send_probe(operation: &Operation<'_>, plan: &ProbePlan, attempt: FirstA
         Ok(outcome) => outcome,
         Err(Failure::Overloaded(limit)) => ProbeOutcome::Overloaded(limit),
         Err(error) => {
-            tracing::warn!(%record_id, route = %route.name, %error, "probe was inconclusive; the outcome remains unknown");
+            tracing::warn!(
+                %record_id, route = %route.name, %error,
+                "probe was inconclusive; the outcome remains unknown"
+            );
             ProbeOutcome::Inconclusive
         }
     }

@@ -103,8 +103,8 @@ impl IdSettings {
         changes
     }
 
-    /// Describes how the route `name`, which enforced in `old` and no longer does, matches other requests. Those that it
-    /// gives up may fall to an enforcing route that derives other IDs.
+    /// Describes how the route `name`, which enforced in `old` and no longer does, matches other requests. Those that
+    /// it gives up may fall to an enforcing route that derives other IDs.
     fn moves_from(&self, old: &Self, name: &str) -> Vec<String> {
         let (Some(before), Some(after)) = (old.routes.get(name), self.unprotected.get(name)) else { return Vec::new() };
         // That list depends on the route's rules, which may change while it does not enforce.

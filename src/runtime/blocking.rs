@@ -32,7 +32,7 @@ pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     run_limited(&PERMITS, work).await
 }
 
-/// Runs `work`, which copies, parses or hashes a request body of `length` bytes, without delaying much smaller requests.
+/// Runs `work`, which copies, parses or hashes a body of `length` bytes, without delaying much smaller requests.
 ///
 /// A small body is handled inline, which is cheaper than switching threads. Medium and large bodies each have their own
 /// queue, and neither takes the permits of [`run`], which replays need.

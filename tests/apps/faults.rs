@@ -93,8 +93,8 @@ impl<A: App> Faults<A> {
         Upstream::start(Script::on_request(move |exchange| faults.upgrade().unwrap().relay(exchange)))
     }
 
-    /// Checks that each of the `finished` operations has had its planned fault. An operation that is held may never have
-    /// reached the application. Returns the number of faults of each kind.
+    /// Checks that each of the `finished` operations has had its planned fault. An operation that is held may never
+    /// have reached the application. Returns the number of faults of each kind.
     pub(crate) fn assert_all_injected(&self, finished: impl Iterator<Item = usize>) -> BTreeMap<Fault, usize> {
         let (_finished, injected) = (self.exclusive.lock().unwrap(), self.injected.lock().unwrap());
         for operation in finished {

@@ -177,6 +177,7 @@ fn documented_function_keeps_retrying_until_a_probe_recovers() {
     }));
     let probe = "unknown = 'probe'\nprobe = { path = '/payments/{key}', settle = '0s', verify = false }";
     let proxy = Proxy::builder(&upstream).defaults(probe).start();
-    let call = json!({ "url": format!("http://127.0.0.1:{}", proxy.port()), "token": "a", "amount": 1, "recipe": recipe("js") });
+    let url = format!("http://127.0.0.1:{}", proxy.port());
+    let call = json!({ "url": url, "token": "a", "amount": 1, "recipe": recipe("js") });
     assert_eq!((Client::node("Node.js").pay(&call).as_str(), upstream.executions_total()), ("pay_1", 1));
 }

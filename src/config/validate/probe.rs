@@ -186,6 +186,7 @@ fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
     let is_parameter = |name| path.is_some_and(|path| path.has_parameter(name));
     // A field of the only key source cannot differ in a retry, because that would be another key.
     let is_in_key = |field| matches!(&sources[..], [only] if only.value.fields().contains(field));
+    let has_only_hash = matches!(&sources[..], [only] if only.value == KeySource::RequestHash);
     let mut templates: Vec<(&Template, &Option<Span>)> =
         conditions.values().map(|condition| (&condition.value, &condition.span)).collect();
     templates.extend([target, fetch].into_iter().filter_map(|path| Some((&path.value.as_ref()?.0, &path.span))));
@@ -211,7 +212,7 @@ fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
                 {
                     ("is also a parameter of the route", "rename the parameter in the route's `path`")
                 }
-                Placeholder::Key | Placeholder::RecordId if matches!(&sources[..], [only] if only.value == KeySource::RequestHash) => {
+                Placeholder::Key | Placeholder::RecordId if has_only_hash => {
                     ("requires a key that the client sends", "identical requests share a request hash; use `{stamp}`")
                 }
                 Placeholder::Stamp if rules.stamp.value.is_none() && !report.is_invalid(&rules.stamp) => {

@@ -96,7 +96,8 @@ fn quoted_key_in_a_complete_list_is_found() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| {
         exchange.respond(200, &[], br#"{"count": 1, "items": [{"key": "\"k1\""}]}"#);
     }));
-    let lines = "probe.path = '/p'\nprobe.results = 'json:/items'\nprobe.total = 'json:/count'\nprobe.match = { '/key' = '{key}' }";
+    let lines = "probe.path = '/p'\nprobe.results = 'json:/items'\nprobe.total = 'json:/count'\n\
+                 probe.match = { '/key' = '{key}' }";
     let proxy = builder(&upstream, "0s", lines).start();
     proxy.send(&payment()).expect(502, "outcome-unknown", "unknown");
     proxy.send(&payment()).expect(200, "", "replayed");
@@ -300,7 +301,8 @@ fn explain_shows_the_url_and_a_redirect_without_credentials() {
         let location = exchange.request.target.replace('?', "/?");
         exchange.respond(301, &[("Location", &location)], b"");
     }));
-    let lines = "scope = ['query:t']\nstamp = 'json:/r'\nprobe.path = '/p?r={stamp}&p={json:/password}'\nprobe.match = { '/r' = '{stamp}' }";
+    let lines = "scope = ['query:t']\nstamp = 'json:/r'\nprobe.path = '/p?r={stamp}&p={json:/password}'\n\
+                 probe.match = { '/r' = '{stamp}' }";
     let builder = builder(&upstream, "2m", lines);
     builder.write();
     let file = builder.file();

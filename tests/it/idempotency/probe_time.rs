@@ -78,7 +78,8 @@ fn action_is_confirmed_only_by_a_recent_change_of_its_object() {
             exchange.respond(200, &[("Date", &date), ("ETag", "\"1\"")], body.as_bytes());
         }));
         let route = "name = 'cancel'\npath = '/payments/{id}/cancel'\nunknown = 'probe'\n\
-            probe = { path = '/payments/{id}', match = { '/status' = 'cancelled' }, timestamp = '/updated_at', settle = '0s', verify = false }";
+            probe.path = '/payments/{id}'\nprobe.match = { '/status' = 'cancelled' }\n\
+            probe.timestamp = '/updated_at'\nprobe.settle = '0s'\nprobe.verify = false";
         let (proxy, request) =
             (Proxy::builder(&upstream).route(route).start(), Req::post("/payments/7/cancel").auth("a").key("k"));
         proxy.send(&request).expect(502, "outcome-unknown", "unknown");
