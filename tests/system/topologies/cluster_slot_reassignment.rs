@@ -221,6 +221,22 @@ fn quarantine_follows_slots_across_migrations() {
 }
 
 #[test]
+fn flush_of_exporting_node_is_detected_after_the_epoch_has_moved() {
+    let cluster = RedisCluster::start(3, 0);
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "executed");
+    let from = cluster.nodes.iter().position(|node| !node.record_keys().is_empty()).unwrap();
+    let (record, to) = (cluster.nodes[from].record_keys().remove(0), (from + 1) % 3);
+    let (prefix, _) = record.rsplit_once(':').unwrap();
+    cluster.begin_slot_migration(cluster.slot(&record), to);
+    cluster.migrate_keys(from, to, &[&format!("{prefix}:epoch")]);
+    cluster.nodes[from].command(&["FLUSHALL"]);
+    proxy.wait_log_text("partitions that lost data");
+    expect_quarantined(&[&proxy], &upstream, &["k1".to_owned()], Duration::from_secs(1));
+}
+
+#[test]
 fn failover_after_slot_migration_is_not_data_loss() {
     let mut cluster = RedisCluster::start(3, 1);
     let upstream = Upstream::payments();

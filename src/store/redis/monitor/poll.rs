@@ -4,7 +4,7 @@
 //! No detected loss is discarded, because each is recorded before the next round trip.
 
 use futures_util::future::join_all;
-use redis::{Cmd, cmd, pipe};
+use redis::{Cmd, Value, cmd, pipe};
 
 use super::{
     Monitor,
@@ -78,11 +78,18 @@ impl Monitor {
         if let Some(cause) = history.info.detect_loss(&info, sent_at, settings.allow_eviction) {
             self.report_loss(partitions, cause);
         }
+        // A migrating partition may have its epoch on the importing node already, and records that were lost here.
+        let stored = || partitions.iter().zip(&values);
+        if stored().any(|(partition, epoch)| *epoch == Value::Nil && self.state(partition).epoch.is_some()) {
+            stored()
+                .filter(|(_, epoch)| matches!(epoch, Value::ServerError(error) if error.code() == "ASK"))
+                .for_each(|(partition, _)| self.report_loss(&[partition], LossCause::EpochMissing));
+        }
         history.capacity = capacity::check(&self.router, first, &info, &history.capacity).await?;
 
         // Every quarantine starts with a new epoch, so an unchanged one needs no further reads.
         let mut changed = vec![first];
-        for (partition, stored) in partitions.iter().zip(&values) {
+        for (partition, stored) in stored() {
             let mut state = self.state(partition);
             state.is_full = history.capacity.low.is_some();
             let is_unchanged = state.verified_on == Some(connection)
