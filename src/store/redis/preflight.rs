@@ -21,7 +21,7 @@ use crate::{store::StoreError, tls};
 /// Why a Redis node is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NodeError {
-    /// A transient failure. Retrying may help.
+    /// A transient failure. Retrying may help. If the node replied, the message has a Redis error code.
     Unreachable(String),
     /// The node is reachable but misconfigured. The message names the setting to change.
     Unusable(String),
@@ -30,7 +30,7 @@ pub(super) enum NodeError {
 impl From<NodeError> for StoreError {
     fn from(error: NodeError) -> Self {
         match error {
-            // A node that is loading its data or has reached `maxclients` is not down.
+            // A node that is loading, demoted, paused or at `maxclients` is not down.
             NodeError::Unreachable(text) if !errors::includes_rejection(&text) => Self::Unreachable(text.into()),
             NodeError::Unreachable(text) | NodeError::Unusable(text) => Self::Refused(text),
         }
@@ -138,7 +138,7 @@ pub(super) fn check_primary_info(info: &str, options: &ConnectOptions) -> Result
             }
             // A failover is in progress, and discovery has not caught up yet.
             TopologyKind::Sentinel | TopologyKind::Cluster => {
-                NodeError::Unreachable(format!("the node is now a {role}, not the primary"))
+                NodeError::Unreachable(format!("READONLY: the node is now a {role}, not the primary"))
             }
         });
     }

@@ -495,6 +495,23 @@ fn full_or_read_only_redis_is_not_bypassed() {
 }
 
 #[test]
+fn redis_with_paused_writes_is_not_bypassed() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", "timeout = \"1s\"");
+    let proxy = proxy.defaults("store_down = \"bypass\"").start();
+    proxy.send_until_settled(&Req::pay("known"));
+    redis.command(&["CLIENT", "PAUSE", "600000", "WRITE"]);
+    // This covers the lost heartbeats, the first attempt to reconnect and its failure.
+    proxy.wait_until("the attempt to reconnect fails", || {
+        let has_failed = proxy.log_count("but not to writes") > 0;
+        assert_eq!(proxy.send(&Req::pay("known")).status, 503);
+        has_failed
+    });
+    assert_eq!(upstream.executions("known"), 1);
+}
+
+#[test]
 fn redis_that_refuses_connections_is_not_bypassed() {
     for (setting, logged) in [("requirepass other", "NOAUTH"), ("maxclients 1", "max number of clients")] {
         let redis = RedisServer::start();

@@ -74,6 +74,20 @@ fn proxy_leaves_old_primary_that_was_not_demoted() {
 }
 
 #[test]
+fn demoted_primary_is_not_bypassed() {
+    // Without a replica, the Sentinels keep naming the demoted server.
+    let redis = Sentinels::start(0);
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&redis.url(), &upstream).defaults("store_down = \"bypass\"").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    redis.servers[0].command(&["REPLICAOF", "127.0.0.1", "1"]);
+    redis.servers[0].command(&["CLIENT", "KILL", "TYPE", "normal"]);
+    proxy.wait_log_text("not the primary");
+    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
 fn proxy_waits_for_sentinels_at_startup() {
     let mut redis = Sentinels::start(1);
     let upstream = Upstream::payments();

@@ -190,7 +190,8 @@ impl ConnectionState {
             ConnectionState::Up(conns) => Ok(conns),
             ConnectionState::Rechecking(_, rejections) => Err(StoreError::Refused(rejections.text)),
             ConnectionState::Down(error) => Err(error.into()),
-            ConnectionState::Reconnecting => Err(StoreError::Unreachable("reconnecting to Redis".into())),
+            // Only a failed attempt shows that the node is unreachable.
+            ConnectionState::Reconnecting => Err(StoreError::Refused("reconnecting to Redis".into())),
         }
     }
 
@@ -314,7 +315,7 @@ impl Supervisor {
                 conns.set_write_error(result?);
                 Ok(warnings)
             }
-            Err(_) => Err(timed_out()),
+            Err(_) => Err(NodeError::Unreachable("BUSY: Redis replies to INFO, but not to writes".to_owned())),
         }
     }
 
