@@ -47,6 +47,7 @@ pub(crate) async fn execute(store: &Store, claim: &Claim) {
 
 async fn index_follows_every_transition(store: Instances) {
     build_index(&store).await;
+    // Like the proxy, this uses a new token for each claim attempt. The Redis index depends on that.
     let (first, second) = (claim(1, 1), claim(1, 2));
     let restore = Write::Restore(mark_unknown(&first).record().unwrap().clone());
     let (held, unknown) = (Expect::HeldBy(first.token), Expect::OutcomeUnknown(first.token));
@@ -59,9 +60,9 @@ async fn index_follows_every_transition(store: Instances) {
         ("take over", unknown, second.acquire(), true),
         ("restore", Expect::HeldBy(second.token), restore, true),
         ("resolve", unknown, complete(&first, "paid"), false),
-        ("replay", Expect::Absent, second.acquire(), false),
+        ("replay", Expect::Absent, claim(1, 3).acquire(), false),
         ("operator release", Expect::AnyState(first.token), Write::Delete, false),
-        ("claim again", Expect::Absent, second.acquire(), true),
+        ("claim again", Expect::Absent, claim(1, 4).acquire(), true),
     ] {
         store.swap(&first.id, expect, &write).await.unwrap();
         assert_eq!(indexed(&store).await, Some(Vec::from_iter(is_indexed.then_some(first.id))), "{step}");
