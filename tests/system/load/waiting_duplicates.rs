@@ -44,7 +44,13 @@ fn bystander_is_unaffected_by_waiting_duplicates() {
 
     let mut statuses = BTreeMap::<_, usize>::new();
     for client in &mut clients {
-        *statuses.entry(client.response().status).or_default() += 1;
+        let response = client.response();
+        // Large bodies that arrive faster than they are fingerprinted fill the budget before they can wait.
+        if response.status == 503 {
+            response.expect(503, "overloaded", "not-executed");
+        } else {
+            *statuses.entry(response.status).or_default() += 1;
+        }
     }
     eprintln!("{statuses:?}, peak memory {} MiB", proxy.peak_memory() >> 20);
     bystander.finish(&upstream);
