@@ -241,9 +241,8 @@ pub(super) async fn check_commands(
         return Err(forbidden(text));
     }
     // The second connection must work too, and the first claim must know whether replicas are missing.
-    match conns.ping().await {
-        Err(StoreError::Indeterminate(error)) => return Err(NodeError::Unreachable(error.to_string())),
-        Ok(()) | Err(_) => {}
+    if let Err(StoreError::Indeterminate(error)) = conns.ping().await {
+        return Err(NodeError::Unreachable(error.to_string()));
     }
     match conns.wait_for_replicas().await {
         Err(StoreError::Refused(text)) => Err(forbidden(&text)),
