@@ -204,7 +204,8 @@ class Testbed:
         port, admin = free_port(), free_port()
         url = {
             "memory": "memory:",
-            "redis": f"redis://127.0.0.1:{self.redis_port}/0",
+            # Another build may store its records differently.
+            "redis": f"redis://127.0.0.1:{self.redis_port}/{3 if binary else 0}",
             "embedded": f"file:{self.directory}/{port}.db",
         }[store]
         file = self.write(
