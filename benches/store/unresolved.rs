@@ -63,8 +63,11 @@ pub(crate) async fn run(directory: &Path, completed: u64) -> Result<()> {
 async fn seed(url: &str, completed: u64) -> Result<()> {
     let store = store::open(&workload::settings(url)?).await?;
     let mut ids: Vec<RecordId> = (0..completed).map(workload::record_id).collect();
-    // The embedded store fills several times faster in ID order.
-    ids.sort_unstable();
+    // The embedded store fills several times faster in ID order. In Redis, that order would put each batch in one
+    // partition and leave stale index members, which real traffic does not.
+    if url.starts_with("file:") {
+        ids.sort_unstable();
+    }
     for batch in ids.chunks(SEED_CONCURRENCY) {
         try_join_all(batch.iter().map(|id| execute(&store, *id))).await?;
     }
