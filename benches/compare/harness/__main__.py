@@ -135,7 +135,8 @@ def main():
     parser.add_argument("--seconds", type=int)
     parser.add_argument("--binary", required=True)
     parser.add_argument("--build", default="custom binary", help="description of the binary, for the report")
-    parser.add_argument("--against")
+    parser.add_argument("--against", type=os.path.abspath)
+    parser.add_argument("--against-build", default="another custom binary", help="description of the second binary")
     parser.add_argument("--target", required=True)
     parser.add_argument("--h2-load", required=True)
     parser.add_argument("--minimal-proxy", required=True)
@@ -163,7 +164,7 @@ def main():
             testbed.close()
     text = report.render(benchmark.results, options, sync_us, time.monotonic() - started)
     print(text)
-    if scenarios == SCENARIOS and not options.against:
+    if scenarios == SCENARIOS:
         with open(os.path.join(os.path.dirname(__file__), "..", "..", "RESULTS.md"), "w") as file:
             file.write(text)
     return 1 if "failed" in benchmark.results else 0

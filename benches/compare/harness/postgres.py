@@ -263,6 +263,7 @@ def main():
     parts = {"cpu": measure_cpu, "latency": measure_latency, "flood": measure_flood, "growth": measure_growth}
     parser = argparse.ArgumentParser(prog="benches/postgres")
     parser.add_argument("--binary", required=True, type=os.path.abspath)
+    parser.add_argument("--build", default="custom binary", help="description of the binary, for the report")
     parser.add_argument("--baseline", type=os.path.abspath)
     parser.add_argument("--only", action="append", choices=parts)
     for name, default in {"records": 1_000_000, "rounds": 3, "seconds": 5, "growth-seconds": 80}.items():
@@ -276,7 +277,7 @@ def main():
         try:
             postgres, load = Postgres(testbed), LoadRunner(testbed)
             server = version(f"{postgres.programs}/postgres", "--version")
-            print(f"PostgreSQL {server}, medians of {options.rounds} rounds (range):\n")
+            print(f"Build: {options.build}. PostgreSQL {server}, medians of {options.rounds} rounds (range):\n")
             for part in options.only or parts:
                 parts[part](testbed, postgres, load, options)
         except BenchmarkError as error:

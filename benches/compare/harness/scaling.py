@@ -94,7 +94,8 @@ def connections(runner, options):
     rows = {
         f"{WORKLOADS[workload]} | {count:,}": results[workload, count] for workload in workloads for count in counts
     }
-    return section("Connections", method, rows, [name for name in COLUMNS if not name.startswith("Redis")])
+    columns = [name for name in COLUMNS if not name.startswith("Redis")]
+    return section("Connections", options.build, method, rows, columns)
 
 
 def instances(runner, options):
@@ -111,11 +112,12 @@ def instances(runner, options):
         "generator, so total throughput is limited by the machine. Compare the CPU per request instead."
     )
     rows = {f"{WORKLOADS[workload]} | {count}": results[workload, count] for workload in workloads for count in counts}
-    return section("Instances", method, rows, [name for name in COLUMNS if not name.startswith("memory")])
+    columns = [name for name in COLUMNS if not name.startswith("memory")]
+    return section("Instances", options.build, method, rows, columns)
 
 
-def section(title, method, rows, columns):
-    lines = [f"## {title}", "", f"Measured on {datetime.date.today():%Y-%m-%d}: {method}", ""]
+def section(title, build, method, rows, columns):
+    lines = [f"## {title}", "", f"Measured on {datetime.date.today():%Y-%m-%d}: {method} Build: {build}.", ""]
     lines += [f"| | {title.lower()} | {' | '.join(columns)} |", "|---" * (len(columns) + 2) + "|"]
     lines += [
         f"| {name} | {' | '.join(COLUMNS[column](results) for column in columns)} |" for name, results in rows.items()
@@ -139,6 +141,7 @@ def main():
     scenarios = {"connections": connections, "instances": instances}
     parser.add_argument("scenarios", nargs="+", choices=scenarios)
     parser.add_argument("--binary", required=True)
+    parser.add_argument("--build", default="custom binary", help="description of the binary, for the report")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=3)
     parser.add_argument("--write", action="store_true")
