@@ -7,7 +7,8 @@
 # `oncegate --help` lists the environment variables. For routes and other settings, also mount a directory that contains
 # your oncegate.toml at /etc/oncegate.
 #
-# To package an existing binary without compiling, name an image whose /out directory was written by `docker/layout`:
+# This compiles without profile-guided optimization. `docker/release --image NAME` packages an optimized binary instead,
+# by naming an image whose /out directory was written by `docker/layout`:
 #
 #   docker build -t oncegate --build-arg PROGRAM=that-image .
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Shell functions sourced by the benchmark scripts.
+# Shell functions sourced by the benchmark scripts and docker/release.
 
 log() { printf '%s: %s\n' "${0##*/}" "$*" >&2; }
 fail() {
@@ -9,14 +9,19 @@ fail() {
 has() { command -v "$1" >/dev/null 2>&1; }
 
 # Usage: install_missing PROGRAM=PACKAGE...
-# Installs the packages of missing programs with apt-get (Debian 12, Ubuntu 24.04 or later), as root or with sudo.
-# RUNLEVEL=1 keeps their services from starting, because the benchmarks start their own servers.
+# Installs the packages of missing programs.
 install_missing() {
-    local pair packages=() as_root=()
+    local pair packages=()
     for pair in "$@"; do
         has "${pair%%=*}" || [[ -x /usr/sbin/${pair%%=*} ]] || packages+=("${pair#*=}")
     done
-    ((${#packages[@]})) || return 0
+    ((${#packages[@]} == 0)) || apt_install "${packages[@]}"
+}
+
+# Installs packages with apt-get (Debian 12, Ubuntu 24.04 or later), as root or with sudo.
+# RUNLEVEL=1 keeps their services from starting, because the benchmarks start their own servers.
+apt_install() {
+    local packages=("$@") as_root=()
     has apt-get || fail "please install: ${packages[*]}"
     if ((EUID != 0)); then
         has sudo || fail "please install as root: ${packages[*]}"
@@ -33,7 +38,7 @@ target_directory() {
     cargo metadata --format-version 1 --no-deps --locked | sed -n 's/.*"target_directory":"\([^"]*\)".*/\1/p'
 }
 
-# Builds oncegate with the same profile and features as the container image, and prints its path.
+# Makes a plain release build, without PGO, as `docker build` does, and prints its path.
 # Usage: build_oncegate TARGET_DIRECTORY
 build_oncegate() {
     cargo build --release --locked --features otlp --bin oncegate --target-dir "$1" >&2 || return

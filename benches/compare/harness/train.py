@@ -1,0 +1,71 @@
+"""Sends typical load to an instrumented binary, so that docker/release can optimize it. Takes about a minute.
+
+Usage: python3 -m harness.train BINARY
+"""
+
+import os
+import signal
+import sys
+import tempfile
+
+from .load import BODY, HEADERS, LoadRunner
+from .postgres import Postgres, run, start_oncegate
+from .processes import BenchmarkError
+from .testbed import Testbed
+
+# Workload, path, connections and seconds. First executions cost the most, so they get the most weight.
+RUNS = [
+    ("first", "/200", 32, 6),
+    ("first", "/200", 1, 2),
+    ("first", "/large/64k", 8, 1),
+    ("replay", "/200", 32, 2),
+    ("replay", "/large/64k", 8, 1),
+    ("conflict", "/200", 8, 1),
+    ("unprotected", "/200", 32, 1),
+]
+
+
+def send_http2(testbed, server, key):
+    """h2load cannot vary a header, so this sends one first execution and then replays."""
+    headers = [f"--header={name.lower()}: {value}" for name, value in {**HEADERS, "Idempotency-Key": key}.items()]
+    options = ["--duration=1", "--max-concurrent-streams=32", f"--data={testbed.write('body', BODY.decode())}"]
+    run(["h2load", *options, *headers, f"http://127.0.0.1:{server.port}/200"])
+
+
+def train(testbed):
+    load = LoadRunner(testbed)
+
+    def exercise(server, runs):
+        for arguments in runs:
+            load.run(server, *arguments)
+        send_http2(testbed, server, load.prefix())
+        testbed.stop(server.process)
+        if server.process.child.returncode != 0:
+            raise BenchmarkError("oncegate did not exit normally, so it has not written its profile")
+
+    # An instrumented binary is slow, and build machines are often busy.
+    patient = {"timeout": "10s", "lease": "40s"}
+    for store in ("redis", "embedded"):
+        exercise(testbed.oncegate(store, **patient), RUNS)
+    exercise(start_oncegate(testbed, Postgres(testbed)), [entry for entry in RUNS if entry[0] in ("first", "replay")])
+    # The other instances have one worker and log only errors. Most deployments differ in both.
+    os.environ["ONCEGATE_LOG"] = "info"
+    exercise(testbed.oncegate("memory", workers="2", **patient), [("first", "/200", 32, 2), ("replay", "/200", 32, 1)])
+
+
+def main():
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    with tempfile.TemporaryDirectory(prefix="oncegate-train-") as directory:
+        # nginx and PostgreSQL do not run as root.
+        os.chmod(directory, 0o755)
+        testbed = Testbed(directory, os.path.abspath(sys.argv[1]))
+        try:
+            train(testbed)
+        except BenchmarkError as error:
+            sys.exit(str(error))
+        finally:
+            testbed.close()
+
+
+if __name__ == "__main__":
+    main()
