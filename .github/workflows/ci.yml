@@ -10,10 +10,27 @@ permissions:
   contents: read
 
 jobs:
+  # Together, these jobs run the same as `.ci/run` without arguments.
+  parts:
+    runs-on: ubuntu-24.04
+    outputs:
+      list: ${{ steps.parts.outputs.list }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: parts
+        run: echo "list=$(.ci/run --list | jq -cnR '[inputs]')" >> "$GITHUB_OUTPUT"
+
   ci:
+    name: ${{ matrix.part }}
+    needs: parts
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(needs.parts.outputs.list) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # tests/docker needs a binary linked against Debian 12's glibc, and privileges to start its own Docker engine.
+    # tests/packages needs them for its containers.
     # The engine's data is under /tmp, which must be a volume because overlayfs cannot be nested.
     container:
       image: rust:1.95-bookworm
@@ -27,7 +44,9 @@ jobs:
         with:
           tool: cargo-nextest
       - uses: Swatinem/rust-cache@v2
-      - run: .ci/run
+        with:
+          key: ${{ matrix.part }}
+      - run: .ci/run ${{ matrix.part }}
 
   site:
     runs-on: ubuntu-24.04

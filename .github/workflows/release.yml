@@ -12,68 +12,97 @@ jobs:
     uses: ./.github/workflows/ci.yml
 
   build:
-    needs: ci
     strategy:
       matrix:
         include:
           - { arch: amd64, runner: ubuntu-24.04 }
           - { arch: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
-    permissions:
-      contents: read
-      packages: write
+    timeout-minutes: 90
     env:
       ARCH: ${{ matrix.arch }}
     steps:
       - uses: actions/checkout@v4
       - name: Check that the tag matches Cargo.toml
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - name: Build the image
-        run: docker build --tag oncegate --build-arg "ONCEGATE_COMMIT=$GITHUB_SHA" .
-      - name: Package the image's binary
+      - name: Install the Rust version that CI tests
         run: |
-          docker cp "$(docker create oncegate):/oncegate" oncegate
-          ./oncegate demo
-          tar -czf "oncegate-$GITHUB_REF_NAME-linux-$ARCH.tar.gz" oncegate LICENSE README.md config docs
+          version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal
+          rustup default "$version"
+      - run: docker/release --image "oncegate:$ARCH"
+      - name: Test the binary, the packages and the image
+        run: |
+          ONCEGATE_TEST_BINARY=target/dist/oncegate cargo test --locked --features otlp --test it
+          tests/run --install packages target/dist
+          docker run --rm --tmpfs /tmp "oncegate:$ARCH" demo
+      - run: docker save --output "target/dist/image-$ARCH.tar" "oncegate:$ARCH"
       - uses: actions/upload-artifact@v4
         with:
-          name: binary-${{ matrix.arch }}
-          path: oncegate-*.tar.gz
-      - uses: docker/login-action@v3
-        with:
-          registry: ghcr.io
-          username: ${{ github.actor }}
-          password: ${{ github.token }}
-      - name: Push the image
-        run: |
-          image="ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}-$ARCH"
-          docker tag oncegate "$image"
-          docker push "$image"
+          name: release-${{ matrix.arch }}
+          path: |
+            target/dist/*.tar.gz
+            target/dist/*.deb
+            target/dist/*.rpm
+            target/dist/image-*.tar
 
+  # Only this job can write, and it compiles nothing.
   publish:
-    needs: build
+    needs: [ci, build]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
       packages: write
+      id-token: write
+      attestations: write
     steps:
+      - uses: actions/checkout@v4
       - uses: actions/download-artifact@v4
         with:
-          pattern: binary-*
+          pattern: release-*
           merge-multiple: true
+          path: dist
+      - name: List the dependencies in an SBOM
+        uses: anchore/sbom-action@v0
+        with:
+          file: Cargo.lock
+          format: spdx-json
+          output-file: dist/oncegate.spdx.json
+          upload-artifact: false
+          upload-release-assets: false
+      - name: Write the checksums
+        working-directory: dist
+        run: sha256sum oncegate* > SHA256SUMS
+      - uses: actions/attest-build-provenance@v2
+        with:
+          subject-checksums: dist/SHA256SUMS
       - uses: docker/login-action@v3
         with:
           registry: ghcr.io
           username: ${{ github.actor }}
           password: ${{ github.token }}
       - name: Push the multi-architecture image
+        id: image
         run: |
-          image="ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}"
+          name="ghcr.io/${GITHUB_REPOSITORY,,}"
+          image="$name:${GITHUB_REF_NAME#v}"
+          for arch in amd64 arm64; do
+            docker load --input "dist/image-$arch.tar"
+            docker tag "oncegate:$arch" "$image-$arch"
+            docker push "$image-$arch"
+          done
           docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
+          digest=$(docker buildx imagetools inspect "$image" --format '{{json .Manifest}}' | jq -r .digest)
+          printf 'name=%s\nimage=%s\ndigest=%s\n' "$name" "$image" "$digest" >> "$GITHUB_OUTPUT"
+      - uses: actions/attest-build-provenance@v2
+        with:
+          subject-name: ${{ steps.image.outputs.name }}
+          subject-digest: ${{ steps.image.outputs.digest }}
+          push-to-registry: true
       - name: Create a draft release
         env:
           GH_TOKEN: ${{ github.token }}
-          GH_REPO: ${{ github.repository }}
+          IMAGE: ${{ steps.image.outputs.image }}
         run: |
-          sha256sum oncegate-*.tar.gz > SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --generate-notes oncegate-*.tar.gz SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --draft --generate-notes --notes "Container image: \`$IMAGE\`" \
+            dist/oncegate* dist/SHA256SUMS
