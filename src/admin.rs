@@ -95,7 +95,8 @@ pub(crate) struct Admin {
     store: Arc<Store>,
     shadow_stats: Arc<ShadowRegistry>,
     shutdown: Shutdown,
-    drain: Arc<Notify>,
+    /// Notified on each `POST /drain`.
+    pub(crate) drain: Notify,
     reloads: mpsc::Sender<ReloadRequest>,
     metrics: Arc<Metrics>,
     /// The store and routes in use, as `/overview` shows them.
@@ -103,26 +104,21 @@ pub(crate) struct Admin {
 }
 
 impl Admin {
-    /// Creates the admin API. `drain` is notified on each `POST /drain`, and `reloads` gets each `POST /reload`.
+    /// Creates the admin API. It has no token until [`Self::set_token`]. `reloads` gets each `POST /reload`.
     pub(crate) fn new(
-        settings: &Settings,
         store: Arc<Store>,
         shadow_stats: Arc<ShadowRegistry>,
         shutdown: Shutdown,
-        drain: Arc<Notify>,
         reloads: mpsc::Sender<ReloadRequest>,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         let readiness_check = ReadinessCheck::new(Arc::clone(&store), shutdown.clone());
-        let (auth, configuration) = Default::default();
-        let admin =
-            Self { auth, readiness_check, store, shadow_stats, shutdown, drain, reloads, metrics, configuration };
-        admin.reload(settings);
-        Arc::new(admin)
+        let (auth, drain, configuration) = Default::default();
+        Arc::new(Self { auth, readiness_check, store, shadow_stats, shutdown, drain, reloads, metrics, configuration })
     }
 
     /// Applies a new token. Changing the listen address requires a restart.
-    pub(crate) fn reload(&self, settings: &Settings) {
+    pub(crate) fn set_token(&self, settings: &Settings) {
         self.auth.set_token(settings.token.as_deref());
     }
 
@@ -130,7 +126,7 @@ impl Admin {
     /// checked only if at least one route enforces idempotency.
     pub(crate) fn configure(&self, store: &store::Settings, routes: &RouteTable, verifier: Option<Arc<Verifier>>) {
         self.readiness_check.configure(routes.enforcing().next().is_some(), verifier);
-        let routes = routes.routes.iter().chain([&routes.defaults]).map(|route| {
+        let routes = routes.all().map(|route| {
             json!({
                 "name": route.name.to_string(),
                 "mode": route.policy.mode.as_str(),
@@ -154,7 +150,7 @@ impl Admin {
     /// Returns all routes. Each request must have the client's [`SocketAddr`] as an extension.
     fn router(self: &Arc<Self>) -> Router {
         let token_routes: Router = Router::new()
-            .merge(records::router(Arc::clone(&self.store), Arc::clone(&self.metrics)))
+            .merge(records::router())
             .route("/drain", post(drain))
             .route("/reload", post(reload))
             .route("/overview", get(overview))
@@ -203,7 +199,7 @@ async fn openapi() -> impl IntoResponse {
 }
 
 async fn drain(State(admin): State<Arc<Admin>>, Extension(peer): Extension<SocketAddr>) -> impl IntoResponse {
-    audit::drain_requested(peer);
+    audit::requested(peer, "drain", "drain requested");
     // Change the phase before responding, so that `/readyz` already fails when the client receives the 202.
     admin.shutdown.advance(Phase::NotReady);
     admin.drain.notify_one();
@@ -214,7 +210,7 @@ async fn reload(
     State(admin): State<Arc<Admin>>,
     Extension(peer): Extension<SocketAddr>,
 ) -> Result<Json<Reloaded>, ApiError> {
-    audit::reload_requested(peer);
+    audit::requested(peer, "reload", "reload requested");
     let (request, result) = oneshot::channel();
     // If nothing receives requests, this drops `request`, which ends the wait.
     let _ = admin.reloads.send(request).await;
@@ -279,17 +275,16 @@ mod tests {
         admin: Arc<Admin>,
         faults: Arc<parking_lot::Mutex<Faults>>,
         shutdown: Shutdown,
-        drain: Arc<Notify>,
     }
 
     fn fixture(token: Option<&str>) -> Fixture {
         let (store, faults) = stub();
-        let (shutdown, drain) = (Shutdown::new(), Arc::new(Notify::new()));
+        let shutdown = Shutdown::new();
         let settings = Settings { listen: None, token_file: None, token: token.map(str::to_owned) };
         let (reloads, _) = mpsc::channel(1);
-        let admin =
-            Admin::new(&settings, store, Arc::default(), shutdown.clone(), Arc::clone(&drain), reloads, Metrics::new());
-        Fixture { admin, faults, shutdown, drain }
+        let admin = Admin::new(store, Arc::default(), shutdown.clone(), reloads, Metrics::new());
+        admin.set_token(&settings);
+        Fixture { admin, faults, shutdown }
     }
 
     #[derive(Debug, PartialEq)]
@@ -410,16 +405,16 @@ mod tests {
         let response = fixture.request(Method::POST, "/drain", &["Bearer  s3cret"]).await;
         assert_eq!((response.status, response.body.as_str()), (StatusCode::ACCEPTED, "{\"draining\":true}\n"));
         assert_eq!(fixture.shutdown.phase(), Phase::NotReady);
-        fixture.drain.notified().await;
+        fixture.admin.drain.notified().await;
     }
 
     #[tokio::test]
     async fn reload_replaces_token() {
         let fixture = fixture(Some("old"));
-        fixture.admin.reload(&Settings { listen: None, token_file: None, token: Some("new".to_owned()) });
+        fixture.admin.set_token(&Settings { listen: None, token_file: None, token: Some("new".to_owned()) });
         assert_eq!(fixture.request(Method::POST, "/x", &["Bearer old"]).await.status, StatusCode::UNAUTHORIZED);
         assert_eq!(fixture.request(Method::POST, "/x", &["Bearer new"]).await.status, StatusCode::NOT_FOUND);
-        fixture.admin.reload(&Settings { listen: None, token_file: None, token: None });
+        fixture.admin.set_token(&Settings { listen: None, token_file: None, token: None });
         assert_eq!(fixture.request(Method::POST, "/x", &["Bearer new"]).await.status, StatusCode::FORBIDDEN);
     }
 
@@ -451,8 +446,9 @@ mod tests {
         let fixture = fixture(Some("t"));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address");
-        let drain = Arc::clone(&fixture.drain);
-        let serving = tokio::spawn(Arc::clone(&fixture.admin).serve(listener, async move { drain.notified().await }));
+        let admin = Arc::clone(&fixture.admin);
+        let serving =
+            tokio::spawn(Arc::clone(&fixture.admin).serve(listener, async move { admin.drain.notified().await }));
         let mut client = TcpStream::connect(address).await.expect("a connection");
         client
             .write_all(b"POST /drain HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer t\r\nContent-Length: 2\r\n\r\n{}")

@@ -13,21 +13,17 @@ mod systemd;
 pub(crate) mod trial_probe;
 
 use std::{
-    fmt,
     net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use tokio::{
-    net::TcpListener,
-    sync::{Notify, mpsc},
-    task::JoinHandle,
-};
+use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle};
+use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::error::AppError;
 use self::{
-    certificates::{CertificateWatcher, certificate_expiry_times},
+    certificates::CertificateWatcher,
     signals::{ControlEvent, Signals},
     systemd::SystemdNotifier,
 };
@@ -76,10 +72,8 @@ pub struct App {
     admin: Arc<Admin>,
     shutdown: Shutdown,
     metrics: Arc<Metrics>,
-    /// Notified by `POST /drain`.
-    drain: Arc<Notify>,
-    /// Notified after the proxy has stopped, so that health checks and metrics stay available while draining.
-    stop_admin: Arc<Notify>,
+    /// Cancelled after the proxy has stopped, so that health checks and metrics stay available while draining.
+    stop_admin: CancellationToken,
     proxy_task: JoinHandle<()>,
     admin_task: Option<JoinHandle<()>>,
     address: String,
@@ -108,16 +102,18 @@ impl App {
         workers: &Arc<Workers>,
     ) -> Result<(Self, IdCheck), AppError> {
         let metrics = Metrics::new();
-        metrics.set_certificate_expiry(&certificate_expiry_times(&settings));
+        certificates::publish_expiry(&settings, &metrics);
         let memory = MemoryBudget::new(settings.proxy.body_memory);
         let store = open_store(&settings, &memory, workers).await?;
-        let proxy_listener = Listener::bind(&settings.proxy.listen).await.map_err(|source| AppError::Bind {
-            key: "server.listen",
-            address: format_listen_address(&settings.proxy.listen),
-            source,
-        })?;
-        let admin_listener = match &settings.admin.listen {
-            Some(address) => Some(bind_admin(address).await?),
+        let bind_error = |key, address: String| move |source| AppError::Bind { key, address, source };
+        let address = match &settings.proxy.listen {
+            ListenAddress::Tcp(address) => address.clone(),
+            ListenAddress::Unix(path) => format!("unix:{}", path.display()),
+        };
+        let proxy_listener =
+            Listener::bind(&settings.proxy.listen).await.map_err(bind_error("server.listen", address))?;
+        let admin_listener = match settings.admin.listen.clone() {
+            Some(address) => Some(TcpListener::bind(&address).await.map_err(bind_error("admin.listen", address))?),
             None => None,
         };
         let admin_address = admin_listener.as_ref().and_then(|listener| listener.local_addr().ok());
@@ -128,19 +124,11 @@ impl App {
             .map_err(AppError::ConfigChanged)?;
         scrape_metrics::store(&metrics, &store);
         let shutdown = Shutdown::new();
-        let drain = Arc::new(Notify::new());
-        let stop_admin = Arc::new(Notify::new());
+        let stop_admin = CancellationToken::new();
         let shadow_stats = Arc::new(ShadowRegistry::default());
-        let (admin_stats, admin_drain) = (Arc::clone(&shadow_stats), Arc::clone(&drain));
-        let admin = Admin::new(
-            &settings.admin,
-            Arc::clone(&store),
-            admin_stats,
-            shutdown.clone(),
-            admin_drain,
-            reloads,
-            Arc::clone(&metrics),
-        );
+        let admin =
+            Admin::new(Arc::clone(&store), Arc::clone(&shadow_stats), shutdown.clone(), reloads, Arc::clone(&metrics));
+        admin.set_token(&settings.admin);
         let upstream = Arc::new(Upstream::new(settings.upstream.clone()));
         let verifier = settings.jwt.clone().map(Verifier::new);
         admin.configure(&settings.store, &settings.routes, verifier.clone());
@@ -165,10 +153,8 @@ impl App {
 
         let address = proxy_listener.local_address().to_owned();
         let proxy_task = tokio::spawn(Arc::clone(&server).serve(proxy_listener, Arc::clone(workers)));
-        let admin_task = admin_listener.map(|listener| {
-            let stop_admin = Arc::clone(&stop_admin);
-            tokio::spawn(Arc::clone(&admin).serve(listener, async move { stop_admin.notified().await }))
-        });
+        let stopped = stop_admin.clone().cancelled_owned();
+        let admin_task = admin_listener.map(|listener| tokio::spawn(Arc::clone(&admin).serve(listener, stopped)));
         let app = Self {
             settings,
             revision: Revision::default(),
@@ -180,7 +166,6 @@ impl App {
             admin,
             shutdown,
             metrics,
-            drain,
             stop_admin,
             proxy_task,
             admin_task,
@@ -283,7 +268,15 @@ impl App {
             unchanged("the file is not valid")
         })?;
         source.check_store_is_set(loaded.has_store_url).map_err(str::to_owned)?;
-        self.validate_leases(&loaded.settings)?;
+        // The file was validated against its own `store.timeout`, but that value only takes effect after a restart.
+        let timeout = self.settings.store.timeout;
+        if let Some(route) = loaded.settings.routes.enforcing().find(|route| route.policy.lease < min_lease(timeout)) {
+            return Err(unchanged(&format!(
+                "`lease` of route `{}` must be at least four times `store.timeout`, which stays {timeout:?} until a \
+                 restart",
+                route.name
+            )));
+        }
         log_diagnostics(&loaded.warnings);
         let jwks_error = |()| unchanged("cannot load signing keys from the new `jwt.jwks`");
         let verifier = self.verifier_for(&loaded.settings).await.map_err(jwks_error)?;
@@ -310,7 +303,8 @@ impl App {
         id_check.reload(id_settings, &after_restart).await.map_err(|reason| unchanged(&reason))?;
         // Nothing below fails or awaits, so the reload is applied completely or not at all.
         self.verifier = verifier;
-        let old = (self.settings.clone(), std::mem::replace(&mut self.revision, loaded.revision));
+        let (old_settings, old_revision) =
+            (self.settings.clone(), std::mem::replace(&mut self.revision, loaded.revision));
         let needs_restart = self.apply_settings(loaded.settings);
         log.reload(self.settings.log);
         if !needs_restart.is_empty() {
@@ -320,25 +314,11 @@ impl App {
         let warnings = loaded.warnings.iter().filter(|diagnostic| diagnostic.severity == Severity::Warning);
         Ok(Reloaded {
             file: source.file.is_some().then(|| source.name()),
-            file_changed: !self.revision.has_same_file(&old.1),
-            changes: changes::describe((&old.0, &old.1), (&self.settings, &self.revision)),
+            file_changed: !self.revision.has_same_file(&old_revision),
+            changes: changes::describe(&old_settings, &self.settings, old_revision.changed_keys(&self.revision)),
             needs_restart: needs_restart.into_iter().map(str::to_owned).collect(),
             warnings: warnings.map(ToString::to_string).collect(),
         })
-    }
-
-    /// Checks that each route's new `lease` is long enough for the `store.timeout` currently in use. The file was
-    /// validated against its own `store.timeout`, but that value only takes effect after a restart.
-    fn validate_leases(&self, new: &Settings) -> Result<(), String> {
-        let timeout = self.settings.store.timeout;
-        match new.routes.enforcing().find(|route| route.policy.lease < min_lease(timeout)) {
-            Some(route) => Err(format!(
-                "`lease` of route `{}` must be at least four times `store.timeout`, which stays {timeout:?} until a \
-                 restart; keeping the previous configuration",
-                route.name
-            )),
-            None => Ok(()),
-        }
     }
 
     /// Builds the JWT verifier for `new`, if it has one, and waits for its keys. Fails if they cannot be loaded,
@@ -378,7 +358,7 @@ impl App {
         }
         self.settings = new;
         self.publish_settings();
-        self.admin.reload(&self.settings.admin);
+        self.admin.set_token(&self.settings.admin);
         self.admin.configure(&self.settings.store, &self.settings.routes, self.verifier.clone());
         needs_restart
     }
@@ -396,7 +376,7 @@ impl App {
         let (proxy, routes) = (self.settings.proxy.clone(), self.settings.routes.clone());
         let (upstream, verifier, tracer) = (Arc::clone(&self.upstream), self.verifier.clone(), self.tracer.clone());
         self.server.reload(ConfigSnapshot::new(proxy, routes, upstream, verifier, tracer, &self.metrics));
-        self.metrics.set_certificate_expiry(&certificate_expiry_times(&self.settings));
+        certificates::publish_expiry(&self.settings, &self.metrics);
     }
 
     /// Starts the shutdown sequence in the background.
@@ -419,7 +399,7 @@ impl App {
                 Ok(()) if self.shutdown.phase() == Phase::Running => {
                     Err(AppError::Internal("the proxy stopped unexpectedly".to_owned()))
                 }
-                result => result.map_err(AppError::from_join_error),
+                result => result.map_err(|error| AppError::Internal(format!("the proxy task failed: {error}"))),
             },
             () = overdue => {
                 // The proxy logs failed outcome writes itself. This branch covers a proxy task that hangs.
@@ -432,19 +412,10 @@ impl App {
     /// Stops the admin API. Call this after the proxy has stopped.
     async fn shut_down_admin(mut self) {
         self.shutdown.advance(Phase::GraceExpired);
-        self.stop_admin.notify_one();
+        self.stop_admin.cancel();
         if let Some(admin) = self.admin_task.take() {
             let _ = admin.await;
         }
-    }
-}
-
-impl fmt::Debug for App {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("App")
-            .field("address", &self.address)
-            .field("admin", &self.admin_address)
-            .finish_non_exhaustive()
     }
 }
 
@@ -485,7 +456,7 @@ pub(crate) async fn run(
     systemd.ready(&app.address);
     let watchdog = systemd.spawn_watchdog();
 
-    let drain = Arc::clone(&app.drain);
+    let admin = Arc::clone(&app.admin);
     let mut drain_started: Option<Instant> = None;
     // How long the drain may take, once it has started.
     let mut drain_budget = Duration::ZERO;
@@ -510,7 +481,7 @@ pub(crate) async fn run(
                     mismatch = Some(differences);
                     ControlEvent::Drain
                 }
-                () = drain.notified() => ControlEvent::Drain,
+                () = admin.drain.notified() => ControlEvent::Drain,
                 Some(request) = reload_requests.recv() => {
                     reload_request = Some(request);
                     ControlEvent::Reload
@@ -571,21 +542,6 @@ async fn open_store(settings: &Settings, memory: &MemoryBudget, workers: &Worker
         store::open_with_budget(&settings.store, memory, &workers.runtimes()).await
     } else {
         Ok(store::open_or_retry(&settings.store, memory, &workers.runtimes()).await)
-    }
-}
-
-async fn bind_admin(address: &str) -> Result<TcpListener, AppError> {
-    TcpListener::bind(address).await.map_err(|source| AppError::Bind {
-        key: "admin.listen",
-        address: address.to_owned(),
-        source,
-    })
-}
-
-fn format_listen_address(listen: &ListenAddress) -> String {
-    match listen {
-        ListenAddress::Tcp(address) => address.clone(),
-        ListenAddress::Unix(path) => format!("unix:{}", path.display()),
     }
 }
 
@@ -699,7 +655,7 @@ mod tests {
         let mut admin = settings("");
         admin.admin.listen = Some(address.clone());
         for (settings, key) in [(proxy, "server.listen"), (admin, "admin.listen")] {
-            let failure = App::start(settings).await.expect_err("the address is taken").to_string();
+            let failure = App::start(settings).await.err().expect("the address is taken").to_string();
             assert!(failure.starts_with(&format!("cannot listen on {address} ({key}): ")), "{failure}");
             assert!(
                 failure.ends_with(

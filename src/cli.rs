@@ -1,16 +1,15 @@
-//! The command-line interface, with one module per subcommand.
+//! The command-line interface, with a module for each subcommand that has options of its own.
 //!
 //! Doc comments on the clap types become `--help` and the man page. An option's help should state its default and its
 //! configuration key.
 
 mod admin_client;
 mod check;
-mod completions;
 mod config_lookup;
+mod control;
 mod demo;
 mod derive_id;
 mod doctor;
-mod drain;
 mod error;
 mod explain;
 mod healthcheck;
@@ -19,23 +18,21 @@ mod keys;
 mod man;
 mod openapi;
 mod output;
-mod reload;
 mod run;
-mod schema;
 mod shadow_report;
 mod token;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
-use self::error::CliError;
 pub(crate) use self::error::Exit;
-use crate::failpoint::VERSION;
+use self::{admin_client::AdminArgs, error::CliError};
+use crate::{config, failpoint::VERSION};
 
 /// A reverse proxy that adds Idempotency-Key support to any HTTP API
 ///
 /// Run oncegate in front of your API, with no changes to the API. It forwards the first request for each caller and
 /// Idempotency-Key, stores the response, and replays that response to retries.
-#[derive(Debug, Parser)]
+#[derive(Parser)]
 #[command(name = "oncegate", version = VERSION, max_term_width = 100, after_long_help = AFTER_HELP)]
 pub struct Cli {
     #[command(subcommand)]
@@ -80,7 +77,7 @@ Getting started:
   oncegate demo
   oncegate run --upstream http://127.0.0.1:9000";
 
-#[derive(Debug, Subcommand)]
+#[derive(Subcommand)]
 enum Command {
     Run(run::Args),
     Init(init::Args),
@@ -90,14 +87,42 @@ enum Command {
     Healthcheck(healthcheck::Args),
     Keys(Box<keys::Args>),
     Token(token::Args),
-    Reload(reload::Args),
-    Drain(drain::Args),
+    /// Reload the configuration of a running instance
+    ///
+    /// Works like SIGHUP, through the admin API, and prints what changed or the instance's errors. Secrets and
+    /// certificates are read again even if the file is unchanged. Requires the admin token that the instance has now.
+    ///
+    /// Exits with 0 if the instance has reloaded, 78 if it keeps its previous configuration, and 69 if the admin API is
+    /// unreachable or rejects the token.
+    Reload(AdminArgs),
+    /// Gracefully shut down a running instance
+    ///
+    /// Works like SIGTERM, through the admin API. The instance reports not ready and keeps serving for
+    /// server.shutdown_delay. It then stops accepting connections and gives running requests server.shutdown_grace to
+    /// finish. Requires the admin token.
+    ///
+    /// Exits with 0 once draining starts, and 69 if the admin API is unreachable or rejects the token. Errors in the
+    /// configuration file do not stop it, so it suits a Kubernetes preStop hook.
+    Drain(AdminArgs),
     Doctor(doctor::Args),
     Report(shadow_report::Args),
     Openapi(openapi::Args),
-    Schema(schema::Args),
-    Completions(completions::Args),
-    Man(man::Args),
+    /// Print the JSON Schema of the configuration file
+    ///
+    /// For completion and inline help in your editor, save the output as oncegate.schema.json and add `#:schema
+    /// ./oncegate.schema.json` as the first line of your configuration.
+    Schema,
+    /// Print a shell completion script
+    ///
+    /// Example: oncegate completions bash > /usr/share/bash-completion/completions/oncegate
+    Completions {
+        /// Shell to generate the script for
+        shell: clap_complete::Shell,
+    },
+    /// Print the man page
+    ///
+    /// Prints one roff page that covers all commands. To read it: oncegate man | man -l -
+    Man,
 }
 
 impl Cli {
@@ -125,22 +150,24 @@ impl Cli {
             Command::Healthcheck(args) => healthcheck::execute(&args),
             Command::Keys(args) => keys::execute(&args),
             Command::Token(args) => token::execute(&args),
-            Command::Reload(args) => reload::execute(&args),
-            Command::Drain(args) => drain::execute(&args),
+            Command::Reload(args) => control::reload(&args),
+            Command::Drain(args) => control::drain(&args),
             Command::Doctor(args) => doctor::execute(&args),
             Command::Report(args) => shadow_report::execute(&args),
             Command::Openapi(args) => openapi::execute(&args),
-            Command::Schema(args) => Ok(schema::execute(&args)),
-            Command::Completions(args) => Ok(completions::execute(&args)),
-            Command::Man(args) => man::execute(&args),
+            Command::Schema => Ok(output::print(&format!("{:#}\n", config::schema()))),
+            Command::Completions { shell } => {
+                let mut script = Vec::new();
+                clap_complete::generate(shell, &mut Self::command(), "oncegate", &mut script);
+                Ok(output::print(&String::from_utf8_lossy(&script)))
+            }
+            Command::Man => man::execute(),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

@@ -43,18 +43,15 @@ use self::{diagnostic::redact, file::ConfigFile, interpolate::Context, report::R
 pub(crate) use self::{
     diagnostic::{Diagnostic, Diagnostics},
     interpolate::Env,
-    layers::Flags,
-    revision::Revision,
+    layers::{FILE_VARIABLE, Flags},
+    revision::{Key, Revision},
+    types::units::{format_duration, format_size},
+    validate::{reference::is_credential_name, route_rules::min_lease},
 };
 pub use self::{
     diagnostic::{Severity, render, to_json},
     layers::ConfigSource,
     schema::schema,
-};
-pub(crate) use self::{
-    layers::FILE_VARIABLE,
-    types::units::{format_duration, format_size},
-    validate::{reference::is_credential_name, route_rules::min_lease},
 };
 use crate::{
     admin, jwt, proxy,
@@ -203,7 +200,7 @@ fn parse_with_layers(
     }
     // Values recovered from a line with a syntax error are unreliable, so drop other diagnostics for those lines.
     for span in syntax_errors.iter().filter_map(toml::de::Error::span) {
-        let line = report.source.position(span.start).line;
+        let (line, _) = report.source.position(span.start);
         report.diagnostics.retain(|diagnostic| diagnostic.file != name || diagnostic.line != line);
     }
     for error in &syntax_errors {
@@ -256,17 +253,12 @@ impl Settings {
 
     /// Returns the configuration keys that differ in `new` and cannot be applied by a reload.
     pub fn needs_restart(&self, new: &Self) -> Vec<&'static str> {
-        let mut changed = Vec::new();
-        if self.proxy.listen != new.proxy.listen {
-            changed.push("server.listen");
-        }
-        if self.admin.listen != new.admin.listen {
-            changed.push("admin.listen");
-        }
-        if self.store != new.store {
-            changed.push("[store]");
-        }
-        changed
+        let keys = [
+            ("server.listen", self.proxy.listen != new.proxy.listen),
+            ("admin.listen", self.admin.listen != new.admin.listen),
+            ("[store]", self.store != new.store),
+        ];
+        keys.into_iter().filter_map(|(key, is_changed)| is_changed.then_some(key)).collect()
     }
 }
 

@@ -148,9 +148,14 @@ pub struct UnreachableRoute {
 }
 
 impl RouteTable {
+    /// Returns the routes in file order, with `[defaults]` last.
+    pub fn all(&self) -> impl Iterator<Item = &Route> {
+        self.routes.iter().chain([&self.defaults]).map(AsRef::as_ref)
+    }
+
     /// Returns the routes that enforce idempotency, in file order, with `[defaults]` last.
     pub fn enforcing(&self) -> impl Iterator<Item = &Route> {
-        self.routes.iter().chain([&self.defaults]).map(AsRef::as_ref).filter(|route| route.is_enforcing())
+        self.all().filter(|route| route.is_enforcing())
     }
 
     /// Returns the route for a request, or the defaults (for any method) if none matches.

@@ -54,8 +54,9 @@ impl AuditEntry<'_> {
     }
 }
 
-pub(super) fn reindex_requested(peer: SocketAddr) {
-    tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action = "reindex", "index rebuild requested");
+/// Logs an action that has no parameters.
+pub(super) fn requested(peer: SocketAddr, action: &str, message: &str) {
+    tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action, "{message}");
 }
 
 /// Logs one purge request, which deleted `purged` records before it ended or failed with `error`.
@@ -67,14 +68,6 @@ pub(super) fn purge_ended(peer: SocketAddr, request: &PurgeRequest, purged: usiz
         newer_than_seconds, purged, reason, error,
         "records purged by operator"
     );
-}
-
-pub(super) fn reload_requested(peer: SocketAddr) {
-    tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action = "reload", "reload requested");
-}
-
-pub(super) fn drain_requested(peer: SocketAddr) {
-    tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action = "drain", "drain requested");
 }
 
 /// Logs requests that failed authorization. Rate-limited so that an attacker cannot flood the log.

@@ -102,27 +102,18 @@ impl ReadinessCheck {
             return result;
         }
         let previous = last_ping.map(|(_, result)| result);
-        let result = match tokio::time::timeout(PING_TIMEOUT, self.store.ping()).await {
-            Ok(Ok(())) => {
-                if let Some(Err(reason)) = previous {
-                    tracing::info!(previous_reason = reason, "store is healthy again");
-                }
-                Ok(())
+        let ping = tokio::time::timeout(PING_TIMEOUT, self.store.ping()).await.ok();
+        let result =
+            ping.as_ref().map_or(Err(STORE_NO_RESPONSE), |ping| ping.as_ref().map_err(not_ready_reason).copied());
+        match (ping, previous) {
+            _ if previous == Some(result) => {}
+            (Some(Ok(())), Some(Err(reason))) => tracing::info!(previous_reason = reason, "store is healthy again"),
+            (Some(Ok(())), _) => {}
+            (Some(Err(error)), _) => {
+                tracing::warn!(error = with_sources(&error), "not ready: store health check failed")
             }
-            Ok(Err(error)) => {
-                let reason = not_ready_reason(&error);
-                if previous != Some(Err(reason)) {
-                    tracing::warn!(error = with_sources(&error), "not ready: store health check failed");
-                }
-                Err(reason)
-            }
-            Err(_) => {
-                if previous != Some(Err(STORE_NO_RESPONSE)) {
-                    tracing::warn!("not ready: store health check timed out");
-                }
-                Err(STORE_NO_RESPONSE)
-            }
-        };
+            (None, _) => tracing::warn!("not ready: store health check timed out"),
+        }
         *last_ping = Some((Instant::now(), result));
         result
     }

@@ -20,6 +20,7 @@ use axum::{
 
 use self::resolve_release::Change;
 use super::{
+    Admin,
     api_types::{ListQuery, PurgePage, PurgeRequest, RecordPage, ReleaseRequest, ResolveRequest, StateChange},
     audit,
     error::ApiError,
@@ -27,19 +28,12 @@ use super::{
 };
 use crate::{
     idempotency::operator::ActionError,
-    store::{IndexProgress, Store, StoreError},
-    telemetry::{metrics::Metrics, timestamp},
+    store::{IndexProgress, StoreError},
+    telemetry::timestamp,
 };
 
-/// The state that the handlers share.
-#[derive(Clone)]
-struct Records {
-    store: Arc<Store>,
-    metrics: Arc<Metrics>,
-}
-
 /// Returns the routes under `/records`. The caller must add authentication.
-pub(super) fn router<S>(store: Arc<Store>, metrics: Arc<Metrics>) -> Router<S> {
+pub(super) fn router() -> Router<Arc<Admin>> {
     Router::new()
         .route("/records", get(list))
         .route("/records/reindex", post(reindex))
@@ -47,31 +41,30 @@ pub(super) fn router<S>(store: Arc<Store>, metrics: Arc<Metrics>) -> Router<S> {
         .route("/records/{id}", get(show))
         .route("/records/{id}/resolve", post(resolve_or_release::<ResolveRequest>))
         .route("/records/{id}/release", post(resolve_or_release::<ReleaseRequest>))
-        .with_state(Records { store, metrics })
 }
 
 async fn list(
-    State(records): State<Records>,
+    State(admin): State<Arc<Admin>>,
     query: Result<Query<ListQuery>, QueryRejection>,
 ) -> Result<Json<RecordPage>, ApiError> {
     let Query(query) = query?;
-    list::page(&records.store, &query).await.map(Json)
+    list::page(&admin.store, &query).await.map(Json)
 }
 
 async fn reindex(
-    State(records): State<Records>,
+    State(admin): State<Arc<Admin>>,
     Extension(peer): Extension<SocketAddr>,
 ) -> Result<Json<serde_json::Value>, ApiError> {
-    audit::reindex_requested(peer);
+    audit::requested(peer, "reindex", "index rebuild requested");
     // Only marks the index of unresolved records as incomplete. `store::unresolved` then rebuilds it.
     let restart = true;
-    let rebuilding = records.store.rebuild_index(restart).await? == IndexProgress::Rebuilding;
+    let rebuilding = admin.store.rebuild_index(restart).await? == IndexProgress::Rebuilding;
     Ok(Json(serde_json::json!({ "rebuilding": rebuilding })))
 }
 
-async fn show(State(records): State<Records>, RecordPath(id): RecordPath) -> Result<Response, ApiError> {
+async fn show(State(admin): State<Arc<Admin>>, RecordPath(id): RecordPath) -> Result<Response, ApiError> {
     let now = timestamp::now();
-    match records.store.read(&id).await {
+    match admin.store.read(&id).await {
         Ok(Some(stored)) => Ok(Json(view::details(&id, &stored, now)).into_response()),
         Ok(None) => Err(ActionError::NotFound.into()),
         Err(StoreError::Corrupt(error)) => Ok(Json(view::unreadable(&id, error)).into_response()),
@@ -80,7 +73,7 @@ async fn show(State(records): State<Records>, RecordPath(id): RecordPath) -> Res
 }
 
 async fn purge(
-    State(records): State<Records>,
+    State(admin): State<Arc<Admin>>,
     Extension(peer): Extension<SocketAddr>,
     RawQuery(query): RawQuery,
     Json(request): Json<PurgeRequest>,
@@ -89,19 +82,17 @@ async fn purge(
     if query.is_some_and(|query| !query.is_empty()) {
         return Err(ApiError::bad_request("This endpoint takes no query parameters. Put them in the JSON body."));
     }
-    // A separate task, so that a client disconnect cannot cancel the audit entry.
-    let task = tokio::spawn(async move { purge::page(&records.store, peer, &request).await });
-    task.await.map_err(|error| ApiError::internal(format!("The purge failed: {error}.")))?.map(Json)
+    purge::page(&admin.store, peer, &request).await.map(Json)
 }
 
 async fn resolve_or_release<R: TryInto<Change, Error = String>>(
-    State(records): State<Records>,
+    State(admin): State<Arc<Admin>>,
     Extension(peer): Extension<SocketAddr>,
     RecordPath(id): RecordPath,
     Json(request): Json<R>,
 ) -> Result<Json<StateChange>, ApiError> {
     let change = request.try_into().map_err(ApiError::bad_request)?;
-    change.apply(&records.store, &records.metrics, peer, id).await.map(Json)
+    change.apply(&admin.store, &admin.metrics, peer, id).await.map(Json)
 }
 
 #[cfg(test)]

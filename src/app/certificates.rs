@@ -6,7 +6,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use crate::{
     config::Settings,
-    telemetry::metrics::CertificateRole,
+    telemetry::metrics::Metrics,
     tls::{
         Client, Validity,
         server::{ReloadError, Server},
@@ -59,32 +59,30 @@ impl CertificateWatcher {
     /// briefly mismatch during a normal rotation.
     fn report_error(&mut self, error: ReloadError) {
         match &mut self.last_error {
+            Some((previous, true)) if *previous == error => {}
             Some((previous, logged)) if *previous == error => {
-                if !*logged {
-                    *logged = true;
-                    let ReloadError { file, reason } = &error;
-                    tracing::error!(
-                        file = %file.display(), reason,
-                        "the updated server.tls files cannot be used; keeping the previous certificate"
-                    );
-                }
+                *logged = true;
+                let ReloadError { file, reason } = &error;
+                tracing::error!(
+                    file = %file.display(), reason,
+                    "the updated server.tls files cannot be used; keeping the previous certificate"
+                );
             }
             Some(_) | None => self.last_error = Some((error, false)),
         }
     }
 }
 
-/// Returns the validity period of each certificate that oncegate presents to a peer.
-pub(super) fn configured_certificates(settings: &Settings) -> Vec<(CertificateRole, Validity)> {
-    let listener = settings.proxy.tls.as_ref().and_then(Server::validity);
-    let upstream = settings.upstream.tls.as_ref().and_then(Client::validity);
-    let store = settings.store.tls.as_ref().and_then(Client::validity);
-    let all =
-        [(CertificateRole::Listener, listener), (CertificateRole::Upstream, upstream), (CertificateRole::Store, store)];
-    all.into_iter().filter_map(|(role, validity)| Some((role, validity?))).collect()
+/// Returns the section and validity period of each certificate that oncegate presents to a peer.
+pub(super) fn configured(settings: &Settings) -> impl Iterator<Item = (&'static str, Validity)> {
+    let all = [
+        ("server.tls", settings.proxy.tls.as_ref().and_then(Server::validity)),
+        ("upstream.tls", settings.upstream.tls.as_ref().and_then(Client::validity)),
+        ("store.tls", settings.store.tls.as_ref().and_then(Client::validity)),
+    ];
+    all.into_iter().filter_map(|(section, validity)| Some((section, validity?)))
 }
 
-/// Returns the expiry time of each certificate in Unix seconds.
-pub(super) fn certificate_expiry_times(settings: &Settings) -> Vec<(CertificateRole, i64)> {
-    configured_certificates(settings).into_iter().map(|(role, validity)| (role, validity.not_after)).collect()
+pub(super) fn publish_expiry(settings: &Settings, metrics: &Metrics) {
+    metrics.set_certificate_expiry(configured(settings).map(|(section, validity)| (section, validity.not_after)));
 }

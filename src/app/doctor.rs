@@ -10,9 +10,8 @@ pub(crate) use crate::store::{
 use crate::{
     admin::auth,
     config::Settings,
-    idempotency::WallMillis,
     store::{self, Location, id_settings, open, unresolved},
-    telemetry::{metrics::CertificateRole, timestamp},
+    telemetry::timestamp,
     tls::{ExpiryStatus, Validity},
     upstream,
 };
@@ -27,12 +26,7 @@ pub(crate) async fn run_checks(settings: &Settings) -> Vec<Finding> {
     if is_reachable && settings.store.location != Location::Memory {
         results.push(id_settings::diagnose(&settings.id_settings(), open::read_settings(&settings.store).await));
     }
-    let now_seconds = i64::try_from(timestamp::now().0 / 1000).unwrap_or(i64::MAX);
-    results.extend(
-        certificates::configured_certificates(settings)
-            .into_iter()
-            .map(|(role, validity)| check_certificate(role, validity, now_seconds)),
-    );
+    results.extend(certificates::configured(settings).map(|(section, validity)| check_certificate(section, validity)));
     results.push(check_fd_limit(settings));
     results.push(check_admin(settings));
     results
@@ -52,17 +46,13 @@ async fn check_upstream(settings: &Settings) -> Finding {
     Finding::ok("upstream", format!("connected in {:.1} ms", started.elapsed().as_secs_f64() * 1000.0))
 }
 
-fn check_certificate(role: CertificateRole, validity: Validity, now_seconds: i64) -> Finding {
-    let check = format!("certificate {}", role.config_section());
-    // Dates before 1970 are clamped.
-    let date = |seconds: i64| timestamp::rfc3339_seconds(WallMillis(u64::try_from(seconds).unwrap_or_default() * 1000));
-    let until = date(validity.not_after);
-    let remedy = format!("replace {0}.cert and {0}.key", role.config_section());
-    match validity.status_at(now_seconds) {
+fn check_certificate(section: &str, validity: Validity) -> Finding {
+    let check = format!("certificate {section}");
+    let [from, until] = [validity.not_before, validity.not_after].map(timestamp::format_unix);
+    let remedy = format!("replace {section}.cert and {section}.key");
+    match validity.status_at(timestamp::now_seconds()) {
         ExpiryStatus::Valid => Finding::ok(check, format!("valid until {until}")),
-        ExpiryStatus::NotYetValid => {
-            Finding::error(check, format!("not valid before {}", date(validity.not_before)), remedy)
-        }
+        ExpiryStatus::NotYetValid => Finding::error(check, format!("not valid before {from}"), remedy),
         ExpiryStatus::ExpiringSoon => Finding::warning(check, format!("expires soon, at {until}"), remedy),
         ExpiryStatus::Expired => Finding::error(check, format!("expired at {until}"), remedy),
     }

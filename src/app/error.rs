@@ -2,8 +2,6 @@
 
 use std::io;
 
-use tokio::task::JoinError;
-
 use crate::store::{OpenError, id_settings::Mismatch};
 
 /// A fatal error during startup or while running.
@@ -31,12 +29,6 @@ pub enum AppError {
     /// Threads or signal handlers could not be set up, or the proxy task failed.
     #[error("{0}")]
     Internal(String),
-}
-
-impl AppError {
-    pub(super) fn from_join_error(error: JoinError) -> Self {
-        Self::Internal(format!("the proxy task failed: {error}"))
-    }
 }
 
 impl From<OpenError> for AppError {

@@ -21,12 +21,8 @@ pub(super) fn store(metrics: &Metrics, store: &Arc<Store>) {
         let Some(store) = store.upgrade() else { return Vec::new() };
         let sample = |reason: SuspendReason| {
             let suspended = if store.suspensions().is_suspended_for(reason) { 1.0 } else { 0.0 };
-            Sample::gauge(
-                "oncegate_store_claims_suspended",
-                "1 if new keys are being rejected for this reason, otherwise 0",
-                suspended,
-            )
-            .with_label("reason", reason.label())
+            let help = "1 if new keys are being rejected for this reason, otherwise 0";
+            Sample::gauge("oncegate_store_claims_suspended", help, suspended).with_label("reason", reason.label())
         };
         let help = "Fraction of the store's size limit that is in use; in a cluster, on the fullest primary";
         let usage = store.measured_usage().map(|ratio| Sample::gauge("oncegate_store_usage_ratio", help, ratio));
@@ -50,7 +46,7 @@ pub(super) fn shadow_stats(metrics: &Arc<Metrics>, shadow_stats: &Arc<ShadowRegi
         let Some(metrics) = weak_metrics.upgrade() else { return Vec::new() };
         let (_, by_route) = stats.snapshot();
         let samples = metrics.shadow_routes().into_iter().flat_map(|route| {
-            let route_stats = by_route.get(&*route.0).cloned().unwrap_or_default();
+            let route_stats = by_route.get(&*route).cloned().unwrap_or_default();
             let sums = [
                 ("would_execute", route_stats.would_execute),
                 ("would_replay", route_stats.would_replay),
@@ -61,7 +57,7 @@ pub(super) fn shadow_stats(metrics: &Arc<Metrics>, shadow_stats: &Arc<ShadowRegi
             sums.map(|(verdict, sum)| {
                 let help = "Requests on shadow routes, by the action that enforce mode would have taken";
                 Sample::counter("oncegate_shadow_verdicts", help, sum as f64)
-                    .with_label("route", &route.0)
+                    .with_label("route", &route)
                     .with_label("verdict", verdict)
             })
         });

@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
-use http::{HeaderMap, Request};
+use http::Request;
 
 use crate::{
     config::{Settings, is_credential_name},
     idempotency::{
-        IdempotencyKey, RecordId, StoredBody, StoredResponse, WallMillis,
+        IdempotencyKey, RecordId, RequestHead, StoredBody, StoredResponse, WallMillis,
         acquire::ProbeOutcome,
         extract::FieldSource,
         probe::{Placeholder, escape},
@@ -22,11 +22,8 @@ use crate::{
 /// The sample request to probe for, with the key and record ID that were derived from it.
 pub(crate) struct TrialProbe<'a> {
     pub(crate) route: &'a Route,
-    /// The host and port, or empty to use those of the upstream.
-    pub(crate) authority: &'a str,
-    /// The path and query.
-    pub(crate) target: &'a str,
-    pub(crate) headers: &'a HeaderMap,
+    /// An empty `authority` stands for that of the upstream.
+    pub(crate) head: RequestHead<'a>,
     pub(crate) body: &'a [u8],
     pub(crate) key: &'a IdempotencyKey,
     pub(crate) record_id: RecordId,
@@ -36,16 +33,11 @@ pub(crate) struct TrialProbe<'a> {
 }
 
 impl TrialProbe<'_> {
-    /// Returns a line for each step of the probe, without credentials, and one that says what a retry would get. The
-    /// latter is an error if the route has no probe, or the probe is inconclusive.
-    pub(crate) async fn run(self, settings: &Settings) -> (Vec<String>, Result<String, String>) {
-        let mut steps = Vec::new();
-        let result = self.try_run(settings, &mut steps).await;
-        (steps, result)
-    }
-
-    async fn try_run(&self, settings: &Settings, steps: &mut Vec<String>) -> Result<String, String> {
-        let Self { route, authority, target, headers, body, key, record_id, stamp, started_at } = *self;
+    /// Adds a line to `steps` for each step of the probe, without credentials, and returns what a retry would get.
+    /// Fails if the route has no probe, or the probe is inconclusive.
+    pub(crate) async fn run(&self, settings: &Settings, steps: &mut Vec<String>) -> Result<String, String> {
+        let Self { route, head, body, key, record_id, stamp, started_at } = *self;
+        let RequestHead { authority, target, headers, .. } = head;
         let plan = route.policy.probe();
         let plan = plan.ok_or_else(|| format!("route `{}` does not set `unknown = \"probe\"`", route.name))?;
         if stamp.is_none() && plan.placeholders().any(|placeholder| *placeholder == Placeholder::Stamp) {
@@ -83,7 +75,7 @@ impl TrialProbe<'_> {
     fn credentials(&self, values: &HashMap<Placeholder, String>) -> Vec<String> {
         let scope = &self.route.policy.scope;
         let mut credentials = Vec::new();
-        for pair in self.target.split_once('?').map_or("", |(_, query)| query).split('&') {
+        for pair in self.head.query().split('&') {
             if let Some((name, value)) = form_urlencoded::parse(pair.as_bytes()).next()
                 && scope.query_names().any(|listed| listed == name)
             {

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::{Exit, config_lookup, error::CliError, output};
 use crate::{
     admin::{Settings, auth},
-    config::{self, Diagnostics, Flags, Severity},
+    config::{Diagnostics, Flags, Severity},
     http_client::{HttpClient, Limits, RequestError},
     idempotency::RecordId,
 };
@@ -43,7 +43,7 @@ pub(super) struct AdminArgs {
 
 /// A client for one instance's admin API.
 pub(super) struct AdminClient {
-    address: String,
+    pub(super) address: String,
     token: String,
 }
 
@@ -85,7 +85,7 @@ pub(super) fn load_settings(file: Option<&Path>, keys: &[&str], on_error: OnErro
     if has_errors && (on_error == OnError::Fail || file.is_some()) {
         return Err(Diagnostics(diagnostics).into());
     }
-    output::print_stderr(&config::render(&diagnostics, output::stderr_has_color()));
+    output::print_stderr(&output::diagnostics(&diagnostics));
     if has_errors {
         output::print_stderr("warning: the configuration is not valid, trying the default address and token\n");
     }
@@ -112,12 +112,12 @@ pub(super) fn configured_token(settings: Settings) -> Result<String, CliError> {
 }
 
 /// Validates the `HOST:PORT` value of `--admin`.
-pub(super) fn parse_address(text: &str) -> Result<String, String> {
-    match text.parse::<Authority>() {
-        Ok(address) if !address.host().is_empty() && address.port().is_some() && !text.contains('@') => {
-            Ok(text.to_owned())
-        }
-        Ok(_) | Err(_) => Err("expected HOST:PORT, such as 127.0.0.1:9180".to_owned()),
+pub(super) fn parse_address(text: &str) -> Result<String, &'static str> {
+    let is_valid = |address: Authority| !address.host().is_empty() && address.port().is_some() && !text.contains('@');
+    if text.parse().is_ok_and(is_valid) {
+        Ok(text.to_owned())
+    } else {
+        Err("expected HOST:PORT, such as 127.0.0.1:9180")
     }
 }
 
@@ -132,39 +132,13 @@ pub(super) fn connect_address(address: &str) -> String {
     }
 }
 
-/// Options for the commands that need no token.
-#[derive(Debug, clap::Args)]
-pub(super) struct AddressArgs {
-    /// Configuration file to read admin.listen from [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
-    /// /etc/oncegate/oncegate.toml]
-    #[arg(long, short, value_name = "FILE", conflicts_with = "admin")]
-    config: Option<PathBuf>,
-
-    /// Admin API address as HOST:PORT [default: admin.listen, or 127.0.0.1:9180]
-    #[arg(long, value_name = "ADDR", value_parser = parse_address)]
-    admin: Option<String>,
-}
-
-impl AddressArgs {
-    pub(super) fn resolve(&self) -> Result<String, CliError> {
-        if let Some(address) = &self.admin {
-            return Ok(connect_address(address));
-        }
-        select_address(None, &load_settings(self.config.as_deref(), &["listen"], OnError::UseDefault)?)
-    }
-}
-
 /// Returns the address to connect to: the value of `--admin`, else `admin.listen`.
-fn select_address(flag: Option<&str>, settings: &Settings) -> Result<String, CliError> {
+pub(super) fn select_address(flag: Option<&str>, settings: &Settings) -> Result<String, CliError> {
     let address = flag.or(settings.listen.as_deref()).map(connect_address);
     address.ok_or_else(|| CliError::unavailable("the admin API is disabled (admin.listen is \"off\")"))
 }
 
 impl AdminClient {
-    pub(super) fn address(&self) -> &str {
-        &self.address
-    }
-
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
         self.request(Method::GET, path, None)
     }
@@ -177,9 +151,7 @@ impl AdminClient {
     /// member of the response.
     fn request<T: DeserializeOwned>(&self, method: Method, path: &str, body: Option<&Value>) -> Result<T, CliError> {
         match self.exchange(method, path, body)? {
-            (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => {
-                serde_json::from_value(json).map_err(|_| CliError::unavailable(UNEXPECTED_RESPONSE))
-            }
+            (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => from_json(json),
             (status, json) => Err(status_error(&self.address, status, json.as_ref())),
         }
     }
@@ -187,9 +159,7 @@ impl AdminClient {
     /// Returns the record, or `None` if it does not exist.
     pub(super) fn find_record<T: DeserializeOwned>(&self, record_id: RecordId) -> Result<Option<T>, CliError> {
         match self.exchange(Method::GET, &format!("/records/{record_id}"), None)? {
-            (StatusCode::OK, Some(json)) => {
-                serde_json::from_value(json).map(Some).map_err(|_| CliError::unavailable(UNEXPECTED_RESPONSE))
-            }
+            (StatusCode::OK, Some(json)) => from_json(json).map(Some),
             (StatusCode::NOT_FOUND, Some(_)) => Ok(None),
             (status, json) => Err(status_error(&self.address, status, json.as_ref())),
         }
@@ -246,6 +216,10 @@ pub(super) fn describe_error(address: &str, error: &RequestError) -> String {
         "cannot connect to the admin API at {address}: {reason}; check that oncegate is running, or pass --admin \
          HOST:PORT"
     )
+}
+
+fn from_json<T: DeserializeOwned>(json: Value) -> Result<T, CliError> {
+    serde_json::from_value(json).map_err(|_| CliError::unavailable(UNEXPECTED_RESPONSE))
 }
 
 fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> CliError {

@@ -49,7 +49,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         match args.format {
             Format::Json => json_diagnostics.extend(diagnostics),
             Format::Text => {
-                output::print_stderr(&config::render(&diagnostics, output::stderr_has_color()));
+                output::print_stderr(&output::diagnostics(&diagnostics));
                 let printed = output::print(&format!("{}: {}\n", source.name(), summary(routes, &diagnostics)));
                 // `Exit::or` keeps the first failure.
                 exit = exit.or(printed);
@@ -66,10 +66,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 fn summary(routes: Option<usize>, diagnostics: &[Diagnostic]) -> String {
     let count = |severity| diagnostics.iter().filter(|diagnostic| diagnostic.severity == severity).count();
     let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
-    let warnings = match warnings {
-        0 => String::new(),
-        _ => format!(", {}", output::pluralize(warnings, "warning")),
-    };
+    let warnings = if warnings == 0 { String::new() } else { format!(", {}", output::pluralize(warnings, "warning")) };
     match routes {
         Some(routes) => format!("valid, {}{warnings}", output::pluralize(routes, "route")),
         None => format!("not valid, {}{warnings}", output::pluralize(errors, "error")),

@@ -5,13 +5,17 @@
 mod payment_api;
 mod scenarios;
 
-use std::{fmt::Write, fs::Permissions, net::SocketAddr, os::unix::fs::PermissionsExt, time::Duration};
+use std::{fs::Permissions, net::SocketAddr, os::unix::fs::PermissionsExt, time::Duration};
 
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::payment_api::PaymentApi;
-use super::{Exit, error::CliError, output};
+use super::{
+    Exit,
+    error::CliError,
+    output::{self, BOLD, GREEN, RED, paint},
+};
 use crate::{BoxError, admin::auth, app::App, config};
 
 const DEMO_TIMEOUT: Duration = Duration::from_secs(25);
@@ -41,22 +45,22 @@ async fn run_demo(keep_running: bool) -> Result<bool, BoxError> {
     let api = PaymentApi::start().await?;
     let token = auth::generate_token()?;
     let proxy = start_proxy(&api, &dir, &token).await?;
-    let mut printer = Printer::new(output::stdout_has_color());
-    printer.intro(api.address(), proxy.address());
+    let mut printer = Printer { passed: true, printed: Exit::Ok };
+    printer.intro(api.address, proxy.address());
     tokio::select! {
         result = scenarios::run_all(&mut printer, &api, proxy.address()) => result?,
         () = tokio::time::sleep(DEMO_TIMEOUT) => return Err(format!("timed out after {} s", DEMO_TIMEOUT.as_secs()).into()),
         // Handle signals so that the temporary directory is removed on Ctrl-C too.
         interrupted = wait_for_interrupt() => return interrupted.and(Err("interrupted".into())),
     }
-    printer.finish(keep_running.then_some((api.address(), proxy.address())));
+    printer.finish(keep_running.then_some((api.address, proxy.address())));
     if keep_running {
         scenarios::leave_unknown_payments(&api, proxy.address()).await?;
         printer.console(proxy.admin_address().ok_or("the admin API is disabled")?, &token);
         wait_for_interrupt().await?;
     }
     proxy.stop(Duration::from_secs(1)).await?;
-    Ok(printer.all_passed())
+    Ok(printer.passed && printer.printed == Exit::Ok)
 }
 
 /// Waits for Ctrl-C or SIGTERM.
@@ -86,7 +90,7 @@ reference = ["json:/order_id"]
 
 async fn start_proxy(api: &PaymentApi, dir: &TempDir, token: &str) -> Result<App, BoxError> {
     let variable = |name: &str| match name {
-        "API" => Some(api.address().to_string()),
+        "API" => Some(api.address.to_string()),
         "TOKEN" => Some(token.to_owned()),
         _ => None,
     };
@@ -99,59 +103,33 @@ fn demo_failed(error: impl std::fmt::Display) -> CliError {
     CliError::failed(format!("the demo failed: {error}"))
 }
 
-/// One row of the results table.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Step {
-    /// A description of the client's request.
-    action: &'static str,
-    /// A description of the response it received.
-    response: String,
-    /// The number of charges the API has recorded in this scenario.
-    charges: usize,
-    /// A remark printed after the check mark.
-    note: &'static str,
-    /// Whether the response and the charge count were as expected.
-    passed: bool,
-}
-
 /// Prints steps and tracks whether all of them passed.
 #[derive(Debug)]
 struct Printer {
-    color: bool,
     passed: bool,
     /// The result of the last write to standard output.
     printed: Exit,
 }
 
 impl Printer {
-    fn new(color: bool) -> Self {
-        Self { color, passed: true, printed: Exit::Ok }
-    }
-
     fn intro(&mut self, api: SocketAddr, proxy: &str) {
         self.print(&format!(
             "\n  {}\n\n  API        http://{api}   charges on every POST /payments, ignores Idempotency-Key\n  \
              oncegate   http://{proxy}   proxies to the API, using the embedded store\n",
-            self.paint(BOLD, "Retrying a payment, with and without oncegate"),
+            paint(BOLD, "Retrying a payment, with and without oncegate"),
         ));
     }
 
     fn heading(&mut self, title: &str) {
         let head = format!("{:<38} {:<43} CHARGES", title, "RESPONSE");
-        self.print(&format!("\n  {}\n", self.paint(BOLD, &head)));
+        self.print(&format!("\n  {}\n", paint(BOLD, &head)));
     }
 
-    fn step(&mut self, step: &Step) {
-        self.passed &= step.passed;
-        let mark = if step.passed { self.paint(GREEN, "✓") } else { self.paint(RED, "✗ FAILED") };
-        let Step { action, response, charges, note, .. } = step;
-        let text = format!("  {action:<38} {response:<44} {charges:>6}  {mark} {note}");
-        self.print(&format!("{}\n", text.trim_end()));
-    }
-
-    /// Returns whether all steps passed and were printed successfully.
-    fn all_passed(&self) -> bool {
-        self.passed && self.printed == Exit::Ok
+    /// Prints a row of the results table, followed by its check mark and a `note`.
+    fn step(&mut self, row: &str, passed: bool, note: &str) {
+        self.passed &= passed;
+        let mark = if passed { paint(GREEN, "✓") } else { paint(RED, "✗ FAILED") };
+        self.print(&format!("{}\n", format!("  {row}  {mark} {note}").trim_end()));
     }
 
     /// Prints `text`, unless an earlier write failed.
@@ -164,9 +142,9 @@ impl Printer {
     /// Prints the summary and next steps. With `--keep-running`, `running` holds the API and proxy addresses.
     fn finish(&mut self, running: Option<(SocketAddr, &str)>) {
         let summary = if self.passed {
-            self.paint(GREEN, "All checks passed. Charge counts come from the API's own ledger.")
+            paint(GREEN, "All checks passed. Charge counts come from the API's own ledger.")
         } else {
-            self.paint(RED, "Some checks failed.")
+            paint(RED, "Some checks failed.")
         };
         self.print(&format!("\n  {summary}\n\n{}", next_steps(running)));
     }
@@ -177,50 +155,30 @@ impl Printer {
              Console   http://{admin}/ui/\n    Token     {token}\n\n"
         ));
     }
-
-    fn paint(&self, color: &str, text: &str) -> String {
-        if self.color { format!("{color}{text}\x1b[0m") } else { text.to_owned() }
-    }
 }
-
-const BOLD: &str = "\x1b[1m";
-const GREEN: &str = "\x1b[32m";
-const RED: &str = "\x1b[31m";
 
 /// Returns example commands that produce an execution, a replay and a 422.
 fn next_steps(running: Option<(SocketAddr, &str)>) -> String {
-    let mut text = String::new();
-    let proxy = match running {
-        Some((_, proxy)) => {
-            let _ = writeln!(
-                text,
-                "  Still running (Ctrl-C to stop). In another terminal, send a payment, retry it, then change the \
-                 amount:\n"
-            );
-            proxy
-        }
-        None => {
-            let _ = writeln!(text, "  To try oncegate with your own API, here on port 9000:\n");
-            let _ = writeln!(text, "    oncegate run --upstream http://127.0.0.1:9000\n");
-            let _ =
-                writeln!(text, "  Then send a request (executed), retry it (replayed) and change its body (422):\n");
-            "127.0.0.1:8080"
-        }
+    let requests = |proxy: &str| {
+        let request = format!("    curl -i http://{proxy}/payments -H 'Idempotency-Key: example-1'");
+        [4200, 4200, 9900].map(|amount| format!("{request} -d '{{\"amount\": {amount}}}'\n")).concat()
     };
-    for amount in [4200, 4200, 9900] {
-        let _ = writeln!(
-            text,
-            "    curl -i http://{proxy}/payments -H 'Idempotency-Key: example-1' -d '{{\"amount\": {amount}}}'"
-        );
+    match running {
+        Some((api, proxy)) => format!(
+            "  Still running (Ctrl-C to stop). In another terminal, send a payment, retry it, then change the \
+             amount:\n\n{}\n  \
+             List the API's charges: curl http://{api}/payments\n  \
+             Start your own proxy like the one at {proxy}: oncegate run --upstream http://{api}\n\n",
+            requests(proxy)
+        ),
+        None => format!(
+            "  To try oncegate with your own API, here on port 9000:\n\n    \
+             oncegate run --upstream http://127.0.0.1:9000\n\n  \
+             Then send a request (executed), retry it (replayed) and change its body (422):\n\n{}\n  \
+             To use the sample API instead: oncegate demo --keep-running\n\n",
+            requests("127.0.0.1:8080")
+        ),
     }
-    if let Some((api, proxy)) = running {
-        let _ = writeln!(text, "\n  List the API's charges: curl http://{api}/payments");
-        let _ = writeln!(text, "  Start your own proxy like the one at {proxy}: oncegate run --upstream http://{api}");
-    } else {
-        let _ = writeln!(text, "\n  To use the sample API instead: oncegate demo --keep-running");
-    }
-    text.push('\n');
-    text
 }
 
 #[cfg(test)]

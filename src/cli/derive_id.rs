@@ -9,7 +9,7 @@ use crate::{
     config::Settings,
     idempotency::{
         Caller, IdempotencyKey, Policy, RecordId,
-        caller::{CallerError, CertificateName, VerifiedIdentity, bearer_token},
+        caller::{CallerError, CertificateName, VerifiedIdentity},
     },
     jwt,
 };
@@ -34,12 +34,6 @@ pub(super) fn read_certificate_name(file: Option<&Path>) -> Result<Option<Certif
     let with_context = |reason: String| CliError::failed(format!("--client-cert {}: {reason}", file.display()));
     let pem = std::fs::read(file).map_err(|error| with_context(error.to_string()))?;
     jwt::certificate_name(&pem).map_err(with_context)
-}
-
-/// Decodes the bearer token without verifying it. Use the result only to derive IDs, never for authentication.
-pub(super) fn unverified_credentials(headers: &HeaderMap, certificate: Option<CertificateName>) -> VerifiedIdentity {
-    let token = bearer_token(headers).ok().flatten();
-    VerifiedIdentity { token: token.and_then(|token| jwt::unverified_claims(token).ok()), certificate, upstream: None }
 }
 
 /// Returns the caller and the record ID.

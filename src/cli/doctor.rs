@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     app::doctor::{self, CheckStatus, Finding, UnknownTotals, run_checks},
-    config::{Diagnostic, Settings, Severity},
+    config::{Settings, Severity},
     http_client::{Limits, RequestError},
 };
 
@@ -44,7 +44,11 @@ pub(super) struct Args {
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let (name, loaded) = config_lookup::load(args.config.as_deref(), "check")?;
-    let mut results = check_config(&name, &loaded.warnings);
+    let mut results = vec![Finding::ok("configuration", format!("{name} is valid"))];
+    for warning in loaded.warnings.iter().filter(|diagnostic| diagnostic.severity == Severity::Warning) {
+        let message = format!("{}:{}:{}: {}", warning.file, warning.line, warning.column, warning.message);
+        results.push(Finding::warning("configuration", message, warning.hint.clone().unwrap_or_default()));
+    }
     admin_client::block_on(async {
         results.extend(run_checks(&loaded.settings).await);
         let is_store_unreachable = results
@@ -64,16 +68,6 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         Some(CheckStatus::Error) => Exit::Failed,
         Some(CheckStatus::Ok | CheckStatus::Warning) | None => printed,
     })
-}
-
-fn check_config(name: &str, warnings: &[Diagnostic]) -> Vec<Finding> {
-    let warnings = warnings.iter().filter(|diagnostic| diagnostic.severity == Severity::Warning);
-    let mut results = vec![Finding::ok("configuration", format!("{name} is valid"))];
-    results.extend(warnings.map(|diagnostic| {
-        let message = format!("{}:{}:{}: {}", diagnostic.file, diagnostic.line, diagnostic.column, diagnostic.message);
-        Finding::warning("configuration", message, diagnostic.hint.clone().unwrap_or_default())
-    }));
-    results
 }
 
 /// Counts unknown records in a shared store, or else from a running instance's metrics. Returns `None` if both fail.
@@ -121,46 +115,29 @@ async fn check_running_instance(settings: &Settings) -> Option<Finding> {
     })
 }
 
-fn status_label(status: CheckStatus) -> &'static str {
+/// Returns the verdict to print and its color.
+fn verdict(status: CheckStatus) -> (&'static str, u8) {
     match status {
-        CheckStatus::Ok => "ok",
-        CheckStatus::Warning => "warn",
-        CheckStatus::Error | CheckStatus::Unreachable => "fail",
+        CheckStatus::Ok => ("ok", output::GREEN),
+        CheckStatus::Warning => ("warn", output::YELLOW),
+        CheckStatus::Error | CheckStatus::Unreachable => ("fail", output::RED),
     }
 }
 
 fn render_text(results: &[Finding]) -> String {
     let width = results.iter().map(|result| result.check.chars().count()).max().unwrap_or_default();
-    let color = output::stdout_has_color();
-    let mut text = String::new();
-    for result in results {
-        let label = format!("{:<4}", status_label(result.severity));
-        let label = match result.severity {
-            _ if !color => label,
-            CheckStatus::Ok => format!("\u{1b}[32m{label}\u{1b}[0m"),
-            CheckStatus::Warning => format!("\u{1b}[33m{label}\u{1b}[0m"),
-            CheckStatus::Error | CheckStatus::Unreachable => format!("\u{1b}[31m{label}\u{1b}[0m"),
-        };
-        text += &format!("{label}  {:<width$}  {}", result.check, result.message);
-        if !result.remedy.is_empty() {
-            text += &format!(" -> {}", result.remedy);
-        }
-        text.push('\n');
-    }
-    text
+    let line = |Finding { check, severity, message, remedy }: &Finding| {
+        let (label, color) = verdict(*severity);
+        let arrow = if remedy.is_empty() { "" } else { " -> " };
+        format!("{}  {check:<width$}  {message}{arrow}{remedy}\n", output::paint(color, &format!("{label:<4}")))
+    };
+    results.iter().map(line).collect()
 }
 
 fn render_json(results: &[Finding]) -> String {
-    let rows: Vec<_> = results
-        .iter()
-        .map(|result| {
-            json!({
-                "check": result.check,
-                "verdict": status_label(result.severity),
-                "message": result.message,
-                "remedy": result.remedy,
-            })
-        })
-        .collect();
-    format!("{:#}\n", serde_json::Value::Array(rows))
+    let row = |Finding { check, severity, message, remedy }: &Finding| {
+        let (label, _) = verdict(*severity);
+        json!({ "check": check, "verdict": label, "message": message, "remedy": remedy })
+    };
+    format!("{:#}\n", results.iter().map(row).collect::<serde_json::Value>())
 }

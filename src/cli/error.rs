@@ -3,13 +3,10 @@
 use std::{fmt::Display, process::ExitCode};
 
 use super::output;
-use crate::{
-    app::AppError,
-    config::{self, Diagnostics},
-};
+use crate::{app::AppError, config::Diagnostics};
 
 /// A formatted error message and the exit code that goes with it.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(super) struct CliError {
     pub(super) exit: Exit,
     pub(super) text: String,
@@ -41,7 +38,7 @@ impl CliError {
 
 impl From<Diagnostics> for CliError {
     fn from(diagnostics: Diagnostics) -> Self {
-        Self { exit: Exit::Config, text: config::render(&diagnostics.0, output::stderr_has_color()) }
+        Self { exit: Exit::Config, text: output::diagnostics(&diagnostics.0) }
     }
 }
 

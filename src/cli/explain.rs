@@ -18,7 +18,7 @@ use crate::{
     config::Settings,
     idempotency::{
         RequestHead, WallMillis,
-        caller::{CertificateName, UpstreamIdentity},
+        caller::{UpstreamIdentity, VerifiedIdentity},
         probe::verdict,
     },
 };
@@ -78,10 +78,10 @@ fn parse_time(text: &str) -> Result<WallMillis, &'static str> {
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let certificate = derive_id::read_certificate_name(args.client_cert.as_deref())?;
-    let identity = args.identity.as_deref().map(UpstreamIdentity::new);
+    let upstream = args.identity.as_deref().map(UpstreamIdentity::new);
     let request = ExplainRequest::parse(&args.method, &args.target, &args.headers, args.data.as_deref())?;
     let (_, loaded) = config_lookup::load(args.config.as_deref(), "explain the request with")?;
-    let request = ExplainRequest { certificate, identity, ..request };
+    let request = ExplainRequest { credentials: VerifiedIdentity { token: None, certificate, upstream }, ..request };
     let (text, protected) = report::explain(&loaded.settings, &request);
     let print_exit = output::print(&text);
     let probe_exit = if args.probe { send_probe(args, &loaded.settings, &request, protected)? } else { Exit::Ok };
@@ -97,10 +97,10 @@ fn send_probe(
 ) -> Result<Exit, CliError> {
     let Protected { route, key, record_id } =
         found.ok_or_else(|| CliError::failed("cannot probe: the request has no record ID; see the lines above"))?;
-    let ExplainRequest { authority, target, headers, body, .. } = request;
-    let (stamp, started_at) = (args.stamp.as_deref(), args.time);
-    let probe = TrialProbe { route, authority, target, headers, body, key: &key, record_id, stamp, started_at };
-    let (steps, result) = admin_client::block_on(probe.run(settings))?;
+    let (head, body, stamp) = (request.head(), &request.body, args.stamp.as_deref());
+    let probe = TrialProbe { route, head, body, key: &key, record_id, stamp, started_at: args.time };
+    let mut steps = Vec::new();
+    let result = admin_client::block_on(probe.run(settings, &mut steps))?;
     let lines =
         steps.iter().chain(&result).map(|line| format!("probe        {}\n", line.replace(char::is_control, " ")));
     let exit = output::print(&lines.collect::<String>());
@@ -116,19 +116,12 @@ struct ExplainRequest {
     /// Path and query.
     target: String,
     headers: HeaderMap,
-    /// The identity in the client certificate.
-    certificate: Option<CertificateName>,
-    /// The result to assume for a `forward-auth` lookup.
-    identity: Option<UpstreamIdentity>,
+    /// The identity in the client certificate, and the result to assume for a `forward-auth` lookup.
+    credentials: VerifiedIdentity,
     body: Vec<u8>,
 }
 
 impl ExplainRequest {
-    /// Returns the query without the `?`, or an empty string.
-    fn query(&self) -> &str {
-        self.target.split_once('?').map_or("", |(_, query)| query)
-    }
-
     fn parse(method: &str, target: &str, header_lines: &[String], data: Option<&str>) -> Result<Self, CliError> {
         let wrong_target =
             || CliError::usage(format!("invalid target `{target}`: expected a URL or a path such as /payments?x=1"));
@@ -148,23 +141,11 @@ impl ExplainRequest {
         let body = data
             .map_or(Ok(Vec::new()), text_or_file)
             .map_err(|error| CliError::failed(format!("cannot read the body: {error}")))?;
-        Ok(Self {
-            method,
-            authority,
-            target: path.as_str().to_owned(),
-            headers,
-            certificate: None,
-            identity: None,
-            body,
-        })
+        let target = path.as_str().to_owned();
+        Ok(Self { method, authority, target, headers, credentials: VerifiedIdentity::default(), body })
     }
 
     fn head(&self) -> RequestHead<'_> {
         RequestHead { method: &self.method, authority: &self.authority, target: &self.target, headers: &self.headers }
-    }
-
-    /// Returns the path without the query.
-    fn path(&self) -> &str {
-        self.target.split_once('?').map_or(self.target.as_str(), |(path, _)| path)
     }
 }

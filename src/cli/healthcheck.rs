@@ -1,10 +1,15 @@
 //! `oncegate healthcheck`: queries `/livez` or `/readyz`, for container images without a shell or curl.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use http::StatusCode;
 
-use super::{Exit, admin_client, error::CliError, output};
+use super::{
+    Exit,
+    admin_client::{self, OnError, load_settings, select_address},
+    error::CliError,
+    output,
+};
 use crate::http_client::{Limits, RequestError};
 
 /// Short enough to report a failure before the container runtime's own probe timeout.
@@ -17,8 +22,14 @@ const LIMITS: Limits = Limits { timeout: Duration::from_secs(2), max_body_bytes:
 /// admin.listen cannot be read.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    #[command(flatten)]
-    address: admin_client::AddressArgs,
+    /// Configuration file to read admin.listen from [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
+    /// /etc/oncegate/oncegate.toml]
+    #[arg(long, short, value_name = "FILE", conflicts_with = "admin")]
+    config: Option<PathBuf>,
+
+    /// Admin API address as HOST:PORT [default: admin.listen, or 127.0.0.1:9180]
+    #[arg(long, value_name = "ADDR", value_parser = admin_client::parse_address)]
+    admin: Option<String>,
 
     /// Check readiness (/readyz) instead of liveness (/livez)
     #[arg(long)]
@@ -30,37 +41,32 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let address = args.address.resolve()?;
+    let address = match &args.admin {
+        Some(address) => admin_client::connect_address(address),
+        None => select_address(None, &load_settings(args.config.as_deref(), &["listen"], OnError::UseDefault)?)?,
+    };
     let path = match (args.ready, &args.exclude) {
         (true, Some(_)) => "/readyz?exclude=store",
         (true, None) => "/readyz",
         (false, _) => "/livez",
     };
-    match admin_client::block_on(probe(&address, path))? {
-        Health::Healthy(body) => {
-            // Ignore write errors: a full disk behind stdout must not get a healthy instance restarted.
-            let _ = output::print(&body);
-            Ok(Exit::Ok)
+    let body = admin_client::block_on(probe(&address, path))??;
+    // Ignore write errors: a full disk behind stdout must not get a healthy instance restarted.
+    let _ = output::print(&body);
+    Ok(Exit::Ok)
+}
+
+/// Returns the response body if the instance is healthy.
+async fn probe(address: &str, path: &str) -> Result<String, CliError> {
+    let reason = match admin_client::get(address, path, LIMITS).await {
+        Ok((StatusCode::OK, body)) => return Ok(body),
+        Ok((status, body)) => format!("{status} {}", body.trim_end()),
+        Err(error @ RequestError::Connect(_)) => {
+            return Err(CliError::unavailable(admin_client::describe_error(address, &error)));
         }
-        Health::Unhealthy(reason) => Err(CliError { exit: Exit::Failed, text: format!("not healthy: {reason}\n") }),
-        Health::Unreachable(reason) => Err(CliError::unavailable(reason)),
-    }
-}
-
-#[derive(Debug, PartialEq, Eq)]
-enum Health {
-    Healthy(String),
-    Unhealthy(String),
-    Unreachable(String),
-}
-
-async fn probe(address: &str, path: &str) -> Health {
-    match admin_client::get(address, path, LIMITS).await {
-        Ok((StatusCode::OK, body)) => Health::Healthy(body),
-        Ok((status, body)) => Health::Unhealthy(format!("{status} {}", body.trim_end())),
-        Err(error @ RequestError::Connect(_)) => Health::Unreachable(admin_client::describe_error(address, &error)),
-        Err(error) => Health::Unhealthy(error.to_string()),
-    }
+        Err(error) => error.to_string(),
+    };
+    Err(CliError { exit: Exit::Failed, text: format!("not healthy: {reason}\n") })
 }
 
 #[cfg(test)]
@@ -72,6 +78,10 @@ mod tests {
 
     use super::*;
     use crate::cli::admin_client::{connect_address, parse_address};
+
+    fn unhealthy(reason: &str) -> Result<String, CliError> {
+        Err(CliError { exit: Exit::Failed, text: format!("not healthy: {reason}\n") })
+    }
 
     /// Starts a server that writes `bytes` to its first connection and closes it. Returns the address.
     async fn serve_once(bytes: &'static [u8]) -> String {
@@ -89,24 +99,24 @@ mod tests {
     #[tokio::test]
     async fn only_200_is_healthy() {
         let address = serve_once(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n").await;
-        assert_eq!(probe(&address, "/livez").await, Health::Healthy("ok\n".to_owned()));
+        assert_eq!(probe(&address, "/livez").await, Ok("ok\n".to_owned()));
         let address =
             serve_once(b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n{\"ready\":false}\n").await;
         let health = probe(&address, "/readyz").await;
-        assert_eq!(health, Health::Unhealthy("503 Service Unavailable {\"ready\":false}".to_owned()));
+        assert_eq!(health, unhealthy("503 Service Unavailable {\"ready\":false}"));
     }
 
     #[tokio::test]
     async fn invalid_response_is_unhealthy_and_closed_port_is_unreachable() {
         for bytes in [&b"SSH-2.0-hello\r\n"[..], b""] {
             let address = serve_once(bytes).await;
-            assert!(matches!(probe(&address, "/livez").await, Health::Unhealthy(_)));
+            assert!(matches!(probe(&address, "/livez").await, Err(CliError { exit: Exit::Failed, .. })));
         }
         // Bound but not listening: connections are refused, and no other test can take the port.
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let address = socket.local_addr().expect("an address").to_string();
-        assert!(matches!(probe(&address, "/livez").await, Health::Unreachable(_)));
+        assert!(matches!(probe(&address, "/livez").await, Err(CliError { exit: Exit::Unavailable, .. })));
     }
 
     #[tokio::test]
@@ -119,7 +129,7 @@ mod tests {
             tokio::time::pause();
             stream
         });
-        assert_eq!(health, Health::Unhealthy("no complete response within 2 s".to_owned()));
+        assert_eq!(health, unhealthy("no complete response within 2 s"));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Exit, error::CliError, openapi::document, output};
+use super::{Exit, error::CliError, openapi::document::Document, output};
 
 /// Generate a starter configuration
 ///
@@ -48,10 +48,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 }
 
 fn config_from_openapi(file: &Path) -> Result<String, String> {
-    let name = file.display().to_string();
-    let text = output::read_document(file).map_err(|error| format!("cannot read {name}: {error}"))?;
-    let (operations, skipped_notes) = document::Document::parse(&name, &text)?.operations()?;
-    let (text, warnings) = starter_config::from_operations(&operations, &name);
+    let (operations, skipped_notes) = Document::read(file)?.operations()?;
+    let (text, warnings) = starter_config::from_operations(&operations, &file.display().to_string());
     for warning in skipped_notes.iter().chain(&warnings) {
         output::print_stderr(&format!("warning: {warning}\n"));
     }

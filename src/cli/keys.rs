@@ -5,12 +5,16 @@ mod list;
 mod purge;
 mod record_commands;
 mod record_selector;
-mod reindex;
 mod shared_reference;
 
 use clap::Subcommand;
 
-use super::{Exit, admin_client::AdminArgs, error::CliError, output::Format};
+use super::{
+    Exit,
+    admin_client::AdminArgs,
+    error::CliError,
+    output::{self, Format},
+};
 
 /// Inspect records and resolve unknown outcomes
 ///
@@ -28,7 +32,12 @@ enum Command {
     Show(record_commands::Show),
     Resolve(record_commands::Resolve),
     Release(record_commands::Release),
-    Reindex(reindex::Args),
+    /// Rebuild the index of unresolved records
+    ///
+    /// Starts a background scan of Redis. A missing index is rebuilt automatically, so this is needed only after
+    /// records were written without updating it, for example by an import. No record is changed. The other stores
+    /// update their index together with each record and need no rebuild.
+    Reindex(AdminArgs),
     Purge(purge::Args),
 }
 
@@ -38,9 +47,18 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         Command::Show(args) => args.execute(),
         Command::Resolve(args) => args.execute(),
         Command::Release(args) => args.execute(),
-        Command::Reindex(args) => reindex::execute(args),
+        Command::Reindex(args) => reindex(args),
         Command::Purge(args) => purge::execute(args),
     }
+}
+
+fn reindex(connection: &AdminArgs) -> Result<Exit, CliError> {
+    let reply: serde_json::Value = connection.client()?.post("/records/reindex", None)?;
+    Ok(output::print(if reply["rebuilding"] == true {
+        "the index is being rebuilt in the background; listings scan the store until it is complete\n"
+    } else {
+        "the index of this store is always complete; nothing to rebuild\n"
+    }))
 }
 
 #[cfg(test)]

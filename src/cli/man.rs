@@ -5,13 +5,7 @@ use clap_mangen::Man;
 
 use super::{Cli, Exit, error::CliError, output};
 
-/// Print the man page
-///
-/// Prints one roff page that covers all commands. To read it: oncegate man | man -l -
-#[derive(Debug, clap::Args)]
-pub(super) struct Args {}
-
-pub(super) fn execute(_: &Args) -> Result<Exit, CliError> {
+pub(super) fn execute() -> Result<Exit, CliError> {
     let page = render_page().map_err(|error| CliError::failed(format!("cannot generate the man page: {error}")))?;
     Ok(output::print(&page))
 }
@@ -52,15 +46,8 @@ fn render_subcommands(command: &clap::Command, path: &str, page: &mut Vec<u8>) -
 
 /// Replaces non-ASCII characters with roff escapes, because some roff implementations do not accept UTF-8.
 fn escape_non_ascii(page: &str) -> String {
-    let mut ascii = String::with_capacity(page.len());
-    for character in page.chars() {
-        if character.is_ascii() {
-            ascii.push(character);
-        } else {
-            ascii += &format!("\\[u{:04X}]", u32::from(character));
-        }
-    }
-    ascii
+    let escape = |c: char| if c.is_ascii() { c.to_string() } else { format!("\\[u{:04X}]", u32::from(c)) };
+    page.chars().map(escape).collect()
 }
 
 #[cfg(test)]

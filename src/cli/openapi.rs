@@ -46,11 +46,8 @@ pub(super) struct Args {
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let (_file, loaded) = config_lookup::load(args.config.as_deref(), "read routes from")?;
-    let name = args.spec.display().to_string();
-    let text =
-        output::read_document(&args.spec).map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
     let servers: Vec<Server> = args.server.iter().map(|url| Server::parse(url)).collect();
-    let document = Document::parse(&name, &text).map_err(CliError::failed)?;
+    let document = Document::read(&args.spec).map_err(CliError::failed)?;
     let augmented = augment::augment(&document, &loaded.settings.routes, &servers).map_err(CliError::failed)?;
     if args.out != Path::new("-") {
         let file_id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
@@ -66,7 +63,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     for note in &augmented.notes {
         output::print_stderr(&format!("warning: {note}\n"));
     }
-    output::print_stderr(&summary(&name, &augmented));
+    output::print_stderr(&summary(&document.name, &augmented));
     Ok(Exit::Ok)
 }
 

@@ -2,11 +2,15 @@
 
 use std::{
     fs,
-    io::{self, ErrorKind, IsTerminal, Read, Write},
+    io::{self, ErrorKind, Read, Write},
     path::Path,
 };
 
 use super::Exit;
+use crate::{
+    app::log::has_color,
+    config::{self, Diagnostic},
+};
 
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -40,37 +44,32 @@ pub(super) fn print_stderr(text: &str) {
 
 /// Returns the contents of the file for `@FILE`, standard input for `@-`, and otherwise the argument itself.
 pub(super) fn text_or_file(argument: &str) -> io::Result<Vec<u8>> {
-    match argument.strip_prefix('@') {
-        Some("-") => {
-            let mut bytes = Vec::new();
-            io::stdin().lock().read_to_end(&mut bytes)?;
-            Ok(bytes)
-        }
-        Some(file) => fs::read(file),
-        None => Ok(argument.as_bytes().to_vec()),
-    }
+    argument.strip_prefix('@').map_or_else(|| Ok(argument.into()), |file| read(Path::new(file)))
 }
 
-/// Reads a UTF-8 file, or standard input if the path is `-`.
-pub(super) fn read_document(file: &Path) -> io::Result<String> {
-    let bytes = if file == Path::new("-") { text_or_file("@-")? } else { fs::read(file)? };
-    String::from_utf8(bytes).map_err(|_| io::Error::new(ErrorKind::InvalidData, "the content is not UTF-8"))
+/// Reads a file, or standard input if the path is `-`.
+pub(super) fn read(file: &Path) -> io::Result<Vec<u8>> {
+    if file.as_os_str() == "-" { io::stdin().lock().bytes().collect() } else { fs::read(file) }
 }
 
-pub(super) fn stdout_has_color() -> bool {
-    io::stdout().is_terminal() && color_allowed()
+// ANSI styles (SGR parameters) for `paint`.
+pub(super) const BOLD: u8 = 1;
+pub(super) const RED: u8 = 31;
+pub(super) const GREEN: u8 = 32;
+pub(super) const YELLOW: u8 = 33;
+
+/// Applies `style` to `text` if standard output supports it.
+pub(super) fn paint(style: u8, text: &str) -> String {
+    if has_color(&io::stdout()) { format!("\x1b[{style}m{text}\x1b[0m") } else { text.to_owned() }
 }
 
-pub(super) fn stderr_has_color() -> bool {
-    io::stderr().is_terminal() && color_allowed()
-}
-
-/// Returns false if `NO_COLOR` is set and not empty (no-color.org).
-fn color_allowed() -> bool {
-    std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+/// Formats diagnostics for standard error.
+pub(super) fn diagnostics(diagnostics: &[Diagnostic]) -> String {
+    config::render(diagnostics, has_color(&io::stderr()))
 }
 
 /// Formats a count with its noun: `1 route`, `2 routes`.
-pub(super) fn pluralize(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+pub(super) fn pluralize(number: impl ToString, noun: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
 }

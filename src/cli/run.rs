@@ -20,45 +20,15 @@ use crate::{
 /// A flag overrides an ONCEGATE_* variable, which overrides the configuration file. No file is needed: `oncegate run
 /// --upstream http://127.0.0.1:9000` protects every POST and PATCH that has an Idempotency-Key, and stores responses in
 /// a file in the working directory.
-#[derive(Debug, clap::Args)]
+#[derive(clap::Args)]
 pub(super) struct Args {
     /// Configuration file [default: $ONCEGATE_CONFIG; without --upstream also ./oncegate.toml, then
     /// /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// The API to proxy to: http://HOST:PORT, https://HOST:PORT or unix:PATH (upstream.url)
-    ///
-    /// To spread requests over several instances, separate their URLs with commas.
-    ///
-    /// With this flag and no file, requests without credentials count as one caller (anonymous = "share"). Otherwise
-    /// they are rejected by default if they have a key.
-    #[arg(long, value_name = "URL")]
-    upstream: Option<String>,
-
-    /// Address for client connections: HOST:PORT or unix:PATH (server.listen) [default: 127.0.0.1:8080]
-    #[arg(long, value_name = "ADDR")]
-    listen: Option<String>,
-
-    /// Admin API address: HOST:PORT or "off" (admin.listen). Without a file, its token is $ONCEGATE_ADMIN_TOKEN, or is
-    /// generated in ./oncegate.token [default: 127.0.0.1:9180]
-    #[arg(long, value_name = "ADDR|off")]
-    admin: Option<String>,
-
-    /// Record store: file:PATH, memory:, postgres://USER:PASS@HOST/DB or redis://HOST:PORT/DB (store.url)
-    /// [default: file:oncegate.db]
-    ///
-    /// For Sentinel and Cluster URLs, also set ONCEGATE_WAIT_REPLICAS (store.wait_replicas).
-    #[arg(long, value_name = "URL")]
-    store: Option<String>,
-
-    /// Load balancers whose X-Forwarded-* headers are kept, such as 10.0.0.0/8,192.0.2.7 (server.trusted_proxies)
-    #[arg(long, value_name = "NETWORKS")]
-    trusted_proxies: Option<String>,
-
-    /// Require a key for a method and path, such as 'POST /payments' (key.required; repeatable)
-    #[arg(long, value_name = "METHOD PATH")]
-    require: Vec<String>,
+    #[command(flatten)]
+    flags: Flags,
 
     /// Accept a configuration change that alters record IDs
     ///
@@ -79,9 +49,7 @@ pub(super) struct Args {
 /// How long to wait for tasks to stop and the store file to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(super) fn execute(args: Args) -> Result<Exit, CliError> {
-    let Args { config, upstream, listen, admin, store, trusted_proxies, require, accept_config_change } = args;
-    let flags = Flags { upstream, listen, admin, store, trusted_proxies, require };
+pub(super) fn execute(Args { config, flags, accept_config_change }: Args) -> Result<Exit, CliError> {
     let source = config_lookup::require(config.as_deref(), flags, "run with")?;
     let loaded = source.load()?;
     if let Err(message) = source.check_store_is_set(loaded.has_store_url) {

@@ -16,7 +16,7 @@ use super::{
     Exit,
     admin_client::AdminArgs,
     error::CliError,
-    output::{self, Format},
+    output::{self, Format, pluralize},
 };
 use crate::{
     admin::api_types::ShadowCounts,
@@ -85,7 +85,7 @@ fn render(report: &Report) -> String {
         text.push_str("\nNo results: no requests matched a route in mode \"shadow\".\n");
     }
     for (route, stats) in &report.routes {
-        render_route(&mut text, route, stats);
+        let _ = writeln!(text, "\n{}", route_lines(route, stats).join("\n"));
     }
     if !report.unmatched.is_empty() {
         text.push_str("\nBusiest paths that matched no route\n");
@@ -99,58 +99,41 @@ fn render(report: &Report) -> String {
     text
 }
 
-fn render_route(text: &mut String, route: &str, stats: &ShadowStats) {
+fn route_lines(route: &str, stats: &ShadowStats) -> Vec<String> {
     let total = stats.observed();
     let route: String = route.chars().filter(|c| !c.is_control()).collect();
-    let mut line = |line: String| {
-        text.push_str(line.trim_end());
-        text.push('\n');
-    };
-    line(String::new());
+    let requests = |count| pluralize(count, "request");
     let missing_note = if stats.would_reject.contains_key("key-missing") { " or missing a required key" } else { "" };
-    line(format!("{route}: {} with a key{missing_note}", requests(total)));
-    let percentage = |count: u64| match total {
-        0 => String::new(),
-        total => format!("{:5.1} %", count as f64 * 100.0 / total as f64),
-    };
+    let mut lines = vec![format!("{route}: {} with a key{missing_note}", requests(total))];
     let mut row = |count: u64, description: &str| {
         if count > 0 {
-            line(format!("  {count:>10}  {:>7}  {description}", percentage(count)));
+            lines.push(format!("  {count:>10}  {:5.1} %  {description}", count as f64 * 100.0 / total as f64));
         }
     };
     row(stats.would_execute, "would have been executed (first use of the key)");
     row(stats.would_replay, "would have been replayed");
     row(stats.would_block, "would have been blocked (original still in progress)");
     for (reason, count) in &stats.would_reject {
-        row(*count, &format!("would have been rejected: {reason}{}", reason_hint(reason)));
+        row(*count, format!("would have been rejected: {reason}{}", reason_hint(reason)).trim_end());
     }
     if stats.without_key > 0 {
-        line(format!("  {} had no key and would have been forwarded unprotected", requests(stats.without_key)));
+        lines.push(format!("  {} had no key and would have been forwarded unprotected", requests(stats.without_key)));
     }
     if stats.not_observed > 0 {
-        line(format!(
-            "  {} could not be evaluated (store slow or unavailable, or too many concurrent requests)",
-            requests(stats.not_observed)
-        ));
+        let causes = "store slow or unavailable, or too many concurrent requests";
+        lines.push(format!("  {} could not be evaluated ({causes})", requests(stats.not_observed)));
     }
-    let duplicates = stats.total_duplicates();
-    if duplicates == 0 {
-        line("  no duplicate reached the API".to_owned());
-        return;
-    }
-    line(format!(
-        "  duplicates that reached the API: {duplicates}, grouped by original outcome and duplicate's status"
-    ));
+    lines.push(match stats.total_duplicates() {
+        0 => "  no duplicate reached the API".to_owned(),
+        count => {
+            format!("  duplicates that reached the API: {count}, grouped by original outcome and duplicate's status")
+        }
+    });
     for (pair, count) in &stats.duplicates {
-        line(format!(
-            "  {count:>10}  {pair}{}",
-            if is_probable_double_execution(pair) { "   probably executed twice" } else { "" }
-        ));
+        let remark = if is_probable_double_execution(pair) { "   probably executed twice" } else { "" };
+        lines.push(format!("  {count:>10}  {pair}{remark}"));
     }
-}
-
-fn requests(count: u64) -> String {
-    if count == 1 { "1 request".to_owned() } else { format!("{count} requests") }
+    lines
 }
 
 fn reason_hint(reason: &str) -> &'static str {

@@ -5,9 +5,11 @@ pub(super) mod redact;
 use std::{fmt, ops::Range, sync::Arc};
 
 use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
+use serde::Serialize;
 
 /// The severity of a diagnostic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// The configuration is invalid.
     Error,
@@ -17,28 +19,8 @@ pub enum Severity {
     Note,
 }
 
-impl Severity {
-    /// Returns `error`, `warning` or `note`.
-    #[must_use]
-    pub fn label(self) -> &'static str {
-        match self {
-            Self::Error => "error",
-            Self::Warning => "warning",
-            Self::Note => "note",
-        }
-    }
-
-    fn level(self) -> Level<'static> {
-        match self {
-            Self::Error => Level::ERROR,
-            Self::Warning => Level::WARNING,
-            Self::Note => Level::NOTE,
-        }
-    }
-}
-
 /// An error, warning or note about a configuration. Never contains the value of a secret.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize)]
 pub struct Diagnostic {
     /// The file path as given by the user, `command line` or `environment`.
     pub file: String,
@@ -53,7 +35,9 @@ pub struct Diagnostic {
     /// A suggested fix.
     pub hint: Option<String>,
     /// The byte range in the file, or `None` if the diagnostic applies to the whole file.
+    #[serde(skip)]
     pub span: Option<Range<usize>>,
+    #[serde(skip)]
     source: Arc<Source>,
 }
 
@@ -66,7 +50,7 @@ impl Diagnostic {
         hint: Option<String>,
     ) -> Self {
         let offset = span.as_ref().map_or(0, |span| span.start);
-        let Position { line, column } = source.position(offset);
+        let (line, column) = source.position(offset);
         let file = source.part(offset).1.to_owned();
         Self { file, line, column, severity, message: message.into(), hint, span, source: Arc::clone(source) }
     }
@@ -79,7 +63,12 @@ impl Diagnostic {
     /// Renders the message, location, underlined source line and hint for a terminal, without a trailing newline.
     pub fn render(&self, color: bool) -> String {
         let renderer = if color { Renderer::styled() } else { Renderer::plain() };
-        let title = self.severity.level().primary_title(self.message.as_str());
+        let level = match self.severity {
+            Severity::Error => Level::ERROR,
+            Severity::Warning => Level::WARNING,
+            Severity::Note => Level::NOTE,
+        };
+        let title = level.primary_title(self.message.as_str());
         let hint = self.hint.as_deref().map(|hint| Level::HELP.message(hint));
         let group = match &self.span {
             Some(span) => {
@@ -93,18 +82,6 @@ impl Diagnostic {
             }
         };
         renderer.render(&[group])
-    }
-
-    /// Returns `{file, line, column, severity, message, hint}`. `hint` may be null.
-    pub fn to_json(&self) -> serde_json::Value {
-        serde_json::json!({
-            "file": self.file,
-            "line": self.line,
-            "column": self.column,
-            "severity": self.severity.label(),
-            "message": self.message,
-            "hint": self.hint,
-        })
     }
 }
 
@@ -120,8 +97,9 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// The errors and warnings of an invalid configuration, in file order.
-#[derive(Clone, Debug)]
+/// The errors and warnings of an invalid configuration, in file order. Displayed as one per line.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
 pub struct Diagnostics(pub Vec<Diagnostic>);
 
 impl Diagnostics {
@@ -131,18 +109,6 @@ impl Diagnostics {
     }
 }
 
-impl fmt::Display for Diagnostics {
-    /// Formats one diagnostic per line.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, diagnostic) in self.0.iter().enumerate() {
-            write!(f, "{}{diagnostic}", if index == 0 { "" } else { "\n" })?;
-        }
-        Ok(())
-    }
-}
-
-impl std::error::Error for Diagnostics {}
-
 /// Renders diagnostics for a terminal, separated by blank lines. Non-empty output ends with a newline.
 pub fn render(diagnostics: &[Diagnostic], color: bool) -> String {
     let rendered: Vec<_> = diagnostics.iter().map(|diagnostic| diagnostic.render(color) + "\n").collect();
@@ -151,7 +117,7 @@ pub fn render(diagnostics: &[Diagnostic], color: bool) -> String {
 
 /// Returns the JSON array printed by `oncegate check --format json`.
 pub fn to_json(diagnostics: &[Diagnostic]) -> serde_json::Value {
-    diagnostics.iter().map(Diagnostic::to_json).collect()
+    serde_json::json!(diagnostics)
 }
 
 /// A configuration file, followed by the variables and flags, with secrets redacted. Created by [`redact::source`].
@@ -163,13 +129,6 @@ pub(super) struct Source {
     redacted: String,
     /// The offset and name of each part that follows the file.
     appended: Vec<(usize, &'static str)>,
-}
-
-/// A 1-based line and column. Columns count characters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Position {
-    pub(super) line: usize,
-    pub(super) column: usize,
 }
 
 impl Source {
@@ -189,26 +148,24 @@ impl Source {
         self.appended.iter().rfind(|(start, _)| *start <= offset).copied().unwrap_or((0, &self.name))
     }
 
-    /// Returns the position of a byte offset within its part. An offset inside a character or line ending is rounded
-    /// down to its start.
-    pub(super) fn position(&self, offset: usize) -> Position {
-        let before = &self.redacted[self.part(offset).0..floor_boundary(&self.redacted, offset)];
+    /// Returns the 1-based line and character column of a byte offset within its part. An offset inside a character or
+    /// line ending is rounded down to its start.
+    pub(super) fn position(&self, offset: usize) -> (usize, usize) {
+        let before = &self.redacted[self.part(offset).0..self.redacted.floor_char_boundary(offset)];
         let (line, span_in_line) = self.line(&(offset..offset));
-        Position {
-            line: before.bytes().filter(|&byte| byte == b'\n').count() + 1,
-            column: line[..span_in_line.start].chars().count() + 1,
-        }
+        (before.matches('\n').count() + 1, line[..span_in_line.start].chars().count() + 1)
     }
 
     /// Returns the line on which `span` starts, without its line ending, and the span's range within that line.
     pub(super) fn line(&self, span: &Range<usize>) -> (&str, Range<usize>) {
-        let start = floor_boundary(&self.redacted, span.start);
+        let start = self.redacted.floor_char_boundary(span.start);
         let line_start = self.redacted[..start].rfind('\n').map_or(0, |newline| newline + 1);
         let line_end = self.redacted[start..].find('\n').map_or(self.redacted.len(), |newline| start + newline);
         let line = &self.redacted[line_start..line_end];
         let line = line.strip_suffix('\r').unwrap_or(line);
-        let offset_in_line =
-            |offset: usize| floor_boundary(line, floor_boundary(&self.redacted, offset).saturating_sub(line_start));
+        let offset_in_line = |offset: usize| {
+            line.floor_char_boundary(self.redacted.floor_char_boundary(offset).saturating_sub(line_start))
+        };
         let start_in_line = offset_in_line(span.start);
         (line, start_in_line..offset_in_line(span.end).max(start_in_line))
     }
@@ -223,11 +180,6 @@ impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Source({})", self.name)
     }
-}
-
-/// Returns the last character boundary at or before `offset`.
-fn floor_boundary(text: &str, offset: usize) -> usize {
-    text.floor_char_boundary(offset.min(text.len()))
 }
 
 #[cfg(test)]
@@ -282,7 +234,7 @@ mod tests {
         }]);
         assert_eq!(to_json(std::slice::from_ref(&diagnostic)), expected);
         diagnostic.hint = None;
-        assert_eq!(diagnostic.to_json()["hint"], serde_json::Value::Null);
+        assert_eq!(to_json(std::slice::from_ref(&diagnostic))[0]["hint"], serde_json::Value::Null);
         assert_eq!(diagnostic.to_string(), "a.toml:2:2: bad value");
     }
 
@@ -309,10 +261,7 @@ mod tests {
     #[test]
     fn positions_are_one_based_and_count_characters() {
         let source = redact::source("a", "ab\r\né€x\n\tz");
-        let position = |offset| {
-            let Position { line, column } = source.position(offset);
-            (line, column)
-        };
+        let position = |offset| source.position(offset);
         assert_eq!([position(0), position(1), position(4)], [(1, 1), (1, 2), (2, 1)]);
         // After é (two bytes) and € (three bytes).
         assert_eq!([position(6), position(9), position(10)], [(2, 2), (2, 3), (2, 4)]);

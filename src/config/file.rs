@@ -4,6 +4,8 @@
 //! Schema and the tables in `docs/reference/configuration.md` all use these declarations, so write the doc comments of
 //! fields for users. Defaults are written as they would be in the file, and `de` applies them.
 
+use std::path::PathBuf;
+
 use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -17,7 +19,7 @@ use super::{
     types::{
         BoundedDuration, BoundedInt, BoundedSize, ReplicaCount, UNLIMITED_SIZE,
         encryption_key::{EncryptionKeys, SecretKey},
-        strings::{AdminListen, AdminToken, Namespace, OptionalPath, OtlpEndpoint, ProblemBase},
+        strings::{AdminListen, AdminToken, Namespace, OtlpEndpoint, ProblemBase},
     },
     value::{List, Located},
 };
@@ -226,7 +228,7 @@ pub(super) struct Admin {
     pub(super) token: Located<AdminToken>,
     /// File that holds the token if `token` is empty. `oncegate run` creates a missing file with a random token.
     #[schemars(extend("default" = ""))]
-    pub(super) token_file: Located<OptionalPath>,
+    pub(super) token_file: Located<Option<PathBuf>>,
 }
 
 /// The `[limits]` section: resource limits for one instance.

@@ -120,10 +120,7 @@ fn evaluate(inner: &str, context: &Context<'_>) -> Result<String, ParseError> {
     if let Some(path) = inner.strip_prefix("file:") {
         return read_file(path, context.base_dir);
     }
-    let (name, default) = match inner.split_once(":-") {
-        Some((name, default)) => (name, Some(default)),
-        None => (inner, None),
-    };
+    let (name, default) = inner.split_once(":-").map_or((inner, None), |(name, default)| (name, Some(default)));
     let mut bytes = name.bytes();
     let is_valid = bytes.next().is_some_and(|first| first.is_ascii_alphabetic() || first == b'_')
         && bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
@@ -159,14 +156,8 @@ fn read_file(path: &str, base_dir: &Path) -> Result<String, ParseError> {
     if u64::try_from(content.len()).is_ok_and(|length| length > MAX_FILE_BYTES) {
         return Err(read_error(format!("it is larger than {} KiB", MAX_FILE_BYTES / 1024)));
     }
-    let mut content = String::from_utf8(content).map_err(|_| read_error("it is not UTF-8".to_owned()))?;
-    if content.ends_with('\n') {
-        content.pop();
-        if content.ends_with('\r') {
-            content.pop();
-        }
-    }
-    Ok(content)
+    let content = str::from_utf8(&content).map_err(|_| read_error("it is not UTF-8".to_owned()))?;
+    Ok(content.strip_suffix("\r\n").or(content.strip_suffix('\n')).unwrap_or(content).to_owned())
 }
 
 #[cfg(test)]

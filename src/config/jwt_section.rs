@@ -38,11 +38,7 @@ pub(super) struct Jwt {
 pub(super) enum JwksLocation {
     None,
     File(PathBuf),
-    Url {
-        /// Whether the scheme is `https`.
-        secure: bool,
-        uri: Uri,
-    },
+    Url(Uri),
 }
 
 impl FromText for JwksLocation {
@@ -60,16 +56,12 @@ impl FromText for JwksLocation {
         }
         let hint = "for example `https://idp.example/.well-known/jwks.json` or `file:/etc/oncegate/jwks.json`";
         let invalid = |message: &str| Err(ParseError::new(message).hint(hint));
-        let Ok(uri) = text.parse::<Uri>() else { return invalid("expected an HTTP(S) URL or `file:PATH`") };
-        let secure = match uri.scheme_str() {
-            Some("https") => true,
-            Some("http") => false,
-            _ => return invalid("expected an HTTP(S) URL or `file:PATH`"),
-        };
+        let uri = text.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
+        let Some(uri) = uri else { return invalid("expected an HTTP(S) URL or `file:PATH`") };
         if uri.authority().is_none_or(|authority| authority.as_str().contains('@') || authority.host().is_empty()) {
             return invalid("the URL must have a host and no user or password");
         }
-        Ok(Self::Url { secure, uri })
+        Ok(Self::Url(uri))
     }
 }
 
@@ -99,15 +91,10 @@ pub(super) fn resolve(
             }
             jwt::JwksSource::File(path)
         }
-        JwksLocation::Url { secure, uri } => {
-            let tls = match secure.then(|| tls::Client::new(tls::ClientSettings::default())).transpose() {
-                Ok(tls) => tls,
-                Err(error) => {
-                    let message = format!("cannot set up TLS for `jwt.jwks`: {}", error.reason);
-                    report.error(span, message);
-                    return None;
-                }
-            };
+        JwksLocation::Url(uri) => {
+            let tls = (uri.scheme_str() == Some("https")).then(|| tls::Client::new(tls::ClientSettings::default()));
+            let message = |error: tls::SettingsError| format!("cannot set up TLS for `jwt.jwks`: {}", error.reason);
+            let tls = tls.transpose().map_err(|error| report.error(span, message(error))).ok()?;
             let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
             jwt::JwksSource::Url(Box::new(jwt::JwksUrl { text: uri.to_string(), host, tls }))
         }
@@ -134,8 +121,8 @@ mod tests {
         for (text, https) in
             [("https://idp.example/keys?a=b", true), ("http://[::1]:8080", false), ("https://idp:8443/", true)]
         {
-            let Ok(JwksLocation::Url { secure, uri }) = parse(text) else { panic!("{text}") };
-            assert_eq!(secure, https);
+            let Ok(JwksLocation::Url(uri)) = parse(text) else { panic!("{text}") };
+            assert_eq!(uri.scheme_str() == Some("https"), https);
             assert!(uri.host().is_some(), "{text}");
         }
         for text in [

@@ -78,20 +78,40 @@ pub struct ConfigSource {
     pub variables: BTreeMap<String, String>,
 }
 
-/// The flags of `oncegate run` that are settings.
-#[derive(Clone, Default)]
+/// The flags of `oncegate run` that are settings. The doc comments of the fields are their `--help`.
+#[derive(Clone, Default, clap::Args)]
 pub struct Flags {
-    /// `upstream.url`
+    /// The API to proxy to: http://HOST:PORT, https://HOST:PORT or unix:PATH (upstream.url)
+    ///
+    /// To spread requests over several instances, separate their URLs with commas.
+    ///
+    /// With this flag and no file, requests without credentials count as one caller (anonymous = "share"). Otherwise
+    /// they are rejected by default if they have a key.
+    #[arg(long, value_name = "URL")]
     pub upstream: Option<String>,
-    /// `server.listen`
+
+    /// Address for client connections: HOST:PORT or unix:PATH (server.listen) [default: 127.0.0.1:8080]
+    #[arg(long, value_name = "ADDR")]
     pub listen: Option<String>,
-    /// `admin.listen`
+
+    /// Admin API address: HOST:PORT or "off" (admin.listen). Without a file, its token is $ONCEGATE_ADMIN_TOKEN, or is
+    /// generated in ./oncegate.token [default: 127.0.0.1:9180]
+    #[arg(long, value_name = "ADDR|off")]
     pub admin: Option<String>,
-    /// `store.url`
+
+    /// Record store: file:PATH, memory:, postgres://USER:PASS@HOST/DB or redis://HOST:PORT/DB (store.url)
+    /// [default: file:oncegate.db]
+    ///
+    /// For Sentinel and Cluster URLs, also set ONCEGATE_WAIT_REPLICAS (store.wait_replicas).
+    #[arg(long, value_name = "URL")]
     pub store: Option<String>,
-    /// `server.trusted_proxies`
+
+    /// Load balancers whose X-Forwarded-* headers are kept, such as 10.0.0.0/8,192.0.2.7 (server.trusted_proxies)
+    #[arg(long, value_name = "NETWORKS")]
     pub trusted_proxies: Option<String>,
-    /// Routes that require a key, each written as `POST /path`.
+
+    /// Require a key for a method and path, such as 'POST /payments' (key.required; repeatable)
+    #[arg(long, value_name = "METHOD PATH")]
     pub require: Vec<String>,
 }
 

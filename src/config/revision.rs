@@ -7,8 +7,14 @@ use std::{
 
 use toml::de::DeValue;
 
-/// The name of a route, or `None` outside the routes, and a dotted key.
-pub(crate) type Key = (Option<String>, String);
+/// A setting's place in the file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Key {
+    /// The name of the route, or `None` outside the routes.
+    pub(crate) route: Option<String>,
+    /// The dotted key.
+    pub(crate) path: String,
+}
 
 /// Hashes of the file and of each value that is set, after references have been expanded. Values may be secrets, so
 /// they are not kept.
@@ -35,7 +41,7 @@ impl Revision {
 
     fn add(&mut self, route: Option<&str>, path: &str, value: &DeValue<'_>) {
         let Some(table) = value.as_table() else {
-            self.values.insert((route.map(str::to_owned), path.to_owned()), hash_value(value));
+            self.values.insert(Key { route: route.map(str::to_owned), path: path.to_owned() }, hash_value(value));
             return;
         };
         for (key, value) in table {

@@ -35,7 +35,7 @@ pub(super) struct ClientTls {
 }
 
 /// The `upstream.tls` table: TLS for connections to the upstream.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct UpstreamTls {
     /// PEM file with the CAs that verify the upstream. Empty uses the system CAs.
     #[schemars(extend("default" = ""))]
@@ -102,40 +102,16 @@ impl FromText for PemSource {
     }
 }
 
-/// The options common to `upstream.tls` and `store.tls`.
-struct ClientOptions<'t> {
-    ca: &'t Located<PemSource>,
-    cert: &'t Located<PemSource>,
-    key: &'t Located<PemSource>,
-    server_name: &'t Located<Option<String>>,
-}
-
-impl ClientTls {
-    fn options(&self) -> ClientOptions<'_> {
-        let Self { ca, cert, key, server_name } = self;
-        ClientOptions { ca, cert, key, server_name }
-    }
-
-    /// Returns `Some` if any setting differs from its default. It holds the first such setting's span, if that has one.
-    pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
-        self.options().first_set_span()
-    }
-
-    /// Builds the TLS client, or reports an error and returns `None`. `base` has the verification, and a default `ca`.
-    pub(super) fn build_client(&self, base: ClientSettings, base_dir: &Path, report: &mut Report) -> Option<Client> {
-        self.options().build_client("store.tls", base, base_dir, report)
-    }
-}
-
 impl UpstreamTls {
-    fn options(&self) -> ClientOptions<'_> {
-        let Self { ca, cert, key, server_name, verify: _ } = self;
-        ClientOptions { ca, cert, key, server_name }
+    /// Returns the settings that this table has in common with `store.tls`.
+    fn common(&self) -> ClientTls {
+        let Self { ca, cert, key, server_name, verify: _ } = self.clone();
+        ClientTls { ca, cert, key, server_name }
     }
 
     /// Returns `Some` if any setting differs from its default. It holds the first such setting's span, if that has one.
     pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
-        self.options().first_set_span().or_else(|| (!self.verify.value).then(|| self.verify.span.clone()))
+        self.common().first_set_span().or_else(|| (!self.verify.value).then(|| self.verify.span.clone()))
     }
 
     /// Builds the TLS client, or reports an error under the name `section` and returns `None`.
@@ -145,19 +121,22 @@ impl UpstreamTls {
             report.error(self.ca.span.clone(), message).hint("remove either `ca` or `verify = false`");
         }
         let verification = if self.verify.value { Verification::Standard } else { Verification::None };
-        self.options().build_client(section, ClientSettings { verification, ..Default::default() }, base_dir, report)
+        self.common().build_client(section, ClientSettings { verification, ..Default::default() }, base_dir, report)
     }
 }
 
-impl ClientOptions<'_> {
-    fn first_set_span(&self) -> Option<Option<Span>> {
-        match [self.ca, self.cert, self.key].into_iter().find(|pem| pem.value != PemSource::None) {
+impl ClientTls {
+    /// Returns `Some` if any setting differs from its default. It holds the first such setting's span, if that has one.
+    pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
+        match [&self.ca, &self.cert, &self.key].into_iter().find(|pem| pem.value != PemSource::None) {
             Some(pem) => Some(pem.span.clone()),
             None => self.server_name.value.is_some().then(|| self.server_name.span.clone()),
         }
     }
 
-    fn build_client(
+    /// Builds the TLS client, or reports an error under the name `section` and returns `None`. `base` has the
+    /// verification, and a default `ca`.
+    pub(super) fn build_client(
         &self,
         section: &str,
         base: ClientSettings,
@@ -165,33 +144,29 @@ impl ClientOptions<'_> {
         report: &mut Report,
     ) -> Option<Client> {
         // Load all three before returning, so that each reports its own error.
-        let ca = load_pem(self.ca, section, "ca", base_dir, report);
-        let cert = load_pem(self.cert, section, "cert", base_dir, report);
-        let key = load_pem(self.key, section, "key", base_dir, report);
+        let ca = load_pem(&self.ca, section, "ca", base_dir, report);
+        let cert = load_pem(&self.cert, section, "cert", base_dir, report);
+        let key = load_pem(&self.key, section, "key", base_dir, report);
         let server_name = self.server_name.value.clone();
-        let settings = ClientSettings {
-            ca: ca.ok()?.or(base.ca),
-            cert: cert.ok()?,
-            key: key.ok()?,
-            server_name,
-            verification: base.verification,
-        };
+        let settings =
+            ClientSettings { ca: ca.ok()?.or(base.ca), cert: cert.ok()?, key: key.ok()?, server_name, ..base };
         match Client::new(settings) {
             Ok(client) => Some(client),
             Err(SettingsError { setting, reason }) => {
                 // A missing `cert` or `key` has no span, so report the error at another setting in the same table.
                 let fallback_span = self.first_set_span().flatten();
                 let (name, pem) = match setting {
-                    Setting::Ca => ("ca", self.ca),
-                    Setting::Cert => ("cert", self.cert),
-                    Setting::Key => ("key", self.key),
+                    Setting::Ca => ("ca", &self.ca),
+                    Setting::Cert => ("cert", &self.cert),
+                    Setting::Key => ("key", &self.key),
                     Setting::ServerName => {
                         let message = format!("`{section}.server_name` cannot be used: {reason}");
                         report.error(self.server_name.span.clone().or(fallback_span), message);
                         return None;
                     }
                 };
-                report_unusable(section, name, pem, base_dir, &reason, fallback_span, report);
+                let message = unusable(section, name, &pem.value, base_dir, &reason);
+                report.error(pem.span.clone().or(fallback_span), message);
                 None
             }
         }
@@ -250,29 +225,20 @@ impl ServerTls {
                     Setting::Key => ("key", &self.key),
                     Setting::Cert | Setting::ServerName => ("cert", &self.cert),
                 };
-                report_unusable("server.tls", name, pem, base_dir, &reason, None, report);
+                report.error(pem.span.clone(), unusable("server.tls", name, &pem.value, base_dir, &reason));
                 None
             }
         }
     }
 }
 
-/// Reports invalid PEM data for `section.name`, including the file path if there is one.
-fn report_unusable(
-    section: &str,
-    name: &str,
-    pem: &Located<PemSource>,
-    base_dir: &Path,
-    reason: &str,
-    fallback_span: Option<Span>,
-    report: &mut Report,
-) {
-    let file = match &pem.value {
+/// Returns the message for invalid PEM data in `section.name`, including the file path if there is one.
+fn unusable(section: &str, name: &str, pem: &PemSource, base_dir: &Path, reason: &str) -> String {
+    let file = match pem {
         PemSource::File(path) => format!(" ({})", base_dir.join(path).display()),
         PemSource::Inline(_) | PemSource::None => String::new(),
     };
-    let span = pem.span.clone().or(fallback_span);
-    report.error(span, format!("`{section}.{name}`{file} cannot be used: {reason}"));
+    format!("`{section}.{name}`{file} cannot be used: {reason}")
 }
 
 /// Returns the PEM bytes, or `None` if the setting is empty. `Err` means that an error has been reported.

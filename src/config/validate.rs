@@ -72,7 +72,10 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, env: Env<'_>, report: &mut
     let routes = resolve_routes(file, report);
     // A request without `Host` is matched against the upstream's authority.
     let authority = upstream.as_ref().map(upstream::Settings::authority).unwrap_or_default();
-    let listen = resolve_listen(&server.listen.value, base_dir);
+    let listen = match &server.listen.value {
+        ListenAddress::Unix(path) => ListenAddress::Unix(base_dir.join(path)),
+        tcp @ ListenAddress::Tcp(_) => tcp.clone(),
+    };
     check_addresses(&listen, upstream.as_ref().map_or(&[], |upstream| &upstream.targets), file, report);
     let store_settings = store_section::resolve(store, base_dir, env, report);
     // `[jwt]` is resolved only if some `scope` has a `jwt:` entry.
@@ -126,36 +129,25 @@ pub(super) fn resolve_admin(admin: &file::Admin, base_dir: &Path) -> admin::Sett
     admin::Settings {
         listen: admin.listen.value.0.clone(),
         token: admin.token.value.0.clone(),
-        token_file: admin.token_file.value.0.as_ref().map(|path| base_dir.join(path)),
+        token_file: admin.token_file.value.as_ref().map(|path| base_dir.join(path)),
     }
 }
 
 /// Returns the `trusted-header` names of all routes. They are stripped from untrusted requests on every route.
 fn trusted_headers<'r>(routes: impl Iterator<Item = &'r Route>) -> Vec<HeaderName> {
-    distinct(routes.flat_map(|route| &route.policy.scope.sources).filter_map(|source| match source {
-        ScopeSource::TrustedHeader(name) => Some(&name.0),
-        ScopeSource::Header(_)
-        | ScopeSource::Cookie(_)
-        | ScopeSource::Query(_)
-        | ScopeSource::Jwt(_)
-        | ScopeSource::ClientCert
-        | ScopeSource::ForwardAuth => None,
-    }))
+    let sources = routes.flat_map(|route| &route.policy.scope.sources);
+    distinct(sources.filter(|source| matches!(source, ScopeSource::TrustedHeader(_))).filter_map(header_of))
 }
 
 /// Returns the headers that carry an idempotency key or identify the caller on any route.
 fn key_and_scope_headers<'r>(routes: impl Iterator<Item = &'r Route>) -> Vec<HeaderName> {
-    distinct(routes.flat_map(|route| {
-        let scope_headers = route.policy.scope.sources.iter().filter_map(|source| match source {
-            ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => Some(&name.0),
-            ScopeSource::Cookie(_)
-            | ScopeSource::Query(_)
-            | ScopeSource::Jwt(_)
-            | ScopeSource::ClientCert
-            | ScopeSource::ForwardAuth => None,
-        });
-        scope_headers.chain(route.policy.key.headers())
-    }))
+    let policies = routes.map(|route| &route.policy);
+    distinct(policies.flat_map(|policy| policy.scope.sources.iter().filter_map(header_of).chain(policy.key.headers())))
+}
+
+fn header_of(source: &ScopeSource) -> Option<&HeaderName> {
+    let (ScopeSource::Header(name) | ScopeSource::TrustedHeader(name)) = source else { return None };
+    Some(&name.0)
 }
 
 /// Builds the trace export settings. Reports an error if `otlp_endpoint` is set in a build without OTLP support.
@@ -168,13 +160,6 @@ fn resolve_telemetry(telemetry: &file::Telemetry, report: &mut Report) -> otlp::
         report.error(telemetry.otlp_endpoint.span.clone(), message).hint(hint);
     }
     otlp::Settings { endpoint }
-}
-
-fn resolve_listen(listen: &ListenAddress, base_dir: &Path) -> ListenAddress {
-    match listen {
-        ListenAddress::Tcp(address) => ListenAddress::Tcp(address.clone()),
-        ListenAddress::Unix(path) => ListenAddress::Unix(base_dir.join(path)),
-    }
 }
 
 fn resolve_upstream(section: &file::Upstream, base_dir: &Path, report: &mut Report) -> Option<upstream::Settings> {
@@ -229,8 +214,7 @@ fn check_addresses(listen: &ListenAddress, targets: &[Target], file: &ConfigFile
     let is_listener = |target: &Target| match (listen, target) {
         (ListenAddress::Unix(listen), Target::Unix(path)) => listen == path,
         (ListenAddress::Tcp(listen), Target::Tcp { host, port } | Target::Tls { host, port }) => {
-            let address = format_host_port(host, *port);
-            address.eq_ignore_ascii_case(listen)
+            format_host_port(host, *port).eq_ignore_ascii_case(listen)
         }
         (ListenAddress::Unix(_) | ListenAddress::Tcp(_), _) => false,
     };
@@ -244,7 +228,6 @@ fn check_addresses(listen: &ListenAddress, targets: &[Target], file: &ConfigFile
 fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> {
     let mut names: HashSet<&str> = HashSet::new();
     let mut routes = Vec::with_capacity(file.routes.len());
-    let mut complete = true;
     for route in &file.routes {
         let (name, path) = (route.selector.name.as_ref(), route.selector.path.as_ref());
         let policy = resolve_policy(&route.rules, path.map(|path| &path.value), file, report);
@@ -253,10 +236,7 @@ fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> 
         {
             report.error(span.clone(), format!("duplicate route name `{}`", value.0));
         }
-        let (Some(name), Some(path)) = (name, path) else {
-            complete = false;
-            continue;
-        };
+        let (Some(name), Some(path)) = (name, path) else { continue };
         let matcher = Matcher {
             path: path.value.clone(),
             host: route.selector.host.value.clone(),
@@ -264,7 +244,7 @@ fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> 
         };
         routes.push(Route { name: RouteName::from(name.value.0.as_str()), matcher, policy, index: routes.len() });
     }
-    complete.then_some(routes)
+    (routes.len() == file.routes.len()).then_some(routes)
 }
 
 /// Validates `rules` and builds their policy. `path` is the route's, or `None` for `[defaults]`. Inherited rules are
@@ -289,7 +269,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
             max_length: rules.key.max_length.value.as_usize(),
             pattern: rules.key.pattern.value.clone(),
         },
-        scope: route_rules::resolve_scope(rules, &key_sources, distinct_values(&rules.scope), report),
+        scope: route_rules::resolve_scope(rules, &key_sources, report),
         fingerprint: FingerprintRules {
             body: rules.fingerprint.body.value,
             ignore: distinct_values(&rules.fingerprint.ignore),

@@ -123,9 +123,18 @@ pub(crate) fn is_injected(defect: Defect) -> bool {
 
 /// Returns the names of all failpoints.
 pub fn names() -> impl Iterator<Item = String> {
-    let stages = [Stage::Before, Stage::Sent, Stage::After];
-    let store = OPERATIONS.iter().flat_map(move |(_, operation)| stages.map(|stage| Point::Store(*operation, stage)));
-    store.chain(POINTS.iter().map(|(_, point)| *point)).map(point_name)
+    named_points().map(|(name, _)| name)
+}
+
+fn named_points() -> impl Iterator<Item = (String, Point)> {
+    let store = OPERATIONS.into_iter().flat_map(|(name, operation)| {
+        [
+            (format!("before-{name}"), Point::Store(operation, Stage::Before)),
+            (format!("{name}-sent"), Point::Store(operation, Stage::Sent)),
+            (format!("after-{name}"), Point::Store(operation, Stage::After)),
+        ]
+    });
+    store.chain(POINTS.map(|(name, point)| (name.to_owned(), point)))
 }
 
 /// Writes directly to stderr, because queued log lines are lost when the process is killed.
@@ -165,41 +174,21 @@ impl Trigger {
         }
         let mut progress = self.progress.lock();
         let (completed, hits) = &mut *progress;
-        match self.steps.get(*completed) {
-            Some((wanted, times)) if *wanted == point => {
-                *hits += 1;
-                if *hits == *times {
-                    (*completed, *hits) = (*completed + 1, 0);
-                    return *completed == self.steps.len();
-                }
-                false
-            }
-            Some(_) | None => false,
+        let Some((_, times)) = self.steps.get(*completed).filter(|(wanted, _)| *wanted == point) else { return false };
+        *hits += 1;
+        if *hits == *times {
+            (*completed, *hits) = (*completed + 1, 0);
         }
+        *completed == self.steps.len()
     }
 }
 
 fn parse_point(name: &str) -> Option<Point> {
-    let operation = |name: &str| OPERATIONS.iter().find(|(label, _)| *label == name).map(|(_, operation)| *operation);
-    let stages = [
-        (name.strip_prefix("before-"), Stage::Before),
-        (name.strip_suffix("-sent"), Stage::Sent),
-        (name.strip_prefix("after-"), Stage::After),
-    ];
-    let plain = POINTS.iter().find(|(label, _)| *label == name).map(|(_, point)| *point);
-    plain.or_else(|| stages.into_iter().find_map(|(label, stage)| Some(Point::Store(operation(label?)?, stage))))
+    named_points().find_map(|(known, point)| (known == name).then_some(point))
 }
 
 fn point_name(point: Point) -> String {
-    if let Point::Store(operation, stage) = point {
-        let label = OPERATIONS.iter().find(|(_, known)| *known == operation).map_or("?", |(label, _)| label);
-        return match stage {
-            Stage::Before => format!("before-{label}"),
-            Stage::Sent => format!("{label}-sent"),
-            Stage::After => format!("after-{label}"),
-        };
-    }
-    POINTS.iter().find(|(_, known)| *known == point).map_or("?", |(label, _)| label).to_owned()
+    named_points().find_map(|(name, known)| (known == point).then_some(name)).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -234,7 +234,7 @@ impl fmt::Display for ScopeSource {
 }
 
 /// How to handle a request that has none of the credentials listed in `scope`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::AsRefStr, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Anonymous {
     /// Respond with 400 `caller-unknown`.
@@ -298,7 +298,8 @@ impl InFlight {
 }
 
 /// How to handle a retry when the outcome of the first request is unknown.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, strum::AsRefStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum OnUnknown {
     /// Respond with 409 `outcome-unknown`.
     Hold,
@@ -309,7 +310,7 @@ pub enum OnUnknown {
 }
 
 /// How to handle a request when the store is unavailable and no claim was written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::AsRefStr, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub enum OnStoreDown {
     /// Respond with 503 `store-unavailable`.

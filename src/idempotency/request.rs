@@ -22,6 +22,13 @@ pub struct RequestHead<'a> {
     pub headers: &'a HeaderMap,
 }
 
+impl<'a> RequestHead<'a> {
+    /// Returns the query without the `?`, or an empty string.
+    pub(crate) fn query(&self) -> &'a str {
+        self.target.split_once('?').map_or("", |(_, query)| query)
+    }
+}
+
 /// Returns the headers whose name satisfies `keep`, in their original order, which `HeaderMap::remove` would change.
 pub(crate) fn filter_headers(headers: &HeaderMap, keep: impl Fn(&HeaderName) -> bool) -> HeaderMap {
     let mut filtered = HeaderMap::with_capacity(headers.keys_len());

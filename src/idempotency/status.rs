@@ -7,7 +7,8 @@ use std::{fmt, str::FromStr};
 use http::{HeaderMap, StatusCode, header};
 
 /// The effect of a response status on the record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::AsRefStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum StatusClass {
     /// The request was executed. Store the response for replay.
     Store,

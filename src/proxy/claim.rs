@@ -41,7 +41,7 @@ use crate::{
         StoreError,
         retry::{RetriedSwap, swap_with_retry},
     },
-    telemetry::metrics::RouteMetrics,
+    telemetry::metrics::{RouteEvent, RouteMetrics},
     upstream::ViaPseudonym,
 };
 
@@ -206,13 +206,13 @@ impl ClaimGuard {
         match reply.swapped {
             SwapResult::Applied => true,
             SwapResult::Recreated => {
-                self.route_metrics.record_recreation();
+                self.route_metrics.record(RouteEvent::Recreation);
                 persist::log_recreated(&self.claim);
                 true
             }
             SwapResult::Conflict { current } if write.is_already_released(current.as_ref()) => true,
             SwapResult::Conflict { current } => {
-                self.route_metrics.record_fence_rejection();
+                self.route_metrics.record(RouteEvent::FenceRejection);
                 persist::log_late_outcome(&self.claim, write, current.as_ref());
                 false
             }

@@ -47,7 +47,10 @@ use crate::{
     },
     routes::Route,
     runtime::memory_budget::with_guard,
-    telemetry::{metrics, otlp::SpanParent},
+    telemetry::{
+        metrics::{self, RouteEvent},
+        otlp::SpanParent,
+    },
     upstream::{UpstreamPermit, headers::RequestKind},
 };
 
@@ -72,7 +75,7 @@ pub(super) async fn execute(
     // The claim has the stamp to send, which after a takeover is that of the first attempt.
     let stamp = operation.insertion.as_ref().zip(guard.claim().details.as_ref().and_then(|details| details.stamp));
     if stamp.is_none() && operation.route.policy.stamp.is_some() {
-        context.config.route_metrics(operation.route).record_unstamped();
+        context.config.route_metrics(operation.route).record(RouteEvent::Unstamped);
     }
     let request = match context.outbound_head(RequestKind::Protected) {
         Ok(head) => BufferedRequest::new(head, &context.inbound, &operation.body, stamp),

@@ -19,7 +19,7 @@ use crate::{
     idempotency::{
         Policy, Rejection, StoredResponse, policy::AuthorizeRequest, rejection::Overload, response::BODY_HASH_HEADER,
     },
-    telemetry::metrics::RequestOutcome,
+    telemetry::metrics::{RequestOutcome, RouteEvent},
 };
 
 /// Returns the stored response, or the authorization endpoint's response if that denies access.
@@ -47,7 +47,7 @@ pub(super) async fn replay(
     if let Some(body_hash) = &operation.body_hash
         && stored.headers.iter().any(|(name, stored_hash)| name == BODY_HASH_HEADER && stored_hash != body_hash)
     {
-        operation.context.config.route_metrics(operation.route).record_replayed_other_body();
+        operation.context.config.route_metrics(operation.route).record(RouteEvent::ReplayedOtherBody);
     }
     // Decompress the body if this client does not accept the stored `Content-Encoding`. The body is then taken out of
     // `stored`, and attached to the response in decoded form. A body that cannot be decoded is replayed as stored.
@@ -61,7 +61,7 @@ pub(super) async fn replay(
         response = body.attach_to(response);
     }
     if response.status().is_server_error() {
-        operation.context.config.route_metrics(operation.route).record_replayed_server_error();
+        operation.context.config.route_metrics(operation.route).record(RouteEvent::ReplayedServerError);
     }
     let outcome = if access.timings.waited.is_zero() { RequestOutcome::Replayed } else { RequestOutcome::Waited };
     Ok(Reply { response, status: IdempotencyStatus::Replayed, outcome })

@@ -70,7 +70,7 @@ pub struct Log {
 /// Fails if a global logger is already installed.
 pub fn install(settings: Settings) -> Result<(Log, FlushGuard), TryInitError> {
     let (queue, flush_guard) = start_writer(io::stderr());
-    let (subscriber, log) = subscriber(settings, use_color(), queue);
+    let (subscriber, log) = subscriber(settings, has_color(&io::stderr()), queue);
     subscriber.try_init()?;
     log_panics();
     Ok((log, flush_guard))
@@ -132,8 +132,9 @@ fn is_json(format: Format) -> bool {
     }
 }
 
-fn use_color() -> bool {
-    io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+/// Returns whether `stream` is a terminal, and `NO_COLOR` is unset or empty (no-color.org).
+pub(crate) fn has_color(stream: &impl IsTerminal) -> bool {
+    stream.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
 /// Installs a panic hook. It logs only literal panic messages, because formatted ones may contain client data.

@@ -22,10 +22,8 @@ use prometheus_client::{
 };
 
 pub(crate) use self::{
-    label_values::{
-        CertificateRole, Limit, ProbeVerdict, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase,
-    },
-    route::{RouteMetrics, RouteTotals},
+    label_values::{Limit, ProbeVerdict, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase},
+    route::{RouteEvent, RouteMetrics, RouteTotals},
     series::{GaugeGuard, Sample},
 };
 use self::{
@@ -143,13 +141,10 @@ impl Metrics {
         self.routes.lock().keys().map(|(name, _)| Arc::clone(&name.0)).chain([NO_ROUTE.into()]).collect()
     }
 
-    /// Returns the sorted names of all routes that have been in shadow mode since startup.
-    pub fn shadow_routes(&self) -> Vec<RouteName> {
+    /// Returns the names of all routes that have been in shadow mode since startup.
+    pub fn shadow_routes(&self) -> BTreeSet<Arc<str>> {
         let routes = self.routes.lock();
-        let mut names: Vec<_> =
-            routes.keys().filter(|(_, mode)| *mode == Mode::Shadow.as_str()).map(|(name, _)| name.clone()).collect();
-        names.sort_unstable_by(|one, other| one.0.cmp(&other.0));
-        names
+        routes.keys().filter(|(_, mode)| *mode == Mode::Shadow.as_str()).map(|(name, _)| Arc::clone(&name.0)).collect()
     }
 
     /// Counts an unknown outcome resolved by an operator. An unrecognized `route` is counted as `_none`, so that stored
@@ -200,11 +195,11 @@ impl Metrics {
         }
     }
 
-    /// Replaces all certificate expiry gauges. Times are in Unix seconds.
-    pub fn set_certificate_expiry(&self, expiry_times: &[(CertificateRole, i64)]) {
+    /// Replaces all certificate expiry gauges. An item is a section, such as `server.tls`, and a Unix time.
+    pub fn set_certificate_expiry<'a>(&self, expiry_times: impl Iterator<Item = (&'a str, i64)>) {
         self.certificate_expiry.clear();
-        for (role, expires_at) in expiry_times {
-            series(&self.certificate_expiry, &[("certificate", role.into())]).set(*expires_at);
+        for (section, expires_at) in expiry_times {
+            series(&self.certificate_expiry, &[("certificate", section)]).set(expires_at);
         }
     }
 
@@ -217,14 +212,13 @@ impl Metrics {
     pub fn encode(&self, accept: Option<&str>) -> (&'static str, String) {
         let registry = self.registry.lock();
         let mut text = String::with_capacity(16 << 10);
-        let open_metrics = accept.is_some_and(|accept| accept.contains("application/openmetrics-text"));
         // Writing into a string does not fail.
-        let _ = if open_metrics {
-            text::encode(&mut text, &registry)
-        } else {
-            prometheus_text::encode(&mut text, &registry)
-        };
-        (if open_metrics { OPEN_METRICS } else { prometheus_text::CONTENT_TYPE }, text)
+        if accept.is_some_and(|accept| accept.contains("application/openmetrics-text")) {
+            let _ = text::encode(&mut text, &registry);
+            return (OPEN_METRICS, text);
+        }
+        let _ = prometheus_text::encode(&mut text, &registry);
+        (prometheus_text::CONTENT_TYPE, text)
     }
 }
 

@@ -15,9 +15,19 @@ pub fn rfc3339(at: WallMillis) -> String {
     humantime::format_rfc3339_millis(clamp(at)).to_string()
 }
 
+/// Returns the current time in Unix seconds.
+pub(crate) fn now_seconds() -> i64 {
+    i64::try_from(now().0 / 1000).unwrap_or(i64::MAX)
+}
+
 /// Like [`rfc3339`], without milliseconds: `2026-12-01T04:18:48Z`.
 pub(crate) fn rfc3339_seconds(at: WallMillis) -> String {
     humantime::format_rfc3339_seconds(clamp(at)).to_string()
+}
+
+/// Like [`rfc3339_seconds`], for a time in Unix seconds. A time before 1970 is clamped.
+pub(crate) fn format_unix(seconds: i64) -> String {
+    rfc3339_seconds(WallMillis(u64::try_from(seconds).unwrap_or_default().saturating_mul(1000)))
 }
 
 /// Formatting a time after the year 9999 would panic, and a stored record can contain any value.

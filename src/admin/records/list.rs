@@ -31,12 +31,11 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
             Err(_) if !records.is_empty() => break,
             result => result?.ok_or_else(invalid_cursor)?,
         };
-        records.extend(page.records.iter().filter(|entry| matches_query(query, entry)).map(
-            |entry| match &entry.summary {
-                Ok(summary) => view::info(&entry.id, summary, now),
-                Err(error) => view::unreadable(&entry.id, *error),
-            },
-        ));
+        let matching = page.records.iter().filter(|entry| matches_query(query, entry));
+        records.extend(matching.map(|entry| match &entry.summary {
+            Ok(summary) => view::info(&entry.id, summary, now),
+            Err(error) => view::unreadable(&entry.id, *error),
+        }));
         let Some(next) = page.next else { return Ok(RecordPage { records, cursor: None }) };
         cursor = next;
         // Stop once half of the requested records have been found. Each read fetches only the number still missing, so

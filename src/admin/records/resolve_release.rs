@@ -223,15 +223,15 @@ fn stored_response(status: u16, body: Option<String>, content_type: Option<Strin
             status.as_u16()
         ));
     }
-    let headers = match content_type {
-        None => Vec::new(),
-        Some(text) => {
-            let value = HeaderValue::try_from(text.trim())
-                .ok()
-                .filter(|value| value.to_str().is_ok_and(|text| text.contains('/')));
-            vec![(header::CONTENT_TYPE, value.ok_or("`content_type` must be a media type, such as application/json.")?)]
-        }
-    };
+    let mut headers = Vec::new();
+    if let Some(text) = content_type {
+        let is_media_type = |value: &HeaderValue| value.to_str().is_ok_and(|text| text.contains('/'));
+        let value = HeaderValue::try_from(text.trim()).ok().filter(is_media_type);
+        headers.push((
+            header::CONTENT_TYPE,
+            value.ok_or("`content_type` must be a media type, such as application/json.")?,
+        ));
+    }
     let body = StoredBody::Full { bytes: bytes.into(), trailers: Vec::new() };
     Ok(StoredResponse { status: Some(status), headers, body })
 }

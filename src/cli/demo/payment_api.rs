@@ -8,11 +8,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::watch,
-    task::JoinHandle,
-};
+use tokio::{net::TcpListener, sync::watch};
 
 /// How the API handles a payment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,16 +23,9 @@ pub(super) enum Behavior {
     CrashBeforeCharge,
 }
 
-/// The running API; stops when dropped.
-#[derive(Debug)]
+/// The running API. It stops with the runtime.
 pub(super) struct PaymentApi {
-    address: SocketAddr,
-    state: Arc<State>,
-    accept_task: JoinHandle<()>,
-}
-
-#[derive(Debug)]
-struct State {
+    pub(super) address: SocketAddr,
     /// The request body of each charge.
     ledger: watch::Sender<Vec<Value>>,
     behavior: watch::Sender<Behavior>,
@@ -44,55 +33,41 @@ struct State {
 
 impl PaymentApi {
     /// Starts the API on a free loopback port.
-    pub(super) async fn start() -> io::Result<Self> {
+    pub(super) async fn start() -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let address = listener.local_addr()?;
-        let state =
-            Arc::new(State { ledger: watch::Sender::default(), behavior: watch::Sender::new(Behavior::Respond) });
-        let accept_task = tokio::spawn(listen(listener, Arc::clone(&state)));
-        Ok(Self { address, state, accept_task })
-    }
-
-    pub(super) fn address(&self) -> SocketAddr {
-        self.address
+        let (ledger, behavior) = (watch::Sender::default(), watch::Sender::new(Behavior::Respond));
+        let api = Arc::new(Self { address: listener.local_addr()?, ledger, behavior });
+        tokio::spawn(listen(listener, Arc::clone(&api)));
+        Ok(api)
     }
 
     pub(super) fn charge_count(&self) -> usize {
-        self.state.ledger.borrow().len()
+        self.ledger.borrow().len()
     }
 
     /// Waits until the ledger has at least `payments` entries.
     pub(super) async fn wait_for_charges(&self, payments: usize) {
-        // Cannot fail, because the shared state owns the sender.
-        let _ = self.state.ledger.subscribe().wait_for(|ledger| ledger.len() >= payments).await;
+        // Cannot fail, because the API owns the sender.
+        let _ = self.ledger.subscribe().wait_for(|ledger| ledger.len() >= payments).await;
     }
 
     /// Sets the behavior. Any value other than `Stall` also resumes stalled requests.
     pub(super) fn set_behavior(&self, behavior: Behavior) {
-        self.state.behavior.send_replace(behavior);
+        self.behavior.send_replace(behavior);
     }
 }
 
-impl Drop for PaymentApi {
-    fn drop(&mut self) {
-        self.accept_task.abort();
-    }
-}
-
-async fn listen(listener: TcpListener, state: Arc<State>) {
+async fn listen(listener: TcpListener, api: Arc<PaymentApi>) {
     loop {
-        if let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve_connection(stream, Arc::clone(&state)));
-        } else {
+        let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
+            continue;
+        };
+        let api = Arc::clone(&api);
+        let service = service_fn(move |request| handle(request, Arc::clone(&api)));
+        // Errors are expected: the scenarios simulate crashes and client disconnects.
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
-}
-
-async fn serve_connection(stream: TcpStream, state: Arc<State>) {
-    let service = service_fn(move |request| handle(request, Arc::clone(&state)));
-    // Errors are expected: the scenarios simulate crashes and client disconnects.
-    let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
 }
 
 /// Returned by the handler to make hyper close the connection without a response.
@@ -100,35 +75,32 @@ async fn serve_connection(stream: TcpStream, state: Arc<State>) {
 #[error("simulated crash")]
 struct SimulatedCrash;
 
-async fn handle(request: Request<Incoming>, state: Arc<State>) -> Result<Response<Full<Bytes>>, SimulatedCrash> {
+async fn handle(request: Request<Incoming>, api: Arc<PaymentApi>) -> Result<Response<Full<Bytes>>, SimulatedCrash> {
     match (request.method(), request.uri().path()) {
-        (&Method::POST, "/payments") => pay(request, &state).await,
-        (&Method::GET, "/payments") => {
-            let ledger = state.ledger.borrow().clone();
-            Ok(json_response(StatusCode::OK, &json!({ "payments": ledger })))
-        }
+        (&Method::POST, "/payments") => pay(request, &api).await,
+        (&Method::GET, "/payments") => Ok(json_response(StatusCode::OK, &json!({ "payments": *api.ledger.borrow() }))),
         _ => Ok(json_response(StatusCode::NOT_FOUND, &json!({ "error": "POST or GET /payments" }))),
     }
 }
 
-async fn pay(request: Request<Incoming>, state: &State) -> Result<Response<Full<Bytes>>, SimulatedCrash> {
+async fn pay(request: Request<Incoming>, api: &PaymentApi) -> Result<Response<Full<Bytes>>, SimulatedCrash> {
     let body = Limited::new(request.into_body(), 4096).collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     let payment: Value = serde_json::from_slice(&body).unwrap_or_default();
     let Some(amount) = payment["amount"].as_u64() else {
         return Ok(json_response(StatusCode::BAD_REQUEST, &json!({ "error": "send {\"amount\": 4200}" })));
     };
-    let behavior = *state.behavior.borrow();
+    let behavior = *api.behavior.borrow();
     let mut number = 0;
     if behavior != Behavior::CrashBeforeCharge {
-        state.ledger.send_modify(|ledger| {
+        api.ledger.send_modify(|ledger| {
             ledger.push(payment);
             number = ledger.len();
         });
     }
     match behavior {
         Behavior::Respond => {}
-        // Cannot fail, because the shared state owns the sender.
-        Behavior::Stall => drop(state.behavior.subscribe().wait_for(|behavior| *behavior != Behavior::Stall).await),
+        // Cannot fail, because the API owns the sender.
+        Behavior::Stall => drop(api.behavior.subscribe().wait_for(|behavior| *behavior != Behavior::Stall).await),
         Behavior::Crash | Behavior::CrashBeforeCharge => return Err(SimulatedCrash),
     }
     Ok(json_response(StatusCode::CREATED, &json!({ "payment": number, "amount": amount, "status": "paid" })))

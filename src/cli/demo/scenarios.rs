@@ -1,16 +1,19 @@
 //! The demo's scenarios and their checks.
 //!
-//! The API withholds its response until the scenario releases it, so timeouts and overlaps are deterministic. A
-//! response of `None` means that the client received none.
+//! The API withholds its response until the scenario releases it, so timeouts and overlaps are deterministic.
 
-use std::time::Duration;
+use std::{
+    fmt::{self, Display},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use http::{Request, Response, StatusCode, header};
-use tokio::task::JoinSet;
+use futures_util::{StreamExt, TryStreamExt, future::join, stream::FuturesUnordered};
+use http::{Request, Response, header};
+use tokio::time::sleep;
 
 use super::{
-    BoxError, Printer, Step,
+    BoxError, Printer,
     payment_api::{Behavior, PaymentApi},
 };
 use crate::http_client::{HttpClient, Limits, RequestError};
@@ -18,163 +21,122 @@ use crate::http_client::{HttpClient, Limits, RequestError};
 const CONCURRENT_REQUESTS: usize = 50;
 /// How long the client waits in the lost-response scenarios.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
+const NO_RESPONSE: &str = "no response (timed out)";
 
+/// Runs the scenarios and prints a row for each step.
 pub(super) async fn run_all(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
-    printer.heading("WITHOUT ONCEGATE");
-    lost_response_without_proxy(printer, api).await?;
-    printer.heading("WITH ONCEGATE");
-    lost_response(printer, api, proxy).await?;
-    reused_key(printer, api, proxy).await?;
-    concurrent_duplicates(printer, api, proxy).await?;
-    api_crash(printer, api, proxy).await
+    let mut demo = Demo { printer, api, charges_before: 0 };
+    demo.printer.heading("WITHOUT ONCEGATE");
+    demo.lost_response_without_proxy().await?;
+    demo.printer.heading("WITH ONCEGATE");
+    demo.lost_response(proxy).await?;
+    demo.reused_key(proxy).await?;
+    demo.concurrent_duplicates(proxy).await?;
+    demo.api_crash(proxy).await
 }
 
-/// The API ignores the key, so a retry after a lost response charges twice.
-async fn lost_response_without_proxy(printer: &mut Printer, api: &PaymentApi) -> Result<(), BoxError> {
-    let payment = PaymentRequest { address: api.address().to_string(), key: "order-1001", amount: 4200 };
-    let before = api.charge_count();
-    api.set_behavior(Behavior::Stall);
-    let first = payment.send_until(time_out_after_charge(api, before + 1)).await?;
-    api.set_behavior(Behavior::Respond);
-    printer.step(&Step {
-        action: "Pay 42.00, response is lost",
-        response: describe(first.as_ref()),
-        charges: api.charge_count() - before,
-        note: "",
-        passed: first.is_none() && api.charge_count() - before == 1,
-    });
-    let retry = payment.send().await?;
-    printer.step(&Step {
-        action: "Retry with the same key",
-        response: describe(retry.as_ref()),
-        charges: api.charge_count() - before,
-        note: "charged twice",
-        passed: has_summary(retry.as_ref(), "201") && api.charge_count() - before == 2,
-    });
-    Ok(())
+struct Demo<'a> {
+    printer: &'a mut Printer,
+    api: &'a PaymentApi,
+    /// The number of charges before the current scenario.
+    charges_before: usize,
 }
 
-/// Through oncegate, the retry receives the stored response.
-async fn lost_response(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
-    let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1002", amount: 4200 };
-    let before = api.charge_count();
-    api.set_behavior(Behavior::Stall);
-    let first = payment.send_until(time_out_after_charge(api, before + 1)).await?;
-    printer.step(&Step {
-        action: "Pay 42.00, response is lost",
-        response: describe(first.as_ref()),
-        charges: api.charge_count() - before,
-        note: "",
-        passed: first.is_none() && api.charge_count() - before == 1,
-    });
-    let early = payment.send().await?;
-    printer.step(&Step {
-        action: "Retry while the API is still working",
-        response: describe(early.as_ref()),
-        charges: api.charge_count() - before,
-        note: "not forwarded",
-        passed: has_summary(early.as_ref(), "409 in-progress")
-            && early.as_ref().is_some_and(|response| response.retry_after.is_some())
-            && api.charge_count() - before == 1,
-    });
-    api.set_behavior(Behavior::Respond);
-    let retry = retry_while_in_progress(&payment, early).await?;
-    printer.step(&Step {
-        action: "Retry after waiting",
-        response: describe(retry.as_ref()),
-        charges: api.charge_count() - before,
-        note: "charged once",
-        passed: is_replay(retry.as_ref()) && api.charge_count() - before == 1,
-    });
-    Ok(())
-}
-
-/// Reusing a key with a different amount is rejected with 422.
-async fn reused_key(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
-    let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1002", amount: 9900 };
-    let before = api.charge_count();
-    let response = payment.send().await?;
-    printer.step(&Step {
-        action: "Reuse the key to pay 99.00",
-        response: describe(response.as_ref()),
-        charges: api.charge_count() - before,
-        note: "rejected",
-        passed: has_summary(response.as_ref(), "422 key-reused") && api.charge_count() == before,
-    });
-    Ok(())
-}
-
-/// Sends identical requests concurrently. The API stalls the first until all the others have received 409.
-async fn concurrent_duplicates(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
-    let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1003", amount: 4200 };
-    let before = api.charge_count();
-    api.set_behavior(Behavior::Stall);
-    let mut requests: JoinSet<Result<Option<PaymentResponse>, BoxError>> = JoinSet::new();
-    for _ in 0..CONCURRENT_REQUESTS {
-        let payment = payment.clone();
-        requests.spawn(async move { payment.send().await });
+impl Demo<'_> {
+    /// The API ignores the key, so a retry after a lost response charges twice.
+    async fn lost_response_without_proxy(&mut self) -> Result<(), BoxError> {
+        let payment = self.begin(&self.api.address.to_string(), "order-1001", 4200);
+        self.lose_response(&payment).await?;
+        self.api.set_behavior(Behavior::Respond);
+        let retry = payment.send().await?;
+        self.step("Retry with the same key", &retry, retry.summary == "201", 2, "charged twice");
+        Ok(())
     }
-    let mut rejected = Vec::new();
-    while rejected.len() < CONCURRENT_REQUESTS - 1 {
-        let Some(response) = requests.join_next().await else { break };
-        rejected.push(response??);
-    }
-    api.set_behavior(Behavior::Respond);
-    let winner = if let Some(response) = requests.join_next().await { response?? } else { None };
-    let conflicts = rejected.iter().filter(|response| has_summary(response.as_ref(), "409 in-progress")).count();
-    printer.step(&Step {
-        action: "Send a new payment 50 times at once",
-        response: format!("1 x {}, {conflicts} x 409 in-progress", summary(winner.as_ref())),
-        charges: api.charge_count() - before,
-        note: "charged once",
-        passed: has_summary(winner.as_ref(), "201 executed")
-            && conflicts == CONCURRENT_REQUESTS - 1
-            && api.charge_count() - before == 1,
-    });
-    let mut retries: JoinSet<Result<Option<PaymentResponse>, BoxError>> = JoinSet::new();
-    for _ in 1..CONCURRENT_REQUESTS {
-        let payment = payment.clone();
-        retries.spawn(async move { payment.send().await });
-    }
-    let mut replays = 0;
-    while let Some(response) = retries.join_next().await {
-        let response = response??;
-        let same = response.as_ref().map(|response| &response.body) == winner.as_ref().map(|response| &response.body);
-        replays += usize::from(is_replay(response.as_ref()) && same);
-    }
-    printer.step(&Step {
-        action: "Retry the 49 duplicates",
-        response: format!("{replays} x 201 replayed, identical bodies"),
-        charges: api.charge_count() - before,
-        note: "charged once",
-        passed: replays == CONCURRENT_REQUESTS - 1 && api.charge_count() - before == 1,
-    });
-    Ok(())
-}
 
-/// The API crashes after charging but before responding. The outcome is unknown, so oncegate blocks the retry.
-async fn api_crash(printer: &mut Printer, api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
-    let payment = PaymentRequest { address: proxy.to_owned(), key: "order-1004", amount: 4200 };
-    let before = api.charge_count();
-    api.set_behavior(Behavior::Crash);
-    let first = payment.send().await?;
-    api.set_behavior(Behavior::Respond);
-    printer.step(&Step {
-        action: "Pay, API crashes before responding",
-        response: describe(first.as_ref()),
-        charges: api.charge_count() - before,
-        note: "held for review",
-        passed: has_summary(first.as_ref(), "502 outcome-unknown") && api.charge_count() - before == 1,
-    });
-    let retry = payment.send().await?;
-    printer.step(&Step {
-        action: "Retry after the API recovers",
-        response: describe(retry.as_ref()),
-        charges: api.charge_count() - before,
-        note: "not charged again",
-        passed: has_summary(retry.as_ref(), "409 outcome-unknown") && api.charge_count() - before == 1,
-    });
-    Ok(())
+    /// Through oncegate, the retry receives the stored response.
+    async fn lost_response(&mut self, proxy: &str) -> Result<(), BoxError> {
+        let payment = self.begin(proxy, "order-1002", 4200);
+        self.lose_response(&payment).await?;
+        let mut retry = payment.send().await?;
+        let is_expected = retry.is_in_progress() && retry.retry_after.is_some();
+        self.step("Retry while the API is still working", &retry, is_expected, 1, "not forwarded");
+        self.api.set_behavior(Behavior::Respond);
+        while let Some(seconds) = retry.retry_after.filter(|_| retry.is_in_progress()) {
+            sleep(Duration::from_secs(seconds)).await;
+            retry = payment.send().await?;
+        }
+        self.step("Retry after waiting", &retry, retry.is_replay(), 1, "charged once");
+        Ok(())
+    }
+
+    /// Reusing a key with a different amount is rejected with 422.
+    async fn reused_key(&mut self, proxy: &str) -> Result<(), BoxError> {
+        let response = self.begin(proxy, "order-1002", 9900).send().await?;
+        self.step("Reuse the key to pay 99.00", &response, response.summary == "422 key-reused", 0, "rejected");
+        Ok(())
+    }
+
+    /// Sends identical requests concurrently. The API stalls the first until all the others have received 409.
+    async fn concurrent_duplicates(&mut self, proxy: &str) -> Result<(), BoxError> {
+        const DUPLICATES: usize = CONCURRENT_REQUESTS - 1;
+        let payment = self.begin(proxy, "order-1003", 4200);
+        let send_at_once = |count| (0..count).map(|_| payment.send()).collect::<FuturesUnordered<_>>();
+        self.api.set_behavior(Behavior::Stall);
+        let mut requests = send_at_once(CONCURRENT_REQUESTS);
+        let rejected: Vec<_> = requests.by_ref().take(DUPLICATES).try_collect().await?;
+        self.api.set_behavior(Behavior::Respond);
+        let winner = requests.try_next().await?.unwrap_or_else(PaymentResponse::none);
+        let conflicts = rejected.iter().filter(|response| response.is_in_progress()).count();
+        let responses = format!("1 x {}, {conflicts} x 409 in-progress", winner.summary);
+        let is_expected = winner.summary == "201 executed" && conflicts == DUPLICATES;
+        self.step("Send a new payment 50 times at once", responses, is_expected, 1, "charged once");
+
+        let retries: Vec<_> = send_at_once(DUPLICATES).try_collect().await?;
+        let replays = retries.iter().filter(|retry| retry.is_replay() && retry.body == winner.body).count();
+        let responses = format!("{replays} x 201 replayed, identical bodies");
+        self.step("Retry the 49 duplicates", responses, replays == DUPLICATES, 1, "charged once");
+        Ok(())
+    }
+
+    /// The API crashes after charging but before responding. The outcome is unknown, so oncegate blocks the retry.
+    async fn api_crash(&mut self, proxy: &str) -> Result<(), BoxError> {
+        let payment = self.begin(proxy, "order-1004", 4200);
+        self.api.set_behavior(Behavior::Crash);
+        let first = payment.send().await?;
+        self.api.set_behavior(Behavior::Respond);
+        let is_expected = first.summary == "502 outcome-unknown";
+        self.step("Pay, API crashes before responding", first, is_expected, 1, "held for review");
+        let retry = payment.send().await?;
+        let is_expected = retry.summary == "409 outcome-unknown";
+        self.step("Retry after the API recovers", retry, is_expected, 1, "not charged again");
+        Ok(())
+    }
+
+    /// Starts a scenario, whose charges are counted from zero, and returns its request.
+    fn begin(&mut self, address: &str, key: &'static str, amount: u64) -> PaymentRequest {
+        self.charges_before = self.api.charge_count();
+        PaymentRequest { address: address.to_owned(), key, amount }
+    }
+
+    /// Sends `payment`, and closes the connection while the API withholds its response.
+    async fn lose_response(&mut self, payment: &PaymentRequest) -> Result<(), BoxError> {
+        self.api.set_behavior(Behavior::Stall);
+        // Also wait for the charge. Otherwise a slow machine could cancel the request before it reaches the API.
+        let timeout = join(sleep(CLIENT_TIMEOUT), self.api.wait_for_charges(self.charges_before + 1));
+        let response = tokio::select! {
+            response = payment.send() => response?,
+            _ = timeout => PaymentResponse::none(),
+        };
+        self.step("Pay 42.00, response is lost", &response, response.summary == NO_RESPONSE, 1, "");
+        Ok(())
+    }
+
+    /// Prints a step. It passes if the response `is_expected` and the scenario has caused `expected_charges` so far.
+    fn step(&mut self, action: &str, response: impl Display, is_expected: bool, expected_charges: usize, note: &str) {
+        let charges = self.api.charge_count() - self.charges_before;
+        let row = format!("{action:<38} {:<44} {charges:>6}", response.to_string());
+        self.printer.step(&row, is_expected && charges == expected_charges, note);
+    }
 }
 
 /// Creates more unknown outcomes for the console. The API charges only some of these payments.
@@ -193,51 +155,9 @@ pub(super) async fn leave_unknown_payments(api: &PaymentApi, proxy: &str) -> Res
     Ok(())
 }
 
-/// Completes when the client timeout has elapsed and the API has recorded `charges` payments. Without the second
-/// condition, a slow machine could cancel the request before it reaches the API.
-async fn time_out_after_charge(api: &PaymentApi, charges: usize) {
-    tokio::join!(tokio::time::sleep(CLIENT_TIMEOUT), api.wait_for_charges(charges));
-}
-
-/// Retries until the response is no longer 409 `in-progress`, honoring `Retry-After`.
-async fn retry_while_in_progress(
-    payment: &PaymentRequest,
-    mut last: Option<PaymentResponse>,
-) -> Result<Option<PaymentResponse>, BoxError> {
-    while let Some(wait) = last
-        .as_ref()
-        .filter(|response| response.problem_type == "in-progress")
-        .and_then(|response| response.retry_after)
-    {
-        tokio::time::sleep(Duration::from_secs(wait)).await;
-        last = payment.send().await?;
-    }
-    Ok(last)
-}
-
-fn has_summary(response: Option<&PaymentResponse>, expected: &str) -> bool {
-    response.is_some_and(|response| response.summary() == expected)
-}
-
-fn is_replay(response: Option<&PaymentResponse>) -> bool {
-    has_summary(response, "201 replayed") && response.is_some_and(|response| response.replayed)
-}
-
-fn describe(response: Option<&PaymentResponse>) -> String {
-    match response.and_then(|response| response.retry_after) {
-        Some(seconds) => format!("{}, retry after {seconds} s", summary(response)),
-        None => summary(response),
-    }
-}
-
-fn summary(response: Option<&PaymentResponse>) -> String {
-    response.map_or_else(|| "no response (timed out)".to_owned(), PaymentResponse::summary)
-}
-
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), max_body_bytes: 64 * 1024 };
 
 /// A `POST /payments` request that can be sent repeatedly.
-#[derive(Clone, Debug)]
 struct PaymentRequest {
     /// The address of the API or of the proxy.
     address: String,
@@ -247,13 +167,9 @@ struct PaymentRequest {
     amount: u64,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
 struct PaymentResponse {
-    status: StatusCode,
-    /// The `Idempotency-Status` header, empty if absent.
-    idempotency_status: String,
-    /// The problem type of an oncegate error, such as `key-reused`. Empty for other responses.
-    problem_type: String,
+    /// The status and the problem type or `Idempotency-Status`, such as `422 key-reused` or `201 replayed`.
+    summary: String,
     /// Whether `Idempotent-Replayed` is `true`.
     replayed: bool,
     /// The `Retry-After` header, in seconds.
@@ -262,8 +178,8 @@ struct PaymentResponse {
 }
 
 impl PaymentRequest {
-    /// Sends the request on a new connection. Returns `None` on timeout or if the connection closes without a response.
-    async fn send(&self) -> Result<Option<PaymentResponse>, BoxError> {
+    /// Sends the request on a new connection. A timeout or a closed connection is not an error.
+    async fn send(&self) -> Result<PaymentResponse, BoxError> {
         let request = Request::post(format!("http://{}/payments", self.address))
             .header(header::AUTHORIZATION, "Bearer the-shop")
             .header(header::CONTENT_TYPE, "application/json")
@@ -271,17 +187,9 @@ impl PaymentRequest {
         let body = serde_json::json!({ "order_id": self.key, "amount": self.amount });
         let request = request.body(Bytes::from(body.to_string()))?;
         match HttpClient::new(None, LIMITS).send(request).await {
-            Ok(response) => Ok(Some(PaymentResponse::new(&response))),
-            Err(RequestError::Timeout(_) | RequestError::Response(_)) => Ok(None),
+            Ok(response) => Ok(PaymentResponse::new(&response)),
+            Err(RequestError::Timeout(_) | RequestError::Response(_)) => Ok(PaymentResponse::none()),
             Err(error) => Err(error.into()),
-        }
-    }
-
-    /// Sends the request. If `cancel` completes first, closes the connection and returns `None`.
-    async fn send_until(&self, cancel: impl Future<Output = ()>) -> Result<Option<PaymentResponse>, BoxError> {
-        tokio::select! {
-            response = self.send() => response,
-            () = cancel => Ok(None),
         }
     }
 }
@@ -289,26 +197,33 @@ impl PaymentRequest {
 impl PaymentResponse {
     fn new(response: &Response<Bytes>) -> Self {
         let text = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let problem: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
+        let problem_type = problem["type"].as_str().and_then(|uri| uri.rsplit([':', '/']).next());
+        let label = problem_type.unwrap_or(text("idempotency-status"));
         Self {
-            status: response.status(),
-            idempotency_status: text("idempotency-status").to_owned(),
-            problem_type: problem_type(response.body()),
+            summary: format!("{} {label}", response.status().as_u16()).trim_end().to_owned(),
             replayed: text("idempotent-replayed") == "true",
             retry_after: text("retry-after").parse().ok(),
             body: response.body().clone(),
         }
     }
 
-    /// Returns a short description, such as `201 replayed` or `422 key-reused`.
-    fn summary(&self) -> String {
-        let label = if self.problem_type.is_empty() { &self.idempotency_status } else { &self.problem_type };
-        format!("{} {label}", self.status.as_u16()).trim_end().to_owned()
+    fn none() -> Self {
+        Self { summary: NO_RESPONSE.to_owned(), replayed: false, retry_after: None, body: Bytes::new() }
+    }
+
+    fn is_in_progress(&self) -> bool {
+        self.summary == "409 in-progress"
+    }
+
+    fn is_replay(&self) -> bool {
+        self.summary == "201 replayed" && self.replayed
     }
 }
 
-/// Returns the last segment of the `type` URI in a problem details body.
-fn problem_type(body: &Bytes) -> String {
-    let problem: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
-    let kind = problem["type"].as_str().unwrap_or_default();
-    kind.rsplit([':', '/']).next().unwrap_or_default().to_owned()
+impl Display for PaymentResponse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.summary)?;
+        self.retry_after.map_or(Ok(()), |seconds| write!(f, ", retry after {seconds} s"))
+    }
 }

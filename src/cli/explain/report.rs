@@ -12,9 +12,7 @@ use crate::{
         extract::FieldSource,
         key::{KeyError, KeySource},
         key_lookup::{KeyLookup, find_key},
-        policy::{
-            Anonymous, BodyFormat, InFlight, OnStoreDown, OnUnknown, ScopeRules, ScopeSource, StatusPattern, Uniqueness,
-        },
+        policy::{BodyFormat, InFlight, ScopeRules, ScopeSource, Uniqueness},
         reference,
         rejection::{InvalidRequest, Rejection, TokenRejection},
         stamp::Insertion,
@@ -71,10 +69,9 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> (
 /// Returns the path and query. Omits a query that may contain the key or a credential.
 fn printable_target(request: &ExplainRequest, policy: &Policy) -> String {
     let has_key = policy.key.fields().any(|field| matches!(field, FieldSource::Query(_)));
-    if request.target.contains('?') && (has_key || policy.scope.query_names().next().is_some()) {
-        format!("{}?…", request.path())
-    } else {
-        request.target.clone()
+    match request.target.split_once('?') {
+        Some((path, _)) if has_key || policy.scope.query_names().next().is_some() => format!("{path}?…"),
+        Some(_) | None => request.target.clone(),
     }
 }
 
@@ -129,24 +126,17 @@ impl Report {
         let required = if key.required { "required" } else { "optional" };
         self.line("policy", format!("mode {mode}, methods {}", list(&policy.methods)));
         self.line("", format!("key {} {required}, at most {} bytes", key_sources(policy), key.max_length));
-        self.line("", format!("scope {}, anonymous {}", sources(&policy.scope), anonymous(policy.scope.anonymous)));
+        let (scope, anonymous) = (list_or(&policy.scope.sources, "[]"), policy.scope.anonymous.as_ref());
+        self.line("", format!("scope {scope}, anonymous {anonymous}"));
         self.caller_rules(&policy.scope);
         let in_flight = match policy.in_flight {
             InFlight::Reject => "reject".to_owned(),
             InFlight::Wait { timeout } => format!("wait {}", format_duration(timeout)),
         };
-        let unknown = match policy.unknown {
-            OnUnknown::Hold => "hold",
-            OnUnknown::Retry => "retry",
-            OnUnknown::Probe(_) => "probe",
-        };
-        let store_down = match policy.store_down {
-            OnStoreDown::Reject => "reject",
-            OnStoreDown::Bypass => "bypass",
-        };
+        let (unknown, store_down) = (policy.unknown.as_ref(), policy.store_down.as_ref());
         self.line("", format!("in_flight {in_flight}, unknown {unknown}, store_down {store_down}"));
         if let Some(plan) = policy.probe() {
-            let (executed, not_executed) = (statuses(&plan.executed), statuses(&plan.not_executed));
+            let (executed, not_executed) = (list_or(&plan.executed, "none"), list_or(&plan.not_executed, "none"));
             self.line("", format!("probe GET {}, executed {executed}", plan.path.0));
             let rule = plan.search.as_ref().map_or(format!("not_executed {not_executed}"), |search| {
                 let conditions = search.conditions.iter().map(|(at, value)| format!("{} = {value}", at.as_str()));
@@ -155,10 +145,8 @@ impl Report {
             let settle = plan.settle.map_or("not set, so the probe only confirms".to_owned(), format_duration);
             self.line("", format!("{rule}, settle {settle}"));
         }
-        self.line(
-            "",
-            format!("lease {}, retention {}", format_duration(policy.lease), format_duration(policy.retention)),
-        );
+        let (lease, retention) = (format_duration(policy.lease), format_duration(policy.retention));
+        self.line("", format!("lease {lease}, retention {retention}"));
         let (request, response) = (format_size(policy.max_request_body), format_size(policy.max_response_body));
         self.line("", format!("max_request_body {request}, max_response_body {response}"));
         if let Some(authorize) = &policy.replay.authorize {
@@ -207,34 +195,25 @@ impl Report {
                 Err(error) => self.line("stamp", format!("{field} is not added: {error}")),
             }
         }
-        if let (Some(auth), None) = (&policy.scope.forward_auth, request.identity) {
+        if let (Some(auth), None) = (&policy.scope.forward_auth, request.credentials.upstream) {
             self.line("protected", format!("yes: {}", describe_key(policy, request)));
             self.line("caller", format!("identified by forward-auth; `explain` does not send {}", auth.request));
             self.compared_headers(&policy.scope, request);
             return self.line("record ID", "pass the ID that the upstream reports with --identity ID");
         }
-        let (caller, record_id) =
-            match derive_id::caller_and_id(settings, policy, &request.headers, request.query(), &credentials, key) {
-                Ok(derived) => derived,
-                Err(CallerError::Unverified) => {
-                    return self.rejected(&Rejection::CallerUnverified(TokenRejection::MissingClaim));
-                }
-                Err(CallerError::Unknown) => return self.rejected(&Rejection::CallerUnknown),
-                Err(CallerError::DuplicateCredential) => {
-                    return self.rejected(&Rejection::RequestInvalid(InvalidRequest::DuplicateCredential));
-                }
-            };
-        let length = u64::try_from(request.body.len()).unwrap_or(u64::MAX);
-        if length > policy.max_request_body {
-            return self.rejected(&Rejection::RequestTooLarge { limit: policy.max_request_body });
-        }
+        let (head, limit) = (request.head(), policy.max_request_body);
+        let derived = derive_id::caller_and_id(settings, policy, head.headers, head.query(), &credentials, key);
+        let (caller, record_id) = match derived {
+            Ok(_) if request.body.len() as u64 > limit => return self.rejected(&Rejection::RequestTooLarge { limit }),
+            Ok(derived) => derived,
+            Err(error) => return self.rejected(&caller_rejection(error)),
+        };
         self.line("protected", format!("yes: {}", describe_key(policy, request)));
         self.line("caller", describe_caller(&policy.scope, &caller, request, &credentials));
         self.compared_headers(&policy.scope, request);
         if !token_note.is_empty() {
             self.line("", token_note);
         }
-        let head = request.head();
         let fingerprint = Fingerprint::compute(&policy.fingerprint, &head, &request.body);
         self.line("fingerprint", hex::encode(fingerprint.keyed(&settings.store.hash_key).0));
         self.line("", format!("covers {}", fingerprint_inputs(policy, request)));
@@ -256,49 +235,49 @@ impl Report {
     }
 }
 
+fn caller_rejection(error: CallerError) -> Rejection {
+    match error {
+        CallerError::Unverified => Rejection::CallerUnverified(TokenRejection::MissingClaim),
+        CallerError::Unknown => Rejection::CallerUnknown,
+        CallerError::DuplicateCredential => Rejection::RequestInvalid(InvalidRequest::DuplicateCredential),
+    }
+}
+
 /// Explains a rejection. Rejections that need a running proxy or a store never occur in `explain`, so only their label
 /// is returned.
 fn rejection_reason(rejection: &Rejection) -> String {
-    match rejection {
-        Rejection::KeyMissing => "the route has key.required = true, but the request has no key".to_owned(),
+    let reason = match rejection {
+        Rejection::KeyMissing => "the route has key.required = true, but the request has no key",
         Rejection::KeyInvalid(error) => match error {
-            KeyError::DuplicateHeader => "the key header appears more than once".to_owned(),
-            KeyError::Malformed => "the key header contains a list, parameters or invalid quoting".to_owned(),
-            KeyError::Empty => "the key is empty".to_owned(),
-            KeyError::TooLong { limit } => format!("the key is longer than {}", pluralize(*limit, "byte")),
-            KeyError::Charset => "the key has bytes that are not printable ASCII".to_owned(),
-            KeyError::UnquotedSpace => "the key contains a space, so it must be in double quotes".to_owned(),
-            KeyError::ControlCharacter => "the key contains a control character".to_owned(),
-            KeyError::Unreadable(error) => format!("the key cannot be read: {error}"),
-            KeyError::Pattern => "the key does not match key.pattern".to_owned(),
+            KeyError::DuplicateHeader => "the key header appears more than once",
+            KeyError::Malformed => "the key header contains a list, parameters or invalid quoting",
+            KeyError::Empty => "the key is empty",
+            KeyError::TooLong { limit } => &format!("the key is longer than {}", pluralize(*limit, "byte")),
+            KeyError::Charset => "the key has bytes that are not printable ASCII",
+            KeyError::UnquotedSpace => "the key contains a space, so it must be in double quotes",
+            KeyError::ControlCharacter => "the key contains a control character",
+            KeyError::Unreadable(error) => &format!("the key cannot be read: {error}"),
+            KeyError::Pattern => "the key does not match key.pattern",
         },
-        Rejection::CallerUnknown => {
-            "the request has no credential listed in `scope`; add one with -H or --client-cert".to_owned()
-        }
+        Rejection::CallerUnknown => "the request has no credential listed in `scope`; add one with -H or --client-cert",
         Rejection::RequestInvalid(invalid) => match invalid {
-            InvalidRequest::HopByHopAbuse => {
-                "the Connection header lists a header that must reach the upstream".to_owned()
-            }
-            InvalidRequest::DuplicateCredential => "a credential listed in `scope` appears more than once".to_owned(),
-            InvalidRequest::MethodOverride => {
-                "a method-override header selects a method that requires a key".to_owned()
-            }
-            InvalidRequest::Grpc => "the route requires a key, but gRPC requests cannot be protected".to_owned(),
-            InvalidRequest::BodyBroken => "the body is incomplete or malformed".to_owned(),
-            InvalidRequest::Http(message) => (*message).to_owned(),
+            InvalidRequest::HopByHopAbuse => "the Connection header lists a header that must reach the upstream",
+            InvalidRequest::DuplicateCredential => "a credential listed in `scope` appears more than once",
+            InvalidRequest::MethodOverride => "a method-override header selects a method that requires a key",
+            InvalidRequest::Grpc => "the route requires a key, but gRPC requests cannot be protected",
+            InvalidRequest::BodyBroken => "the body is incomplete or malformed",
+            InvalidRequest::Http(message) => message,
         },
         Rejection::CallerUnverified(reason) => match reason {
-            TokenRejection::Missing => {
-                "the route's `scope` requires a Bearer token, but the request has none".to_owned()
-            }
-            TokenRejection::Invalid(reason) => format!("the token is invalid: {reason}"),
+            TokenRejection::Missing => "the route's `scope` requires a Bearer token, but the request has none",
+            TokenRejection::Invalid(reason) => &format!("the token is invalid: {reason}"),
             TokenRejection::MissingClaim => {
-                "the JWT claim that identifies the caller is missing, or is not a string or integer".to_owned()
+                "the JWT claim that identifies the caller is missing, or is not a string or integer"
             }
         },
-        Rejection::IdentityUnavailable => "cannot load the JWT signing keys".to_owned(),
+        Rejection::IdentityUnavailable => "cannot load the JWT signing keys",
         Rejection::RequestTooLarge { limit } => {
-            format!("the body is larger than max_request_body = {}", format_size(*limit))
+            &format!("the body is larger than max_request_body = {}", format_size(*limit))
         }
         Rejection::CallerChanged
         | Rejection::RequestTimeout
@@ -308,8 +287,9 @@ fn rejection_reason(rejection: &Rejection) -> String {
         | Rejection::ResponseNotStored { .. }
         | Rejection::StoreUnavailable
         | Rejection::Overloaded(_)
-        | Rejection::Draining => rejection.label().to_owned(),
-    }
+        | Rejection::Draining => rejection.label(),
+    };
+    reason.to_owned()
 }
 
 fn bypass_reason(reason: BypassReason, policy: &Policy) -> String {
@@ -332,9 +312,8 @@ fn authenticate(
     policy: &Policy,
     request: &ExplainRequest,
 ) -> Result<(VerifiedIdentity, &'static str), Rejection> {
-    let certificate = request.certificate.clone();
     if !policy.scope.requires_jwt() {
-        return Ok((VerifiedIdentity { token: None, certificate, upstream: request.identity }, ""));
+        return Ok((request.credentials.clone(), ""));
     }
     let token = match bearer_token(&request.headers) {
         Ok(Some(token)) => token,
@@ -354,10 +333,7 @@ fn authenticate(
         None => return Err(Rejection::IdentityUnavailable),
     };
     let rejected = |reason: jwt::TokenError| Rejection::CallerUnverified(TokenRejection::Invalid(reason.description()));
-    Ok((
-        VerifiedIdentity { token: Some(claims.map_err(rejected)?), certificate, upstream: request.identity },
-        token_note,
-    ))
+    Ok((VerifiedIdentity { token: Some(claims.map_err(rejected)?), ..request.credentials.clone() }, token_note))
 }
 
 /// Describes which of the credentials listed in `scope` identify the caller, without revealing their values.
@@ -371,15 +347,11 @@ fn describe_caller(
         return "all requests count as one caller (scope = [])".to_owned();
     }
     // To find the credentials that the request contains, try to identify the caller with each one alone.
-    let present: Vec<String> = rules
-        .sources
-        .iter()
-        .filter(|source| {
-            let alone = ScopeRules { sources: vec![(*source).clone()], ..ScopeRules::default() };
-            Caller::identify(&alone, &request.headers, request.query(), credentials).is_ok()
-        })
-        .map(ToString::to_string)
-        .collect();
+    let is_present = |source: &&ScopeSource| {
+        let alone = ScopeRules { sources: vec![(*source).clone()], ..ScopeRules::default() };
+        Caller::identify(&alone, &request.headers, request.head().query(), credentials).is_ok()
+    };
+    let present: Vec<String> = rules.sources.iter().filter(is_present).map(ToString::to_string).collect();
     if present.is_empty() {
         return "anonymous: requests without credentials count as one caller (anonymous = \"share\")".to_owned();
     }
@@ -408,19 +380,8 @@ fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
     parts.join(", ")
 }
 
-fn statuses(patterns: &[StatusPattern]) -> String {
-    if patterns.is_empty() { "none".to_owned() } else { list(patterns) }
-}
-
-fn sources(rules: &ScopeRules) -> String {
-    if rules.sources.is_empty() { "[]".to_owned() } else { list(&rules.sources) }
-}
-
-fn anonymous(anonymous: Anonymous) -> &'static str {
-    match anonymous {
-        Anonymous::Reject => "reject",
-        Anonymous::Share => "share",
-    }
+fn list_or(items: &[impl ToString], if_empty: &str) -> String {
+    if items.is_empty() { if_empty.to_owned() } else { list(items) }
 }
 
 fn list(items: &[impl ToString]) -> String {

@@ -6,10 +6,7 @@ use crate::{cli::openapi::document::Operation, routes::PathTemplate};
 
 /// Returns a starter configuration whose example routes are commented out.
 pub(super) fn without_routes() -> String {
-    let mut text = PREAMBLE.to_owned();
-    text.push_str(EXAMPLE_ROUTE);
-    text.push_str(MODE_OFF_EXAMPLE);
-    text
+    [PREAMBLE, EXAMPLE_ROUTE, MODE_OFF_EXAMPLE].concat()
 }
 
 /// Returns a configuration with a route for each operation, and a message for each skipped operation. `source` is the

@@ -80,14 +80,10 @@ pub(super) fn execute(
     for Row { line, id, verdict } in &rows {
         let (result, note) = match verdict {
             None => (RowResult::Skipped, "no verdict"),
-            Some(verdict) => {
-                apply(&client, *id, verdict, dry_run, shared.contains(id)).map_err(|CliError { exit, text }| {
-                    CliError {
-                        exit,
-                        text: format!("{text}stopped at line {line}; it is safe to run the same command again\n"),
-                    }
-                })?
-            }
+            Some(verdict) => apply(&client, *id, verdict, dry_run, shared.contains(id)).map_err(|mut error| {
+                error.text += &format!("stopped at line {line}; it is safe to run the same command again\n");
+                error
+            })?,
         };
         results.push(result);
         let (done, total, label) = (results.len(), rows.len(), result.label(dry_run));
@@ -102,8 +98,7 @@ pub(super) fn execute(
 
 fn read_rows(file: &Path, reason: Option<&str>) -> Result<Vec<Row>, CliError> {
     let name = file.display();
-    let bytes = if file == Path::new("-") { output::text_or_file("@-") } else { std::fs::read(file) };
-    let bytes = bytes.map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
+    let bytes = output::read(file).map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
     parse_verdicts(&bytes, reason).map_err(|errors| {
         let lines: Vec<_> = errors.iter().map(|(line, message)| format!("  line {line}: {message}")).collect();
         CliError::usage(format!("{name} is not valid, so nothing was changed\n{}", lines.join("\n")))
@@ -291,11 +286,11 @@ fn read_json(bytes: &[u8]) -> Result<Entries, LineError> {
         serde_json::from_slice::<Document<'_>>(bytes).map(|document| document.records)
     };
     let records = records.map_err(|error| (error.line(), json_message(&error)))?;
-    let lines = Lines::new(bytes);
+    let line_at = line_numbers(bytes);
     let read = |record: &RawValue| {
         let text = record.get();
         // `text` is a slice of `bytes`.
-        let line = lines.at(text.as_ptr().addr() - bytes.as_ptr().addr());
+        let line = line_at(text.as_ptr().addr() - bytes.as_ptr().addr());
         match serde_json::from_str::<Fields>(text) {
             _ if !text.starts_with('{') => (line, Err("each record must be a JSON object".to_owned())),
             Ok(fields) => (line, Ok(fields)),
@@ -320,12 +315,12 @@ fn read_csv(bytes: &[u8]) -> Result<Entries, LineError> {
         .has_headers(false)
         .flexible(true)
         .from_reader(bytes);
-    let (lines, mut record, mut start) = (Lines::new(bytes), csv::ByteRecord::new(), 0);
+    let (line_at, mut record, mut start) = (line_numbers(bytes), csv::ByteRecord::new(), 0);
     let (mut columns, mut entries) = (Vec::new(), Vec::new());
-    while reader.read_byte_record(&mut record).map_err(|error| (lines.at(start), error.to_string()))? {
+    while reader.read_byte_record(&mut record).map_err(|error| (line_at(start), error.to_string()))? {
         let end = usize::try_from(reader.position().byte()).unwrap_or(bytes.len());
         let text = bytes.get(start..end).unwrap_or_default().trim_ascii_start();
-        let line = lines.at(end - text.len());
+        let line = line_at(end - text.len());
         start = end;
         // The csv crate accepts an unclosed quote, and would read the following rows as part of one cell.
         if memchr::memchr_iter(b'"', text).count() % 2 == 1 {
@@ -378,18 +373,11 @@ fn read_cells(columns: &[Option<&str>], record: &csv::ByteRecord) -> Result<Fiel
     serde_json::from_value(Value::Object(object)).map_err(|error| error.to_string())
 }
 
-/// The offsets of the line ends in a file. The csv crate's line numbers are too low after CRLF and blank lines.
-struct Lines(Vec<usize>);
-
-impl Lines {
-    fn new(bytes: &[u8]) -> Self {
-        Self(memchr::memchr2_iter(b'\r', b'\n', bytes).filter(|&at| !bytes[at..].starts_with(b"\r\n")).collect())
-    }
-
-    /// Returns the number of the line that contains the byte at `offset`.
-    fn at(&self, offset: usize) -> usize {
-        self.0.partition_point(|&end| end < offset) + 1
-    }
+/// Returns a function from a byte offset to its line number. The csv crate's are too low after CRLF and blank lines.
+fn line_numbers(bytes: &[u8]) -> impl Fn(usize) -> usize {
+    let is_line_end = |at: &usize| !bytes[*at..].starts_with(b"\r\n");
+    let ends: Vec<usize> = memchr::memchr2_iter(b'\r', b'\n', bytes).filter(is_line_end).collect();
+    move |offset| ends.partition_point(|&end| end < offset) + 1
 }
 
 #[cfg(test)]

@@ -10,9 +10,10 @@ use crate::{
     config::{Flags, Settings},
     idempotency::{
         IdempotencyKey, RecordId,
-        caller::{CallerError, UpstreamIdentity, VerifiedIdentity},
+        caller::{CallerError, UpstreamIdentity, VerifiedIdentity, bearer_token},
         policy::{KeyRules, Mode, ScopeSource, Uniqueness},
     },
+    jwt,
     routes::Route,
 };
 
@@ -98,17 +99,13 @@ impl RecordSelector {
         let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
         let certificate = derive_id::read_certificate_name(self.client_cert.as_deref())?;
         // Decode the token without verifying it. It has usually expired by the time an operator investigates.
-        let mut credentials = derive_id::unverified_credentials(&headers, certificate);
-        credentials.upstream = self.identity.as_deref().map(UpstreamIdentity::new);
-        let table = &settings.routes;
-        let active_routes =
-            || table.routes.iter().chain([&table.defaults]).filter(|route| route.policy.mode != Mode::Off);
-        let routes: Vec<_> = match &self.route {
-            None => active_routes().collect(),
-            Some(name) => active_routes().filter(|route| *route.name.0 == **name).collect(),
-        };
+        let token = bearer_token(&headers).ok().flatten().and_then(|token| jwt::unverified_claims(token).ok());
+        let upstream = self.identity.as_deref().map(UpstreamIdentity::new);
+        let credentials = VerifiedIdentity { token, certificate, upstream };
+        let is_named = |route: &Route| self.route.as_deref().is_none_or(|name| name == &*route.name.0);
+        let routes = settings.routes.all().filter(|route| route.policy.mode != Mode::Off && is_named(route));
         let record_ids: Vec<_> =
-            routes.iter().map(|route| id_for_route(self, settings, route, &headers, &credentials)).collect();
+            routes.map(|route| id_for_route(self, settings, route, &headers, &credentials)).collect();
         let distinct: BTreeSet<RecordId> = record_ids.iter().flatten().copied().collect();
         if distinct.len() > 1 {
             return Err(CliError::usage("the record ID depends on the route: select one with --route NAME"));

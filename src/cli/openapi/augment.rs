@@ -2,10 +2,10 @@
 //!
 //! The additions are derived from the route table, so they match the proxy's behaviour.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use http::StatusCode;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{
     document::{Document, OperationNode, Server, names_match},
@@ -104,6 +104,7 @@ fn extend(
         get_or_insert(value, &["responses", &status.to_string()], json!({ "description": description }))?;
     }
     let problem = json!({ "$ref": format!("#/components/schemas/{SCHEMA_NAME}") });
+    let status_header = json!({ "$ref": format!("#/components/headers/{STATUS_HEADER}") });
     for (status, response) in value["responses"].as_object_mut()?.iter_mut().filter(|(key, _)| !key.starts_with("x-")) {
         // Copy a shared response, because unprotected operations may refer to it too.
         let Some((target, _)) = document.resolve(response) else {
@@ -112,12 +113,8 @@ fn extend(
             continue;
         };
         *response = target.clone();
-        get_or_insert(
-            response,
-            &["headers", STATUS_HEADER],
-            json!({ "$ref": format!("#/components/headers/{STATUS_HEADER}") }),
-        )?;
-        if errors.iter().any(|(error, _)| error.to_string() == *status) {
+        get_or_insert(response, &["headers", STATUS_HEADER], status_header.clone())?;
+        if errors.keys().any(|error| error.to_string() == *status) {
             let schema = get_or_insert(response, &["content", "application/problem+json", "schema"], problem.clone())?;
             if *schema != problem && !schema["anyOf"].as_array().is_some_and(|schemas| schemas.contains(&problem)) {
                 *schema = json!({ "anyOf": [schema, problem] });
@@ -227,14 +224,11 @@ fn key_extension(policy: &Policy) -> Option<Value> {
 /// Returns the Parameter Object for a key source, and whether `key.pattern` had to be omitted.
 fn key_parameter(location: &str, name: &str, policy: &Policy) -> (Value, bool) {
     let rules = &policy.key;
-    let mut schema = Map::new();
-    schema.insert("type".to_owned(), json!("string"));
-    schema.insert("minLength".to_owned(), json!(1));
-    schema.insert("maxLength".to_owned(), json!(rules.max_length));
+    let mut schema = json!({ "type": "string", "minLength": 1, "maxLength": rules.max_length });
     let pattern = rules.pattern.as_ref().map(|pattern| pattern.source());
     let portable = pattern.filter(|pattern| is_portable(pattern));
     if let Some(pattern) = portable {
-        schema.insert("pattern".to_owned(), json!(format!("^(?:{pattern})$")));
+        schema["pattern"] = json!(format!("^(?:{pattern})$"));
     }
     let description = format!(
         "Use a new random value for each operation and the same value for its retries. The operation is executed at \
@@ -258,8 +252,8 @@ fn is_portable(pattern: &str) -> bool {
     !NON_PORTABLE.iter().any(|syntax| pattern.replace("(?:", "(").contains(syntax))
 }
 
-/// Returns the status and description of oncegate's errors, sorted by status.
-fn error_responses(policy: &Policy) -> Vec<(u16, String)> {
+/// Returns the description of each of oncegate's errors by status.
+fn error_responses(policy: &Policy) -> BTreeMap<u16, String> {
     let subject = match (policy.key.headers().next(), policy.key.fields().count()) {
         (Some(header), 1) => humanize::header(header),
         _ => format!("The key in {}", humanize::key_fields(policy)),
@@ -268,43 +262,36 @@ fn error_responses(policy: &Policy) -> Vec<(u16, String)> {
         InFlight::Reject => "",
         InFlight::Wait { .. } => " after the wait timeout",
     };
-    let reused = "the key was used for a different request (key-reused)";
+    let reused = "key was used for a different request (key-reused)";
     let conflict = format!(
         "The original request is still running{waits} (in-progress, with Retry-After); or its outcome is unknown \
          (outcome-unknown); or it was executed but its response was not stored (answer-not-kept); or it had a \
          different credential or tenant header (caller-changed)"
     );
-    let mut all = vec![(
-        StatusCode::BAD_REQUEST.as_u16(),
-        // Without key fields, the request's hash is the only key, so it cannot be missing or invalid.
-        if policy.key.fields().next().is_none() {
-            "The caller cannot be identified (caller-unknown).".to_owned()
-        } else if policy.key.required && !policy.key.has_request_hash() {
-            format!(
-                "{subject} is missing (key-missing) or invalid (key-invalid), or the caller cannot be identified \
-                 (caller-unknown)."
-            )
-        } else {
-            format!("{subject} is invalid (key-invalid), or the caller cannot be identified (caller-unknown).")
-        },
-    )];
-    if policy.mismatch_status == StatusCode::CONFLICT {
-        all.push((409, format!("{conflict}; or {reused}.")));
+    let unidentified = "the caller cannot be identified (caller-unknown)";
+    // Without key fields, the request's hash is the only key, so it cannot be missing or invalid.
+    let bad_request = if policy.key.fields().next().is_none() {
+        "The caller cannot be identified (caller-unknown).".to_owned()
+    } else if policy.key.required && !policy.key.has_request_hash() {
+        format!("{subject} is missing (key-missing) or invalid (key-invalid), or {unidentified}.")
     } else {
-        all.push((409, format!("{conflict}.")));
-        all.push((
-            policy.mismatch_status.as_u16(),
-            "The key was used for a different request (key-reused).".to_owned(),
-        ));
+        format!("{subject} is invalid (key-invalid), or {unidentified}.")
+    };
+    let mut all = BTreeMap::from([
+        (400, bad_request),
+        (413, "The body is too large (request-too-large). This request was not executed.".into()),
+        (
+            502,
+            "The API was unreachable or its response was lost. Idempotency-Status says whether it was executed.".into(),
+        ),
+        (503, "This request was not executed; retry with the same key after Retry-After.".into()),
+        (504, "The API did not respond in time, and may still execute the request. Retry with the same key.".into()),
+    ]);
+    if policy.mismatch_status == StatusCode::CONFLICT {
+        all.insert(409, format!("{conflict}; or the {reused}."));
+    } else {
+        all.extend([(409, format!("{conflict}.")), (policy.mismatch_status.as_u16(), format!("The {reused}."))]);
     }
-    let others = [
-        (413, "The body is too large (request-too-large). This request was not executed."),
-        (502, "The API was unreachable or its response was lost. Idempotency-Status says whether it was executed."),
-        (503, "This request was not executed; retry with the same key after Retry-After."),
-        (504, "The API did not respond in time, and may still execute the request. Retry with the same key."),
-    ];
-    all.extend(others.map(|(status, description)| (status, description.to_owned())));
-    all.sort_by_key(|(status, _)| *status);
     all
 }
 

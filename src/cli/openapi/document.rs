@@ -2,9 +2,12 @@
 //!
 //! The YAML reader keeps numbers and booleans as strings, so every scalar is read with `text`.
 
+use std::path::Path;
+
 use serde_json::Value;
 
 use super::yaml::{self, text};
+use crate::cli::output;
 
 /// An OpenAPI document with a supported version. Its errors and notes start with the document's name.
 #[derive(Clone, Debug)]
@@ -51,16 +54,7 @@ pub(super) struct OperationNode<'a> {
 const MAX_REF_DEPTH: usize = 8;
 
 /// The keys of a Path Item Object that define operations.
-const METHODS: [(&str, http::Method); 8] = [
-    ("get", http::Method::GET),
-    ("put", http::Method::PUT),
-    ("post", http::Method::POST),
-    ("delete", http::Method::DELETE),
-    ("options", http::Method::OPTIONS),
-    ("head", http::Method::HEAD),
-    ("patch", http::Method::PATCH),
-    ("trace", http::Method::TRACE),
-];
+const METHODS: [&str; 8] = ["get", "put", "post", "delete", "options", "head", "patch", "trace"];
 
 impl Server {
     /// Parses a server URL whose variables have been substituted.
@@ -77,10 +71,18 @@ impl Server {
 }
 
 impl Document {
-    /// Parses `source`, which is YAML or JSON. `name` is the file name to show in messages.
+    /// Reads a YAML or JSON file, or standard input for `-`.
     ///
     /// # Errors
-    /// Returns a message for the user if `source` is not a supported OpenAPI document.
+    /// Returns a message for the user if the file is unreadable or not a supported OpenAPI document.
+    pub(in crate::cli) fn read(file: &Path) -> Result<Self, String> {
+        let name = file.display().to_string();
+        let bytes = output::read(file).map_err(|error| format!("cannot read {name}: {error}"))?;
+        let source = str::from_utf8(&bytes).map_err(|_| format!("cannot read {name}: the content is not UTF-8"))?;
+        Self::parse(&name, source)
+    }
+
+    /// Parses `source`. `name` is the file name to show in messages.
     pub(in crate::cli) fn parse(name: &str, source: &str) -> Result<Self, String> {
         let source = source.strip_prefix('\u{FEFF}').unwrap_or(source);
         let root = yaml::parse(source).map_err(|error| format!("{name}:{error}"))?;
@@ -126,7 +128,8 @@ impl Document {
                 let hint = "bundle the document into one file first, for example with `npx @redocly/cli bundle`";
                 self.message(&item_pointer, "cannot resolve this `$ref`", hint)
             })?;
-            for (name, method) in METHODS.into_iter().filter(|(name, _)| item[name].is_object()) {
+            for name in METHODS.into_iter().filter(|name| item[name].is_object()) {
+                let method = name.to_uppercase().parse().expect("the names are methods");
                 let pointer = format!("{}/{name}", target.unwrap_or(&item_pointer));
                 found.push(OperationNode { path, item, method, value: &item[name], pointer });
             }

@@ -4,25 +4,25 @@ use std::time::Duration;
 
 use http::HeaderName;
 
-use crate::idempotency::{Policy, extract::FieldSource};
+use crate::{
+    cli::output::pluralize,
+    idempotency::{Policy, extract::FieldSource},
+};
 
 /// Formats a duration in its largest exact unit, such as `7 days` or `90 seconds`.
 pub(super) fn duration(duration: Duration) -> String {
     let millis = duration.as_millis();
     let units = [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000), ("millisecond", 1)];
     let (name, unit) = units.into_iter().find(|(_, unit)| millis.is_multiple_of(*unit)).unwrap_or(("millisecond", 1));
-    let number = millis / unit;
-    format!("{number} {name}{}", if number == 1 { "" } else { "s" })
+    pluralize(millis / unit, name)
 }
 
 /// Capitalizes a header name in the conventional way, such as `X-API-Key`.
 pub(super) fn header(name: &HeaderName) -> String {
     let capitalize = |word: &str| match word {
         "api" | "id" | "jwt" | "uuid" => word.to_uppercase(),
-        _ => {
-            let mut letters = word.chars();
-            letters.next().map(|first| first.to_ascii_uppercase().to_string() + letters.as_str()).unwrap_or_default()
-        }
+        // Header names are ASCII.
+        _ => word.split_at_checked(1).map(|(first, rest)| first.to_uppercase() + rest).unwrap_or_default(),
     };
     name.as_str().split('-').map(capitalize).collect::<Vec<_>>().join("-")
 }

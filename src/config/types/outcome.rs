@@ -140,20 +140,12 @@ impl StatusLists {
             };
             let (_, class, span) = entries.remove(last);
             let other = if class == conflict.first { conflict.second } else { conflict.first };
-            let message = format!("{} is in both `{}` and `{}`", conflict.status, list_name(other), list_name(class));
+            let message = format!("{} is in both `{}` and `{}`", conflict.status, other.as_ref(), class.as_ref());
             // Report each conflict once, although lists in `[defaults]` are checked for every route that inherits them.
             if !report.has_error_at(&span) {
                 let hint = "remove it from one list; routes also inherit the lists in `[defaults]`";
                 report.error(span, message).hint(hint);
             }
         }
-    }
-}
-
-fn list_name(class: StatusClass) -> &'static str {
-    match class {
-        StatusClass::Store => "store",
-        StatusClass::Release => "release",
-        StatusClass::Unknown => "unknown",
     }
 }

@@ -4,7 +4,9 @@
 
 use std::{net::Ipv6Addr, time::Duration};
 
-use super::strings::{parse_host_port, parse_socket_path};
+use percent_encoding::percent_decode_str;
+
+use super::strings::{parse_digits, parse_host_port, parse_socket_path};
 use crate::{
     config::{
         suggest::closest_match,
@@ -148,14 +150,7 @@ fn split_login<'t>(scheme: &str, rest: &'t str, syntax: &str) -> Result<(Credent
         let hint = "write `@` as `%40` and `:` as `%3A`";
         return Err(ParseError::new("the password contains an unencoded `@` or `:`").hint(hint));
     }
-    Ok((credentials(user, password)?, rest))
-}
-
-fn credentials(user: &str, password: &str) -> Result<Credentials, ParseError> {
-    Ok(Credentials {
-        username: Some(percent_decode(user)?).filter(|user| !user.is_empty()),
-        password: Some(percent_decode(password)?).filter(|password| !password.is_empty()),
-    })
+    Ok((Credentials { username: optional(user)?, password: optional(password)? }, rest))
 }
 
 fn parse_address(address: &str, default_port: u16, syntax: &str) -> Result<(String, u16), ParseError> {
@@ -214,30 +209,22 @@ fn parse_redis_unix(rest: &str) -> Result<RedisAddress, ParseError> {
 }
 
 fn parse_database(text: &str) -> Result<u32, ParseError> {
-    if text.is_empty() {
-        return Ok(0);
-    }
-    let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-    let number = digits.then(|| text.parse().ok()).flatten();
+    let number = if text.is_empty() { Some(0) } else { parse_digits(text) };
     number.ok_or_else(|| ParseError::new("invalid database number").hint("use a number, such as 0"))
 }
 
+/// Decodes `text`, and returns `None` for the empty string.
+fn optional(text: &str) -> Result<Option<String>, ParseError> {
+    percent_decode(text).map(|text| Some(text).filter(|text| !text.is_empty()))
+}
+
 fn percent_decode(text: &str) -> Result<String, ParseError> {
-    let invalid = || ParseError::new("invalid percent-encoding in the URL").hint("write a `%` as `%25`");
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let digits = rest.get(..2).filter(|digits| digits.iter().all(u8::is_ascii_hexdigit)).ok_or_else(invalid)?;
-        let digits = std::str::from_utf8(digits).map_err(|_| invalid())?;
-        bytes.push(u8::from_str_radix(digits, 16).map_err(|_| invalid())?);
-        rest = &rest[2..];
+    // The crate would keep a malformed escape as it is.
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    match percent_decode_str(text).decode_utf8() {
+        Ok(decoded) if text.split('%').skip(1).all(is_escape) => Ok(decoded.into_owned()),
+        Ok(_) | Err(_) => Err(ParseError::new("invalid percent-encoding in the URL").hint("write a `%` as `%25`")),
     }
-    String::from_utf8(bytes).map_err(|_| invalid())
 }
 
 const POSTGRES_SYNTAX: &str = "use `postgres://USER@HOST:PORT/DATABASE`, or for a Unix socket \
@@ -272,7 +259,6 @@ fn parse_postgres(rest: &str) -> Result<PostgresAddress, ParseError> {
     }
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
     let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
-    let optional = |text| percent_decode(text).map(|text| Some(text).filter(|text| !text.is_empty()));
     let mut address = PostgresAddress {
         hosts: Vec::new(),
         database: optional(database)?,

@@ -1,6 +1,6 @@
 //! [`FromText`] parsers for structured string values: addresses, URLs, paths, patterns, `scope` entries and names.
 
-use std::{net::IpAddr, path::PathBuf};
+use std::{net::IpAddr, path::PathBuf, str::FromStr};
 
 use http::{HeaderName, Method, uri::PathAndQuery};
 use ipnet::{IpNet, Ipv4Net};
@@ -71,18 +71,14 @@ pub(in crate::config) fn parse_host_port(text: &str, default_port: Option<u16>) 
         },
     };
     let port = match (port, default_port) {
-        (Some(port), _) if !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit()) => port
-            .parse()
-            .map_err(|_| ParseError::new(format!("`{port}` is not a port")).hint("use a number from 0 to 65535"))?,
+        (Some(port), _) => parse_digits(port)
+            .ok_or_else(|| ParseError::new(format!("`{port}` is not a port")).hint("use a number from 0 to 65535"))?,
         (None, Some(port)) => port,
         (None, None) if !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_digit()) => {
             let hint = format!("did you mean `127.0.0.1:{host}`?");
             return Err(ParseError::new(format!("`{text}` has no host")).hint(hint));
         }
         (None, None) => return Err(ParseError::new(format!("`{text}` has no port")).hint("use HOST:PORT")),
-        (Some(port), _) => {
-            return Err(ParseError::new(format!("`{port}` is not a port")).hint("use a number from 0 to 65535"));
-        }
     };
     if host.is_empty() {
         let hint = format!("use `0.0.0.0:{port}` for all interfaces, or `127.0.0.1:{port}` for this machine only");
@@ -93,6 +89,11 @@ pub(in crate::config) fn parse_host_port(text: &str, default_port: Option<u16>) 
         return Err(ParseError::new(format!("`{host}` is not a host name")));
     }
     Ok((host.to_owned(), port))
+}
+
+/// Like [`str::parse`], but rejects a sign.
+pub(super) fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
+    text.parse().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// Parses a Unix socket path, with an optional URL-style `//` prefix.
@@ -225,22 +226,18 @@ impl FromText for ScopeSource {
     const PATTERN: &'static str = "^(client-cert|forward-auth|(header|cookie|query|trusted-header|jwt):.+)$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
+        let invalid = |message: String, hint: &str| Err(ParseError::new(message).hint(hint));
+        let unknown = |hint: &str| invalid(format!("`{text}` is not a valid `scope` entry"), hint);
         let (kind, name) = text.split_once(':').unwrap_or((text, ""));
         match kind {
             "header" | "cookie" | "query" | "trusted-header" | "jwt" if name.is_empty() => {
-                Err(ParseError::new(format!("`{text}` is missing a name")).hint(format!("for example `{kind}:NAME`")))
+                invalid(format!("`{text}` is missing a name"), &format!("for example `{kind}:NAME`"))
             }
-            "header" => {
-                let name = parse_header_name(name)?;
-                if name == http::header::COOKIE {
-                    let hint = "use `cookie:NAME` to select the session cookie";
-                    return Err(ParseError::new(
-                        "the whole `Cookie` header cannot identify a caller: it changes whenever any cookie does",
-                    )
-                    .hint(hint));
-                }
-                Ok(Self::Header(HeaderNameOrd(name)))
+            "header" if name.eq_ignore_ascii_case("cookie") => {
+                let message = "the whole `Cookie` header cannot identify a caller: it changes whenever any cookie does";
+                invalid(message.to_owned(), "use `cookie:NAME` to select the session cookie")
             }
+            "header" => Ok(Self::Header(HeaderNameOrd(parse_header_name(name)?))),
             // Cookie names have the same syntax as header names (RFC 6265 §4.1.1), but are case-sensitive.
             "cookie" if HeaderName::from_bytes(name.as_bytes()).is_ok() => Ok(Self::Cookie(name.to_owned())),
             "cookie" => Err(ParseError::new(format!("`{name}` is not a valid cookie name"))),
@@ -254,66 +251,38 @@ impl FromText for ScopeSource {
                 if is_reserved_header(&name) {
                     let hint = "use a header that only your authenticating proxy sets, such as `X-User`; for a \
                          credential, use `header:NAME`";
-                    return Err(
-                        ParseError::new(format!("`{name}` is reserved and cannot be a trusted header")).hint(hint)
-                    );
+                    return invalid(format!("`{name}` is reserved and cannot be a trusted header"), hint);
                 }
                 Ok(Self::TrustedHeader(HeaderNameOrd(name)))
             }
             "jwt" if ["exp", "iat", "nbf", "jti"].contains(&name) => {
                 let hint = "use a stable claim such as `jwt:sub`";
-                Err(ParseError::new(format!("`{name}` cannot identify a caller: it changes with every token"))
-                    .hint(hint))
+                invalid(format!("`{name}` cannot identify a caller: it changes with every token"), hint)
             }
             "jwt" if ["iss", "aud"].contains(&name) => {
                 let hint = "use a per-caller claim such as `jwt:sub`; the issuer is always included automatically";
-                Err(ParseError::new(format!("`{name}` cannot identify a caller: it is the same for all callers"))
-                    .hint(hint))
+                invalid(format!("`{name}` cannot identify a caller: it is the same for all callers"), hint)
             }
             "jwt" => Ok(Self::Jwt(name.to_owned())),
             "client-cert" if text == kind => Ok(Self::ClientCert),
             "forward-auth" if text == kind => Ok(Self::ForwardAuth),
             "client-cert" | "forward-auth" | "forward_auth" => {
-                Err(ParseError::new(format!("`{text}` is not a valid `scope` entry"))
-                    .hint(format!("did you mean `{}`?", kind.replace('_', "-"))))
+                unknown(&format!("did you mean `{}`?", kind.replace('_', "-")))
             }
-            _ => {
-                let hint = if HeaderName::from_bytes(text.as_bytes()).is_ok() {
-                    format!("did you mean `header:{text}`?")
-                } else {
-                    "use `header:NAME`, `cookie:NAME`, `query:NAME`, `jwt:CLAIM`, `forward-auth`, `client-cert` or \
-                     `trusted-header:NAME`"
-                        .to_owned()
-                };
-                Err(ParseError::new(format!("`{text}` is not a valid `scope` entry")).hint(hint))
-            }
+            _ if HeaderName::from_bytes(text.as_bytes()).is_ok() => unknown(&format!("did you mean `header:{text}`?")),
+            _ => unknown(
+                "use `header:NAME`, `cookie:NAME`, `query:NAME`, `jwt:CLAIM`, `forward-auth`, `client-cert` or \
+                 `trusted-header:NAME`",
+            ),
         }
     }
 }
 
 /// Returns whether `name` is a standard header that cannot be used in `trusted-header:NAME`. That setting strips the
-/// header from untrusted requests, which would break them.
+/// header from untrusted requests, which would break them. [`parse_header_name`] already rejects the framing headers.
 fn is_reserved_header(name: &HeaderName) -> bool {
-    const RESERVED: [&str; 17] = [
-        "authorization",
-        "cookie",
-        "host",
-        "connection",
-        "content-length",
-        "content-type",
-        "content-encoding",
-        "transfer-encoding",
-        "te",
-        "trailer",
-        "upgrade",
-        "expect",
-        "via",
-        "forwarded",
-        "x-forwarded-for",
-        "x-forwarded-host",
-        "x-forwarded-proto",
-    ];
-    RESERVED.contains(&name.as_str())
+    matches!(name.as_str(), "authorization" | "cookie" | "content-type" | "content-encoding")
+        || matches!(name.as_str(), "forwarded" | "x-forwarded-for" | "x-forwarded-host" | "x-forwarded-proto")
 }
 
 impl FromText for AuthorizeRequest {
@@ -369,15 +338,11 @@ impl FromText for AdminToken {
     }
 }
 
-/// A file path, or `None` if empty.
-#[derive(Clone, PartialEq)]
-pub(in crate::config) struct OptionalPath(pub(in crate::config) Option<PathBuf>);
-
-impl FromText for OptionalPath {
+impl FromText for PathBuf {
     const EXPECTED: &'static str = "a file path";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        Ok(Self((!text.is_empty()).then(|| text.into())))
+        Ok(text.into())
     }
 }
 

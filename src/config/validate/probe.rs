@@ -193,15 +193,9 @@ fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
     for (template, span) in templates {
         let is_fetch_template = *span == fetch.span;
         for (name, placeholder) in template.placeholders() {
-            let is_withheld = match placeholder {
-                Placeholder::Key => withheld().next().is_some(),
-                Placeholder::Field(field) => withheld().any(|header| header == field),
-                Placeholder::RecordId
-                | Placeholder::Stamp
-                | Placeholder::Since
-                | Placeholder::Parameter(_)
-                | Placeholder::Result(_) => false,
-            };
+            let is_withheld = withheld().any(|header| {
+                *placeholder == Placeholder::Key || matches!(placeholder, Placeholder::Field(field) if field == header)
+            });
             let (problem, hint) = match placeholder {
                 _ if is_withheld => (
                     "never reaches the upstream, because `key.forward` is false",

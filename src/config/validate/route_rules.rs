@@ -3,10 +3,7 @@
 
 use std::time::Duration;
 
-use http::{
-    HeaderName, Method,
-    header::{self, AUTHORIZATION},
-};
+use http::{Method, header};
 
 use crate::{
     config::{
@@ -38,22 +35,16 @@ fn check_durations(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     let (lease, timeout) = (&rules.lease, &file.store.timeout);
     let minimum = min_lease(timeout.value.0);
     if lease.value.0 < minimum {
-        let message = format!(
-            "`lease` ({}) is shorter than four times `store.timeout` ({})",
-            format_duration(lease.value.0),
-            format_duration(timeout.value.0)
-        );
+        let [lease_text, timeout_text] = [lease.value.0, timeout.value.0].map(format_duration);
+        let message = format!("`lease` ({lease_text}) is shorter than four times `store.timeout` ({timeout_text})");
         let span = lease.span.clone().or_else(|| timeout.span.clone());
         let hint = format!("set `lease` to at least {} so that it can be renewed in time", format_duration(minimum));
         report.error(span, message).hint(hint);
     }
     let (retention, execution) = (&rules.retention, &file.upstream.max_execution);
     if retention.value.0 <= execution.value.0 {
-        let message = format!(
-            "`retention` ({}) must be longer than `upstream.max_execution` ({})",
-            format_duration(retention.value.0),
-            format_duration(execution.value.0)
-        );
+        let [retention_text, limit] = [retention.value.0, execution.value.0].map(format_duration);
+        let message = format!("`retention` ({retention_text}) must be longer than `upstream.max_execution` ({limit})");
         let hint = "if a record expires while its request is running, a retry executes again; increase `retention`";
         let span = retention.span.clone().or_else(|| execution.span.clone());
         report.error(span, message).hint(hint);
@@ -75,11 +66,13 @@ pub(super) fn check_response_timeout(timeout: Duration, span: Option<Span>, upst
     }
 }
 
+pub(super) fn is_authorization(source: &ScopeSource) -> bool {
+    matches!(source, ScopeSource::Header(name) if name.0 == header::AUTHORIZATION)
+}
+
 /// Checks that each credential listed in `scope` is usable.
 fn check_scope(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     let is_jwt = |source: &ScopeSource| matches!(source, ScopeSource::Jwt(_));
-    let is_authorization =
-        |source: &ScopeSource| matches!(source, ScopeSource::Header(name) if name.0 == AUTHORIZATION);
     if rules.scope.value.iter().any(|source| is_jwt(&source.value))
         && let Some(source) = rules.scope.value.iter().find(|source| is_authorization(&source.value))
     {
@@ -122,9 +115,8 @@ fn check_ignore(rules: &Rules, report: &mut Report) {
         }
         BodyFormat::Json => {
             for pointer in &ignore.value {
-                if let Err((message, hint)) = check_pointer(&pointer.value) {
-                    report.error(pointer.span.clone(), message).hint(hint);
-                }
+                let Some((message, hint)) = pointer_error(&pointer.value) else { continue };
+                report.error(pointer.span.clone(), message).hint(hint);
             }
         }
         BodyFormat::Form => {
@@ -135,21 +127,16 @@ fn check_ignore(rules: &Rules, report: &mut Report) {
     }
 }
 
-/// Checks that `text` is a non-empty JSON Pointer (RFC 6901 §3). The error is a message and a hint.
-fn check_pointer(text: &str) -> Result<(), (&'static str, String)> {
+/// Returns a message and a hint unless `text` is a non-empty JSON Pointer (RFC 6901 §3).
+fn pointer_error(text: &str) -> Option<(&'static str, &'static str)> {
     if text.is_empty() {
-        let hint = "use `body = \"none\"` to disable body comparison";
-        return Err(("an empty JSON Pointer would ignore the whole body", hint.to_owned()));
+        Some(("an empty JSON Pointer would ignore the whole body", "use `body = \"none\"` to disable body comparison"))
+    } else if !text.starts_with('/') {
+        Some(("invalid JSON Pointer", "start with `/`, for example `/metadata/sent_at`"))
+    } else {
+        let has_invalid_escape = text.split('~').skip(1).any(|rest| !rest.starts_with(['0', '1']));
+        has_invalid_escape.then_some(("invalid JSON Pointer", "in member names, escape `~` as `~0` and `/` as `~1`"))
     }
-    if !text.starts_with('/') {
-        let hint = "start with `/`, for example `/metadata/sent_at`";
-        return Err(("invalid JSON Pointer", hint.to_owned()));
-    }
-    let is_valid = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
-    if !is_valid {
-        return Err(("invalid JSON Pointer", "in member names, escape `~` as `~0` and `/` as `~1`".to_owned()));
-    }
-    Ok(())
 }
 
 fn check_replay(rules: &Rules, report: &mut Report) {
@@ -160,27 +147,16 @@ fn check_replay(rules: &Rules, report: &mut Report) {
             let message = format!("`{}` is in both `drop_headers` and `keep_headers`", keep.value);
             report.error(later_span(keep.span.as_ref(), dropped.span.as_ref()), message);
         }
-        if is_generated_header(&keep.value) {
+        if matches!(keep.value.as_str(), "date" | "idempotency-status" | "idempotent-replayed") {
             let message = format!("`{}` cannot be in `keep_headers`: oncegate sets it on every replay", keep.value);
             report.error(keep.span.clone(), message);
         }
     }
 }
 
-/// Returns whether the proxy sets this header itself on a replay.
-fn is_generated_header(name: &HeaderName) -> bool {
-    matches!(name.as_str(), "date" | "idempotency-status" | "idempotent-replayed")
-}
-
-/// Builds the scope rules. `sources` is the `scope` list without duplicates.
-pub(super) fn resolve_scope(
-    rules: &Rules,
-    key_sources: &[KeySource],
-    sources: Vec<ScopeSource>,
-    report: &mut Report,
-) -> ScopeRules {
+pub(super) fn resolve_scope(rules: &Rules, key_sources: &[KeySource], report: &mut Report) -> ScopeRules {
     ScopeRules {
-        sources,
+        sources: super::distinct_values(&rules.scope),
         anonymous: rules.anonymous.value,
         uniqueness: rules.key.uniqueness.value,
         forward_auth: resolve_forward_auth(rules, report),
@@ -190,13 +166,11 @@ pub(super) fn resolve_scope(
 
 fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAuth> {
     let entry = rules.scope.value.iter().find(|source| source.value == ScopeSource::ForwardAuth)?;
-    for source in &rules.scope.value {
-        if matches!(&source.value, ScopeSource::Header(name) if name.0 == AUTHORIZATION) {
-            let message = "`header:Authorization` cannot be combined with `forward-auth`: a refreshed token would \
-                 count as a different caller";
-            let hint = "remove `header:Authorization`; `forward-auth` already sends that header to the upstream";
-            report.error(source.span.clone(), message).hint(hint);
-        }
+    for source in rules.scope.value.iter().filter(|source| is_authorization(&source.value)) {
+        let message = "`header:Authorization` cannot be combined with `forward-auth`: a refreshed token would \
+             count as a different caller";
+        let hint = "remove `header:Authorization`; `forward-auth` already sends that header to the upstream";
+        report.error(source.span.clone(), message).hint(hint);
     }
     let table = &rules.forward_auth;
     let (Some(request), Some(identity)) = (&table.request.value, &table.identity.value) else {

@@ -7,14 +7,16 @@ use crate::{
         file, interpolate::Env, report::Report, tls_section::PemSource, types::store_url::SSL_MODES, value::Span,
     },
     idempotency::{HashKey, StoreKey},
-    store::{Credentials, Location, PostgresAddress, QUARANTINE, RedisEndpoint, Rotation, Settings, SslMode},
+    store::{
+        Credentials, Location, PostgresAddress, QUARANTINE, RedisAddress, RedisEndpoint, Rotation, Settings, SslMode,
+    },
     tls::{self, ClientSettings, Verification},
 };
 
 /// Builds the store's settings, even if there are errors. `config::parse` sets `rotation` afterwards.
 pub(super) fn resolve(store: &file::Store, base_dir: &Path, env: Env<'_>, report: &mut Report) -> Settings {
     check_applicable_keys(store, report);
-    let mut location = resolve_location(&store.url.value, base_dir);
+    let mut location = resolve_location(store.url.value.clone(), base_dir);
     resolve_password(store, &mut location, report);
     let tls = resolve_store_tls(store, &mut location, base_dir, env, report);
     Settings {
@@ -81,19 +83,13 @@ fn resolve_wait_replicas(store: &file::Store, report: &mut Report) -> u32 {
     store.wait_replicas.value.0.unwrap_or(0)
 }
 
-fn resolve_location(location: &Location, base_dir: &Path) -> Location {
-    match location {
-        Location::Memory => Location::Memory,
-        Location::File(path) => Location::File(base_dir.join(path)),
-        Location::Postgres(_) | Location::Sentinel(_) | Location::Cluster(_) => location.clone(),
-        Location::Redis(address) => {
-            let mut address = address.clone();
-            if let RedisEndpoint::Unix(path) = &address.endpoint {
-                address.endpoint = RedisEndpoint::Unix(base_dir.join(path));
-            }
-            Location::Redis(address)
-        }
+fn resolve_location(mut location: Location, base_dir: &Path) -> Location {
+    if let Location::File(path) | Location::Redis(RedisAddress { endpoint: RedisEndpoint::Unix(path), .. }) =
+        &mut location
+    {
+        *path = base_dir.join(&path);
     }
+    location
 }
 
 /// Reports the keys that are set although they apply only to another store.
@@ -140,7 +136,7 @@ fn resolve_store_tls(
                 && address.hosts.iter().any(|(host, _)| !host.starts_with('/')) =>
         {
             return match resolve_postgres_tls(store, address, base_dir, env) {
-                Ok(base) => store.tls.build_client(base?, base_dir, report),
+                Ok(base) => store.tls.build_client("store.tls", base?, base_dir, report),
                 Err((message, hint)) => {
                     report.error(store.url.span.clone(), message).hint(hint);
                     None
@@ -153,7 +149,7 @@ fn resolve_store_tls(
         Location::Cluster(address) => address.tls || has_tls_keys,
     };
     if uses_tls {
-        return store.tls.build_client(ClientSettings::default(), base_dir, report);
+        return store.tls.build_client("store.tls", ClientSettings::default(), base_dir, report);
     }
     if let Some(span) = tls_span {
         let hint =

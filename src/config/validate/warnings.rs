@@ -1,8 +1,8 @@
 //! Warnings and notes about settings that are valid but risky or ineffective.
 
-use http::{Method, header};
+use http::Method;
 
-use super::key_sources;
+use super::{key_sources, route_rules::is_authorization};
 use crate::{
     config::{
         Settings,
@@ -13,21 +13,19 @@ use crate::{
         jwt_section::JwksLocation,
         report::Report,
         route_section::Rules,
+        tls_section::PemSource,
         types::{
             BoundedDuration, WhenUnknown,
             units::{format_duration, format_size},
         },
         value::{Located, Span},
     },
-    idempotency::{
-        WallMillis,
-        policy::{Mode, ScopeSource, Uniqueness},
-    },
+    idempotency::policy::{Mode, ScopeSource, Uniqueness},
     jwt,
     proxy::body::LARGE_REQUEST_BYTES,
     store::{Location, RedisEndpoint},
-    telemetry::timestamp,
-    tls::{Client, ExpiryStatus, server::Server},
+    telemetry::timestamp::{self, format_unix},
+    tls::{Client, ExpiryStatus, Validity, server::Server},
 };
 
 /// Reports all warnings and notes for `file`, from which `settings` was built.
@@ -122,11 +120,8 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
     if let Some(BoundedDuration(settle)) = settle.value
         && settle < response_timeout
     {
-        let message = format!(
-            "`settle` ({}) is shorter than `response_timeout` ({})",
-            format_duration(settle),
-            format_duration(response_timeout)
-        );
+        let [settle, timeout] = [settle, response_timeout].map(format_duration);
+        let message = format!("`settle` ({settle}) is shorter than `response_timeout` ({timeout})");
         let hint = "a request that is still running could be executed again; set `settle` to at least the longest \
              request time";
         let timeout_span = rules.response_timeout.span_if_overridden(&base.response_timeout);
@@ -176,72 +171,43 @@ fn check_upstream(file: &ConfigFile, report: &mut Report) {
 /// Warns about certificates that are not yet valid, expire soon or have expired. Host names are not checked, because
 /// the names that peers expect are not known here.
 fn check_certificates(file: &ConfigFile, settings: &Settings, report: &mut Report) {
-    let listener = settings.proxy.tls.as_ref().and_then(Server::validity);
-    let upstream = settings.upstream.tls.as_ref().and_then(Client::validity);
-    let store = settings.store.tls.as_ref().and_then(Client::validity);
-    for (name, validity, cert, hint) in [
-        (
-            "server.tls.cert",
-            listener,
-            &file.server.tls.cert,
-            "clients reject an invalid certificate; replace the file, which is reloaded automatically",
-        ),
-        (
-            "upstream.tls.cert",
-            upstream,
-            &file.upstream.tls.cert,
-            "the upstream rejects an invalid certificate and clients get 502; replace the file and reload",
-        ),
-        (
-            "store.tls.cert",
-            store,
-            &file.store.tls.cert,
-            "the store rejects an invalid certificate and new keys get 503; replace the file and restart",
-        ),
-    ] {
-        let Some(validity) = validity else { continue };
-        let now = i64::try_from(timestamp::now().0 / 1000).unwrap_or(i64::MAX);
-        // Dates before 1970 are clamped to the Unix epoch.
-        let date = |seconds: i64| {
-            let seconds = u64::try_from(seconds).unwrap_or_default();
-            timestamp::rfc3339_seconds(WallMillis(seconds.saturating_mul(1000)))
+    let mut check = |name: &str, cert: &Located<PemSource>, validity: Option<Validity>, hint: &str| {
+        let Some(validity) = validity else { return };
+        let status = match validity.status_at(timestamp::now_seconds()) {
+            ExpiryStatus::Valid => return,
+            ExpiryStatus::NotYetValid => format!("is not valid until {}", format_unix(validity.not_before)),
+            ExpiryStatus::ExpiringSoon => format!("expires soon, at {}", format_unix(validity.not_after)),
+            ExpiryStatus::Expired => format!("has expired (valid until {})", format_unix(validity.not_after)),
         };
-        let status = match validity.status_at(now) {
-            ExpiryStatus::Valid => continue,
-            ExpiryStatus::NotYetValid => format!("is not valid until {}", date(validity.not_before)),
-            ExpiryStatus::ExpiringSoon => format!("expires soon, at {}", date(validity.not_after)),
-            ExpiryStatus::Expired => format!("has expired (valid until {})", date(validity.not_after)),
-        };
-        let message = format!("the certificate in `{name}` {status}");
-        report.warning(cert.span.clone(), message).hint(hint);
-    }
+        report.warning(cert.span.clone(), format!("the certificate in `{name}` {status}")).hint(hint);
+    };
+    let hint = "clients reject an invalid certificate; replace the file, which is reloaded automatically";
+    check("server.tls.cert", &file.server.tls.cert, settings.proxy.tls.as_ref().and_then(Server::validity), hint);
+    let hint = "the upstream rejects an invalid certificate and clients get 502; replace the file and reload";
+    let validity = settings.upstream.tls.as_ref().and_then(Client::validity);
+    check("upstream.tls.cert", &file.upstream.tls.cert, validity, hint);
+    let hint = "the store rejects an invalid certificate and new keys get 503; replace the file and restart";
+    check("store.tls.cert", &file.store.tls.cert, settings.store.tls.as_ref().and_then(Client::validity), hint);
 }
 
 fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, report: &mut Report) {
     let span = || file.store.url.span.clone();
-    match &settings.store.location {
-        Location::Memory => {
-            let hint = "records are lost on exit, so retries execute again; use `file:PATH` for a durable store";
-            report.warning(span(), "the `memory:` store is for development and tests only").hint(hint);
-        }
-        Location::File(_) if env("KUBERNETES_SERVICE_HOST").is_some() => {
-            let hint = "use a persistent volume with one replica and `strategy: Recreate`, or use PostgreSQL or Redis";
-            let message = "the embedded store cannot be shared between Kubernetes pods";
-            report.warning(span(), message).hint(hint);
-        }
-        Location::Sentinel(_) | Location::Cluster(_) if file.store.wait_replicas.value.0 == Some(0) => {
-            let hint = "set `wait_replicas` to the number of replicas per primary, so that they store each idempotency \
-                 key before its request is executed";
-            let message = "a Redis failover can lose unreplicated records, and their retries would execute again";
-            report.warning(span(), message).hint(hint);
-        }
-        Location::File(_)
-        | Location::Postgres(_)
-        | Location::Redis(_)
-        | Location::Sentinel(_)
-        | Location::Cluster(_) => {}
+    let location = &settings.store.location;
+    if *location == Location::Memory {
+        let hint = "records are lost on exit, so retries execute again; use `file:PATH` for a durable store";
+        report.warning(span(), "the `memory:` store is for development and tests only").hint(hint);
     }
-    if is_remote(&settings.store.location) && settings.store.keys.primary().is_none() {
+    if matches!(location, Location::File(_)) && env("KUBERNETES_SERVICE_HOST").is_some() {
+        let hint = "use a persistent volume with one replica and `strategy: Recreate`, or use PostgreSQL or Redis";
+        report.warning(span(), "the embedded store cannot be shared between Kubernetes pods").hint(hint);
+    }
+    if matches!(location, Location::Sentinel(_) | Location::Cluster(_)) && file.store.wait_replicas.value.0 == Some(0) {
+        let hint = "set `wait_replicas` to the number of replicas per primary, so that they store each idempotency \
+             key before its request is executed";
+        let message = "a Redis failover can lose unreplicated records, and their retries would execute again";
+        report.warning(span(), message).hint(hint);
+    }
+    if is_remote(location) && settings.store.keys.primary().is_none() {
         let hint = "generate two keys with `openssl rand -base64 32`, and set `hash_key` and `encryption_key = \
              \"${file:/run/secrets/oncegate.key}\"`";
         let message = "responses are stored unencrypted in a remote store";
@@ -375,9 +341,7 @@ fn check_forward_auth(file: &ConfigFile, report: &mut Report) {
 /// If any `scope` lists the `Authorization` header, adds a note that a refreshed token counts as a new caller. It is
 /// not a warning, because this is the default and suits most APIs.
 fn note_opaque_credentials(file: &ConfigFile, settings: &Settings, report: &mut Report) {
-    let routes = settings.routes.routes.iter().chain([&settings.routes.defaults]);
-    let is_authorization =
-        |source: &ScopeSource| matches!(source, ScopeSource::Header(name) if name.0 == header::AUTHORIZATION);
+    let routes = settings.routes.all();
     let uses_authorization = routes
         .filter(|route| route.policy.mode != Mode::Off && route.policy.scope.uniqueness == Uniqueness::Caller)
         .any(|route| route.policy.scope.sources.iter().any(is_authorization));

@@ -11,7 +11,7 @@ use crate::{
     proxy::inflight::InFlightGuard,
     runtime::boot_time::BootTime,
     store::{Store, StoreError},
-    telemetry::metrics::RouteMetrics,
+    telemetry::metrics::{RouteEvent, RouteMetrics},
 };
 
 /// The lease on one claim.
@@ -99,7 +99,7 @@ impl Renewer<'_> {
             }
             Ok(SwapResult::Recreated) => {
                 self.lease.confirmed_at.store(sent_at.as_millis(), Relaxed);
-                self.route_metrics.record_recreation();
+                self.route_metrics.record(RouteEvent::Recreation);
                 tracing::error!(
                     record_id = %self.claim.id, route = %self.claim.route,
                     "renewal recreated a missing claim: either the store lost data, possibly including other keys, \
@@ -109,7 +109,7 @@ impl Renewer<'_> {
                 Renewal::Renewed
             }
             Ok(SwapResult::Conflict { current }) => {
-                self.route_metrics.record_lease_lost();
+                self.route_metrics.record(RouteEvent::LeaseLost);
                 let (record_id, route) = (&self.claim.id, &self.claim.route);
                 match current {
                     Some(current) if current.record.token == self.claim.token => tracing::warn!(

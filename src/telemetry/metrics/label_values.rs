@@ -78,30 +78,9 @@ impl RequestOutcome {
     }
 
     /// Returns whether the request was a duplicate that would have reached the upstream without oncegate.
-    #[must_use]
     pub fn is_prevented_duplicate(self) -> bool {
-        match self {
-            Self::Replayed
-            | Self::Waited
-            | Self::Conflict
-            | Self::UnknownBlocked
-            | Self::NotStored
-            | Self::CallerChanged => true,
-            Self::Executed
-            | Self::Mismatch
-            | Self::KeyMissing
-            | Self::Invalid
-            | Self::Denied
-            | Self::Bypassed
-            | Self::Passthrough
-            | Self::RejectedOverload
-            | Self::RejectedStore
-            | Self::RejectedIdentity
-            | Self::RejectedLimit
-            | Self::Unreachable
-            | Self::Draining
-            | Self::Abandoned => false,
-        }
+        use RequestOutcome::{CallerChanged, Conflict, NotStored, Replayed, UnknownBlocked, Waited};
+        matches!(self, Replayed | Waited | Conflict | UnknownBlocked | NotStored | CallerChanged)
     }
 }
 
@@ -230,28 +209,6 @@ pub enum StoreErrorKind {
     Corrupt,
     /// The stored response does not fit in the available `limits.body_memory`.
     MemoryLimit,
-}
-
-/// The purpose of a certificate that oncegate presents (label `certificate`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
-pub enum CertificateRole {
-    /// The server certificate presented to clients.
-    #[strum(serialize = "server.tls")]
-    Listener,
-    /// The client certificate presented to the upstream.
-    #[strum(serialize = "upstream.tls")]
-    Upstream,
-    /// The client certificate presented to the store.
-    #[strum(serialize = "store.tls")]
-    Store,
-}
-
-impl CertificateRole {
-    /// Returns the section that configures this certificate, such as `server.tls`.
-    #[must_use]
-    pub fn config_section(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// The limit that caused a request to be rejected (label `limit`).

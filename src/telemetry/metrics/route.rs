@@ -6,7 +6,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::Registry,
 };
-use strum::VariantArray;
+use strum::{EnumMessage, IntoStaticStr, VariantArray};
 
 use super::{
     label_values::{CodeClass, ProbeVerdict, RequestOutcome, ResolvedBy},
@@ -17,13 +17,37 @@ use super::{
 };
 use crate::idempotency::{UnknownReason, record::UnknownReasonKind};
 
+/// The events whose counters have only a `route` label. The doc comment of a variant is its counter's help text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumMessage, IntoStaticStr, VariantArray)]
+pub enum RouteEvent {
+    /// Duplicate requests that were replayed or blocked instead of forwarded
+    #[strum(serialize = "oncegate_duplicates_prevented")]
+    PreventedDuplicate,
+    /// Replays of a stored 5xx response
+    #[strum(serialize = "oncegate_replayed_server_errors")]
+    ReplayedServerError,
+    /// Replays to a request whose ignored body differed from the first request's
+    #[strum(serialize = "oncegate_replayed_other_bodies")]
+    ReplayedOtherBody,
+    /// Executions that could not be given a stamp
+    #[strum(serialize = "oncegate_unstamped_requests")]
+    Unstamped,
+    /// Leases that expired or were taken over while the request was still executing
+    #[strum(serialize = "oncegate_leases_lost")]
+    LeaseLost,
+    /// Outcome writes rejected because the record had a different fencing token
+    #[strum(serialize = "oncegate_fence_rejections")]
+    FenceRejection,
+    /// Records written again after the store lost them or an operator released them
+    #[strum(serialize = "oncegate_records_recreated")]
+    Recreation,
+}
+
 /// The metric families that have a `route` label. The help texts in [`Self::register`] describe them.
 #[derive(Debug)]
 pub(super) struct RouteFamilies {
     requests: Family<Labels, Counter>,
-    prevented: Family<Labels, Counter>,
-    replayed_errors: Family<Labels, Counter>,
-    replayed_other_bodies: Family<Labels, Counter>,
+    events: PerLabel<RouteEvent, Family<Labels, Counter>>,
     durations: Family<Labels, Histogram>,
     overheads: Family<Labels, Histogram>,
     upstream: Family<Labels, Histogram>,
@@ -32,27 +56,15 @@ pub(super) struct RouteFamilies {
     unknown: Family<Labels, Counter>,
     resolved: Family<Labels, Counter>,
     probe_checks: Family<Labels, Counter>,
-    unstamped: Family<Labels, Counter>,
-    leases_lost: Family<Labels, Counter>,
-    fence_rejections: Family<Labels, Counter>,
-    recreated: Family<Labels, Counter>,
 }
 
 impl RouteFamilies {
     pub(super) fn register(registry: &mut Registry) -> Self {
         Self {
             requests: register(registry, "oncegate_requests", "Requests, by route, mode and outcome"),
-            prevented: register(
-                registry,
-                "oncegate_duplicates_prevented",
-                "Duplicate requests that were replayed or blocked instead of forwarded",
-            ),
-            replayed_errors: register(registry, "oncegate_replayed_server_errors", "Replays of a stored 5xx response"),
-            replayed_other_bodies: register(
-                registry,
-                "oncegate_replayed_other_bodies",
-                "Replays to a request whose ignored body differed from the first request's",
-            ),
+            events: PerLabel::from_variants(|event: RouteEvent| {
+                register(registry, event.into(), event.get_documentation().unwrap_or_default())
+            }),
             durations: register_histogram(
                 registry,
                 "oncegate_request_duration_seconds",
@@ -88,22 +100,6 @@ impl RouteFamilies {
                 "Unknown outcomes resolved on this instance by a probe, a retry or an operator",
             ),
             probe_checks: register(registry, "oncegate_probe_checks", "Probes of just executed operations, by verdict"),
-            unstamped: register(registry, "oncegate_unstamped_requests", "Executions that could not be given a stamp"),
-            leases_lost: register(
-                registry,
-                "oncegate_leases_lost",
-                "Leases that expired or were taken over while the request was still executing",
-            ),
-            fence_rejections: register(
-                registry,
-                "oncegate_fence_rejections",
-                "Outcome writes rejected because the record had a different fencing token",
-            ),
-            recreated: register(
-                registry,
-                "oncegate_records_recreated",
-                "Records written again after the store lost them or an operator released them",
-            ),
         }
     }
 }
@@ -121,9 +117,7 @@ pub struct RouteTotals {
 #[derive(Debug)]
 pub struct RouteMetrics {
     requests: PerLabel<RequestOutcome, Counter>,
-    prevented: Counter,
-    replayed_errors: Counter,
-    replayed_other_bodies: Counter,
+    events: PerLabel<RouteEvent, Counter>,
     durations: PerLabel<RequestOutcome, LazyHistogram>,
     overheads: PerLabel<RequestOutcome, LazyHistogram>,
     upstream: PerLabel<CodeClass, LazyHistogram>,
@@ -132,10 +126,6 @@ pub struct RouteMetrics {
     unknown: PerLabel<UnknownReasonKind, Counter>,
     resolved: PerLabel<ResolvedBy, Counter>,
     probe_checks: PerLabel<ProbeVerdict, Counter>,
-    unstamped: Counter,
-    leases_lost: Counter,
-    fence_rejections: Counter,
-    recreated: Counter,
 }
 
 impl RouteMetrics {
@@ -146,9 +136,7 @@ impl RouteMetrics {
             requests: PerLabel::new(|outcome| {
                 series(&families.requests, &[route, ("mode", mode), ("outcome", outcome)])
             }),
-            prevented: series(&families.prevented, &[route]),
-            replayed_errors: series(&families.replayed_errors, &[route]),
-            replayed_other_bodies: series(&families.replayed_other_bodies, &[route]),
+            events: PerLabel::from_variants(|event| series(families.events.get(event), &[route])),
             durations: PerLabel::new(|outcome| LazyHistogram::new(&families.durations, &[route, ("outcome", outcome)])),
             overheads: PerLabel::new(|outcome| LazyHistogram::new(&families.overheads, &[route, ("outcome", outcome)])),
             upstream: PerLabel::new(|class| LazyHistogram::new(&families.upstream, &[route, ("code_class", class)])),
@@ -157,27 +145,17 @@ impl RouteMetrics {
             unknown: PerLabel::new(|reason| series(&families.unknown, &[route, ("reason", reason)])),
             resolved: PerLabel::new(|by| series(&families.resolved, &[route, ("by", by)])),
             probe_checks: PerLabel::new(|verdict| series(&families.probe_checks, &[route, ("verdict", verdict)])),
-            unstamped: series(&families.unstamped, &[route]),
-            leases_lost: series(&families.leases_lost, &[route]),
-            fence_rejections: series(&families.fence_rejections, &[route]),
-            recreated: series(&families.recreated, &[route]),
         }
     }
 
     pub(super) fn totals(&self) -> RouteTotals {
-        const REPLAYED: [RequestOutcome; 2] = [RequestOutcome::Replayed, RequestOutcome::Waited];
-        const FORWARDED_OR_ABANDONED: [RequestOutcome; 4] = [
-            RequestOutcome::Executed,
-            RequestOutcome::Passthrough,
-            RequestOutcome::Bypassed,
-            RequestOutcome::Abandoned,
-        ];
+        use RequestOutcome::{Abandoned, Bypassed, Executed, Passthrough, Replayed, Waited};
         let count = |outcome: &RequestOutcome| self.requests.get(*outcome).get();
         let is_rejected =
-            |outcome: &&RequestOutcome| !REPLAYED.contains(outcome) && !FORWARDED_OR_ABANDONED.contains(outcome);
+            |outcome: &&_| !matches!(outcome, Executed | Replayed | Waited | Passthrough | Bypassed | Abandoned);
         RouteTotals {
-            executed: count(&RequestOutcome::Executed),
-            replayed: REPLAYED.iter().map(count).sum(),
+            executed: count(&Executed),
+            replayed: count(&Replayed) + count(&Waited),
             rejected: RequestOutcome::VARIANTS.iter().filter(is_rejected).map(count).sum(),
             unknown: UnknownReasonKind::VARIANTS.iter().map(|reason| self.unknown.get(*reason).get()).sum(),
         }
@@ -187,19 +165,14 @@ impl RouteMetrics {
     pub fn record_outcome(&self, outcome: RequestOutcome, overhead: Duration) {
         self.requests.get(outcome).inc();
         if outcome.is_prevented_duplicate() {
-            self.prevented.inc();
+            self.record(RouteEvent::PreventedDuplicate);
         }
         self.overheads.get(outcome).observe(overhead);
     }
 
-    /// Counts a replay of a stored 5xx response.
-    pub fn record_replayed_server_error(&self) {
-        self.replayed_errors.inc();
-    }
-
-    /// Counts a replay to a request whose body differed, on a route with `fingerprint.body = "none"`.
-    pub fn record_replayed_other_body(&self) {
-        self.replayed_other_bodies.inc();
+    /// Counts an event.
+    pub fn record(&self, event: RouteEvent) {
+        self.events.get(event).inc();
     }
 
     /// Records the time until the last response byte was sent.
@@ -237,27 +210,6 @@ impl RouteMetrics {
     /// Counts a check of the route's probe.
     pub fn record_probe_check(&self, verdict: ProbeVerdict) {
         self.probe_checks.get(verdict).inc();
-    }
-
-    /// Counts an execution that is forwarded without the route's stamp.
-    pub fn record_unstamped(&self) {
-        self.unstamped.inc();
-    }
-
-    /// Counts a running request that lost its lease on a key, because the lease expired or a retry claimed the key.
-    pub fn record_lease_lost(&self) {
-        self.leases_lost.inc();
-    }
-
-    /// Counts an outcome that could not be stored because its request no longer owned the record (the fencing token had
-    /// changed).
-    pub fn record_fence_rejection(&self) {
-        self.fence_rejections.inc();
-    }
-
-    /// Counts a record that was missing from the store and was written again.
-    pub fn record_recreation(&self) {
-        self.recreated.inc();
     }
 }
 

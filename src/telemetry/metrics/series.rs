@@ -66,7 +66,11 @@ pub(super) struct PerLabel<L, M>(Vec<M>, PhantomData<L>);
 impl<L: VariantArray + Copy + PartialEq + Into<&'static str>, M> PerLabel<L, M> {
     /// Calls `make` with each label value.
     pub(super) fn new(make: impl Fn(&'static str) -> M) -> Self {
-        Self(L::VARIANTS.iter().map(|&label| make(label.into())).collect(), PhantomData)
+        Self::from_variants(|label| make(label.into()))
+    }
+
+    pub(super) fn from_variants(make: impl FnMut(L) -> M) -> Self {
+        Self(L::VARIANTS.iter().copied().map(make).collect(), PhantomData)
     }
 
     pub(super) fn get(&self, label: L) -> &M {

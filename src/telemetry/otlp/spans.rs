@@ -21,9 +21,11 @@ use opentelemetry_sdk::trace::{SdkTracer, Span};
 use tokio::time::Instant;
 
 use super::{RequestInfo, ResponseInfo};
-use crate::telemetry::trace_context::{TraceContext, TraceId};
+use crate::{
+    idempotency::request::filter_headers,
+    telemetry::trace_context::{TRACEPARENT, TraceContext, TraceId},
+};
 
-const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 
 /// The server span of a request. A no-op if tracing is disabled.
@@ -109,11 +111,7 @@ impl RequestSpan {
         let ResponseInfo { status, outcome, problem, record_id } = response_info();
         let span = &mut inner.span;
         if let Some(status) = status {
-            span.set_attribute(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
-            if status.is_server_error() {
-                span.set_attribute(KeyValue::new("error.type", status.as_str().to_owned()));
-                span.set_status(Status::error(""));
-            }
+            set_status(span, status, status.is_server_error());
         }
         let attributes = [("oncegate.outcome", outcome), ("oncegate.problem", problem)];
         for (name, value) in attributes.into_iter().filter_map(|(name, value)| Some((name, value?))) {
@@ -170,12 +168,7 @@ impl UpstreamSpan {
             return;
         };
         if !inner.continues_trace && headers.contains_key(TRACESTATE) {
-            // Rebuild the map, because `HeaderMap::remove` reorders the remaining headers.
-            let mut filtered = HeaderMap::with_capacity(headers.keys_len());
-            for (name, value) in headers.iter().filter(|(name, _)| *name != TRACESTATE) {
-                let _ = filtered.try_append(name.clone(), value.clone());
-            }
-            *headers = filtered;
+            *headers = filter_headers(headers, |name| name != TRACESTATE);
         }
         // If the header map is full, send the request without `traceparent` instead of failing it.
         let _ = headers.try_insert(TRACEPARENT, traceparent);
@@ -184,11 +177,7 @@ impl UpstreamSpan {
     /// Ends the span with the upstream's status. 4xx and 5xx are marked as errors.
     pub fn end_with_status(&mut self, status: StatusCode) {
         let Some(inner) = &mut self.0 else { return };
-        inner.span.set_attribute(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
-        if status.is_client_error() || status.is_server_error() {
-            inner.span.set_attribute(KeyValue::new("error.type", status.as_str().to_owned()));
-            inner.span.set_status(Status::error(""));
-        }
+        set_status(&mut inner.span, status, status.is_client_error() || status.is_server_error());
         inner.span.end();
     }
 
@@ -198,6 +187,14 @@ impl UpstreamSpan {
         inner.span.set_attribute(KeyValue::new("error.type", error_type));
         inner.span.set_status(Status::error(""));
         inner.span.end();
+    }
+}
+
+fn set_status(span: &mut Span, status: StatusCode, is_error: bool) {
+    span.set_attribute(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
+    if is_error {
+        span.set_attribute(KeyValue::new("error.type", status.as_str().to_owned()));
+        span.set_status(Status::error(""));
     }
 }
 

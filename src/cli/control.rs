@@ -1,24 +1,24 @@
-//! `oncegate reload`: asks a running instance to reload its configuration, and prints the result.
+//! `oncegate drain` and `oncegate reload`, which control a running instance through its admin API.
 
-use super::{Exit, admin_client::AdminArgs, error::CliError, output};
+use serde::de::IgnoredAny;
+
+use super::{
+    Exit,
+    admin_client::{AdminArgs, OnError},
+    error::CliError,
+    output,
+};
 use crate::admin::api_types::Reloaded;
 
-/// Reload the configuration of a running instance
-///
-/// Works like SIGHUP, through the admin API, and prints what changed or the instance's errors. Secrets and certificates
-/// are read again even if the file is unchanged. Requires the admin token that the instance has now.
-///
-/// Exits with 0 if the instance has reloaded, 78 if it keeps its previous configuration, and 69 if the admin API is
-/// unreachable or rejects the token.
-#[derive(Debug, clap::Args)]
-pub(super) struct Args {
-    #[command(flatten)]
-    connection: AdminArgs,
+pub(super) fn drain(connection: &AdminArgs) -> Result<Exit, CliError> {
+    let client = connection.client_or(OnError::UseDefault)?;
+    client.post::<IgnoredAny>("/drain", None)?;
+    Ok(output::print(&format!("oncegate at {} is draining\n", client.address)))
 }
 
-pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+pub(super) fn reload(connection: &AdminArgs) -> Result<Exit, CliError> {
     let Reloaded { file, file_changed, changes, needs_restart, warnings } =
-        args.connection.client()?.post("/reload", None)?;
+        connection.client()?.post("/reload", None)?;
     for warning in warnings {
         output::print_stderr(&format!("warning: {warning}\n"));
     }
