@@ -59,7 +59,7 @@ use crate::{
         shadow_stats::ShadowRegistry,
     },
     tls,
-    upstream::{Upstream, ViaPseudonym},
+    upstream::Upstream,
 };
 
 /// Settings for serving clients, mostly from `[server]` and `[limits]`.
@@ -199,7 +199,7 @@ pub struct Proxy {
     /// period.
     pub(crate) outcome_tasks: TaskTracker,
     /// This process's name in `Via`. It is random so that a chain of two instances is not mistaken for a loop.
-    pseudonym: ViaPseudonym,
+    pseudonym: String,
 }
 
 impl Proxy {

@@ -36,7 +36,6 @@ use tokio::{
 pub(crate) use self::{
     body::{UpstreamBody, check_http2_end},
     endpoint::Endpoint,
-    headers::{forwarded::ViaPseudonym, presence::HeaderFlags},
     http1::tracked_io::WriteProgress,
     socket::limit_unsent_bytes,
 };

@@ -20,9 +20,7 @@ use hex::FromHex;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 pub(crate) use self::{
-    headers::{
-        PeerTrust, compared_headers, is_caller_header, is_credential_header, is_csrf_header, strip_untrusted_headers,
-    },
+    headers::{compared_headers, is_caller_header, is_credential_header, is_csrf_header, strip_untrusted_headers},
     verified::{CertificateName, ClaimValue, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
 };
 use self::{

@@ -39,6 +39,17 @@ pub(crate) fn filter_headers(headers: &HeaderMap, keep: impl Fn(&HeaderName) -> 
     filtered
 }
 
+/// Removes the headers whose name satisfies `is_removed`, and keeps the order of the others.
+pub(crate) fn remove_headers(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
+    let Some((index, name)) = headers.keys().enumerate().find(|(_, name)| is_removed(name)) else { return };
+    // `HeaderMap::remove` avoids a copy, but preserves the order of the other headers only if it removes the last.
+    if index + 1 == headers.keys_len() {
+        headers.remove(name.clone());
+    } else {
+        *headers = filter_headers(headers, |name| !is_removed(name));
+    }
+}
+
 /// Returns whether two lowercase header names are equal when `_` is treated as `-`. CGI, WSGI, Rack and PHP do not
 /// distinguish such names (RFC 3875 §4.1.18).
 pub(crate) fn is_same_name(one: &str, other: &str) -> bool {

@@ -24,8 +24,10 @@ use crate::{
         otlp::{RequestInfo, RequestSpan, ResponseInfo},
         trace_context::{TraceContext, TraceId},
     },
-    upstream::HeaderFlags,
 };
+
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// The access log entry, request metrics and server span of one request. Each stage of the request adds what it knows.
 /// All three are completed on drop: after the last response byte, or when the client disconnects.
@@ -115,10 +117,10 @@ impl AccessLog {
         &mut self,
         route: &Arc<Route>,
         config: &ConfigSnapshot,
-        InboundHead { parts, validated, .. }: &InboundHead,
+        InboundHead { parts, .. }: &InboundHead,
         admission: &Admission,
     ) {
-        if validated.header_flags.has_any(HeaderFlags::CORRELATION_ID)
+        if (parts.headers.contains_key(REQUEST_ID) || parts.headers.contains_key(TRACEPARENT))
             && let Some(keys) = sent_keys(&route.policy.key, parts, admission)
         {
             self.request_id = request_id(&parts.headers, &keys);
@@ -246,7 +248,6 @@ fn sent_keys(rules: &KeyRules, parts: &Parts, admission: &Admission) -> Option<V
 
 /// Returns `X-Request-Id`, unless logging it would reveal the idempotency key. Some clients use one value for both.
 fn request_id(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<String> {
-    const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
     const MAX_LENGTH: usize = 128;
     let id = headers.get(REQUEST_ID)?.to_str().ok()?;
     let is_valid = !id.is_empty() && id.len() <= MAX_LENGTH && id.bytes().all(|byte| byte.is_ascii_graphic());

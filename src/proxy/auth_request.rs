@@ -11,7 +11,7 @@ use super::{
     body::{self, Reservation, ResponseBuffer},
     context::RequestContext,
     passthrough,
-    response::{self, IdempotencyStatus, Reply, WantsTrailers},
+    response::{self, IdempotencyStatus, Reply},
 };
 use crate::{
     BoxError,
@@ -57,9 +57,9 @@ impl AuthResponse {
     /// Converts a response that rejects the client's credentials into the reply for that client.
     pub(super) fn into_denial(self, context: &RequestContext) -> Reply {
         let Self { mut head, body, reservation } = self;
-        head.headers = response::strip_idempotency_headers(head.headers);
+        response::strip_idempotency_headers(&mut head.headers);
         let body = reservation.attach_to(body);
-        let response = response::buffered(head, body, &Vec::new(), WantsTrailers::No, &context.inbound.parts.method);
+        let response = response::buffered(head, body, &Vec::new(), &context.inbound.parts.method);
         Reply { response, status: IdempotencyStatus::NotExecuted, outcome: RequestOutcome::Denied }
     }
 }

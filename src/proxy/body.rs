@@ -29,7 +29,7 @@ use crate::{
         HeaderList, Rejection,
         rejection::{InvalidRequest, Overload},
     },
-    upstream::{self, headers::list_members},
+    upstream::{self, headers::list},
 };
 
 /// The body type of every response sent to a client.
@@ -278,8 +278,7 @@ async fn wait_for_frame(
 /// Returns whether the client sent `Expect: 100-continue` (RFC 9110 §10.1.1). Reading such a body makes hyper send `100
 /// Continue`, so it must not be drained when the request is rejected.
 pub(super) fn expects_continue(headers: &HeaderMap) -> bool {
-    let mut expected = headers.get_all(header::EXPECT).iter().flat_map(list_members);
-    expected.any(|expectation| expectation.eq_ignore_ascii_case(b"100-continue"))
+    list(headers, header::EXPECT).any(|expectation| expectation.eq_ignore_ascii_case(b"100-continue"))
 }
 
 /// Discards a bounded amount of a rejected request's body. Closing with unread input would reset the connection and

@@ -42,7 +42,6 @@ use crate::{
         retry::{RetriedSwap, swap_with_retry},
     },
     telemetry::metrics::{RouteEvent, RouteMetrics},
-    upstream::ViaPseudonym,
 };
 
 /// Owns a claim, its lease, its `max_executions` permit and its entry in this process's table of in-flight executions.
@@ -287,7 +286,6 @@ pub(super) fn resolution_token(resolver: Resolver) -> ClaimToken {
 }
 
 /// Returns a random name for this process in the `Via` header (RFC 9110 §7.6.3).
-pub(super) fn random_pseudonym() -> ViaPseudonym {
-    let name = format!("oncegate-{}", hex::encode(&random_token().0[..6]));
-    ViaPseudonym::new(&name).expect("ASCII letters, digits and dashes form a valid header value")
+pub(super) fn random_pseudonym() -> String {
+    format!("oncegate-{}", hex::encode(&random_token().0[..6]))
 }

@@ -24,7 +24,7 @@ use crate::{
         memory_budget::{MemoryBudget, Reservation},
     },
     telemetry::log::with_sources,
-    upstream::headers::list_members,
+    upstream::headers::{list, list_members},
 };
 
 const MAX_DECODED_BYTES: u64 = 64 << 20;
@@ -63,7 +63,7 @@ pub(super) fn to_remove(stored: &HeaderList, request: &HeaderMap) -> Option<Codi
 /// runs on the calling thread, so it fails beyond 64 KiB.
 pub(super) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
     const LIMIT: u64 = 64 << 10;
-    let mut codings = headers.get_all(header::CONTENT_ENCODING).iter().flat_map(list_members);
+    let mut codings = list(headers, header::CONTENT_ENCODING);
     let Some(name) = codings.next() else { return Some(body.clone()) };
     let coding = Coding::from_name(name).filter(|_| codings.next().is_none() && body.len() as u64 <= LIMIT)?;
     let mut decoded = Vec::new();
@@ -75,7 +75,7 @@ pub(super) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
 /// case, but such clients, including curl, do not decode.
 fn accepts(request: &HeaderMap, coding: Coding) -> bool {
     let mut by_wildcard = false;
-    for member in request.get_all(header::ACCEPT_ENCODING).iter().flat_map(list_members) {
+    for member in list(request, header::ACCEPT_ENCODING) {
         let mut parts = member.split(|&byte| byte == b';').map(<[u8]>::trim_ascii);
         let name = parts.next().unwrap_or_default();
         let is_accepted = !parts.any(is_zero_weight);

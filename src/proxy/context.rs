@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use http::{Request, Version, request::Parts};
+use http::{Request, Version, header, request::Parts};
 
 use super::{
     ConfigSnapshot, Proxy,
@@ -20,10 +20,7 @@ use super::{
 use crate::{
     idempotency::{RequestHead, rejection::Overload},
     routes::Route,
-    upstream::{
-        HeaderFlags,
-        headers::{self, ClientHop, RequestKind, RewriteError},
-    },
+    upstream::headers::{self, ClientHop, RequestKind, RewriteError},
 };
 
 /// The state that every stage of request handling needs.
@@ -83,7 +80,7 @@ impl RequestContext {
         let mut placeholder = Request::new(()).into_parts().0;
         placeholder.version = inbound.parts.version;
         let head = std::mem::replace(&mut inbound.parts, placeholder);
-        self.inbound.rewrite_for_upstream(&self.proxy, &self.config, head, self.inbound.validated.header_flags, kind)
+        self.inbound.rewrite_for_upstream(&self.proxy, &self.config, head, kind)
     }
 
     /// Counts a `forward-auth`, `replay.authorize`, probe or `store_down = "bypass"` request towards the
@@ -108,7 +105,7 @@ impl InboundHead {
         config: &ConfigSnapshot,
         kind: RequestKind,
     ) -> Result<Parts, ProtocolError> {
-        self.rewrite_for_upstream(proxy, config, self.parts.clone(), self.validated.header_flags, kind)
+        self.rewrite_for_upstream(proxy, config, self.parts.clone(), kind)
     }
 
     /// Rewrites another head, such as a probe's, as if this request's client had sent it.
@@ -118,8 +115,7 @@ impl InboundHead {
         config: &ConfigSnapshot,
         head: Parts,
     ) -> Result<Parts, ProtocolError> {
-        let header_flags = HeaderFlags::scan(&head.headers);
-        self.rewrite_for_upstream(proxy, config, head, header_flags, RequestKind::Protected)
+        self.rewrite_for_upstream(proxy, config, head, RequestKind::Protected)
     }
 
     /// Removes hop-by-hop headers from `head` and adds forwarding headers for this request's client.
@@ -128,7 +124,6 @@ impl InboundHead {
         proxy: &Proxy,
         config: &ConfigSnapshot,
         head: Parts,
-        header_flags: HeaderFlags,
         kind: RequestKind,
     ) -> Result<Parts, ProtocolError> {
         let hop = ClientHop {
@@ -141,11 +136,10 @@ impl InboundHead {
         };
         if let Some(peer) = self.peer
             && !hop.trusted
-            && header_flags.has_any(HeaderFlags::FORWARDING)
         {
             warn_about_untrusted_peer(config, peer, &head);
         }
-        let outbound = headers::rewrite_request(head, header_flags, &hop, kind, config.upstream.settings());
+        let outbound = headers::rewrite_request(head, &hop, kind, config.upstream.settings());
         let mut outbound = outbound.map_err(|error| match error {
             RewriteError::TooManyHeaders => ProtocolError::Invalid("it has too many headers"),
             RewriteError::InvalidAuthority => {
@@ -153,12 +147,12 @@ impl InboundHead {
             }
         })?;
         if let Some(route) = self.withholding_route.get() {
-            outbound.headers = key_forwarding::without_key(&outbound.headers, &route.policy);
+            key_forwarding::remove_key(&mut outbound.headers, &route.policy);
         }
         // Keep key and scope headers out of the trailers, which the proxy does not check. Trailers are forwarded only
         // for unprotected requests, and only HTTP/2 and chunked bodies can have them.
         if kind != RequestKind::Protected
-            && (self.parts.version == Version::HTTP_2 || header_flags.has_any(HeaderFlags::TRANSFER_ENCODING))
+            && (self.parts.version == Version::HTTP_2 || outbound.headers.contains_key(header::TRANSFER_ENCODING))
         {
             headers::exclude_from_trailers(&mut outbound, &config.settings.key_and_scope_headers);
         }
@@ -172,7 +166,6 @@ pub(super) fn is_trusted(config: &ConfigSnapshot, peer: Option<IpAddr>) -> bool 
 }
 
 /// Warns once that a forwarding header is dropped. Behind a load balancer, this typically causes a redirect loop.
-#[cold]
 fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, head: &Parts) {
     // Skip names such as `X_Forwarded_For`: they are dropped even from a trusted peer, so the advice would not help.
     let mut names = head.headers.keys().filter(|name| headers::is_forwarding(name) && !name.as_str().contains('_'));

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     idempotency::{decide::is_preflight, response::STATUS_HEADER},
-    upstream::headers::list_members,
+    upstream::headers::list,
 };
 
 /// The `[cors]` section.
@@ -54,7 +54,7 @@ impl Preflight {
     /// preflight if it lists a header that they do not know.
     fn take(settings: &Settings, headers: &mut HeaderMap) -> Option<Self> {
         let method = headers.get(ACCESS_CONTROL_REQUEST_METHOD)?.clone();
-        let requested = headers.get_all(ACCESS_CONTROL_REQUEST_HEADERS).iter().flat_map(list_members);
+        let requested = list(headers, ACCESS_CONTROL_REQUEST_HEADERS);
         let (key_headers, other_headers): (Vec<String>, Vec<String>) = requested
             .map(|name| String::from_utf8_lossy(name).into_owned())
             .partition(|name| settings.key_headers.iter().any(|key| name.eq_ignore_ascii_case(key.as_str())));
@@ -122,7 +122,7 @@ impl CorsRequest {
     }
 
     fn allow_origin(&self, headers: &mut HeaderMap) {
-        if !headers.get_all(VARY).iter().flat_map(list_members).any(|name| name.eq_ignore_ascii_case(b"origin")) {
+        if !list(headers, VARY).any(|name| name.eq_ignore_ascii_case(b"origin")) {
             extend_list(headers, VARY, "Origin");
         }
         let Some(origin) = &self.origin else { return };
@@ -150,7 +150,7 @@ fn extend_list(headers: &mut HeaderMap, name: HeaderName, members: &str) {
     if members.is_empty() {
         return;
     }
-    let all: Vec<&[u8]> = headers.get_all(&name).iter().flat_map(list_members).chain([members.as_bytes()]).collect();
+    let all: Vec<&[u8]> = list(headers, name.clone()).chain([members.as_bytes()]).collect();
     let joined: Vec<u8> = all.join(b", ".as_slice());
     if let Ok(value) = HeaderValue::from_bytes(&joined) {
         let _ = headers.try_insert(name, value);

@@ -35,7 +35,7 @@ use super::{
     key_forwarding, limits,
     operation::Operation,
     probe,
-    response::{self, IdempotencyStatus, Reply, WantsTrailers},
+    response::{self, IdempotencyStatus, Reply},
 };
 use crate::{
     failpoint::{self, Point},
@@ -121,7 +121,7 @@ struct Execution {
     route: Arc<Route>,
     record_id: RecordId,
     parent_span: SpanParent,
-    wants_trailers: WantsTrailers,
+    wants_trailers: bool,
     inbound: Arc<InboundHead>,
     body_hash: Option<HeaderValue>,
     /// Starts a check of the route's probe, if one is due.
@@ -297,8 +297,9 @@ impl Execution {
         let (record_id, route) = (&self.record_id, &self.route.name);
         let response = match result {
             UpstreamResult::Complete { head, bytes, trailers, reservation } => {
+                let trailers = if self.wants_trailers { trailers } else { Vec::new() };
                 let bytes = with_guard(if offset == 0 { bytes } else { bytes.slice(offset..) }, reservation);
-                response::buffered(head, bytes, &trailers, self.wants_trailers, &self.inbound.parts.method)
+                response::buffered(head, bytes, &trailers, &self.inbound.parts.method)
             }
             UpstreamResult::Streaming { mut head, buffer, reason } => {
                 head.extensions.clear();

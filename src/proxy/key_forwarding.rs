@@ -11,7 +11,7 @@ use crate::{
     idempotency::{
         Policy,
         policy::Mode,
-        request::{filter_headers, is_same_name},
+        request::{is_same_name, remove_headers},
     },
     routes::Route,
 };
@@ -27,10 +27,10 @@ pub(super) fn is_withheld(policy: &Policy) -> bool {
     !policy.key.forward && policy.mode == Mode::Enforce
 }
 
-/// Returns `headers` without the route's key headers and without those that cause a resend.
-pub(super) fn without_key(headers: &HeaderMap, policy: &Policy) -> HeaderMap {
+/// Removes the route's key headers, and those that cause a resend.
+pub(super) fn remove_key(headers: &mut HeaderMap, policy: &Policy) {
     let withheld: Vec<&str> = policy.key.headers().map(HeaderName::as_str).chain(RESEND_HEADERS).collect();
-    filter_headers(headers, |name| !withheld.iter().any(|key| is_same_name(key, name.as_str())))
+    remove_headers(headers, |name| withheld.iter().any(|key| is_same_name(key, name.as_str())));
 }
 
 /// Warns once per process if an upstream response names a proxy that may resend the route's requests.

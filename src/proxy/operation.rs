@@ -10,8 +10,8 @@ use super::{
     access_log::AccessLog,
     body::{self, Upload},
     claim,
-    context::{InboundHead, RequestContext, request_head},
-    response::{self, WantsTrailers},
+    context::{RequestContext, request_head},
+    response,
 };
 use crate::{
     idempotency::{
@@ -24,7 +24,6 @@ use crate::{
     routes::Route,
     runtime::blocking,
     telemetry::timestamp,
-    upstream::HeaderFlags,
 };
 
 /// A protected request whose body has been read completely.
@@ -84,14 +83,9 @@ impl<'a> Operation<'a> {
     }
 
     /// Returns whether the client accepts response trailers.
-    pub(super) fn wants_trailers(&self) -> WantsTrailers {
-        let InboundHead { parts, validated, .. } = &*self.context.inbound;
-        let may_have_te_header = validated.header_flags.has_any(HeaderFlags::HOP_BY_HOP);
-        if parts.version > Version::HTTP_10 && may_have_te_header {
-            response::wants_trailers(&parts.headers)
-        } else {
-            WantsTrailers::No
-        }
+    pub(super) fn wants_trailers(&self) -> bool {
+        let parts = &self.context.inbound.parts;
+        parts.version > Version::HTTP_10 && response::wants_trailers(&parts.headers)
     }
 }
 

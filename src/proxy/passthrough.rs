@@ -45,28 +45,17 @@ use crate::{
     },
 };
 
-/// A pending protocol upgrade, such as WebSocket.
-pub(crate) struct Upgrade {
-    client: OnUpgrade,
-}
-
-impl Upgrade {
-    /// Returns the upgrade if the request validly asks for one. Nothing is tunnelled until the upstream responds with
-    /// 101.
-    pub(super) fn from_request<B>(request: &mut Request<B>) -> Option<Self> {
-        // Always remove the upgrade handle from the request. Otherwise the forwarded head would keep the client's
-        // socket open.
-        let client = hyper::upgrade::on(&mut *request);
-        let is_requested = request.version() == Version::HTTP_11
-            && connection_lists(request.headers(), |name| name == "upgrade")
-            && request.headers().get_all(header::UPGRADE).iter().any(has_protocol_other_than_h2c);
-        is_requested.then_some(Self { client })
-    }
-}
-
-/// `h2c` upgrades are never forwarded, because requests inside the tunnel would bypass the proxy.
-fn has_protocol_other_than_h2c(protocols: &HeaderValue) -> bool {
-    headers::list_members(protocols).any(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"))
+/// Returns the pending protocol upgrade, such as WebSocket, if the request validly asks for one. Nothing is tunnelled
+/// until the upstream responds with 101.
+pub(super) fn take_upgrade<B>(request: &mut Request<B>) -> Option<OnUpgrade> {
+    // Always remove the upgrade handle from the request. Otherwise the forwarded head would keep the client's socket
+    // open.
+    let upgrade = hyper::upgrade::on(&mut *request);
+    // `h2c` upgrades are never forwarded, because requests inside the tunnel would bypass the proxy.
+    let is_requested = request.version() == Version::HTTP_11
+        && headers::list(request.headers(), header::UPGRADE).any(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"))
+        && connection_lists(request.headers(), |name| name == "upgrade");
+    is_requested.then_some(upgrade)
 }
 
 /// The outcome of forwarding an unprotected request, as recorded in shadow mode.
@@ -90,7 +79,7 @@ pub(super) enum OnDisconnect {
 pub(super) async fn forward(
     context: &mut RequestContext,
     body: RequestBody,
-    upgrade: Option<Upgrade>,
+    upgrade: Option<OnUpgrade>,
     access: &mut AccessLog,
 ) -> (Response<Body>, ForwardOutcome) {
     let kind = headers::RequestKind::Streamed { upgrade: upgrade.is_some() };
@@ -359,11 +348,11 @@ impl NoResponse {
 }
 
 /// Copies bytes between client and upstream after an upgrade. Shutdown treats the tunnel as a running request.
-fn tunnel(context: &RequestContext, upgrade: Upgrade, upstream: OnUpgrade) {
+fn tunnel(context: &RequestContext, client: OnUpgrade, upstream: OnUpgrade) {
     let proxy = Arc::clone(&context.proxy);
     let tracker = proxy.requests.clone();
     tokio::spawn(tracker.track_future(async move {
-        let (client, upstream) = match tokio::try_join!(upgrade.client, upstream) {
+        let (client, upstream) = match tokio::try_join!(client, upstream) {
             Ok(both) => both,
             Err(error) => return tracing::debug!(%error, "protocol upgrade failed"),
         };

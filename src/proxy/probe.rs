@@ -42,7 +42,7 @@ use crate::{
     runtime::{blocking, boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
     telemetry::timestamp,
     upstream::{
-        HeaderFlags, Upstream, UpstreamPermit,
+        Upstream, UpstreamPermit,
         headers::{self, ClientHop, RequestKind},
     },
 };
@@ -279,10 +279,7 @@ pub(crate) async fn run_for_operator(
     let Some(plan) = route.policy.probe() else { return Ok(ProbeOutcome::Inconclusive) };
     let (pseudonym, memory) = (&claim::random_pseudonym(), &MemoryBudget::new(u64::MAX));
     let hop = ClientHop { peer: None, trusted: true, scheme: "http", authority, pseudonym, version: head.version };
-    let rewrite = &|head: Parts| {
-        let flags = HeaderFlags::scan(&head.headers);
-        headers::rewrite_request(head, flags, &hop, RequestKind::Protected, upstream.settings()).ok()
-    };
+    let rewrite = &|head| headers::rewrite_request(head, &hop, RequestKind::Protected, upstream.settings()).ok();
     Lookup { upstream, permit: None, memory, route, head, rewrite, trace: Some(trace) }.run(plan, subject).await
 }
 
@@ -361,7 +358,7 @@ impl Lookup<'_> {
         Ok(self.replayable(fetched))
     }
 
-    fn replayable(&self, Fetched { status, headers, body, .. }: Fetched) -> StoredResponse {
+    fn replayable(&self, Fetched { status, mut headers, body, .. }: Fetched) -> StoredResponse {
         let rules = &self.route.policy.replay;
         let StoredBody::Full { bytes, mut trailers } = body else {
             // The operation was executed, but the body is too large to store. Retries get `answer-not-kept`. The status
@@ -369,7 +366,8 @@ impl Lookup<'_> {
             return StoredResponse { status: None, headers: Vec::new(), body };
         };
         trailers.retain(|(name, _)| is_replayable(name, rules) && !response::is_idempotency_header(name.as_str()));
-        let headers = replayable_headers(&response::strip_idempotency_headers(headers), rules);
+        response::strip_idempotency_headers(&mut headers);
+        let headers = replayable_headers(&headers, rules);
         StoredResponse { status: Some(status), headers, body: StoredBody::Full { bytes, trailers } }
     }
 

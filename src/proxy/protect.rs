@@ -65,6 +65,6 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     let body = body::full(operation.body.clone());
     let (mut response, _) =
         passthrough::call_upstream(operation.context, head, body, OnDisconnect::KeepWaiting, access).await;
-    *response.headers_mut() = response::strip_idempotency_headers(std::mem::take(response.headers_mut()));
+    response::strip_idempotency_headers(response.headers_mut());
     Ok(Reply { response, status: IdempotencyStatus::Unprotected, outcome: RequestOutcome::Bypassed })
 }

@@ -8,12 +8,12 @@ use crate::{
     idempotency::{
         HeaderList, StoredBody, StoredResponse,
         policy::ReplayRules,
-        request::filter_headers,
+        request::remove_headers,
         response as stored_response,
         response::{REPLAYED_HEADER, STATUS_HEADER, is_replayable},
     },
     telemetry::{metrics::RequestOutcome, trace_context::TraceContext},
-    upstream::headers::list_members,
+    upstream::headers,
 };
 
 const STATUS: HeaderName = HeaderName::from_static(STATUS_HEADER);
@@ -58,11 +58,8 @@ impl IdempotencyStatus {
 
 /// Removes `Idempotency-Status` and `Idempotent-Replayed` from upstream headers, since clients would attribute them to
 /// the proxy.
-pub(super) fn strip_idempotency_headers(headers: HeaderMap) -> HeaderMap {
-    if !headers.contains_key(&STATUS) && !headers.contains_key(&REPLAYED) {
-        return headers;
-    }
-    filter_headers(&headers, |name| !is_idempotency_header(name.as_str()))
+pub(super) fn strip_idempotency_headers(headers: &mut HeaderMap) {
+    remove_headers(headers, |name| is_idempotency_header(name.as_str()));
 }
 
 pub(super) fn is_idempotency_header(name: &str) -> bool {
@@ -96,38 +93,22 @@ pub(super) fn add_idempotency_headers(
 /// Removes framing headers so that hyper derives them from the body, as it does for a replay. A response to HEAD keeps
 /// its `Content-Length`.
 pub(super) fn buffered(
-    parts: response::Parts,
+    mut parts: response::Parts,
     bytes: Bytes,
     trailers: &HeaderList,
-    wants_trailers: WantsTrailers,
     method: &Method,
 ) -> Response<Body> {
-    let is_framing = |name: &HeaderName| match *name {
+    remove_headers(&mut parts.headers, |name| match *name {
         header::CONTENT_LENGTH => method != Method::HEAD,
         header::TRANSFER_ENCODING | header::TRAILER => true,
         _ => false,
-    };
-    let mut headers = parts.headers;
-    let framing_count = headers.keys().filter(|name| is_framing(name)).count();
-    match (framing_count, headers.keys().last()) {
-        (0, _) => {}
-        // `HeaderMap::remove` avoids a copy, but preserves the order of the other headers only if it removes the last.
-        (1, Some(last)) if is_framing(last) => {
-            let last = last.clone();
-            headers.remove(last);
-        }
-        _ => headers = filter_headers(&headers, |name| !is_framing(name)),
-    }
-    assemble(parts.status, headers, bytes, trailers, wants_trailers)
+    });
+    assemble(parts.status, parts.headers, bytes, trailers)
 }
 
 /// Builds a replay. Returns `None` if the status or body was not stored, although such records are normally rejected
 /// before this point.
-pub(super) fn replay(
-    stored: StoredResponse,
-    rules: &ReplayRules,
-    wants_trailers: WantsTrailers,
-) -> Option<Response<Body>> {
+pub(super) fn replay(stored: StoredResponse, rules: &ReplayRules, wants_trailers: bool) -> Option<Response<Body>> {
     let StoredBody::Full { bytes, trailers } = stored.body else { return None };
     let mut headers = HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS);
     for (name, value) in stored.headers {
@@ -137,8 +118,8 @@ pub(super) fn replay(
             let _ = headers.try_append(name, value);
         }
     }
-    let trailers: HeaderList = trailers.into_iter().filter(|(name, _)| is_replayable(name, rules)).collect();
-    Some(assemble(stored.status?, headers, bytes, &trailers, wants_trailers))
+    let trailers = trailers.into_iter().filter(|(name, _)| wants_trailers && is_replayable(name, rules)).collect();
+    Some(assemble(stored.status?, headers, bytes, &trailers))
 }
 
 /// Returns the trace context of the request that produced the stored response.
@@ -146,15 +127,8 @@ pub(super) fn original_trace(stored: &StoredResponse) -> Option<TraceContext> {
     stored_response::trace_link(&stored.headers).and_then(|line| TraceContext::parse(line.as_bytes()))
 }
 
-fn assemble(
-    status: StatusCode,
-    mut headers: HeaderMap,
-    bytes: Bytes,
-    trailers: &HeaderList,
-    wants_trailers: WantsTrailers,
-) -> Response<Body> {
-    let names = body::trailer_names(trailers).filter(|_| wants_trailers == WantsTrailers::Yes);
-    let body = match names {
+fn assemble(status: StatusCode, mut headers: HeaderMap, bytes: Bytes, trailers: &HeaderList) -> Response<Body> {
+    let body = match body::trailer_names(trailers) {
         Some(names) => {
             headers.insert(header::TRAILER, names);
             body::with_trailers(bytes, trailers)
@@ -167,19 +141,12 @@ fn assemble(
     response
 }
 
-/// Whether the client sent `TE: trailers` (RFC 9110 §10.1.4).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WantsTrailers {
-    Yes,
-    No,
-}
-
-pub(crate) fn wants_trailers(headers: &HeaderMap) -> WantsTrailers {
-    let is_listed = headers.get_all(header::TE).iter().flat_map(list_members).any(|coding| {
+/// Returns whether the client sent `TE: trailers` (RFC 9110 §10.1.4).
+pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
+    headers::list(headers, header::TE).any(|coding| {
         let name = coding.split(|&byte| byte == b';').next().unwrap_or_default();
         name.trim_ascii().eq_ignore_ascii_case(b"trailers")
-    });
-    if is_listed { WantsTrailers::Yes } else { WantsTrailers::No }
+    })
 }
 
 #[cfg(test)]
@@ -213,14 +180,15 @@ mod tests {
 
     #[test]
     fn stripping_idempotency_headers_preserves_order() {
-        let headers = map(&[
+        let mut headers = map(&[
             ("b", "1"),
             ("idempotency-status", "executed"),
             ("a", "2"),
             ("idempotent-replayed", "true"),
             ("b", "3"),
         ]);
-        assert_eq!(lines(&strip_idempotency_headers(headers)), ["b: 1", "b: 3", "a: 2"]);
+        strip_idempotency_headers(&mut headers);
+        assert_eq!(lines(&headers), ["b: 1", "b: 3", "a: 2"]);
     }
 
     #[test]
@@ -259,13 +227,13 @@ mod tests {
     #[tokio::test]
     async fn trailers_are_sent_only_if_accepted() {
         let trailers = list(&[("grpc-status", "0"), ("x-sum", "1"), ("x-sum", "2")]);
-        let with =
-            buffered(parts(HeaderMap::new()), Bytes::from_static(b"hi"), &trailers, WantsTrailers::Yes, &Method::POST);
+        let with = buffered(parts(HeaderMap::new()), Bytes::from_static(b"hi"), &trailers, &Method::POST);
         assert_eq!(lines(with.headers()), ["trailer: grpc-status, x-sum"]);
         let collected = with.into_body().collect().await.unwrap();
         assert_eq!(collected.trailers().map(lines).unwrap(), ["grpc-status: 0", "x-sum: 1", "x-sum: 2"]);
-        let without =
-            buffered(parts(HeaderMap::new()), Bytes::from_static(b"hi"), &trailers, WantsTrailers::No, &Method::POST);
+        let body = StoredBody::Full { bytes: Bytes::from_static(b"hi"), trailers };
+        let stored = StoredResponse { status: Some(StatusCode::OK), headers: Vec::new(), body };
+        let without = replay(stored, &ReplayRules::default(), false).unwrap();
         assert_eq!(lines(without.headers()), Vec::<String>::new());
         assert!(without.into_body().collect().await.unwrap().trailers().is_none());
     }
@@ -274,9 +242,9 @@ mod tests {
     fn framing_headers_are_removed_except_head_length() {
         let headers =
             map(&[("content-length", "9"), ("transfer-encoding", "chunked"), ("trailer", "x"), ("etag", "1")]);
-        let post = buffered(parts(headers.clone()), Bytes::new(), &Vec::new(), WantsTrailers::No, &Method::POST);
+        let post = buffered(parts(headers.clone()), Bytes::new(), &Vec::new(), &Method::POST);
         assert_eq!(lines(post.headers()), ["etag: 1"]);
-        let head = buffered(parts(headers), Bytes::new(), &Vec::new(), WantsTrailers::No, &Method::HEAD);
+        let head = buffered(parts(headers), Bytes::new(), &Vec::new(), &Method::HEAD);
         assert_eq!(lines(head.headers()), ["content-length: 9", "etag: 1"]);
     }
 
@@ -292,15 +260,15 @@ mod tests {
             keep_headers: Vec::new(),
             authorize: None,
         };
-        let replayed = replay(stored, &rules, WantsTrailers::No).unwrap();
+        let replayed = replay(stored, &rules, false).unwrap();
         assert_eq!(replayed.status(), 201);
         assert_eq!(lines(replayed.headers()), ["x-b: 1", "x-b: 2"]);
     }
 
     #[test]
     fn te_header_is_parsed_as_list() {
-        assert_eq!(wants_trailers(&map(&[("te", "gzip;q=0.5, Trailers")])), WantsTrailers::Yes);
-        assert_eq!(wants_trailers(&map(&[("te", "gzip"), ("te", "trailers;q=1")])), WantsTrailers::Yes);
-        assert_eq!(wants_trailers(&map(&[("te", "xtrailers")])), WantsTrailers::No);
+        assert!(wants_trailers(&map(&[("te", "gzip;q=0.5, Trailers")])));
+        assert!(wants_trailers(&map(&[("te", "gzip"), ("te", "trailers;q=1")])));
+        assert!(!wants_trailers(&map(&[("te", "xtrailers")])));
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{Request, Response, StatusCode, header, request::Parts};
 use http_body_util::BodyExt as _;
+use hyper::upgrade::OnUpgrade;
 
 use super::{
     ConfigSnapshot, Proxy,
@@ -23,20 +24,15 @@ use super::{
     validate::{self, ProtocolError},
 };
 use crate::{
-    idempotency::{
-        Admission, BypassReason, Rejection, RequestHead,
-        caller::{PeerTrust, strip_untrusted_headers},
-        policy::Mode,
-    },
+    idempotency::{Admission, BypassReason, Rejection, RequestHead, caller::strip_untrusted_headers, policy::Mode},
     routes::Route,
     runtime::{blocking, shutdown::Phase},
     telemetry::metrics::RequestOutcome,
-    upstream::HeaderFlags,
 };
 
 /// A request after HTTP validation. `U` is its unread body, the upload.
 pub(crate) enum Prepared<U> {
-    Valid(Box<(RequestContext, U, Option<passthrough::Upgrade>)>),
+    Valid(Box<(RequestContext, U, Option<OnUpgrade>)>),
     Invalid(Arc<ConfigSnapshot>, Box<(Parts, U, ProtocolError)>),
 }
 
@@ -49,19 +45,11 @@ pub(crate) fn prepare<U: Upload>(
 ) -> (Prepared<U>, Option<Box<CorsRequest>>) {
     let config = proxy.config.load_full();
     let cors = CorsRequest::prepare(&config.settings.cors, &mut request);
-    let header_flags = HeaderFlags::scan(request.headers());
-    let upgrade = if header_flags.has_any(HeaderFlags::UPGRADE) {
-        passthrough::Upgrade::from_request(&mut request)
-    } else {
-        None
-    };
+    let upgrade = passthrough::take_upgrade(&mut request);
     let (mut parts, upload) = request.into_parts();
     // Remove spoofed `trusted-header:` values first, on every route, because the upstream may trust them too.
-    let trust = if is_trusted(&config, client.peer()) { PeerTrust::Trusted } else { PeerTrust::Untrusted };
-    if let Some(filtered) = strip_untrusted_headers(&parts.headers, &config.settings.trusted_headers, trust) {
-        parts.headers = filtered;
-    }
-    let prepared = match validate::validate_head(&parts, header_flags, proxy.pseudonym.as_str()) {
+    strip_untrusted_headers(&mut parts.headers, &config.settings.trusted_headers, is_trusted(&config, client.peer()));
+    let prepared = match validate::validate_head(&parts, &proxy.pseudonym) {
         Ok(validated) => {
             Prepared::Valid(Box::new((RequestContext::new(proxy, config, client, parts, validated), upload, upgrade)))
         }
@@ -78,13 +66,13 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
             let (parts, mut upload, error) = *invalid;
             let problem = (Problem::protocol_error(error), RequestOutcome::Invalid);
             let reply = Box::pin(problem_reply(problem, &config, &parts, &mut upload, access)).await;
-            return finish(reply, estimate_rules(&config, &parts), &parts, access);
+            return finish(reply, seems_enforced(&config, &parts), &parts, access);
         }
     };
     // `OPTIONS` with `Max-Forwards: 0` must not be forwarded.
     if context.inbound.validated.is_final_recipient {
         let parts = &context.inbound.parts;
-        return finish(final_recipient_reply(), estimate_rules(&context.config, parts), parts, access);
+        return finish(final_recipient_reply(), seems_enforced(&context.config, parts), parts, access);
     }
 
     let config = Arc::clone(&context.config);
@@ -106,17 +94,13 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     context.inbound.apply_key_forwarding(&route);
     context.response_timeout = route.policy.response_timeout;
 
-    let mut rules = rules_for(&route, &admission);
-    if rules == Rules::Enforced {
+    let is_enforced = is_enforced(&route, &admission);
+    if is_enforced {
         access.start_span(&route, &context);
     }
     // Reject a request whose method override header would bypass `key.required`.
-    if context.inbound.validated.header_flags.has_any(HeaderFlags::METHOD_OVERRIDE) {
-        admission = config.routes.check_method_override(&request_head(&context.inbound), admission);
-        if let Admission::Reject(_) = admission {
-            rules = Rules::Enforced;
-        }
-    }
+    let admission = config.routes.check_method_override(&request_head(&context.inbound), admission);
+    let is_enforced = is_enforced || matches!(admission, Admission::Reject(_));
 
     // The protected and shadow futures are boxed, so that passthrough requests do not reserve memory for them.
     let result = match admission {
@@ -144,7 +128,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
             Box::pin(problem_reply(error.report(&context, &route), &config, parts, &mut upload, access)).await
         }
     };
-    finish(reply, rules, parts, access)
+    finish(reply, is_enforced, parts, access)
 }
 
 /// Counts an unprotected request that has a key header, and warns about the first of each method. Its client expects
@@ -170,10 +154,10 @@ fn count_ignored_key(context: &RequestContext, route: &Route, reason: BypassReas
 }
 
 /// Records the reply in the access log and returns its response, with `Idempotency-Status` if the rules apply.
-fn finish(reply: Reply, rules: Rules, parts: &Parts, access: &mut AccessLog) -> Response<Body> {
+fn finish(reply: Reply, is_enforced: bool, parts: &Parts, access: &mut AccessLog) -> Response<Body> {
     let Reply { mut response, status, outcome } = reply;
     access.outcome = outcome;
-    if rules == Rules::Enforced {
+    if is_enforced {
         add_idempotency_headers(response.headers_mut(), status, &parts.headers);
         access.set_idempotency_status(status);
     }
@@ -182,25 +166,18 @@ fn finish(reply: Reply, rules: Rules, parts: &Parts, access: &mut AccessLog) -> 
 
 /// Returns whether the idempotency rules would protect or reject this request. This is called before routing, so the
 /// request may be malformed and the result is only an estimate.
-fn estimate_rules(config: &ConfigSnapshot, parts: &Parts) -> Rules {
+fn seems_enforced(config: &ConfigSnapshot, parts: &Parts) -> bool {
     let host_header = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let authority = parts.uri.authority().map(|authority| authority.as_str()).or(host_header).unwrap_or_default();
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
     let head = RequestHead { method: &parts.method, authority, target, headers: &parts.headers };
     let (route, admission) = config.routes.admit(&head, None);
-    rules_for(route, &admission)
+    is_enforced(route, &admission)
 }
 
-/// Whether the idempotency rules protect or reject a request.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Rules {
-    Enforced,
-    NotEnforced,
-}
-
-fn rules_for(route: &Route, admission: &Admission) -> Rules {
-    let is_enforced = route.policy.mode == Mode::Enforce && !matches!(admission, Admission::Bypass(_));
-    if is_enforced { Rules::Enforced } else { Rules::NotEnforced }
+/// Returns whether the idempotency rules protect or reject a request.
+fn is_enforced(route: &Route, admission: &Admission) -> bool {
+    route.policy.mode == Mode::Enforce && !matches!(admission, Admission::Bypass(_))
 }
 
 /// Returns the response to `OPTIONS` with `Max-Forwards: 0` (RFC 9110 §7.6.2).

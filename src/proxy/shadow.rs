@@ -15,6 +15,7 @@ use bytes::{Bytes, BytesMut};
 use http::{Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt as _;
+use hyper::upgrade::OnUpgrade;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::{
@@ -25,7 +26,7 @@ use super::{
     context::{self, InboundHead, RequestContext},
     identify::{self, Identified, from_request, with_forward_auth},
     key_forwarding, limits,
-    passthrough::{self, ForwardOutcome, Upgrade},
+    passthrough::{self, ForwardOutcome},
 };
 use crate::{
     BoxError,
@@ -89,7 +90,7 @@ pub(super) async fn forward(
     route: Arc<Route>,
     key: Option<Result<IdempotencyKey, Rejection>>,
     upload: impl Upload,
-    upgrade: Option<Upgrade>,
+    upgrade: Option<OnUpgrade>,
     access: &mut AccessLog,
 ) -> Response<Body> {
     let (sender, forwarded) = oneshot::channel();

@@ -4,7 +4,7 @@ use std::net::Ipv6Addr;
 
 use http::{HeaderMap, HeaderValue, Method, Uri, Version, header, request::Parts};
 
-use crate::upstream::{HeaderFlags, headers::list_members};
+use crate::upstream::headers::list;
 
 /// Values derived from a valid request head.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,8 +13,6 @@ pub(super) struct ValidatedHead {
     pub(super) authority: String,
     /// Whether this is an OPTIONS request with `Max-Forwards: 0`, which must not be forwarded (RFC 9110 §7.6.2).
     pub(super) is_final_recipient: bool,
-    /// Which headers that need special handling are present.
-    pub(super) header_flags: HeaderFlags,
 }
 
 /// Why a request is rejected at the HTTP level.
@@ -36,18 +34,13 @@ pub(crate) enum ProtocolError {
 ///
 /// # Errors
 /// Returns the first violation found.
-pub(super) fn validate_head(
-    parts: &Parts,
-    header_flags: HeaderFlags,
-    pseudonym: &str,
-) -> Result<ValidatedHead, ProtocolError> {
+pub(super) fn validate_head(parts: &Parts, pseudonym: &str) -> Result<ValidatedHead, ProtocolError> {
     if parts.method == Method::CONNECT {
         return Err(ProtocolError::MethodNotAllowed { close: true });
     }
-    if header_flags.has_any(HeaderFlags::TRANSFER_ENCODING) {
-        check_transfer_encoding(&parts.headers)?;
-    }
-    if header_flags.has_any(HeaderFlags::INVALID_NAME) {
+    check_transfer_encoding(&parts.headers)?;
+    // A name must be a token (RFC 9110 §5.6.2). `HeaderName` accepts a double quote, so one can arrive over HTTP/2.
+    if parts.headers.keys().any(|name| name.as_str().contains('"')) {
         return Err(ProtocolError::Invalid("a header name contains invalid characters"));
     }
     if parts.method == Method::TRACE {
@@ -55,10 +48,10 @@ pub(super) fn validate_head(
     }
     let authority = effective_authority(parts)?;
     check_target(parts)?;
-    if header_flags.has_any(HeaderFlags::VIA) && via_contains(&parts.headers, pseudonym) {
+    if via_contains(&parts.headers, pseudonym) {
         return Err(ProtocolError::Loop);
     }
-    Ok(ValidatedHead { authority, is_final_recipient: is_final_recipient(parts)?, header_flags })
+    Ok(ValidatedHead { authority, is_final_recipient: is_final_recipient(parts)? })
 }
 
 /// Accepts only a single `chunked` coding. hyper decodes only the last coding and the proxy removes the header, so any
@@ -164,7 +157,7 @@ fn check_target(parts: &Parts) -> Result<(), ProtocolError> {
 }
 
 fn via_contains(headers: &HeaderMap, pseudonym: &str) -> bool {
-    headers.get_all(header::VIA).iter().flat_map(list_members).any(|hop| {
+    list(headers, header::VIA).any(|hop| {
         let mut tokens = hop.split(u8::is_ascii_whitespace).filter(|token| !token.is_empty());
         tokens.nth(1).is_some_and(|received_by| received_by.eq_ignore_ascii_case(pseudonym.as_bytes()))
     })
@@ -203,7 +196,7 @@ mod tests {
     }
 
     fn validate(parts: &Parts) -> Result<ValidatedHead, ProtocolError> {
-        validate_head(parts, HeaderFlags::scan(&parts.headers), PSEUDONYM)
+        validate_head(parts, PSEUDONYM)
     }
 
     fn h1(method: &str, uri: &str, headers: &[(&str, &str)]) -> Result<ValidatedHead, ProtocolError> {

@@ -29,11 +29,7 @@ use tokio::{
 };
 
 use super::timeouts::Activity;
-use crate::{
-    BoxError,
-    proxy::{body::Body, response::WantsTrailers},
-    runtime::atomic_instant::AtomicInstant,
-};
+use crate::{BoxError, proxy::body::Body, runtime::atomic_instant::AtomicInstant};
 
 /// Bodies are split into chunks of one HTTP/2 frame, so that a slow reader still shows regular progress.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -169,7 +165,7 @@ impl<F: Future<Output = ()>> Future for TimedStream<F> {
 
 /// Wraps an HTTP/2 response body to report progress, and to drop trailers that the client does not want. Returns an
 /// HTTP/1 body unchanged, since hyper filters those trailers itself.
-pub(super) fn track_progress(body: Body, wants_trailers: WantsTrailers) -> Body {
+pub(super) fn track_progress(body: Body, wants_trailers: bool) -> Body {
     match StreamProgress::current() {
         Some(progress) => ProgressBody { body, rest: Bytes::new(), progress, wants_trailers }.boxed_unsync(),
         None => body,
@@ -181,7 +177,7 @@ struct ProgressBody {
     /// The part of the current frame that has not been passed to hyper.
     rest: Bytes,
     progress: Arc<StreamProgress>,
-    wants_trailers: WantsTrailers,
+    wants_trailers: bool,
 }
 
 impl http_body::Body for ProgressBody {
@@ -195,9 +191,7 @@ impl http_body::Body for ProgressBody {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => self.rest = data,
-                    Err(trailers) => {
-                        return Poll::Ready((self.wants_trailers == WantsTrailers::Yes).then_some(Ok(trailers)));
-                    }
+                    Err(trailers) => return Poll::Ready(self.wants_trailers.then_some(Ok(trailers))),
                 },
                 end => return Poll::Ready(end),
             }
@@ -251,7 +245,7 @@ mod tests {
     ) -> (impl Future<Output = ()>, mpsc::UnboundedReceiver<usize>) {
         let (sender, chunk_lengths) = mpsc::unbounded_channel();
         let reading = async move {
-            let mut body = track_progress(body, WantsTrailers::Yes);
+            let mut body = track_progress(body, true);
             while let Some(Ok(frame)) = body.frame().await {
                 sender.send(frame.data_ref().map_or(0, Bytes::len)).unwrap();
                 if window.recv().await.is_none() {
@@ -297,12 +291,8 @@ mod tests {
     #[tokio::test]
     async fn chunking_preserves_length_and_size_hint() {
         let body = body_of_length(2 * CHUNK_BYTES + 5);
-        let mut tracked = ProgressBody {
-            body,
-            rest: Bytes::new(),
-            progress: StreamProgress::new(),
-            wants_trailers: WantsTrailers::Yes,
-        };
+        let mut tracked =
+            ProgressBody { body, rest: Bytes::new(), progress: StreamProgress::new(), wants_trailers: true };
         assert_eq!(tracked.size_hint().exact(), Some(2 * CHUNK_BYTES as u64 + 5));
         let first = tracked.frame().await.unwrap().unwrap().into_data().unwrap();
         assert_eq!((first.len(), tracked.size_hint().exact()), (CHUNK_BYTES, Some(CHUNK_BYTES as u64 + 5)));

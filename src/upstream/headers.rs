@@ -3,29 +3,20 @@
 //! Hop-by-hop headers are removed (RFC 9110 §7.6.1): the standard ones, and those that `Connection` *nominates* by
 //! listing their names. Other headers keep their order and case, except that repeated headers are grouped at the first
 //! occurrence. Values are handled as bytes and need not be UTF-8.
-//!
-//! To remove headers, these functions build a new `HeaderMap`, because `HeaderMap::remove` changes the order.
-//! [`HeaderFlags`] records which kinds of header a message has, so that most messages can skip that step.
 
 pub(super) mod forwarded;
 pub(super) mod framing;
-pub(super) mod presence;
 pub(super) mod trailers;
 
 use std::{net::IpAddr, num::IntErrorKind, sync::Arc};
 
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version,
-    header::{self, GetAll},
-    request, response,
-};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version, header, request, response};
 
 pub(crate) use self::forwarded::is_forwarding;
-use self::forwarded::{HeaderEdit, ViaPseudonym};
-use super::{HeaderFlags, HostPolicy, Settings};
+use super::{HostPolicy, Settings};
 use crate::idempotency::{
     RecordId,
-    request::{is_same_name, trim_ows},
+    request::{is_same_name, remove_headers, trim_ows},
 };
 
 /// How a request reached the proxy.
@@ -40,7 +31,7 @@ pub(crate) struct ClientHop<'a> {
     /// The authority from the request target, `:authority` or `Host`. Empty if the request has none (HTTP/1.0).
     pub authority: &'a str,
     /// The name of this proxy in `Via`.
-    pub pseudonym: &'a ViaPseudonym,
+    pub pseudonym: &'a str,
     /// The HTTP version the client used.
     pub version: Version,
 }
@@ -80,7 +71,7 @@ impl From<header::MaxSizeReached> for RewriteError {
 /// [`rewrite_request`] stores them in the request extensions so that they are also removed from the trailers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NominatedHeaders {
-    names: Vec<Box<[u8]>>,
+    names: Vec<Vec<u8>>,
     /// Additional names set by [`exclude_from_trailers`]. Hyphens and underscores compare equal.
     excluded_trailers: Arc<[HeaderName]>,
 }
@@ -97,10 +88,6 @@ const HOP_BY_HOP: [&str; 8] = [
     "proxy-authorization",
 ];
 
-/// The flags for [`HOP_BY_HOP`], except `Transfer-Encoding`. `HeaderFlags::HOP_BY_HOP` covers those without their own.
-const HOP_BY_HOP_FLAGS: HeaderFlags =
-    HeaderFlags::CONNECTION.union(HeaderFlags::HOP_BY_HOP).union(HeaderFlags::UPGRADE);
-
 /// Headers that control message parsing and routing. Listing them in `Connection` does not remove them, and trailers
 /// cannot contain them.
 const FRAMING: [&str; 3] = ["host", "content-length", "transfer-encoding"];
@@ -113,125 +100,59 @@ const FRAMING: [&str; 3] = ["host", "content-length", "transfer-encoding"];
 /// - `Max-Forwards` is decremented for `OPTIONS`.
 ///
 /// Framing headers are left for [`super::Connection::send`] to set. Extensions are preserved because they record the
-/// original header case. `flags` must cover every header in `parts`.
+/// original header case.
 ///
 /// # Errors
 /// Returns an error if there are too many headers or the authority is invalid.
 pub(crate) fn rewrite_request(
     mut parts: request::Parts,
-    flags: HeaderFlags,
     hop: &ClientHop<'_>,
     kind: RequestKind,
     settings: &Settings,
 ) -> Result<request::Parts, RewriteError> {
-    let via = hop.pseudonym.via(hop.version);
-    if can_keep_request_headers(&parts, flags, hop, kind) {
-        parts.headers.try_insert(header::HOST, host_header(hop, settings)?)?;
-        parts.headers.try_append(header::VIA, via.clone())?;
-        return finish_request(parts, flags, hop, settings);
-    }
-    let received = std::mem::take(&mut parts.headers);
-    let nominated = nominated(&received);
-    // `upgrade`, `connection` and `host` replace the received headers in place. Each is taken when it is added.
-    let mut upgrade = upgrade_header(&received, hop, kind);
-    let wants_trailers = accepts_trailers(&received);
-    // `Connection` must list the hop-by-hop headers that the proxy itself sends.
-    let mut connection = match (wants_trailers, &upgrade) {
-        (false, None) => None,
-        (true, None) => Some(HeaderValue::from_static("TE")),
-        (false, Some(_)) => Some(HeaderValue::from_static("Upgrade")),
-        (true, Some(_)) => Some(HeaderValue::from_static("TE, Upgrade")),
+    let headers = &mut parts.headers;
+    let nominated = nominated(headers);
+    // The proxy sends its own values for these two hop-by-hop headers, and `Connection` must list them.
+    let upgrade = upgrade_header(headers, hop, kind);
+    let te = accepts_trailers(headers).then(|| HeaderValue::from_static("trailers"));
+    let connection = match (&te, &upgrade) {
+        (None, None) => None,
+        (Some(_), None) => Some(HeaderValue::from_static("TE")),
+        (None, Some(_)) => Some(HeaderValue::from_static("Upgrade")),
+        (Some(_), Some(_)) => Some(HeaderValue::from_static("TE, Upgrade")),
     };
-    let mut host = Some(host_header(hop, settings)?);
-
-    // Leave room for the headers that the proxy adds.
-    let mut rewritten = HeaderMap::try_with_capacity(received.keys_len() + 8)?;
-    if !received.contains_key(header::HOST)
-        && let Some(host) = host.take()
-    {
-        rewritten.try_append(header::HOST, host)?;
+    remove_headers(headers, |name| match *name {
+        header::HOST | header::CONTENT_LENGTH | header::TRANSFER_ENCODING => false,
+        header::CONNECTION => connection.is_none(),
+        header::TE => te.is_none(),
+        header::UPGRADE => upgrade.is_none(),
+        header::EXPECT | header::TRAILER if kind == RequestKind::Protected => true,
+        _ => is_hop_by_hop(name) || nominated.contains(name) || is_record_id(name) || forwarded::is_spoofed(name, hop),
+    });
+    if hop.version == Version::HTTP_2 {
+        convert_http2_values(headers)?;
     }
-    for name in received.keys() {
-        let values = received.get_all(name);
-        // `into` converts `Some(value)` to `Set(value)`, and `None` to `Drop`.
-        let edit = match *name {
-            header::HOST => host.take().into(),
-            header::CONNECTION => connection.take().into(),
-            header::TE => wants_trailers.then(|| HeaderValue::from_static("trailers")).into(),
-            header::UPGRADE => upgrade.take().into(),
-            header::CONTENT_LENGTH | header::TRANSFER_ENCODING => HeaderEdit::Keep,
-            header::EXPECT | header::TRAILER if kind == RequestKind::Protected => HeaderEdit::Drop,
-            _ if is_hop_by_hop(name) || nominated.contains(name) || is_record_id(name) => HeaderEdit::Drop,
-            header::VIA => HeaderEdit::Set(join_values(&values, ", ", Some(via.as_bytes()))?),
-            header::COOKIE if hop.version == Version::HTTP_2 => HeaderEdit::Set(join_values(&values, "; ", None)?),
-            header::MAX_FORWARDS if parts.method == Method::OPTIONS => {
-                HeaderEdit::Set(decrement_max_forwards(&received[name]))
-            }
-            _ if is_forwarding(name) => forwarded::edit(name, &values, hop, settings.forwarded)?,
-            _ => HeaderEdit::Keep,
-        };
-        match edit {
-            HeaderEdit::Drop => {}
-            HeaderEdit::Keep => {
-                for value in values {
-                    rewritten.try_append(name, trim_http2_value(value, hop)?)?;
-                }
-            }
-            HeaderEdit::Set(value) => {
-                rewritten.try_append(name, value)?;
-            }
+
+    // Inserting a header that is already present replaces its values in place.
+    set_host(headers, host_header(hop, settings)?)?;
+    for (name, value) in [(header::TE, te), (header::UPGRADE, upgrade), (header::CONNECTION, connection)] {
+        if let Some(value) = value {
+            headers.try_insert(name, value)?;
         }
     }
-    if let Some(connection) = connection {
-        rewritten.try_append(header::CONNECTION, connection)?;
+    if parts.method == Method::OPTIONS
+        && let Some(hops) = headers.get(header::MAX_FORWARDS).map(decrement_max_forwards)
+    {
+        headers.try_insert(header::MAX_FORWARDS, hops)?;
     }
-    if !rewritten.contains_key(header::VIA) {
-        rewritten.try_append(header::VIA, via.clone())?;
-    }
-    parts.headers = rewritten;
+    forwarded::add_hop(headers, hop, settings.forwarded)?;
+
     if !nominated.names.is_empty() {
         parts.extensions.insert(nominated);
     }
-    finish_request(parts, flags, hop, settings)
-}
-
-/// Adds any missing forwarding headers, and sets the target and version.
-fn finish_request(
-    mut parts: request::Parts,
-    flags: HeaderFlags,
-    hop: &ClientHop<'_>,
-    settings: &Settings,
-) -> Result<request::Parts, RewriteError> {
-    forwarded::add_forwarding_headers(hop, settings.forwarded, |name, value| {
-        let is_present = flags.has_any(HeaderFlags::FORWARDING) && parts.headers.contains_key(name);
-        if !is_present {
-            parts.headers.try_append(name, value)?;
-        }
-        Ok(())
-    })?;
     parts.uri = request_target(&parts);
     parts.version = Version::HTTP_11;
     Ok(parts)
-}
-
-/// Returns whether no received header needs removing or merging, so the map need not be rebuilt. This is the common
-/// case for direct clients.
-fn can_keep_request_headers(
-    parts: &request::Parts,
-    flags: HeaderFlags,
-    hop: &ClientHop<'_>,
-    kind: RequestKind,
-) -> bool {
-    // Without a `Connection` header, only the standard hop-by-hop headers can need removing, and `flags` covers those.
-    let mut needs_rewrite =
-        HOP_BY_HOP_FLAGS.union(HeaderFlags::VIA).union(HeaderFlags::FORWARDING).union(HeaderFlags::RECORD_ID);
-    if kind == RequestKind::Protected {
-        needs_rewrite = needs_rewrite.union(HeaderFlags::EXPECT_OR_TRAILER);
-    }
-    if parts.method == Method::OPTIONS {
-        needs_rewrite = needs_rewrite.union(HeaderFlags::MAX_FORWARDS);
-    }
-    hop.version != Version::HTTP_2 && flags.has_any(HeaderFlags::HOST) && !flags.has_any(needs_rewrite)
 }
 
 /// Rewrites an upstream response head for the client.
@@ -239,80 +160,33 @@ fn can_keep_request_headers(
 /// Removes hop-by-hop headers (except `Upgrade` on a 101) and a `Content-Length` overridden by `Transfer-Encoding` (RFC
 /// 9112 §6.3). Preserves `Trailer`, the reason phrase and header case, and does not add `Via`. The version becomes
 /// HTTP/1.1, because a truncated HTTP/1.0 response can appear complete.
-pub(super) fn rewrite_response(
-    mut parts: response::Parts,
-    flags: HeaderFlags,
-    nominated: &NominatedHeaders,
-) -> response::Parts {
+pub(super) fn rewrite_response(mut parts: response::Parts, nominated: &NominatedHeaders) -> response::Parts {
+    let (headers, is_switching) = (&mut parts.headers, parts.status == StatusCode::SWITCHING_PROTOCOLS);
+    // hyper has already rejected conflicting lengths, so keep only the first.
+    let length = list(headers, header::CONTENT_LENGTH).next().and_then(|length| HeaderValue::from_bytes(length).ok());
+    let length = length.filter(|_| !headers.contains_key(header::TRANSFER_ENCODING));
+    remove_headers(headers, |name| match *name {
+        header::CONNECTION | header::UPGRADE => !is_switching,
+        header::CONTENT_LENGTH => length.is_none(),
+        _ => is_hop_by_hop(name) || nominated.contains(name),
+    });
+    if let Some(length) = length {
+        headers.insert(header::CONTENT_LENGTH, length);
+    }
+    if is_switching && headers.contains_key(header::CONNECTION) {
+        headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    }
     parts.version = Version::HTTP_11;
-    // Most servers send `Connection` last, where removing it does not reorder the map.
-    let ends_with_connection =
-        flags.has_any(HeaderFlags::CONNECTION) && parts.headers.keys().last() == Some(&header::CONNECTION);
-    let remaining_flags = if ends_with_connection { flags.without(HeaderFlags::CONNECTION) } else { flags };
-    if can_keep_response_headers(&parts.headers, remaining_flags, nominated) {
-        if ends_with_connection {
-            parts.headers.remove(header::CONNECTION);
-        }
-        return parts;
-    }
-    let received = std::mem::take(&mut parts.headers);
-    let switching = parts.status == StatusCode::SWITCHING_PROTOCOLS;
-    let chunked = received.contains_key(header::TRANSFER_ENCODING);
-    let mut rewritten = HeaderMap::with_capacity(received.keys_len());
-    for name in received.keys() {
-        let values = received.get_all(name);
-        match *name {
-            header::CONNECTION if switching => {
-                rewritten.append(name, HeaderValue::from_static("Upgrade"));
-            }
-            header::UPGRADE if switching => {
-                values.iter().for_each(|value| {
-                    rewritten.append(name, value.clone());
-                });
-            }
-            header::CONTENT_LENGTH if chunked => {}
-            header::CONTENT_LENGTH => {
-                // hyper has already rejected conflicting lengths, so keep only the first.
-                if let Some(length) = values.iter().flat_map(list_members).next()
-                    && let Ok(length) = HeaderValue::from_bytes(length)
-                {
-                    rewritten.append(name, length);
-                }
-            }
-            _ if is_hop_by_hop(name) || nominated.contains(name) => {}
-            _ => values.iter().for_each(|value| {
-                rewritten.append(name, value.clone());
-            }),
-        }
-    }
-    parts.headers = rewritten;
     parts
-}
-
-/// Returns whether the response has no hop-by-hop headers and at most one numeric `Content-Length`.
-fn can_keep_response_headers(headers: &HeaderMap, flags: HeaderFlags, nominated: &NominatedHeaders) -> bool {
-    if flags.has_any(HOP_BY_HOP_FLAGS.union(HeaderFlags::TRANSFER_ENCODING)) || !nominated.names.is_empty() {
-        return false;
-    }
-    let mut lengths = headers.get_all(header::CONTENT_LENGTH).iter();
-    let is_numeric = lengths.next().is_none_or(|length| length.as_bytes().iter().all(u8::is_ascii_digit));
-    is_numeric && lengths.next().is_none()
 }
 
 /// Returns the names listed in `Connection`, other than `close` and the standard hop-by-hop and framing headers.
 pub(crate) fn nominated(headers: &HeaderMap) -> NominatedHeaders {
-    let values = headers.get_all(header::CONNECTION);
-    let mut names = Vec::new();
-    for member in values.iter().flat_map(list_members) {
-        let equals = |known: &str| member.eq_ignore_ascii_case(known.as_bytes());
-        // Check the two most common values first.
-        let known =
-            equals("keep-alive") || equals("close") || HOP_BY_HOP.iter().chain(&FRAMING).any(|known| equals(known));
-        if !known {
-            names.push(member.to_ascii_lowercase().into_boxed_slice());
-        }
-    }
-    NominatedHeaders { names, excluded_trailers: Arc::default() }
+    let is_known = |member: &[u8]| {
+        HOP_BY_HOP.iter().chain(&FRAMING).chain(&["close"]).any(|known| member.eq_ignore_ascii_case(known.as_bytes()))
+    };
+    let names = list(headers, header::CONNECTION).filter(|name| !is_known(name)).map(<[u8]>::to_ascii_lowercase);
+    NominatedHeaders { names: names.collect(), excluded_trailers: Arc::default() }
 }
 
 /// Marks `names`, and their spellings with underscores, for removal from the request's trailers. An upstream that
@@ -323,7 +197,7 @@ pub(crate) fn exclude_from_trailers(head: &mut request::Parts, names: &Arc<[Head
 
 impl NominatedHeaders {
     pub(super) fn contains(&self, name: &HeaderName) -> bool {
-        self.names.iter().any(|nominated| **nominated == *name.as_str().as_bytes())
+        self.names.iter().any(|nominated| nominated == name.as_str().as_bytes())
     }
 
     fn is_excluded_trailer(&self, name: &HeaderName) -> bool {
@@ -336,15 +210,17 @@ pub(crate) fn list_members(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
     value.as_bytes().split(|byte| *byte == b',').map(trim_ows).filter(|member| !member.is_empty())
 }
 
-/// Joins `values`, followed by `last`, into one header value.
-fn join_values(
-    values: &GetAll<'_, HeaderValue>,
-    separator: &str,
-    last: Option<&[u8]>,
-) -> Result<HeaderValue, RewriteError> {
-    let lines: Vec<&[u8]> =
-        values.iter().map(|value| trim_ows(value.as_bytes())).chain(last).filter(|line| !line.is_empty()).collect();
-    header_value(lines.join(separator.as_bytes()))
+/// Returns the [`list_members`] of all lines of the header `name`.
+pub(crate) fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
+    headers.get_all(name).into_iter().flat_map(list_members)
+}
+
+/// Joins the lines of the header `name`, followed by `last` unless that is empty, into one line.
+fn join_lines(headers: &mut HeaderMap, name: HeaderName, separator: &str, last: &str) -> Result<(), RewriteError> {
+    let lines = headers.get_all(&name).into_iter().map(|line| trim_ows(line.as_bytes())).chain([last.as_bytes()]);
+    let joined = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join(separator.as_bytes());
+    headers.try_insert(name, header_value(joined)?)?;
+    Ok(())
 }
 
 /// Converts `bytes` to a header value. Any failure is reported as an invalid authority, because all other inputs have
@@ -361,14 +237,26 @@ fn is_hop_by_hop(name: &HeaderName) -> bool {
     is_one_of(name, &HOP_BY_HOP)
 }
 
-/// Trims surrounding whitespace, which can arrive over HTTP/2 but cannot be represented in HTTP/1.1.
-fn trim_http2_value(value: &HeaderValue, hop: &ClientHop<'_>) -> Result<HeaderValue, RewriteError> {
-    let padded = hop.version == Version::HTTP_2 && trim_ows(value.as_bytes()).len() != value.len();
-    if padded { header_value(trim_ows(value.as_bytes()).to_vec()) } else { Ok(value.clone()) }
+/// Trims surrounding whitespace and joins `Cookie` lines (RFC 9113 §8.2.3). HTTP/1.1 can represent neither.
+fn convert_http2_values(headers: &mut HeaderMap) -> Result<(), RewriteError> {
+    for value in headers.values_mut().filter(|value| trim_ows(value.as_bytes()).len() != value.len()) {
+        *value = header_value(trim_ows(value.as_bytes()).to_vec())?;
+    }
+    if headers.contains_key(header::COOKIE) { join_lines(headers, header::COOKIE, "; ", "") } else { Ok(()) }
+}
+
+/// Replaces `Host`, or adds it as the first header (RFC 9110 §7.2).
+fn set_host(headers: &mut HeaderMap, host: HeaderValue) -> Result<(), RewriteError> {
+    let others = (!headers.contains_key(header::HOST)).then(|| std::mem::take(headers));
+    headers.try_insert(header::HOST, host)?;
+    for (name, value) in others.iter().flatten() {
+        headers.try_append(name, value.clone())?;
+    }
+    Ok(())
 }
 
 fn accepts_trailers(headers: &HeaderMap) -> bool {
-    headers.get_all(header::TE).iter().flat_map(list_members).any(|coding| coding.eq_ignore_ascii_case(b"trailers"))
+    list(headers, header::TE).any(|coding| coding.eq_ignore_ascii_case(b"trailers"))
 }
 
 /// Returns the `Upgrade` value to forward, without `h2c`, or `None` if the request may not upgrade.
@@ -376,9 +264,7 @@ fn upgrade_header(headers: &HeaderMap, hop: &ClientHop<'_>, kind: RequestKind) -
     if kind != (RequestKind::Streamed { upgrade: true }) || hop.version != Version::HTTP_11 {
         return None;
     }
-    let offered = headers.get_all(header::UPGRADE);
-    let offered: Vec<&[u8]> =
-        offered.iter().flat_map(list_members).filter(|protocol| !protocol.eq_ignore_ascii_case(b"h2c")).collect();
+    let offered: Vec<_> = list(headers, header::UPGRADE).filter(|name| !name.eq_ignore_ascii_case(b"h2c")).collect();
     if offered.is_empty() { None } else { HeaderValue::from_bytes(&offered.join(&b", "[..])).ok() }
 }
 
@@ -431,9 +317,7 @@ fn is_record_id(name: &HeaderName) -> bool {
 
 /// Adds `Idempotency-Record-Id` to a rewritten request. Returns `None` if `headers` is full.
 pub(crate) fn insert_record_id(headers: &mut HeaderMap, id: &RecordId) -> Option<()> {
-    let mut digits = [0; 64];
-    hex::encode_to_slice(id.0, &mut digits).ok()?;
-    let value = HeaderValue::from_bytes(&digits).ok()?;
+    let value = HeaderValue::try_from(id.to_string()).ok()?;
     headers.try_insert(const { HeaderName::from_static(RECORD_ID) }, value).ok().map(drop)
 }
 
@@ -504,12 +388,11 @@ mod tests {
                 trusted: self.trusted,
                 scheme: "http",
                 authority: self.authority,
-                pseudonym: &ViaPseudonym::new("proxy").unwrap(),
+                pseudonym: "proxy",
                 version: self.version,
             };
             let parts = self.parts(lines);
-            let flags = HeaderFlags::scan(&parts.headers);
-            rewrite_request(parts, flags, &hop, self.kind, &self.settings).unwrap()
+            rewrite_request(parts, &hop, self.kind, &self.settings).unwrap()
         }
 
         /// Returns the rewritten header lines, without the default `Host` and `Via`.
@@ -529,9 +412,8 @@ mod tests {
         let mut response = Response::builder().status(status).body(()).unwrap();
         *response.headers_mut() = Case::new().parts(lines).headers;
         let parts = response.into_parts().0;
-        let flags = HeaderFlags::scan(&parts.headers);
         let nominated = nominated(&parts.headers);
-        header_lines(&rewrite_response(parts, flags, &nominated).headers)
+        header_lines(&rewrite_response(parts, &nominated).headers)
     }
 
     #[test]
@@ -800,11 +682,10 @@ mod tests {
             trusted: false,
             scheme: "http",
             authority: "a\r\nX-Injected: 1",
-            pseudonym: &ViaPseudonym::new("proxy").unwrap(),
+            pseudonym: "proxy",
             version: Version::HTTP_11,
         };
-        let result =
-            rewrite_request(Case::new().parts(&[]), HeaderFlags::default(), &hop, STREAMED, &Case::new().settings);
+        let result = rewrite_request(Case::new().parts(&[]), &hop, STREAMED, &Case::new().settings);
         assert_eq!(result.unwrap_err(), RewriteError::InvalidAuthority);
     }
 

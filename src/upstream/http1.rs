@@ -33,7 +33,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker, task_tracker::TaskTracker
 
 use self::tracked_io::{WriteProgress, WriteTracker};
 use super::{
-    HeaderFlags, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
+    RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
     body::{HeldConnection, TrackedBody},
     headers::{self, NominatedHeaders, framing},
 };
@@ -134,11 +134,10 @@ impl Http1Checkout {
                 "the upstream closed the connection or sent unexpected data before the request was sent",
             ));
         }
-        let flags = HeaderFlags::scan(request.headers());
-        if framing::set_framing(&mut request, flags).is_err() {
+        if framing::set_framing(&mut request).is_err() {
             return Err(unsent_error(request, "too many headers"));
         }
-        let request_info = RequestInfo::new(&request, flags);
+        let request_info = RequestInfo::new(&request);
         // The block keeps the request out of this future's state, so the future stays small.
         let sending = {
             // The header names that the client listed in `Connection`. They are also removed from the trailers.
@@ -180,29 +179,21 @@ impl Http1Checkout {
             return Err(Box::pin(self.close_with_error(reason, Duration::ZERO)).await);
         }
         let (head, body) = response.into_parts();
-        let flags = HeaderFlags::scan(&head.headers);
-        if let Err(reason) = request_info.validate_response(&head, flags) {
+        if let Err(reason) = request_info.validate_response(&head) {
             return Err(SendError { state: SendState::ResponseLost, request: None, source: reason.into() });
         }
         let Self { mut connection, pool } = *self;
         // The names that the upstream lists in `Connection` are hop-by-hop, so they are not forwarded.
-        let nominated = if flags.has_any(HeaderFlags::CONNECTION) {
-            headers::nominated(&head.headers)
-        } else {
-            NominatedHeaders::default()
-        };
+        let nominated = headers::nominated(&head.headers);
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
             connection.detach();
-            return Ok(Response::from_parts(
-                headers::rewrite_response(head, flags, &nominated),
-                UpstreamBody::detached(body),
-            ));
+            return Ok(Response::from_parts(headers::rewrite_response(head, &nominated), UpstreamBody::detached(body)));
         }
         let connection_auth =
-            request_info.connection_auth || uses_connection_auth(&head.headers, flags, &header::WWW_AUTHENTICATE);
+            request_info.connection_auth || uses_connection_auth(&head.headers, header::WWW_AUTHENTICATE);
         let is_error = head.status.is_client_error() || head.status.is_server_error();
         let is_sent = connection.tracker.is_sent();
-        let stays_open = is_persistent(&head, flags);
+        let stays_open = is_persistent(&head);
         connection.after_response = if stays_open && is_sent && !connection_auth {
             AfterResponse::Reuse
         } else if stays_open && !is_sent && connection.tracker.has_permit() && !is_error {
@@ -213,10 +204,8 @@ impl Http1Checkout {
         } else {
             AfterResponse::Close
         };
-        // The `HOP_BY_HOP` flag covers `Keep-Alive`.
-        let advertised = if flags.has_any(HeaderFlags::HOP_BY_HOP) { parse_keep_alive(&head.headers) } else { None };
-        connection.keep_alive = advertised.unwrap_or(IDLE_TIMEOUT);
-        let head = headers::rewrite_response(head, flags, &nominated);
+        connection.keep_alive = parse_keep_alive(&head.headers).unwrap_or(IDLE_TIMEOUT);
+        let head = headers::rewrite_response(head, &nominated);
         Ok(Response::from_parts(head, UpstreamBody::new(body, Box::new(Http1Exchange { connection, pool }), nominated)))
     }
 
@@ -229,19 +218,15 @@ impl Http1Checkout {
 }
 
 impl RequestInfo {
-    fn new(request: &Request<RequestBody>, flags: HeaderFlags) -> Self {
-        let mut upgrade = Vec::new();
-        if flags.has_any(HeaderFlags::UPGRADE) {
-            let protocols = request.headers().get_all(header::UPGRADE);
-            upgrade.extend(protocols.iter().flat_map(headers::list_members).map(<[u8]>::to_ascii_lowercase));
-        }
-        let connection_auth = uses_connection_auth(request.headers(), flags, &header::AUTHORIZATION);
+    fn new(request: &Request<RequestBody>) -> Self {
+        let upgrade = headers::list(request.headers(), header::UPGRADE).map(<[u8]>::to_ascii_lowercase).collect();
+        let connection_auth = uses_connection_auth(request.headers(), header::AUTHORIZATION);
         Self { method: request.method().clone(), upgrade, connection_auth }
     }
 
-    fn validate_response(&self, head: &response::Parts, flags: HeaderFlags) -> Result<(), &'static str> {
+    fn validate_response(&self, head: &response::Parts) -> Result<(), &'static str> {
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
-            let mut chosen = head.headers.get_all(header::UPGRADE).iter().flat_map(headers::list_members).peekable();
+            let mut chosen = headers::list(&head.headers, header::UPGRADE).peekable();
             let was_offered =
                 chosen.peek().is_some() && chosen.all(|protocol| self.upgrade.contains(&protocol.to_ascii_lowercase()));
             return if was_offered {
@@ -250,14 +235,10 @@ impl RequestInfo {
                 Err("the upstream switched to a protocol that the request did not offer")
             };
         }
-        if !flags.has_any(HeaderFlags::TRANSFER_ENCODING) {
-            return Ok(());
-        }
         let bodyless = self.method == Method::HEAD
             || head.status == StatusCode::NO_CONTENT
             || head.status == StatusCode::NOT_MODIFIED;
-        let codings = head.headers.get_all(header::TRANSFER_ENCODING);
-        let mut codings = codings.iter().flat_map(headers::list_members);
+        let mut codings = headers::list(&head.headers, header::TRANSFER_ENCODING);
         match (codings.next(), codings.next()) {
             (None, _) => Ok(()),
             (Some(coding), None) if coding.eq_ignore_ascii_case(b"chunked") => Ok(()),
@@ -272,21 +253,18 @@ fn unsent_error(request: Box<Request<RequestBody>>, reason: &'static str) -> Sen
 }
 
 /// Returns whether the response allows the connection to be reused.
-fn is_persistent(head: &response::Parts, flags: HeaderFlags) -> bool {
-    let options = || head.headers.get_all(header::CONNECTION).iter().flat_map(headers::list_members);
-    let closes = flags.has_any(HeaderFlags::CONNECTION) && options().any(|name| name.eq_ignore_ascii_case(b"close"));
+fn is_persistent(head: &response::Parts) -> bool {
+    let closes = headers::list(&head.headers, header::CONNECTION).any(|name| name.eq_ignore_ascii_case(b"close"));
     head.version == Version::HTTP_11 && !closes
 }
 
 /// Returns whether header `name` uses NTLM or Negotiate. These schemes authenticate the connection, so it must not be
 /// reused for another caller.
-fn uses_connection_auth(headers: &HeaderMap, flags: HeaderFlags, name: &HeaderName) -> bool {
-    let is_connection_scheme = |member: &[u8]| {
+fn uses_connection_auth(headers: &HeaderMap, name: HeaderName) -> bool {
+    headers::list(headers, name).any(|member| {
         let scheme = member.split(|byte| *byte == b' ').next().unwrap_or_default();
         scheme.eq_ignore_ascii_case(b"ntlm") || scheme.eq_ignore_ascii_case(b"negotiate")
-    };
-    flags.has_any(HeaderFlags::CREDENTIALS)
-        && headers.get_all(name).iter().flat_map(headers::list_members).any(is_connection_scheme)
+    })
 }
 
 /// Returns the maximum idle time implied by `Keep-Alive: timeout=N`. Subtracts one second, or half of N if that is

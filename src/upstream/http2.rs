@@ -26,7 +26,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    ConnectError, HeaderFlags, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
+    ConnectError, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
     body::{HeldConnection, TrackedBody},
     headers::{self, NominatedHeaders},
     http1::IDLE_TIMEOUT,
@@ -199,9 +199,8 @@ impl Http2Stream {
         match self.connection.sender.clone().try_send_request(request).await {
             Ok(response) => {
                 let (head, body) = response.into_parts();
-                let flags = HeaderFlags::scan(&head.headers);
                 let nominated = headers::nominated(&head.headers);
-                let head = headers::rewrite_response(head, flags, &nominated);
+                let head = headers::rewrite_response(head, &nominated);
                 Ok(Response::from_parts(head, UpstreamBody::new(body, Box::new(self), nominated)))
             }
             // hyper returns the request only if it never started sending it.

@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderName, header};
 
 use crate::idempotency::{
     policy::{ScopeRules, ScopeSource},
-    request::{filter_headers, is_same_name},
+    request::{is_same_name, remove_headers},
 };
 
 #[rustfmt::skip]
@@ -150,31 +150,15 @@ fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: 
     kind == Kind::Credential && (rules.sources.is_empty() || rules.sources.iter().any(is_verified_by))
 }
 
-/// Whether a peer is in `server.trusted_proxies`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PeerTrust {
-    /// It may set identity headers.
-    Trusted,
-    /// It may not.
-    Untrusted,
-}
-
-/// Returns `headers` without the identity headers that this peer may not set, or `None` if there are none to remove.
+/// Removes the identity headers that a peer may not set.
 ///
 /// `names` are the headers that `scope` lists as `trusted-header:NAME`. To prevent spoofing, they are removed unless
 /// the peer is in `server.trusted_proxies`. Aliases that differ only in `_` and `-` are always removed: many servers
 /// treat them as the same header, and a trusted proxy may forward them from a client.
-pub(crate) fn strip_untrusted_headers(headers: &HeaderMap, names: &[HeaderName], peer: PeerTrust) -> Option<HeaderMap> {
-    let is_untrusted = |name: &HeaderName| {
-        names.iter().any(|listed| {
-            let is_allowed = peer == PeerTrust::Trusted && name == listed;
-            is_same_name(name.as_str(), listed.as_str()) && !is_allowed
-        })
-    };
-    if names.is_empty() || !headers.keys().any(is_untrusted) {
-        return None;
-    }
-    Some(filter_headers(headers, |name| !is_untrusted(name)))
+pub(crate) fn strip_untrusted_headers(headers: &mut HeaderMap, names: &[HeaderName], is_trusted: bool) {
+    remove_headers(headers, |name| {
+        names.iter().any(|listed| is_same_name(name.as_str(), listed.as_str()) && !(is_trusted && name == listed))
+    });
 }
 
 #[cfg(test)]
@@ -239,33 +223,31 @@ mod tests {
         lines.iter().map(line).collect()
     }
 
-    fn remaining(name: &'static str, trusted: PeerTrust) -> Vec<String> {
-        let filtered = strip_untrusted_headers(&headers(&HEADERS), &[HeaderName::from_static(name)], trusted)
-            .expect("at least one header is removed");
+    fn stripped(mut headers: HeaderMap, names: &[HeaderName], is_trusted: bool) -> HeaderMap {
+        strip_untrusted_headers(&mut headers, names, is_trusted);
+        headers
+    }
+
+    fn remaining(name: &'static str, is_trusted: bool) -> Vec<String> {
+        let filtered = stripped(headers(&HEADERS), &[HeaderName::from_static(name)], is_trusted);
         filtered.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect()
     }
 
     #[test]
     fn untrusted_header_and_all_aliases_are_removed() {
-        assert_eq!(remaining("x-user-id", PeerTrust::Untrusted), ["host: a", "accept: c", "x-user-id2: e"]);
-        assert_eq!(
-            remaining("x-user-id", PeerTrust::Trusted),
-            ["host: a", "x-user-id: alice", "accept: c", "x-user-id2: e"]
-        );
+        assert_eq!(remaining("x-user-id", false), ["host: a", "accept: c", "x-user-id2: e"]);
+        assert_eq!(remaining("x-user-id", true), ["host: a", "x-user-id: alice", "accept: c", "x-user-id2: e"]);
         // If the configured name has underscores, the hyphenated spelling is the alias.
-        assert_eq!(
-            remaining("x_user_id", PeerTrust::Trusted),
-            ["host: a", "accept: c", "x_user_id: d", "x-user-id2: e"]
-        );
+        assert_eq!(remaining("x_user_id", true), ["host: a", "accept: c", "x_user_id: d", "x-user-id2: e"]);
     }
 
     #[test]
-    fn returns_none_when_nothing_is_removed() {
+    fn only_listed_headers_are_removed() {
         let name = [HeaderName::from_static("x-user")];
-        assert_eq!(strip_untrusted_headers(&headers(&HEADERS), &name, PeerTrust::Untrusted), None);
-        assert_eq!(strip_untrusted_headers(&headers(&HEADERS), &[], PeerTrust::Untrusted), None);
+        assert_eq!(stripped(headers(&HEADERS), &name, false), headers(&HEADERS));
+        assert_eq!(stripped(headers(&HEADERS), &[], false), headers(&HEADERS));
         let proxied = headers(&[("x-user", "alice"), ("x-user", "bob")]);
-        assert_eq!(strip_untrusted_headers(&proxied, &name, PeerTrust::Trusted), None);
-        assert_eq!(strip_untrusted_headers(&proxied, &name, PeerTrust::Untrusted), Some(HeaderMap::new()));
+        assert_eq!(stripped(proxied.clone(), &name, true), proxied);
+        assert_eq!(stripped(proxied, &name, false), HeaderMap::new());
     }
 }

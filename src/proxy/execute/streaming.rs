@@ -105,10 +105,12 @@ impl StreamingBody {
                 );
                 Poll::Ready(Some(Err(error)))
             }
-            Poll::Ready(Some(Ok(frame))) => Poll::Ready(Some(Ok(match frame.into_trailers() {
-                Ok(trailers) => Frame::trailers(response::strip_idempotency_headers(trailers)),
-                Err(frame) => frame,
-            }))),
+            Poll::Ready(Some(Ok(mut frame))) => {
+                if let Some(trailers) = frame.trailers_mut() {
+                    response::strip_idempotency_headers(trailers);
+                }
+                Poll::Ready(Some(Ok(frame)))
+            }
             Poll::Ready(None) => Poll::Ready(None),
         }
     }

@@ -287,7 +287,7 @@ impl UpstreamCall<'_> {
     async fn read_body(&mut self, response: Response<UpstreamBody>) -> UpstreamResult {
         failpoint::hit(Point::ResponseHead);
         let (mut head, body) = response.into_parts();
-        head.headers = response::strip_idempotency_headers(head.headers);
+        response::strip_idempotency_headers(&mut head.headers);
         let may_stream = self.may_stream(&head, &body);
         let mut buffer = ResponseBuffer::new(body, self.policy.max_response_body, &self.proxy.memory);
         let (stall_timeout, shutdown) = (self.policy.response_timeout, &self.proxy.shutdown);

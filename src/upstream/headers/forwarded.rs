@@ -5,66 +5,14 @@
 
 use std::net::IpAddr;
 
-use http::{
-    HeaderName, HeaderValue, Version,
-    header::{GetAll, InvalidHeaderValue},
-};
+use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
 
-use super::{ClientHop, RewriteError, header_value, join_values};
+use super::{ClientHop, RewriteError, header_value, join_lines};
 use crate::{idempotency::request::is_same_name, upstream::ForwardedStyle};
 
-const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-
-/// The name of this proxy in `Via` (RFC 9110 §7.6.3), with precomputed header values.
-#[derive(Clone, Debug)]
-pub(crate) struct ViaPseudonym {
-    name: String,
-    /// The `Via` values for requests received over HTTP/1.0, HTTP/1.1 and HTTP/2.
-    values: [HeaderValue; 3],
-}
-
-impl ViaPseudonym {
-    /// Precomputes the `Via` values that identify this proxy as `name`.
-    ///
-    /// # Errors
-    /// Returns an error if `name` is not valid in a header value.
-    pub(crate) fn new(name: &str) -> Result<Self, InvalidHeaderValue> {
-        let line = |version: &str| HeaderValue::from_str(&[version, " ", name].concat());
-        Ok(Self { name: name.to_owned(), values: [line("1.0")?, line("1.1")?, line("2.0")?] })
-    }
-
-    /// Returns the proxy's name, without the HTTP version that precedes it in `Via`.
-    pub(crate) fn as_str(&self) -> &str {
-        &self.name
-    }
-
-    /// Returns this proxy's `Via` entry for a request received over `version`.
-    pub(super) fn via(&self, version: Version) -> &HeaderValue {
-        let [http10, http11, http2] = &self.values;
-        match version {
-            Version::HTTP_10 => http10,
-            Version::HTTP_2 => http2,
-            _ => http11,
-        }
-    }
-}
-
-/// The action to take on all values of a received header.
-pub(super) enum HeaderEdit {
-    Drop,
-    Keep,
-    /// Replace all of the header's values with this one.
-    Set(HeaderValue),
-}
-
-impl From<Option<HeaderValue>> for HeaderEdit {
-    fn from(line: Option<HeaderValue>) -> Self {
-        line.map_or(Self::Drop, Self::Set)
-    }
-}
 
 /// Returns whether `name` is `Forwarded`, `X-Forwarded*` or `X-Real-IP`, treating underscores as hyphens.
 pub(crate) fn is_forwarding(name: &HeaderName) -> bool {
@@ -75,45 +23,33 @@ pub(crate) fn is_forwarding(name: &HeaderName) -> bool {
         || name.get(..PREFIX.len()).is_some_and(|start| is_same_name(start, PREFIX))
 }
 
-/// Returns the edit for a received forwarding header. A trusted peer's values are preserved, and this hop is appended
-/// to `X-Forwarded-For` or `Forwarded` according to `style`.
-pub(super) fn edit(
-    name: &HeaderName,
-    values: &GetAll<'_, HeaderValue>,
-    hop: &ClientHop<'_>,
-    style: ForwardedStyle,
-) -> Result<HeaderEdit, RewriteError> {
-    if !hop.trusted || name.as_str().contains('_') {
-        return Ok(HeaderEdit::Drop);
-    }
-    let own_entry = match style {
-        ForwardedStyle::XForwarded | ForwardedStyle::Both if *name == FOR => hop.peer.map(format_ip),
-        ForwardedStyle::Forwarded | ForwardedStyle::Both if *name == FORWARDED => Some(forwarded_element(hop)),
-        ForwardedStyle::XForwarded | ForwardedStyle::Forwarded | ForwardedStyle::Both | ForwardedStyle::None => None,
-    };
-    match own_entry {
-        Some(own_entry) => Ok(HeaderEdit::Set(join_values(values, ", ", Some(own_entry.as_bytes()))?)),
-        None => Ok(HeaderEdit::Keep),
-    }
+/// Returns whether `name` is a forwarding header that the peer of `hop` may not set.
+pub(super) fn is_spoofed(name: &HeaderName, hop: &ClientHop<'_>) -> bool {
+    is_forwarding(name) && (!hop.trusted || name.as_str().contains('_'))
 }
 
-/// Calls `insert` with each forwarding header that `style` requires. `insert` must skip one that is already present.
-pub(super) fn add_forwarding_headers(
-    hop: &ClientHop<'_>,
-    style: ForwardedStyle,
-    mut insert: impl FnMut(&HeaderName, HeaderValue) -> Result<(), RewriteError>,
-) -> Result<(), RewriteError> {
+/// Adds this hop to `Via` (RFC 9110 §7.6.3), and to the forwarding headers that `style` requires. The values that a
+/// trusted peer has sent are preserved.
+pub(super) fn add_hop(headers: &mut HeaderMap, hop: &ClientHop<'_>, style: ForwardedStyle) -> Result<(), RewriteError> {
+    let version = match hop.version {
+        Version::HTTP_10 => "1.0 ",
+        Version::HTTP_2 => "2.0 ",
+        _ => "1.1 ",
+    };
+    join_lines(headers, header::VIA, ", ", &[version, hop.pseudonym].concat())?;
     if matches!(style, ForwardedStyle::XForwarded | ForwardedStyle::Both) {
         if let Some(peer) = hop.peer {
-            insert(&FOR, header_value(format_ip(peer).into_bytes())?)?;
+            join_lines(headers, FOR, ", ", &peer.to_canonical().to_string())?;
         }
-        if !hop.authority.is_empty() {
-            insert(&HOST, header_value(hop.authority.into())?)?;
+        if !hop.authority.is_empty() && !headers.contains_key(HOST) {
+            headers.try_insert(HOST, header_value(hop.authority.into())?)?;
         }
-        insert(&PROTO, HeaderValue::from_static(hop.scheme))?;
+        if !headers.contains_key(PROTO) {
+            headers.try_insert(PROTO, HeaderValue::from_static(hop.scheme))?;
+        }
     }
     if matches!(style, ForwardedStyle::Forwarded | ForwardedStyle::Both) {
-        insert(&FORWARDED, header_value(forwarded_element(hop).into_bytes())?)?;
+        join_lines(headers, header::FORWARDED, ", ", &forwarded_element(hop))?;
     }
     Ok(())
 }
@@ -128,10 +64,6 @@ fn forwarded_element(hop: &ClientHop<'_>) -> String {
     let host =
         if hop.authority.is_empty() { String::new() } else { format!(";host={}", quote_if_needed(hop.authority)) };
     format!("for={client}{host};proto={}", hop.scheme)
-}
-
-fn format_ip(peer: IpAddr) -> String {
-    peer.to_canonical().to_string()
 }
 
 /// Returns `value` unchanged if it is a token, and as a quoted string otherwise.

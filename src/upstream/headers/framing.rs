@@ -7,29 +7,25 @@ use http::{
 };
 use http_body::Body;
 
-use crate::upstream::{HeaderFlags, RequestBody};
+use crate::upstream::RequestBody;
 
 /// Replaces any `Content-Length` and `Transfer-Encoding` with the one header that matches the body, keeping its
-/// position. Without this, hyper would drop a GET body of unknown length. `flags` must describe the request's headers.
+/// position. Without this, hyper would drop a GET body of unknown length.
 ///
 /// # Errors
 /// Returns an error if the header map is full.
-pub(crate) fn set_framing(request: &mut Request<RequestBody>, flags: HeaderFlags) -> Result<(), MaxSizeReached> {
+pub(crate) fn set_framing(request: &mut Request<RequestBody>) -> Result<(), MaxSizeReached> {
     let length = if request.body().is_end_stream() { Some(0) } else { request.body().size_hint().exact() };
     // An empty body needs a length only if the client sent one or the method normally has a body (RFC 9110 §8.6).
     let expects_body = matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
     let headers = request.headers_mut();
-    let has_framing = flags.has_any(HeaderFlags::CONTENT_LENGTH.union(HeaderFlags::TRANSFER_ENCODING));
-    let (name, value) = match length {
+    let has_framing = headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING);
+    let (name, value, other) = match length {
         Some(0) if !has_framing && !expects_body => return Ok(()),
-        // Fast path: the header is already correct.
-        Some(length) if !flags.has_any(HeaderFlags::TRANSFER_ENCODING) && has_content_length(headers, length) => {
-            return Ok(());
-        }
-        Some(length) => (CONTENT_LENGTH, HeaderValue::from(length)),
-        None => (TRANSFER_ENCODING, HeaderValue::from_static("chunked")),
+        Some(length) => (CONTENT_LENGTH, HeaderValue::from(length), TRANSFER_ENCODING),
+        None => (TRANSFER_ENCODING, HeaderValue::from_static("chunked"), CONTENT_LENGTH),
     };
-    if has_framing {
+    if headers.contains_key(other) {
         *headers = replace_framing(headers, &name, &value);
     } else {
         headers.try_insert(name, value)?;
@@ -37,27 +33,16 @@ pub(crate) fn set_framing(request: &mut Request<RequestBody>, flags: HeaderFlags
     Ok(())
 }
 
-/// Returns whether there is exactly one `Content-Length`, equal to `length` in canonical decimal form.
-fn has_content_length(headers: &HeaderMap, length: u64) -> bool {
-    let mut lines = headers.get_all(CONTENT_LENGTH).iter();
-    let Some(line) = lines.next() else { return false };
-    let digits = line.as_bytes();
-    let is_canonical = digits.iter().all(u8::is_ascii_digit) && (digits.len() == 1 || !digits.starts_with(b"0"));
-    is_canonical && line.to_str().is_ok_and(|text| text.parse() == Ok(length)) && lines.next().is_none()
-}
-
 /// Replaces `Content-Length` and `Transfer-Encoding` with `name: value`. Builds a new map because `HeaderMap::remove`
 /// changes the order of the remaining headers.
 fn replace_framing(received: &HeaderMap, name: &HeaderName, value: &HeaderValue) -> HeaderMap {
     let mut framed = HeaderMap::with_capacity(received.keys_len());
-    for received_name in received.keys() {
+    for (received_name, received_value) in received {
         if received_name == CONTENT_LENGTH || received_name == TRANSFER_ENCODING {
             // If both headers are present, the second insert overwrites the first in place.
             framed.insert(name, value.clone());
         } else {
-            for value in received.get_all(received_name) {
-                framed.append(received_name, value.clone());
-            }
+            framed.append(received_name, received_value.clone());
         }
     }
     framed
@@ -88,8 +73,7 @@ mod tests {
         for (name, value) in lines {
             request.headers_mut().append(HeaderName::from_bytes(name.as_bytes()).unwrap(), value.parse().unwrap());
         }
-        let flags = HeaderFlags::scan(request.headers());
-        set_framing(&mut request, flags).unwrap();
+        set_framing(&mut request).unwrap();
         request.headers().iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect()
     }
 

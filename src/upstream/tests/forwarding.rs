@@ -9,10 +9,7 @@ use tokio::io::DuplexStream;
 use super::*;
 use crate::{
     BoxError,
-    upstream::{
-        HeaderFlags,
-        headers::{ClientHop, RequestKind, rewrite_request},
-    },
+    upstream::headers::{ClientHop, RequestKind, rewrite_request},
 };
 
 async fn forward(request: Request<Incoming>, upstream: &Upstream, kind: RequestKind) -> Response<UpstreamBody> {
@@ -22,12 +19,11 @@ async fn forward(request: Request<Incoming>, upstream: &Upstream, kind: RequestK
         trusted: false,
         scheme: "http",
         authority: &authority,
-        pseudonym: &ViaPseudonym::new("proxy").unwrap(),
+        pseudonym: "proxy",
         version: request.version(),
     };
     let (parts, body) = request.into_parts();
-    let flags = HeaderFlags::scan(&parts.headers);
-    let parts = rewrite_request(parts, flags, &hop, kind, upstream.settings()).unwrap();
+    let parts = rewrite_request(parts, &hop, kind, upstream.settings()).unwrap();
     let body = match kind {
         RequestKind::Protected => full_body(body.collect().await.unwrap().to_bytes()),
         RequestKind::Streamed { .. } => body.map_err(BoxError::from).boxed_unsync(),
