@@ -429,7 +429,7 @@ impl Connection {
     pub fn with_permit(mut self, permit: &UpstreamPermit) -> Self {
         match &mut self.inner {
             ConnectionKind::Http1(checkout) => checkout.hold_permit(permit.clone()),
-            ConnectionKind::Http2(stream) => stream.hold_permit(permit.clone()),
+            ConnectionKind::Http2(stream) => stream.permit = Some(permit.clone()),
         }
         self
     }

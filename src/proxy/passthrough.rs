@@ -2,7 +2,6 @@
 //! disconnects. Probes and credential checks, which also need no claim, share [`send`].
 
 use std::{
-    future::Future,
     pin::Pin,
     sync::{
         Arc,

@@ -156,13 +156,13 @@ pub(super) async fn serve_http2(
         }
         handle(Arc::clone(&server.proxy), client.clone(), activity.begin_request(), request)
     });
-    let connection =
-        http2::Builder::new(StreamExecutor::new(timeouts::stall_timeout(settings.idle_timeout), Arc::clone(&activity)))
-            .timer(TokioTimer::new())
-            .max_header_list_size(u32::try_from(settings.max_header_bytes).unwrap_or(u32::MAX))
-            .max_concurrent_streams(u32::from(MAX_STREAMS))
-            .max_send_buf_size(SEND_BUFFER_BYTES)
-            .serve_connection(TokioIo::new(io), service);
+    let timeout = timeouts::stall_timeout(settings.idle_timeout);
+    let connection = http2::Builder::new(StreamExecutor { timeout, activity: Arc::clone(&activity) })
+        .timer(TokioTimer::new())
+        .max_header_list_size(u32::try_from(settings.max_header_bytes).unwrap_or(u32::MAX))
+        .max_concurrent_streams(u32::from(MAX_STREAMS))
+        .max_send_buf_size(SEND_BUFFER_BYTES)
+        .serve_connection(TokioIo::new(io), service);
     let mut timed =
         TimedConnection::new(connection, Arc::clone(&activity), settings.header_timeout, settings.idle_timeout);
     tokio::select! {

@@ -223,14 +223,11 @@ async fn serve_connection(server: Arc<Server>, socket: Socket, peer: Option<IpAd
     // Each stage is boxed separately, so that an idle connection holds only the memory of its current stage.
     let negotiation = Box::pin(tokio::time::timeout(timeout, negotiate(settings.tls.as_ref(), socket, client)));
     let negotiated = tokio::select! {
-        negotiated = negotiation => match negotiated {
-            Ok(Some(negotiated)) => negotiated,
-            Ok(None) | Err(_) => return,
-        },
+        negotiated = negotiation => negotiated,
         // No request has started, so the connection can be closed immediately.
         () = server.proxy.shutdown.reached(Phase::Draining) => return,
     };
-    let Negotiated { sniffed, h2, io, client } = negotiated;
+    let Ok(Some(Negotiated { sniffed, h2, io, client })) = negotiated else { return };
     let io = ActivityIo::new(sniffed, io, Arc::clone(&activity));
     let client = Arc::new(client);
     let serving = if h2 {
@@ -265,7 +262,7 @@ async fn negotiate(tls: Option<&tls::server::Server>, socket: Arc<Socket>, clien
     let Some(tls) = tls else {
         let mut io = SocketIo(socket);
         let sniffed = sniff(&mut io).await.ok()?;
-        return Some(Negotiated { h2: sniffed == H2_PREFACE, sniffed, io: Transport::Plain(io), client });
+        return Some(Negotiated { h2: sniffed == H2_PREFACE, sniffed, io: Transport::Left(io), client });
     };
     let first = socket.peek_first_byte().await.ok()??;
     // An HTTP request starts with a method name, and a TLS handshake with the byte 0x16.
@@ -284,7 +281,7 @@ async fn negotiate(tls: Option<&tls::server::Server>, socket: Arc<Socket>, clien
         }
     };
     let sniffed = sniff(&mut stream).await.ok()?;
-    Some(Negotiated { sniffed, h2, io: Transport::Tls(stream), client: client.with_tls(identity.as_ref()) })
+    Some(Negotiated { sniffed, h2, io: Transport::Right(stream), client: client.with_tls(identity.as_ref()) })
 }
 
 /// Sends a plaintext 400 to a client that used HTTP on the HTTPS port.

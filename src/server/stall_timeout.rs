@@ -9,7 +9,6 @@
 //! for, because hyper does that only on HTTP/1.
 
 use std::{
-    future::Future,
     pin::Pin,
     sync::{
         Arc, OnceLock,
@@ -45,7 +44,7 @@ tokio::task_local! {
 /// Tracks how long a stream has been waiting for the client to accept a chunk.
 ///
 /// The `backlog` module also uses it, to choose and reset a stream when the memory budget must free an unread response.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct StreamProgress {
     /// Whether hyper has taken a chunk and not yet asked for the next one.
     is_waiting: AtomicBool,
@@ -54,10 +53,6 @@ pub(super) struct StreamProgress {
 }
 
 impl StreamProgress {
-    fn new() -> Arc<Self> {
-        Arc::new(Self { is_waiting: AtomicBool::new(false), last_chunk: AtomicInstant::now(), task: OnceLock::new() })
-    }
-
     /// Returns the stream that the current task serves, or `None` on HTTP/1.
     pub(super) fn current() -> Option<Arc<Self>> {
         PROGRESS.try_with(Arc::clone).ok()
@@ -97,14 +92,8 @@ impl StreamProgress {
 /// A hyper executor that spawns each HTTP/2 stream with a stall timeout.
 #[derive(Clone, Debug)]
 pub(super) struct StreamExecutor {
-    timeout: Duration,
-    activity: Arc<Activity>,
-}
-
-impl StreamExecutor {
-    pub(super) fn new(timeout: Duration, activity: Arc<Activity>) -> Self {
-        Self { timeout, activity }
-    }
+    pub(super) timeout: Duration,
+    pub(super) activity: Arc<Activity>,
 }
 
 impl<F> Executor<F> for StreamExecutor
@@ -112,7 +101,7 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     fn execute(&self, stream: F) {
-        let progress = StreamProgress::new();
+        let progress = Arc::<StreamProgress>::default();
         let timed = TimedStream {
             stream: Box::pin(stream),
             progress: Arc::clone(&progress),
@@ -211,14 +200,7 @@ impl http_body::Body for ProgressBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let rest = self.rest.len() as u64;
-        let inner = self.body.size_hint();
-        let mut hint = SizeHint::new();
-        hint.set_lower(inner.lower().saturating_add(rest));
-        if let Some(upper) = inner.upper() {
-            hint.set_upper(upper.saturating_add(rest));
-        }
-        hint
+        self.body.size_hint() + SizeHint::with_exact(self.rest.len() as u64)
     }
 }
 
@@ -260,7 +242,7 @@ mod tests {
     async fn slow_reader_continues_and_stalled_reader_is_reset() {
         let (open, window) = mpsc::unbounded_channel();
         let (reading, mut chunk_lengths) = reader(body_of_length(5 * CHUNK_BYTES + 1), window);
-        StreamExecutor::new(TIMEOUT, Activity::start()).execute(reading);
+        StreamExecutor { timeout: TIMEOUT, activity: Activity::start() }.execute(reading);
         for _ in 0..3 {
             assert_eq!(chunk_lengths.recv().await, Some(CHUNK_BYTES));
             tokio::time::sleep(TIMEOUT - Duration::from_millis(10)).await;
@@ -280,7 +262,7 @@ mod tests {
         });
         let (open, window) = mpsc::unbounded_channel();
         let (reading, mut chunk_lengths) = reader(StreamBody::new(slow).boxed_unsync(), window);
-        StreamExecutor::new(TIMEOUT, Activity::start()).execute(reading);
+        StreamExecutor { timeout: TIMEOUT, activity: Activity::start() }.execute(reading);
         for _ in 0..3 {
             open.send(()).unwrap();
             assert_eq!(chunk_lengths.recv().await, Some(5));
@@ -292,7 +274,7 @@ mod tests {
     async fn chunking_preserves_length_and_size_hint() {
         let body = body_of_length(2 * CHUNK_BYTES + 5);
         let mut tracked =
-            ProgressBody { body, rest: Bytes::new(), progress: StreamProgress::new(), wants_trailers: true };
+            ProgressBody { body, rest: Bytes::new(), progress: Arc::<StreamProgress>::default(), wants_trailers: true };
         assert_eq!(tracked.size_hint().exact(), Some(2 * CHUNK_BYTES as u64 + 5));
         let first = tracked.frame().await.unwrap().unwrap().into_data().unwrap();
         assert_eq!((first.len(), tracked.size_hint().exact()), (CHUNK_BYTES, Some(CHUNK_BYTES as u64 + 5)));

@@ -7,7 +7,6 @@
 //! `header_read_timeout` cannot separate the two, because it also runs while a keep-alive connection is idle.
 
 use std::{
-    future::Future,
     io,
     pin::Pin,
     sync::Arc,
@@ -275,7 +274,7 @@ pub(super) struct ActivityIo<I> {
     activity: Arc<Activity>,
 }
 
-impl<I> ActivityIo<I> {
+impl<I: AsyncRead + Unpin> ActivityIo<I> {
     pub(super) fn new(buffered: Bytes, io: I, activity: Arc<Activity>) -> Self {
         Self { buffered, io, activity }
     }
@@ -290,6 +289,15 @@ impl<I> ActivityIo<I> {
     pub(super) fn has_buffered_bytes(&self) -> bool {
         !self.buffered.is_empty()
     }
+
+    /// Treats a missing TLS `close_notify` as a normal end of stream. HTTP framing already detects truncated requests
+    /// (RFC 9112 §9.8).
+    fn poll_io(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match ready!(Pin::new(&mut self.io).poll_read(cx, buf)) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            read => Poll::Ready(read),
+        }
+    }
 }
 
 fn is_cr_or_lf(byte: u8) -> bool {
@@ -300,7 +308,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for ActivityIo<I> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.buffered.is_empty() {
             let before = buf.filled().len();
-            let read = Pin::new(&mut self.io).poll_read(cx, buf);
+            let read = self.poll_io(cx, buf);
             self.activity.state().is_read_pending = read.is_pending();
             ready!(read)?;
             match &buf.filled()[before..] {
@@ -314,7 +322,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for ActivityIo<I> {
             self.buffered.advance(length);
             // Fill the rest of `buf` now. A second read would make hyper grow its buffer permanently.
             if buf.remaining() > 0
-                && let Poll::Ready(Err(error)) = Pin::new(&mut self.io).poll_read(cx, buf)
+                && let Poll::Ready(Err(error)) = self.poll_io(cx, buf)
             {
                 return Poll::Ready(Err(error));
             }

@@ -1,7 +1,6 @@
 //! Wrappers for the request body sent to the upstream and the response body received from it.
 
 use std::{
-    fmt,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -12,7 +11,7 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 
 use super::{
-    RequestBody,
+    ConnectionKind, RequestBody,
     headers::{NominatedHeaders, trailers},
     http1::tracked_io::WriteTracker,
 };
@@ -105,24 +104,13 @@ pub(crate) fn check_http2_end(body: &impl Body) -> Result<(), BoxError> {
 #[derive(Debug)]
 pub struct UpstreamBody {
     inner: Incoming,
-    /// `None` once the body has ended or failed.
-    held: Option<Box<dyn HeldConnection>>,
+    /// The connection or stream that carries the response. `None` once the body has ended or failed.
+    held: Option<ConnectionKind>,
     nominated: NominatedHeaders,
 }
 
-/// The HTTP/1.1 connection or HTTP/2 stream that carries a response. Dropping it abandons the response.
-pub(super) trait HeldConnection: fmt::Debug + Send + Sync {
-    fn is_http2(&self) -> bool;
-
-    /// See [`UpstreamBody::release_permit`].
-    fn release_permit(&mut self);
-
-    /// Makes the connection available for reuse, after the body has been read to its end.
-    fn finish(self: Box<Self>);
-}
-
 impl UpstreamBody {
-    pub(super) fn new(inner: Incoming, held: Box<dyn HeldConnection>, nominated: NominatedHeaders) -> Self {
+    pub(super) fn new(inner: Incoming, held: ConnectionKind, nominated: NominatedHeaders) -> Self {
         let mut body = Self { inner, held: Some(held), nominated };
         if body.inner.is_end_stream() {
             body.finish();
@@ -139,15 +127,18 @@ impl UpstreamBody {
     /// this for a response streamed at the client's pace, so that slow clients cannot exhaust the permits.
     #[must_use]
     pub fn release_permit(mut self) -> Self {
-        if let Some(held) = &mut self.held {
-            held.release_permit();
+        match &mut self.held {
+            Some(ConnectionKind::Http1(checkout)) => checkout.release_permit(),
+            Some(ConnectionKind::Http2(stream)) => stream.permit = None,
+            None => {}
         }
         self
     }
 
     fn finish(&mut self) {
-        if let Some(held) = self.held.take() {
-            held.finish();
+        // An HTTP/2 connection stays in its pool while it has streams.
+        if let Some(ConnectionKind::Http1(checkout)) = self.held.take() {
+            checkout.finish();
         }
     }
 }
@@ -174,7 +165,7 @@ impl Body for UpstreamBody {
             }
             None => {
                 // If `held` is `None`, the body has already ended and is not checked for truncation again.
-                let is_http2 = self.held.as_ref().is_some_and(|held| held.is_http2());
+                let is_http2 = matches!(self.held, Some(ConnectionKind::Http2(_)));
                 if is_http2 && let Err(error) = check_http2_end(&self.inner) {
                     self.held = None;
                     return Poll::Ready(Some(Err(error)));

@@ -34,39 +34,37 @@ const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(5);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-pub(super) struct ConnectedSocket {
-    pub(super) socket: Socket,
-    pub(super) negotiated_http2: bool,
-}
-
-/// Connects to `endpoint`. For a TLS target, also performs the handshake, offering the `alpn` protocols.
+/// Connects to `endpoint`. For a TLS target, also performs the handshake, offering the `alpn` protocols. Returns
+/// the socket, and whether HTTP/2 was negotiated.
 pub(super) async fn dial(
     endpoint: &Endpoint,
     settings: &Settings,
     alpn: &[&[u8]],
-) -> Result<ConnectedSocket, ConnectError> {
-    let plaintext = |socket| ConnectedSocket { socket, negotiated_http2: false };
+) -> Result<(Box<dyn Socket>, bool), ConnectError> {
     let stream = match (&endpoint.target, endpoint.address) {
-        (Target::Unix(path), _) => return connect_unix(path).await.map(plaintext),
+        (Target::Unix(path), _) => return Ok((Box::new(connect_unix(path).await?), false)),
         // A TCP or TLS endpoint always has an address, so the `Option` becomes a slice of one element.
         (_, address) => TcpStream::connect(address.as_slice()).await.map_err(ConnectError::Connect)?,
     };
     set_socket_options(&stream);
-    let Target::Tls { host, .. } = &endpoint.target else { return Ok(plaintext(Socket::Tcp(stream))) };
+    let Target::Tls { host, .. } = &endpoint.target else { return Ok((Box::new(stream), false)) };
     // Configuration validation always sets `tls` for an https URL.
     let Some(client) = &settings.tls else {
         return Err(ConnectError::Tls("upstream.tls is not configured".to_owned()));
     };
-    let stream = client.connect_with(host, stream, alpn).await.map_err(|error| {
+    let stream = client.connect(host, stream, alpn).await.map_err(|error| {
         ConnectError::Tls(tls::explain_error(&error, "upstream.tls").unwrap_or_else(|| error.to_string()))
     })?;
     let negotiated_http2 = stream.get_ref().1.alpn_protocol() == Some(tls::ALPN_H2);
-    Ok(ConnectedSocket { socket: Socket::Tls(Box::new(stream)), negotiated_http2 })
+    Ok((Box::new(stream), negotiated_http2))
 }
 
 /// Starts an HTTP/1.1 client on `socket` and spawns the task that drives it. `uploads` tracks the request bodies that
 /// are still being sent after the upstream has responded.
-pub(super) async fn handshake_http1(socket: Socket, uploads: &Arc<Uploads>) -> Result<Http1Connection, ConnectError> {
+pub(super) async fn handshake_http1(
+    socket: Box<dyn Socket>,
+    uploads: &Arc<Uploads>,
+) -> Result<Http1Connection, ConnectError> {
     let (tracker, tracked_io) = WriteTracker::new(socket);
     let (sender, connection) = http1::Builder::new()
         .preserve_header_case(true)
@@ -86,12 +84,11 @@ pub(super) async fn handshake_http1(socket: Socket, uploads: &Arc<Uploads>) -> R
     Ok(Http1Connection::new(sender, task, tracker, Arc::clone(uploads)))
 }
 
-async fn connect_unix(path: &Path) -> Result<Socket, ConnectError> {
+async fn connect_unix(path: &Path) -> Result<UnixStream, ConnectError> {
     loop {
         match UnixStream::connect(path).await {
-            Ok(stream) => return Ok(Socket::Unix(stream)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_RETRY_DELAY).await,
-            Err(error) => return Err(ConnectError::Connect(error)),
+            result => return result.map_err(ConnectError::Connect),
         }
     }
 }

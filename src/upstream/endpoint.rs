@@ -14,8 +14,7 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 
 use super::{
-    ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Settings, Target,
-    connect::{self, ConnectedSocket},
+    ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Settings, Target, connect,
     http1::{self, Http1Checkout, Pool, Uploads},
     http2::{Http2Connection, Http2Pool},
 };
@@ -193,11 +192,12 @@ impl Endpoint {
             (false, true) => &[tls::ALPN_H2],
             (_, false) => &[tls::ALPN_H1],
         };
-        let ConnectedSocket { socket, negotiated_http2 } = connect::dial(self, settings, alpn).await?;
+        let (socket, negotiated_http2) = connect::dial(self, settings, alpn).await?;
         // Without TLS there is no negotiation, and HTTP/2 is allowed only if the configuration requires it.
         if negotiated_http2 || (allows_http2 && !self.is_encrypted()) {
             self.prefers_http1.store(false, Relaxed);
-            Ok(ConnectionKind::Http2(http2_pool.put(Http2Connection::handshake(socket).await?)))
+            let scheme = if self.is_encrypted() { "https" } else { "http" };
+            Ok(ConnectionKind::Http2(http2_pool.put(Http2Connection::handshake(socket, scheme).await?)))
         } else if allows_http1 {
             if allows_http2 {
                 self.prefers_http1.store(true, Relaxed);

@@ -33,8 +33,8 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker, task_tracker::TaskTracker
 
 use self::tracked_io::{WriteProgress, WriteTracker};
 use super::{
-    RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
-    body::{HeldConnection, TrackedBody},
+    ConnectionKind, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
+    body::TrackedBody,
     headers::{self, NominatedHeaders, framing},
 };
 use crate::{BoxError, runtime::workers};
@@ -113,6 +113,16 @@ impl Http1Checkout {
         self.connection.tracker.hold_permit(permit);
     }
 
+    /// See [`UpstreamBody::release_permit`].
+    pub(super) fn release_permit(&mut self) {
+        self.connection.tracker.take_permit();
+    }
+
+    /// Makes the connection available for reuse, after the response body has been read to its end.
+    pub(super) fn finish(self) {
+        self.connection.recycle(self.pool);
+    }
+
     /// See [`super::Connection::progress`].
     pub(super) fn progress(&self) -> WriteProgress {
         WriteProgress::new(&self.connection.tracker)
@@ -168,7 +178,7 @@ impl Http1Checkout {
     }
 
     async fn handle_response(
-        self: Box<Self>,
+        mut self: Box<Self>,
         response: Response<Incoming>,
         request_info: &RequestInfo,
     ) -> Result<Response<UpstreamBody>, SendError> {
@@ -182,7 +192,7 @@ impl Http1Checkout {
         if let Err(reason) = request_info.validate_response(&head) {
             return Err(SendError { state: SendState::ResponseLost, request: None, source: reason.into() });
         }
-        let Self { mut connection, pool } = *self;
+        let connection = &mut self.connection;
         // The names that the upstream lists in `Connection` are hop-by-hop, so they are not forwarded.
         let nominated = headers::nominated(&head.headers);
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
@@ -206,7 +216,7 @@ impl Http1Checkout {
         };
         connection.keep_alive = parse_keep_alive(&head.headers).unwrap_or(IDLE_TIMEOUT);
         let head = headers::rewrite_response(head, &nominated);
-        Ok(Response::from_parts(head, UpstreamBody::new(body, Box::new(Http1Exchange { connection, pool }), nominated)))
+        Ok(Response::from_parts(head, UpstreamBody::new(body, ConnectionKind::Http1(self), nominated)))
     }
 
     /// Closes the connection, then builds the error. The order matters: a failed connection may still flush buffered
@@ -377,28 +387,6 @@ impl Http1Connection {
             // Joining the aborted task guarantees that it has dropped the socket.
             let _ = task.await;
         }
-    }
-}
-
-/// A connection whose response body is being read.
-#[derive(Debug)]
-struct Http1Exchange {
-    connection: Http1Connection,
-    /// The pool to return the connection to, if it is reusable.
-    pool: Weak<Pool>,
-}
-
-impl HeldConnection for Http1Exchange {
-    fn is_http2(&self) -> bool {
-        false
-    }
-
-    fn release_permit(&mut self) {
-        self.connection.tracker.take_permit();
-    }
-
-    fn finish(self: Box<Self>) {
-        self.connection.recycle(self.pool);
     }
 }
 

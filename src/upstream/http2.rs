@@ -1,17 +1,14 @@
 //! HTTP/2 upstream connections and their pool.
 //!
 //! A connection gets new requests only if it has received data recently, so that a hung connection does not accumulate
-//! requests with unknown outcomes. [`Http2Io`] wraps the socket to record the time of each read, and to parse the
-//! server's *preface*, its first SETTINGS frame, which proves that it speaks HTTP/2 and holds its stream limit.
+//! requests with unknown outcomes. [`ReadObserver`] records the time of each read, and parses the server's
+//! *preface*, its first SETTINGS frame, which proves that it speaks HTTP/2 and holds its stream limit.
 
 use std::{
-    io,
-    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
-    task::{Context, Poll, ready},
     time::{Duration, Instant},
 };
 
@@ -19,15 +16,12 @@ use http::{Request, Response, Uri, Version, header, request, uri::PathAndQuery};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    sync::oneshot,
-};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::sync::oneshot;
+use tokio_util::{io::InspectReader, task::AbortOnDropHandle};
 
 use super::{
-    ConnectError, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
-    body::{HeldConnection, TrackedBody},
+    ConnectError, ConnectionKind, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
+    body::TrackedBody,
     headers::{self, NominatedHeaders},
     http1::IDLE_TIMEOUT,
     socket::Socket,
@@ -80,7 +74,7 @@ pub(super) struct Http2Connection {
 #[derive(Debug)]
 pub(super) struct Http2Stream {
     connection: Arc<Http2Connection>,
-    permit: Option<UpstreamPermit>,
+    pub(super) permit: Option<UpstreamPermit>,
 }
 
 impl Drop for Http2Stream {
@@ -94,9 +88,7 @@ impl Http2Pool {
     /// after `created_after`.
     pub(super) fn take(&self, now: Instant, max_idle: Duration, created_after: Option<Instant>) -> Option<Http2Stream> {
         let mut connections = self.connections.lock();
-        let (retained, dropped): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut *connections).into_iter().partition(|connection| connection.should_retain(now));
-        *connections = retained;
+        let dropped: Vec<_> = connections.extract_if(.., |connection| !connection.should_retain(now)).collect();
         let usable = |connection: &&Arc<Http2Connection>| {
             connection.time_since_read(now) <= max_idle
                 && created_after.is_none_or(|created_after| connection.read_times.created().into_std() > created_after)
@@ -114,10 +106,7 @@ impl Http2Pool {
         connection.active_streams.store(1, Relaxed);
         let connection = Arc::new(connection);
         let mut connections = self.connections.lock();
-        let (retained, dropped): (Vec<_>, Vec<_>) = std::mem::take(&mut *connections)
-            .into_iter()
-            .partition(|connection| connection.active_streams.load(Relaxed) > 0);
-        *connections = retained;
+        let dropped: Vec<_> = connections.extract_if(.., |other| other.active_streams.load(Relaxed) == 0).collect();
         connections.push(Arc::clone(&connection));
         drop(connections);
         drop(dropped);
@@ -128,9 +117,10 @@ impl Http2Pool {
 impl Http2Connection {
     /// Performs the HTTP/2 handshake and waits for the server preface. No request is sent before that, so a failure
     /// proves that nothing was executed. The caller must apply a timeout.
-    pub(super) async fn handshake(socket: Socket) -> Result<Self, ConnectError> {
-        let scheme = if matches!(socket, Socket::Tls(_)) { "https" } else { "http" };
-        let (tracked_io, read_times, preface) = Http2Io::new(socket);
+    pub(super) async fn handshake(socket: Box<dyn Socket>, scheme: &'static str) -> Result<Self, ConnectError> {
+        let (read_times, (sender, preface)) = (Arc::new(AtomicInstant::now()), oneshot::channel());
+        let mut observer = ReadObserver { read_times: Arc::clone(&read_times), preface: Some((Vec::new(), sender)) };
+        let tracked_io = InspectReader::new(socket, move |bytes: &[u8]| observer.record_read(bytes));
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW)
@@ -146,12 +136,9 @@ impl Http2Connection {
                 tracing::debug!(%error, "upstream HTTP/2 connection failed");
             }
         }));
+        // The channel closes if the connection ends first, or the server does not use HTTP/2.
         let preface = preface.await.map_err(|_| ConnectError::NotHttp2)?;
-        let max_streams = preface
-            .max_streams
-            .and_then(|streams| usize::try_from(streams).ok())
-            .unwrap_or(MAX_STREAMS)
-            .min(MAX_STREAMS);
+        let max_streams = preface.max_streams.map_or(MAX_STREAMS, |streams| MAX_STREAMS.min(streams as usize));
         Ok(Self { sender, read_times, active_streams: AtomicUsize::new(0), max_streams, scheme, _task: task })
     }
 
@@ -176,11 +163,6 @@ impl Http2Connection {
 }
 
 impl Http2Stream {
-    /// See [`super::Connection::with_permit`].
-    pub(super) fn hold_permit(&mut self, permit: UpstreamPermit) {
-        self.permit = Some(permit);
-    }
-
     /// See [`super::Connection::send`]. Dropping the future resets the stream.
     pub(super) async fn send(self, request: Box<Request<RequestBody>>) -> Result<Response<UpstreamBody>, SendError> {
         let (head, body) = request.into_parts();
@@ -201,7 +183,7 @@ impl Http2Stream {
                 let (head, body) = response.into_parts();
                 let nominated = headers::nominated(&head.headers);
                 let head = headers::rewrite_response(head, &nominated);
-                Ok(Response::from_parts(head, UpstreamBody::new(body, Box::new(self), nominated)))
+                Ok(Response::from_parts(head, UpstreamBody::new(body, ConnectionKind::Http2(self), nominated)))
             }
             // hyper returns the request only if it never started sending it.
             Err(mut error) => Err(match error.take_message() {
@@ -214,19 +196,6 @@ impl Http2Stream {
             }),
         }
     }
-}
-
-impl HeldConnection for Http2Stream {
-    fn is_http2(&self) -> bool {
-        true
-    }
-
-    fn release_permit(&mut self) {
-        self.permit = None;
-    }
-
-    // The connection stays in its pool while it has streams.
-    fn finish(self: Box<Self>) {}
 }
 
 /// Returns whether the upstream guarantees that it did not process the stream (RFC 9113 §8.7): it sent
@@ -279,9 +248,8 @@ const SETTINGS_FRAME: u8 = 4;
 /// 9113 §6.5.1).
 const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 
-/// A socket whose reads are inspected before they reach hyper.
-struct Http2Io {
-    socket: Socket,
+/// Inspects the data from a socket before it reaches hyper.
+struct ReadObserver {
     read_times: Arc<AtomicInstant>,
     /// The partial first frame and the channel for the result. `None` once parsing has finished.
     preface: Option<(Vec<u8>, oneshot::Sender<ServerPreface>)>,
@@ -294,21 +262,11 @@ struct ServerPreface {
     max_streams: Option<u32>,
 }
 
-impl Http2Io {
-    /// Wraps `socket`. Also returns the shared time of the last read and a receiver for the preface. The receiver fails
-    /// if the connection closes first or the server does not use HTTP/2.
-    fn new(socket: Socket) -> (Self, Arc<AtomicInstant>, oneshot::Receiver<ServerPreface>) {
-        let read_times = Arc::new(AtomicInstant::now());
-        let (sender, receiver) = oneshot::channel();
-        let tracked_io = Self {
-            socket,
-            read_times: Arc::clone(&read_times),
-            preface: Some((Vec::with_capacity(FRAME_HEADER_LEN), sender)),
-        };
-        (tracked_io, read_times, receiver)
-    }
-
+impl ReadObserver {
     fn record_read(&mut self, bytes: &[u8]) {
+        if bytes.is_empty() {
+            return;
+        }
         self.read_times.touch();
         let Some((buffer, _)) = &mut self.preface else { return };
         buffer.extend(bytes.iter().take(MAX_PREFACE_LEN.saturating_sub(buffer.len())));
@@ -355,43 +313,6 @@ fn parse_preface(buffer: &[u8]) -> ParsedPreface {
         }
         None if buffer.len() < MAX_PREFACE_LEN => ParsedPreface::Incomplete,
         None => ParsedPreface::NotHttp2,
-    }
-}
-
-impl AsyncRead for Http2Io {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        ready!(Pin::new(&mut self.socket).poll_read(cx, buf))?;
-        if buf.filled().len() > before {
-            self.record_read(&buf.filled()[before..]);
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Http2Io {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(cx, buf)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(cx, bufs)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }
 

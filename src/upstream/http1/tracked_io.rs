@@ -35,7 +35,7 @@ const HEAD_END: &[u8; 4] = b"\r\n\r\n";
 #[derive(Debug, Default)]
 pub(in crate::upstream) struct WriteTracker {
     /// `None` once the connection task has closed the socket.
-    socket: Mutex<Option<Socket>>,
+    socket: Mutex<Option<Box<dyn Socket>>>,
     /// Bytes of the current request accepted by the kernel or buffered by TLS.
     written: AtomicU64,
     /// How many bytes of [`HEAD_END`] the written data ends with. Stays at the full length once the head is complete.
@@ -118,7 +118,7 @@ fn advance_match(matched: usize, byte: u8) -> usize {
 pub(in crate::upstream) struct Http1Io(Arc<WriteTracker>);
 
 impl WriteTracker {
-    pub(in crate::upstream) fn new(socket: Socket) -> (Arc<Self>, Http1Io) {
+    pub(in crate::upstream) fn new(socket: Box<dyn Socket>) -> (Arc<Self>, Http1Io) {
         let tracker = Arc::new(Self { socket: Mutex::new(Some(socket)), ..Self::default() });
         (Arc::clone(&tracker), Http1Io(tracker))
     }
@@ -172,12 +172,15 @@ impl WriteTracker {
 
     /// See [`Socket::is_open_and_idle`].
     pub(super) fn is_open_and_idle(&self) -> bool {
-        self.socket.lock().as_mut().is_some_and(Socket::is_open_and_idle)
+        self.socket.lock().as_mut().is_some_and(|socket| socket.is_open_and_idle())
     }
 
-    fn with_socket<T>(&self, operation: impl FnOnce(Pin<&mut Socket>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn with_socket<T>(
+        &self,
+        operation: impl FnOnce(Pin<&mut dyn Socket>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
         match self.socket.lock().as_mut() {
-            Some(socket) => operation(Pin::new(socket)),
+            Some(socket) => operation(Pin::new(&mut **socket)),
             None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
     }
@@ -303,7 +306,7 @@ mod tests {
 
     fn socket_pair() -> (Arc<WriteTracker>, Http1Io, UnixStream) {
         let (local, remote) = UnixStream::pair().unwrap();
-        let (tracker, socket) = WriteTracker::new(Socket::Unix(local));
+        let (tracker, socket) = WriteTracker::new(Box::new(local));
         tracker.start_request();
         tracker.mark_body_ended();
         (tracker, socket, remote)
