@@ -15,13 +15,9 @@ use super::{
     validate::ProtocolError,
 };
 use crate::{
-    idempotency::{
-        Rejection, UnknownReason, WallMillis,
-        caller::{compared_headers, is_credential_header},
-        rejection::{Overload, retry_after},
-    },
+    idempotency::{Rejection, UnknownReason, WallMillis, rejection::Overload},
     routes::Route,
-    telemetry::{metrics::RequestOutcome, timestamp},
+    telemetry::metrics::RequestOutcome,
 };
 
 /// Why a routed request gets a problem document instead of an upstream or stored response.
@@ -71,50 +67,19 @@ impl From<ProtocolError> for ProxyError {
 impl ProxyError {
     /// Returns the problem for the client and the outcome for metrics. Counts and logs a limit that was reached.
     pub(super) fn report(self, context: &RequestContext, route: &Route) -> (Problem, RequestOutcome) {
-        let (policy, now) = (&route.policy, timestamp::now());
-        match self {
-            // These two problems name the tenant or credential headers that the request has but `scope` does not list.
-            Self::Rejected(Rejection::CallerChanged) => {
-                let compared = compared_headers(&policy.scope, &context.inbound.parts.headers);
-                (Problem::caller_changed(policy, &compared), RequestOutcome::CallerChanged)
-            }
-            Self::Rejected(ref rejection @ Rejection::CallerUnknown) => {
-                let mut credentials = compared_headers(&policy.scope, &context.inbound.parts.headers);
-                credentials.retain(|name| is_credential_header(name));
-                (Problem::caller_unknown(policy, &credentials), RequestOutcome::from_rejection(rejection))
-            }
-            Self::Rejected(rejection) => {
-                if let Rejection::Overloaded(limit) = rejection {
-                    context.proxy.metrics.record_limit_reached(limit.into());
-                    limits::log_overload(limit, &route.name);
-                }
-                (Problem::rejection(&rejection, policy, now), RequestOutcome::from_rejection(&rejection))
-            }
-            Self::Settling(rejection, remaining) => {
-                let seconds = remaining.as_secs() + 1; // Round up, so that the retry arrives after `probe.settle`.
-                let problem = Problem::rejection(&rejection, policy, now).with_retry_after(seconds);
-                (problem, RequestOutcome::from_rejection(&rejection))
-            }
-            Self::Protocol(error) => (Problem::protocol_error(error), RequestOutcome::Invalid),
-            // The response is still needed, because a client that only half-closed its connection can read it.
-            Self::ClientDisconnected { started_at } => {
-                (Problem::rejection(&Rejection::InProgress { started_at }, policy, now), RequestOutcome::Abandoned)
-            }
-            Self::UpstreamUnreachable => (Problem::upstream_unreachable(), RequestOutcome::Unreachable),
-            Self::StillRunning => {
-                let seconds = retry_after(policy.response_timeout);
-                (Problem::still_running(seconds), RequestOutcome::Executed)
-            }
-            Self::NoResponse(UnknownReason::UpstreamTimeout | UnknownReason::Shutdown) => {
-                (Problem::execution_aborted(policy), RequestOutcome::Executed)
-            }
-            Self::NoResponse(_) => (Problem::response_lost(policy), RequestOutcome::Executed),
-            Self::ResponseTruncated(original, status) => {
-                (Problem::response_truncated(original, status), RequestOutcome::Executed)
-            }
-            Self::AuthorizationFailed => (Problem::authorization_unreachable(), RequestOutcome::Denied),
-            Self::AuthorizationTimedOut => (Problem::authorization_timeout(), RequestOutcome::Denied),
+        if let Self::Rejected(Rejection::Overloaded(limit)) = self {
+            context.proxy.metrics.record_limit_reached(limit.into());
+            limits::log_overload(limit, &route.name);
         }
+        let outcome = match &self {
+            Self::Rejected(rejection) | Self::Settling(rejection, _) => RequestOutcome::from_rejection(rejection),
+            Self::Protocol(_) => RequestOutcome::Invalid,
+            Self::ClientDisconnected { .. } => RequestOutcome::Abandoned,
+            Self::UpstreamUnreachable => RequestOutcome::Unreachable,
+            Self::StillRunning | Self::NoResponse(_) | Self::ResponseTruncated(..) => RequestOutcome::Executed,
+            Self::AuthorizationFailed | Self::AuthorizationTimedOut => RequestOutcome::Denied,
+        };
+        (Problem::from_error(&self, &route.policy, &context.inbound.parts.headers), outcome)
     }
 }
 

@@ -328,9 +328,12 @@ impl NoResponse {
         match self {
             Self::TimedOut => {
                 proxy.metrics.record_upstream_failure(UpstreamPhase::Headers);
-                Problem::upstream_timeout()
+                Problem::upstream_timeout("The upstream server did not respond in time.")
             }
-            Self::ClientDisconnected => Problem::client_disconnected(),
+            // A client that closed only its write side can still read this response.
+            Self::ClientDisconnected => Problem::upstream_timeout(
+                "The client closed its side of the connection, so the proxy stopped waiting for the upstream server.",
+            ),
             Self::Failed(error) => {
                 tracing::warn!(%error, "unprotected upstream request failed without a response");
                 if upload.failed.load(Relaxed) {
@@ -340,7 +343,9 @@ impl NoResponse {
                     ));
                 }
                 proxy.metrics.record_upstream_failure(error.phase);
-                Problem::forwarding_failed()
+                Problem::upstream_unreachable(
+                    "The upstream server could not be reached, or closed the connection without responding.",
+                )
             }
         }
     }

@@ -8,20 +8,21 @@ mod detail;
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use serde_json::{Map, Value, json};
 
 use super::{
     body::{self, Body},
+    error::ProxyError,
     response::IdempotencyStatus,
     validate::ProtocolError,
 };
 use crate::{
     idempotency::{
-        Policy, RecordId, Rejection, WallMillis,
+        HeaderList, Policy, RecordId, Rejection, UnknownReason,
         rejection::{self, Overload, SdkError, TokenRejection, retry_after},
     },
-    telemetry::timestamp::rfc3339_seconds,
+    telemetry::timestamp::{self, rfc3339_seconds},
 };
 
 /// An error response, before serialization.
@@ -34,10 +35,8 @@ pub(super) struct Problem {
     detail: Cow<'static, str>,
     /// The value of the `Idempotency-Status` header, which is sent only if the request is protected.
     pub(super) idempotency_status: IdempotencyStatus,
-    retry_after: Option<u64>,
-    allow: Option<&'static str>,
-    /// The `WWW-Authenticate` value (RFC 6750 §3).
-    challenge: Option<String>,
+    /// Headers that only some problems have, such as `Retry-After`.
+    headers: HeaderList,
     members: Map<String, Value>,
     /// Whether the connection must be closed after this response.
     pub(super) close: bool,
@@ -72,9 +71,7 @@ impl Problem {
             title,
             detail: detail.into(),
             idempotency_status: IdempotencyStatus::NotExecuted,
-            retry_after: None,
-            allow: None,
-            challenge: None,
+            headers: Vec::new(),
             members: Map::new(),
             close: false,
         }
@@ -85,9 +82,13 @@ impl Problem {
         self
     }
 
-    pub(super) fn with_retry_after(mut self, seconds: u64) -> Self {
-        self.retry_after = Some(seconds);
+    fn with_header(mut self, name: HeaderName, value: impl TryInto<HeaderValue>) -> Self {
+        self.headers.extend(value.try_into().ok().map(|value| (name, value)));
         self
+    }
+
+    fn with_retry_after(self, seconds: u64) -> Self {
+        self.with_header(header::RETRY_AFTER, seconds)
     }
 
     fn with_member(mut self, name: &str, value: Option<Value>) -> Self {
@@ -122,7 +123,6 @@ impl Problem {
             ProtocolError::Invalid(description) => Self::request_invalid(description),
             ProtocolError::Framing(description) => Self { close: true, ..Self::request_invalid(description) },
             ProtocolError::MethodNotAllowed { close } => Self {
-                allow: Some(ALLOWED_METHODS),
                 close,
                 ..Self::new(
                     StatusCode::METHOD_NOT_ALLOWED,
@@ -130,6 +130,7 @@ impl Problem {
                     "Method not allowed",
                     "The CONNECT and TRACE methods are not supported.",
                 )
+                .with_header(header::ALLOW, ALLOWED_METHODS)
             },
             ProtocolError::UnsupportedCoding => Self {
                 close: true,
@@ -159,8 +160,66 @@ impl Problem {
         )
     }
 
-    /// Returns the problem for a rejected request. `now` is used only to compute `Retry-After`.
-    pub(super) fn rejection(rejection: &Rejection, policy: &Policy, now: WallMillis) -> Self {
+    /// Returns the problem for a routed request with these `headers`.
+    pub(super) fn from_error(error: &ProxyError, policy: &Policy, headers: &HeaderMap) -> Self {
+        let unknown = |status, cause: &str| {
+            let on_retry = detail::retry_behavior(policy);
+            let detail = format!("{cause}. The operation may or may not have been executed. {on_retry}.");
+            Self::new(status, "outcome-unknown", "Outcome unknown", detail)
+                .idempotency_status(IdempotencyStatus::Unknown)
+        };
+        match *error {
+            ProxyError::Rejected(ref rejection) => Self::rejection(rejection, policy, headers),
+            // Round up, so that the retry arrives after `probe.settle`.
+            ProxyError::Settling(ref rejection, remaining) => {
+                Self::rejection(rejection, policy, headers).with_retry_after(remaining.as_secs() + 1)
+            }
+            ProxyError::Protocol(error) => Self::protocol_error(error),
+            // The response is still needed, because a client that only half-closed its connection can read it.
+            ProxyError::ClientDisconnected { started_at } => {
+                Self::rejection(&Rejection::InProgress { started_at }, policy, headers)
+            }
+            ProxyError::UpstreamUnreachable => Self::upstream_unreachable(
+                "The upstream server could not be reached. This request was not executed; retry with the same \
+                 idempotency key.",
+            ),
+            ProxyError::StillRunning => Self::new(
+                StatusCode::GATEWAY_TIMEOUT,
+                "outcome-unknown",
+                "Outcome not yet known",
+                "The upstream server has not responded yet and the request is still in progress. Retry later with the \
+                 same idempotency key to get its response.",
+            )
+            .idempotency_status(IdempotencyStatus::InProgress)
+            .with_retry_after(retry_after(policy.response_timeout)),
+            ProxyError::NoResponse(UnknownReason::UpstreamTimeout | UnknownReason::Shutdown) => {
+                unknown(StatusCode::GATEWAY_TIMEOUT, "The upstream server did not respond in time")
+            }
+            ProxyError::NoResponse(_) => unknown(
+                StatusCode::BAD_GATEWAY,
+                "The request was sent to the upstream server, but no response was received",
+            ),
+            ProxyError::ResponseTruncated(original_status, idempotency_status) => Self::new(
+                StatusCode::BAD_GATEWAY,
+                "answer-not-kept",
+                "Upstream response incomplete",
+                "The upstream server responded with the status in original_status, but its response body was \
+                 incomplete. Check the result through the API before using a new idempotency key.",
+            )
+            .idempotency_status(idempotency_status)
+            .with_member("original_status", Some(json!(original_status.as_u16()))),
+            ProxyError::AuthorizationFailed => Self::upstream_unreachable(
+                "A response is stored for this idempotency key, but the authorization check required to replay it \
+                 could not be completed. This request was not executed; retry with the same key.",
+            ),
+            ProxyError::AuthorizationTimedOut => Self::upstream_timeout(
+                "A response is stored for this idempotency key, but the authorization check required to replay it \
+                 timed out. This request was not executed; retry with the same key.",
+            ),
+        }
+    }
+
+    fn rejection(rejection: &Rejection, policy: &Policy, headers: &HeaderMap) -> Self {
         match rejection {
             Rejection::KeyMissing => Self::new(
                 StatusCode::BAD_REQUEST,
@@ -178,10 +237,22 @@ impl Problem {
                 "Idempotency key invalid",
                 format!("The {} is invalid: {}.", detail::key_location(policy), detail::key_error(*error)),
             ),
-            Rejection::CallerUnknown => Self::caller_unknown(policy, &[]),
+            Rejection::CallerUnknown => Self::new(
+                StatusCode::BAD_REQUEST,
+                "caller-unknown",
+                "Caller unknown",
+                detail::caller_unknown(policy, headers),
+            ),
             Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason),
-            Rejection::IdentityUnavailable => Self::identity_unavailable(policy),
-            Rejection::CallerChanged => Self::caller_changed(policy, &[]),
+            Rejection::IdentityUnavailable => {
+                Self::unavailable("identity-unavailable", "Identity unavailable", detail::identity_unavailable(policy))
+            }
+            Rejection::CallerChanged => Self::new(
+                StatusCode::CONFLICT,
+                "caller-changed",
+                "Caller changed",
+                detail::caller_changed(policy, headers),
+            ),
             Rejection::RequestInvalid(reason) => Self::request_invalid(detail::invalid_request(*reason)),
             Rejection::RequestTimeout => Self::new(
                 StatusCode::REQUEST_TIMEOUT,
@@ -215,7 +286,7 @@ impl Problem {
                  get its response.",
             )
             .idempotency_status(IdempotencyStatus::InProgress)
-            .with_retry_after(retry_after(now.since(*started_at))),
+            .with_retry_after(retry_after(timestamp::now().since(*started_at))),
             Rejection::OutcomeUnknown { since } => Self::new(
                 StatusCode::CONFLICT,
                 "outcome-unknown",
@@ -233,197 +304,57 @@ impl Problem {
             )
             .idempotency_status(IdempotencyStatus::Executed)
             .with_member("original_status", original_status.map(|status| json!(status.as_u16()))),
-            Rejection::StoreUnavailable => Self::store_unavailable("The idempotency store is unavailable"),
+            Rejection::StoreUnavailable => Self::unavailable(
+                "store-unavailable",
+                "Store unavailable",
+                "The idempotency store is unavailable. This request was not executed; retry with the same idempotency \
+                 key.",
+            ),
             Rejection::Overloaded(overload) => Self {
                 // Draining the rest of the upload would keep its read buffer allocated.
                 close: *overload == Overload::BodyMemory,
-                ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "overloaded", "Overloaded", detail::overloaded(*overload))
-                    .with_retry_after(1)
+                ..Self::unavailable("overloaded", "Overloaded", detail::overloaded(*overload))
             },
-            Rejection::Draining => Self::draining(),
+            Rejection::Draining => {
+                let detail =
+                    "The proxy is shutting down. This request was not executed; retry with the same idempotency key.";
+                Self { close: true, ..Self::unavailable("draining", "Shutting down", detail) }
+            }
         }
     }
 
-    /// Returns a 400 for a request without a credential in `scope`. `seen` lists its other credential headers.
-    pub(super) fn caller_unknown(policy: &Policy, seen: &[&HeaderName]) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "caller-unknown", "Caller unknown", detail::caller_unknown(policy, seen))
+    /// Returns a 503 that asks the client to retry after one second.
+    fn unavailable(slug: &'static str, title: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, slug, title, detail).with_retry_after(1)
     }
 
-    /// Returns a 409 for a key that belongs to other credentials. `compared` lists this request's tenant and credential
-    /// headers that are not in `scope`.
-    pub(super) fn caller_changed(policy: &Policy, compared: &[&HeaderName]) -> Self {
-        Self::new(StatusCode::CONFLICT, "caller-changed", "Caller changed", detail::caller_changed(policy, compared))
-    }
-
-    fn identity_unavailable(policy: &Policy) -> Self {
-        Self::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "identity-unavailable",
-            "Identity unavailable",
-            detail::identity_unavailable(policy),
-        )
-        .with_retry_after(1)
-    }
-
-    fn store_unavailable(cause: &str) -> Self {
-        Self::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "store-unavailable",
-            "Store unavailable",
-            format!("{cause}. This request was not executed; retry with the same idempotency key."),
-        )
-        .with_retry_after(1)
-    }
-
-    fn draining() -> Self {
-        Self {
-            close: true,
-            ..Self::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "draining",
-                "Shutting down",
-                "The proxy is shutting down. This request was not executed; retry with the same idempotency key.",
-            )
-            .with_retry_after(1)
-        }
-    }
-
-    /// Returns a 401 for a missing or invalid Bearer token on a route with a `jwt:` scope.
+    /// Returns a 401 for a missing or invalid Bearer token on a route with a `jwt:` scope (RFC 6750 §3).
     fn unauthenticated(reason: TokenRejection) -> Self {
-        const REALM: &str = "Bearer realm=\"oncegate\"";
-        let (description, error) = match reason {
-            TokenRejection::Missing => ("no token was sent", None),
-            TokenRejection::Invalid(reason) => (reason, Some(reason)),
+        let description = match reason {
+            TokenRejection::Missing => "no token was sent",
+            TokenRejection::Invalid(description) => description,
             TokenRejection::MissingClaim => {
-                let reason = "the claim that identifies the caller is missing, or is not a string or integer";
-                (reason, Some(reason))
+                "the claim that identifies the caller is missing, or is not a string or integer"
             }
         };
-        let error = error.map(|error| format!(", error=\"invalid_token\", error_description=\"{error}\""));
-        Self {
-            challenge: Some(format!("{REALM}{}", error.unwrap_or_default())),
-            ..Self::new(
-                StatusCode::UNAUTHORIZED,
-                "caller-unknown",
-                "Caller unknown",
-                format!(
-                    "Requests with an idempotency key require a valid Bearer token: {description}. This request was \
-                     not executed."
-                ),
-            )
+        let mut challenge = "Bearer realm=\"oncegate\"".to_owned();
+        if reason != TokenRejection::Missing {
+            challenge += &format!(", error=\"invalid_token\", error_description=\"{description}\"");
         }
+        let detail = format!(
+            "Requests with an idempotency key require a valid Bearer token: {description}. This request was not \
+             executed."
+        );
+        Self::new(StatusCode::UNAUTHORIZED, "caller-unknown", "Caller unknown", detail)
+            .with_header(header::WWW_AUTHENTICATE, challenge)
     }
 
-    /// Returns a 502 for a protected request that provably was not sent.
-    pub(super) fn upstream_unreachable() -> Self {
-        let detail = "The upstream server could not be reached. This request was not executed; retry with the same \
-                      idempotency key.";
+    pub(super) fn upstream_unreachable(detail: &'static str) -> Self {
         Self::new(StatusCode::BAD_GATEWAY, "upstream-unreachable", "Upstream unreachable", detail)
     }
 
-    /// Returns a 502 for an unprotected request that got no response, whether or not it was sent.
-    pub(super) fn forwarding_failed() -> Self {
-        let detail = "The upstream server could not be reached, or closed the connection without responding.";
-        Self { detail: detail.into(), ..Self::upstream_unreachable() }
-    }
-
-    /// Returns a 504 for an unprotected request that exceeded `response_timeout`.
-    pub(super) fn upstream_timeout() -> Self {
-        Self::new(
-            StatusCode::GATEWAY_TIMEOUT,
-            "upstream-timeout",
-            "Upstream timeout",
-            "The upstream server did not respond in time.",
-        )
-    }
-
-    /// Returns a 504 for an unprotected request whose client appears to have disconnected. A client that closed only
-    /// its write side can still read this response.
-    pub(super) fn client_disconnected() -> Self {
-        Self {
-            detail:
-                "The client closed its side of the connection, so the proxy stopped waiting for the upstream server."
-                    .into(),
-            ..Self::upstream_timeout()
-        }
-    }
-
-    /// Returns a 502 for a failed `replay.authorize` request.
-    pub(super) fn authorization_unreachable() -> Self {
-        Self::new(
-            StatusCode::BAD_GATEWAY,
-            "upstream-unreachable",
-            "Upstream unreachable",
-            "A response is stored for this idempotency key, but the authorization check required to replay it could \
-             not be completed. This request was not executed; retry with the same key.",
-        )
-    }
-
-    /// Returns a 504 for a `replay.authorize` request that timed out.
-    pub(super) fn authorization_timeout() -> Self {
-        Self::new(
-            StatusCode::GATEWAY_TIMEOUT,
-            "upstream-timeout",
-            "Upstream timeout",
-            "A response is stored for this idempotency key, but the authorization check required to replay it timed \
-             out. This request was not executed; retry with the same key.",
-        )
-    }
-
-    /// Returns a 502 for a request that was sent but got no response.
-    pub(super) fn response_lost(policy: &Policy) -> Self {
-        let on_retry = detail::retry_behavior(policy);
-        Self::new(
-            StatusCode::BAD_GATEWAY,
-            "outcome-unknown",
-            "Outcome unknown",
-            format!(
-                "The request was sent to the upstream server, but no response was received. The operation may or may \
-                 not have been executed. {on_retry}."
-            ),
-        )
-        .idempotency_status(IdempotencyStatus::Unknown)
-    }
-
-    /// Returns a 504 for an execution that has exceeded `response_timeout` and continues in the background.
-    pub(super) fn still_running(seconds: u64) -> Self {
-        Self::new(
-            StatusCode::GATEWAY_TIMEOUT,
-            "outcome-unknown",
-            "Outcome not yet known",
-            "The upstream server has not responded yet and the request is still in progress. Retry later with the \
-             same idempotency key to get its response.",
-        )
-        .idempotency_status(IdempotencyStatus::InProgress)
-        .with_retry_after(seconds)
-    }
-
-    /// Returns a 504 for an execution ended by `max_execution` or shutdown.
-    pub(super) fn execution_aborted(policy: &Policy) -> Self {
-        let on_retry = detail::retry_behavior(policy);
-        Self::new(
-            StatusCode::GATEWAY_TIMEOUT,
-            "outcome-unknown",
-            "Outcome unknown",
-            format!(
-                "The upstream server did not respond in time. The operation may or may not have been executed. \
-                 {on_retry}."
-            ),
-        )
-        .idempotency_status(IdempotencyStatus::Unknown)
-    }
-
-    /// Returns a 502 for an upstream response with `status` whose body was truncated.
-    pub(super) fn response_truncated(status: StatusCode, idempotency_status: IdempotencyStatus) -> Self {
-        Self::new(
-            StatusCode::BAD_GATEWAY,
-            "answer-not-kept",
-            "Upstream response incomplete",
-            "The upstream server responded with the status in original_status, but its response body was incomplete. \
-             Check the result through the API before using a new idempotency key.",
-        )
-        .idempotency_status(idempotency_status)
-        .with_member("original_status", Some(json!(status.as_u16())))
+    pub(super) fn upstream_timeout(detail: &'static str) -> Self {
+        Self::new(StatusCode::GATEWAY_TIMEOUT, "upstream-timeout", "Upstream timeout", detail)
     }
 
     /// Serializes the problem. `base` is the prefix of its `type` URI.
@@ -444,15 +375,7 @@ impl Problem {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         headers.insert(header::CONTENT_LANGUAGE, HeaderValue::from_static("en"));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        if let Some(seconds) = self.retry_after {
-            headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
-        }
-        if let Some(methods) = self.allow {
-            headers.insert(header::ALLOW, HeaderValue::from_static(methods));
-        }
-        if let Some(challenge) = self.challenge.and_then(|challenge| HeaderValue::try_from(challenge).ok()) {
-            headers.insert(header::WWW_AUTHENTICATE, challenge);
-        }
+        headers.extend(self.headers);
         response
     }
 }
@@ -464,6 +387,11 @@ mod tests {
     use super::*;
     use crate::idempotency::samples;
 
+    fn problem(error: &ProxyError) -> Problem {
+        let policy = Policy { response_timeout: std::time::Duration::from_secs(7), ..samples::policy() };
+        Problem::from_error(error, &policy, &HeaderMap::new())
+    }
+
     async fn document(problem: Problem) -> (http::response::Parts, String) {
         let (parts, body) = problem.into_response("urn:oncegate:problem:").into_parts();
         let text = String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap();
@@ -472,7 +400,7 @@ mod tests {
 
     #[tokio::test]
     async fn problem_is_uncacheable_rfc_9457_document() {
-        let (parts, text) = document(Problem::still_running(7)).await;
+        let (parts, text) = document(problem(&ProxyError::StillRunning)).await;
         assert_eq!(parts.status, 504);
         assert_eq!(parts.headers["content-type"], "application/problem+json");
         assert_eq!(parts.headers["content-language"], "en");
@@ -491,7 +419,7 @@ mod tests {
     #[tokio::test]
     async fn truncated_response_includes_original_status() {
         let (parts, text) =
-            document(Problem::response_truncated(StatusCode::CREATED, IdempotencyStatus::Executed)).await;
+            document(problem(&ProxyError::ResponseTruncated(StatusCode::CREATED, IdempotencyStatus::Executed))).await;
         assert_eq!(parts.status, 502);
         let value: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(value["original_status"], 201);
@@ -499,7 +427,8 @@ mod tests {
 
     #[tokio::test]
     async fn retry_after_and_allow_depend_on_problem() {
-        assert_eq!(document(Problem::execution_aborted(&samples::policy())).await.0.headers.get("retry-after"), None);
+        let aborted = problem(&ProxyError::NoResponse(UnknownReason::UpstreamTimeout));
+        assert_eq!(document(aborted).await.0.headers.get("retry-after"), None);
         let (parts, _) = document(Problem::protocol_error(ProtocolError::MethodNotAllowed { close: false })).await;
         assert_eq!(parts.headers["allow"], ALLOWED_METHODS);
     }

@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 
-use http::HeaderName;
+use http::HeaderMap;
 
 use crate::idempotency::{
     Policy, WallMillis,
+    caller::{compared_headers, is_credential_header},
     extract::FieldSource,
     key::KeyError,
     policy::{Anonymous, OnUnknown, Uniqueness},
@@ -64,10 +65,11 @@ pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'s
     }
 }
 
-/// `seen` lists the request's credential headers that are not in `scope`.
-pub(super) fn caller_unknown(policy: &Policy, seen: &[&HeaderName]) -> String {
+/// Names the credentials among the request's `headers` that are not in `scope`.
+pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap) -> String {
     let sources: Vec<String> = policy.scope.sources.iter().map(ToString::to_string).collect();
-    let seen: Vec<String> = seen.iter().map(|name| format!("`header:{name}`")).collect();
+    let seen = compared_headers(&policy.scope, headers).into_iter().filter(|name| is_credential_header(name));
+    let seen: Vec<String> = seen.map(|name| format!("`header:{name}`")).collect();
     let remedy = match policy.scope.anonymous {
         _ if !seen.is_empty() => {
             &format!("It has another credential header: the API operator must add {} to `scope`.", seen.join(" or "))
@@ -89,9 +91,9 @@ pub(super) fn caller_unknown(policy: &Policy, seen: &[&HeaderName]) -> String {
     )
 }
 
-/// The record holds only a hash, so the text names all of `compared`: the request's headers that may be the cause.
-pub(super) fn caller_changed(policy: &Policy, compared: &[&HeaderName]) -> String {
-    let names: Vec<&str> = compared.iter().map(|name| name.as_str()).collect();
+/// The record holds only a hash, so the text names all of the request's `headers` that may be the cause.
+pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap) -> String {
+    let names: Vec<&str> = compared_headers(&policy.scope, headers).iter().map(|name| name.as_str()).collect();
     let cause = if names.is_empty() {
         "a tenant or credential header that this request lacks".to_owned()
     } else {
