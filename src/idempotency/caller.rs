@@ -364,15 +364,7 @@ pub(crate) fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, CallerE
 }
 
 fn is_authorization(source: &ScopeSource) -> bool {
-    match source {
-        ScopeSource::Header(name) => name.0 == header::AUTHORIZATION,
-        ScopeSource::Cookie(_)
-        | ScopeSource::Query(_)
-        | ScopeSource::TrustedHeader(_)
-        | ScopeSource::Jwt(_)
-        | ScopeSource::ClientCert
-        | ScopeSource::ForwardAuth => false,
-    }
+    matches!(source, ScopeSource::Header(name) if name.0 == header::AUTHORIZATION)
 }
 
 /// Detects `Bearer` or `Basic` with nothing after it, as sent by a client whose token is unset. Any other single word

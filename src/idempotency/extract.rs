@@ -350,6 +350,11 @@ impl JsonPointer {
         &self.text
     }
 
+    /// Returns the unescaped member names or array indices, from the root.
+    pub(super) fn segments(&self) -> &[String] {
+        &self.segments
+    }
+
     /// Returns the value that the pointer selects in `value`.
     pub(crate) fn select<'a>(&self, value: &'a RawValue) -> Result<Option<&'a RawValue>, ExtractError> {
         descend(value, &self.segments)

@@ -274,15 +274,8 @@ fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
 /// Parses a structured field string (RFC 9651 §4.2.5). Parameters are rejected rather than ignored, because a client
 /// may intend `"a";v=1` and `"a";v=2` to be different keys.
 fn parse_quoted(value: &[u8]) -> Result<String, KeyError> {
-    let string = |item: BareItemFromInput<'_>| match item {
-        BareItemFromInput::String(text) => Ok(NoParameters(text.as_str().to_owned())),
-        BareItemFromInput::Decimal(_)
-        | BareItemFromInput::Integer(_)
-        | BareItemFromInput::ByteSequence(_)
-        | BareItemFromInput::Boolean(_)
-        | BareItemFromInput::Token(_)
-        | BareItemFromInput::Date(_)
-        | BareItemFromInput::DisplayString(_) => Err(fmt::Error),
+    let string = |item: BareItemFromInput<'_>| {
+        item.as_string().map(|text| NoParameters(text.as_str().to_owned())).ok_or(fmt::Error)
     };
     Parser::new(value).parse_item_with_visitor(string).map_err(|_| KeyError::Malformed)
 }

@@ -4,6 +4,8 @@
 //! them to `f64` would make distinct large IDs equal. Input with duplicate members, trailing text, a byte order mark or
 //! excessive nesting has no canonical form and is compared raw.
 
+use crate::idempotency::extract::JsonPointer;
+
 /// Maximum nesting of arrays and objects, which bounds the recursion.
 const MAX_DEPTH: usize = 128;
 
@@ -17,62 +19,22 @@ const MAX_DEPTH: usize = 128;
 /// number ends at the next tag.
 pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     std::str::from_utf8(body).ok()?;
-    let pointers: Vec<Pointer> = ignore.iter().filter_map(|text| Pointer::parse(text)).collect();
-    let mut reader = Canonicalizer { rest: body, out: Vec::with_capacity(body.len() + 1), pointers: &pointers };
-    let all: Vec<usize> = (0..pointers.len()).collect();
-    reader.value(0, &all)?;
+    let pointers: Vec<JsonPointer> = ignore.iter().filter_map(|text| JsonPointer::parse(text).ok()).collect();
+    let paths: Vec<&[String]> = pointers.iter().map(JsonPointer::segments).collect();
+    let mut reader = Canonicalizer { rest: body, out: Vec::with_capacity(body.len() + 1) };
+    reader.value(0, &paths)?;
     // The empty pointer selects the whole document.
-    if pointers.iter().any(|pointer| pointer.0.is_empty()) {
+    if paths.iter().any(|path| path.is_empty()) {
         reader.out.clear();
     }
     reader.skip_whitespace();
     reader.rest.is_empty().then_some(reader.out)
 }
 
-/// The `/`-separated segments of a JSON Pointer (RFC 6901).
-struct Pointer(Vec<Token>);
-
-/// One segment of a JSON Pointer. `index` is set if the name is also a valid array index.
-struct Token {
-    name: Vec<u8>,
-    index: Option<usize>,
-}
-
-impl Pointer {
-    /// Parses a pointer such as `/a/0`, in which `~1` stands for `/` and `~0` for `~`.
-    fn parse(text: &str) -> Option<Self> {
-        if text.is_empty() {
-            return Some(Self(Vec::new()));
-        }
-        text.strip_prefix('/')?.split('/').map(Token::parse).collect::<Option<_>>().map(Self)
-    }
-}
-
-impl Token {
-    fn parse(text: &str) -> Option<Self> {
-        let mut name = Vec::with_capacity(text.len());
-        let mut bytes = text.bytes();
-        while let Some(byte) = bytes.next() {
-            name.push(match byte {
-                b'~' => match bytes.next()? {
-                    b'0' => b'~',
-                    b'1' => b'/',
-                    _ => return None,
-                },
-                byte => byte,
-            });
-        }
-        // An index has no sign or leading zero (RFC 6901 §4), so `007` can only be a member name.
-        let index = text.parse().ok().filter(|index: &usize| index.to_string() == text);
-        Some(Self { name, index })
-    }
-}
-
 /// Reads JSON from `rest` and writes its canonical form to `out`. Methods return `None` if there is no canonical form.
 struct Canonicalizer<'a> {
     rest: &'a [u8],
     out: Vec<u8>,
-    pointers: &'a [Pointer],
 }
 
 /// The offsets of an object member in the output.
@@ -84,8 +46,8 @@ struct Member {
 }
 
 impl Canonicalizer<'_> {
-    /// Reads a value at nesting level `depth`. `active` holds the indices of the pointers that match the path so far.
-    fn value(&mut self, depth: usize, active: &[usize]) -> Option<()> {
+    /// Reads a value at nesting level `depth`. `active` holds the rest of each pointer that matches the path so far.
+    fn value(&mut self, depth: usize, active: &[&[String]]) -> Option<()> {
         self.skip_whitespace();
         match self.rest.first()? {
             b'{' if depth < MAX_DEPTH => self.object(depth, active),
@@ -99,7 +61,7 @@ impl Canonicalizer<'_> {
         }
     }
 
-    fn object(&mut self, depth: usize, active: &[usize]) -> Option<()> {
+    fn object(&mut self, depth: usize, active: &[&[String]]) -> Option<()> {
         self.expect(b'{')?;
         self.out.push(b'{');
         let start = self.out.len();
@@ -119,14 +81,14 @@ impl Canonicalizer<'_> {
     }
 
     /// Reads a member's name and value. `sort` removes ignored members afterwards.
-    fn member(&mut self, depth: usize, active: &[usize]) -> Option<Member> {
+    fn member(&mut self, depth: usize, active: &[&[String]]) -> Option<Member> {
         let start = self.out.len();
         self.skip_whitespace();
         self.string()?;
         let value_start = self.out.len();
         // Exclude the string's tag and terminator.
         let name = self.out.get(start + 1..value_start - 1)?;
-        let (ignored, nested) = match_pointers(self.pointers, depth, active, |token| token.name == name);
+        let (ignored, nested) = match_pointers(active, |segment| segment.as_bytes() == name);
         self.expect(b':')?;
         self.value(depth + 1, &nested)?;
         Some(Member { start, value_start, end: self.out.len(), ignored })
@@ -154,15 +116,16 @@ impl Canonicalizer<'_> {
         Some(())
     }
 
-    fn array(&mut self, depth: usize, active: &[usize]) -> Option<()> {
+    fn array(&mut self, depth: usize, active: &[&[String]]) -> Option<()> {
         self.expect(b'[')?;
         self.out.push(b'[');
         if !self.accept(b']') {
-            let mut index = 0;
+            let mut index = 0_usize;
             loop {
                 let start = self.out.len();
-                let (ignored, nested) =
-                    match_pointers(self.pointers, depth, active, |token| token.index == Some(index));
+                // An index has no sign or leading zero (RFC 6901 §4), so `007` can only be a member name.
+                let is_index = |segment: &str| segment.parse() == Ok(index) && segment == index.to_string();
+                let (ignored, nested) = match_pointers(active, is_index);
                 self.value(depth + 1, &nested)?;
                 if ignored {
                     self.out.truncate(start);
@@ -286,24 +249,10 @@ impl Canonicalizer<'_> {
 
 /// Matches the `active` pointers against a child value. Returns whether one of them selects the child, and the pointers
 /// that continue into it.
-fn match_pointers(
-    pointers: &[Pointer],
-    depth: usize,
-    active: &[usize],
-    matches_token: impl Fn(&Token) -> bool,
-) -> (bool, Vec<usize>) {
-    let (mut is_selected, mut nested) = (false, Vec::new());
-    for &at in active {
-        let Some(Pointer(tokens)) = pointers.get(at) else { continue };
-        if tokens.get(depth).is_some_and(&matches_token) {
-            if tokens.len() == depth + 1 {
-                is_selected = true;
-            } else {
-                nested.push(at);
-            }
-        }
-    }
-    (is_selected, nested)
+fn match_pointers<'p>(active: &[&'p [String]], matches: impl Fn(&str) -> bool) -> (bool, Vec<&'p [String]>) {
+    let matching = active.iter().filter_map(|path| path.split_first()).filter(|(segment, _)| matches(segment));
+    let nested: Vec<_> = matching.map(|(_, rest)| rest).collect();
+    (nested.iter().any(|rest| rest.is_empty()), nested)
 }
 
 /// Returns the length of the number at the start of `text` (RFC 8259 §6).

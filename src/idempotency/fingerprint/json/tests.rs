@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::{Pointer, canonical};
+use super::{JsonPointer, canonical};
 
 fn canonicalize(body: &str) -> Option<Vec<u8>> {
     canonical(body.as_bytes(), &[])
@@ -305,10 +305,10 @@ fn unmatched_pointer_has_no_effect() {
 #[test]
 fn invalid_pointer_has_no_effect() {
     for text in ["", "/", "/a", "/a/0/b", "/a~1b~0c", "/ä"] {
-        assert!(Pointer::parse(text).is_some(), "{text}");
+        assert!(JsonPointer::parse(text).is_ok(), "{text}");
     }
     for text in ["a", "a/b", "#/a", "/~", "/~2", "/a~"] {
-        assert!(Pointer::parse(text).is_none(), "{text}");
+        assert!(JsonPointer::parse(text).is_err(), "{text}");
         assert_eq!(canonicalize_ignoring(r#"{"a":1}"#, &[text]), canonicalize(r#"{"a":1}"#).unwrap(), "{text}");
     }
 }
