@@ -201,11 +201,16 @@ impl RouteTable {
 
     fn find_canonical(&self, method: &Method, authority: &str, path: &str) -> &Arc<Route> {
         let authority = if authority.is_empty() { &self.authority } else { authority };
-        let request = MatchInput { host: host::from_authority(authority), path, folded: OnceCell::new() };
+        // The path is case-folded only if a route needs that.
+        let (host, folded) = (host::from_authority(authority), OnceCell::new());
+        let matches = |matcher: &Matcher| {
+            let path = if matcher.ignore_case { folded.get_or_init(|| path::fold_case(path)).as_str() } else { path };
+            matcher.path.matches(path, matcher.case()) && matcher.host.as_ref().is_none_or(|own| own.matches(host))
+        };
         let mut best: Option<&Arc<Route>> = None;
         for route in &self.routes {
             let better = || best.is_none_or(|best| route.matcher.path.is_more_specific_than(&best.matcher.path));
-            if route.policy.has_method(method) && better() && request.matches(&route.matcher) {
+            if route.policy.has_method(method) && better() && matches(&route.matcher) {
                 best = Some(route);
             }
         }
@@ -253,21 +258,6 @@ impl RouteTable {
 fn requires_key(route: &Route, method: &Method) -> bool {
     let policy = &route.policy;
     policy.mode == Mode::Enforce && policy.key.required && policy.has_method(method)
-}
-
-/// The host and canonical path of the request being matched.
-struct MatchInput<'a> {
-    host: &'a str,
-    path: &'a str,
-    /// The case-folded path, computed on first use.
-    folded: OnceCell<String>,
-}
-
-impl MatchInput<'_> {
-    fn matches(&self, matcher: &Matcher) -> bool {
-        let path = if matcher.ignore_case { self.folded.get_or_init(|| path::fold_case(self.path)) } else { self.path };
-        matcher.path.matches(path, matcher.case()) && matcher.host.as_ref().is_none_or(|host| host.matches(self.host))
-    }
 }
 
 #[cfg(test)]

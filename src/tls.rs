@@ -181,25 +181,14 @@ impl Client {
         self.settings.server_name.as_deref()
     }
 
-    /// Performs a TLS handshake with `host` over `stream`.
-    ///
-    /// # Errors
-    /// Returns the handshake error. [`explain_error`] turns it into advice.
-    pub async fn connect<S>(&self, host: &str, stream: S) -> io::Result<TlsStream<S>>
-    where
-        S: AsyncRead + AsyncWrite + Unpin,
-    {
-        self.connect_with(host, stream, &[]).await
-    }
-
-    /// Like [`connect`](Self::connect), and offers the protocols in `alpn`.
+    /// Performs a TLS handshake with `host` over `stream`, offering the protocols in `alpn`.
     ///
     /// A TLS 1.3 server rejects a client certificate only after the client has finished its handshake. This function
     /// waits briefly for that rejection, so that it is not mistaken for a request that was sent and got no response.
     ///
     /// # Errors
     /// Returns the handshake error. [`explain_error`] turns it into advice.
-    pub async fn connect_with<S>(&self, host: &str, stream: S, alpn: &[&[u8]]) -> io::Result<TlsStream<S>>
+    pub async fn connect<S>(&self, host: &str, stream: S, alpn: &[&[u8]]) -> io::Result<TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {

@@ -18,9 +18,10 @@ use http::{HeaderMap, Request, StatusCode, header};
 use tokio::{
     io::AsyncReadExt,
     sync::{Mutex, Notify, watch},
-    task::{AbortHandle, JoinHandle},
+    task::JoinHandle,
     time::{Instant, sleep},
 };
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     JwksSource, JwksUrl,
@@ -69,7 +70,7 @@ pub(super) struct CachedKeys {
 #[derive(Debug)]
 pub(super) struct KeyCache {
     shared: Arc<Shared>,
-    task: AbortHandle,
+    _task: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug)]
@@ -141,7 +142,7 @@ impl KeyCache {
                 }
             }
         });
-        Arc::new(Self { shared, task: task.abort_handle() })
+        Arc::new(Self { shared, _task: AbortOnDropHandle::new(task) })
     }
 
     /// Returns the cached keys, unless they are older than [`MAX_KEY_AGE`].
@@ -181,12 +182,6 @@ impl KeyCache {
     pub(super) async fn wait_for_first_load(&self) {
         let mut loads = self.shared.loads.subscribe();
         let _ = loads.wait_for(|loads| *loads > 0).await;
-    }
-}
-
-impl Drop for KeyCache {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 
@@ -260,16 +255,12 @@ async fn download(url: &JwksUrl) -> Result<LoadedDocument, LoadError> {
 fn cache_ttl(headers: &HeaderMap) -> Duration {
     let lines = headers.get_all(header::CACHE_CONTROL).iter().filter_map(|line| line.to_str().ok());
     let directives = lines.flat_map(|line| line.split(',')).map(|directive| directive.trim().to_ascii_lowercase());
-    let mut age = None;
-    for directive in directives {
-        let directive_age = match directive.split_once('=').unwrap_or((&directive, "")) {
-            ("no-store" | "no-cache", "") => Some(0),
-            ("max-age", seconds) => seconds.trim_matches('"').parse::<u64>().ok(),
-            _ => None,
-        };
-        age = [age, directive_age].into_iter().flatten().min();
-    }
-    age.map_or(DEFAULT_TTL, |seconds| Duration::from_secs(seconds.clamp(MIN_TTL_SECS, MAX_TTL_SECS)))
+    let ages = directives.filter_map(|directive| match directive.split_once('=').unwrap_or((&directive, "")) {
+        ("no-store" | "no-cache", "") => Some(0),
+        ("max-age", seconds) => seconds.trim_matches('"').parse::<u64>().ok(),
+        _ => None,
+    });
+    ages.min().map_or(DEFAULT_TTL, |seconds| Duration::from_secs(seconds.clamp(MIN_TTL_SECS, MAX_TTL_SECS)))
 }
 
 async fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
@@ -338,7 +329,7 @@ mod tests {
         cache.wait_for_first_load().await;
         let first = cache.cached().unwrap();
         // Stop periodic refreshes.
-        cache.task.abort();
+        cache._task.abort();
         tokio::task::yield_now().await;
         cache.refresh_on_demand(&first).await.unwrap();
         let second = cache.cached().unwrap();

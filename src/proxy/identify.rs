@@ -16,7 +16,7 @@ use super::{
 use crate::{
     idempotency::{
         Caller, Policy, Rejection,
-        caller::{CallerError, VerifiedIdentity, VerifiedToken, bearer_token},
+        caller::{CallerError, VerifiedIdentity, bearer_token},
         rejection::{InvalidRequest, TokenRejection},
     },
     jwt::{Verifier, VerifyError},
@@ -84,7 +84,7 @@ pub(super) fn from_request(
 /// Fails if a required token is missing or invalid, or the verification keys are unavailable.
 async fn verify_credentials(context: &RequestContext, policy: &Policy) -> Result<VerifiedIdentity, Rejection> {
     let token = match token_to_verify(context, policy)? {
-        Some((verifier, token)) => Some(map_verification_error(verifier.verify(token).await)?),
+        Some((verifier, token)) => Some(verifier.verify(token).await?),
         None => None,
     };
     Ok(VerifiedIdentity { token, certificate: context.client.certificate().cloned(), upstream: None })
@@ -96,7 +96,7 @@ pub(super) fn verify_with_cached_keys(
     policy: &Policy,
 ) -> Result<VerifiedIdentity, Rejection> {
     let token = match token_to_verify(context, policy)? {
-        Some((verifier, token)) => Some(map_verification_error(verifier.verify_cached(token))?),
+        Some((verifier, token)) => Some(verifier.verify_cached(token)?),
         None => None,
     };
     Ok(VerifiedIdentity { token, certificate: context.client.certificate().cloned(), upstream: None })
@@ -117,13 +117,12 @@ fn token_to_verify<'r>(
     Ok(Some((verifier, token)))
 }
 
-fn map_verification_error(result: Result<VerifiedToken, VerifyError>) -> Result<VerifiedToken, Rejection> {
-    match result {
-        Ok(token) => Ok(token),
-        Err(VerifyError::Rejected(reason)) => {
-            Err(Rejection::CallerUnverified(TokenRejection::Invalid(reason.description())))
+impl From<VerifyError> for Rejection {
+    fn from(error: VerifyError) -> Self {
+        match error {
+            VerifyError::Rejected(reason) => Self::CallerUnverified(TokenRejection::Invalid(reason.description())),
+            VerifyError::KeysUnavailable => Self::IdentityUnavailable,
         }
-        Err(VerifyError::KeysUnavailable) => Err(Rejection::IdentityUnavailable),
     }
 }
 

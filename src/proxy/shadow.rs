@@ -8,7 +8,6 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -159,7 +158,6 @@ fn start_observer(
         proxy: Arc::clone(proxy),
         config: Arc::clone(&context.config),
         inbound: Arc::clone(&context.inbound),
-        claim_timeout: context.config.settings.store_timeout * 4,
         route,
     };
     tokio::spawn(async move {
@@ -210,8 +208,6 @@ struct Observer {
     route: Arc<Route>,
     config: Arc<ConfigSnapshot>,
     inbound: Arc<InboundHead>,
-    /// The time for all claim attempts, which is the same as on an enforcing route.
-    claim_timeout: Duration,
 }
 
 impl Observer {
@@ -233,7 +229,8 @@ impl Observer {
             Err(NoClaim::NoKey) => return self.proxy.shadow.report.record_without_key(&self.route.name),
             Err(NoClaim::Skipped(reason)) => return self.report_skipped(reason),
         };
-        let attempt = tokio::time::timeout(self.claim_timeout, self.attempt_claim(&claim)).await;
+        // The time for all claim attempts is the same as on an enforcing route.
+        let attempt = tokio::time::timeout(self.config.settings.store_timeout * 4, self.attempt_claim(&claim)).await;
         let Ok(Some((prediction, owns_claim))) = attempt else {
             return self.report_skipped("the store is unavailable or is not accepting new keys");
         };

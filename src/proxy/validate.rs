@@ -73,28 +73,15 @@ fn effective_authority(parts: &Parts) -> Result<String, ProtocolError> {
         (Some(line), None) => Some(parse_host(line)?),
         (Some(_), Some(_)) => return Err(ProtocolError::Framing("the Host header appears more than once")),
     };
-    let from_target = match parts.uri.authority() {
-        Some(authority) => Some(parse_authority(authority.as_str())?),
-        None => None,
-    };
-    if parts.version == Version::HTTP_2 {
-        return match (from_target, host) {
-            (Some(from_target), Some(host)) if !from_target.eq_ignore_ascii_case(&host) => {
-                Err(ProtocolError::Invalid("the Host header differs from :authority"))
-            }
-            (Some(from_target), _) => Ok(from_target),
-            (None, Some(host)) => Ok(host),
-            (None, None) => Err(ProtocolError::Invalid("both :authority and Host are missing")),
-        };
-    }
-    match (from_target, host) {
-        (_, None) if parts.version == Version::HTTP_11 => {
-            Err(ProtocolError::Framing("HTTP/1.1 requires a Host header"))
+    let from_target = parts.uri.authority().map(|authority| parse_authority(authority.as_str())).transpose()?;
+    match (parts.version, from_target, host) {
+        (Version::HTTP_2, Some(from_target), Some(host)) if !from_target.eq_ignore_ascii_case(&host) => {
+            Err(ProtocolError::Invalid("the Host header differs from :authority"))
         }
+        (Version::HTTP_2, None, None) => Err(ProtocolError::Invalid("both :authority and Host are missing")),
+        (Version::HTTP_11, _, None) => Err(ProtocolError::Framing("HTTP/1.1 requires a Host header")),
         // An absolute target replaces Host (RFC 9112 §3.2.2).
-        (Some(from_target), _) => Ok(from_target),
-        (None, Some(host)) => Ok(host),
-        (None, None) => Ok(String::new()),
+        (_, from_target, host) => Ok(from_target.or(host).unwrap_or_default()),
     }
 }
 

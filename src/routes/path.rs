@@ -154,7 +154,7 @@ pub(super) fn fold_case(canonical: &str) -> String {
 ///
 /// `{name}` matches one segment, or the non-empty part of it between a literal prefix and suffix, as in `{id}.json`.
 /// `{*name}` matches the rest of the path, which may be empty.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathTemplate {
     source: String,
     segments: Vec<Segment>,
@@ -380,12 +380,6 @@ impl PathTemplate {
 impl fmt::Display for PathTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.source)
-    }
-}
-
-impl fmt::Debug for PathTemplate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PathTemplate({:?})", self.source)
     }
 }
 

@@ -3,11 +3,7 @@
 //! HTTP/2 is negotiated with ALPN. Session resumption is disabled when client certificates are enabled, so that every
 //! connection's certificate is verified.
 
-use std::{
-    fmt, io,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{fmt, io, path::PathBuf, sync::Arc};
 
 use rustls::{
     ServerConfig,
@@ -51,14 +47,10 @@ impl fmt::Debug for Pem {
 }
 
 impl Pem {
-    fn reload(&self) -> Result<Self, (&Path, io::Error)> {
-        match &self.file {
-            Some(file) => {
-                let bytes = std::fs::read(file).map_err(|error| (file.as_path(), error))?;
-                Ok(Self { bytes, file: Some(file.clone()) })
-            }
-            None => Ok(self.clone()),
-        }
+    fn reload(&self) -> Result<Self, ReloadError> {
+        let Some(file) = &self.file else { return Ok(self.clone()) };
+        let unreadable = |error| ReloadError { file: file.clone(), reason: format!("cannot read the file: {error}") };
+        Ok(Self { bytes: std::fs::read(file).map_err(unreadable)?, file: Some(file.clone()) })
     }
 }
 
@@ -158,15 +150,11 @@ impl Server {
     /// # Errors
     /// Fails if a file is unreadable or invalid, or the key does not match the certificate.
     pub fn reload(&self) -> Result<Option<Self>, ReloadError> {
-        let read_error = |(file, error): (&Path, io::Error)| ReloadError {
-            file: file.to_owned(),
-            reason: format!("cannot read the file: {error}"),
-        };
         let ServerSettings { cert, key, client_ca, client_auth } = &*self.settings;
         let settings = ServerSettings {
-            cert: cert.reload().map_err(read_error)?,
-            key: key.reload().map_err(read_error)?,
-            client_ca: client_ca.as_ref().map(Pem::reload).transpose().map_err(read_error)?,
+            cert: cert.reload()?,
+            key: key.reload()?,
+            client_ca: client_ca.as_ref().map(Pem::reload).transpose()?,
             client_auth: *client_auth,
         };
         if settings == *self.settings {

@@ -150,7 +150,7 @@ async fn open_as(
                 // Allow extra time for the handshake's round trips and cryptography.
                 Some(tls) => {
                     let handshake = with_timeout(options.timeout * 4, async {
-                        let mut stream = tls.connect(host, stream).await?;
+                        let mut stream = tls.connect(host, stream, &[]).await?;
                         confirm_tls_accepted(&mut stream).await.map(|()| stream)
                     });
                     authenticate(batcher, credentials, handshake.await?, options.timeout, drivers).await
