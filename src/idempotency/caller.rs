@@ -37,11 +37,10 @@ use super::{
 };
 
 // Domain strings, which keep the three kinds of hash distinct. These and all other literals that are hashed in this
-// file are frozen: changing one makes existing records unreachable or unusable. In them, "credential" means the caller
-// tag and "cell" means the record.
-const CALLER_ID_DOMAIN: &str = "oncegate/caller/v1";
-const TAG_DOMAIN: &str = "oncegate/credential/v1";
-const RECORD_ID_DOMAIN: &str = "oncegate/cell/v1";
+// file are frozen: changing one makes existing records unreachable or unusable.
+const CALLER_ID_DOMAIN: &str = "oncegate/caller-id/v1";
+const TAG_DOMAIN: &str = "oncegate/caller-tag/v1";
+const RECORD_ID_DOMAIN: &str = "oncegate/record-id/v1";
 
 /// The client that an idempotency key is scoped to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -202,7 +201,7 @@ impl Caller {
                 // Hash the JWT claim rather than the whole token, so that a token refresh does not change the caller.
                 Credential::VerifiedClaim(issuer, claim) => {
                     for digest in [&mut identity, &mut tag] {
-                        digest.part(b"proved").part(issuer.as_bytes());
+                        digest.part(b"verified jwt").part(issuer.as_bytes());
                         digest.part(claim.kind().as_bytes()).part(claim.text().as_bytes());
                     }
                 }
@@ -286,7 +285,7 @@ impl CallerTag {
     /// Returns the HMAC of this tag, or the tag unchanged if there is no key.
     #[must_use]
     pub fn keyed(self, hmac_key: &HashKey) -> Self {
-        Self(hmac_key.apply("oncegate/credential/keyed/v1", self.0))
+        Self(hmac_key.apply("oncegate/caller-tag/keyed/v1", self.0))
     }
 }
 
@@ -441,7 +440,7 @@ impl RecordId {
     /// Returns the HMAC of this record ID, or the ID unchanged if there is no key.
     #[must_use]
     pub fn keyed(self, hmac_key: &HashKey) -> Self {
-        Self(hmac_key.apply("oncegate/cell/keyed/v1", self.0))
+        Self(hmac_key.apply("oncegate/record-id/keyed/v1", self.0))
     }
 }
 

@@ -3,7 +3,7 @@
 //! A record starts with a fixed-size header, so that a backend can evaluate a condition without decoding the rest:
 //!
 //! ```text
-//! 0..1      version
+//! 0..1      the oldest format version that can read the record
 //! 1..2      state: I (claimed), C (completed) or U (unknown)
 //! 2..18     claim token
 //! 18..26    lease in ms
@@ -12,19 +12,19 @@
 //! 50..82    fingerprint
 //! 82..114   caller tag (a hash of the caller's credentials)
 //! 114..122  start time in ms since the Unix epoch
-//! 122..     route name (length, UTF-8)
-//! if v4-6   request details (method, request ID, trace ID, stamp, time of the first attempt, references)
+//! 122..123  encoding of the response
+//! 123..     route name (length, UTF-8)
+//!           request details (length, fields), empty if there are none
 //! if C      response
 //! if U      unknown reason, then 0, or 1 and a response
 //! ```
 //!
 //! A response consists of the status (`u16`, 0 for none), the headers, the body kind and, for a full body, its bytes
-//! and trailers. Fixed-size integers are big-endian; lengths and counts are LEB128. Each record has exactly one
-//! encoding.
+//! and trailers. Fixed-size integers are big-endian; lengths and counts are LEB128. Each plain record has exactly one
+//! representation. The time of the last write is not encoded: each backend tracks it separately.
 //!
-//! Version 1 is the plain format. Versions 2 and 3 differ only in that the response is encrypted or compressed, which
-//! `store::encrypt` and `store::compress` handle. Versions 4 to 6 are these three *base versions* with request details.
-//! The time of the last write is not encoded: each backend tracks it separately.
+//! The format is frozen. A later release may append fields to the request details, which this one keeps without reading
+//! them. Any other change needs a higher first byte. See `docs/upgrading.md`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -42,21 +42,19 @@ use super::{
     swap::{Header, Phase},
 };
 
-/// Version byte of a record that is neither encrypted nor compressed.
+/// The format version that this build writes, and the highest that it reads. `write.lua` repeats it.
 pub(crate) const VERSION: u8 = 1;
 
-/// Version byte of a record with an encrypted response. The layout before the response is the same as in version 1.
-pub(crate) const VERSION_ENCRYPTED: u8 = 2;
-
-/// Version byte of a record with a compressed response. The layout before the response is the same as in version 1.
-pub(crate) const VERSION_COMPRESSED: u8 = 3;
-
-/// Added to the version byte of a record that has request details.
-const WITH_DETAILS: u8 = 3;
-
 /// Length in bytes of the fixed header, which a store may read without decoding the rest.
-pub const HEADER_LEN: usize = 122;
+pub const HEADER_LEN: usize = 123;
 
+/// A prefix length that is sufficient for [`decode_summary`], even with the longest encrypted references.
+pub(crate) const SUMMARY_LEN: usize = 4096;
+
+/// The room that [`SUMMARY_LEN`] leaves for [`RequestDetails::later_fields`], in bytes.
+pub(crate) const MAX_LATER_FIELDS_LEN: usize = 256;
+
+const ENCODING_OFFSET: usize = 122;
 const FINGERPRINT_OFFSET: usize = 50;
 
 /// Number of record ID bytes embedded in a record, to detect a record stored under the wrong ID.
@@ -74,8 +72,8 @@ const MAX_HEADERS: usize = 8192;
 /// An error from decoding a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The version byte is not supported.
-    #[error("record format {0} is not supported by this version of oncegate")]
+    /// The record needs a reader of this later format version.
+    #[error("the record has format version {0}, which only a newer release of oncegate can read")]
     Version(u8),
     /// The record is truncated, has trailing bytes, or contains an invalid value.
     #[error("the record is corrupt: {0}")]
@@ -99,20 +97,29 @@ pub enum DecodeError {
     NotEncrypted,
 }
 
-fn has_details(bytes: &[u8]) -> bool {
-    matches!(bytes.first(), Some(4..=6))
+/// How the response of a record is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
+#[repr(u8)]
+pub(crate) enum Encoding {
+    /// As described above. Also used if there is no response.
+    Plain = 0,
+    /// See `store::encrypt`.
+    Encrypted = 1,
+    /// See `store::compress`.
+    Compressed = 2,
 }
 
-/// Returns the version that an encoded record would have without request details, or `None` if `bytes` is empty.
-pub(crate) fn base_version(bytes: &[u8]) -> Option<u8> {
-    bytes.first().map(|&version| if has_details(bytes) { version - WITH_DETAILS } else { version })
-}
+impl Encoding {
+    /// Reads the encoding from a record's header. Returns `None` if that is truncated or invalid.
+    pub(crate) fn of(record: &[u8]) -> Option<Self> {
+        Self::from_repr(*record.get(ENCODING_OFFSET)?)
+    }
 
-/// Changes the [`base_version`] of an encoded record.
-pub(crate) fn set_base_version(bytes: &mut [u8], version: u8) {
-    let version = if has_details(bytes) { version + WITH_DETAILS } else { version };
-    if let Some(first) = bytes.first_mut() {
-        *first = version;
+    /// Writes the encoding to a record's header.
+    pub(crate) fn set(self, record: &mut [u8]) {
+        if let Some(byte) = record.get_mut(ENCODING_OFFSET) {
+            *byte = self as u8;
+        }
     }
 }
 
@@ -129,8 +136,11 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 
 /// Encodes `record` for storage under `id`.
 pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
-    let mut out = Vec::with_capacity(HEADER_LEN + 64 + payload_size(&record.state));
-    out.push(if record.details.is_some() { VERSION + WITH_DETAILS } else { VERSION });
+    let details = record.details.as_deref().map(encode_details).unwrap_or_default();
+    // The constants allow for the route name and the length prefixes.
+    let response_len = record.state.response().map_or(0, |response| response.size() + 4 * response.headers.len() + 32);
+    let mut out = Vec::with_capacity(HEADER_LEN + 64 + details.len() + response_len);
+    out.push(VERSION);
     out.push(match record.state {
         State::Claimed => STATE_CLAIMED,
         State::Completed(_) => STATE_COMPLETED,
@@ -143,20 +153,15 @@ pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
     out.extend_from_slice(&record.fingerprint.0);
     out.extend_from_slice(&record.caller.0);
     out.extend_from_slice(&record.started_at.0.to_be_bytes());
+    out.push(Encoding::Plain as u8);
     put_bytes(&mut out, record.route.0.as_bytes());
-    if let Some(details) = &record.details {
-        put_details(&mut out, details);
+    put_bytes(&mut out, &details);
+    if let State::Unknown { reason, response } = &record.state {
+        put_unknown_reason(&mut out, *reason);
+        out.push(u8::from(response.is_some()));
     }
-    match &record.state {
-        State::Claimed => {}
-        State::Completed(response) => put_response(&mut out, response),
-        State::Unknown { reason, response } => {
-            put_unknown_reason(&mut out, *reason);
-            out.push(u8::from(response.is_some()));
-            if let Some(response) = response {
-                put_response(&mut out, response);
-            }
-        }
+    if let Some(response) = record.state.response() {
+        put_response(&mut out, response);
     }
     out
 }
@@ -166,12 +171,12 @@ pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
 /// Safe for untrusted input: it never panics, and allocates at most a small multiple of the input length.
 ///
 /// # Errors
-/// Fails if `bytes` is not a valid version 1 or 4 record for `id`.
+/// Fails if `bytes` is not a valid [plain](Encoding::Plain) record for `id`.
 pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
-    if let Some(version @ (VERSION_ENCRYPTED | VERSION_COMPRESSED)) = base_version(bytes) {
-        return Err(DecodeError::Version(version));
-    }
     let (record, kind, mut reader) = decode_metadata(id, bytes)?;
+    if Encoding::of(bytes) != Some(Encoding::Plain) {
+        return Err(INVALID_ENCODING);
+    }
     let response = if reader.has_response(kind)? { Some(reader.response()?) } else { None };
     if reader.rest.has_remaining() {
         return Err(TRAILING_BYTES);
@@ -179,7 +184,7 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
     Ok(Record { state: build_state(kind, response)?, ..record })
 }
 
-/// Decodes a record of any version from a prefix of its bytes, leaving the response as [`StoredBody::NotLoaded`].
+/// Decodes a record of any encoding from a prefix of its bytes, leaving the response as [`StoredBody::NotLoaded`].
 ///
 /// # Errors
 /// Fails if the bytes before the response are invalid. Also fails if the record's state has no response: `prefix` must
@@ -193,7 +198,7 @@ pub(crate) fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<R
     Ok(Record { state: build_state(kind, Some(response))?, ..record })
 }
 
-/// Returns the offset of the response in a record of any version, or `None` if the record has no response.
+/// Returns the offset of the response in a record of any encoding, or `None` if the record has no response.
 ///
 /// # Errors
 /// Fails if the bytes before the response are invalid.
@@ -202,19 +207,7 @@ pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, De
     Ok(reader.has_response(kind)?.then(|| bytes.len() - reader.rest.len()))
 }
 
-/// The [`summary_len`] of a record without request details. It covers the header, a route name (at most 100
-/// characters) and an [`UnknownReason`].
-pub(crate) const SUMMARY_LEN: usize = 256;
-
-/// The [`summary_len`] of a record with request details, which also covers the longest encrypted references.
-pub(crate) const MAX_SUMMARY_LEN: usize = 4096;
-
-/// Returns a prefix length that is sufficient for [`decode_summary`], for the record that starts with `bytes`.
-pub(crate) fn summary_len(bytes: &[u8]) -> usize {
-    if has_details(bytes) { MAX_SUMMARY_LEN } else { SUMMARY_LEN }
-}
-
-/// Decodes a summary from a whole record or its first [`summary_len`] bytes. Does not decrypt references.
+/// Decodes a summary from a whole record or its first [`SUMMARY_LEN`] bytes. Does not decrypt references.
 ///
 /// `idle` is the time since the record's last write.
 ///
@@ -234,15 +227,16 @@ fn build_state(kind: StateKind, response: Option<StoredResponse>) -> Result<Stat
     }
 }
 
-/// Decodes the fields that a backend needs from the first [`HEADER_LEN`] bytes of a record of any version.
+/// Decodes the fields that a backend needs from the first [`HEADER_LEN`] bytes of a record.
 ///
 /// # Errors
 /// Fails if those bytes are invalid, or belong to another record ID.
 pub(crate) fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, DecodeError> {
-    match base_version(bytes) {
+    match bytes.first() {
         None => return Err(DecodeError::Corrupt("empty value")),
-        Some(VERSION | VERSION_ENCRYPTED | VERSION_COMPRESSED) => {}
-        Some(other) => return Err(DecodeError::Version(other)),
+        Some(0) => return Err(DecodeError::Corrupt("invalid version")),
+        Some(&VERSION) => {}
+        Some(&later) => return Err(DecodeError::Version(later)),
     }
     let mut fields = bytes.get(1..HEADER_LEN).ok_or(TRUNCATED)?;
     let phase = match fields.get_u8() {
@@ -268,10 +262,11 @@ fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, R
     let fingerprint = Fingerprint(reader.array()?);
     let caller = CallerTag(reader.array()?);
     let started_at = WallMillis(u64::from_be_bytes(reader.array()?));
+    Encoding::from_repr(reader.byte()?).ok_or(INVALID_ENCODING)?;
     let route = reader.bytes()?;
     let route = std::str::from_utf8(&route).map_err(|_| DecodeError::Corrupt("route name is not UTF-8"))?;
     let route = RouteName::from(route);
-    let details = if has_details(bytes) { Some(Arc::new(read_details(&mut reader)?)) } else { None };
+    let details = reader.optional()?.map(decode_details).transpose()?.map(Arc::new);
     let kind = match phase {
         Phase::Completed => StateKind::Completed,
         Phase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
@@ -284,6 +279,7 @@ fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, R
 }
 
 const TRAILING_BYTES: DecodeError = DecodeError::Corrupt("trailing bytes");
+const INVALID_ENCODING: DecodeError = DecodeError::Corrupt("invalid encoding");
 
 pub(crate) const STATE_CLAIMED: u8 = b'I';
 const STATE_COMPLETED: u8 = b'C';
@@ -301,25 +297,6 @@ const REASON_UPSTREAM_STATUS: u8 = 3;
 const REASON_LEASE_EXPIRED: u8 = 4;
 const REASON_SHUTDOWN: u8 = 5;
 const REASON_INTERNAL_ERROR: u8 = 6;
-
-/// Estimates the encoded size of `state` in bytes, for preallocating buffers. The constants allow for length prefixes.
-fn payload_size(state: &State) -> usize {
-    let response = match state {
-        State::Claimed => None,
-        State::Completed(response) => Some(response),
-        State::Unknown { response, .. } => response.as_ref(),
-    };
-    response.map_or(0, |response| {
-        let headers_size =
-            |list: &HeaderList| list.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
-        let headers: usize = headers_size(&response.headers);
-        let body = match &response.body {
-            StoredBody::Full { bytes, trailers } => bytes.len() + headers_size(trailers) + 16,
-            StoredBody::NotStored(_) | StoredBody::NotLoaded => 1,
-        };
-        headers + body + 16
-    })
-}
 
 fn put_unknown_reason(out: &mut Vec<u8>, reason: UnknownReason) {
     match reason {
@@ -418,6 +395,11 @@ impl Reader {
         Ok(self.rest.split_to(length))
     }
 
+    /// Like `bytes`, where an empty value stands for `None`.
+    fn optional(&mut self) -> Result<Option<Bytes>, DecodeError> {
+        self.bytes().map(|bytes| (!bytes.is_empty()).then_some(bytes))
+    }
+
     fn status(&mut self) -> Result<Option<StatusCode>, DecodeError> {
         match u16::from_be_bytes(self.array()?) {
             0 => Ok(None),
@@ -496,45 +478,48 @@ const INVALID_DETAILS: DecodeError = DecodeError::Corrupt("invalid request detai
 const REFERENCES_PLAIN: u8 = 0;
 const REFERENCES_ENCRYPTED: u8 = 1;
 
-/// Appends the request details:
+/// Encodes the request details:
 /// ```text
-/// method │ request ID │ trace ID │ stamp and field hash │ first attempt's time │ 0 (plain) or 1 (encrypted) │ references
+/// method │ request ID │ trace ID │ stamp and field hash │ first attempt's time │ flag │ references │ later fields
 /// ```
 ///
-/// Each part except the flag has a length prefix, and is empty if the value is absent. Plain references are a sequence
-/// of sources and values, each with a length prefix.
-fn put_details(out: &mut Vec<u8>, details: &RequestDetails) {
-    put_bytes(out, details.method.as_ref().map_or("", Method::as_str).as_bytes());
-    put_bytes(out, details.request_id.as_deref().unwrap_or_default().as_bytes());
-    put_bytes(out, details.trace_id.as_slice().as_flattened());
-    put_bytes(out, &details.stamp.map(|stamp| [&stamp.uuid[..], &stamp.field_hash].concat()).unwrap_or_default());
-    put_bytes(out, details.first_started_at.map(u64::to_be_bytes).as_slice().as_flattened());
-    match &details.references {
-        References::Plain(references) => {
-            out.push(REFERENCES_PLAIN);
-            put_bytes(out, &encode_references(references));
-        }
-        References::Encrypted(bytes) => {
-            out.push(REFERENCES_ENCRYPTED);
-            put_bytes(out, bytes);
-        }
-    }
+/// Each part before the flag has a length prefix, and is empty if the value is absent. The flag says whether the
+/// references are encrypted. They have a length prefix too, as do the source and the value of each plain one.
+fn encode_details(details: &RequestDetails) -> Vec<u8> {
+    let mut out = Vec::with_capacity(128);
+    put_bytes(&mut out, details.method.as_ref().map_or("", Method::as_str).as_bytes());
+    put_bytes(&mut out, details.request_id.as_deref().unwrap_or_default().as_bytes());
+    put_bytes(&mut out, details.trace_id.as_slice().as_flattened());
+    put_bytes(&mut out, &details.stamp.map(|stamp| [&stamp.uuid[..], &stamp.field_hash].concat()).unwrap_or_default());
+    put_bytes(&mut out, details.first_started_at.map(u64::to_be_bytes).as_slice().as_flattened());
+    let (flag, references) = match &details.references {
+        References::Plain(references) => (REFERENCES_PLAIN, &encode_references(references)),
+        References::Encrypted(bytes) => (REFERENCES_ENCRYPTED, bytes),
+    };
+    out.push(flag);
+    put_bytes(&mut out, references);
+    out.extend_from_slice(&details.later_fields);
+    out
 }
 
-fn read_details(reader: &mut Reader) -> Result<RequestDetails, DecodeError> {
-    let mut optional = || reader.bytes().map(|bytes| (!bytes.is_empty()).then_some(bytes));
-    let method = optional()?.map(|bytes| Method::from_bytes(&bytes).map_err(|_| INVALID_DETAILS)).transpose()?;
-    let request_id = optional()?.map(|bytes| text(&bytes)).transpose()?;
-    let trace_id = optional()?.as_deref().map(exact).transpose()?;
-    let stamp = optional()?.as_deref().map(exact::<20>).transpose()?;
+fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
+    let mut reader = Reader { rest: bytes };
+    let method = reader.optional()?.map(|bytes| Method::from_bytes(&bytes).map_err(|_| INVALID_DETAILS)).transpose()?;
+    let request_id = reader.optional()?.map(|bytes| text(&bytes)).transpose()?;
+    let trace_id = reader.optional()?.as_deref().map(exact).transpose()?;
+    let stamp = reader.optional()?.as_deref().map(exact::<20>).transpose()?;
     let stamp = stamp.map(|[uuid @ .., a, b, c, d]| Stamp { uuid, field_hash: [a, b, c, d] });
-    let first_started_at = optional()?.as_deref().map(exact).transpose()?.map(u64::from_be_bytes);
+    let first_started_at = reader.optional()?.as_deref().map(exact).transpose()?.map(u64::from_be_bytes);
     let references = match reader.byte()? {
         REFERENCES_PLAIN => References::Plain(decode_references(reader.bytes()?)?),
         REFERENCES_ENCRYPTED => References::Encrypted(reader.bytes()?.to_vec()),
         _ => return Err(INVALID_DETAILS),
     };
-    Ok(RequestDetails { method, request_id, trace_id, references, stamp, first_started_at })
+    if reader.rest.len() > MAX_LATER_FIELDS_LEN {
+        return Err(INVALID_DETAILS);
+    }
+    let later_fields = reader.rest.to_vec();
+    Ok(RequestDetails { method, request_id, trace_id, references, stamp, first_started_at, later_fields })
 }
 
 fn exact<const N: usize>(bytes: &[u8]) -> Result<[u8; N], DecodeError> {

@@ -37,6 +37,8 @@ pub struct RequestDetails {
     pub stamp: Option<Stamp>,
     /// After a takeover, when the record's first attempt arrived, in milliseconds since the Unix epoch.
     pub first_started_at: Option<u64>,
+    /// The encoded fields that a later release added. They are copied to every record that replaces this one.
+    pub later_fields: Vec<u8>,
 }
 
 /// The references of one record.
@@ -59,14 +61,14 @@ pub struct Reference {
 
 impl RequestDetails {
     /// Returns the details that a completed record keeps. Almost all records are completed, so they keep only the
-    /// configured references and the stamp, which are opt-in.
+    /// configured references and the stamp, which are opt-in, and any later fields.
     pub fn after_completion(&self) -> Option<Arc<Self>> {
         let mut references = self.references.clone();
         if let References::Plain(list) = &mut references {
             list.retain(|reference| reference.source != KEPT_PATH);
         }
-        (!references.is_empty() || self.stamp.is_some())
-            .then(|| Arc::new(Self { references, stamp: self.stamp, ..Self::default() }))
+        let kept = Self { references, stamp: self.stamp, later_fields: self.later_fields.clone(), ..Self::default() };
+        (kept != Self::default()).then(|| Arc::new(kept))
     }
 
     /// Fills in missing values from the record that a retry takes over. A retry need not repeat every header.
@@ -83,6 +85,7 @@ impl RequestDetails {
             // The absence of a stamp proves something only if all attempts had the same one, in the same field.
             stamp: earlier.stamp.filter(|first| self.stamp.is_some_and(|own| own.field_hash == first.field_hash)),
             first_started_at: Some(first_started_at),
+            later_fields: earlier.later_fields.clone(),
         }
     }
 }
@@ -94,11 +97,6 @@ impl References {
             Self::Plain(references) => references,
             Self::Encrypted(_) => &[],
         }
-    }
-
-    /// Returns whether there are no references, readable or encrypted.
-    pub fn is_empty(&self) -> bool {
-        matches!(self, Self::Plain(references) if references.is_empty())
     }
 }
 

@@ -1,8 +1,8 @@
 //! Unambiguous SHA-256 hashing of structured data.
 //!
 //! Every part is prefixed with its length and every list with its count, so different sequences of parts never produce
-//! the same input. Each kind of hash starts with its own versioned prefix, the domain string. Change that version when
-//! changing the data hashed under it.
+//! the same input. Each kind of hash starts with its own versioned prefix, the domain string. Stored hashes are frozen:
+//! see `docs/upgrading.md`.
 
 use sha2::{Digest as _, Sha256};
 

@@ -31,7 +31,7 @@ impl StoreKey {
 
     /// Derives the key that encrypts stored responses.
     pub fn encryption_key(&self) -> [u8; 32] {
-        mac(&self.0, "oncegate/sealing-key/v1", b"")
+        mac(&self.0, "oncegate/encryption-key/v1", b"")
     }
 }
 
@@ -161,11 +161,11 @@ mod tests {
         let key = StoreKey::new(bytes.try_into().unwrap());
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         assert_eq!(key.id().to_string(), "c5211bf8d94a91b6");
-        assert_eq!(hex(&key.encryption_key()), "5077b2826182e04eeffb40819a1f627613510fa3cc839ffbdd36d6a73ffb7721");
+        assert_eq!(hex(&key.encryption_key()), "d35526c3b5f7471a7447ba704c02f4098c63795fb7fcfb0a1afaa735772a8707");
         let hash_key = key.hash_key();
         assert_eq!(
             RecordId([0x11; 32]).keyed(&hash_key).to_string(),
-            "5179ff3a5733a377718a6bbb4d9760673235b0952beb83f7ae3b4b5dcc2634e4"
+            "a5b79494edcf63267647d53feb457a4f32e581ff96a68b5c444e8cd988a5370a"
         );
         assert_eq!(
             hex(&Fingerprint([0x11; 32]).keyed(&hash_key).0),
@@ -173,7 +173,7 @@ mod tests {
         );
         assert_eq!(
             hex(&CallerTag([0x11; 32]).keyed(&hash_key).0),
-            "d82e3bd9793fa5381484314c00eda2a75913cbac0ded4cdd646734ad03487a3f"
+            "541fbbfed3b65212a9d7c367505bbbfb85e9b47d717078211ff1f291ab896769"
         );
     }
 

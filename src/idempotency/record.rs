@@ -132,7 +132,7 @@ pub struct Record {
     pub started_at: WallMillis,
     /// The route that the request matched.
     pub route: RouteName,
-    /// Describes the request to an operator. `None` in shadow mode, and after completion without references or a stamp.
+    /// Describes the request to an operator. `None` in shadow mode, and for most completed records.
     pub details: Option<Arc<RequestDetails>>,
     /// The state of the operation.
     pub state: State,
@@ -161,6 +161,17 @@ pub enum State {
         /// An inconclusive upstream response, such as a 502, stored for the operator to inspect.
         response: Option<StoredResponse>,
     },
+}
+
+impl State {
+    /// Returns the stored response, if there is one.
+    pub fn response(&self) -> Option<&StoredResponse> {
+        match self {
+            Self::Claimed => None,
+            Self::Completed(response) => Some(response),
+            Self::Unknown { response, .. } => response.as_ref(),
+        }
+    }
 }
 
 /// Why the outcome of an operation is unknown.

@@ -1,7 +1,7 @@
 //! Stored responses, and the rules for which headers are replayed.
 //!
-//! oncegate also stores its own metadata among a response's headers, such as [`TRACE_LINK_HEADER`]. It uses names that
-//! are never stored from the upstream and never replayed.
+//! oncegate also stores its own metadata among a response's headers, such as [`TRACE_LINK_HEADER`]. Their names start
+//! with [`METADATA_PREFIX`], so a later release can add some that this one does not replay.
 
 use std::fmt;
 
@@ -148,17 +148,19 @@ pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
         STATUS_HEADER,
         REPLAYED_HEADER,
     ];
-    if NEVER.contains(&name.as_str()) || rules.drop_headers.contains(name) {
+    if NEVER.contains(&name.as_str()) || name.as_str().starts_with(METADATA_PREFIX) || rules.drop_headers.contains(name)
+    {
         return false;
     }
     rules.keep_headers.contains(name) || !is_per_response(name.as_str())
 }
 
+/// Headers that start like this are never stored from the upstream and never replayed.
+const METADATA_PREFIX: &str = "oncegate.";
+
 /// The header name under which a record stores the original request's `traceparent`, so that a replay's span can link
 /// to that trace. If present, it is the first stored header.
-///
-/// It reuses an existing name, so that every version of oncegate omits it from replays.
-pub const TRACE_LINK_HEADER: &str = REPLAYED_HEADER;
+pub const TRACE_LINK_HEADER: &str = "oncegate.trace";
 
 /// Inserts [`TRACE_LINK_HEADER`] as the first header.
 pub(crate) fn set_trace_link(headers: &mut HeaderList, traceparent: HeaderValue) {
@@ -171,13 +173,12 @@ pub(crate) fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
 }
 
 /// The header name under which a record stores a short hash of the request body, on a route that does not compare
-/// bodies. It is used only to report replays to a request with a different body. The borrowed name is never replayed.
-pub(crate) const BODY_HASH_HEADER: &str = STATUS_HEADER;
+/// bodies. It is used only to report replays to a request with a different body.
+pub(crate) const BODY_HASH_HEADER: &str = "oncegate.body-hash";
 
 /// The header name that marks a stored response whose content coding the first request did not accept. The upstream
 /// sends that coding regardless of `Accept-Encoding`, so a replay never decodes it.
-/// The marker is unrelated to `TE`: it only borrows a name that is never replayed.
-pub(crate) const UNREQUESTED_CODING_HEADER: &str = "te";
+pub(crate) const UNREQUESTED_CODING_HEADER: &str = "oncegate.unrequested-coding";
 
 /// The response header that reports how a request with an idempotency key was handled.
 pub(crate) const STATUS_HEADER: &str = "idempotency-status";

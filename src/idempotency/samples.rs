@@ -80,7 +80,7 @@ pub(crate) fn claim(owner: u8, policy: &Policy) -> Claim {
     claim_request(policy).to_claim(ClaimToken([owner; 16]), None)
 }
 
-/// Returns the record that the golden files in `tests/fixtures/records` encode under the ID `A5…`.
+/// Returns the record that the golden files in `tests/fixtures/formats/v1/records` encode under the ID `A5…`.
 pub(crate) fn record(state: State) -> Record {
     Record {
         token: ClaimToken(*b"0123456789abcdef"),

@@ -188,6 +188,14 @@ mod tests {
     const MULTIPART: (&str, &str) = ("content-type", "multipart/form-data; boundary=b");
     const PART: &str = "--b\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n";
 
+    /// Records contain this hash. The expected values were computed independently.
+    #[test]
+    fn field_hash_is_stable_across_versions() {
+        let hashes =
+            ["json:/a/ref", "form:ref", "header:X-Ref"].map(|field| hex::encode(hash(&field.parse().unwrap())));
+        assert_eq!(hashes, ["e49129fb", "d2e92a74", "559a955a"]);
+    }
+
     /// Returns the edited target or body, with `S` in place of the UUID.
     fn stamped(field: &str, target: &str, lines: &[(&'static str, &str)], body: &str) -> Result<String, NotStamped> {
         let field: FieldSource = field.parse().unwrap();

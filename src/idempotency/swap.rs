@@ -68,10 +68,7 @@ impl Write {
 
     /// Returns the [size](super::StoredResponse::size) of the response to write, or 0 if there is none.
     pub fn response_size(&self) -> usize {
-        match self.record().map(|record| &record.state) {
-            Some(State::Completed(response) | State::Unknown { response: Some(response), .. }) => response.size(),
-            Some(State::Claimed | State::Unknown { response: None, .. }) | None => 0,
-        }
+        self.record().and_then(|record| record.state.response()).map_or(0, super::StoredResponse::size)
     }
 
     /// Returns whether the writer needs the response in `current` if this write conflicts with that record.
@@ -86,7 +83,7 @@ impl Write {
         match self {
             // A claim that replaces an `Unknown` record also needs its response, in case it must restore that record.
             Self::Claim(claim) => {
-                matches!(current.state, State::Completed(_) | State::Unknown { response: Some(_), .. })
+                current.state.response().is_some()
                     && claim.token != current.token
                     && claim.caller == current.caller
                     && claim.fingerprint == current.fingerprint

@@ -131,7 +131,7 @@ async fn collect_details(
         trace_id: access.trace_id().map(|id| id.0),
         references: References::Plain(references),
         stamp,
-        first_started_at: None,
+        ..RequestDetails::default()
     })
 }
 

@@ -44,7 +44,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns a page of up to `limit` rows (at least 1), or `None` if the cursor is not from this backend. The work
     /// per call is bounded regardless of the number of rows.
     ///
-    /// A row needs only its first [`codec::summary_len`] bytes, and its `length` is not used.
+    /// A row needs only its first [`codec::SUMMARY_LEN`] bytes, and its `length` is not used.
     async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError>;
 
     /// Atomically stores `new`, if given, provided that the stored settings equal `expected`. Returns the settings that
@@ -144,7 +144,7 @@ pub enum Written {
 /// A stored row, or its first bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The whole row, or its head. A backend chooses one head length per row, between [`codec::summary_len`] and
+    /// The whole row, or its head. A backend chooses one head length per row, between [`codec::SUMMARY_LEN`] and
     /// [`HEAD_LEN`].
     pub bytes: Bytes,
     /// The length of the whole row in bytes.

@@ -4,14 +4,13 @@
 //! record up to the response │ response as an LZ4 block │ uncompressed response length (u32)
 //! ```
 //!
-//! The first byte of a record is its format version. Its *base version* says whether the response is compressed.
 //! Encrypted responses are never compressed, because the compressed length would leak information about the content.
 
 use bytes::Bytes;
 
 use crate::idempotency::{
     RecordId,
-    codec::{self, DecodeError},
+    codec::{self, DecodeError, Encoding},
 };
 
 /// Shorter responses rarely compress well.
@@ -35,7 +34,7 @@ pub(crate) fn compress(plain: &[u8], offset: usize) -> Option<Vec<u8>> {
     let length = u32::try_from(response.len()).ok()?;
     let mut out = vec![0; offset + lz4_flex::block::get_maximum_output_size(response.len())];
     out[..offset].copy_from_slice(head);
-    codec::set_base_version(&mut out, codec::VERSION_COMPRESSED);
+    Encoding::Compressed.set(&mut out);
     let compressed_len = lz4_flex::block::compress_into(response, &mut out[offset..]).ok()?;
     // Every replay pays for decompression, so require a saving of at least one eighth.
     let saves_enough = compressed_len <= response.len() / 8 * 7;
@@ -47,8 +46,8 @@ pub(crate) fn compress(plain: &[u8], offset: usize) -> Option<Vec<u8>> {
 
 /// Returns the approximate decoded size, so that callers can avoid decompressing a large response they do not need.
 pub(crate) fn decoded_len(record: &[u8]) -> usize {
-    match (codec::base_version(record), record.last_chunk()) {
-        (Some(codec::VERSION_COMPRESSED), Some(length)) => u32::from_be_bytes(*length) as usize,
+    match (Encoding::of(record), record.last_chunk()) {
+        (Some(Encoding::Compressed), Some(length)) => u32::from_be_bytes(*length) as usize,
         _ => record.len(),
     }
 }
@@ -67,7 +66,7 @@ pub(crate) fn decompress(id: &RecordId, bytes: &Bytes) -> Result<Bytes, DecodeEr
         usize::try_from(u32::from_be_bytes(*length)).ok().filter(|length| *length <= MAX_LEN).ok_or(CORRUPT)?;
     let mut plain = vec![0; offset + length];
     plain[..offset].copy_from_slice(head);
-    codec::set_base_version(&mut plain, codec::VERSION);
+    Encoding::Plain.set(&mut plain);
     match lz4_flex::block::decompress_into(compressed, &mut plain[offset..]) {
         Ok(written) if written == length => Ok(plain.into()),
         Ok(_) | Err(_) => Err(CORRUPT),
@@ -122,10 +121,10 @@ mod tests {
     /// The fixture was produced by the C LZ4 library at a different compression level.
     #[test]
     fn golden_record_decompresses() {
-        let text = include_str!("../../tests/fixtures/records/completed-long.v3.hex");
+        let text = include_str!("../../tests/fixtures/formats/v1/records/completed-compressed.hex");
         let digits: Vec<u32> = text.chars().filter_map(|digit| digit.to_digit(16)).collect();
         let bytes: Bytes = digits.chunks(2).map(|pair| u8::try_from(pair[0] * 16 + pair[1]).unwrap()).collect();
-        assert_eq!(bytes[0], codec::VERSION_COMPRESSED);
+        assert_eq!(Encoding::of(&bytes), Some(Encoding::Compressed));
         assert_eq!(plain().decode(&ID, &bytes), Ok(completed(payments(40))));
     }
 
@@ -134,9 +133,9 @@ mod tests {
         for count in [20, 200, 800] {
             let record = completed(payments(count));
             let (compressed, uncompressed) = (plain().encode(&ID, &record), codec::encode(&ID, &record));
-            assert_eq!(compressed[0], codec::VERSION_COMPRESSED);
+            assert_eq!(Encoding::of(&compressed), Some(Encoding::Compressed));
             // The Lua scripts read the header, so it must stay uncompressed.
-            assert_eq!(compressed[1..codec::HEADER_LEN], uncompressed[1..codec::HEADER_LEN]);
+            assert_eq!(compressed[..codec::HEADER_LEN - 1], uncompressed[..codec::HEADER_LEN - 1]);
             assert!(compressed.len() * 2 < uncompressed.len(), "{} of {}", compressed.len(), uncompressed.len());
             // The decoded length is available without decompressing.
             let head = codec::response_offset(&ID, &uncompressed.clone().into()).unwrap().unwrap();
@@ -164,15 +163,12 @@ mod tests {
         let encoder = |keys: Vec<Option<StoreKey>>| RecordEncoder::new(&Keyring::new(keys));
         let encrypting = encoder(vec![Some(StoreKey::new([1; 32]))]);
         let encrypted = encrypting.encode(&ID, &record);
-        assert_eq!(encrypted[0], codec::VERSION_ENCRYPTED);
+        assert_eq!(Encoding::of(&encrypted), Some(Encoding::Encrypted));
         assert!(encrypted.len() > codec::encode(&ID, &record).len());
 
         let compressed = Bytes::from(plain().encode(&ID, &record));
         assert_eq!(encrypting.decode(&ID, &compressed), Err(DecodeError::NotEncrypted));
-        assert_eq!(
-            encrypting.decode_prefix(&ID, &compressed.slice(..codec::SUMMARY_LEN)),
-            Err(DecodeError::NotEncrypted)
-        );
+        assert_eq!(encrypting.decode_prefix(&ID, &compressed.slice(..256)), Err(DecodeError::NotEncrypted));
         let migrating = encoder(vec![Some(StoreKey::new([1; 32])), None]);
         assert_eq!(migrating.decode(&ID, &compressed), Ok(record));
     }
@@ -181,7 +177,7 @@ mod tests {
     fn prefix_yields_token_and_fingerprint() {
         let record = completed(payments(100));
         let compressed = Bytes::from(plain().encode(&ID, &record));
-        let prefix = plain().decode_prefix(&ID, &compressed.slice(..codec::SUMMARY_LEN)).unwrap();
+        let prefix = plain().decode_prefix(&ID, &compressed.slice(..256)).unwrap();
         assert_eq!((prefix.token, prefix.fingerprint), (record.token, record.fingerprint));
         let State::Completed(StoredResponse { body: StoredBody::NotLoaded, .. }) = prefix.state else {
             panic!("{prefix:?}");
@@ -205,7 +201,7 @@ mod tests {
             assert_eq!(found, Err(DecodeError::Corrupt("the response cannot be decompressed")), "{wrong}");
         }
         let mut claimed = codec::encode(&ID, &record(State::Claimed));
-        claimed[0] = codec::VERSION_COMPRESSED;
+        Encoding::Compressed.set(&mut claimed);
         let found = plain().decode(&ID, &claimed.into());
         assert_eq!(found, Err(DecodeError::Corrupt("marked as compressed but has no response")));
     }

@@ -19,8 +19,8 @@ use chacha20poly1305::{AeadInOut, KeyInit, Tag, XChaCha20Poly1305, XNonce};
 use super::compress::{compress, decompress, may_compress};
 use crate::idempotency::{
     KeyId, Keyring, Record, RecordId, RecordSummary, StoreKey,
-    codec::{self, DecodeError, decode_references, encode_references},
-    details::{Reference, References, RequestDetails},
+    codec::{self, DecodeError, Encoding, decode_references, encode_references},
+    details::{References, RequestDetails},
 };
 
 const NONCE_LEN: usize = 24;
@@ -29,7 +29,7 @@ const TAG_LEN: usize = 16;
 const TRUNCATED: DecodeError = DecodeError::Corrupt("the encrypted response is truncated");
 
 /// Domain separators at the start of the associated data. Changing one makes stored records undecryptable.
-const RESPONSE_DOMAIN: &[u8] = b"oncegate/sealed-answer/v1";
+const RESPONSE_DOMAIN: &[u8] = b"oncegate/response/v1";
 const REFERENCES_DOMAIN: &[u8] = b"oncegate/references/v1";
 
 /// Converts records to and from stored bytes, adding encryption or compression to [`codec`]. Cheap to clone.
@@ -84,7 +84,7 @@ impl RecordEncoder {
     /// is required. Never panics on malformed input.
     pub(crate) fn decode(&self, id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
         let mut record = self.decode_with_response(id, bytes)?;
-        decrypt_references(self, id, &mut record.details);
+        self.decrypt_references(id, &mut record.details);
         Ok(record)
     }
 
@@ -96,18 +96,18 @@ impl RecordEncoder {
         idle: Duration,
     ) -> Result<RecordSummary, DecodeError> {
         let mut summary = codec::decode_summary(id, bytes, idle)?;
-        decrypt_references(self, id, &mut summary.details);
+        self.decrypt_references(id, &mut summary.details);
         Ok(summary)
     }
 
     fn decode_with_response(&self, id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
-        if codec::base_version(bytes) == Some(codec::VERSION_ENCRYPTED) {
+        if Encoding::of(bytes) == Some(Encoding::Encrypted) {
             return codec::decode(id, &self.decrypt(id, bytes)?);
         }
         if !self.0.accepts_plaintext && codec::response_offset(id, bytes)?.is_some() {
             return Err(DecodeError::NotEncrypted);
         }
-        if codec::base_version(bytes) == Some(codec::VERSION_COMPRESSED) {
+        if Encoding::of(bytes) == Some(Encoding::Compressed) {
             return codec::decode(id, &decompress(id, bytes)?);
         }
         codec::decode(id, bytes)
@@ -119,8 +119,8 @@ impl RecordEncoder {
     /// Fails like [`decode`](Self::decode), except that tampering and damage within the response go undetected.
     pub(super) fn decode_prefix(&self, id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
         let mut record = codec::decode_without_response(id, prefix)?;
-        decrypt_references(self, id, &mut record.details);
-        if codec::base_version(prefix) == Some(codec::VERSION_ENCRYPTED) {
+        self.decrypt_references(id, &mut record.details);
+        if Encoding::of(prefix) == Some(Encoding::Encrypted) {
             let offset = codec::response_offset(id, prefix)?.unwrap_or(prefix.len());
             let key_id = prefix.get(offset..).and_then(|encrypted| encrypted.first_chunk()).ok_or(TRUNCATED)?;
             // Fail now if the response could not be decrypted later.
@@ -141,23 +141,34 @@ impl RecordEncoder {
         let offset = codec::response_offset(id, bytes)?
             .ok_or(DecodeError::Corrupt("marked as encrypted but has no response"))?;
         let (head, encrypted) = bytes.split_at_checked(offset).ok_or(TRUNCATED)?;
+        let mut plain = head.to_vec();
+        Encoding::Plain.set(&mut plain);
+        self.append_decrypted(&mut plain, &associated_data(id, head), encrypted)?;
+        Ok(plain.into())
+    }
+
+    /// Reverses [`append_encrypted`]. After an error, `out` must be discarded.
+    fn append_decrypted(&self, out: &mut Vec<u8>, associated: &[u8], encrypted: &[u8]) -> Result<(), DecodeError> {
         let (key_id, encrypted) = encrypted.split_first_chunk().ok_or(TRUNCATED)?;
         let (nonce, encrypted) = encrypted.split_first_chunk::<NONCE_LEN>().ok_or(TRUNCATED)?;
-        let (response, tag) = encrypted.split_last_chunk::<TAG_LEN>().ok_or(TRUNCATED)?;
-        let key_id = KeyId(*key_id);
-        let cipher = self.cipher(key_id)?;
-        let mut plain = [head, response].concat();
-        let (plain_head, plain_response) = plain.split_at_mut(offset);
-        cipher
-            .decrypt_inout_detached(
-                &XNonce::from(*nonce),
-                &associated_data(id, head),
-                plain_response.into(),
-                &Tag::from(*tag),
-            )
-            .map_err(|_| DecodeError::DecryptionFailed(key_id))?;
-        codec::set_base_version(plain_head, codec::VERSION);
-        Ok(plain.into())
+        let (message, tag) = encrypted.split_last_chunk::<TAG_LEN>().ok_or(TRUNCATED)?;
+        let (key_id, begin) = (KeyId(*key_id), out.len());
+        out.extend_from_slice(message);
+        self.cipher(key_id)?
+            .decrypt_inout_detached(&XNonce::from(*nonce), associated, (&mut out[begin..]).into(), &Tag::from(*tag))
+            .map_err(|_| DecodeError::DecryptionFailed(key_id))
+    }
+
+    /// Decrypts the references in `details`. On failure they stay encrypted, and the record can still be resolved.
+    fn decrypt_references(&self, id: &RecordId, details: &mut Option<Arc<RequestDetails>>) {
+        let mut plain = Vec::new();
+        if let Some(details) = details
+            && let References::Encrypted(encrypted) = &details.references
+            && self.append_decrypted(&mut plain, &[REFERENCES_DOMAIN, &id.0].concat(), encrypted).is_ok()
+            && let Ok(references) = decode_references(plain.into())
+        {
+            Arc::make_mut(details).references = References::Plain(references);
+        }
     }
 }
 
@@ -172,7 +183,7 @@ fn encrypt(key_id: KeyId, cipher: &XChaCha20Poly1305, id: &RecordId, plain: &[u8
     let (head, response) = plain.split_at(offset);
     let mut out = Vec::with_capacity(plain.len() + KeyId::LEN + NONCE_LEN + TAG_LEN);
     out.extend_from_slice(head);
-    codec::set_base_version(&mut out, codec::VERSION_ENCRYPTED);
+    Encoding::Encrypted.set(&mut out);
     let associated = associated_data(id, &out);
     append_encrypted(&mut out, key_id, cipher, &associated, response);
     out
@@ -192,7 +203,7 @@ fn append_encrypted(out: &mut Vec<u8>, key_id: KeyId, cipher: &XChaCha20Poly1305
     out.extend_from_slice(&tag);
 }
 
-/// Returns the authenticated data: the record ID and all bytes before the response, including the version.
+/// Returns the authenticated data: the record ID and all bytes before the response, including the encoding.
 fn associated_data(id: &RecordId, head: &[u8]) -> Vec<u8> {
     [RESPONSE_DOMAIN, &id.0, head].concat()
 }
@@ -213,28 +224,6 @@ fn encrypt_references(key_id: KeyId, cipher: &XChaCha20Poly1305, id: &RecordId, 
     Some(Record { details: Some(Arc::new(details)), ..record.clone() })
 }
 
-/// Decrypts the references in `details`. On failure they stay encrypted, and the record can still be resolved.
-fn decrypt_references(encoder: &RecordEncoder, id: &RecordId, details: &mut Option<Arc<RequestDetails>>) {
-    if let Some(details) = details
-        && let References::Encrypted(encrypted) = &details.references
-        && let Some(references) = try_decrypt_references(encoder, id, encrypted)
-    {
-        Arc::make_mut(details).references = References::Plain(references);
-    }
-}
-
-fn try_decrypt_references(encoder: &RecordEncoder, id: &RecordId, encrypted: &[u8]) -> Option<Vec<Reference>> {
-    let (key_id, encrypted) = encrypted.split_first_chunk()?;
-    let (nonce, encrypted) = encrypted.split_first_chunk::<NONCE_LEN>()?;
-    let (encrypted, tag) = encrypted.split_last_chunk::<TAG_LEN>()?;
-    let (mut plain, associated) = (encrypted.to_vec(), [REFERENCES_DOMAIN, &id.0].concat());
-    let cipher = encoder.cipher(KeyId(*key_id)).ok()?;
-    cipher
-        .decrypt_inout_detached(&XNonce::from(*nonce), &associated, (&mut plain[..]).into(), &Tag::from(*tag))
-        .ok()?;
-    decode_references(plain.into()).ok()
-}
-
 #[cfg(test)]
 mod tests {
     //! Tests for response encryption: format stability, authentication, key rotation and malformed input.
@@ -250,7 +239,7 @@ mod tests {
     use super::*;
     use crate::idempotency::{
         Keyring, RouteName, State, StoreKey, StoredBody, StoredResponse, UnknownReason, codec,
-        details::{MAX_REFERENCES, MAX_SOURCE_LEN, MAX_VALUE_LEN},
+        details::{MAX_REFERENCES, MAX_SOURCE_LEN, MAX_VALUE_LEN, Reference},
         samples::record,
     };
 
@@ -296,13 +285,13 @@ mod tests {
         for (name, encrypted, plain) in [
             (
                 "completed",
-                include_str!("../../tests/fixtures/records/completed.v2.hex"),
-                include_str!("../../tests/fixtures/records/completed.v1.hex"),
+                include_str!("../../tests/fixtures/formats/v1/records/completed-encrypted.hex"),
+                include_str!("../../tests/fixtures/formats/v1/records/completed.hex"),
             ),
             (
                 "unknown-upstream-status",
-                include_str!("../../tests/fixtures/records/unknown-upstream-status.v2.hex"),
-                include_str!("../../tests/fixtures/records/unknown-upstream-status.v1.hex"),
+                include_str!("../../tests/fixtures/formats/v1/records/unknown-upstream-status-encrypted.hex"),
+                include_str!("../../tests/fixtures/formats/v1/records/unknown-upstream-status.hex"),
             ),
         ] {
             assert_eq!(encoder.decode(&ID, &unhex(encrypted)), codec::decode(&ID, &unhex(plain)), "{name}");
@@ -315,8 +304,8 @@ mod tests {
         let encoder = encoder([Some(secret(1))]);
         for record in [completed(), unknown(Some(response()))] {
             let (encrypted, plain) = (encoder.encode(&ID, &record), codec::encode(&ID, &record));
-            assert_eq!(encrypted[0], codec::VERSION_ENCRYPTED);
-            assert_eq!(encrypted[1..codec::HEADER_LEN], plain[1..codec::HEADER_LEN]);
+            assert_eq!(Encoding::of(&encrypted), Some(Encoding::Encrypted));
+            assert_eq!(encrypted[..codec::HEADER_LEN - 1], plain[..codec::HEADER_LEN - 1]);
             assert!(!String::from_utf8_lossy(&encrypted).contains("canary"));
             assert_eq!(encoder.decode(&ID, &encrypted.into()), Ok(record));
         }
@@ -359,9 +348,9 @@ mod tests {
         assert_eq!(encoder([Some(secret(1))]).decode(&ID, &stored), Err(DecodeError::NotEncrypted));
         let enabling = encoder([Some(secret(1)), None]);
         assert_eq!(enabling.decode(&ID, &plain), Ok(completed()));
-        assert_eq!(enabling.encode(&ID, &completed())[0], codec::VERSION_ENCRYPTED);
+        assert_eq!(Encoding::of(&enabling.encode(&ID, &completed())), Some(Encoding::Encrypted));
         let disabling = encoder([None, Some(secret(1))]);
-        assert_eq!(disabling.encode(&ID, &completed())[0], codec::VERSION);
+        assert_eq!(Encoding::of(&disabling.encode(&ID, &completed())), Some(Encoding::Plain));
         assert_eq!(disabling.decode(&ID, &enabling.encode(&ID, &completed()).into()), Ok(completed()));
     }
 
@@ -388,9 +377,9 @@ mod tests {
             let decoded = encoder.decode(&ID, &changed.into());
             assert!(decoded.is_err(), "change to byte {offset} was not detected: {decoded:?}");
         }
-        // Change the version byte to that of an unencrypted record.
+        // Change the encoding to that of an unencrypted record.
         let mut stripped = encrypted.clone();
-        stripped[0] = codec::VERSION;
+        Encoding::Plain.set(&mut stripped);
         assert!(encoder.decode(&ID, &stripped.into()).is_err());
     }
 
@@ -402,7 +391,7 @@ mod tests {
             assert!(encoder.decode(&ID, &encrypted[..length].to_vec().into()).is_err(), "the first {length} bytes");
         }
         let mut claimed = codec::encode(&ID, &record(State::Claimed));
-        claimed[0] = codec::VERSION_ENCRYPTED;
+        Encoding::Encrypted.set(&mut claimed);
         let found = encoder.decode(&ID, &claimed.into());
         assert_eq!(found, Err(DecodeError::Corrupt("marked as encrypted but has no response")));
     }
@@ -465,26 +454,30 @@ mod tests {
             references: References::Plain(vec![reference; MAX_REFERENCES]),
             stamp: Some(crate::idempotency::stamp::Stamp { uuid: [1; 16], field_hash: [2; 4] }),
             first_started_at: Some(3),
+            later_fields: vec![9; codec::MAX_LATER_FIELDS_LEN],
         };
         Record { details: Some(Arc::new(details)), route: RouteName::from("r".repeat(100).as_str()), ..record(state) }
     }
 
     #[test]
-    fn longest_details_fit_in_a_summary_in_every_version() {
+    fn longest_details_fit_in_a_summary_in_every_encoding() {
         let body = StoredBody::Full { bytes: vec![b'x'; 20_000].into(), trailers: Vec::new() };
         let response = Some(StoredResponse { status: Some(StatusCode::BAD_GATEWAY), headers: Vec::new(), body });
         let unknown = State::Unknown { reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY), response };
-        for (seed, state, version) in
-            [(None, State::Claimed, 4), (Some(1), State::Claimed, 4), (Some(1), unknown.clone(), 5), (None, unknown, 6)]
-        {
+        for (seed, state, encoding) in [
+            (None, State::Claimed, Encoding::Plain),
+            (Some(1), State::Claimed, Encoding::Plain),
+            (Some(1), unknown.clone(), Encoding::Encrypted),
+            (None, unknown, Encoding::Compressed),
+        ] {
             let (encoder, record) = (references_encoder(seed), longest(state));
             let bytes = Bytes::from(encoder.encode(&ID, &record));
-            assert_eq!(bytes[0], version);
+            assert_eq!(Encoding::of(&bytes), Some(encoding));
             assert_eq!(memchr::memmem::find(&bytes, b"vvvvvvvv").is_none(), seed.is_some());
             assert_eq!(encoder.decode(&ID, &bytes).unwrap(), record);
-            let prefix = bytes.slice(..codec::summary_len(&bytes).min(bytes.len()));
+            let prefix = bytes.slice(..codec::SUMMARY_LEN.min(bytes.len()));
             assert_eq!(encoder.decode_summary(&ID, &prefix, Duration::ZERO).unwrap().details, record.details);
-            if version > 4 {
+            if encoding != Encoding::Plain {
                 assert_eq!(encoder.decode_prefix(&ID, &prefix).unwrap().details, record.details);
             }
             assert!(!format!("{record:?}").contains("vvvvvvvv"));

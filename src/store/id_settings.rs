@@ -20,6 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How many times one check starts over because another instance wrote first.
 const MAX_ATTEMPTS: usize = 8;
 
+const FORMAT_VERSION: u32 = 1;
+
 const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes can execute again";
 
 /// How to handle settings that differ from those in the store.
@@ -44,8 +46,13 @@ impl Mismatch {
 /// The value in the store, encoded as JSON.
 #[derive(Serialize, Deserialize)]
 struct Stored {
+    /// The oldest [`FORMAT_VERSION`] that can read the value, and that derives the same record IDs from it.
+    minimum_reader: u32,
     accepted: IdSettings,
     previous: Option<IdSettings>,
+    /// The members that a later release added. They are written back unchanged.
+    #[serde(flatten)]
+    later_fields: serde_json::Map<String, serde_json::Value>,
 }
 
 /// How an instance's settings relate to the stored ones.
@@ -63,11 +70,14 @@ enum Verdict {
 /// A rollback exchanges the accepted and previous settings. Old and new instances can therefore both restart during a
 /// deploy, and every start that switches between the two logs a warning.
 fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
-    let first = || Stored { accepted: own.clone(), previous: None };
-    let Some(stored) = stored else { return (Verdict::New, first()) };
-    let Ok(Stored { accepted, previous }) = serde_json::from_slice(stored) else {
-        let unreadable = "the settings in the store are damaged or from another version".to_owned();
-        return (Verdict::Changed(Mismatch(unreadable)), first());
+    let later_fields = Default::default();
+    let first = Stored { minimum_reader: FORMAT_VERSION, accepted: own.clone(), previous: None, later_fields };
+    let Some(stored) = stored else { return (Verdict::New, first) };
+    let Ok(Stored { minimum_reader: FORMAT_VERSION, accepted, previous, later_fields }) =
+        serde_json::from_slice(stored)
+    else {
+        let unreadable = "the settings in the store are damaged, or need a newer release of oncegate".to_owned();
+        return (Verdict::Changed(Mismatch(unreadable)), first);
     };
     let changes = own.changes_from(&accepted);
     // A missing secret looks like a return to the settings before encryption, which may be months old.
@@ -83,7 +93,7 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
     let next = own.replacing(&accepted);
     // Keep the rollback target unless the settings of enforced routes change.
     let previous = if next.enforced() == accepted.enforced() { previous } else { Some(accepted.enforced()) };
-    (verdict, Stored { accepted: next, previous })
+    (verdict, Stored { accepted: next, previous, later_fields, ..first })
 }
 
 /// Reports what a start with `own` would do, given the result of reading the `stored` value.

@@ -34,7 +34,7 @@ use super::{
 };
 use crate::idempotency::{
     RecordId,
-    codec::{MAX_MILLIS, MAX_SUMMARY_LEN},
+    codec::{MAX_MILLIS, SUMMARY_LEN},
 };
 
 const SWAP_SETTINGS: &str = "SELECT oncegate.swap_settings($1, $2, $3) AS value";
@@ -148,7 +148,7 @@ impl Backend for PostgresBackend {
             (&self.namespace, Type::TEXT),
             (&after, Type::BYTEA),
             (&(which == Selection::Unresolved), Type::BOOL),
-            (&int4(MAX_SUMMARY_LEN), Type::INT4),
+            (&int4(SUMMARY_LEN), Type::INT4),
             (&int4(limit + 1), Type::INT4),
             (&millis(self.pool.timeout() / 4), Type::INT8),
         ];

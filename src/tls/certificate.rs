@@ -114,3 +114,16 @@ pub(super) fn identity(certificate: &CertificateDer<'_>) -> Option<Identity> {
         .collect();
     (!attributes.is_empty()).then_some(Identity::Subject(attributes))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Record IDs are derived from these bytes.
+    #[test]
+    fn encoded_identity_is_stable_across_versions() {
+        assert_eq!(Identity::Uri("u".into()).encoded(), b"\0\0\0\0\0\0\0\x03uri\0\0\0\0\0\0\0\x01u");
+        let subject = Identity::Subject(vec![("2.5".into(), b"v".to_vec())]).encoded();
+        assert_eq!(subject, b"\0\0\0\0\0\0\0\x07subject\0\0\0\0\0\0\0\x032.5\0\0\0\0\0\0\0\x01v");
+    }
+}

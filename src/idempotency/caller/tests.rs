@@ -492,8 +492,8 @@ fn record_id_is_stable_across_versions() {
     assert_eq!(id.to_string(), GOLDEN_JWT);
 }
 
-const GOLDEN_OPAQUE: &str = "e4b51b4f12efa5f4f9b3a798648c2c44f35c5813a57bab3acf735934b494e4b5";
-const GOLDEN_JWT: &str = "621d5b90f72a1688cfe9e667e4f06006a2c6aa417876af9ca101f017875ad0c4";
+const GOLDEN_OPAQUE: &str = "9b25804641903bab30bcb5aa15cf962ac87eab98fee573617a5661a38f119a4a";
+const GOLDEN_JWT: &str = "f70c58e35ee8b5ea9f78d4d18e6e13795fc2ac6c616ef3f3251f230d4ba9625b";
 
 #[test]
 fn record_id_is_displayed_in_hex() {
@@ -513,6 +513,24 @@ fn verified(issuer: &str, claims: &[(&str, ClaimValue)]) -> VerifiedIdentity {
 
 fn text_claim(text: &str) -> ClaimValue {
     ClaimValue::Text(text.to_owned())
+}
+
+/// The sample stores in `tests/fixtures/formats` cover the credentials that need no verification.
+#[test]
+fn verified_callers_are_stable_across_versions() {
+    let certificate = Some(CertificateName(b"name"[..].into()));
+    let trusted = ScopeSource::TrustedHeader(HeaderNameOrd("x-user".parse().unwrap()));
+    let hashes = [
+        (claim("sub"), verified("idp", &[("sub", text_claim("7"))])),
+        (claim("sub"), verified("idp", &[("sub", ClaimValue::Integer("7".to_owned()))])),
+        (ScopeSource::ClientCert, VerifiedIdentity { certificate, ..VerifiedIdentity::default() }),
+        (trusted, VerifiedIdentity::default()),
+    ]
+    .map(|(source, verified)| {
+        let caller = Caller::identify(&rules([source]), &headers([("x-user", "7")]), "", &verified).unwrap();
+        format!("{} {}\n", record_id(&caller), hex::encode(caller.tag().0))
+    });
+    assert_eq!(hashes.concat(), include_str!("../../../tests/fixtures/formats/v1/verified-callers.txt"));
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn response() -> StoredResponse {
 /// Pairs each record with the bytes that the first release wrote for it.
 macro_rules! golden {
     ($($name:literal: $record:expr,)*) => {
-        vec![$(($name, $record, include_str!(concat!("../../../tests/fixtures/records/", $name, ".v1.hex")))),*]
+        vec![$(($name, $record, include_str!(concat!("../../../tests/fixtures/formats/v1/records/", $name, ".hex")))),*]
     };
 }
 
@@ -89,7 +89,7 @@ fn golden_files_round_trip() {
     for (name, record, file) in golden() {
         assert_eq!(decode(&ID, &unhex(file)).as_ref(), Ok(&record), "{name}");
         let encoded = hex(&encode(&ID, &record));
-        assert_eq!(encoded, file, "{name}: the format changed; add a new version byte and new golden files");
+        assert_eq!(encoded, file, "{name}: the format changed; see docs/upgrading.md");
     }
 }
 
@@ -102,24 +102,18 @@ fn header_offsets_match_redis_script() {
     assert_eq!(bytes[26..34], 86_400_000u64.to_be_bytes());
     assert_eq!(bytes[34..50], [0xA5; 16]);
     assert_eq!(bytes[HEADER_LEN], 14, "the length of the route's name follows the header");
-    assert_eq!(bytes.len(), HEADER_LEN + 1 + 14);
+    assert_eq!(bytes.len(), HEADER_LEN + 1 + 14 + 1);
 }
 
 #[test]
 fn summary_needs_only_a_prefix() {
     for (name, record, _) in golden() {
         let bytes = Bytes::from(encode(&ID, &record));
-        let prefix = bytes.slice(..bytes.len().min(SUMMARY_LEN));
+        let prefix = bytes.slice(..response_offset(&ID, &bytes).unwrap().unwrap_or(bytes.len()));
         let expected = RecordSummary::new(&record, Duration::from_secs(3));
         assert_eq!(decode_summary(&ID, &prefix, Duration::from_secs(3)), Ok(expected), "{name}");
         assert_eq!(decode_summary(&RecordId([1; 32]), &prefix, Duration::ZERO), Err(DecodeError::WrongId), "{name}");
     }
-    // Worst case: the longest route name and the longest unknown reason.
-    let state =
-        State::Unknown { reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY), response: Some(response()) };
-    let long = Record { route: RouteName::from("r".repeat(100).as_str()), ..record(state) };
-    let prefix = Bytes::from(encode(&ID, &long)).slice(..SUMMARY_LEN);
-    assert_eq!(decode_summary(&ID, &prefix, Duration::ZERO), Ok(RecordSummary::new(&long, Duration::ZERO)));
 }
 
 #[test]
@@ -131,12 +125,33 @@ fn format_of_request_details_is_stable() {
         references: References::Plain(vec![Reference { source: "key".to_owned(), value: "k".to_owned() }]),
         stamp: Some(Stamp { uuid: *b"ABCDEFGHIJKLMNOP", field_hash: *b"hash" }),
         first_started_at: Some(0x0102),
+        later_fields: b"\x05later".to_vec(),
     };
     let mut expected = encode(&ID, &record(State::Claimed));
-    expected[0] = 4; // The format version of a record with details.
+    *expected.last_mut().unwrap() = 68; // The length of the details.
     expected.extend_from_slice(b"\x04POST\x01r\x100123456789abcdef\x14ABCDEFGHIJKLMNOPhash");
-    expected.extend_from_slice(b"\x08\0\0\0\0\0\0\x01\x02\x00\x06\x03key\x01k");
+    expected.extend_from_slice(b"\x08\0\0\0\0\0\0\x01\x02\x00\x06\x03key\x01k\x05later");
     assert_eq!(encode(&ID, &Record { details: Some(Arc::new(details)), ..record(State::Claimed) }), expected);
+}
+
+#[test]
+fn later_fields_are_limited_to_the_room_in_a_summary() {
+    let with_later_fields = |length| {
+        let details = RequestDetails { later_fields: vec![7; length], ..RequestDetails::default() };
+        decoded(encode(&ID, &Record { details: Some(Arc::new(details)), ..record(State::Claimed) }))
+    };
+    assert_eq!(with_later_fields(256).unwrap().details.unwrap().later_fields, [7; 256]);
+    assert_eq!(with_later_fields(257), Err(INVALID_DETAILS));
+}
+
+#[test]
+fn only_a_plain_record_is_decoded() {
+    for encoding in [Encoding::Encrypted as u8, Encoding::Compressed as u8, 3] {
+        let mut bytes = encode(&ID, &record(State::Completed(response())));
+        bytes[ENCODING_OFFSET] = encoding;
+        assert_eq!(decoded(bytes.clone()), Err(INVALID_ENCODING));
+        assert_eq!(decode_without_response(&ID, &bytes.into()).is_ok(), encoding != 3);
+    }
 }
 
 #[test]
@@ -178,7 +193,7 @@ fn invalid_header_bytes_are_rejected() {
 #[test]
 fn invalid_status_is_rejected() {
     let good = encode(&ID, &record(State::Completed(response())));
-    let at = HEADER_LEN + 1 + 14;
+    let at = HEADER_LEN + 1 + 14 + 1;
     assert_eq!(good[at..at + 2], 201u16.to_be_bytes());
     for (status, message) in [
         (1, "status below 200"),
@@ -216,7 +231,7 @@ fn huge_length_is_rejected_before_allocation() {
     let huge_length = [0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0x7F];
     // First as the length of the route name, then as the header count.
     assert_eq!(decoded([head, &huge_length].concat()), Err(TRUNCATED));
-    assert_eq!(decoded([head, &[0, 0, 200], &huge_length].concat()), Err(TRUNCATED));
+    assert_eq!(decoded([head, &[0, 0, 0, 200], &huge_length].concat()), Err(TRUNCATED));
     let overflow = [0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0x7F];
     assert_eq!(decoded([head, &overflow].concat()), Err(DecodeError::Corrupt("invalid length")));
     let overlong = [0x80, 0x00];
@@ -314,17 +329,17 @@ fn any_details() -> impl Strategy<Value = RequestDetails> {
         vec(any::<u8>(), 0..60).prop_map(References::Encrypted)
     ];
     let stamp = option::of(any::<([u8; 16], [u8; 4])>().prop_map(|(uuid, field_hash)| Stamp { uuid, field_hash }));
-    let time = any::<Option<u64>>();
-    (option::of(Just(Method::POST)), option::of(".{1,8}"), any::<Option<[u8; 16]>>(), references, stamp, time).prop_map(
-        |(method, request_id, trace_id, references, stamp, first_started_at)| RequestDetails {
+    let (method, later_fields) = (option::of(Just(Method::POST)), vec(any::<u8>(), 0..8));
+    (method, option::of(".{1,8}"), any::<Option<[u8; 16]>>(), references, stamp, any::<Option<u64>>(), later_fields)
+        .prop_map(|(method, request_id, trace_id, references, stamp, first_started_at, later_fields)| RequestDetails {
             method,
             request_id,
             trace_id,
             references,
             stamp,
             first_started_at,
-        },
-    )
+            later_fields,
+        })
 }
 
 fn any_record() -> impl Strategy<Value = Record> {

@@ -184,8 +184,8 @@ fn create(files: &Files) -> Result<(), FileError> {
 
 const PAGE_SIZE: u64 = 4096;
 
-/// SQLite's `application_id`: a fixed prefix and the store format.
-const APPLICATION_ID: [u8; 4] = [b'o', b'c', b'g', 4];
+/// SQLite's `application_id`: a fixed prefix, and the oldest format version that can use the file.
+const APPLICATION_ID: [u8; 4] = [b'o', b'c', b'g', 1];
 
 /// Larger databases are not scanned for damaged pages, because that would delay startup.
 const MAX_SCANNED_BYTES: u64 = 64 << 20;

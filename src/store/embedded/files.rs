@@ -24,7 +24,7 @@ pub(super) enum FileError {
          interrupted"
     )]
     NotAStore,
-    #[error("this version of oncegate does not support store format {0}; use the version that wrote it")]
+    #[error("the file has format version {0}, which this release of oncegate cannot use; run the one that wrote it")]
     UnknownFormat(u8),
     #[error("the store is damaged ({0}); restore it from a backup, or move it away to discard all keys")]
     Damaged(String),

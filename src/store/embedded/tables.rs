@@ -18,7 +18,8 @@ use crate::{
 /// insertion (rowid) order instead: concurrent requests share its last pages, and only the ID index is written at
 /// random, once per record.
 ///
-/// Times are on the store's clock, in nanoseconds unless noted.
+/// Times are on the store's clock, in nanoseconds unless noted. Queries name their columns, so that a later release can
+/// add some.
 pub(super) const SCHEMA: &str = "
     CREATE TABLE records (
         id         BLOB NOT NULL UNIQUE,
@@ -128,13 +129,13 @@ pub(super) fn put(connection: &Connection, id: &RecordId, row: Option<&[u8]>, no
         return connection.prepare_cached("DELETE FROM records WHERE id = ?")?.execute([id.0]).map(drop);
     };
     // Unlike REPLACE, an upsert keeps the rowid and so does not write to the ID index.
-    let sql = "INSERT INTO records VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+    let sql = "INSERT INTO records (id, state, updated_at, expires_at, head, tail) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
                ON CONFLICT (id) DO UPDATE SET state = ?2, updated_at = ?3, expires_at = ?4, head = ?5, tail = ?6";
     let Header { phase, retention, .. } =
         codec::decode_header(id, row).map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
     let state = if phase == Phase::Running { "claimed" } else { phase.into() };
     // Split only a large record. Its head keeps just the prefix that a listing needs to decode.
-    let (head, tail) = row.split_at(if row.len() > HEAD_LEN { codec::summary_len(row) } else { row.len() });
+    let (head, tail) = row.split_at(if row.len() > HEAD_LEN { codec::SUMMARY_LEN } else { row.len() });
     let expires_at = to_seconds(StoreTime(now.0.saturating_add(retention))).saturating_add(1);
     let tail = Some(tail).filter(|tail| !tail.is_empty());
     connection.prepare_cached(sql)?.execute(params![id.0, state, to_nanos(now.0), expires_at, head, tail])?;
@@ -153,7 +154,8 @@ pub(super) fn clock(connection: &Connection) -> Result<ClockSample> {
 }
 
 pub(super) fn set_clock(connection: &Connection, sample: ClockSample) -> Result<()> {
-    let sql = "REPLACE INTO clock (rowid, time, boot_id, since_boot) VALUES (1, ?, ?, ?)";
+    let sql = "INSERT INTO clock (rowid, time, boot_id, since_boot) VALUES (1, ?1, ?2, ?3)
+               ON CONFLICT DO UPDATE SET time = ?1, boot_id = ?2, since_boot = ?3";
     let values = (to_nanos(sample.time.0), sample.boot_id.map(u64::cast_signed), to_nanos(sample.since_boot));
     connection.prepare_cached(sql)?.execute(values).map(drop)
 }
@@ -164,7 +166,8 @@ pub(super) fn settings(connection: &Connection) -> Result<Option<Bytes>> {
 }
 
 pub(super) fn set_settings(connection: &Connection, value: &[u8]) -> Result<()> {
-    connection.execute("REPLACE INTO settings (rowid, value) VALUES (1, ?)", [value]).map(drop)
+    let sql = "INSERT INTO settings (rowid, value) VALUES (1, ?1) ON CONFLICT DO UPDATE SET value = ?1";
+    connection.execute(sql, [value]).map(drop)
 }
 
 fn to_seconds(time: StoreTime) -> i64 {

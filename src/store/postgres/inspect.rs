@@ -11,7 +11,7 @@ use super::{
     connect::{ConnectError, Connection, Connector, Schema},
     decode_settings,
     pool::Params,
-    server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE, SCHEMA_VERSION},
+    server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE},
 };
 use crate::{
     BoxError,
@@ -44,7 +44,7 @@ pub(in crate::store) async fn inspect(settings: &Settings, address: &PostgresAdd
     };
     let check = "store schema";
     let schema = match server.schema_refusal() {
-        None => Finding::ok(check, format!("version {SCHEMA_VERSION}")),
+        None => Finding::ok(check, format!("version {}", server.schema_versions().unwrap_or_default().0)),
         // Missing tables make the schema unusable for now, but startup creates them if the role is allowed to.
         Some(_) if !server.has_tables() && server.may_create => {
             Finding::ok(check, "will be created on the first start")

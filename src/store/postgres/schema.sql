@@ -29,8 +29,8 @@ CREATE TABLE oncegate.records (
     PRIMARY KEY (namespace, id)
 );
 
--- oncegate reads the schema version from this comment.
-COMMENT ON TABLE oncegate.records IS 'oncegate schema version 1';
+-- oncegate uses the schema if its own schema version is at least the minimum reader. See docs/upgrading.md.
+COMMENT ON TABLE oncegate.records IS 'oncegate schema version 1, minimum reader 1';
 
 -- Records are already compressed, and their first bytes must be readable without the rest.
 ALTER TABLE oncegate.records ALTER record SET STORAGE EXTERNAL;

@@ -31,16 +31,15 @@ pub(super) const QUERY: &str = "SET LOCAL search_path = pg_catalog, pg_temp; SEL
     LEFT JOIN pg_class r ON r.relnamespace = n.oid AND r.relname = 'records'
     LEFT JOIN pg_class s ON s.relnamespace = n.oid AND s.relname = 'settings'
     CROSS JOIN LATERAL (
-        SELECT count(*), bool_and(has_function_privilege(oid, 'EXECUTE')) AS may_execute FROM pg_proc
+        SELECT count(DISTINCT proname), bool_and(has_function_privilege(oid, 'EXECUTE')) AS may_execute FROM pg_proc
         WHERE pronamespace = n.oid
             AND proname IN ('write', 'read', 'scan', 'swap_settings', 'delete_expired', 'estimate_size', 'test_write')
     ) f) server";
 
 const MIN_VERSION: i32 = 14;
 
-/// The comment on `oncegate.records` is this text followed by the version.
-const VERSION_PREFIX: &str = "oncegate schema version ";
-pub(super) const SCHEMA_VERSION: &str = "1";
+/// The version in `schema.sql`.
+const SCHEMA_VERSION: u32 = 1;
 
 /// Where the SQL and the grants for a role without DDL rights are.
 pub(super) const GUIDE: &str = "docs/guides/postgresql.md";
@@ -102,18 +101,25 @@ impl Server {
         self.comment.is_some()
     }
 
+    /// Returns the schema's version, and the oldest version whose release can use it.
+    pub(super) fn schema_versions(&self) -> Option<(u32, u32)> {
+        let versions = self.comment.as_deref()?.strip_prefix("oncegate schema version ")?;
+        let (version, min_reader) = versions.split_once(", minimum reader ").unwrap_or((versions, versions));
+        Some((version.parse().ok()?, min_reader.parse().ok()?))
+    }
+
     /// Returns why the schema must not be used, with the remedy.
     pub(super) fn schema_refusal(&self) -> Option<String> {
-        Some(match self.comment.as_deref().map(|comment| comment.strip_prefix(VERSION_PREFIX)) {
-            None => "the table oncegate.records no longer exists; restore it, or restart oncegate to create an empty \
-                     one, after which retries of earlier requests execute again"
+        Some(match self.schema_versions() {
+            _ if !self.has_tables() => "the table oncegate.records no longer exists; restore it, or restart oncegate \
+                                        to create an empty one, after which retries of earlier requests execute again"
                 .to_owned(),
-            Some(None) => "the table oncegate.records was not created by oncegate (it has no schema version in its \
-                           comment); use another database"
+            None => "the table oncegate.records was not created by oncegate (it has no schema version in its \
+                     comment); use another database"
                 .to_owned(),
-            Some(Some(version)) if version != SCHEMA_VERSION => format!(
-                "the schema has version {version}, but this oncegate supports only version {SCHEMA_VERSION}; run the \
-                 release that created it, or use another database"
+            Some((version, min_reader)) if !(min_reader..=version).contains(&SCHEMA_VERSION) => format!(
+                "the schema has version {version} and needs a release for version {min_reader} or later, but this one \
+                 is for version {SCHEMA_VERSION}; upgrade oncegate, or use another database"
             ),
             _ if !self.is_complete => format!("oncegate.settings or a function of oncegate is missing; see {GUIDE}"),
             _ if self.is_unlogged => "a table in the schema oncegate is unlogged, so a crash or failover empties it; \

@@ -93,7 +93,7 @@ impl<'a> RecordKey<'a> {
     /// A record can change between chunks, so its first bytes are read again *after* each chunk. An outcome is final
     /// and a token is never reused after deletion, so unchanged bytes prove that the chunk belongs to the same record.
     pub(super) async fn read_full(&self, head: &Row) -> Result<Option<Row>, StoreError> {
-        let start = &head.bytes[..head.bytes.len().min(codec::summary_len(&head.bytes))];
+        let start = &head.bytes[..head.bytes.len().min(codec::SUMMARY_LEN)];
         let mut bytes = Vec::with_capacity(head.length);
         bytes.extend_from_slice(&head.bytes);
         while bytes.len() < head.length {

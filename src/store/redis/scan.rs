@@ -70,7 +70,7 @@ pub(super) async fn read_summaries(router: &Router, ids: &[RecordId]) -> Result<
     for ids in ids.chunks(READS_PER_STEP) {
         let rows = try_join_all(ids.iter().map(|id| async move {
             let key = RecordKey::new(router, id);
-            key.read(Route { purpose: Purpose::Listing, ..key.route() }, codec::MAX_SUMMARY_LEN).await
+            key.read(Route { purpose: Purpose::Listing, ..key.route() }, codec::SUMMARY_LEN).await
         }));
         records.extend(ids.iter().zip(rows.await?).filter_map(|(id, row)| Some((*id, row?))));
     }

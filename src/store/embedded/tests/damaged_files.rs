@@ -37,7 +37,7 @@ fn other_formats_are_rejected() {
 
     let mut newer = closed_store();
     newer[71] = 9;
-    assert_rejected([Some(newer), None], "does not support store format 9");
+    assert_rejected([Some(newer), None], "has format version 9");
 
     let dir = tempdir().unwrap();
     let foreign = Connection::open(path(&dir)).unwrap();

@@ -27,11 +27,11 @@ if pttl == -2 then
 end
 
 -- The header is described in idempotency/codec.rs. An invalid one, or a key without a TTL, has no phase.
-local header, phase, unknown_ms = redis.call('GETRANGE', key, 0, 121), nil, 0
-if pttl >= 0 and #header == 122 then
+local header, phase, unknown_ms = redis.call('GETRANGE', key, 0, 122), nil, 0
+if pttl >= 0 and #header == 123 then
   local version, state, holder, lease_ms, kept_ms, found_prefix = struct.unpack('>Bc1c16I8I8c16', header)
   local idle_ms = kept_ms - pttl
-  if version < 1 or version > 6 or found_prefix ~= id_prefix or (token ~= '' and token ~= holder) then
+  if version ~= 1 or found_prefix ~= id_prefix or (token ~= '' and token ~= holder) then
     phase = nil
   elseif state == 'I' and idle_ms <= lease_ms then
     phase = 'running'
