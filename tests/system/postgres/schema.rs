@@ -4,6 +4,7 @@ use super::{expect_refusal, expect_service, expect_unavailable, proxy};
 use crate::all_stores::{
     admin_records::list_all,
     keys_command::{expect_success, keys},
+    upgrade::POSTGRES_ADDITIONS,
 };
 use crate::support::{
     client::{Req, parallel},
@@ -109,6 +110,26 @@ fn foreign_tables_and_other_versions_are_refused_and_left_untouched() {
     // An empty schema is used as it is.
     postgres.sql("DROP TABLE oncegate.records");
     expect_service(&config.start(), &upstream, "k1");
+}
+
+#[test]
+fn running_instance_follows_the_minimum_reader_of_the_schema() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    let (running, config) = (proxy(&upstream, &postgres.url()).start(), proxy(&upstream, &postgres.url()));
+    expect_service(&running, &upstream, "k1");
+    postgres.sql(POSTGRES_ADDITIONS);
+    running.send(&Req::pay("k1")).expect(201, "", "replayed");
+    // New connections check the schema before their first use.
+    postgres.terminate_sessions();
+    expect_service(&running, &upstream, "k2");
+    config.write();
+    let (code, rows) = doctor(&config.file());
+    assert!(code == 0 && row(&rows, "store schema").contains("version 2"), "{rows:?}");
+
+    postgres.sql("COMMENT ON TABLE oncegate.records IS 'oncegate schema version 3, minimum reader 2'");
+    running.wait_log_text("needs a release for version 2 or later");
+    expect_unavailable(&running, &upstream, "k3");
+    expect_refusal(&config, "the schema has version 3");
 }
 
 #[test]

@@ -1,0 +1,215 @@
+//! This build shares a store with a simulated later release: it works with additions and keeps them, and it fails
+//! closed on anything that needs a newer reader. See `docs/upgrading.md`.
+
+use serde_json::json;
+
+use super::{
+    admin_records::{execute_and_disconnect, expect_transition, get, id_of, list_all, resolve, single_record},
+    raw_store::{RawStore, sqlite},
+};
+use crate::support::{
+    backend::{Backend, each_durable_store},
+    client::Req,
+    http1::DEADLINE,
+    proxy::Proxy,
+    upstream::{Script, Upstream},
+};
+
+each_durable_store! {
+    record_with_additions_is_replayed => replay;
+    additions_survive_a_takeover_and_its_rollback => takeover;
+    additions_survive_lease_expiry_and_a_verdict => verdict;
+    record_for_a_newer_reader_blocks_only_its_key => newer_record;
+    additions_to_the_schema_and_settings_are_kept => newer_schema;
+    settings_for_a_newer_reader_prevent_a_start => newer_settings;
+}
+
+const LATER_FIELD: &[u8] = b"\x0ba new field";
+
+/// Stops the instance cleanly, which leaves the embedded store in one file.
+pub(crate) fn stop(mut proxy: Proxy) {
+    proxy.sigterm();
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
+}
+
+/// Returns the offset of the details' length, and of the first byte after them.
+fn details_span(record: &[u8]) -> (usize, usize) {
+    let length_at = 124 + usize::from(record[123]);
+    assert!(record[length_at] < 100, "the length must remain one byte");
+    (length_at, length_at + 1 + usize::from(record[length_at]))
+}
+
+/// Appends a field to the request details.
+fn add_field(record: &mut Vec<u8>) {
+    let (length_at, end) = details_span(record);
+    let absent_fields: &[u8] = if record[length_at] == 0 { &[0; 7] } else { &[] };
+    let added = [absent_fields, LATER_FIELD].concat();
+    record[length_at] += u8::try_from(added.len()).unwrap();
+    record.splice(end..end, added);
+}
+
+/// Asserts that the only record is in `state`, and still has the added field.
+#[track_caller]
+fn expect_field(store: &mut RawStore<'_>, state: char) {
+    let [(_, record)] = &store.records()[..] else { panic!("expected one record") };
+    assert_eq!(char::from(record[1]), state);
+    assert!(record[..details_span(record).1].ends_with(LATER_FIELD), "{}", record.escape_ascii());
+}
+
+fn replay(backend: &Backend) {
+    let upstream = Upstream::payments();
+    let config = backend.proxy(&upstream);
+    let proxy = config.start();
+    let first = proxy.send(&Req::pay("k1"));
+    stop(proxy);
+    RawStore::new(backend, &config).edit_records(|record| {
+        // After the status, add metadata as the first header of the response.
+        let count_at = details_span(record).1 + 2;
+        record[count_at] += 1;
+        record.splice(count_at + 1..count_at + 1, *b"\x0concegate.new\x01x");
+        add_field(record);
+    });
+
+    let proxy = config.start();
+    let retry = proxy.send(&Req::pay("k1"));
+    assert_eq!(retry.expect(201, "", "replayed").text(), first.text());
+    assert!(!retry.has_header("oncegate.new"), "{retry:?}");
+    single_record(&proxy, "state=completed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+fn takeover(backend: &Backend) {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let config = backend.proxy(&upstream).defaults("unknown = 'retry'");
+    let send = |status, idempotency_status: &str| {
+        let proxy = config.start();
+        let response = proxy.send(&Req::pay("k1"));
+        assert_eq!((response.status, response.idempotency_status()), (status, idempotency_status));
+        stop(proxy);
+    };
+    send(502, "unknown");
+    let mut store = RawStore::new(backend, &config);
+    store.edit_records(add_field);
+
+    upstream.set_script(Script::on_request(|exchange| exchange.respond(429, &[], b"")));
+    send(429, "released");
+    expect_field(&mut store, 'U');
+    upstream.set_script(execute_and_disconnect());
+    send(502, "unknown");
+    expect_field(&mut store, 'U');
+    upstream.set_script(Script::pay());
+    send(201, "executed");
+    expect_field(&mut store, 'C');
+    assert_eq!(upstream.executions("k1"), 3);
+}
+
+fn verdict(backend: &Backend) {
+    let (upstream, _latch) = Upstream::with_latch();
+    let config = backend.proxy_to_kill(&upstream);
+    let mut proxy = config.start();
+    let _client = Req::pay("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+    proxy.kill_9();
+    let mut store = RawStore::new(backend, &config);
+    // Editing the file applies and deletes its write-ahead log, so the next start must not expect one.
+    if let RawStore::Embedded(path) = &store {
+        sqlite(path, "PRAGMA user_version = 0");
+    }
+    store.edit_records(add_field);
+
+    let proxy = config.start();
+    proxy.send_until_not(&Req::pay("k1"), "in-progress").expect(409, "outcome-unknown", "unknown");
+    let id = id_of(&single_record(&proxy, "state=unknown"));
+    let executed = json!({ "executed": true, "reason": "r", "status": 201, "body": "paid" });
+    expect_transition(resolve(&proxy, &id, executed), "unknown", "completed");
+    assert_eq!(proxy.send(&Req::pay("k1")).expect(201, "", "replayed").text(), "paid");
+    stop(proxy);
+    expect_field(&mut store, 'C');
+    assert_eq!(upstream.requests().len(), 1);
+}
+
+fn newer_record(backend: &Backend) {
+    let upstream = Upstream::payments();
+    let config = backend.proxy(&upstream).defaults("unknown = 'retry'");
+    let proxy = config.start();
+    proxy.send(&Req::pay("completed")).expect(201, "", "executed");
+    upstream.set_script(execute_and_disconnect());
+    proxy.send(&Req::pay("unknown")).expect(502, "outcome-unknown", "unknown");
+    stop(proxy);
+    let mut store = RawStore::new(backend, &config);
+    store.edit_records(|record| record[0] = 2);
+    let before = store.records();
+
+    upstream.set_script(Script::pay());
+    let proxy = config.start();
+    for key in ["completed", "unknown"] {
+        proxy.send(&Req::pay(key)).expect(409, "outcome-unknown", "unknown");
+        assert_eq!(upstream.executions(key), 1);
+    }
+    for (id, _) in &before {
+        let shown = get(&proxy, &format!("/records/{id}")).text();
+        assert!(shown.contains("only a newer release"), "{shown}");
+        assert_eq!(resolve(&proxy, id, json!({ "executed": false, "reason": "r" })).status, 409);
+    }
+    proxy.send(&Req::pay("other")).expect(201, "", "executed");
+    stop(proxy);
+    let after = store.records();
+    assert!(before.iter().all(|record| after.contains(record)));
+}
+
+fn newer_schema(backend: &Backend) {
+    let upstream = Upstream::payments();
+    let config = backend.proxy(&upstream);
+    let proxy = config.start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    stop(proxy);
+    let mut store = RawStore::new(backend, &config);
+    let mut settings = store.settings();
+    settings["added"] = json!({ "by": "a later release" });
+    store.set_settings(&settings);
+    match &mut store {
+        RawStore::Embedded(path) => {
+            for table in ["records", "clock", "settings"] {
+                sqlite(path, &format!("ALTER TABLE {table} ADD added TEXT"));
+                sqlite(path, &format!("UPDATE {table} SET added = 'kept'"));
+            }
+            sqlite(path, "CREATE TABLE added (value TEXT)");
+        }
+        RawStore::Postgres(server) => drop(server.sql(POSTGRES_ADDITIONS)),
+        RawStore::Redis(redis) => redis::Cmd::lpush("oncegate:{mm}:added", "kept").exec(redis).unwrap(),
+    }
+
+    // A new route makes the instance rewrite the settings.
+    let proxy = config.clone().route("name = 'new'\npath = '/new'").start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    assert_eq!(list_all(&proxy, "state=completed").len(), 2);
+    stop(proxy);
+    let rewritten = store.settings();
+    assert!(rewritten != settings && rewritten["added"] == settings["added"], "{rewritten}");
+    if let RawStore::Embedded(path) = &store {
+        assert_eq!(sqlite(path, "SELECT added FROM clock UNION ALL SELECT added FROM settings"), ["kept", "kept"]);
+    }
+    assert_eq!((upstream.executions("k1"), upstream.executions("k2")), (1, 1));
+}
+
+/// Upgrades the PostgreSQL schema as a later release may.
+pub(crate) const POSTGRES_ADDITIONS: &str = "SET ROLE app;
+    ALTER TABLE oncegate.records ADD added text;
+    ALTER TABLE oncegate.settings ADD added text;
+    CREATE TABLE oncegate.added (value text);
+    CREATE FUNCTION oncegate.read(added text) RETURNS text LANGUAGE sql AS 'SELECT added';
+    COMMENT ON TABLE oncegate.records IS 'oncegate schema version 2, minimum reader 1'";
+
+fn newer_settings(backend: &Backend) {
+    let upstream = Upstream::payments();
+    let config = backend.proxy(&upstream);
+    stop(config.start());
+    let mut store = RawStore::new(backend, &config);
+    let mut settings = store.settings();
+    settings["minimum_reader"] = json!(2);
+    store.set_settings(&settings);
+    let (code, log) = config.start_expecting_exit();
+    assert!(code == 78 && log.contains("need a newer release"), "{log}");
+    assert_eq!(store.settings(), settings);
+}
