@@ -62,8 +62,7 @@ pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(
             query::<()>(&mut connection, &cmd("PING"), settings.timeout).await
         };
         if let Err(error) = ping.await {
-            let (NodeError::Unreachable(text) | NodeError::Unusable(text)) =
-                preflight::classify_error(&error, &options);
+            let text = preflight::classify_error(&error, &options);
             return Err(format!("Redis at {}: {text}", format_endpoint(&endpoint)));
         }
     }
@@ -154,7 +153,7 @@ async fn query<T: redis::FromRedisValue>(
 /// Returns the finding for a node that could not be inspected.
 fn unreachable_finding(check: &str, error: NodeError) -> Finding {
     match error {
-        NodeError::Unreachable(message) => {
+        NodeError::Unreachable(message) | NodeError::NotReady(message) => {
             let remedy = "check store.url, the network, and that Redis is running and replies within store.timeout";
             Finding::problem(CheckStatus::Unreachable, check, message, remedy)
         }

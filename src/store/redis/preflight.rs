@@ -19,20 +19,33 @@ use super::{
 use crate::{store::StoreError, tls};
 
 /// Why a Redis node is unavailable.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum NodeError {
-    /// A transient failure. Retrying may help. If the node replied, the message has a Redis error code.
+    /// The node did not reply. Only this error lets a request bypass the store.
+    #[error("{0}")]
     Unreachable(String),
+    /// The node replies, but is loading, demoted, paused or at `maxclients`. Retrying may help.
+    #[error("{0}")]
+    NotReady(String),
     /// The node is reachable but misconfigured. The message names the setting to change.
+    #[error("{0}")]
     Unusable(String),
+}
+
+impl NodeError {
+    /// Puts `context` before the message.
+    pub(super) fn context(mut self, context: &str) -> Self {
+        let (Self::Unreachable(text) | Self::NotReady(text) | Self::Unusable(text)) = &mut self;
+        *text = format!("{context}: {text}");
+        self
+    }
 }
 
 impl From<NodeError> for StoreError {
     fn from(error: NodeError) -> Self {
         match error {
-            // A node that is loading, demoted, paused or at `maxclients` is not down.
-            NodeError::Unreachable(text) if !errors::includes_rejection(&text) => Self::Unreachable(text.into()),
-            NodeError::Unreachable(text) | NodeError::Unusable(text) => Self::Refused(text),
+            NodeError::Unreachable(text) => Self::Unreachable(text.into()),
+            NodeError::NotReady(text) | NodeError::Unusable(text) => Self::Refused(text),
         }
     }
 }
@@ -47,6 +60,8 @@ pub(super) fn classify_error(error: &RedisError, options: &ConnectOptions) -> No
         NodeError::Unusable(format!("{text}. {}", setuser_hint(options)))
     } else if errors::is_misconfiguration(error) {
         NodeError::Unusable(text)
+    } else if error.code().is_some() {
+        NodeError::NotReady(text)
     } else {
         NodeError::Unreachable(text)
     }
@@ -138,7 +153,7 @@ pub(super) fn check_primary_info(info: &str, options: &ConnectOptions) -> Result
             }
             // A failover is in progress, and discovery has not caught up yet.
             TopologyKind::Sentinel | TopologyKind::Cluster => {
-                NodeError::Unreachable(format!("READONLY: the node is now a {role}, not the primary"))
+                NodeError::NotReady(format!("the node is now a {role}, not the primary"))
             }
         });
     }
@@ -168,7 +183,7 @@ pub(super) fn check_replica_info(info: &str, options: &ConnectOptions) -> Result
 fn check_version_and_mode(info: &str, options: &ConnectOptions) -> Result<(), NodeError> {
     let unusable = |text: String| Err(NodeError::Unusable(text));
     if info_field(info, "loading") == Some("1") {
-        return Err(NodeError::Unreachable("LOADING: Redis is still loading its data".to_owned()));
+        return Err(NodeError::NotReady("Redis is still loading its data".to_owned()));
     }
     let Some(version) = info_field(info, "redis_version") else {
         return unusable("the server is not Redis: INFO has no redis_version".to_owned());
@@ -318,12 +333,12 @@ mod tests {
     fn loading_server_is_unreachable() {
         let loading = info_with("loading:0", "loading:1");
         assert!(
-            matches!(check_primary_info(&loading, &standalone()), Err(NodeError::Unreachable(text)) if text.contains("loading"))
+            matches!(check_primary_info(&loading, &standalone()), Err(NodeError::NotReady(text)) if text.contains("loading"))
         );
         // Loading takes precedence over other problems.
         assert!(matches!(
             check_primary_info(&loading.replace("noeviction", "allkeys-lru"), &standalone()),
-            Err(NodeError::Unreachable(_))
+            Err(NodeError::NotReady(_))
         ));
     }
 

@@ -113,11 +113,6 @@ pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
     }
 }
 
-/// Returns whether `text` includes a [`rejection_message`], which shows that the server replied.
-pub(crate) fn includes_rejection(text: &str) -> bool {
-    text.split(": ").any(|part| part == "ERR" || REJECTION_CODES.iter().any(|(code, _)| part == *code))
-}
-
 /// Returns whether a [`rejection_message`] reports a forbidden or unsupported command, which affects all records.
 pub(crate) fn is_permission_error(message: &str) -> bool {
     ["NOPERM:", "NOAUTH:", "ERR:"].iter().any(|code| message.starts_with(code))

@@ -85,7 +85,7 @@ impl NodeInspector<'_> {
                     "edit redis.conf or the [store] settings",
                 ));
             }
-            Err(error @ preflight::NodeError::Unreachable(_)) => findings.push(unreachable_finding(&self.name, error)),
+            Err(error) => findings.push(unreachable_finding(&self.name, error)),
         }
         findings.push(self.persistence(&info, &mut connection).await);
         findings.push(self.memory(&info));

@@ -292,7 +292,9 @@ impl SlotMapPoller {
             return;
         }
         match error {
-            NodeError::Unreachable(text) => tracing::error!("the cluster cannot be reached: {text}"),
+            NodeError::Unreachable(text) | NodeError::NotReady(text) => {
+                tracing::error!("the cluster cannot be reached: {text}")
+            }
             NodeError::Unusable(text) => tracing::error!("the cluster cannot be used: {text}"),
         }
     }
@@ -312,12 +314,7 @@ fn best_view(replies: Vec<(RedisEndpoint, PeerReply)>, options: &ConnectOptions)
     for (node, reply) in replies {
         match parse_view(&node, reply, options) {
             Ok(view) => best = Some(if let Some(best) = best { best.better(view) } else { view }),
-            Err(NodeError::Unusable(text)) => {
-                errors.push(NodeError::Unusable(format!("Redis at {}: {text}", format_endpoint(&node))))
-            }
-            Err(NodeError::Unreachable(text)) => {
-                errors.push(NodeError::Unreachable(format!("Redis at {}: {text}", format_endpoint(&node))));
-            }
+            Err(error) => errors.push(error.context(&format!("Redis at {}", format_endpoint(&node)))),
         }
     }
     best.ok_or_else(|| {

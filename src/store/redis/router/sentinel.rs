@@ -147,15 +147,13 @@ pub(crate) fn select_primary(
         )));
     }
     let unusable = errors.iter().find(|(_, error)| matches!(error, NodeError::Unusable(_)));
-    match unusable.or(errors.first()) {
-        Some((sentinel, NodeError::Unusable(text))) => {
-            Err(NodeError::Unusable(format!("Sentinel at {}: {text}", format_endpoint(sentinel))))
+    Err(match (unusable, errors.first()) {
+        (Some((sentinel, error)), _) => error.clone().context(&format!("Sentinel at {}", format_endpoint(sentinel))),
+        (None, Some((sentinel, error))) => {
+            error.clone().context(&format!("no Sentinel is reachable; {}", format_endpoint(sentinel)))
         }
-        Some((sentinel, NodeError::Unreachable(text))) => {
-            Err(NodeError::Unreachable(format!("no Sentinel is reachable; {}: {text}", format_endpoint(sentinel))))
-        }
-        None => Err(NodeError::Unreachable("store.url lists no Sentinels".to_owned())),
-    }
+        (None, None) => NodeError::Unreachable("store.url lists no Sentinels".to_owned()),
+    })
 }
 
 /// Returns the primary's `config-epoch` and address in a reply, or `None` if the Sentinel does not monitor this

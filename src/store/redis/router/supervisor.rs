@@ -248,7 +248,7 @@ impl Supervisor {
             let failure = self.wait_for_failure(&conns, &mut drivers).await;
             self.log_failure(&failure);
             self.state.send_replace(match failure {
-                NodeError::Unreachable(_) => ConnectionState::Reconnecting,
+                NodeError::Unreachable(_) | NodeError::NotReady(_) => ConnectionState::Reconnecting,
                 NodeError::Unusable(_) => ConnectionState::Down(failure),
             });
             // Dropping `drivers`, the I/O tasks, resets the connections, which fails all pending commands.
@@ -298,7 +298,7 @@ impl Supervisor {
         };
         match preflight::classify_error(error, &self.options) {
             NodeError::Unreachable(text) => NodeError::Unreachable(text + hint),
-            failure @ NodeError::Unusable(_) => failure,
+            failure @ (NodeError::NotReady(_) | NodeError::Unusable(_)) => failure,
         }
     }
 
@@ -315,7 +315,7 @@ impl Supervisor {
                 conns.set_write_error(result?);
                 Ok(warnings)
             }
-            Err(_) => Err(NodeError::Unreachable("BUSY: Redis replies to INFO, but not to writes".to_owned())),
+            Err(_) => Err(NodeError::NotReady("Redis replies to INFO, but not to writes".to_owned())),
         }
     }
 
@@ -363,7 +363,7 @@ impl Supervisor {
                         true
                     }
                     Err(failure @ NodeError::Unusable(_)) => return failure,
-                    Err(NodeError::Unreachable(_)) => false,
+                    Err(NodeError::Unreachable(_) | NodeError::NotReady(_)) => false,
                 };
                 if alive {
                     self.finish_recheck(rejections_before);
@@ -397,7 +397,9 @@ impl Supervisor {
         }
         let redis = self.describe();
         match failure {
-            NodeError::Unreachable(text) => tracing::error!(redis, "the store (store.url) cannot be reached: {text}"),
+            NodeError::Unreachable(text) | NodeError::NotReady(text) => {
+                tracing::error!(redis, "the store (store.url) cannot be reached: {text}")
+            }
             NodeError::Unusable(text) => tracing::error!(redis, "the store cannot be used: {text}"),
         }
     }
