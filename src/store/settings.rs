@@ -69,7 +69,8 @@ impl Settings {
 pub(crate) const QUARANTINE: Duration = Duration::from_secs(60);
 
 /// The parsed `store.url`. In [`Settings`], it includes `store.password`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Location {
     /// `memory:`
     Memory,
@@ -80,22 +81,17 @@ pub enum Location {
     /// `redis://…`, `rediss://…` or `redis+unix:PATH`
     Redis(RedisAddress),
     /// `redis+sentinel://…` or `rediss+sentinel://…`
+    #[strum(serialize = "redis+sentinel")]
     Sentinel(SentinelAddress),
     /// `redis+cluster://…` or `rediss+cluster://…`
+    #[strum(serialize = "redis+cluster")]
     Cluster(ClusterAddress),
 }
 
 impl Location {
     /// Returns the backend name used in logs and metrics.
     pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Memory => "memory",
-            Self::File(_) => "file",
-            Self::Postgres(_) => "postgres",
-            Self::Redis(_) => "redis",
-            Self::Sentinel(_) => "redis+sentinel",
-            Self::Cluster(_) => "redis+cluster",
-        }
+        self.into()
     }
 
     /// Returns the address for the log, without credentials.
@@ -124,14 +120,14 @@ impl Location {
         self.clone().split_credentials().1
     }
 
-    /// Returns the password, or `None` for a store that has no login.
-    pub fn password_mut(&mut self) -> Option<&mut Option<String>> {
+    /// Returns `None` for a store that has no login.
+    pub fn credentials_mut(&mut self) -> Option<&mut Credentials> {
         match self {
             Self::Memory | Self::File(_) => None,
-            Self::Redis(address) => Some(&mut address.password),
             Self::Postgres(PostgresAddress { credentials, .. })
+            | Self::Redis(RedisAddress { credentials, .. })
             | Self::Sentinel(SentinelAddress { credentials, .. })
-            | Self::Cluster(ClusterAddress { credentials, .. }) => Some(&mut credentials.password),
+            | Self::Cluster(ClusterAddress { credentials, .. }) => Some(credentials),
         }
     }
 
@@ -141,15 +137,7 @@ impl Location {
     }
 
     fn split_credentials(mut self) -> (Self, Credentials) {
-        let credentials = match &mut self {
-            Self::Memory | Self::File(_) => Credentials::default(),
-            Self::Redis(address) => {
-                Credentials { username: address.username.take(), password: address.password.take() }
-            }
-            Self::Postgres(address) => std::mem::take(&mut address.credentials),
-            Self::Sentinel(address) => std::mem::take(&mut address.credentials),
-            Self::Cluster(address) => std::mem::take(&mut address.credentials),
-        };
+        let credentials = self.credentials_mut().map(std::mem::take).unwrap_or_default();
         (self, credentials)
     }
 }
@@ -228,14 +216,12 @@ pub struct ClusterAddress {
 }
 
 /// The address of a standalone Redis server.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisAddress {
     /// TCP or unix socket.
     pub endpoint: RedisEndpoint,
-    /// ACL user; `None` is `default`.
-    pub username: Option<String>,
-    /// Password.
-    pub password: Option<String>,
+    /// The ACL user and its password.
+    pub credentials: Credentials,
     /// Database number.
     pub database: u32,
 }
@@ -249,16 +235,4 @@ pub enum RedisEndpoint {
     Tls(String, u16),
     /// A unix socket.
     Unix(PathBuf),
-}
-
-impl std::fmt::Debug for RedisAddress {
-    /// Redacts the password.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RedisAddress")
-            .field("endpoint", &self.endpoint)
-            .field("username", &self.username)
-            .field("password", &self.password.as_ref().map(|_| "***"))
-            .field("database", &self.database)
-            .finish()
-    }
 }

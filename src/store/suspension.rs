@@ -7,7 +7,6 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     sync::atomic::{AtomicBool, Ordering},
 };
 
@@ -16,18 +15,24 @@ use parking_lot::Mutex;
 use crate::telemetry::LogLimiter;
 
 /// Why new claims are suspended, ordered from most to least restrictive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, thiserror::Error)]
+#[strum(serialize_all = "snake_case")]
 pub enum SuspendReason {
     /// The settings that determine record IDs have not been compared with the store's yet.
+    #[error("configuration not verified yet")]
     ConfigUnverified,
     /// The store lost records. Claims wait until clients have stopped retrying the lost keys.
+    #[error("data loss detected")]
     DataLoss,
     /// Data loss is not ruled out yet: the store has not been checked, or it was found empty and the instances that
     /// used it earlier need time to notice.
+    #[error("data not verified yet")]
     DataUnverified,
     /// The store is nearly full. The remaining space is reserved for running executions.
+    #[error("the store is full")]
     Full,
     /// The embedded store's disk is nearly full.
+    #[error("low disk space")]
     LowDisk,
 }
 
@@ -39,13 +44,7 @@ impl SuspendReason {
     /// Returns the metric label value.
     #[must_use]
     pub fn label(self) -> &'static str {
-        match self {
-            Self::ConfigUnverified => "config_unverified",
-            Self::DataUnverified => "data_unverified",
-            Self::DataLoss => "data_loss",
-            Self::Full => "full",
-            Self::LowDisk => "low_disk",
-        }
+        self.into()
     }
 
     /// Returns the fixed text used in `/readyz` and in the `reason` field of logs.
@@ -82,18 +81,6 @@ impl SuspendReason {
             Self::DataLoss | Self::Full | Self::LowDisk => true,
             Self::ConfigUnverified | Self::DataUnverified => false,
         }
-    }
-}
-
-impl fmt::Display for SuspendReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::ConfigUnverified => "configuration not verified yet",
-            Self::DataUnverified => "data not verified yet",
-            Self::DataLoss => "data loss detected",
-            Self::Full => "the store is full",
-            Self::LowDisk => "low disk space",
-        })
     }
 }
 

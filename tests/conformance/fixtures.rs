@@ -205,8 +205,7 @@ pub(crate) fn address_of(server: &RedisServer) -> RedisAddress {
     let Address::Tcp(address) = server.address() else { panic!("not on TCP") };
     RedisAddress {
         endpoint: RedisEndpoint::Tcp(address.ip().to_string(), address.port()),
-        username: None,
-        password: None,
+        credentials: Default::default(),
         database: 0,
     }
 }

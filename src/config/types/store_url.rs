@@ -93,8 +93,7 @@ fn parse_redis_tcp(scheme: &str, rest: &str) -> Result<RedisAddress, ParseError>
     let (host, port) = parse_address(address, 6379, syntax)?;
     Ok(RedisAddress {
         endpoint: if uses_tls(scheme) { RedisEndpoint::Tls(host, port) } else { RedisEndpoint::Tcp(host, port) },
-        username: login.username,
-        password: login.password,
+        credentials: login,
         database: parse_database(database)?,
     })
 }
@@ -193,12 +192,12 @@ fn parse_redis_unix(rest: &str) -> Result<RedisAddress, ParseError> {
     let endpoint = RedisEndpoint::Unix(parse_socket_path(path).map_err(|error| {
         if path.is_empty() { ParseError::new("`redis+unix:` requires a socket path") } else { error }
     })?);
-    let mut address = RedisAddress { endpoint, username: None, password: None, database: 0 };
+    let mut address = RedisAddress { endpoint, credentials: Credentials::default(), database: 0 };
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         match pair.split_once('=') {
             Some(("db", number)) => address.database = parse_database(number)?,
-            Some(("user", user)) => address.username = Some(percent_decode(user)?),
-            Some(("pass", password)) => address.password = Some(percent_decode(password)?),
+            Some(("user", user)) => address.credentials.username = Some(percent_decode(user)?),
+            Some(("pass", password)) => address.credentials.password = Some(percent_decode(password)?),
             Some(_) | None => {
                 let hint = "use `redis+unix:PATH?db=0&user=USER&pass=PASSWORD`";
                 return Err(ParseError::new("invalid query parameter in the URL").hint(hint));
@@ -363,7 +362,11 @@ mod tests {
     fn redis(host: &str, port: u16, username: Option<&str>, password: Option<&str>, database: u32) -> Location {
         let endpoint = RedisEndpoint::Tcp(host.to_owned(), port);
         let owned = |text: Option<&str>| text.map(str::to_owned);
-        Location::Redis(RedisAddress { endpoint, username: owned(username), password: owned(password), database })
+        Location::Redis(RedisAddress {
+            endpoint,
+            credentials: Credentials { username: owned(username), password: owned(password) },
+            database,
+        })
     }
 
     #[test]
@@ -387,7 +390,7 @@ mod tests {
             panic!("expected a Redis location")
         };
         assert_eq!(encrypted.endpoint, RedisEndpoint::Tls("redis".to_owned(), 6379));
-        assert_eq!((encrypted.password.as_deref(), encrypted.database), (Some("pass"), 2));
+        assert_eq!((encrypted.credentials.password.as_deref(), encrypted.database), (Some("pass"), 2));
         let login = |username: &str, password: &str| Credentials {
             username: Some(username.to_owned()),
             password: Some(password.to_owned()),
@@ -410,8 +413,7 @@ mod tests {
             let endpoint = RedisEndpoint::Unix(path.into());
             Ok(Location::Redis(RedisAddress {
                 endpoint,
-                username: owned(username),
-                password: owned(password),
+                credentials: Credentials { username: owned(username), password: owned(password) },
                 database,
             }))
         };

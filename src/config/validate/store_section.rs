@@ -43,7 +43,7 @@ fn resolve_password(store: &file::Store, location: &mut Location, report: &mut R
         return;
     }
     let span = store.password.span.clone();
-    match (location.password_mut(), &store.password.value) {
+    match (location.credentials_mut().map(|login| &mut login.password), &store.password.value) {
         (_, None) => {}
         (None, Some(_)) => report_unused(span, "password", "remove it, or use PostgreSQL or Redis", report),
         (Some(Some(_)), Some(_)) => {

@@ -197,8 +197,8 @@ async fn record_overwritten_with_wrong_type_during_read_is_corrupt() {
 async fn failed_chunk_read_is_indeterminate() {
     let server = RedisServer::start_with(&[]);
     set_user(&server, "oncegate", REQUIRED_ACL);
-    let (username, password) = (Some("oncegate".to_owned()), Some("secret".to_owned()));
-    let store = open(Location::Redis(RedisAddress { username, password, ..address_of(&server) })).await.unwrap();
+    let credentials = super::topologies::test_credentials();
+    let store = open(Location::Redis(RedisAddress { credentials, ..address_of(&server) })).await.unwrap();
     let mine = claim(1, 1);
     insert_completed(&store, &mine, body(1 << 20)).await;
     set_user(&server, "oncegate", &format!("{REQUIRED_ACL} -strlen"));

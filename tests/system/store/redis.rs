@@ -5,7 +5,7 @@ use std::{os::unix::fs::FileTypeExt, thread, time::Instant};
 use oncegate::internal::{
     idempotency::{State, codec},
     runtime::memory_budget::MemoryBudget,
-    store::suspension::SuspendReason,
+    store::{Credentials, suspension::SuspendReason},
 };
 use tokio::{runtime, sync::oneshot};
 
@@ -263,8 +263,8 @@ async fn listing_among_unrelated_keys_is_bounded_and_complete() {
 async fn missing_scan_permission_affects_only_listing() {
     let server = RedisServer::start_with(&[]);
     set_user(&server, "oncegate", &REQUIRED_ACL.replace(" +scan", ""));
-    let (username, password) = (Some("oncegate".to_owned()), Some("secret".to_owned()));
-    let store = open(Location::Redis(RedisAddress { username, password, ..address_of(&server) })).await.unwrap();
+    let credentials = super::topologies::test_credentials();
+    let store = open(Location::Redis(RedisAddress { credentials, ..address_of(&server) })).await.unwrap();
     for number in 0..20 {
         let Err(StoreError::Refused(text)) = store.list(Selection::All, &Cursor::Start, 10).await else {
             panic!("listing succeeded unexpectedly")
@@ -309,8 +309,8 @@ async fn revoked_permission_stops_claims_until_restored() {
     for lost in ["-eval -evalsha", "-evalsha", "-getrange", "-pttl"] {
         let server = RedisServer::start_with(&[]);
         set_user(&server, "oncegate", REQUIRED_ACL);
-        let (username, password) = (Some("oncegate".to_owned()), Some("secret".to_owned()));
-        let store = open(Location::Redis(RedisAddress { username, password, ..address_of(&server) })).await.unwrap();
+        let credentials = super::topologies::test_credentials();
+        let store = open(Location::Redis(RedisAddress { credentials, ..address_of(&server) })).await.unwrap();
         let (running, new) = (claim(1, 1), claim(2, 1));
         expect_applied(store.swap(&running.id, Expect::Absent, &running.acquire()).await);
         set_user(&server, "oncegate", &format!("{REQUIRED_ACL} {lost}"));
@@ -337,8 +337,8 @@ async fn revoked_permission_stops_claims_until_restored() {
 async fn revoked_ping_permission_stops_claims_immediately() {
     let server = RedisServer::start_with(&[]);
     set_user(&server, "oncegate", REQUIRED_ACL);
-    let (username, password) = (Some("oncegate".to_owned()), Some("secret".to_owned()));
-    let store = open(Location::Redis(RedisAddress { username, password, ..address_of(&server) })).await.unwrap();
+    let credentials = super::topologies::test_credentials();
+    let store = open(Location::Redis(RedisAddress { credentials, ..address_of(&server) })).await.unwrap();
     set_user(&server, "oncegate", &format!("{REQUIRED_ACL} -ping"));
     assert!(matches!(store.ping().await, Err(StoreError::Refused(_))));
     let mine = claim(1, 1);
@@ -354,8 +354,7 @@ async fn revoked_ping_permission_stops_claims_immediately() {
 async fn wrong_password_and_missing_permission_are_explained() {
     let server = RedisServer::start_with(&[]);
     let user = |username: &str, password: &str| RedisAddress {
-        username: Some(username.to_owned()),
-        password: Some(password.to_owned()),
+        credentials: Credentials { username: Some(username.to_owned()), password: Some(password.to_owned()) },
         ..address_of(&server)
     };
     let set_user = |name: &str, permissions: &str| set_user(&server, name, permissions);
@@ -382,7 +381,8 @@ async fn wrong_password_and_missing_permission_are_explained() {
     server.command(&["CONFIG", "SET", "requirepass", "secret"]);
     let reason = preflight_error(address_of(&server)).await;
     assert!(reason.contains("password"), "{reason}");
-    let default = RedisAddress { password: Some("secret".to_owned()), ..address_of(&server) };
+    let credentials = Credentials { username: None, password: Some("secret".to_owned()) };
+    let default = RedisAddress { credentials, ..address_of(&server) };
     open(Location::Redis(default)).await.unwrap().ping().await.unwrap();
 }
 
@@ -399,7 +399,8 @@ async fn connects_over_unix_socket() {
     let path = dir.path().join("redis.sock");
     let _server = RedisServer::start_with(&["--unixsocket", path.to_str().unwrap()]);
     assert!(std::fs::metadata(&path).unwrap().file_type().is_socket());
-    let address = RedisAddress { endpoint: RedisEndpoint::Unix(path), username: None, password: None, database: 0 };
+    let address =
+        RedisAddress { endpoint: RedisEndpoint::Unix(path), credentials: Credentials::default(), database: 0 };
     let store = open(Location::Redis(address)).await.unwrap();
     let mine = claim(1, 1);
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);

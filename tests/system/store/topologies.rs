@@ -19,7 +19,7 @@ fn set_user(server: &RedisServer, permissions: &str) {
     assert_eq!(server.command(&rule.split(' ').collect::<Vec<_>>()), "+OK\r\n");
 }
 
-fn test_credentials() -> Credentials {
+pub(super) fn test_credentials() -> Credentials {
     Credentials { username: Some("oncegate".to_owned()), password: Some("secret".to_owned()) }
 }
 
@@ -79,8 +79,7 @@ async fn repeated_completion_waits_for_replicas() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wait_replicas_requires_wait_permission() {
     let redis = Replicated::start(1);
-    let Credentials { username, password } = test_credentials();
-    let address = RedisAddress { username, password, ..address_of(&redis.primary) };
+    let address = RedisAddress { credentials: test_credentials(), ..address_of(&redis.primary) };
     set_user(&redis.primary, &format!("{BASE_ACL} +wait"));
     let settings = wait_for_replica_settings(Location::Redis(address), STORE_TIMEOUT);
     let store = store::open(&settings).await.unwrap();
