@@ -1,4 +1,4 @@
-//! Sends status and watchdog notifications to systemd (`sd_notify(3)`, `Type=notify-reload`).
+//! Sends status and watchdog notifications to systemd (`sd_notify(3)`, `Type=notify`).
 
 use std::{
     env,
@@ -15,10 +15,7 @@ use std::{
     time::Duration,
 };
 
-use rustix::{
-    net::SendFlags,
-    time::{ClockId, clock_gettime},
-};
+use rustix::net::SendFlags;
 use tokio::{task::JoinHandle, time::MissedTickBehavior};
 
 /// Prevents a stalled systemd from blocking the proxy.
@@ -61,10 +58,7 @@ impl SystemdNotifier {
 
     /// Reports that a reload has started.
     pub(super) fn reloading(&self) {
-        // systemd uses the timestamp to match this notification to its reload signal.
-        let now = clock_gettime(ClockId::Monotonic);
-        let micros = i128::from(now.tv_sec) * 1_000_000 + i128::from(now.tv_nsec) / 1000;
-        self.send(&format!("RELOADING=1\nMONOTONIC_USEC={micros}\nSTATUS=reloading"));
+        self.send("RELOADING=1\nSTATUS=reloading");
     }
 
     /// Reports that shutdown has started and extends systemd's stop timeout to `within`.

@@ -8,8 +8,6 @@ use std::{
     time::Duration,
 };
 
-use rustix::time::{ClockId, clock_gettime};
-
 use crate::support::{
     client::Req,
     http1::DEADLINE,
@@ -64,11 +62,6 @@ fn number(message: &str, name: &str) -> u64 {
     value.unwrap_or_else(|| panic!("no {name}: {message}")).parse().unwrap()
 }
 
-fn monotonic_micros() -> u64 {
-    let now = clock_gettime(ClockId::Monotonic);
-    u64::try_from(now.tv_sec).unwrap() * 1_000_000 + u64::try_from(now.tv_nsec).unwrap() / 1000
-}
-
 fn proxy_builder(upstream: &Upstream) -> ProxyBuilder {
     Proxy::builder(upstream).set("server", "shutdown_delay = \"1s\"").set("server", "shutdown_grace = \"7s\"")
 }
@@ -81,12 +74,8 @@ fn assert_lifecycle_messages(manager: &NotifySocket, name: &str) {
         if !valid {
             std::fs::write(proxy.config.file(), "nonsense").unwrap();
         }
-        let before = monotonic_micros();
         proxy.sighup();
-        let reloading = manager.recv();
-        assert!(reloading.starts_with("RELOADING=1\n"), "{reloading}");
-        let timestamp = number(&reloading, "MONOTONIC_USEC");
-        assert!((before..=monotonic_micros()).contains(&timestamp), "{before} {timestamp}");
+        assert_eq!(manager.recv(), "RELOADING=1\nSTATUS=reloading");
         // READY is sent even after a failed reload, because the old config stays active.
         assert!(manager.recv().starts_with("READY=1\n"));
     }
