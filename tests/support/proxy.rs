@@ -22,8 +22,12 @@ use super::{
     upstream::Upstream,
 };
 
-/// Returns the path of the binary under test. Cargo puts it next to the `deps` directory of the test executable.
+/// Returns the path of the binary under test: `$ONCEGATE_TEST_BINARY`, which must have the same features as the tests,
+/// or the one that Cargo puts next to the `deps` directory of the test executable.
 pub fn binary() -> PathBuf {
+    if let Some(path) = std::env::var_os("ONCEGATE_TEST_BINARY") {
+        return std::fs::canonicalize(path).expect("ONCEGATE_TEST_BINARY should name a file");
+    }
     std::env::current_exe().unwrap().parent().unwrap().with_file_name("oncegate")
 }
 

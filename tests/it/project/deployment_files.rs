@@ -1,4 +1,4 @@
-//! Static checks of the deployment files. `tests/docker` and `tests/kubernetes` run them.
+//! Static checks of the deployment files. `tests/docker`, `tests/packages` and `tests/kubernetes` run them.
 
 use std::path::Path;
 
@@ -46,6 +46,23 @@ fn unit_runs_a_valid_command_on_the_default_config() {
     for flag in words.iter().filter(|word| word.starts_with("--")) {
         assert!(help.contains(flag), "{line}");
     }
+}
+
+#[test]
+fn unit_needs_only_systemd_239() {
+    // Add a directive only if the manual pages of version 239 have it.
+    let supported = "After AmbientCapabilities CapabilityBoundingSet Description Documentation EnvironmentFile \
+        ExecReload ExecStart Group KillMode LimitNOFILE LockPersonality MemoryDenyWriteExecute NoNewPrivileges \
+        PrivateDevices PrivateTmp PrivateUsers ProtectControlGroups ProtectHome ProtectKernelModules \
+        ProtectKernelTunables ProtectSystem RemoveIPC Restart RestartPreventExitStatus RestartSec \
+        RestrictAddressFamilies RestrictNamespaces RestrictRealtime RuntimeDirectory StartLimitIntervalSec \
+        StateDirectory StateDirectoryMode SystemCallArchitectures SystemCallErrorNumber SystemCallFilter \
+        TimeoutStopSec Type UMask User WantedBy Wants WatchdogSec WorkingDirectory";
+    let unit = read_repo_file("docker/oncegate.service").replace("\\\n", "");
+    for (key, _) in unit.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('=')) {
+        assert!(supported.split(' ').any(|name| name == key), "{key}");
+    }
+    assert_eq!(unit_values("Type"), ["notify"]);
 }
 
 #[test]

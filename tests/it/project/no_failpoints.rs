@@ -55,7 +55,7 @@ fn release_builds_do_not_enable_failpoints() {
         "docs/guides/systemd.md".to_owned(),
         "config/sidecar.toml".to_owned(),
     ];
-    files.push("docker/layout".to_owned());
+    files.extend(["docker/layout", "docker/release", "docs/installation.md"].map(str::to_owned));
     files.extend(["yaml", "toml", "service"].iter().flat_map(|extension| list_files("docker", extension)));
     let mut builds = 0;
     for file in files {
@@ -68,6 +68,9 @@ fn release_builds_do_not_enable_failpoints() {
     }
     assert!(builds >= 4, "found only {builds} build commands");
     assert_eq!(read_repo_file("Dockerfile").matches("cargo build --release --locked --features otlp ").count(), 1);
+    let release = read_repo_file("docker/release");
+    assert!(release.contains("options=(--release --locked --features otlp --bin oncegate)"));
+    assert_eq!(release.matches("-features").count(), 1);
 }
 
 /// Returns whether a build command has no feature flag other than a single `--features otlp`.
