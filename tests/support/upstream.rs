@@ -192,6 +192,24 @@ impl Upstream {
         (upstream, latch)
     }
 
+    /// Executes each request and responds with an event stream, which blocks on the returned latch between `first` and
+    /// `rest`. `rest` may be empty.
+    pub fn events(first: &'static [u8], rest: &'static [u8]) -> (Self, Latch) {
+        let latch = Latch::new();
+        let script_latch = latch.clone();
+        let upstream = Self::start(Script::on_request(move |exchange| {
+            exchange.execute();
+            exchange.begin_events(first);
+            script_latch.wait();
+            // An empty chunk would end the body.
+            if !rest.is_empty() {
+                exchange.chunk(rest);
+            }
+            exchange.last_chunk(&[]);
+        }));
+        (upstream, latch)
+    }
+
     fn accept_tcp(&self, listener: TcpListener) {
         let shared = Arc::clone(&self.shared);
         *self.acceptor.lock().unwrap() = Some(std::thread::spawn(move || {

@@ -342,14 +342,7 @@ fn streaming_response_releases_request_body_memory() {
 
 #[test]
 fn recorded_stream_counts_towards_max_executions_until_it_ends() {
-    let latch = Latch::new();
-    let script_latch = latch.clone();
-    let upstream = Upstream::start(Script::on_request(move |exchange| {
-        exchange.execute();
-        exchange.begin_events(b"hello");
-        script_latch.wait();
-        exchange.last_chunk(&[]);
-    }));
+    let (upstream, latch) = Upstream::events(b"hello", b"");
     let proxy = Proxy::builder(&upstream).defaults("max_executions = 2").start();
     let mut connected = Req::pay("stays").begin(proxy.address());
     let mut disconnecting = Req::pay("leaves").begin(proxy.address());

@@ -289,15 +289,7 @@ fn unix_sockets_on_both_sides() {
 
 #[test]
 fn response_timeout_does_not_apply_between_events() {
-    let latch = Latch::new();
-    let script_latch = latch.clone();
-    let upstream = Upstream::start(Script::on_request(move |exchange| {
-        exchange.chunked(200, &[("Content-Type", "text/event-stream")]);
-        exchange.chunk(b"data: 1\n\n");
-        script_latch.wait();
-        exchange.chunk(b"data: 2\n\n");
-        exchange.last_chunk(&[]);
-    }));
+    let (upstream, latch) = Upstream::events(b"data: 1\n\n", b"data: 2\n\n");
     let proxy = Proxy::builder(&upstream).set("upstream", "response_timeout = \"1s\"").start();
     for request in [Req::get("/events"), Req::pay("k1")] {
         let mut client = request.begin(proxy.address());

@@ -150,15 +150,7 @@ fn pipelined_requests_execute_once_despite_disconnect() {
 
 #[test]
 fn half_closed_client_receives_rest_of_stream() {
-    let latch = Latch::new();
-    let script_latch = latch.clone();
-    let upstream = Upstream::start(Script::on_request(move |exchange| {
-        exchange.execute();
-        exchange.begin_events(b"first");
-        script_latch.wait();
-        exchange.chunk(b"second");
-        exchange.last_chunk(&[]);
-    }));
+    let (upstream, latch) = Upstream::events(b"first", b"second");
     let proxy = Proxy::builder(&upstream).start();
     let mut client = Req::pay("k1").begin(proxy.address());
     client.read_until(b"first");

@@ -95,14 +95,7 @@ fn lookups_and_probes_count_towards_max_executions() {
 
 #[test]
 fn abandoned_streams_are_counted_per_route() {
-    let latch = Latch::new();
-    let script_latch = latch.clone();
-    let upstream = Upstream::start(Script::on_request(move |exchange| {
-        exchange.execute();
-        exchange.begin_events(b"hello");
-        script_latch.wait();
-        exchange.last_chunk(&[]);
-    }));
+    let (upstream, latch) = Upstream::events(b"hello", b"");
     let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 1");
     let proxy = builder.route("name = 'events'\npath = '/events'").route("name = 'pay'\npath = '/pay'").start();
     let requests = [Req::post("/events").auth("a").key("k1"), Req::pay("k2"), Req::post("/events").auth("a").key("k3")];

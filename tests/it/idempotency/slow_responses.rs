@@ -161,14 +161,7 @@ fn other_outcomes_are_stored_before_the_head_is_sent() {
 
 #[test]
 fn route_whose_outcome_depends_on_the_body_keeps_buffering() {
-    let latch = Latch::new();
-    let script_latch = latch.clone();
-    let upstream = Upstream::start(Script::on_request(move |exchange| {
-        exchange.begin_events(br#"{"error":"#);
-        script_latch.wait();
-        exchange.chunk(br#""throttled"}"#);
-        exchange.last_chunk(&[]);
-    }));
+    let (upstream, latch) = Upstream::events(br#"{"error":"#, br#""throttled"}"#);
     let proxy = Proxy::builder(&upstream).defaults("outcome.release_if = ['json:/error=throttled']").start();
     let mut client = request().begin(proxy.address());
     latch.wait_for_waiters(1);

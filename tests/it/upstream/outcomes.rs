@@ -95,16 +95,7 @@ fn stalled_response_body_counts_as_truncated() {
 
 #[test]
 fn recorded_stream_outlives_max_execution() {
-    let latch = Latch::new();
-    let script_latch = latch.clone();
-    let upstream = Upstream::start(Script::on_request(move |exchange| {
-        exchange.execute();
-        exchange.chunked(200, &[("Content-Type", "text/event-stream")]);
-        exchange.chunk(b"data: 1\n\n");
-        script_latch.wait();
-        exchange.chunk(b"data: 2\n\n");
-        exchange.last_chunk(&[]);
-    }));
+    let (upstream, latch) = Upstream::events(b"data: 1\n\n", b"data: 2\n\n");
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "response_timeout = \"1s\"")
         .set("upstream", "max_execution = \"1s\"")

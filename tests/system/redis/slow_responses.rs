@@ -36,14 +36,7 @@ fn last_byte_is_sent_after_the_response_is_stored() {
 #[test]
 fn http_1_0_client_is_told_that_a_body_of_unknown_length_was_not_stored() {
     let redis = RedisServer::start();
-    let latch = Latch::new();
-    let script_latch = latch.clone();
-    let upstream = Upstream::start(Script::on_request(move |exchange| {
-        exchange.execute();
-        exchange.begin_events(b"first");
-        script_latch.wait();
-        exchange.last_chunk(&[]);
-    }));
+    let (upstream, latch) = Upstream::events(b"first", b"");
     let proxy = Proxy::builder(&upstream).store(&redis.url()).set("server", "listen = 'unix:proxy.sock'").start();
     let mut client = proxy.send_raw(String::from_utf8(Req::pay("k").bytes()).unwrap().replace("HTTP/1.1", "HTTP/1.0"));
     latch.wait_for_waiters(1);
