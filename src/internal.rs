@@ -34,17 +34,26 @@ pub mod idempotency {
     pub mod details {
         pub use crate::idempotency::details::RequestDetails;
     }
+    pub mod extract {
+        pub use crate::idempotency::extract::{FieldSource, Message};
+    }
     pub mod policy {
         pub use crate::idempotency::policy::{InFlight, KeyRules, OnUnknown};
     }
     pub mod probe {
-        pub use crate::idempotency::probe::ProbePath;
+        pub use crate::idempotency::probe::{
+            ProbePath,
+            verdict::{ProbeResponse, Verdict},
+        };
     }
     pub mod record {
         pub use crate::idempotency::record::UnknownReasonKind;
     }
     pub mod response {
         pub use crate::idempotency::response::{TRACE_LINK_HEADER, is_replayable};
+    }
+    pub mod stamp {
+        pub use crate::idempotency::stamp::{Insertion, Place, Stamp};
     }
     pub mod swap {
         pub use crate::idempotency::swap::WriteKind;

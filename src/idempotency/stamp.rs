@@ -52,7 +52,7 @@ fn hash(field: &FieldSource) -> [u8; 4] {
 
 /// Why a request is forwarded without a stamp. The messages contain no request data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NotStamped {
+pub enum NotStamped {
     /// The client's own value, even `null`, must reach the upstream.
     #[error("the request already has the field")]
     Present,
@@ -69,7 +69,7 @@ pub(crate) enum NotStamped {
 
 /// Where an [`Insertion`] goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub enum Place {
     /// At the end of the request target.
     Target,
     /// In the body, this many bytes before its end.
@@ -78,7 +78,7 @@ pub(crate) enum Place {
 
 /// The edit that adds a stamp to one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Insertion {
+pub struct Insertion {
     /// Where to insert the [text](Self::text).
     pub place: Place,
     before: String,
@@ -90,7 +90,7 @@ impl Insertion {
     ///
     /// # Errors
     /// Fails if the request must be forwarded unchanged.
-    pub(crate) fn find(field: &FieldSource, head: &RequestHead<'_>, body: &[u8]) -> Result<Self, NotStamped> {
+    pub fn find(field: &FieldSource, head: &RequestHead<'_>, body: &[u8]) -> Result<Self, NotStamped> {
         let request = &Message::request(head, body);
         if is_signed(request) {
             return Err(NotStamped::Signed);
@@ -117,7 +117,7 @@ impl Insertion {
     }
 
     /// Returns the text to insert: the field's name, `stamp`, and their delimiters.
-    pub(crate) fn text(&self, stamp: Stamp) -> String {
+    pub fn text(&self, stamp: Stamp) -> String {
         format!("{}{stamp}{}", self.before, self.after)
     }
 
