@@ -22,12 +22,12 @@ use super::{
     value::{NO_SPAN, ValueError},
 };
 
-static FILE_DEFAULTS: LazyLock<String> = LazyLock::new(|| defaults_toml(&SCHEMA));
-static ROUTE_DEFAULTS: LazyLock<String> = LazyLock::new(|| defaults_toml(&SCHEMA["properties"]["route"]["items"]));
+static FILE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(&SCHEMA));
+static ROUTE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(&SCHEMA["properties"]["route"]["items"]));
 
 /// Returns a configuration in which every key has its built-in default.
 pub(super) fn default_file() -> ConfigFile {
-    ConfigFile::deserialize(deserializer(&parse_defaults(&FILE_DEFAULTS))).expect("declared defaults are valid")
+    ConfigFile::deserialize(deserializer(&FILE_DEFAULTS)).expect("declared defaults are valid")
 }
 
 /// Deserializes a tree that has been checked against the schema. Invalid values are reported and replaced by their
@@ -35,11 +35,10 @@ pub(super) fn default_file() -> ConfigFile {
 pub(super) fn deserialize_file(root: &DeValue<'_>, report: &mut Report) -> Option<ConfigFile> {
     let mut sections = root.as_table()?.clone();
     sections.remove("route");
-    let (mut file, merged) = deserialize_table(&sections, &parse_defaults(&FILE_DEFAULTS), report, |table| {
-        ConfigFile::deserialize(deserializer(table))
-    })?;
+    let (mut file, merged) =
+        deserialize_table(&sections, &FILE_DEFAULTS, report, |table| ConfigFile::deserialize(deserializer(table)))?;
 
-    let mut inherited = parse_defaults(&ROUTE_DEFAULTS);
+    let mut inherited: DeTable<'_> = ROUTE_DEFAULTS.clone();
     inherited.extend(merged.get("defaults")?.get_ref().as_table()?.clone());
     let inherits_preset = inherited.get("outcome").is_some_and(|outcome| outcome.get_ref().is_str());
     for table in routes(root).filter_map(|route| route.get_ref().as_table()) {
@@ -149,8 +148,8 @@ fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, lists: InvalidLists, repor
     merged
 }
 
-/// Parses the output of [`defaults_toml`]. The spans are cleared, because they do not refer to the user's file.
-fn parse_defaults(text: &str) -> DeTable<'_> {
+/// Returns the defaults of `schema`, for a `static`. The spans are cleared, because they are not in the user's file.
+fn defaults(schema: &serde_json::Value) -> DeTable<'static> {
     fn clear_span(value: &mut Spanned<DeValue<'_>>) {
         *value = Spanned::new(NO_SPAN, value.get_ref().clone());
         if let DeValue::Table(table) = value.get_mut() {
@@ -159,7 +158,7 @@ fn parse_defaults(text: &str) -> DeTable<'_> {
             list.iter_mut().for_each(clear_span);
         }
     }
-    let mut table = DeTable::parse(text).expect("declared defaults are valid TOML").into_inner();
+    let mut table = DeTable::parse(defaults_toml(schema).leak()).expect("the defaults are valid TOML").into_inner();
     table.iter_mut().for_each(|(_, value)| clear_span(value));
     table
 }
