@@ -97,7 +97,10 @@ impl Insertion {
         }
         // Frameworks such as Rails merge the query and the form, so that one value would hide the other.
         let name = field.name().trim_start_matches('/');
-        let has = |other: FieldSource| other != *field && matches!(other.extract(request), Ok(Some(_)));
+        let has = |other: FieldSource| {
+            use ExtractError::{Ambiguous, NotText, TooLarge};
+            other != *field && matches!(other.extract(request), Ok(Some(_)) | Err(Ambiguous | NotText | TooLarge))
+        };
         if has(FieldSource::Query(name.to_owned())) || has(FieldSource::Form(name.to_owned())) {
             return Err(NotStamped::Present);
         }
@@ -138,20 +141,20 @@ impl Insertion {
 
     /// Adds a last field to a URL-encoded form, or a last part to a multipart form (RFC 7578).
     fn in_form(name: &str, request: &Message<'_>) -> Result<Option<Self>, ExtractError> {
-        const URL_ENCODED: &[u8] = b"application/x-www-form-urlencoded";
         if request.body.is_empty() {
-            let content_type = request.headers.get(header::CONTENT_TYPE);
-            let is_form = content_type.is_some_and(|value| value.as_bytes().starts_with(URL_ENCODED));
+            // The headers must allow a form to be read once the body is no longer empty.
+            let is_form = FieldSource::Form(name.to_owned()).extract(&Message { body: b"&", ..*request }).is_ok();
             return Ok(is_form.then(|| Self::pair(Place::Body(0), "", name)));
         }
         request.read_body(|body| match (&body.media_type[..], parameter(body.parameters, "boundary")?) {
             // Clients such as curl label any body as a form.
-            (URL_ENCODED, _) if !body.resembles_json() => Ok(Some(Self::pair(Place::Body(0), "&", name))),
-            (b"multipart/form-data", Some(boundary)) => {
+            (b"application/x-www-form-urlencoded", _) if !body.resembles_json() => {
+                Ok(Some(Self::pair(Place::Body(0), "&", name)))
+            }
+            // Parsers disagree about escapes in a name, and a part must not contain the delimiter.
+            (b"multipart/form-data", Some(boundary)) if !name.contains(['"', '\\']) && !name.contains("--") => {
                 let closing = memchr::memmem::find(body.content, format!("\r\n--{boundary}--").as_bytes());
-                // HTML §4.10.22.8 escapes a quote in a name this way.
-                let disposition = format!("Content-Disposition: form-data; name=\"{}\"", name.replace('"', "%22"));
-                let before = format!("\r\n--{boundary}\r\n{disposition}\r\n\r\n");
+                let before = format!("\r\n--{boundary}\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n");
                 Ok(closing.map(|start| Self { place: Place::Body(body.content.len() - start), before, after: "" }))
             }
             _ => Ok(None),
@@ -255,6 +258,17 @@ mod tests {
     }
 
     #[test]
+    fn form_field_that_could_not_be_read_back_is_not_added() {
+        let utf_16 = ("content-type", "application/x-www-form-urlencoded; charset=utf-16");
+        for lines in [&[FORM, ("content-encoding", "gzip")][..], &[FORM, MULTIPART], &[utf_16]] {
+            assert_eq!(stamped("form:r", "/", lines, ""), Err(NoParent), "{lines:?}");
+        }
+        for field in ["form:r\"", "form:r\\", "form:r--b"] {
+            assert_eq!(stamped(field, "/", &[MULTIPART], &format!("{PART}--b--")), Err(NoParent), "{field}");
+        }
+    }
+
+    #[test]
     fn query_parameter_is_appended() {
         assert_eq!(stamped("query:r", "/p", &[], "").unwrap(), "/p?r=S");
         assert_eq!(stamped("query:r", "/p?a=%2f", &[], "").unwrap(), "/p?a=%2f&r=S");
@@ -263,9 +277,11 @@ mod tests {
 
     #[test]
     fn same_name_in_the_query_or_form_counts_as_present() {
-        assert_eq!(stamped("query:r", "/p", &[FORM], "r=1"), Err(Present));
-        assert_eq!(stamped("form:r", "/p?r=1", &[FORM], "a=1"), Err(Present));
-        assert_eq!(stamped("json:/r", "/p?r=1", &[], "{}"), Err(Present));
+        for fields in ["r=1", "r=1&r=2", "r=%FF", &format!("r={}", "1".repeat(1 << 20))] {
+            assert_eq!(stamped("query:r", "/p", &[FORM], fields), Err(Present));
+            assert_eq!(stamped("form:r", &format!("/p?{fields}"), &[FORM], "a=1"), Err(Present));
+            assert_eq!(stamped("json:/r", &format!("/p?{fields}"), &[], "{}"), Err(Present));
+        }
     }
 
     #[test]
