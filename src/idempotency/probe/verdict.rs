@@ -98,18 +98,19 @@ impl ProbePlan {
         }
         let counts =
             format!("{} of {} results are recent and satisfy probe.match", recent_matches.len(), elements.len());
-        let is_reformatted = |element: &&RawValue| {
+        let may_match = |element: &&RawValue| {
             let is_equal = |(at, text): &(&JsonPointer, String)| {
-                at.scalar(element).is_some_and(|found| is_same_decimal(&found, text))
+                at.select(element).is_err() || at.scalar(element).is_some_and(|found| is_same_number(&found, text))
             };
             age(element) != Age::Old && differences(&expected, element).all(is_equal)
         };
         let is_absent = match (&recent_matches[..], &search.results, &search.total) {
             ([element], ..) => return Ok(Verdict::Executed(Some(element))),
             ([_, _, ..], ..) => false,
-            // Neither verdict is safe for an element that may be the operation's, with `10.50` in place of `10.5`.
-            ([], ..) if elements.iter().any(is_reformatted) => {
-                return Err("a result differs from probe.match only in the format of a number".to_owned());
+            // Neither verdict is safe for an element that may be the operation's: it has `10.50` in place of `10.5`,
+            // or a member that is repeated or unreadable.
+            ([], ..) if elements.iter().any(may_match) => {
+                return Err("a result differs from probe.match only in the format of a number or member".to_owned());
             }
             ([], None, _) => elements.iter().all(|object| age(object) == Age::Old),
             // Without a total, the array may be one page of a list whose filter the API ignored.
@@ -173,8 +174,10 @@ fn differences<'a, 's>(
     expected.iter().filter(move |(pointer, text)| pointer.scalar(element).as_ref() != Some(text))
 }
 
-fn is_same_decimal(one: &str, other: &str) -> bool {
-    (one.contains('.') || other.contains('.')) && one.parse::<f64>().is_ok_and(|number| other.parse() == Ok(number))
+fn is_same_number(one: &str, other: &str) -> bool {
+    // Integers are compared exactly, because `f64` rounds large ones.
+    let integers = one.parse::<i128>().ok().zip(other.parse::<i128>().ok());
+    integers.map_or_else(|| one.parse::<f64>().is_ok_and(|number| other.parse() == Ok(number)), |(a, b)| a == b)
 }
 
 /// Returns the response's `Date` (RFC 9110 §6.6.1) in Unix seconds, if it shows that the upstream's clock is like ours.
@@ -268,6 +271,10 @@ mod tests {
             ("results total", "9", "[{M}]", "executed"),
             ("results total", "2", "[{X}, {X}]", "not executed"),
             ("results total", "1", r#"[{"r": "12345678901234567890123.00"}]"#, "inconclusive"),
+            ("results total", "1", r#"[{"r": 12345678901234567890123e0}]"#, "inconclusive"),
+            ("results total", "1", r#"[{"r": "012345678901234567890123"}]"#, "inconclusive"),
+            ("results total", "1", "[{M, M}]", "inconclusive"),
+            ("results total", "1", r#"[{"\ud800": 1, M}]"#, "inconclusive"),
             ("results total", "0", "[]", "not executed"),
             ("results total", "3", "[{X}, {X}]", "inconclusive"),
             ("results total", "1", "[]", "inconclusive"),
