@@ -128,10 +128,13 @@ fn exit_code_table_matches_help() {
 #[test]
 fn problem_type_table_matches_source() {
     let source = read_repo_file("src/proxy/problem.rs");
-    // Each problem is constructed as `Self::new(status, "type", ...)`.
-    let types = source.split("Self::new(").skip(1).filter_map(|arguments| {
-        Some(arguments.split(',').nth(1)?.trim().strip_prefix('"')?.strip_suffix('"')?.to_owned())
-    });
+    // Each problem is constructed as `Self::new(status, "type", ...)` or `Self::unavailable("type", ...)`.
+    let literals = |call, position| {
+        source.split(call).skip(1).filter_map(move |arguments: &str| {
+            Some(arguments.split(',').nth(position)?.trim().strip_prefix('"')?.strip_suffix('"')?.to_owned())
+        })
+    };
+    let types = literals("Self::new(", 1).chain(literals("Self::unavailable(", 0));
     assert_eq!(table_column(HTTP_REFERENCE, "Problem types", 1), types.collect());
 }
 
