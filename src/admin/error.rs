@@ -89,9 +89,10 @@ impl From<ActionError> for ApiError {
             ActionError::AlreadyCompleted => Self::conflict(
                 "The outcome is already known, so the record cannot be resolved. Use `release` to delete it.",
             ),
-            ActionError::Unreadable => {
-                Self::conflict("The record cannot be read. Use `release` with `\"force\": true` to delete it.")
-            }
+            ActionError::Unreadable => Self::conflict(
+                "The record cannot be read. If its `problem` is that it needs a newer release or another key, use \
+                 that. Otherwise `release` with `\"force\": true` deletes it, and a retry then executes again.",
+            ),
         }
     }
 }

@@ -76,8 +76,9 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
     let Ok(Stored { minimum_reader: FORMAT_VERSION, accepted, previous, later_fields }) =
         serde_json::from_slice(stored)
     else {
-        let unreadable = "the settings in the store are damaged, or need a newer release of oncegate".to_owned();
-        return (Verdict::Changed(Mismatch(unreadable)), first);
+        let unreadable = "the settings in the store are damaged, or need a newer release of oncegate (if one has used \
+                          this store, run that release instead of accepting the change)";
+        return (Verdict::Changed(Mismatch(unreadable.to_owned())), first);
     };
     let changes = own.changes_from(&accepted);
     // A missing secret looks like a return to the settings before encryption, which may be months old.

@@ -4,7 +4,9 @@
 use serde_json::json;
 
 use super::{
-    admin_records::{execute_and_disconnect, expect_transition, get, id_of, list_all, resolve, single_record},
+    admin_records::{
+        execute_and_disconnect, expect_problem, expect_transition, get, id_of, list_all, resolve, single_record,
+    },
     raw_store::{RawStore, sqlite},
 };
 use crate::support::{
@@ -149,7 +151,7 @@ fn newer_record(backend: &Backend) {
     for (id, _) in &before {
         let shown = get(&proxy, &format!("/records/{id}")).text();
         assert!(shown.contains("only a newer release"), "{shown}");
-        assert_eq!(resolve(&proxy, id, json!({ "executed": false, "reason": "r" })).status, 409);
+        expect_problem(resolve(&proxy, id, json!({ "executed": false, "reason": "r" })), 409, "newer release");
     }
     proxy.send(&Req::pay("other")).expect(201, "", "executed");
     stop(proxy);
@@ -210,6 +212,6 @@ fn newer_settings(backend: &Backend) {
     settings["minimum_reader"] = json!(2);
     store.set_settings(&settings);
     let (code, log) = config.start_expecting_exit();
-    assert!(code == 78 && log.contains("need a newer release"), "{log}");
+    assert!(code == 78 && log.contains("run that release instead"), "{log}");
     assert_eq!(store.settings(), settings);
 }
