@@ -259,6 +259,22 @@ def measure_growth(testbed, postgres, load, options):
         print(f"| {elapsed} | {rate:,.0f} | {rows:,} | {size / 2**20:.1f} |", flush=True)
 
 
+@contextlib.contextmanager
+def temporary_testbed(binary):
+    """Yields a testbed that can run PostgreSQL. Stops its servers afterwards, and exits on a BenchmarkError."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    with tempfile.TemporaryDirectory(prefix="oncegate-bench-") as directory:
+        # nginx and PostgreSQL do not run as root.
+        os.chmod(directory, 0o755)
+        testbed = Testbed(directory, binary)
+        try:
+            yield testbed
+        except BenchmarkError as error:
+            sys.exit(str(error))
+        finally:
+            testbed.close()
+
+
 def main():
     parts = {"cpu": measure_cpu, "latency": measure_latency, "flood": measure_flood, "growth": measure_growth}
     parser = argparse.ArgumentParser(prog="benches/postgres")
@@ -269,21 +285,12 @@ def main():
     for name, default in {"records": 1_000_000, "rounds": 3, "seconds": 5, "growth-seconds": 80}.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     options = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    with tempfile.TemporaryDirectory(prefix="oncegate-bench-") as directory:
-        # nginx and PostgreSQL do not run as root.
-        os.chmod(directory, 0o755)
-        testbed = Testbed(directory, options.binary)
-        try:
-            postgres, load = Postgres(testbed), LoadRunner(testbed)
-            server = version(f"{postgres.programs}/postgres", "--version")
-            print(f"Build: {options.build}. PostgreSQL {server}, medians of {options.rounds} rounds (range):\n")
-            for part in options.only or parts:
-                parts[part](testbed, postgres, load, options)
-        except BenchmarkError as error:
-            sys.exit(str(error))
-        finally:
-            testbed.close()
+    with temporary_testbed(options.binary) as testbed:
+        postgres, load = Postgres(testbed), LoadRunner(testbed)
+        server = version(f"{postgres.programs}/postgres", "--version")
+        print(f"Build: {options.build}. PostgreSQL {server}, medians of {options.rounds} rounds (range):\n")
+        for part in options.only or parts:
+            parts[part](testbed, postgres, load, options)
 
 
 if __name__ == "__main__":

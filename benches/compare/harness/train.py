@@ -4,14 +4,11 @@ Usage: python3 -m harness.train BINARY
 """
 
 import os
-import signal
 import sys
-import tempfile
 
 from .load import BODY, HEADERS, LoadRunner
-from .postgres import Postgres, run, start_oncegate
+from .postgres import Postgres, run, start_oncegate, temporary_testbed
 from .processes import BenchmarkError
-from .testbed import Testbed
 
 # Workload, path, connections and seconds. First executions cost the most, so they get the most weight.
 RUNS = [
@@ -54,17 +51,8 @@ def train(testbed):
 
 
 def main():
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    with tempfile.TemporaryDirectory(prefix="oncegate-train-") as directory:
-        # nginx and PostgreSQL do not run as root.
-        os.chmod(directory, 0o755)
-        testbed = Testbed(directory, os.path.abspath(sys.argv[1]))
-        try:
-            train(testbed)
-        except BenchmarkError as error:
-            sys.exit(str(error))
-        finally:
-            testbed.close()
+    with temporary_testbed(os.path.abspath(sys.argv[1])) as testbed:
+        train(testbed)
 
 
 if __name__ == "__main__":
