@@ -209,6 +209,11 @@ impl<'a> Body<'a> {
         })
     }
 
+    /// Returns the top-level JSON member `name`, even if it is `null`.
+    pub(super) fn member(&self, name: &str) -> Result<Option<&'a RawValue>, ExtractError> {
+        descend(self.json()?, &[name.to_owned()])
+    }
+
     /// Returns whether a lenient parser could read the content as a JSON object or array. Such parsers accept comments,
     /// and detect UTF-16 and UTF-32.
     pub(super) fn resembles_json(&self) -> bool {

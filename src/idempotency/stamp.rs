@@ -95,12 +95,9 @@ impl Insertion {
         if is_signed(request) {
             return Err(NotStamped::Signed);
         }
-        // Frameworks such as Rails merge the query and the form, so that one value would hide the other.
+        // Frameworks such as Rails and Laravel merge the query and the body, so that one value would hide the other.
         let name = field.name().trim_start_matches('/');
-        let has = |other: FieldSource| {
-            use ExtractError::{Ambiguous, NotText, TooLarge};
-            other != *field && matches!(other.extract(request), Ok(Some(_)) | Err(Ambiguous | NotText | TooLarge))
-        };
+        let has = |other: FieldSource| other != *field && may_be_present(other.extract(request));
         if has(FieldSource::Query(name.to_owned())) || has(FieldSource::Form(name.to_owned())) {
             return Err(NotStamped::Present);
         }
@@ -111,6 +108,9 @@ impl Insertion {
             }
             _ if field.extract(request)?.is_some() => Err(NotStamped::Present),
             FieldSource::Form(name) => Self::in_form(name, request)?.ok_or(NotStamped::NoParent),
+            FieldSource::Query(name) if may_be_present(request.read_body(|body| Ok(body.member(name)?.map(drop)))) => {
+                Err(NotStamped::Present)
+            }
             FieldSource::Query(name) => {
                 Ok(Self::pair(Place::Target, if head.target.contains('?') { "&" } else { "?" }, name))
             }
@@ -165,6 +165,12 @@ impl Insertion {
         let name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
         Self { place, before: format!("{separator}{name}="), after: "" }
     }
+}
+
+/// Returns whether a search found a value, even an unusable one, or gave up because of its size.
+fn may_be_present<T>(found: Result<Option<T>, ExtractError>) -> bool {
+    use ExtractError::{Ambiguous, NotText, TooLarge};
+    matches!(found, Ok(Some(_)) | Err(Ambiguous | NotText | TooLarge))
 }
 
 /// Returns whether a header or query parameter looks like a digest or signature of the request. A false match only
@@ -281,6 +287,16 @@ mod tests {
             assert_eq!(stamped("query:r", "/p", &[FORM], fields), Err(Present));
             assert_eq!(stamped("form:r", &format!("/p?{fields}"), &[FORM], "a=1"), Err(Present));
             assert_eq!(stamped("json:/r", &format!("/p?{fields}"), &[], "{}"), Err(Present));
+        }
+    }
+
+    #[test]
+    fn same_name_in_a_json_body_counts_as_present() {
+        for body in [r#"{"r": "a"}"#, r#"{"r": null}"#, r#"{"\u0072": {}}"#, r#"{"r": 1, "r": 2}"#] {
+            assert_eq!(stamped("query:r", "/p", &[], body), Err(Present), "{body}");
+        }
+        for body in [r#"{"a": {"r": 1}}"#, r#"["r"]"#, "not JSON"] {
+            assert_eq!(stamped("query:r", "/p", &[], body).unwrap(), "/p?r=S", "{body}");
         }
     }
 
