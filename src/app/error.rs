@@ -14,7 +14,7 @@ pub enum AppError {
     #[error("{0}")]
     StoreFile(String),
     /// The settings that determine record IDs differ from the store's.
-    #[error("{0}. To proceed, {remedy}", remedy = Mismatch::REMEDY)]
+    #[error("{0}. To proceed, {remedy}", remedy = .0.remedy())]
     ConfigChanged(Mismatch),
     /// A listener cannot be bound.
     #[error("cannot listen on {address} ({key}): {source}. {}", bind_hint(source))]

@@ -33,14 +33,32 @@ pub(crate) enum ConfigChange {
     Accepted,
 }
 
-/// The differences between this instance's settings and those in the store.
+/// Why this instance's settings cannot be used with those in the store.
 #[derive(Debug, thiserror::Error)]
-#[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
-pub struct Mismatch(String);
+pub enum Mismatch {
+    /// They differ as the text describes.
+    #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
+    Changed(String),
+    /// The stored settings have this minimum reader. `--accept-config-change` does not replace them, because this
+    /// release may derive other record IDs from the same configuration.
+    #[error("the store's settings need a newer release of oncegate: minimum reader {0}, but this is {FORMAT_VERSION}")]
+    NewerRelease(u32),
+}
 
 impl Mismatch {
-    /// What an operator can do about a mismatch.
-    pub const REMEDY: &str = "restore these settings, or start once with `oncegate run --accept-config-change`";
+    /// Returns what an operator can do about the mismatch.
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::Changed(_) => "restore these settings, or start once with `oncegate run --accept-config-change`",
+            Self::NewerRelease(_) => "run the release that last used this store",
+        }
+    }
+}
+
+/// The only member of [`Stored`] that every later format has.
+#[derive(Deserialize)]
+struct Version {
+    minimum_reader: u32,
 }
 
 /// The value in the store, encoded as JSON.
@@ -73,12 +91,15 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
     let later_fields = Default::default();
     let first = Stored { minimum_reader: FORMAT_VERSION, accepted: own.clone(), previous: None, later_fields };
     let Some(stored) = stored else { return (Verdict::New, first) };
+    if let Ok(Version { minimum_reader }) = serde_json::from_slice(stored)
+        && minimum_reader > FORMAT_VERSION
+    {
+        return (Verdict::Changed(Mismatch::NewerRelease(minimum_reader)), first);
+    }
     let Ok(Stored { minimum_reader: FORMAT_VERSION, accepted, previous, later_fields }) =
         serde_json::from_slice(stored)
     else {
-        let unreadable = "the settings in the store are damaged, or need a newer release of oncegate (if one has used \
-                          this store, run that release instead of accepting the change)";
-        return (Verdict::Changed(Mismatch(unreadable.to_owned())), first);
+        return (Verdict::Changed(Mismatch::Changed("the settings in the store are damaged".to_owned())), first);
     };
     let changes = own.changes_from(&accepted);
     // A missing secret looks like a return to the settings before encryption, which may be months old.
@@ -86,9 +107,9 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
     let verdict = if changes.is_empty() {
         Verdict::Same
     } else if previous.as_ref().is_some_and(is_rollback) {
-        Verdict::Rollback(Mismatch(changes.join("; ")))
+        Verdict::Rollback(Mismatch::Changed(changes.join("; ")))
     } else {
-        Verdict::Changed(Mismatch(changes.join("; ")))
+        Verdict::Changed(Mismatch::Changed(changes.join("; ")))
     };
     // `next` is `own`, plus the accepted settings of routes that `own` no longer enforces, whose records still exist.
     let next = own.replacing(&accepted);
@@ -108,7 +129,7 @@ pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>
             let remedy = "none is needed for a rollback: the previous settings start without a flag";
             Finding::warning(check, mismatch.to_string(), remedy)
         }
-        Ok(Verdict::Changed(mismatch)) => Finding::error(check, mismatch.to_string(), Mismatch::REMEDY),
+        Ok(Verdict::Changed(mismatch)) => Finding::error(check, mismatch.to_string(), mismatch.remedy()),
         Err(error) => {
             let remedy = "fix any other problems with the store, and run this command again";
             Finding::warning(check, format!("cannot be read: {error}"), remedy)
@@ -146,7 +167,8 @@ impl IdCheck {
     /// Runs the check. If the store is unavailable, claims stay suspended until [`watch`](Self::watch) completes it.
     ///
     /// # Errors
-    /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts that.
+    /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts that, or if the
+    /// stored settings need a newer release.
     pub(crate) async fn start(store: Arc<Store>, own: IdSettings, change: ConfigChange) -> Result<Self, Mismatch> {
         let tolerance = if change == ConfigChange::Accepted { Tolerance::Anything } else { Tolerance::Rollback };
         let mut check = Self { store, own, pending: Some(tolerance), last_seen: None, data_losses: 0 };
@@ -180,10 +202,13 @@ impl IdCheck {
     /// # Errors
     /// Returns the reason if either changes record IDs, or if that cannot be ruled out.
     pub(crate) async fn reload(&mut self, new: IdSettings, after_restart: &IdSettings) -> Result<(), String> {
-        let refuse = |mismatch| format!("{mismatch}. To apply the change, restart with --accept-config-change");
+        let refuse = |mismatch| match mismatch {
+            Mismatch::Changed(_) => format!("{mismatch}. To apply the change, restart with --accept-config-change"),
+            Mismatch::NewerRelease(_) => format!("{mismatch}. To apply the change, {}", mismatch.remedy()),
+        };
         let changes = [new.changes_from(&self.own), after_restart.changes_from(&new)].concat();
         if !changes.is_empty() {
-            return Err(refuse(Mismatch(changes.join("; "))));
+            return Err(refuse(Mismatch::Changed(changes.join("; "))));
         }
         // An instance that has the previous settings may keep them, but a route must not return to them through shadow
         // mode without a restart.
@@ -229,7 +254,8 @@ impl IdCheck {
         for _ in 0..MAX_ATTEMPTS {
             let (verdict, next) = compare(own, stored.as_deref());
             let verdict = match (verdict, tolerance) {
-                (Verdict::Changed(mismatch), Tolerance::Nothing | Tolerance::Rollback)
+                (Verdict::Changed(mismatch @ Mismatch::NewerRelease(_)), _)
+                | (Verdict::Changed(mismatch), Tolerance::Nothing | Tolerance::Rollback)
                 | (Verdict::Rollback(mismatch), Tolerance::Nothing) => return Err(CheckError::Mismatch(mismatch)),
                 (passed, _) => passed,
             };

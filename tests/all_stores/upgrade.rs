@@ -211,7 +211,9 @@ fn newer_settings(backend: &Backend) {
     let mut settings = store.settings();
     settings["minimum_reader"] = json!(2);
     store.set_settings(&settings);
-    let (code, log) = config.start_expecting_exit();
-    assert!(code == 78 && log.contains("run that release instead"), "{log}");
-    assert_eq!(store.settings(), settings);
+    for config in [config.clone(), config.flag("--accept-config-change")] {
+        let (code, log) = config.start_expecting_exit();
+        assert!(code == 78 && log.contains("need a newer release") && !log.contains("--accept"), "{log}");
+        assert_eq!(store.settings(), settings);
+    }
 }

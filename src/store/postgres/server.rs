@@ -104,8 +104,8 @@ impl Server {
     /// Returns the schema's version, and the oldest version whose release can use it.
     pub(super) fn schema_versions(&self) -> Option<(u32, u32)> {
         let versions = self.comment.as_deref()?.strip_prefix("oncegate schema version ")?;
-        let (version, min_reader) = versions.split_once(", minimum reader ").unwrap_or((versions, versions));
-        Some((version.parse().ok()?, min_reader.parse().ok()?))
+        let (version, minimum_reader) = versions.split_once(", minimum reader ").unwrap_or((versions, versions));
+        Some((version.parse().ok()?, minimum_reader.parse().ok()?))
     }
 
     /// Returns why the schema must not be used, with the remedy.
@@ -117,9 +117,9 @@ impl Server {
             None => "the table oncegate.records was not created by oncegate (it has no schema version in its \
                      comment); use another database"
                 .to_owned(),
-            Some((version, min_reader)) if !(min_reader..=version).contains(&SCHEMA_VERSION) => format!(
-                "the schema has version {version} and needs a release for version {min_reader} or later, but this one \
-                 is for version {SCHEMA_VERSION}; upgrade oncegate, or use another database"
+            Some((version, minimum_reader)) if !(minimum_reader..=version).contains(&SCHEMA_VERSION) => format!(
+                "the schema has version {version} and needs a release for version {minimum_reader} or later, but this \
+                 one is for version {SCHEMA_VERSION}; upgrade oncegate"
             ),
             _ if !self.is_complete => format!("oncegate.settings or a function of oncegate is missing; see {GUIDE}"),
             _ if self.is_unlogged => "a table in the schema oncegate is unlogged, so a crash or failover empties it; \

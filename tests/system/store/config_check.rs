@@ -84,7 +84,7 @@ fn unreadable_settings_are_replaced_only_with_the_flag() {
     let builder = Proxy::builder(&upstream).store(&redis.url());
     redis.command(&["SET", "oncegate:settings", "{"]);
     let (code, log) = builder.start_expecting_exit();
-    assert!(code == 78 && log.contains("damaged, or need a newer release"), "{log}");
+    assert!(code == 78 && log.contains("the settings in the store are damaged"), "{log}");
     assert_eq!(stored_settings(&redis), "$1\r\n{\r\n");
     drop(builder.clone().flag(ACCEPT_FLAG).start());
     builder.start().send(&tenant_request("k")).expect(201, "", "executed");
