@@ -126,7 +126,7 @@ impl Caller {
         }
         // HTTP message signatures take the place of `Authorization`, but have their own headers.
         if present.is_empty()
-            && let Some(source) = rules.sources.iter().find(|source| is_authorization(source))
+            && let Some(source) = rules.sources.iter().find(|source| source.is_authorization())
             && let Some((signer, text)) = signed::message_signature(headers)
         {
             present.push((source, Credential::Signed(signer, Cow::Owned(text))));
@@ -347,7 +347,7 @@ fn credential<'a>(
             value.map_err(|_| CallerError::DuplicateCredential)?.map(|value| Cow::Owned(value.into_bytes()))
         }
     };
-    let is_blank = |value: &[u8]| value.is_empty() || (is_authorization(source) && is_lone_scheme(value));
+    let is_blank = |value: &[u8]| value.is_empty() || (source.is_authorization() && is_lone_scheme(value));
     Ok(value.filter(|value| !is_blank(value)).map(|value| match signed::signer(&value) {
         Some(signer) => Credential::Signed(signer, value),
         None => Credential::Raw(value),
@@ -360,10 +360,6 @@ fn credential<'a>(
 /// Fails if there is more than one `Authorization` header.
 pub(crate) fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, CallerError> {
     Ok(single_header(headers, &header::AUTHORIZATION)?.and_then(jwt::bearer).filter(|token| !token.is_empty()))
-}
-
-fn is_authorization(source: &ScopeSource) -> bool {
-    matches!(source, ScopeSource::Header(name) if name.0 == header::AUTHORIZATION)
 }
 
 /// Detects `Bearer` or `Basic` with nothing after it, as sent by a client whose token is unset. Any other single word

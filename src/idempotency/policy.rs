@@ -194,6 +194,11 @@ impl Ord for HeaderNameOrd {
 }
 
 impl ScopeSource {
+    /// Returns whether this is `header:Authorization`.
+    pub fn is_authorization(&self) -> bool {
+        matches!(self, Self::Header(name) if name.0 == http::header::AUTHORIZATION)
+    }
+
     /// Returns the part before the colon in the configuration, such as `header`. It is hashed into record IDs.
     pub fn kind(&self) -> &'static str {
         match self {

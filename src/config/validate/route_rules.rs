@@ -66,15 +66,11 @@ pub(super) fn check_response_timeout(timeout: Duration, span: Option<Span>, upst
     }
 }
 
-pub(super) fn is_authorization(source: &ScopeSource) -> bool {
-    matches!(source, ScopeSource::Header(name) if name.0 == header::AUTHORIZATION)
-}
-
 /// Checks that each credential listed in `scope` is usable.
 fn check_scope(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     let is_jwt = |source: &ScopeSource| matches!(source, ScopeSource::Jwt(_));
     if rules.scope.value.iter().any(|source| is_jwt(&source.value))
-        && let Some(source) = rules.scope.value.iter().find(|source| is_authorization(&source.value))
+        && let Some(source) = rules.scope.value.iter().find(|source| source.value.is_authorization())
     {
         let message = "`header:Authorization` cannot be combined with `jwt:CLAIM`: a refreshed token would count as a \
              different credential";
@@ -166,7 +162,7 @@ pub(super) fn resolve_scope(rules: &Rules, key_sources: &[KeySource], report: &m
 
 fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAuth> {
     let entry = rules.scope.value.iter().find(|source| source.value == ScopeSource::ForwardAuth)?;
-    for source in rules.scope.value.iter().filter(|source| is_authorization(&source.value)) {
+    for source in rules.scope.value.iter().filter(|source| source.value.is_authorization()) {
         let message = "`header:Authorization` cannot be combined with `forward-auth`: a refreshed token would \
              count as a different caller";
         let hint = "remove `header:Authorization`; `forward-auth` already sends that header to the upstream";

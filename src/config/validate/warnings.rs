@@ -2,7 +2,7 @@
 
 use http::Method;
 
-use super::{key_sources, route_rules::is_authorization};
+use super::key_sources;
 use crate::{
     config::{
         Settings,
@@ -344,10 +344,10 @@ fn note_opaque_credentials(file: &ConfigFile, settings: &Settings, report: &mut 
     let routes = settings.routes.all();
     let uses_authorization = routes
         .filter(|route| route.policy.mode != Mode::Off && route.policy.scope.uniqueness == Uniqueness::Caller)
-        .any(|route| route.policy.scope.sources.iter().any(is_authorization));
+        .any(|route| route.policy.scope.sources.iter().any(ScopeSource::is_authorization));
     if uses_authorization {
         let sources = file.scope_sources();
-        let span = sources.filter(|source| is_authorization(&source.value)).find_map(|source| source.span.clone());
+        let span = sources.filter(|source| source.value.is_authorization()).find_map(|source| source.span.clone());
         let hint = "if your tokens are JWTs, set `scope = [\"jwt:sub\"]` and configure `[jwt]`; otherwise use \
              `scope = [\"forward-auth\"]`, or `key.uniqueness = \"global\"` if keys are random";
         let message = "callers are identified by the `Authorization` header: a retry with a refreshed opaque token \
