@@ -100,13 +100,15 @@ pub(super) fn configured_token(settings: Settings) -> Result<String, CliError> {
         (None, Some(file)) => auth::read_token(&file).map_err(|error| {
             CliError::unavailable(format!(
                 "no admin token: cannot read {}: {error}\n  hint: `oncegate run` creates this file. Run this command \
-                 in the same directory and as the same user, or set $ONCEGATE_ADMIN_TOKEN",
+                 in the same directory and as the same user, or set $ONCEGATE_ADMIN_TOKEN or \
+                 $ONCEGATE_ADMIN_TOKEN_FILE",
                 file.display()
             ))
         }),
         (None, None) => Err(CliError::unavailable(
-            "no admin token: set $ONCEGATE_ADMIN_TOKEN or admin.token, or add `token_file = \"oncegate.token\"` under \
-             [admin] to have one generated. Then restart oncegate or send it SIGHUP",
+            "no admin token: set admin.token, $ONCEGATE_ADMIN_TOKEN or $ONCEGATE_ADMIN_TOKEN_FILE as for `oncegate \
+             run`. If that has no token either, add `token_file = \"oncegate.token\"` under [admin] to have one \
+             generated, and restart oncegate or send it SIGHUP",
         )),
     }
 }

@@ -269,7 +269,7 @@ pub(super) struct Log {
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Telemetry {
     /// OTLP/HTTP collector for traces, such as `http://HOST:4318`; `/v1/traces` is appended. Empty disables export. The
-    /// `OTEL_*` environment variables take precedence. Requires the container image or a build with the `otlp` feature.
+    /// `OTEL_*` environment variables take precedence. A build from source needs the `otlp` feature.
     #[schemars(extend("default" = ""))]
     pub(super) otlp_endpoint: Located<OtlpEndpoint>,
 }

@@ -35,7 +35,7 @@ impl Tracer {
         if let Some(variable) = endpoint_variable() {
             tracing::warn!(
                 variable,
-                "trace export disabled: this binary was built without the `otlp` feature. Use the container image or \
+                "trace export disabled: this binary was built without the `otlp` feature. Use a release binary or \
                  `cargo build --release --features otlp`"
             );
         }
