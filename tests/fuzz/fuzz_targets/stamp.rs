@@ -43,12 +43,19 @@ fuzz_target!(|data: &[u8]| {
     let is_plain_form =
         headers.get_all("content-type").iter().eq([URL_ENCODED].iter()) && !headers.contains_key("content-encoding");
     let form = if is_plain_form { pairs(body) } else { Vec::new() };
-    assert!(query.iter().chain(&form).all(|(other, _)| other != top_level_name), "the client's value hides the stamp");
+    // `json:/` names the empty member. oncegate does not treat `=1` as a parameter with that name, nor do Rack and PHP.
+    let is_hidden = query.iter().chain(&form).any(|(other, _)| other == top_level_name && !other.is_empty());
+    assert!(!is_hidden, "the client's value hides the stamp");
 
     let added = vec![(name.to_owned(), uuid.clone())];
     match (&field, insertion.place) {
         (FieldSource::Query(_), Place::Target) => {
             assert_eq!(pairs(new_uri.query().expect("a query").as_bytes()), [query, added].concat());
+            if headers.is_empty()
+                && let Ok(document) = serde_json::from_slice::<Value>(body)
+            {
+                assert_eq!(document.get(name), None, "the client's member hides the stamp");
+            }
         }
         (FieldSource::Form(_), Place::Body(0)) => assert_eq!(pairs(new_body), [pairs(body), added].concat()),
         (FieldSource::Form(_), Place::Body(rest)) => {
