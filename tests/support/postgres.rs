@@ -74,8 +74,10 @@ impl PostgresServer {
         primary.wait_for_standby();
     }
 
+    /// Makes this standby a primary. `pg_promote()` would hold a snapshot while it waits, and a conflict with the
+    /// remaining WAL would then stall recovery and cancel the statement.
     pub fn promote(&self) {
-        assert_eq!(self.sql("SELECT pg_promote()"), "t");
+        run(as_server_user(program("pg_ctl")).args(["promote", "--wait", "--pgdata"]).arg(self.dir().join("data")));
     }
 
     fn copy_to(&self, dir: &Path) {
