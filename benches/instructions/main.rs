@@ -1,8 +1,8 @@
 //! Counts user-space instructions per request and compares them with `baseline.txt`. Run it with `benches/count`.
 //!
-//! Unlike timings, instruction counts are stable on a busy machine. The proxy runs on one thread under Callgrind and
-//! receives each request only when it is idle, so scheduling does not affect the count. Subtracting a run of N requests
-//! from a run of 3N removes the cost of startup and shutdown.
+//! The proxy runs on one thread under Callgrind and receives each request only when it is idle, so scheduling does not
+//! affect the count. Periodic work, such as the monitoring of Redis, does add to it when a busy machine prolongs a run.
+//! Subtracting a run of N requests from a run of 3N removes the cost of startup and shutdown.
 
 mod baseline;
 mod callgrind;
