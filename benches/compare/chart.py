@@ -42,7 +42,7 @@ def text(x, y, style, content):
 def draw(report):
     rates = read_rates(report)
     highest = max(rates[row] for bars in GROUPS.values() for row in bars.values())
-    build = re.search(r"^Build: (.*)", report, re.M)[1]
+    build = re.search(r'^Build: (.*?\.)(?: Rows marked|$)', report, re.M)[1]
     date, cores = re.search(r"Measured on (\S+): (\d+) cores", report).groups()
     elements = [
         text(MARGIN, 38, "title", "Requests per second with one worker"),
@@ -63,7 +63,7 @@ def draw(report):
         y += 16
     elements += [
         text(MARGIN, y + 8, "note", f"Client, proxy, store and API share {cores} cores. Redis persistence is off."),
-        text(MARGIN, y + 26, "note", f"Measured on {date} using a {build}"),
+        text(MARGIN, y + 26, "note", f"Measured on {date} with the {build}"),
     ]
     height = y + 46
     body = "\n".join(elements)
