@@ -18,10 +18,12 @@ install_missing() {
     ((${#packages[@]} == 0)) || apt_install "${packages[@]}"
 }
 
-# Installs packages with apt-get (Debian 12, Ubuntu 24.04 or later), as root or with sudo.
+# Installs packages with apt-get (Debian 12, Ubuntu 24.04 or later), as root or with sudo. If the calling script has set
+# `install=false`, names them and exits instead.
 # RUNLEVEL=1 keeps their services from starting, because the benchmarks start their own servers.
 apt_install() {
     local packages=("$@") as_root=()
+    ${install:-true} || fail "these system packages are missing: ${packages[*]}. Install them, or pass --install"
     has apt-get || fail "please install: ${packages[*]}"
     if ((EUID != 0)); then
         has sudo || fail "please install as root: ${packages[*]}"

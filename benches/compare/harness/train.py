@@ -22,6 +22,16 @@ RUNS = [
 ]
 
 
+class TrainingRunner(LoadRunner):
+    """Tolerates the timeouts and late requests of a busy machine, which would invalidate a measurement."""
+
+    def validate(self, server, workload, result, executed, uncounted):
+        """Raises only if no request took the workload's path, because the profile would then lack it."""
+        errors = result["error_responses"]
+        if (errors if workload == "conflict" else result["requests"] - errors) == 0:
+            raise BenchmarkError(f"{server.name}, {workload}: no request got the expected status: {result}")
+
+
 def send_http2(testbed, server, key):
     """h2load cannot vary a header, so this sends one first execution and then replays."""
     headers = [f"--header={name.lower()}: {value}" for name, value in {**HEADERS, "Idempotency-Key": key}.items()]
@@ -30,7 +40,7 @@ def send_http2(testbed, server, key):
 
 
 def train(testbed):
-    load = LoadRunner(testbed)
+    load = TrainingRunner(testbed)
 
     def exercise(server, runs):
         for arguments in runs:
