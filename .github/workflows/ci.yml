@@ -55,7 +55,7 @@ jobs:
       - run: rustup update stable
       - uses: Swatinem/rust-cache@v2
       - run: cargo install --locked mdbook mdbook-mermaid lychee
-      - run: docs/site/build
+      - run: docs/site/build --check-layout
       - uses: actions/upload-artifact@v4
         with:
           name: site
