@@ -1,11 +1,12 @@
 //! Static checks of the deployment files. `tests/docker`, `tests/packages` and `tests/kubernetes` run them.
 
-use std::path::Path;
+use std::{fs, path::Path};
 
 use oncegate::internal::{config, store::Location};
+use serde_json::Value;
 
 use crate::support::{
-    proxy::run_cli,
+    proxy::{run_cli, run_cli_with_env},
     repo::{read_repo_file, subcommands},
 };
 
@@ -20,6 +21,50 @@ fn files_name_the_current_versions() {
     ] {
         assert!(read_repo_file(file).contains(&text), "{file}: {text}");
     }
+}
+
+// ---- docker/kubernetes
+
+fn manifest(file: &str) -> Value {
+    serde_saphyr::from_str(&read_repo_file(&format!("docker/kubernetes/{file}"))).unwrap()
+}
+
+/// Finds oncegate's container at any depth of a manifest, a patch or a chart's values.
+fn sidecar(value: &Value) -> Option<&Value> {
+    match value {
+        Value::Object(members) if members.contains_key("image") => Some(value),
+        Value::Object(members) => members.values().find_map(sidecar),
+        Value::Array(items) => items.iter().find_map(sidecar),
+        _ => None,
+    }
+}
+
+#[test]
+fn helm_values_add_the_same_sidecar_as_the_component() {
+    let values = manifest("helm-values.yaml");
+    let mut expected = sidecar(&manifest("sidecar/deployment.yaml")).unwrap().clone();
+    // The values list the variables that the component takes from a ConfigMap.
+    expected.as_object_mut().unwrap().remove("envFrom");
+    let mut actual = sidecar(&values).unwrap().clone();
+    let from_config_map = ["ONCEGATE_STORE", "ONCEGATE_UPSTREAM", "ONCEGATE_TRUSTED_PROXIES"];
+    let variables: Vec<_> = actual["env"].as_array_mut().unwrap().drain(..from_config_map.len()).collect();
+    assert_eq!(variables.iter().map(|variable| &variable["name"]).collect::<Vec<_>>(), from_config_map);
+    assert_eq!(actual, expected);
+
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("oncegate.toml"), values["podAnnotations"]["oncegate.toml"].as_str().unwrap()).unwrap();
+    let variables: Vec<_> =
+        variables.iter().map(|one| (one["name"].as_str().unwrap(), one["value"].as_str().unwrap())).collect();
+    let check = run_cli_with_env(dir.path(), &["check"], &variables);
+    assert_eq!(check.code, 0, "{check:?}");
+}
+
+#[test]
+fn pod_monitor_scrapes_the_admin_port_of_the_sidecar() {
+    let (monitor, patch) = (manifest("podmonitor.yaml"), manifest("sidecar/deployment.yaml"));
+    let mut ports = sidecar(&patch).unwrap()["ports"].as_array().unwrap().iter();
+    let admin = ports.find(|port| port["containerPort"] == 9180).unwrap();
+    assert_eq!(monitor["spec"]["podMetricsEndpoints"][0]["port"], admin["name"]);
 }
 
 // ---- docker/oncegate.service
