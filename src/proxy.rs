@@ -38,6 +38,7 @@ mod shadow;
 mod validate;
 
 use std::{
+    collections::BTreeMap,
     path::PathBuf,
     sync::{Arc, Once},
     time::Duration,
@@ -59,7 +60,7 @@ use crate::{
         shadow_stats::ShadowRegistry,
     },
     tls,
-    upstream::Upstream,
+    upstream::{self, Upstream},
 };
 
 /// Settings for serving clients, mostly from `[server]` and `[limits]`.
@@ -78,6 +79,8 @@ pub struct Settings {
     pub key_headers: Vec<http::HeaderName>,
     /// Headers that carry the key or identify the caller on any route. They are removed from request trailers.
     pub key_and_scope_headers: Arc<[http::HeaderName]>,
+    /// The client settings for each lookup service, by the URL in `probe.upstream`.
+    pub lookup_services: BTreeMap<String, upstream::Settings>,
     /// Maximum number of open client connections. Further connections wait in the accept queue.
     pub max_connections: usize,
     /// Maximum size in bytes of the request line plus headers, or of an HTTP/2 header list.
@@ -130,6 +133,8 @@ pub struct ConfigSnapshot {
     pub routes: RouteTable,
     /// The upstream client and its connection pool.
     pub upstream: Arc<Upstream>,
+    /// A client for each entry of [`Settings::lookup_services`]. Only probes use them.
+    lookup_services: BTreeMap<String, Upstream>,
     /// The JWT verifier, if any route's `scope` has a `jwt:` entry.
     pub verifier: Option<Arc<Verifier>>,
     /// Creates OpenTelemetry spans.
@@ -155,7 +160,9 @@ impl ConfigSnapshot {
     ) -> Self {
         let all = routes.routes.iter().chain([&routes.defaults]);
         let route_metrics = all.map(|route| metrics.route(&route.name, route.policy.mode)).collect();
+        let services = settings.lookup_services.iter();
         Self {
+            lookup_services: services.map(|(url, service)| (url.clone(), Upstream::new(service.clone()))).collect(),
             settings,
             routes,
             upstream,
@@ -165,6 +172,12 @@ impl ConfigSnapshot {
             untrusted_peer_warning: Once::new(),
             route_metrics,
         }
+    }
+
+    /// Returns the client for the probes of `route`: that of its lookup service, or else the API's.
+    fn probe_upstream(&self, route: &Route) -> &Upstream {
+        let url = route.policy.probe().and_then(|plan| plan.upstream.as_ref());
+        url.and_then(|url| self.lookup_services.get(url)).unwrap_or(&self.upstream)
     }
 
     /// Returns the metrics for `route`, which must belong to this snapshot.
@@ -185,7 +198,7 @@ pub struct Proxy {
     unrouted_metrics: Arc<RouteMetrics>,
     in_flight: Arc<inflight::InFlightTable>,
     probes: probe::ProbeTable,
-    probe_checks: probe::check::ProbeChecks,
+    pub(crate) probe_checks: probe::check::ProbeChecks,
     executions: Arc<limits::ExecutionLimiter>,
     /// Counts each route's waiting duplicates, in the same way as `executions` counts its running executions.
     waiting: Arc<limits::ExecutionLimiter>,

@@ -16,10 +16,13 @@ use crate::{
     upstream,
 };
 
-/// Checks the upstream, the store, the certificates, the file descriptor limit and the admin settings.
+/// Checks the upstream, lookup services, the store, the certificates, the file descriptor limit and the admin settings.
 pub(crate) async fn run_checks(settings: &Settings) -> Vec<Finding> {
     // Run sequentially: the checks measure latency, and the store's disk sync would distort concurrent measurements.
     let mut results = vec![check_upstream(settings).await];
+    for (url, service) in &settings.proxy.lookup_services {
+        results.push(check_lookup_service(url, service).await);
+    }
     let store_findings = open::inspect(&settings.store).await;
     let is_reachable = store_findings.iter().all(|finding| finding.severity != CheckStatus::Unreachable);
     results.extend(store_findings);
@@ -44,6 +47,16 @@ async fn check_upstream(settings: &Settings) -> Finding {
         }
     }
     Finding::ok("upstream", format!("connected in {:.1} ms", started.elapsed().as_secs_f64() * 1000.0))
+}
+
+async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Finding {
+    let check = "lookup service";
+    let Err(error) = upstream::check_connectivity(service).await else {
+        return Finding::ok(check, format!("connected to {url}"));
+    };
+    let message = format!("{url}: {}", error.to_string().replace("upstream.url", "probe.upstream"));
+    let remedy = "check probe.upstream and that the service is running; outcomes stay unknown while it is unreachable";
+    Finding::problem(CheckStatus::Unreachable, check, message, remedy)
 }
 
 fn check_certificate(section: &str, validity: Validity) -> Finding {

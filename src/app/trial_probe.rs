@@ -16,7 +16,6 @@ use crate::{
     proxy::probe::{Subject, run_for_operator},
     routes::Route,
     telemetry::timestamp,
-    upstream::Upstream,
 };
 
 /// The sample request to probe for, with the key and record ID that were derived from it.
@@ -49,8 +48,9 @@ impl TrialProbe<'_> {
         let mut subject = Subject::new(route, head, body, key, record_id, FirstAttempt { started_at, stamp: None });
         subject.values.extend(stamp.map(|stamp| (Placeholder::Stamp, stamp.to_owned())));
         let credentials = self.credentials(&subject.values);
-        let upstream = Upstream::new(settings.upstream.clone());
-        let outcome = run_for_operator(&upstream, route, head, authority, subject, steps).await;
+        let api = &settings.upstream;
+        let destination = plan.upstream.as_ref().and_then(|url| settings.proxy.lookup_services.get(url)).unwrap_or(api);
+        let outcome = run_for_operator(api, destination, route, head, authority, subject, steps).await;
         for step in steps {
             *step = credentials.iter().fold(step.clone(), |step, credential| step.replace(credential, "…"));
         }

@@ -24,6 +24,7 @@ use crate::{
         reference::ReferenceSource,
     },
     routes::{HostPattern, PathTemplate},
+    upstream::Target,
 };
 
 /// Upper bound for the body size limits. Bodies are buffered in memory, and a record must fit in every store.
@@ -196,6 +197,10 @@ pub(super) struct Fingerprint {
 /// A route's `probe` table: how to query the upstream when it is unknown whether a request was executed.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Probe {
+    /// Lookup service that gets the probe's requests instead of your API: `http://HOST:PORT` or `unix:PATH`. It receives
+    /// the caller's credentials. Empty asks your API.
+    #[schemars(extend("default" = ""))]
+    pub(super) upstream: Located<Option<LookupService>>,
     /// Path and query to `GET` with the caller's credentials, such as `/payments?reference={stamp}`. The placeholders
     /// are `{stamp}`, `{since}`, `{key}`, `{record_id}`, the route's parameters, `{json:/POINTER}`, `{form:NAME}`,
     /// `{query:NAME}` and `{header:NAME}`.
@@ -234,8 +239,9 @@ pub(super) struct Probe {
     /// outlast the upstream's longest request. If empty, a probe only confirms executions.
     #[schemars(extend("default" = ""))]
     pub(super) settle: Located<Option<BoundedDuration<0>>>,
-    /// Probe for a just executed operation at most every 10 seconds. An instance lets a retry execute only if such a
-    /// check has found its operation and none has missed in the last hour. `false` turns off both.
+    /// Test the probe. "Executed" counts only if a control with random values does not get it too. "Not executed"
+    /// counts only if a check, at most every 10 seconds, has found a just executed operation on this instance, and none
+    /// has missed in the last hour.
     #[schemars(extend("default" = true))]
     pub(super) verify: Located<bool>,
 }
@@ -320,6 +326,22 @@ impl FromText for StampField {
                 Err(ParseError::new("expected `json:/POINTER`, `form:NAME` or `query:NAME`").hint(hint))
             }
             parsed => parsed.map(Self).map_err(|error| ParseError::new(error.to_string())),
+        }
+    }
+}
+
+/// The value of `probe.upstream`.
+#[derive(Clone)]
+pub(super) struct LookupService(pub(super) Target);
+
+impl FromText for LookupService {
+    const EXPECTED: &'static str = "one URL like \"http://127.0.0.1:9500\" or \"unix:/run/lookup.sock\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let hint = "run the lookup service next to oncegate, and use `http://HOST:PORT` or `unix:PATH`";
+        match Target::parse(text)? {
+            Target::Tls { .. } => Err(ParseError::new("`probe.upstream` does not support TLS").hint(hint)),
+            target @ (Target::Tcp { .. } | Target::Unix(_)) => Ok(Self(target)),
         }
     }
 }

@@ -77,6 +77,8 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, env: Env<'_>, report: &mut
         tcp @ ListenAddress::Tcp(_) => tcp.clone(),
     };
     check_addresses(&listen, upstream.as_ref().map_or(&[], |upstream| &upstream.targets), file, report);
+    let lookup_services =
+        upstream.as_ref().map(|api| probe::resolve_lookup_services(file, api, &listen, base_dir, report));
     let store_settings = store_section::resolve(store, base_dir, env, report);
     // `[jwt]` is resolved only if some `scope` has a `jwt:` entry.
     let jwt_source = file.scope_sources().find(|source| matches!(source.value, ScopeSource::Jwt(_)));
@@ -94,6 +96,7 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, env: Env<'_>, report: &mut
             trusted_headers: trusted_headers(all_routes()),
             key_headers: key_headers(),
             key_and_scope_headers: key_and_scope_headers(all_routes()).into(),
+            lookup_services: lookup_services.unwrap_or_default(),
             max_connections: server.max_connections.value.as_usize(),
             max_header_bytes: usize::try_from(server.max_header_bytes.value.0).unwrap_or(usize::MAX),
             header_timeout: server.header_timeout.value.0,
@@ -170,10 +173,7 @@ fn resolve_upstream(section: &file::Upstream, base_dir: &Path, report: &mut Repo
         report.error(urls.span.clone(), "`upstream.url` is empty").hint("for example `http://127.0.0.1:9000`");
         return None;
     }
-    let resolve_path = |url: &Located<Target>| match &url.value {
-        target @ (Target::Tcp { .. } | Target::Tls { .. }) => target.clone(),
-        Target::Unix(path) => Target::Unix(base_dir.join(path)),
-    };
+    let resolve_path = |url: &Located<Target>| resolve_socket_path(&url.value, base_dir);
     let targets = distinct(urls.value.iter().map(resolve_path).collect::<Vec<_>>().iter());
     let tls = if targets.iter().any(|target| matches!(target, Target::Tls { .. })) {
         Some(section.tls.build_client("upstream.tls", base_dir, report)?)
@@ -198,6 +198,20 @@ fn resolve_upstream(section: &file::Upstream, base_dir: &Path, report: &mut Repo
     })
 }
 
+fn resolve_socket_path(target: &Target, base_dir: &Path) -> Target {
+    if let Target::Unix(path) = target { Target::Unix(base_dir.join(path)) } else { target.clone() }
+}
+
+fn is_listener(listen: &ListenAddress, target: &Target) -> bool {
+    match (listen, target) {
+        (ListenAddress::Unix(listen), Target::Unix(path)) => listen == path,
+        (ListenAddress::Tcp(listen), Target::Tcp { host, port } | Target::Tls { host, port }) => {
+            format_host_port(host, *port).eq_ignore_ascii_case(listen)
+        }
+        (ListenAddress::Unix(_) | ListenAddress::Tcp(_), _) => false,
+    }
+}
+
 /// Reports an admin or upstream address that equals `server.listen`. Both listeners may use port 0 (any free port).
 fn check_addresses(listen: &ListenAddress, targets: &[Target], file: &ConfigFile, report: &mut Report) {
     let ConfigFile { server, upstream, admin, .. } = file;
@@ -211,14 +225,7 @@ fn check_addresses(listen: &ListenAddress, targets: &[Target], file: &ConfigFile
         let span = admin.listen.span.clone().or_else(|| server.listen.span.clone());
         report.error(span, format!("`server.listen` and `admin.listen` are both {listen_address}"));
     }
-    let is_listener = |target: &Target| match (listen, target) {
-        (ListenAddress::Unix(listen), Target::Unix(path)) => listen == path,
-        (ListenAddress::Tcp(listen), Target::Tcp { host, port } | Target::Tls { host, port }) => {
-            format_host_port(host, *port).eq_ignore_ascii_case(listen)
-        }
-        (ListenAddress::Unix(_) | ListenAddress::Tcp(_), _) => false,
-    };
-    if targets.iter().any(is_listener) {
+    if targets.iter().any(|target| is_listener(listen, target)) {
         let span = upstream.url.as_ref().and_then(|url| url.span.clone());
         report.error(span, "`upstream.url` equals `server.listen`: oncegate would forward requests to itself");
     }

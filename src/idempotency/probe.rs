@@ -1,8 +1,10 @@
 //! Probe settings: how to query the upstream about an unknown outcome.
 //!
 //! A probe is answered either by its status or, with `probe.match`, by its JSON body. [`verdict`] interprets the
-//! response, and `proxy::probe` sends the requests.
+//! response, [`control`] and [`shape`] test the probe itself, and `proxy::probe` sends the requests.
 
+pub(crate) mod control;
+pub(crate) mod shape;
 pub(crate) mod verdict;
 
 use std::{fmt, time::Duration};
@@ -18,6 +20,8 @@ use super::{
 /// A route's `probe` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbePlan {
+    /// The URL of the lookup service that gets the requests instead of the API.
+    pub upstream: Option<String>,
     /// The target of the `GET` request.
     pub path: ProbePath,
     /// Statuses meaning that the operation was executed or, for a search, that the body has the results.
@@ -59,6 +63,11 @@ impl ProbePlan {
     /// Returns `probe.fetch`.
     pub fn fetch(&self) -> Option<&ProbePath> {
         self.search.as_ref()?.fetch.as_ref()
+    }
+
+    /// Returns whether `status` is in `probe.executed`.
+    pub fn is_executed_status(&self, status: StatusCode) -> bool {
+        self.executed.iter().any(|pattern| pattern.covers(status.as_u16()))
     }
 
     fn depends_on_time(&self) -> bool {

@@ -51,6 +51,7 @@ pub(crate) fn policy() -> Policy {
 /// Returns a probe by status.
 pub(super) fn probe_plan(settle: Option<Duration>) -> ProbePlan {
     ProbePlan {
+        upstream: None,
         path: ProbePath::parse("/payments/{key}").expect("a path"),
         executed: vec![StatusPattern::Exact(200)],
         not_executed: vec![StatusPattern::Exact(404)],

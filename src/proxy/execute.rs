@@ -41,6 +41,7 @@ use crate::{
     failpoint::{self, Point},
     idempotency::{
         NotStored, Outcome, RecordId, Rejection, Settlement, StoredBody, StoredResponse, UnknownReason, decide,
+        probe::shape::Sample,
         rejection::Overload,
         release_rule::ReleaseRule,
         response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
@@ -125,7 +126,7 @@ struct Execution {
     inbound: Arc<InboundHead>,
     body_hash: Option<HeaderValue>,
     /// Starts a check of the route's probe, if one is due.
-    probe_check: Option<oneshot::Sender<()>>,
+    probe_check: Option<oneshot::Sender<Sample>>,
 }
 
 impl Execution {
@@ -144,7 +145,12 @@ impl Execution {
             && status.is_success()
             && *status != StatusCode::ACCEPTED
         {
-            let _ = check.send(());
+            let content = if let UpstreamResult::Complete { head, bytes, .. } = &result {
+                content_coding::decode_small(&head.headers, bytes)
+            } else {
+                None
+            };
+            let _ = check.send((*status, content));
         }
         // If the store is short of space, a large response may be stored as only its status.
         let is_omitted = limits::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement);

@@ -1,23 +1,25 @@
 //! Resolves an unknown outcome by querying the upstream (`unknown = "probe"`).
 //!
 //! A probe is a GET request whose response shows whether the operation was executed. If it was, that response is stored
-//! and replayed. If not, the retry claims the key and is executed, provided that `probe.settle` has passed and the
-//! probe has passed its [`check`]. A probe holds no claim, so a crash during it leaves the record unchanged.
+//! and replayed, provided that a [`control`] does not get the same verdict. If not, the retry claims the key and is
+//! executed, provided that `probe.settle` has passed and the probe has passed its [`check`]. A probe holds no claim, so
+//! a crash during it leaves the record unchanged.
 
-pub(super) mod check;
+pub(crate) mod check;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header, request::Parts};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts};
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
 use tokio::{sync::watch, time::timeout};
 
 use super::{
-    auth_request,
+    ConfigSnapshot, Proxy, auth_request,
     body::{self, ResponseBuffer},
     claim,
+    context::InboundHead,
     operation::Operation,
     passthrough, response,
 };
@@ -28,9 +30,11 @@ use crate::{
         acquire::{Event, ProbeOutcome},
         caller::is_csrf_header,
         extract::{FieldSource, Message},
-        policy::AuthorizeRequest,
+        fingerprint::is_method_override,
+        policy::{AuthorizeRequest, Policy},
         probe::{
             Placeholder, ProbePath, Values,
+            control::{self, Control},
             verdict::{self, ProbeResponse, Verdict},
         },
         record::FirstAttempt,
@@ -40,9 +44,9 @@ use crate::{
     },
     routes::Route,
     runtime::{blocking, boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
-    telemetry::timestamp,
+    telemetry::{metrics::RouteEvent, timestamp},
     upstream::{
-        Upstream, UpstreamPermit,
+        self, Upstream, UpstreamPermit,
         headers::{self, ClientHop, RequestKind},
     },
 };
@@ -134,18 +138,9 @@ async fn send_probe(operation: &Operation<'_>, plan: &ProbePlan, attempt: FirstA
     let (proxy, config, record_id) = (&context.proxy, &context.config, operation.claim_request.id);
     let run = async {
         let Some(subject) = read_subject(operation, attempt).await else { return Ok(ProbeOutcome::Inconclusive) };
-        let permit =
-            config.upstream.acquire_permit().await.ok_or(Failure::Overloaded(Overload::UpstreamConnections))?;
-        let mut lookup = Lookup {
-            upstream: &config.upstream,
-            permit: Some(&permit),
-            memory: &proxy.memory,
-            route,
-            head: &context.inbound.parts,
-            rewrite: &|head| context.inbound.rewrite_other(proxy, config, head).ok(),
-            trace: None,
-        };
-        lookup.run(plan, subject).await
+        let permit = config.probe_upstream(route).acquire_permit().await;
+        let permit = permit.ok_or(Failure::Overloaded(Overload::UpstreamConnections))?;
+        run_for_client(proxy, config, &context.inbound, route, subject, Some(&permit)).await
     };
     let result = tokio::select! {
         result = run => result,
@@ -250,6 +245,8 @@ struct Lookup<'a> {
     rewrite: &'a (dyn Fn(Parts) -> Option<Parts> + Sync),
     /// Collects a description of each request and response. It quotes their data, so it must not be logged.
     trace: Option<&'a mut Vec<String>>,
+    /// The verdict of the control, once there is one.
+    control: Option<Control>,
 }
 
 /// Why a probe has no result. The messages contain no value from a request or response.
@@ -267,20 +264,46 @@ impl From<String> for Failure {
     }
 }
 
+/// Runs the probe of `route` with the credentials of `inbound`, for a retry or a check, and records its control.
+async fn run_for_client(
+    proxy: &Proxy,
+    config: &ConfigSnapshot,
+    inbound: &InboundHead,
+    route: &Arc<Route>,
+    subject: Subject,
+    permit: Option<&UpstreamPermit>,
+) -> Result<ProbeOutcome, Failure> {
+    let (upstream, memory, head) = (config.probe_upstream(route), &proxy.memory, &inbound.parts);
+    let rewrite = &|head| inbound.rewrite_other(proxy, config, head).ok();
+    let mut lookup = Lookup { upstream, permit, memory, route, head, rewrite, trace: None, control: None };
+    let result = lookup.run(subject).await;
+    if let Some(control) = lookup.control {
+        proxy.probe_checks.record_control(route, control);
+    }
+    if lookup.control == Some(Control::Executed) {
+        config.route_metrics(route).record(RouteEvent::FailedControl);
+    }
+    result
+}
+
 /// Runs the probe of `route` as if a local client had sent `head` to `authority`, and describes its steps in `trace`.
+/// `destination` is the route's lookup service, or else `api`.
 pub(crate) async fn run_for_operator(
-    upstream: &Upstream,
+    api: &upstream::Settings,
+    destination: &upstream::Settings,
     route: &Route,
     head: &Parts,
     authority: &str,
     subject: Subject,
     trace: &mut Vec<String>,
 ) -> Result<ProbeOutcome, Failure> {
-    let Some(plan) = route.policy.probe() else { return Ok(ProbeOutcome::Inconclusive) };
     let (pseudonym, memory) = (&claim::random_pseudonym(), &MemoryBudget::new(u64::MAX));
     let hop = ClientHop { peer: None, trusted: true, scheme: "http", authority, pseudonym, version: head.version };
-    let rewrite = &|head| headers::rewrite_request(head, &hop, RequestKind::Protected, upstream.settings()).ok();
-    Lookup { upstream, permit: None, memory, route, head, rewrite, trace: Some(trace) }.run(plan, subject).await
+    let rewrite = &|head| headers::rewrite_request(head, &hop, RequestKind::Protected, api).ok();
+    let upstream = &Upstream::new(destination.clone());
+    Lookup { upstream, permit: None, memory, route, head, rewrite, trace: Some(trace), control: None }
+        .run(subject)
+        .await
 }
 
 /// The response to one of a probe's requests.
@@ -292,9 +315,26 @@ struct Fetched {
     received_at: WallMillis,
 }
 
+impl Fetched {
+    fn response(&self) -> ProbeResponse<'_> {
+        let body = if let StoredBody::Full { bytes, .. } = &self.body { Some(&bytes[..]) } else { None };
+        ProbeResponse { status: self.status, headers: &self.headers, body, received_at: self.received_at }
+    }
+}
+
+/// Returns whether a probe sends the client's header `name` because it is in `fingerprint.headers`. Such a header can
+/// select the data, as `X-Sandbox` does. Those that describe the client's body or would change a GET are left out.
+fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
+    let first_word = name.as_str().split_once(['-', '_']).map(|(word, _)| word);
+    policy.fingerprint.headers.contains(name)
+        && !(matches!(first_word, Some("if" | "content")) || name == header::RANGE || is_method_override(name.as_str()))
+        && (policy.key.forward || policy.key.headers().all(|key| key != name))
+}
+
 impl Lookup<'_> {
     /// Returns [`ProbeOutcome::Executed`] or [`ProbeOutcome::NotExecuted`].
-    async fn run(&mut self, plan: &ProbePlan, mut subject: Subject) -> Result<ProbeOutcome, Failure> {
+    async fn run(&mut self, mut subject: Subject) -> Result<ProbeOutcome, Failure> {
+        let plan = self.route.policy.probe().ok_or_else(|| "the route has no probe".to_owned())?;
         match (self.look_up(plan, &subject).await?, subject.quoted_key.take()) {
             // The upstream received the quotes, and may have stored them.
             (ProbeOutcome::NotExecuted, Some(quoted)) => {
@@ -310,15 +350,14 @@ impl Lookup<'_> {
     async fn look_up(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<ProbeOutcome, Failure> {
         let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
         let fetched = self.get(plan, "probe.path", &plan.path.target(values)?).await?;
-        let Fetched { status, ref headers, received_at, .. } = fetched;
-        let body = if let StoredBody::Full { bytes, .. } = &fetched.body { Some(&bytes[..]) } else { None };
-        if let (Some(trace), Some(search), Some(body)) = (&mut self.trace, &plan.search, body) {
+        let response = fetched.response();
+        if let (Some(trace), Some(search), Some(body)) = (&mut self.trace, &plan.search, response.body) {
             trace.extend(search.describe_closest(body, values));
         }
-        let response = ProbeResponse { status, headers, body, received_at };
         let Verdict::Executed(element) = plan.verdict(subject.started_at, values, &response)? else {
             return Ok(ProbeOutcome::NotExecuted);
         };
+        self.run_control(plan, subject).await?;
         let has_results = plan.search.as_ref().is_some_and(|search| search.results.is_some());
         let found = match (element, plan.fetch()) {
             (Some(element), Some(fetch)) => self.fetch(plan, fetch, element, values).await?,
@@ -330,6 +369,27 @@ impl Lookup<'_> {
             _ => self.replayable(fetched),
         };
         Ok(ProbeOutcome::Executed(StoredResponse { status: plan.status.or(found.status), ..found }))
+    }
+
+    /// Repeats the probe with random values in place of those that identify `subject`, and fails if it finds that too.
+    async fn run_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {
+        let (key, random) = (&self.route.policy.key, claim::random_token().0);
+        if !plan.verify || !plan.placeholders().any(|placeholder| placeholder.identifies_operation(key)) {
+            return Ok(());
+        }
+        let values = &|placeholder: &Placeholder| {
+            let value = subject.values.get(placeholder)?;
+            Some(if placeholder.identifies_operation(key) { control::decoy(value, random) } else { value.clone() })
+        };
+        if let Some(trace) = &mut self.trace {
+            trace.push("control: the same probe for an operation that does not exist".to_owned());
+        }
+        let fetched = self.get(plan, "control", &plan.path.target(values)?).await?;
+        self.control = Some(plan.control(subject.started_at, values, &fetched.response())?);
+        if self.control == Some(Control::Executed) {
+            return Err("the control also says \"executed\"; correct probe.path, or set probe.match".to_owned().into());
+        }
+        Ok(())
     }
 
     /// Returns the response that `probe.fetch`, which is `path`, gets for the matching `element`.
@@ -375,6 +435,7 @@ impl Lookup<'_> {
     /// `setting`.
     async fn get(&mut self, plan: &ProbePlan, setting: &str, target: &str) -> Result<Fetched, Failure> {
         let fail = |cause: &str| Failure::Inconclusive(format!("{setting}: {cause}"));
+        let url_setting = if plan.upstream.is_some() { "probe.upstream" } else { "upstream.url" };
         let (policy, settings) = (&self.route.policy, self.upstream.settings());
         if let (Some(trace), Some(upstream)) = (&mut self.trace, settings.targets.first()) {
             trace.push(format!("GET {upstream}{target}"));
@@ -382,27 +443,31 @@ impl Lookup<'_> {
         let endpoint = AuthorizeRequest { method: Method::GET, target: target.parse().map_err(|_| fail("too long"))? };
         let head = auth_request::with_credentials(self.head, policy, &endpoint).and_then(|mut head| {
             // Without its CSRF token, a session can count as anonymous, and the search would then find nothing.
-            head.headers.extend(filter_headers(&self.head.headers, is_csrf_header));
+            head.headers
+                .extend(filter_headers(&self.head.headers, |name| is_csrf_header(name) || selects_data(policy, name)));
             (self.rewrite)(head)
         });
         let mut head = head.ok_or_else(|| fail("the client's headers cannot be forwarded"))?;
         // A cached miss would execute the operation again.
         head.headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         if plan.search.is_some() {
-            head.headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
+            head.headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static("application/json"));
+            // The results are not decompressed.
+            head.headers.remove(header::ACCEPT_ENCODING);
         }
         let call = async {
             failpoint::hit(Point::ProbeRequest);
             let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
             let sent = passthrough::send(self.upstream, self.permit, request).await;
-            let (head, body) = sent.map_err(|error| fail(&error.to_string()))?.into_parts();
+            let (head, body) =
+                sent.map_err(|error| fail(&error.to_string().replace("upstream.url", url_setting)))?.into_parts();
             let (status, headers, received_at) = (head.status, head.headers, timestamp::now());
             if let Some(trace) = &mut self.trace {
                 let locations = headers.get_all(header::LOCATION).iter();
                 trace.push(format!("status {}", status.as_u16()));
                 trace.extend(locations.map(|value| format!("Location: {}", String::from_utf8_lossy(value.as_bytes()))));
             }
-            if !plan.executed.iter().any(|pattern| pattern.covers(status.as_u16())) {
+            if !plan.is_executed_status(status) {
                 return Ok(Fetched { status, headers, body: StoredBody::NotLoaded, received_at });
             }
             let mut buffer = ResponseBuffer::new(body, policy.max_response_body, self.memory);

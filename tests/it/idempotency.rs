@@ -10,6 +10,8 @@ mod key_validation;
 mod outcome_classes;
 mod probe;
 mod probe_checks;
+mod probe_control;
+mod probe_lookup_service;
 mod probe_search;
 mod probe_time;
 mod record_identity;

@@ -32,6 +32,7 @@ const WITH_OTHER_CREDENTIAL: [Client; 3] =
 
 fn probe() -> OnUnknown {
     OnUnknown::Probe(ProbePlan {
+        upstream: None,
         path: ProbePath::parse("/payments/{key}").expect("a path"),
         search: None,
         status: None,

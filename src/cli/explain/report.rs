@@ -137,7 +137,8 @@ impl Report {
         self.line("", format!("in_flight {in_flight}, unknown {unknown}, store_down {store_down}"));
         if let Some(plan) = policy.probe() {
             let (executed, not_executed) = (list_or(&plan.executed, "none"), list_or(&plan.not_executed, "none"));
-            self.line("", format!("probe GET {}, executed {executed}", plan.path.0));
+            let service = plan.upstream.as_ref().map(|url| format!(" at {url}")).unwrap_or_default();
+            self.line("", format!("probe GET {}{service}, executed {executed}", plan.path.0));
             let rule = plan.search.as_ref().map_or(format!("not_executed {not_executed}"), |search| {
                 let conditions = search.conditions.iter().map(|(at, value)| format!("{} = {value}", at.as_str()));
                 format!("match {}", conditions.collect::<Vec<_>>().join(" and "))

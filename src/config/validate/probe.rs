@@ -1,9 +1,11 @@
 //! Parses and checks the `probe` settings, and builds a route's `unknown` policy. A probe that can give a wrong answer
 //! loses or repeats an operation, so the checks report errors rather than warnings.
 
+use std::{collections::BTreeMap, path::Path};
+
 use http::StatusCode;
 
-use super::{distinct_values, key_sources};
+use super::{distinct_values, is_listener, key_sources, resolve_socket_path};
 use crate::{
     config::{
         file::ConfigFile,
@@ -18,7 +20,9 @@ use crate::{
         policy::{BodyFormat, KeySource, Mode, OnUnknown, StatusPattern},
         probe::{Placeholder, ProbePath, Search, Template},
     },
+    proxy::ListenAddress,
     routes::PathTemplate,
+    upstream::{self, HttpVersion},
 };
 
 impl FromText for ProbePath {
@@ -87,6 +91,7 @@ pub(super) fn resolve(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
         check_identifies_attempt(rules, &target, file, report);
     }
     OnUnknown::Probe(ProbePlan {
+        upstream: rules.probe.upstream.value.as_ref().map(|service| service.0.to_string()),
         path: target,
         executed: distinct_values(executed),
         not_executed,
@@ -95,6 +100,28 @@ pub(super) fn resolve(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
         settle: rules.probe.settle.value.map(|settle| settle.0),
         verify: rules.probe.verify.value,
     })
+}
+
+/// Returns the client settings of each `probe.upstream` that is in use, by its URL. They have the limits of `api`.
+pub(super) fn resolve_lookup_services(
+    file: &ConfigFile,
+    api: &upstream::Settings,
+    listen: &ListenAddress,
+    base_dir: &Path,
+    report: &mut Report,
+) -> BTreeMap<String, upstream::Settings> {
+    let mut services = BTreeMap::new();
+    for Rules { probe, .. } in file.all_rules().filter(|rules| rules.unknown.value == WhenUnknown::Probe) {
+        let Some(service) = &probe.upstream.value else { continue };
+        let target = resolve_socket_path(&service.0, base_dir);
+        if is_listener(listen, &target) {
+            let hint = "name the lookup service, or remove `probe.upstream` to ask your API";
+            report.error(probe.upstream.span.clone(), "`probe.upstream` equals `server.listen`").hint(hint);
+        }
+        let settings = upstream::Settings { targets: vec![target], http: HttpVersion::Http1, tls: None, ..api.clone() };
+        services.insert(service.0.to_string(), settings);
+    }
+    services
 }
 
 /// Returns how to find the operation in the response's body, or `None` if `probe.match` is not set. `target` is the

@@ -10,7 +10,6 @@ use super::{ProbePlan, Search, Values};
 use crate::idempotency::{
     WallMillis,
     extract::{JsonPointer, Message},
-    status::StatusPattern,
 };
 
 /// How far the upstream's clock may differ from ours, in seconds.
@@ -69,14 +68,13 @@ impl ProbePlan {
         values: Values<'_>,
         response: &ProbeResponse<'b>,
     ) -> Result<Verdict<'b>, String> {
-        let status = response.status.as_u16();
-        let is_listed = |list: &[StatusPattern]| list.iter().any(|pattern| pattern.covers(status));
-        if !is_listed(&self.executed) && !is_listed(&self.not_executed) {
+        let (status, is_executed) = (response.status.as_u16(), self.is_executed_status(response.status));
+        if !is_executed && !self.not_executed.iter().any(|pattern| pattern.covers(status)) {
             return Err(format!("probe.path: status {status} is not in probe.executed"));
         }
         let date = if self.depends_on_time() { Some(checked_date(response)?) } else { None };
         let Some(search) = &self.search else {
-            return Ok(if is_listed(&self.executed) { Verdict::Executed(None) } else { Verdict::NotExecuted });
+            return Ok(if is_executed { Verdict::Executed(None) } else { Verdict::NotExecuted });
         };
         let age = |element: &RawValue| {
             let (Some(pointer), Some(date)) = (&search.timestamp, date) else { return Age::Recent };

@@ -5,12 +5,17 @@
 
 use std::{sync::Arc, time::Duration};
 
+use http::header::CONTENT_ENCODING;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{Lookup, read_subject};
+use super::{read_subject, run_for_client};
 use crate::{
-    idempotency::{Claim, ProbePlan, State, acquire::ProbeOutcome},
+    idempotency::{
+        Claim, ProbePlan, State, StoredBody, StoredResponse,
+        acquire::ProbeOutcome,
+        probe::{control::Control, shape},
+    },
     proxy::operation::Operation,
     routes::Route,
     runtime::boot_time::BootTime,
@@ -20,21 +25,42 @@ use crate::{
 /// The shortest time between two checks of a route.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a miss keeps a route from executing again.
-const DISTRUST_AFTER_MISS: Duration = Duration::from_secs(3600);
+/// How long a miss keeps a route from executing again, and how long a failed control is remembered.
+const FAILURE_MEMORY: Duration = Duration::from_secs(3600);
 
 /// This instance's checks, with one entry for each route and each version of its probe settings.
 #[derive(Debug, Default)]
-pub(in crate::proxy) struct ProbeChecks(Mutex<Vec<(Arc<Route>, History)>>);
+pub(crate) struct ProbeChecks(Mutex<Vec<(Arc<Route>, History)>>);
 
-#[derive(Debug, Default)]
-struct History {
+/// What this instance has learnt about one route's probe, under its current settings.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct History {
     last_started: Option<BootTime>,
-    has_found: bool,
+    /// Whether a check has found its operation, and passed the control if the probe has one.
+    pub(crate) has_found: bool,
     last_missed: Option<BootTime>,
+    last_failed_control: Option<BootTime>,
+    /// The number of checks since the last conclusive one.
+    pub(crate) inconclusive_in_a_row: u32,
+    /// Whether the latest control that passed said "not executed". `None` if none has passed, or the probe has none.
+    pub(crate) shows_absence: Option<bool>,
+    /// How the replay differed from the real response in the latest successful check, such as "has status 200, not
+    /// 201; lacks `data`". It quotes names from the bodies, so it must not be logged.
+    pub(crate) replay_difference: Option<String>,
 }
 
 impl History {
+    /// Returns whether a check has missed its operation in the hour before `now`.
+    pub(crate) fn has_missed(&self, now: BootTime) -> bool {
+        self.last_missed.is_some_and(|time| now.since(time) < FAILURE_MEMORY)
+    }
+
+    /// Returns whether the control of a check or a recovery has said "executed" in the hour before `now`.
+    #[cfg_attr(not(test), expect(dead_code, reason = "only a report needs it"))]
+    pub(crate) fn has_failed_control(&self, now: BootTime) -> bool {
+        self.last_failed_control.is_some_and(|time| now.since(time) < FAILURE_MEMORY)
+    }
+
     fn is_due(&self, now: BootTime) -> bool {
         self.last_started.is_none_or(|started| now.since(started) >= INTERVAL)
     }
@@ -48,7 +74,7 @@ impl History {
     }
 
     fn distrust(&self, now: BootTime) -> Option<&'static str> {
-        if self.last_missed.is_some_and(|missed| now.since(missed) < DISTRUST_AFTER_MISS) {
+        if self.has_missed(now) {
             Some("a check of this probe has missed an executed operation in the last hour")
         } else {
             (!self.has_found).then_some("no check of this probe has found an operation yet on this instance")
@@ -59,7 +85,22 @@ impl History {
 impl ProbeChecks {
     /// Returns why a "not executed" from the probe of `route` must not be acted on, if that is so.
     pub(super) fn distrust(&self, route: &Arc<Route>) -> Option<&'static str> {
-        self.with_history(route, |history| history.distrust(BootTime::now()))
+        self.history(route).distrust(BootTime::now())
+    }
+
+    /// Returns the results for the probe of `route`.
+    pub(crate) fn history(&self, route: &Arc<Route>) -> History {
+        self.with_history(route, |history| history.clone())
+    }
+
+    /// Records the control of a check or a recovery.
+    pub(super) fn record_control(&self, route: &Arc<Route>, control: Control) {
+        self.with_history(route, |history| match control {
+            Control::Executed => history.last_failed_control = Some(BootTime::now()),
+            Control::NotExecuted | Control::Inconclusive => {
+                history.shows_absence = Some(control == Control::NotExecuted);
+            }
+        });
     }
 
     fn with_history<T>(&self, route: &Arc<Route>, access: impl FnOnce(&mut History) -> T) -> T {
@@ -82,8 +123,8 @@ fn has_same_probe(one: &Route, other: &Route) -> bool {
             && one.policy.probe().map(without_settle) == other.policy.probe().map(without_settle))
 }
 
-/// Prepares a check of the execution under `claim`, if one is due. It runs when the returned sender reports success.
-pub(in crate::proxy) fn prepare(operation: &Operation<'_>, claim: &Claim) -> Option<oneshot::Sender<()>> {
+/// Prepares a check of the execution under `claim`, if one is due. It runs when it is sent a successful response.
+pub(in crate::proxy) fn prepare(operation: &Operation<'_>, claim: &Claim) -> Option<oneshot::Sender<shape::Sample>> {
     let Operation { context, route, .. } = *operation;
     route.policy.probe().filter(|plan| plan.verify && claim.previous.is_none())?;
     context.proxy.probe_checks.with_history(route, |history| history.is_due(BootTime::now())).then_some(())?;
@@ -94,23 +135,22 @@ pub(in crate::proxy) fn prepare(operation: &Operation<'_>, claim: &Claim) -> Opt
     let subject = read_subject(operation, claim.record(State::Claimed).first_attempt());
     let (sender, succeeded) = oneshot::channel();
     tokio::spawn(async move {
-        let (subject, plan) = (subject.await?, route.policy.probe()?);
-        succeeded.await.ok()?;
+        let subject = subject.await?;
+        let real = succeeded.await.ok()?;
         proxy.probe_checks.with_history(&route, |history| history.try_start(BootTime::now())).then_some(())?;
-        let mut lookup = Lookup {
-            upstream: &config.upstream,
-            // A check holds no permit, because another request could be refused or delayed for it.
-            permit: None,
-            memory: &proxy.memory,
-            route: &route,
-            head: &inbound.parts,
-            rewrite: &|head| inbound.rewrite_other(&proxy, &config, head).ok(),
-            trace: None,
-        };
-        let (name, verdict) = (&route.name, lookup.run(plan, subject).await);
+        // A check holds no permit, because another request could be refused or delayed for it.
+        let (name, verdict) = (&route.name, run_for_client(&proxy, &config, &inbound, &route, subject, None).await);
+        let in_a_row = proxy.probe_checks.with_history(&route, |history| {
+            history.inconclusive_in_a_row =
+                if verdict.is_ok() { 0 } else { history.inconclusive_in_a_row.saturating_add(1) };
+            history.inconclusive_in_a_row
+        });
         config.route_metrics(&route).record_probe_check(match verdict {
-            Ok(ProbeOutcome::Executed(_)) => {
-                proxy.probe_checks.with_history(&route, |history| history.has_found = true);
+            Ok(ProbeOutcome::Executed(replay)) => {
+                let difference = sample(replay).and_then(|replay| shape::difference(replay, real));
+                proxy.probe_checks.with_history(&route, |history| {
+                    (history.has_found, history.replay_difference) = (true, difference);
+                });
                 ProbeVerdict::Executed
             }
             Ok(_) => {
@@ -123,13 +163,19 @@ pub(in crate::proxy) fn prepare(operation: &Operation<'_>, claim: &Claim) -> Opt
                 ProbeVerdict::NotExecuted
             }
             Err(error) => {
-                tracing::info!(%record_id, route = %name, %error, "check of the probe was inconclusive");
+                tracing::warn!(%record_id, route = %name, %error, in_a_row, "check of the probe was inconclusive");
                 ProbeVerdict::Inconclusive
             }
         });
         Some(())
     });
     Some(sender)
+}
+
+/// Returns `None` if the response is too large to be replayed.
+fn sample(StoredResponse { status, headers, body }: StoredResponse) -> Option<shape::Sample> {
+    let StoredBody::Full { bytes, .. } = body else { return None };
+    Some((status?, headers.iter().all(|(name, _)| name != CONTENT_ENCODING).then_some(bytes)))
 }
 
 #[cfg(test)]
@@ -144,6 +190,12 @@ mod tests {
     fn checks_are_ten_seconds_apart() {
         let mut history = History::default();
         assert_eq!([1, 10, 11, 20].map(|time| history.try_start(at(time))), [true, false, true, false]);
+    }
+
+    #[test]
+    fn failed_control_is_remembered_for_an_hour() {
+        let history = History { last_failed_control: Some(at(1)), ..History::default() };
+        assert_eq!([3600, 3601].map(|time| history.has_failed_control(at(time))), [true, false]);
     }
 
     #[test]

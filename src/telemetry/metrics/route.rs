@@ -32,6 +32,9 @@ pub enum RouteEvent {
     /// Executions that could not be given a stamp
     #[strum(serialize = "oncegate_unstamped_requests")]
     Unstamped,
+    /// Probes whose control reported that an operation which does not exist was executed
+    #[strum(serialize = "oncegate_probe_control_failures")]
+    FailedControl,
     /// Leases that expired or were taken over while the request was still executing
     #[strum(serialize = "oncegate_leases_lost")]
     LeaseLost,

@@ -86,6 +86,7 @@ fn keys_are_shared_across_routes() {
 fn parameter_with_a_suffix_selects_its_route_and_fills_a_probe() {
     let upstream = Upstream::start(Script::on_request(|exchange| match exchange.request.target.as_str() {
         "/issues/42/changes/k" => exchange.respond(200, &[], b"found"),
+        _ if exchange.request.method == "GET" => exchange.respond(404, &[], b""),
         _ => {
             exchange.execute();
             exchange.close();

@@ -120,6 +120,37 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
 }
 
 #[test]
+fn probe_carries_the_fingerprinted_headers_that_select_data() {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| {
+        let is_sandbox = exchange.request.header("X-Sandbox") == Some("1");
+        exchange.respond(200, &[], if is_sandbox { br#"[{"key": "k1"}]"# } else { b"[]" });
+    }));
+    let sent = [("X-Sandbox", "1"), ("Accept", "application/vnd.v2+json"), ("Iffy", "1"), ("X-Api-Key", "k")];
+    let omitted = [
+        ("If-Match", "*"),
+        ("If_None_Match", "*"),
+        ("Range", "bytes=0-1"),
+        ("Content-Language", "de"),
+        ("X-HTTP-Method-Override", "POST"),
+        ("Accept-Encoding", "gzip"),
+    ];
+    let headers = || sent.iter().chain(&omitted);
+    let proxy = Proxy::builder(&upstream)
+        .defaults(&format!("fingerprint.headers = {:?}", headers().map(|(name, _)| name).collect::<Vec<_>>()))
+        .defaults("unknown = 'probe'\nprobe.path = '/payments'\nprobe.results = 'json:'\nprobe.settle = '0s'")
+        .defaults("probe.match = { '/key' = '{key}' }\nscope = ['header:Authorization']")
+        .start();
+    let request = headers().fold(Req::pay("k1"), |request, (name, value)| request.header(name, value));
+    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    proxy.send(&request).expect(200, "", "replayed");
+    assert_eq!((probe_count(&upstream), upstream.executions_total()), (2, 1));
+    for probe in &upstream.requests()[1..] {
+        assert!(sent.iter().all(|(name, value)| probe.headers(name) == [*value]), "{probe:?}");
+        assert!(omitted.iter().all(|(name, _)| probe.header(name).is_none()), "{probe:?}");
+    }
+}
+
+#[test]
 fn key_is_percent_encoded_in_probe_path() {
     let upstream =
         Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], br#"{"k": "a&key=/b"}"#)));

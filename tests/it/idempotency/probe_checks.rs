@@ -18,7 +18,7 @@ fn builder(api: &Transfers, lines: &str) -> ProxyBuilder {
     Proxy::builder(&api.upstream).defaults(BY_STAMP).defaults(lines)
 }
 
-fn wait_for_checks(proxy: &Proxy, verdict: &str, count: u32) {
+pub(super) fn wait_for_checks(proxy: &Proxy, verdict: &str, count: u32) {
     let series = format!("oncegate_probe_checks_total{{route=\"_defaults\",verdict=\"{verdict}\"}}");
     proxy.wait_until(&series, || Scrape::fetch(proxy).get(&series) == f64::from(count));
 }
@@ -101,7 +101,9 @@ fn only_a_first_success_is_checked() {
     }
     wait_for_checks(&proxy, "executed", 1);
     let last = api.state.lock().unwrap().rows[5]["reference"].as_str().unwrap().to_owned();
-    assert_eq!((probe_count(&api.upstream), api.upstream.last_request().target.ends_with(&last)), (1, true));
+    // One check, and its control.
+    let probes = api.upstream.requests().into_iter().filter(|request| request.method == "GET");
+    assert_eq!(probes.map(|probe| probe.target.ends_with(&last)).collect::<Vec<_>>(), [true, false]);
 }
 
 #[test]

@@ -77,6 +77,7 @@ fn handler_that_saves_and_redirects_to_its_list_executes_once() {
 fn probe_serves_a_retry_with_the_other_spelling() {
     let upstream = Upstream::start(Script::on_request(|exchange| match exchange.request.target.as_str() {
         "/shops/7/payments/k" => exchange.respond(200, &[], b"found"),
+        _ if exchange.request.method == "GET" => exchange.respond(404, &[], b""),
         _ => {
             exchange.execute();
             exchange.close();

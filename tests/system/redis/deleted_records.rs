@@ -239,6 +239,9 @@ fn expired_claim_lost_after_a_probe_confirmed_execution_is_not_reexecuted() {
         let (crashed, probing, deleted) = (crashed.clone(), probing.clone(), deleted.clone());
         move |exchange| {
             if exchange.request.method == "GET" {
+                if exchange.request.target != "/payments/k1" {
+                    return exchange.respond(404, &[], b"");
+                }
                 probing.open();
                 deleted.wait();
                 return exchange.respond(200, &[], b"executed");
