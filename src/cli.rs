@@ -18,8 +18,8 @@ mod keys;
 mod man;
 mod openapi;
 mod output;
+mod report;
 mod run;
-mod shadow_report;
 mod token;
 
 use clap::{CommandFactory, Parser, Subcommand};
@@ -105,7 +105,7 @@ enum Command {
     /// configuration file do not stop it, so it suits a Kubernetes preStop hook.
     Drain(AdminArgs),
     Doctor(doctor::Args),
-    Report(shadow_report::Args),
+    Report(report::Args),
     Openapi(openapi::Args),
     /// Print the JSON Schema of the configuration file
     ///
@@ -153,7 +153,7 @@ impl Cli {
             Command::Reload(args) => control::reload(&args),
             Command::Drain(args) => control::drain(&args),
             Command::Doctor(args) => doctor::execute(&args),
-            Command::Report(args) => shadow_report::execute(&args),
+            Command::Report(args) => report::execute(&args),
             Command::Openapi(args) => openapi::execute(&args),
             Command::Schema => Ok(output::print(&format!("{:#}\n", config::schema()))),
             Command::Completions { shell } => {
