@@ -43,6 +43,40 @@ groups:
           summary: "Retries on route {{ $labels.route }} are blocked by an unknown outcome"
           description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then run `oncegate keys resolve`."
 
+      # These three also cover events before the instance's first scrape.
+      - alert: OncegateSuspectedDuplicates
+        expr: >-
+          increase(oncegate_suspected_duplicates_total[1h]) > 0
+          or (oncegate_suspected_duplicates_total > 0 and on (job, instance) time() - process_start_time_seconds < 3600)
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Retries on route {{ $labels.route }} may be executing again under another credential"
+          description: "The same key and request executed for two callers. If credentials change between attempts, set `scope` to `forward-auth` or `jwt:sub`, or `key.uniqueness` to `global` for random keys (docs/guides/caller-scope.md). Two callers can also really send the same request."
+
+      - alert: OncegateProbeControlFailed
+        expr: >-
+          increase(oncegate_probe_control_failures_total[1h]) > 0
+          or (oncegate_probe_control_failures_total > 0 and on (job, instance) time() - process_start_time_seconds < 3600)
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The probe of route {{ $labels.route }} finds operations that do not exist"
+          description: "Its verdicts are ignored, so unknown outcomes need an operator. Correct `probe.path`, or set `probe.match` (docs/guides/probes.md)."
+
+      - alert: OncegateProbeInconclusive
+        expr: >-
+          sum by (job, instance, route) (
+            increase(oncegate_probe_checks_total{verdict="inconclusive"}[1h]) >= 3
+            or (oncegate_probe_checks_total{verdict="inconclusive"} >= 3 and on (job, instance) time() - process_start_time_seconds < 3600)
+          )
+          unless on (job, instance, route) increase(oncegate_probe_checks_total{verdict!="inconclusive"}[1h]) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The checks of the probe of route {{ $labels.route }} are inconclusive"
+          description: "At least three checks in the last hour decided nothing, and none succeeded, so unknown outcomes may need an operator. The oncegate log has the cause (docs/guides/probes.md)."
+
       # The second term covers a miss before the instance's first scrape, where increase() sees no change.
       - alert: OncegateProbeMissed
         expr: >-

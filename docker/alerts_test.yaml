@@ -125,6 +125,115 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'oncegate_suspected_duplicates_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0 0 1+0x70'
+      - series: 'oncegate_suspected_duplicates_total{job="oncegate",instance="proxy-2",route="pay"}'
+        values: '1+0x72'
+      - series: 'oncegate_suspected_duplicates_total{job="oncegate",instance="proxy-3",route="pay"}'
+        values: '0+0x72'
+      - series: 'process_start_time_seconds{job="oncegate",instance="proxy-2"}'
+        values: '0+0x72'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OncegateSuspectedDuplicates
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              instance: proxy-1
+              route: pay
+              severity: ticket
+            exp_annotations:
+              summary: "Retries on route pay may be executing again under another credential"
+              description: "The same key and request executed for two callers. If credentials change between attempts, set `scope` to `forward-auth` or `jwt:sub`, or `key.uniqueness` to `global` for random keys (docs/guides/caller-scope.md). Two callers can also really send the same request."
+          - exp_labels:
+              job: oncegate
+              instance: proxy-2
+              route: pay
+              severity: ticket
+            exp_annotations:
+              summary: "Retries on route pay may be executing again under another credential"
+              description: "The same key and request executed for two callers. If credentials change between attempts, set `scope` to `forward-auth` or `jwt:sub`, or `key.uniqueness` to `global` for random keys (docs/guides/caller-scope.md). Two callers can also really send the same request."
+      - eval_time: 70m
+        alertname: OncegateSuspectedDuplicates
+        exp_alerts: []
+
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_probe_control_failures_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0 0 1+0x70'
+      - series: 'oncegate_probe_control_failures_total{job="oncegate",instance="proxy-2",route="pay"}'
+        values: '1+0x72'
+      - series: 'oncegate_probe_control_failures_total{job="oncegate",instance="proxy-3",route="pay"}'
+        values: '0+0x72'
+      - series: 'process_start_time_seconds{job="oncegate",instance="proxy-2"}'
+        values: '0+0x72'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OncegateProbeControlFailed
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              instance: proxy-1
+              route: pay
+              severity: ticket
+            exp_annotations:
+              summary: "The probe of route pay finds operations that do not exist"
+              description: "Its verdicts are ignored, so unknown outcomes need an operator. Correct `probe.path`, or set `probe.match` (docs/guides/probes.md)."
+          - exp_labels:
+              job: oncegate
+              instance: proxy-2
+              route: pay
+              severity: ticket
+            exp_annotations:
+              summary: "The probe of route pay finds operations that do not exist"
+              description: "Its verdicts are ignored, so unknown outcomes need an operator. Correct `probe.path`, or set `probe.match` (docs/guides/probes.md)."
+      - eval_time: 70m
+        alertname: OncegateProbeControlFailed
+        exp_alerts: []
+
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-1",route="pay",verdict="inconclusive"}'
+        values: '0 1 2 3+0x70'
+      - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-1",route="pay",verdict="executed"}'
+        values: '0+0x73'
+      - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-2",route="pay",verdict="inconclusive"}'
+        values: '3+0x73'
+      # Only two checks, and checks of which others succeed.
+      - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-3",route="pay",verdict="inconclusive"}'
+        values: '0 1 2+0x71'
+      - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-4",route="pay",verdict="inconclusive"}'
+        values: '0+1x73'
+      - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-4",route="pay",verdict="executed"}'
+        values: '0+5x73'
+      - series: 'process_start_time_seconds{job="oncegate",instance="proxy-2"}'
+        values: '0+0x72'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OncegateProbeInconclusive
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              instance: proxy-1
+              route: pay
+              severity: ticket
+            exp_annotations:
+              summary: "The checks of the probe of route pay are inconclusive"
+              description: "At least three checks in the last hour decided nothing, and none succeeded, so unknown outcomes may need an operator. The oncegate log has the cause (docs/guides/probes.md)."
+          - exp_labels:
+              job: oncegate
+              instance: proxy-2
+              route: pay
+              severity: ticket
+            exp_annotations:
+              summary: "The checks of the probe of route pay are inconclusive"
+              description: "At least three checks in the last hour decided nothing, and none succeeded, so unknown outcomes may need an operator. The oncegate log has the cause (docs/guides/probes.md)."
+      - eval_time: 70m
+        alertname: OncegateProbeInconclusive
+        exp_alerts: []
+
+  - interval: 1m
+    input_series:
       - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-1",route="pay",verdict="not_executed"}'
         values: '0 0 1+0x70'
       - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-1",route="pay",verdict="executed"}'

@@ -30,19 +30,13 @@ use tokio::{
     sync::{Notify, mpsc, oneshot},
 };
 
-use self::{
-    api_types::{Reloaded, ShadowCounts},
-    auth::Auth,
-    error::ApiError,
-    extract::Json,
-    readiness::ReadinessCheck,
-};
+use self::{api_types::Reloaded, auth::Auth, error::ApiError, extract::Json, readiness::ReadinessCheck};
 use crate::{
     jwt::Verifier,
-    routes::RouteTable,
+    routes::{RouteTable, report::Report},
     runtime::shutdown::{Phase, Shutdown},
     store::{self, Store},
-    telemetry::{log::with_sources, metrics::Metrics, shadow_stats::ShadowRegistry, timestamp},
+    telemetry::{log::with_sources, metrics::Metrics, timestamp},
 };
 
 /// The `[admin]` section of the configuration.
@@ -93,28 +87,29 @@ pub(crate) struct Admin {
     auth: Arc<Auth>,
     readiness_check: ReadinessCheck,
     store: Arc<Store>,
-    shadow_stats: Arc<ShadowRegistry>,
     shutdown: Shutdown,
     /// Notified on each `POST /drain`.
     pub(crate) drain: Notify,
     reloads: mpsc::Sender<ReloadRequest>,
     metrics: Arc<Metrics>,
+    report: Box<dyn Fn() -> Report + Send + Sync>,
     /// The store and routes in use, as `/overview` shows them.
     configuration: ArcSwap<Value>,
 }
 
 impl Admin {
-    /// Creates the admin API. It has no token until [`Self::set_token`]. `reloads` gets each `POST /reload`.
+    /// Creates the admin API. It has no token until [`Self::set_token`]. `reloads` gets each `POST /reload`, and
+    /// `report` answers `GET /report`.
     pub(crate) fn new(
         store: Arc<Store>,
-        shadow_stats: Arc<ShadowRegistry>,
         shutdown: Shutdown,
         reloads: mpsc::Sender<ReloadRequest>,
         metrics: Arc<Metrics>,
+        report: Box<dyn Fn() -> Report + Send + Sync>,
     ) -> Arc<Self> {
         let readiness_check = ReadinessCheck::new(Arc::clone(&store), shutdown.clone());
         let (auth, drain, configuration) = Default::default();
-        Arc::new(Self { auth, readiness_check, store, shadow_stats, shutdown, drain, reloads, metrics, configuration })
+        Arc::new(Self { auth, readiness_check, store, shutdown, drain, reloads, metrics, report, configuration })
     }
 
     /// Applies a new token. Changing the listen address requires a restart.
@@ -154,7 +149,7 @@ impl Admin {
             .route("/drain", post(drain))
             .route("/reload", post(reload))
             .route("/overview", get(overview))
-            .route("/shadow", get(shadow))
+            .route("/report", get(async |State(admin): State<Arc<Self>>| Json((admin.report)())))
             .method_not_allowed_fallback(method_not_allowed)
             .fallback(async || ApiError::new(StatusCode::NOT_FOUND, "The admin API has no endpoint at this path."))
             .with_state(Arc::clone(self));
@@ -236,12 +231,6 @@ async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
     }))
 }
 
-async fn shadow(State(admin): State<Arc<Admin>>) -> Json<ShadowCounts> {
-    let (since, routes) = admin.shadow_stats.snapshot();
-    let busiest_unrouted_paths = admin.shadow_stats.unmatched().busiest();
-    Json(ShadowCounts { since: timestamp::rfc3339(since), routes, unmatched: busiest_unrouted_paths })
-}
-
 /// Responds with 405. axum adds the `Allow` header.
 async fn method_not_allowed() -> ApiError {
     let detail = "This endpoint does not support the request method. Use one listed in the `Allow` header.";
@@ -282,7 +271,7 @@ mod tests {
         let shutdown = Shutdown::new();
         let settings = Settings { listen: None, token_file: None, token: token.map(str::to_owned) };
         let (reloads, _) = mpsc::channel(1);
-        let admin = Admin::new(store, Arc::default(), shutdown.clone(), reloads, Metrics::new());
+        let admin = Admin::new(store, shutdown.clone(), reloads, Metrics::new(), Box::new(Report::default));
         admin.set_token(&settings);
         Fixture { admin, faults, shutdown }
     }
@@ -320,7 +309,7 @@ mod tests {
         for token in [None, Some("t")] {
             let fixture = fixture(token);
             let expected = fixture.request(Method::GET, "/nothing", &[]).await;
-            for path in ["*", "/drain", "/reload", "/shadow", "/records?limit=x", "/records/%ff", "/records/x/resolve"]
+            for path in ["*", "/drain", "/reload", "/report", "/records?limit=x", "/records/%ff", "/records/x/resolve"]
             {
                 for method in [Method::GET, Method::POST, Method::OPTIONS, Method::CONNECT] {
                     assert_eq!(fixture.request(method.clone(), path, &[]).await, expected, "{method} {path}");

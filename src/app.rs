@@ -44,7 +44,6 @@ use crate::{
         log::{Log, with_sources},
         metrics::Metrics,
         otlp::Tracer,
-        shadow_stats::ShadowRegistry,
     },
     tls,
     upstream::Upstream,
@@ -125,29 +124,26 @@ impl App {
         scrape_metrics::store(&metrics, &store);
         let shutdown = Shutdown::new();
         let stop_admin = CancellationToken::new();
-        let shadow_stats = Arc::new(ShadowRegistry::default());
-        let admin =
-            Admin::new(Arc::clone(&store), Arc::clone(&shadow_stats), shutdown.clone(), reloads, Arc::clone(&metrics));
-        admin.set_token(&settings.admin);
         let upstream = Arc::new(Upstream::new(settings.upstream.clone()));
         let verifier = settings.jwt.clone().map(Verifier::new);
-        admin.configure(&settings.store, &settings.routes, verifier.clone());
         let (routes, pool) = (settings.routes.clone(), Arc::clone(&upstream));
         let no_previous_tracer = Tracer::default();
         let tracer = Tracer::start(&settings.telemetry, &no_previous_tracer);
         let snapshot =
             ConfigSnapshot::new(settings.proxy.clone(), routes, pool, verifier.clone(), tracer.clone(), &metrics);
-        scrape_metrics::shadow_stats(&metrics, &shadow_stats);
         let proxy = Proxy::new(
             snapshot,
             Arc::clone(&store),
             settings.store.hash_key.clone(),
-            shadow_stats,
             shutdown.clone(),
             Arc::clone(&metrics),
             memory,
         );
-        let server = Server::new(proxy);
+        let server = Server::new(Arc::clone(&proxy));
+        let report = Box::new(move || proxy.report());
+        let admin = Admin::new(Arc::clone(&store), shutdown.clone(), reloads, Arc::clone(&metrics), report);
+        admin.set_token(&settings.admin);
+        admin.configure(&settings.store, &settings.routes, verifier.clone());
         scrape_metrics::server(&metrics, &server);
         unresolved::spawn_watcher(Arc::clone(&store), &metrics, shutdown.clone());
 

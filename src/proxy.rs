@@ -32,9 +32,11 @@ pub(crate) mod probe;
 mod problem;
 mod protect;
 mod replay;
+mod report;
 pub(crate) mod response;
 pub(crate) mod service;
 mod shadow;
+mod suspected_duplicates;
 mod validate;
 
 use std::{
@@ -57,7 +59,6 @@ use crate::{
     telemetry::{
         metrics::{Metrics, RouteMetrics, Sample},
         otlp::Tracer,
-        shadow_stats::ShadowRegistry,
     },
     tls,
     upstream::{self, Upstream},
@@ -198,7 +199,8 @@ pub struct Proxy {
     unrouted_metrics: Arc<RouteMetrics>,
     in_flight: Arc<inflight::InFlightTable>,
     probes: probe::ProbeTable,
-    pub(crate) probe_checks: probe::check::ProbeChecks,
+    probe_checks: probe::check::ProbeChecks,
+    recent_executions: suspected_duplicates::RecentExecutions,
     executions: Arc<limits::ExecutionLimiter>,
     /// Counts each route's waiting duplicates, in the same way as `executions` counts its running executions.
     waiting: Arc<limits::ExecutionLimiter>,
@@ -221,13 +223,12 @@ impl Proxy {
         config: ConfigSnapshot,
         store: Arc<Store>,
         hash_key: HashKey,
-        shadow_stats: Arc<ShadowRegistry>,
         shutdown: Shutdown,
         metrics: Arc<Metrics>,
         memory: MemoryBudget,
     ) -> Arc<Self> {
         memory.resize(config.settings.body_memory);
-        let shadow = shadow::ShadowState::new(shadow_stats, config.settings.body_memory);
+        let shadow = shadow::ShadowState::new(config.settings.body_memory);
         Arc::new(Self {
             config: ArcSwap::from_pointee(config),
             store,
@@ -238,6 +239,7 @@ impl Proxy {
             in_flight: Arc::default(),
             probes: probe::ProbeTable::default(),
             probe_checks: probe::check::ProbeChecks::default(),
+            recent_executions: suspected_duplicates::RecentExecutions::new(),
             executions: Arc::default(),
             waiting: Arc::default(),
             abandoned: limits::AbandonedLimiter::default(),
@@ -275,6 +277,7 @@ impl Proxy {
         let help = "1 if refreshing the JWT verification keys (jwt.jwks) is failing, otherwise 0";
         samples.push(gauge("oncegate_jwks_refresh_failing", help, is_failing.into()));
         samples.extend(config.tracer.samples());
+        samples.extend(self.metrics.shadow_routes().iter().flat_map(|route| self.shadow.report.samples(route)));
         samples
     }
 }

@@ -11,6 +11,7 @@
 mod host;
 pub(crate) mod id_settings;
 mod path;
+pub(crate) mod report;
 
 use std::{cell::OnceCell, sync::Arc};
 
@@ -34,6 +35,18 @@ pub struct Route {
     pub policy: Policy,
     /// The index in [`RouteTable::routes`]. For `[defaults]`, this is `routes.len()`.
     pub index: usize,
+    /// The fields that the route names itself.
+    pub own_fields: OwnFields,
+}
+
+/// The `reference` and `stamp` that are set on a route itself, in configuration syntax. Its requests are expected to
+/// supply them, whereas those in `[defaults]` may be meant for other routes.
+#[derive(Clone, Debug, Default)]
+pub struct OwnFields {
+    /// The entries of `reference`.
+    pub references: Vec<String>,
+    /// `stamp`
+    pub stamp: Option<String>,
 }
 
 /// The path and host conditions of a route.
@@ -303,7 +316,7 @@ mod tests {
 
     fn route(name: &str, path: &str, methods: &[Method]) -> Route {
         let matcher = Matcher { path: PathTemplate::parse(path).unwrap(), host: None, ignore_case: false };
-        Route { name: name.into(), matcher, policy: policy(methods, false), index: 0 }
+        Route { name: name.into(), matcher, policy: policy(methods, false), index: 0, own_fields: OwnFields::default() }
     }
 
     impl Route {
@@ -329,6 +342,7 @@ mod tests {
             matcher: Matcher::any(),
             policy: policy(&[Method::POST, Method::PATCH], false),
             index: routes.len(),
+            own_fields: OwnFields::default(),
         };
         let routes = routes.into_iter().enumerate().map(|(index, route)| Arc::new(Route { index, ..route })).collect();
         RouteTable { routes, defaults: Arc::new(defaults), authority: "own.example:9000".to_owned() }

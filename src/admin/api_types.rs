@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::idempotency::shadow::ShadowStats;
 pub(crate) use crate::store::listing::MAX_PAGE_SIZE;
 
 /// The response to `POST /reload`.
@@ -144,13 +143,4 @@ pub(crate) struct PurgePage {
     /// The number of records by route that were deleted, or that a dry run would delete.
     pub(crate) purged: BTreeMap<String, usize>,
     pub(crate) cursor: Option<String>,
-}
-
-/// The response to `GET /shadow`: this instance's counts by route name.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ShadowCounts {
-    pub(crate) since: String,
-    pub(crate) routes: BTreeMap<String, ShadowStats>,
-    /// The busiest requests that matched no route, by method and path. Empty unless `log.path` is set.
-    pub(crate) unmatched: BTreeMap<String, u64>,
 }

@@ -3,13 +3,9 @@
 use std::sync::Arc;
 
 use crate::{
-    idempotency::shadow::NOT_OBSERVED,
     server::Server,
     store::{Store, suspension::SuspendReason},
-    telemetry::{
-        metrics::{Metrics, Sample},
-        shadow_stats::ShadowRegistry,
-    },
+    telemetry::metrics::{Metrics, Sample},
 };
 
 /// Registers the store's usage, its count of data losses, and a gauge for each reason why it can temporarily stop
@@ -32,35 +28,9 @@ pub(super) fn store(metrics: &Metrics, store: &Arc<Store>) {
     });
 }
 
-/// Registers the proxy's connection and memory metrics.
+/// Registers the proxy's connection, memory and shadow mode metrics.
 pub(super) fn server(metrics: &Metrics, server: &Arc<Server>) {
     // The server owns the metrics, so a strong reference would form a cycle.
     let server = Arc::downgrade(server);
     metrics.register_sampler(move || server.upgrade().map(|server| server.samples()).unwrap_or_default());
-}
-
-/// Registers the shadow mode counters.
-pub(super) fn shadow_stats(metrics: &Arc<Metrics>, shadow_stats: &Arc<ShadowRegistry>) {
-    let (stats, weak_metrics) = (Arc::clone(shadow_stats), Arc::downgrade(metrics));
-    metrics.register_sampler(move || {
-        let Some(metrics) = weak_metrics.upgrade() else { return Vec::new() };
-        let (_, by_route) = stats.snapshot();
-        let samples = metrics.shadow_routes().into_iter().flat_map(|route| {
-            let route_stats = by_route.get(&*route).cloned().unwrap_or_default();
-            let sums = [
-                ("would_execute", route_stats.would_execute),
-                ("would_replay", route_stats.would_replay),
-                ("would_block", route_stats.would_block),
-                ("would_reject", route_stats.would_reject.values().sum()),
-                (NOT_OBSERVED, route_stats.not_observed),
-            ];
-            sums.map(|(verdict, sum)| {
-                let help = "Requests on shadow routes, by the action that enforce mode would have taken";
-                Sample::counter("oncegate_shadow_verdicts", help, sum as f64)
-                    .with_label("route", &route)
-                    .with_label("verdict", verdict)
-            })
-        });
-        samples.collect()
-    });
 }

@@ -1,4 +1,4 @@
-//! `oncegate report`: summarizes shadow mode results from a running instance or from JSON logs.
+//! `oncegate report`: prints what each route guarantees, from a running instance or from JSON logs.
 
 use std::{
     cmp::Reverse,
@@ -16,21 +16,25 @@ use super::{
     Exit,
     admin_client::AdminArgs,
     error::CliError,
-    output::{self, Format, pluralize},
+    output::{self, Format},
 };
 use crate::{
-    admin::api_types::ShadowCounts,
     idempotency::{
         RouteName,
+        policy::Mode,
         shadow::{LOG_TARGET, ShadowStats, UnmatchedPaths},
     },
+    routes::report::{Finding, Report, Requests, RouteReport, SUSPECTED_LOG_TARGET, requests},
 };
 
-/// Summarize the results of shadow mode
+/// Show what each route guarantees, and its problems
 ///
-/// For each shadow route, shows how many requests would have been executed, replayed, blocked or rejected, and how the
-/// API responded to duplicates. By default, fetches one instance's counts since startup from its admin API. Use --log
-/// to cover several instances or restarts. With `log.path = true`, also lists the busiest paths that matched no route.
+/// For each route, shows how many requests had a key, what happens after a lost response, and the problems found in
+/// real traffic, each with a remedy. For a shadow route, also shows what enforcing it would have done. With
+/// `log.path = true`, lists the busiest paths that matched no route.
+///
+/// By default, asks one instance about the time since its startup. Use --log to add up shadow results and suspected
+/// duplicates over several instances or restarts.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
@@ -44,49 +48,44 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAME")]
     route: Option<String>,
 
+    /// Exit with 1 if a route has a problem
+    #[arg(long)]
+    check: bool,
+
     /// Output format
     #[arg(long, value_enum, default_value = "text")]
     format: Format,
 }
 
-/// Shadow mode counts per route, and the period they cover as RFC 3339 timestamps.
-#[derive(Debug, Default, PartialEq, Eq, serde::Serialize)]
-struct Report {
-    since: Option<String>,
-    until: Option<String>,
-    routes: BTreeMap<String, ShadowStats>,
-    unmatched: BTreeMap<String, u64>,
-}
-
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let mut report = if args.log.is_empty() {
-        let ShadowCounts { since, routes, unmatched } = args.connection.client()?.get("/shadow")?;
-        Report { since: Some(since), until: None, routes, unmatched }
-    } else {
-        read_logs(&args.log)?
-    };
+    let mut report: Report =
+        if args.log.is_empty() { args.connection.client()?.get("/report")? } else { read_logs(&args.log)? };
     if let Some(only) = &args.route {
-        report.routes.retain(|route, _| route == only);
+        report.routes.retain(|route| route.name == *only);
+        // A mistyped name must not pass the check.
+        if report.routes.is_empty() {
+            return Err(CliError::failed(format!("the report has no route `{only}`; omit --route to see all")));
+        }
     }
-    Ok(output::print(&match args.format {
+    let printed = output::print(&match args.format {
         Format::Text => render(&report),
         Format::Json => format!("{:#}\n", json!(report)),
-    }))
+    });
+    let has_failed = args.check && report.routes.iter().any(|route| !route.problems.is_empty());
+    Ok(if has_failed { Exit::Failed } else { printed })
 }
 
 fn render(report: &Report) -> String {
-    let mut text = String::new();
-    let since = report.since.as_deref().unwrap_or("-");
-    let _ = match &report.until {
-        Some(until) => writeln!(text, "Routes in mode \"shadow\", {since} to {until}"),
-        None => writeln!(text, "Routes in mode \"shadow\", since {since}"),
+    let mut text = match (&report.since, &report.until) {
+        (Some(since), Some(until)) => format!("Routes in the logs, {since} to {until}\n"),
+        (Some(since), None) => format!("Routes of this instance, since {since}\n"),
+        (None, _) => "No results: the logs have no request on a route in mode \"shadow\".\n".to_owned(),
     };
-    if report.routes.is_empty() {
-        text.push_str("\nNo results: no requests matched a route in mode \"shadow\".\n");
+    for route in &report.routes {
+        let _ = write!(text, "\n{}", route_text(route));
     }
-    for (route, stats) in &report.routes {
-        let _ = writeln!(text, "\n{}", route_lines(route, stats).join("\n"));
-    }
+    text.push('\n');
+    text.extend(report.notes.iter().map(|note| finding_text("", "note", note)));
     if !report.unmatched.is_empty() {
         text.push_str("\nBusiest paths that matched no route\n");
     }
@@ -99,12 +98,27 @@ fn render(report: &Report) -> String {
     text
 }
 
-fn route_lines(route: &str, stats: &ShadowStats) -> Vec<String> {
-    let total = stats.observed();
-    let route: String = route.chars().filter(|c| !c.is_control()).collect();
-    let requests = |count| pluralize(count, "request");
-    let missing_note = if stats.would_reject.contains_key("key-missing") { " or missing a required key" } else { "" };
-    let mut lines = vec![format!("{route}: {} with a key{missing_note}", requests(total))];
+fn route_text(route: &RouteReport) -> String {
+    let mut text = format!("{} ({})", route.name, route.mode).replace(char::is_control, "");
+    if let Some(Requests { with_key, without_key }) = route.requests {
+        let _ = write!(text, ": {} with a key", requests(with_key));
+        text.extend(without_key.map(|count| format!(", {count} without")));
+    }
+    text.push('\n');
+    text.extend(route.shadow.iter().flat_map(shadow_lines).map(|line| line + "\n"));
+    text.extend(route.lost_response.iter().map(|finding| finding_text("  ", "after a lost response", finding)));
+    text.extend(route.problems.iter().map(|problem| finding_text("  ", "problem", problem)));
+    text.extend(route.notes.iter().map(|note| finding_text("  ", "note", note)));
+    text
+}
+
+fn finding_text(indent: &str, label: &str, Finding { message, remedy, .. }: &Finding) -> String {
+    let remedy = remedy.as_ref().map(|remedy| format!("{indent}  {remedy}\n"));
+    format!("{indent}{label}: {message}\n{}", remedy.unwrap_or_default())
+}
+
+fn shadow_lines(stats: &ShadowStats) -> Vec<String> {
+    let (total, mut lines) = (stats.observed(), Vec::new());
     let mut row = |count: u64, description: &str| {
         if count > 0 {
             lines.push(format!("  {count:>10}  {:5.1} %  {description}", count as f64 * 100.0 / total as f64));
@@ -123,12 +137,10 @@ fn route_lines(route: &str, stats: &ShadowStats) -> Vec<String> {
         let causes = "store slow or unavailable, or too many concurrent requests";
         lines.push(format!("  {} could not be evaluated ({causes})", requests(stats.not_observed)));
     }
-    lines.push(match stats.total_duplicates() {
-        0 => "  no duplicate reached the API".to_owned(),
-        count => {
-            format!("  duplicates that reached the API: {count}, grouped by original outcome and duplicate's status")
-        }
-    });
+    if let count @ 1.. = stats.total_duplicates() {
+        let grouping = "grouped by original outcome and duplicate's status";
+        lines.push(format!("  duplicates that reached the API: {count}, {grouping}"));
+    }
     for (pair, count) in &stats.duplicates {
         let remark = if is_probable_double_execution(pair) { "   probably executed twice" } else { "" };
         lines.push(format!("  {count:>10}  {pair}{remark}"));
@@ -166,6 +178,8 @@ struct Line<'a> {
     timestamp: &'a str,
     #[serde(borrow)]
     route: std::borrow::Cow<'a, str>,
+    /// For a suspected duplicate, the mode of its route.
+    mode: &'a str,
     verdict: &'a str,
     #[serde(borrow)]
     reason: std::borrow::Cow<'a, str>,
@@ -177,17 +191,27 @@ struct Line<'a> {
     path: Option<String>,
 }
 
+/// What the logs read so far have shown.
+#[derive(Default)]
+struct LogTotals {
+    /// The first and last timestamp of the lines that were counted.
+    period: Option<(String, String)>,
+    /// By route name and mode: the shadow results, and the number of warnings about suspected duplicates.
+    routes: BTreeMap<(String, String), (Option<ShadowStats>, u64)>,
+    unmatched: UnmatchedPaths,
+}
+
 /// Returns the combined report for `files`.
 ///
 /// Ignores unrelated and truncated lines, and prefixes added by `docker compose logs` or `journalctl`.
 fn read_logs(files: &[PathBuf]) -> Result<Report, CliError> {
-    let (mut report, mut unmatched) = (Report::default(), UnmatchedPaths::default());
+    let mut totals = LogTotals::default();
     let mut has_oncegate_lines = false;
     for file in files {
         let result = if file.as_os_str() == "-" {
-            add_log(io::stdin().lock(), &mut report, &mut unmatched)
+            totals.add_log(io::stdin().lock())
         } else {
-            File::open(file).and_then(|file| add_log(BufReader::new(file), &mut report, &mut unmatched))
+            File::open(file).and_then(|file| totals.add_log(BufReader::new(file)))
         };
         has_oncegate_lines |=
             result.map_err(|error| CliError::failed(format!("cannot read {}: {error}", file.display())))?;
@@ -198,47 +222,65 @@ fn read_logs(files: &[PathBuf]) -> Result<Report, CliError> {
             "the input contains no oncegate log lines in JSON format\n  hint: {hint}"
         )));
     }
-    Ok(Report { unmatched: unmatched.busiest(), ..report })
+    Ok(totals.into_report())
 }
 
-/// Adds the shadow events in `log` to `report`, and its unmatched requests to `unmatched`. Returns whether any line
-/// came from oncegate.
-fn add_log(mut log: impl BufRead, report: &mut Report, unmatched: &mut UnmatchedPaths) -> io::Result<bool> {
-    let mut line = Vec::new();
-    let mut has_oncegate_lines = false;
-    loop {
-        line.clear();
-        if log.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? == 0 {
-            return Ok(has_oncegate_lines);
-        }
-        let Some(json) = line.iter().position(|&byte| byte == b'{').map(|start| &line[start..]) else { continue };
-        // After the first oncegate line, save time by parsing only lines that may be counted: shadow events, and
-        // requests that matched no route, which are logged with the route name `RouteName::DEFAULTS`.
-        let contains = |text: &str| memchr::memmem::find(json, text.as_bytes()).is_some();
-        if has_oncegate_lines && !contains(LOG_TARGET) && !contains(RouteName::DEFAULTS) {
-            continue;
-        }
-        let Ok(parsed) = serde_json::from_slice::<Line<'_>>(json) else { continue };
-        has_oncegate_lines |= parsed.target.starts_with(concat!(env!("CARGO_CRATE_NAME"), "::"));
-        if parsed.target == LOG_TARGET {
-            add_shadow_event(&parsed, report);
-        } else if let (Some(path), RouteName::DEFAULTS) = (&parsed.path, &*parsed.route) {
-            unmatched.add(parsed.method, path);
+impl LogTotals {
+    /// Counts the lines of `log`. Returns whether any came from oncegate.
+    fn add_log(&mut self, mut log: impl BufRead) -> io::Result<bool> {
+        let mut line = Vec::new();
+        let mut has_oncegate_lines = false;
+        loop {
+            line.clear();
+            if log.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? == 0 {
+                return Ok(has_oncegate_lines);
+            }
+            let Some(json) = line.iter().position(|&byte| byte == b'{').map(|start| &line[start..]) else { continue };
+            // After the first oncegate line, save time by parsing only lines that may be counted. Requests that matched
+            // no route are logged with the route name `RouteName::DEFAULTS`.
+            let contains = |text: &str| memchr::memmem::find(json, text.as_bytes()).is_some();
+            if has_oncegate_lines && ![LOG_TARGET, SUSPECTED_LOG_TARGET, RouteName::DEFAULTS].into_iter().any(contains)
+            {
+                continue;
+            }
+            let Ok(event) = serde_json::from_slice::<Line<'_>>(json) else { continue };
+            has_oncegate_lines |= event.target.starts_with(concat!(env!("CARGO_CRATE_NAME"), "::"));
+            if event.target == LOG_TARGET {
+                let stats = self.route(&event, Mode::Shadow.as_str()).0.get_or_insert_default();
+                // Unrecognized verdicts, which other oncegate versions may write, are ignored.
+                stats.add(event.verdict, &event.reason, event.first, event.status);
+            } else if event.target == SUSPECTED_LOG_TARGET {
+                self.route(&event, event.mode).1 += 1;
+            } else if let (Some(path), RouteName::DEFAULTS) = (&event.path, &*event.route) {
+                self.unmatched.add(event.method, path);
+            }
         }
     }
-}
 
-fn add_shadow_event(line: &Line<'_>, report: &mut Report) {
-    // Fixed-width UTC timestamps sort correctly as strings.
-    if report.since.as_deref().is_none_or(|since| line.timestamp < since) {
-        report.since = Some(line.timestamp.to_owned());
+    /// Extends the period to `line`, and returns the totals of its route.
+    fn route(&mut self, line: &Line<'_>, mode: &str) -> &mut (Option<ShadowStats>, u64) {
+        let time = line.timestamp.to_owned();
+        let (since, until) = self.period.take().unwrap_or_else(|| (time.clone(), time.clone()));
+        // Fixed-width UTC timestamps sort correctly as strings.
+        self.period = Some((since.min(time.clone()), until.max(time)));
+        self.routes.entry((line.route.to_string(), mode.to_owned())).or_default()
     }
-    if report.until.as_deref().is_none_or(|until| line.timestamp > until) {
-        report.until = Some(line.timestamp.to_owned());
+
+    fn into_report(self) -> Report {
+        let routes = self.routes.into_iter().map(|((name, mode), (shadow, suspected))| {
+            let mut route = RouteReport { name, mode, ..RouteReport::default() };
+            route.add_suspected_duplicates(suspected);
+            if let Some(stats) = shadow {
+                route.add_shadow(stats);
+            }
+            route.requests = route.requests.map(|requests| Requests { without_key: None, ..requests });
+            route
+        });
+        let limits = "logs show only shadow results and some suspected duplicates, so there may be other problems";
+        let notes = vec![Finding::new("coverage", limits).remedy("run `oncegate report` without --log too")];
+        let (since, until) = self.period.unzip();
+        Report { since, until, routes: routes.collect(), notes, unmatched: self.unmatched.busiest() }
     }
-    let stats = report.routes.entry(line.route.to_string()).or_default();
-    // Unrecognized verdicts, which other oncegate versions may write, are ignored.
-    stats.add(line.verdict, &line.reason, line.first, line.status);
 }
 
 #[cfg(test)]
@@ -257,18 +299,18 @@ mod tests {
         r#"{"timestamp":"2026-12-01T10:00:01.000Z","level":"INFO","target":"oncegate::shadow","message":"shadow","route":"pay","verdict":"not_observed","reason":"x"}"#,
     );
 
-    fn from_log() -> Report {
-        let mut report = Report::default();
-        add_log(LOG.as_bytes(), &mut report, &mut Default::default()).unwrap();
-        report
+    fn from_log(log: &str) -> Report {
+        let mut totals = LogTotals::default();
+        assert!(totals.add_log(log.as_bytes()).unwrap());
+        totals.into_report()
     }
 
     #[test]
     fn log_lines_are_aggregated() {
-        let report = from_log();
+        let report = from_log(LOG);
         assert_eq!(report.since.as_deref(), Some("2026-12-01T10:00:01.000Z"));
         assert_eq!(report.until.as_deref(), Some("2026-12-01T10:00:03.000Z"));
-        let stats = &report.routes["pay"];
+        let stats = report.routes[0].shadow.as_ref().unwrap();
         assert_eq!((stats.would_execute, stats.would_replay, stats.not_observed), (1, 1, 1));
         assert_eq!((stats.would_reject["key-reused"], stats.duplicates["201 -> 201"]), (1, 1));
     }
@@ -277,35 +319,41 @@ mod tests {
     fn log_collector_prefixes_are_ignored() {
         for prefix in ["oncegate-1  | ", "Dec 22 02:58:11 host oncegate[12]: "] {
             let log: String = LOG.lines().map(|line| format!("{prefix}{line}\n")).collect();
-            let mut report = Report::default();
-            assert!(add_log(log.as_bytes(), &mut report, &mut Default::default()).unwrap());
-            assert_eq!(report, from_log(), "{prefix}");
+            assert_eq!(from_log(&log), from_log(LOG), "{prefix}");
         }
     }
 
     #[test]
     fn report_flags_probable_double_executions() {
         let expected = "\
-    Routes in mode \"shadow\", 2026-12-01T10:00:01.000Z to 2026-12-01T10:00:03.000Z
+    Routes in the logs, 2026-12-01T10:00:01.000Z to 2026-12-01T10:00:03.000Z
 
-pay: 3 requests with a key
+pay (shadow): 4 requests with a key
            1   33.3 %  would have been executed (first use of the key)
            1   33.3 %  would have been replayed
            1   33.3 %  would have been rejected: key-reused (same key, different request)
   1 request could not be evaluated (store slow or unavailable, or too many concurrent requests)
   duplicates that reached the API: 1, grouped by original outcome and duplicate's status
            1  201 -> 201   probably executed twice
+  problem: 1 request repeated an earlier one and reached the API
+    check the API for duplicates, and set mode = 'enforce' (docs/guides/shadow-rollout.md)
+
+note: logs show only shadow results and some suspected duplicates, so there may be other problems
+  run `oncegate report` without --log too
 ";
-        assert_eq!(render(&from_log()), expected);
+        assert_eq!(render(&from_log(LOG)), expected);
     }
 
     #[test]
-    fn heading_mentions_missing_required_keys() {
-        let mut report = from_log();
-        let stats = report.routes.get_mut("pay").unwrap();
-        stats.would_reject.insert("key-missing".to_owned(), 1);
-        let text = render(&report);
-        assert!(text.contains("pay: 4 requests with a key or missing a required key\n"), "{text}");
+    fn missing_required_key_does_not_count_as_a_key() {
+        let text = render(&from_log(&LOG.replace("key-reused", "key-missing")));
+        assert!(text.contains("pay (shadow): 3 requests with a key\n"), "{text}");
+    }
+
+    #[test]
+    fn retry_with_a_changed_credential_is_a_duplicate_that_reached_the_api() {
+        let report = from_log(&LOG.replace("key-reused", "caller-changed"));
+        assert!(report.routes[0].problems[0].message.starts_with("2 requests repeated"), "{report:?}");
     }
 
     #[test]

@@ -33,7 +33,7 @@ use crate::{
         policy::{FingerprintRules, InFlight, KeyRules, ReplayRules, ScopeSource},
     },
     proxy::{self, ListenAddress},
-    routes::{Matcher, PathTemplate, Route, RouteTable},
+    routes::{Matcher, OwnFields, PathTemplate, Route, RouteTable},
     telemetry::{log, otlp},
     upstream::{self, Target},
 };
@@ -68,6 +68,7 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, env: Env<'_>, report: &mut
         matcher: Matcher::any(),
         policy: defaults_policy,
         index: file.routes.len(),
+        own_fields: OwnFields::default(),
     };
     let routes = resolve_routes(file, report);
     // A request without `Host` is matched against the upstream's authority.
@@ -249,7 +250,14 @@ fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> 
             host: route.selector.host.value.clone(),
             ignore_case: route.selector.ignore_case.value,
         };
-        routes.push(Route { name: RouteName::from(name.value.0.as_str()), matcher, policy, index: routes.len() });
+        let has_own_reference = route.rules.reference.span_if_overridden(&file.defaults.reference).is_some();
+        let has_own_stamp = route.rules.stamp.span_if_overridden(&file.defaults.stamp).is_some();
+        let own_fields = OwnFields {
+            references: policy.reference.iter().filter(|_| has_own_reference).map(ToString::to_string).collect(),
+            stamp: policy.stamp.as_ref().filter(|_| has_own_stamp).map(ToString::to_string),
+        };
+        let name = RouteName::from(name.value.0.as_str());
+        routes.push(Route { name, matcher, policy, index: routes.len(), own_fields });
     }
     (routes.len() == file.routes.len()).then_some(routes)
 }

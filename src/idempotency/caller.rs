@@ -52,6 +52,7 @@ pub struct Caller {
     /// hash in its record.
     tag: CallerTag,
     by_unverified_jwt: bool,
+    is_verified: bool,
     uniqueness: Uniqueness,
 }
 
@@ -153,6 +154,7 @@ impl Caller {
             identity: CallerId(digest(CALLER_ID_DOMAIN)),
             tag: CallerTag(digest(TAG_DOMAIN)),
             by_unverified_jwt: false,
+            is_verified: false,
             uniqueness: Uniqueness::Caller,
         }
     }
@@ -211,6 +213,7 @@ impl Caller {
             identity: CallerId(identity.finish()),
             tag: CallerTag(tag.finish()),
             by_unverified_jwt,
+            is_verified: present.iter().any(|(_, found)| !matches!(found, Credential::Raw(_) | Credential::Signed(..))),
             uniqueness: Uniqueness::Caller,
         }
     }
@@ -234,6 +237,11 @@ impl Caller {
         let mut tag = Digest::new(TAG_DOMAIN);
         tag.part(b"with cookies").part(&self.tag.0).optional(all_cookies(headers).as_deref());
         CallerTag(tag.finish())
+    }
+
+    /// Returns whether a verified JWT, a client certificate or `forward-auth` identified the caller.
+    pub fn is_verified(&self) -> bool {
+        self.is_verified
     }
 
     /// Returns whether the caller was identified by an unverified JWT. The proxy warns about this once per process.

@@ -94,7 +94,7 @@ pub(crate) const NOT_OBSERVED: &str = "not_observed";
 /// Shadow mode counters for one route.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ShadowStats {
+pub(crate) struct ShadowStats {
     /// Requests that would have been executed.
     pub would_execute: u64,
     /// Requests that would have received the stored response.
@@ -120,7 +120,7 @@ impl ShadowStats {
     /// come from the decision's methods of those names, and `status` is the upstream's response status.
     ///
     /// Returns `false` and counts nothing if `decision` is not recognized.
-    pub fn add(&mut self, decision: &str, reason: &str, first_outcome: &str, status: Option<u16>) -> bool {
+    pub(crate) fn add(&mut self, decision: &str, reason: &str, first_outcome: &str, status: Option<u16>) -> bool {
         match decision {
             "would_execute" => self.would_execute += 1,
             "would_replay" => self.would_replay += 1,
@@ -143,12 +143,12 @@ impl ShadowStats {
     }
 
     /// Returns the number of requests that were counted as executed, replayed, blocked or rejected.
-    pub fn observed(&self) -> u64 {
+    pub(crate) fn observed(&self) -> u64 {
         self.would_execute + self.would_replay + self.would_block + self.would_reject.values().sum::<u64>()
     }
 
     /// Returns the number of duplicates that reached the upstream.
-    pub fn total_duplicates(&self) -> u64 {
+    pub(crate) fn total_duplicates(&self) -> u64 {
         self.duplicates.values().sum()
     }
 }
@@ -221,11 +221,11 @@ const MAX_LISTED: usize = 20;
 /// This is the Misra-Gries summary. It is exact up to 1,000 different paths. Beyond that, a count can be too low by a
 /// thousandth of all requests.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct UnmatchedPaths(BTreeMap<String, u64>);
+pub(crate) struct UnmatchedPaths(BTreeMap<String, u64>);
 
 impl UnmatchedPaths {
     /// Counts a request, unless its method is safe (RFC 9110 §9.2.1) and so needs no route. Long values are truncated.
-    pub fn add(&mut self, method: &str, path: &str) {
+    pub(crate) fn add(&mut self, method: &str, path: &str) {
         if method.parse::<http::Method>().is_ok_and(|method| method.is_safe()) {
             return;
         }
@@ -242,7 +242,7 @@ impl UnmatchedPaths {
     }
 
     /// Returns the 20 highest counts.
-    pub fn busiest(&self) -> BTreeMap<String, u64> {
+    pub(crate) fn busiest(&self) -> BTreeMap<String, u64> {
         let mut all: Vec<_> = self.0.iter().collect();
         all.sort_by_key(|(_, count)| Reverse(**count));
         all.into_iter().take(MAX_LISTED).map(|(request, count)| (request.clone(), *count)).collect()

@@ -36,6 +36,7 @@ use super::{
     operation::Operation,
     probe,
     response::{self, IdempotencyStatus, Reply},
+    suspected_duplicates::RequestHash,
 };
 use crate::{
     failpoint::{self, Point},
@@ -94,6 +95,7 @@ pub(super) async fn execute(
         wants_trailers: operation.wants_trailers(),
         inbound: Arc::clone(&context.inbound),
         body_hash: operation.body_hash.clone(),
+        request_hash: operation.request_hash,
         probe_check: probe::check::prepare(operation, guard.claim()),
     };
     let (sender, receiver) = oneshot::channel();
@@ -125,6 +127,7 @@ struct Execution {
     wants_trailers: bool,
     inbound: Arc<InboundHead>,
     body_hash: Option<HeaderValue>,
+    request_hash: Option<RequestHash>,
     /// Starts a check of the route's probe, if one is due.
     probe_check: Option<oneshot::Sender<Sample>>,
 }
@@ -156,6 +159,9 @@ impl Execution {
         let is_omitted = limits::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement);
         if is_omitted {
             self.proxy.metrics.record_limit_reached(metrics::Limit::StoredResponse);
+        }
+        if let Some(request) = self.request_hash {
+            self.proxy.recent_executions.record(&self.config, &self.route, request, guard.claim(), &settlement);
         }
         let started = Instant::now();
         let status = guard.settle(settlement, result.reservation()).await;

@@ -11,7 +11,8 @@ use super::{
     body::{self, Upload},
     claim,
     context::{RequestContext, request_head},
-    response,
+    report, response,
+    suspected_duplicates::RequestHash,
 };
 use crate::{
     idempotency::{
@@ -37,6 +38,8 @@ pub(super) struct Operation<'a> {
     pub(super) body_hash: Option<HeaderValue>,
     /// How to add the stamp, if the route has one and this request can carry it.
     pub(super) insertion: Option<Insertion>,
+    /// Set if the execution is compared with those of other callers.
+    pub(super) request_hash: Option<RequestHash>,
 }
 
 impl<'a> Operation<'a> {
@@ -79,7 +82,8 @@ impl<'a> Operation<'a> {
         };
         let ignores_body = policy.fingerprint.body == BodyFormat::None;
         let body_hash = if ignores_body { Box::pin(ignored_body_hash(context, &body)).await } else { None };
-        Ok(Self { context, route, key, claim_request, body, body_hash, insertion })
+        let request_hash = proxy.recent_executions.hash(route, caller, key, claim_request.fingerprint);
+        Ok(Self { context, route, key, claim_request, body, body_hash, insertion, request_hash })
     }
 
     /// Returns whether the client accepts response trailers.
@@ -123,6 +127,7 @@ async fn collect_details(
         let read = move || reference::collect(&route.policy.reference, &request_head(&inbound), &body, &key);
         blocking::run_for_body(length, read).await.unwrap_or_default()
     };
+    report::count_fields(&context.config, route, &references, stamp.is_some());
     references.extend(route.policy.keep_path.then(|| reference::kept_path(context.inbound.parts.uri.path())));
     let method = &context.inbound.parts.method;
     Arc::new(RequestDetails {

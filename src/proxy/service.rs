@@ -19,6 +19,7 @@ use super::{
     operation, passthrough,
     problem::Problem,
     protect::protect,
+    report,
     response::{IdempotencyStatus, Reply, add_idempotency_headers},
     shadow,
     validate::{self, ProtocolError},
@@ -101,6 +102,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     // Reject a request whose method override header would bypass `key.required`.
     let admission = config.routes.check_method_override(&request_head(&context.inbound), admission);
     let is_enforced = is_enforced || matches!(admission, Admission::Reject(_));
+    report::count_key(&context, &route, &admission);
 
     // The protected and shadow futures are boxed, so that passthrough requests do not reserve memory for them.
     let result = match admission {
@@ -115,7 +117,6 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
             return Box::pin(shadow::forward(&mut context, route, None, upload, upgrade, access)).await;
         }
         Admission::Bypass(reason) => {
-            shadow::count_unkeyed(&context, &route, reason);
             count_ignored_key(&context, &route, reason);
             let upload = buffered.map_or_else(|| upload.boxed_unsync(), body::full);
             let (response, _) = passthrough::forward(&mut context, upload, upgrade, access).await;

@@ -26,16 +26,15 @@ use super::{
     identify::{self, Identified, from_request, with_forward_auth},
     key_forwarding, limits,
     passthrough::{self, ForwardOutcome},
+    suspected_duplicates::RequestHash,
 };
 use crate::{
     BoxError,
     idempotency::{
-        Admission, BypassReason, Caller, Claim, ClaimRequest, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection,
-        Settlement,
+        Admission, Caller, Claim, ClaimRequest, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection, Settlement,
         acquire::Event,
         caller::VerifiedIdentity,
         decide,
-        policy::Mode,
         record::UnknownReason,
         shadow::{self, BodyHasher, ShadowDecision},
     },
@@ -54,7 +53,7 @@ const STORE_ATTEMPTS: u32 = 3;
 
 /// The state shared by all shadow-mode requests.
 pub(super) struct ShadowState {
-    pub(super) report: Arc<ShadowRegistry>,
+    pub(super) report: ShadowRegistry,
     permits: Arc<Semaphore>,
     /// The memory budget for bodies that must be buffered to compute their fingerprint. It is separate from the main
     /// budget so that enforcing routes are unaffected.
@@ -62,9 +61,9 @@ pub(super) struct ShadowState {
 }
 
 impl ShadowState {
-    pub(super) fn new(report: Arc<ShadowRegistry>, body_memory: u64) -> Self {
+    pub(super) fn new(body_memory: u64) -> Self {
         Self {
-            report,
+            report: ShadowRegistry::default(),
             permits: Arc::new(Semaphore::new(MAX_OBSERVED_REQUESTS)),
             memory: MemoryBudget::new(body_memory / MEMORY_DIVISOR),
         }
@@ -72,13 +71,6 @@ impl ShadowState {
 
     pub(super) fn resize(&self, body_memory: u64) {
         self.memory.resize(body_memory / MEMORY_DIVISOR);
-    }
-}
-
-/// Counts a request without a key on a shadow route.
-pub(super) fn count_unkeyed(context: &RequestContext, route: &Route, reason: BypassReason) {
-    if route.policy.mode == Mode::Shadow && reason == BypassReason::NoKey {
-        context.proxy.shadow.report.record_without_key(&route.name);
     }
 }
 
@@ -220,8 +212,8 @@ impl Observer {
             Ok((pending, observed_body)) => self.build_claim(pending, observed_body.await.ok()).await,
             Err(rejection) => Err(NoClaim::Rejected(rejection)),
         };
-        let claim = match claim {
-            Ok(claim) => claim,
+        let (claim, request_hash) = match claim {
+            Ok(built) => built,
             Err(NoClaim::Rejected(rejection)) => {
                 let status = forwarded.await.unwrap_or(Forwarded::CANCELLED).status;
                 return self.report_prediction(None, &ShadowDecision::Reject(rejection.label()), status);
@@ -235,6 +227,10 @@ impl Observer {
             return self.report_skipped("the store is unavailable or is not accepting new keys");
         };
         let Forwarded { status, settlement } = forwarded.await.unwrap_or(Forwarded::CANCELLED);
+        // Any other prediction is already reported as a duplicate or a rejection.
+        if let (Some(request), ShadowDecision::Execute) = (request_hash, &prediction) {
+            self.proxy.recent_executions.record(&self.config, &self.route, request, &claim, &settlement);
+        }
         if owns_claim {
             self.store_outcome(&claim, settlement).await;
         }
@@ -255,7 +251,7 @@ impl Observer {
         &self,
         pending: PendingRequest,
         observed_body: Option<ObservedBody>,
-    ) -> Result<Claim, NoClaim> {
+    ) -> Result<(Claim, Option<RequestHash>), NoClaim> {
         // If the upload failed or the upstream stopped reading it, there is no fingerprint.
         let observed_body = observed_body.ok_or(NoClaim::Skipped("the request body was not read to its end"))?;
         let (policy, mut key) = (&self.route.policy, pending.key);
@@ -302,7 +298,8 @@ impl Observer {
         };
         let request = shadow::claim_request(claim_request, policy, self.config.upstream.settings().max_execution);
         let taken_over_record = None;
-        Ok(request.keyed(&self.proxy.hash_key).to_claim(claim::random_token(), taken_over_record))
+        let claim = request.keyed(&self.proxy.hash_key).to_claim(claim::random_token(), taken_over_record);
+        Ok((claim, self.proxy.recent_executions.hash(&self.route, &caller, &key, fingerprint)))
     }
 
     /// Claims the shadow record. Returns the prediction and whether the claim succeeded, or `None` if every attempt

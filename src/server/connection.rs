@@ -24,6 +24,7 @@ use super::{
 use crate::{
     proxy::{Settings, body::SEND_BUFFER_BYTES},
     runtime::shutdown::Phase,
+    telemetry::LogLimiter,
 };
 
 type Io = ActivityIo<Transport>;
@@ -64,10 +65,15 @@ pub(super) async fn serve_http1(
             () = server.drained.cancelled() => return,
         }
     };
+    if let StopReason::Closed(Err(error)) = &reason
+        && error.is_parse()
+    {
+        report_unparsable(server, &client, error);
+    }
     if activity.is_close_delimited() {
         // `request::handle` has set the socket to close with a TCP reset, so that a truncated body does not appear
         // complete. Keep that setting after an error, or if a write is still waiting for the client to read.
-        if matches!(reason, StopReason::Closed { cleanly: false }) || activity.is_blocked() {
+        if matches!(reason, StopReason::Closed(Err(_))) || activity.is_blocked() {
             tracing::debug!("reset a client connection because its response was incomplete");
             return;
         }
@@ -77,7 +83,7 @@ pub(super) async fn serve_http1(
         StopReason::TimedOut => tracing::debug!("closed a client connection after a timeout"),
         // Unless HTTP has ended (by EOF from the client or an upgrade), the client may still be sending. Closing now
         // would cause a TCP reset, which could destroy the response.
-        StopReason::Closed { .. }
+        StopReason::Closed(_)
             if !activity.has_http_ended() && (activity.has_partial_request() || client.socket.has_unread_input()) =>
         {
             // Boxed to keep this rare path out of the connection future.
@@ -88,7 +94,20 @@ pub(super) async fn serve_http1(
                 () = server.proxy.shutdown.reached(Phase::GraceExpired) => {}
             }
         }
-        StopReason::Closed { .. } | StopReason::Idle => {}
+        StopReason::Closed(_) | StopReason::Idle => {}
+    }
+}
+
+/// Counts and logs a request that hyper has rejected, and that therefore has no line in the access log.
+fn report_unparsable(server: &Server, client: &Client, error: &hyper::Error) {
+    static WARNINGS: LogLimiter<60, (), 10> = LogLimiter::new();
+    server.proxy.metrics.unparsable_requests.inc();
+    if WARNINGS.allow() {
+        // hyper's message is fixed text, which quotes nothing from the request.
+        tracing::warn!(
+            client = client.peer.map(tracing::field::display), cause = %error,
+            "rejected a request that cannot be parsed; see docs/reference/http.md#unparsable-requests"
+        );
     }
 }
 

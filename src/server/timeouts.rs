@@ -396,10 +396,8 @@ impl<C> TimedConnection<C> {
 /// Why a [`TimedConnection`] completed.
 #[derive(Debug)]
 pub(super) enum StopReason {
-    /// The connection ended. `cleanly` is true if all output was sent.
-    Closed {
-        cleanly: bool,
-    },
+    /// The connection ended. Without an error, all output was sent.
+    Closed(hyper::Result<()>),
     TimedOut,
     /// The connection is still open, but has been idle long enough to free its buffers.
     Idle,
@@ -410,7 +408,7 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<StopReason> {
         if let Poll::Ready(result) = self.connection.as_mut().poll(cx) {
-            return Poll::Ready(StopReason::Closed { cleanly: result.is_ok() });
+            return Poll::Ready(StopReason::Closed(result));
         }
         // Check deadlines after the poll above, which updates `activity`. The timer is reset only when it fires or the
         // deadline moves earlier, so most requests never touch it.

@@ -7,6 +7,7 @@ mod label_values;
 mod process;
 mod route;
 mod series;
+mod tally;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -45,6 +46,8 @@ pub struct Metrics {
     upstream_failures: PerLabel<UpstreamPhase, Counter>,
     limits_reached: PerLabel<Limit, Counter>,
     ignored_keys: [Counter; METHODS.len()],
+    /// Requests that hyper rejected before they reached the proxy.
+    pub(crate) unparsable_requests: Counter,
     certificate_expiry: Family<Labels, Gauge>,
     pending_writes: Gauge,
     reload_successful: Gauge,
@@ -82,6 +85,11 @@ impl Metrics {
             upstream_failures: PerLabel::new(|phase| series(&failures, &[("upstream", "default"), ("phase", phase)])),
             limits_reached: PerLabel::new(|limit| series(&limits, &[("limit", limit)])),
             ignored_keys: METHODS.map(|method| series(&ignored_keys, &[("method", method)])),
+            unparsable_requests: register(
+                &mut registry,
+                "oncegate_unparsable_requests",
+                "HTTP/1 requests that were rejected because they could not be parsed",
+            ),
             certificate_expiry: register(
                 &mut registry,
                 "oncegate_tls_certificate_expiry_timestamp_seconds",

@@ -1,4 +1,4 @@
-//! Per-route counts of shadow mode results, updated by the proxy and served by the admin API.
+//! Per-route counts of shadow mode results, for the report and the metrics.
 //!
 //! Results are also logged with target [`LOG_TARGET`], so that `oncegate report` can add up the results of several
 //! instances and across restarts.
@@ -8,30 +8,23 @@ use std::collections::BTreeMap;
 use http::StatusCode;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::timestamp;
+use super::metrics::Sample;
 use crate::idempotency::{
-    RecordId, RouteName, WallMillis,
+    RecordId, RouteName,
     shadow::{LOG_TARGET, NOT_OBSERVED, ShadowDecision, ShadowStats, UnmatchedPaths},
 };
 
 /// This instance's shadow mode counts since startup.
-#[derive(Debug)]
-pub struct ShadowRegistry {
-    since: WallMillis,
+#[derive(Debug, Default)]
+pub(crate) struct ShadowRegistry {
     routes: Mutex<BTreeMap<String, ShadowStats>>,
     unmatched: Mutex<UnmatchedPaths>,
-}
-
-impl Default for ShadowRegistry {
-    fn default() -> Self {
-        Self { since: timestamp::now(), routes: Mutex::default(), unmatched: Mutex::default() }
-    }
 }
 
 impl ShadowRegistry {
     /// Counts and logs how enforce mode would have handled one request. `status` is `None` if the upstream did not
     /// respond.
-    pub fn record_verdict(
+    pub(crate) fn record_verdict(
         &self,
         route: &RouteName,
         record_id: Option<&RecordId>,
@@ -49,23 +42,38 @@ impl ShadowRegistry {
     }
 
     /// Counts a request without a key on a route where the key is optional.
-    pub fn record_without_key(&self, route: &RouteName) {
+    pub(crate) fn record_without_key(&self, route: &RouteName) {
         self.update(route, |stats| stats.without_key += 1);
     }
 
     /// Counts and logs a request that shadow mode could not evaluate.
-    pub fn record_not_observed(&self, route: &RouteName, reason: &str) {
+    pub(crate) fn record_not_observed(&self, route: &RouteName, reason: &str) {
         self.update(route, |stats| stats.not_observed += 1);
         tracing::info!(target: LOG_TARGET, %route, verdict = NOT_OBSERVED, reason, "shadow");
     }
 
-    /// Returns the time at which counting started and the counts per route.
-    pub fn snapshot(&self) -> (WallMillis, BTreeMap<String, ShadowStats>) {
-        (self.since, self.routes.lock().clone())
+    /// Returns the counts of one route.
+    pub(crate) fn stats(&self, route: &str) -> ShadowStats {
+        self.routes.lock().get(route).cloned().unwrap_or_default()
+    }
+
+    /// Returns the counts of one route as metrics.
+    pub(crate) fn samples(&self, route: &str) -> [Sample; 5] {
+        let stats = self.stats(route);
+        let sums = [
+            ("would_execute", stats.would_execute),
+            ("would_replay", stats.would_replay),
+            ("would_block", stats.would_block),
+            ("would_reject", stats.would_reject.values().sum()),
+            (NOT_OBSERVED, stats.not_observed),
+        ];
+        let help = "Requests on shadow routes, by the action that enforce mode would have taken";
+        let sample = |sum| Sample::counter("oncegate_shadow_verdicts", help, sum as f64).with_label("route", route);
+        sums.map(|(verdict, sum)| sample(sum).with_label("verdict", verdict))
     }
 
     /// Locks the counts of requests that matched no route.
-    pub fn unmatched(&self) -> MutexGuard<'_, UnmatchedPaths> {
+    pub(crate) fn unmatched(&self) -> MutexGuard<'_, UnmatchedPaths> {
         self.unmatched.lock()
     }
 

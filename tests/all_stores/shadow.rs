@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::support::{
     backend::{Backend, each_store},
     client::Req,
-    proxy::{ADMIN_TOKEN, Proxy, run_cli},
+    proxy::{ADMIN_TOKEN, Proxy},
     upstream::Upstream,
 };
 
@@ -19,9 +19,10 @@ fn admin_json(proxy: &Proxy, path: &str) -> Value {
     Req::get(path).auth(ADMIN_TOKEN).send(proxy.admin()).json()
 }
 
-/// Returns the `GET /shadow` counters of the `pay` route.
+/// Returns the shadow counters of the `pay` route.
 pub(crate) fn shadow_stats(proxy: &Proxy) -> Value {
-    admin_json(proxy, "/shadow")["routes"]["pay"].clone()
+    let report = admin_json(proxy, "/report");
+    report["routes"].as_array().unwrap().iter().find(|route| route["name"] == "pay").unwrap()["shadow"].clone()
 }
 
 /// Sends `request`, waits until it is counted, and returns the status and the updated counters.
@@ -45,8 +46,7 @@ pub(crate) fn send_and_count(proxy: &Proxy, request: &Req) -> (u16, Value) {
 }
 
 pub(crate) fn report(proxy: &Proxy, args: &[&str]) -> String {
-    let address = proxy.admin_address();
-    let output = run_cli(&[&["report", "--admin", &address, "--token", ADMIN_TOKEN], args].concat());
+    let output = proxy.report(args);
     assert_eq!(output.code, 0, "{output:?}");
     output.stdout
 }
@@ -76,9 +76,9 @@ fn retries(backend: &Backend) {
     assert_eq!(admin_json(&proxy, "/records")["records"], serde_json::json!([]));
 
     let text = report(&proxy, &[]);
-    assert!(text.contains("pay: 6 requests with a key"), "{text}");
+    assert!(text.contains("pay (shadow): 6 requests with a key"), "{text}");
     assert!(text.contains("duplicates that reached the API: 2"), "{text}");
     assert!(text.contains("201 -> 201   probably executed twice"), "{text}");
     let json: Value = serde_json::from_str(&report(&proxy, &["--format", "json"])).unwrap();
-    assert_eq!(json["routes"]["pay"], stats);
+    assert_eq!(json["routes"][0]["shadow"], stats);
 }

@@ -67,14 +67,15 @@ fn browser_works_behind_a_tls_load_balancer_with_two_instances() {
     instances[0].stop();
     create_issue("one instance stopped");
     proxy.wait_event("skipping an unreachable upstream address");
+    proxy.expect_no_problem();
 }
 
 #[test]
 fn resent_form_creates_one_issue() {
     let redmine = Redmine::start();
     let start = |route: &str| ProxyBuilder::new(&redmine.url()).route(route).start();
-    let (global, per_caller) = (start(&route()), start(&route().replace("\"global\"", "\"caller\"")));
-    let [global, per_caller] = [&global, &per_caller].map(|proxy| format!("http://{}", proxy.address().tcp()));
+    let proxies = [start(&route()), start(&route().replace("\"global\"", "\"caller\""))];
+    let [global, per_caller] = proxies.each_ref().map(|proxy| format!("http://{}", proxy.address().tcp()));
 
     // The number of resends depends on how many idle connections Chromium has. One submission and one reload make two.
     let (report, issues) = browse(&redmine, "resend", &redmine.url(), "without oncegate");
@@ -89,4 +90,5 @@ fn resent_form_creates_one_issue() {
         assert!(report["posts"].as_u64().unwrap() > 2, "{report}");
         assert_eq!((issues, &report["shows"]), (expected, &shows.into()), "{subject}");
     }
+    proxies[0].expect_no_problem();
 }

@@ -97,6 +97,13 @@ impl<A: App> Deployment<A> {
         Self { faults, relay, address, _port: port }
     }
 
+    /// Asserts that oncegate, if it is deployed, has found nothing wrong with the setup.
+    fn expect_no_problem(&self) {
+        if let Some(proxy) = &*self.faults.proxy.lock().unwrap() {
+            proxy.expect_no_problem();
+        }
+    }
+
     /// Runs one client for each operation, and returns the body of its 201, or `None` if it gave up after `patience`.
     fn run(
         &self,
@@ -174,6 +181,7 @@ fn create_issues(name: &str, route: Option<&str>) -> usize {
     let old = redmine.issues();
     let deployment = Deployment::start(redmine, route);
     let results = deployment.run(name, GIVE_UP_AFTER, create, |number| new_issue(0, &format!("other {number}")));
+    deployment.expect_no_problem();
     let mut issues = deployment.faults.app.issues();
     issues.retain(|id, subject| !old.contains_key(id) && !subject.starts_with("other"));
     for (number, result) in results.iter().enumerate() {
@@ -222,6 +230,7 @@ fn every_identical_transfer_is_made_exactly_once() {
     let route = format!("{BANK_ROUTE}probe.path = '/transfers?reference={{stamp}}'\nprobe.settle = '20s'");
     let deployment = Deployment::start(Bank::start(), Some(&route));
     assert_eq!(make_transfers("Django with oncegate", &deployment, GIVE_UP_AFTER), (OPERATIONS, OPERATIONS));
+    deployment.expect_no_problem();
 }
 
 #[test]
@@ -240,6 +249,7 @@ fn search_that_lags_and_loses_writes_is_reported_and_causes_no_duplicate() {
         let deployment = Deployment::start(Bank::start(), Some(&route));
         new_transfer("bob").key("first").send(&deployment.address).expect(201, "", "executed");
         deployment.faults.proxy.lock().unwrap().as_ref().unwrap().wait_log_text("probe missed an operation");
+        assert_eq!(deployment.faults.proxy.lock().unwrap().as_ref().unwrap().report(&["--check"]).code, 1);
         let name = format!("lagging search, settle = {settle:?}");
         let (rows, finished) = make_transfers(&name, &deployment, Duration::from_secs(45));
         // Some operations were committed and never indexed, so a probe that was trusted would have repeated them.

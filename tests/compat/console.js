@@ -163,6 +163,11 @@ const scenarios = {
     }
     await waitForText(page, /Executed9Replayed3Rejected2Unknown1/);
     await page.locator(".timeline rect.replayed").first().waitFor();
+    await waitForText(page, "an operator decides");
+    // The same payment, under a refreshed token.
+    const headers = { Authorization: "Bearer refreshed", "Idempotency-Key": "a" };
+    await fetch(`http://127.0.0.1:${argument}/pay`, { method: "POST", headers });
+    await page.locator("#guarantees .error", { hasText: "at least 1 request executed again" }).waitFor();
     const shadowCells = await page.locator("#shadow-rows td").allTextContents();
     assert.deepEqual(shadowCells, ["create-refund", "0", "0", "0", "0", "1", "0", "0"]);
     const routeCells = await page.locator("#route-rows td:nth-child(-n+2)").allTextContents();

@@ -145,7 +145,7 @@ fn overview_shows_traffic_and_shadow_findings() {
 
     browse("overview", &proxy, &proxy.port().to_string());
 
-    assert_eq!(upstream.executions_total(), 10);
+    assert_eq!(upstream.executions_total(), 11);
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod probe_search;
 mod probe_time;
 mod record_identity;
 mod replay;
+mod report;
 mod route_isolation;
 mod shadow;
 mod slow_responses;

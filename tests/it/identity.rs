@@ -10,4 +10,5 @@ mod jwt;
 mod query_scope;
 mod replay_authorization;
 mod scope;
+mod suspected_duplicates;
 mod trusted_header;

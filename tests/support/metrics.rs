@@ -24,6 +24,12 @@ impl Scrape {
         *self.0.get(series).unwrap_or_else(|| panic!("there is no {series} in {:#?}", self.0))
     }
 
+    /// Returns the sum of a metric over all its labels. Panics if it has no series.
+    pub fn sum(&self, name: &str) -> f64 {
+        let series = self.0.iter().filter(|(series, _)| series.split('{').next() == Some(name));
+        series.map(|(_, value)| *value).reduce(|sum, value| sum + value).unwrap_or_else(|| panic!("no metric {name}"))
+    }
+
     /// Returns the non-zero request counts of `route` by outcome.
     pub fn requests(&self, route: &str) -> BTreeMap<String, f64> {
         let prefix = format!("oncegate_requests_total{{route=\"{route}\",mode=\"enforce\",outcome=\"");

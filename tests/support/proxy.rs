@@ -323,6 +323,19 @@ impl Proxy {
         Req::get(path).send(&self.admin)
     }
 
+    /// Runs `oncegate report` on this instance.
+    pub fn report(&self, args: &[&str]) -> CliOutput {
+        run_cli(&[&["report", "--admin", &self.admin_address(), "--token", ADMIN_TOKEN], args].concat())
+    }
+
+    /// Asserts that `oncegate report --check` passes, and that no route has a suspected duplicate.
+    #[track_caller]
+    pub fn expect_no_problem(&self) {
+        let output = self.report(&["--check"]);
+        assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
+        assert_eq!(crate::metrics::Scrape::fetch(self).sum("oncegate_suspected_duplicates_total"), 0.0);
+    }
+
     /// Waits until `/readyz` returns 200.
     pub fn wait_ready(&self) {
         self.wait_until("the proxy is ready", || self.admin_get("/readyz").status == 200);

@@ -102,7 +102,7 @@ fn admin_document_is_valid_and_describes_real_responses() {
         ("get", "/startupz", "", 200),
         ("post", "/reload", "", 200),
         ("get", "/overview", "", 200),
-        ("get", "/shadow", "", 200),
+        ("get", "/report", "", 200),
         ("get", "/records", "", 200),
         ("get", "/records/{id}", "", 200),
         ("post", "/records/{id}/resolve", resolve, 200),

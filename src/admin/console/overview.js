@@ -14,13 +14,14 @@ let samples = [];
 export async function refreshOverview() {
   let failure = "";
   try {
-    const [overview, shadow] = await Promise.all([request("overview"), request("shadow")]);
+    const [overview, report] = await Promise.all([request("overview"), request("report")]);
     const detail = [...overview.reasons, `oncegate ${overview.version} at ${location.host}`].join(" · ");
     showFigure("health", overview.ready ? "Ready" : "Not ready", overview.ready ? "success" : "error");
     byId("health-detail").textContent = detail;
     showConfiguration(overview.configuration);
     showRoutes(overview);
-    showShadow(Object.entries(shadow.routes));
+    showReport(report);
+    showShadow(report.routes.filter((route) => route.shadow));
   } catch (error) {
     failure = `${error.message} The figures below are out of date.`;
     showFigure("health", "Unreachable", "error");
@@ -57,6 +58,30 @@ function showConfiguration({ store, routes }) {
     return element("tr", {}, ...cells.map((text) => element("td", {}, text)));
   });
   byId("route-rows").replaceChildren(...rows);
+}
+
+/** Shows the server's findings as they are, like `oncegate report`. */
+function showReport({ routes, notes }) {
+  const cards = routes.map((route) => {
+    const { with_key, without_key } = route.requests ?? {};
+    const counts = route.requests && `${with_key.toLocaleString()} with a key, ${without_key.toLocaleString()} without`;
+    const detail = element("span", { class: "muted" }, [route.mode, counts].filter(Boolean).join(" · "));
+    return element(
+      "article",
+      { class: "card stack" },
+      element("h3", {}, `${route.name} `, detail),
+      finding("After a lost response", "", route.lost_response),
+      ...route.problems.map((problem) => finding("Problem", "notice error", problem)),
+      ...route.notes.map((note) => finding("Note", "notice warning", note)),
+    );
+  });
+  byId("guarantees").replaceChildren(...cards);
+  byId("report-notes").replaceChildren(...notes.map((note) => finding("Note", "", note)));
+}
+
+function finding(label, className, { message, remedy }) {
+  const advice = remedy ? [element("p", { class: "muted" }, `${remedy[0].toUpperCase()}${remedy.slice(1)}.`)] : [];
+  return element("div", { class: className }, element("strong", {}, `${label}: `), `${message}.`, ...advice);
 }
 
 function showRoutes({ since, routes }) {
@@ -117,8 +142,8 @@ const SHADOW_COLUMNS = [
 function showShadow(routes) {
   byId("shadow-empty").hidden = routes.length > 0;
   byId("shadow-table").hidden = routes.length === 0;
-  const rows = routes.map(([route, counts]) =>
-    element("tr", {}, element("td", {}, route), ...SHADOW_COLUMNS.map((column) => shadowCell(counts[column]))),
+  const rows = routes.map(({ name, shadow }) =>
+    element("tr", {}, element("td", {}, name), ...SHADOW_COLUMNS.map((column) => shadowCell(shadow[column]))),
   );
   byId("shadow-rows").replaceChildren(...rows);
 }

@@ -81,7 +81,7 @@ pub(super) fn invalid_cursor() -> ApiError {
 
 fn matches_query(query: &ListQuery, entry: &ListedRecord) -> bool {
     let (state, route) = match &entry.summary {
-        // Shadow mode records never need resolving, and `/shadow` summarizes them.
+        // Shadow mode records never need resolving, and `/report` summarizes them.
         Ok(summary) if summary.route.is_shadow() => return false,
         Ok(summary) => (view::state(summary), Some(&*summary.route.0)),
         Err(_) => (RecordState::Unreadable, None),

@@ -178,7 +178,8 @@ fn debug_output_shows_no_digest() {
     let shown = format!("{:?}", caller(&default_rules(), &[("authorization", "a")]));
     assert_eq!(
         shown,
-        "Caller { identity: CallerId(…), tag: CallerTag(…), by_unverified_jwt: false, uniqueness: Caller }"
+        "Caller { identity: CallerId(…), tag: CallerTag(…), by_unverified_jwt: false, is_verified: false, \
+         uniqueness: Caller }"
     );
 }
 

@@ -56,7 +56,6 @@ impl History {
     }
 
     /// Returns whether the control of a check or a recovery has said "executed" in the hour before `now`.
-    #[cfg_attr(not(test), expect(dead_code, reason = "only a report needs it"))]
     pub(crate) fn has_failed_control(&self, now: BootTime) -> bool {
         self.last_failed_control.is_some_and(|time| now.since(time) < FAILURE_MEMORY)
     }

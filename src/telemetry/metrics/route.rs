@@ -14,6 +14,7 @@ use super::{
         GaugeGuard, Labels, PerLabel, labels, overhead_histogram, register, register_histogram, request_histogram,
         series,
     },
+    tally::RouteTally,
 };
 use crate::idempotency::{UnknownReason, record::UnknownReasonKind};
 
@@ -23,6 +24,9 @@ pub enum RouteEvent {
     /// Duplicate requests that were replayed or blocked instead of forwarded
     #[strum(serialize = "oncegate_duplicates_prevented")]
     PreventedDuplicate,
+    /// Requests that executed again with the same key and fingerprint, under another credential
+    #[strum(serialize = "oncegate_suspected_duplicates")]
+    SuspectedDuplicate,
     /// Replays of a stored 5xx response
     #[strum(serialize = "oncegate_replayed_server_errors")]
     ReplayedServerError,
@@ -129,6 +133,7 @@ pub struct RouteMetrics {
     unknown: PerLabel<UnknownReasonKind, Counter>,
     resolved: PerLabel<ResolvedBy, Counter>,
     probe_checks: PerLabel<ProbeVerdict, Counter>,
+    pub(crate) tally: RouteTally,
 }
 
 impl RouteMetrics {
@@ -148,6 +153,7 @@ impl RouteMetrics {
             unknown: PerLabel::new(|reason| series(&families.unknown, &[route, ("reason", reason)])),
             resolved: PerLabel::new(|by| series(&families.resolved, &[route, ("by", by)])),
             probe_checks: PerLabel::new(|verdict| series(&families.probe_checks, &[route, ("verdict", verdict)])),
+            tally: RouteTally::default(),
         }
     }
 
@@ -176,6 +182,11 @@ impl RouteMetrics {
     /// Counts an event.
     pub fn record(&self, event: RouteEvent) {
         self.events.get(event).inc();
+    }
+
+    /// Returns how often `event` has occurred since startup, in any mode.
+    pub fn count(&self, event: RouteEvent) -> u64 {
+        self.events.get(event).get()
     }
 
     /// Records the time until the last response byte was sent.

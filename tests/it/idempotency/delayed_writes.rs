@@ -105,7 +105,6 @@ impl InProcessProxy {
             snapshot,
             Arc::clone(&store).into_store(),
             hash_key,
-            Arc::default(),
             shutdown.clone(),
             metrics,
             MemoryBudget::new(u64::MAX),

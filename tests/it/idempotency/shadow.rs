@@ -168,7 +168,7 @@ fn report_can_be_built_from_logs() {
     let path = file.path().to_str().unwrap();
     let output = run_cli(&["report", "--log", path, "--log", path, "--format", "json"]);
     let json: Value = serde_json::from_str(&output.stdout).unwrap();
-    let pay = &json["routes"]["pay"];
+    let pay = &json["routes"][0]["shadow"];
     assert_eq!((&pay["would_execute"], &pay["would_replay"]), (&2.into(), &2.into()), "{output:?}");
     assert_eq!(pay["duplicates"]["201 -> 201"], 2);
     assert_eq!(run_cli(&["report", "--log", "/does/not/exist"]).code, 1);

@@ -13,13 +13,13 @@ use crate::{
 const SCOPE: &str = "scope = [\"forward-auth\"]";
 const JSON_ID: &str = "identity = \"json:/id\"";
 
-fn proxy_builder(upstream: &Upstream, settings: &str) -> ProxyBuilder {
+pub(super) fn proxy_builder(upstream: &Upstream, settings: &str) -> ProxyBuilder {
     let table = format!("forward_auth = {{ request = \"GET /me\", {settings} }}");
     Proxy::builder(upstream).defaults(SCOPE).defaults(&table)
 }
 
 /// A payments API whose `/me` identifies the user whose name appears in any header.
-fn api() -> Script {
+pub(super) fn api() -> Script {
     Script::on_request(|exchange| {
         if exchange.request.target != "/me" {
             return exchange.pay();

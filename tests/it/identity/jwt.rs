@@ -11,7 +11,7 @@ use crate::support::{
 };
 
 /// Configures JWT verification with `keys` in a JWKS file.
-fn proxy_builder(upstream: &Upstream, keys: &str) -> ProxyBuilder {
+pub(super) fn proxy_builder(upstream: &Upstream, keys: &str) -> ProxyBuilder {
     let builder = Proxy::builder(upstream)
         .defaults("scope = [\"jwt:sub\"]")
         .set("jwt", "jwks = \"file:jwks.json\"")

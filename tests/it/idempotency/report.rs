@@ -1,0 +1,232 @@
+//! `oncegate report` says what each route guarantees, and `--check` fails if one has a problem.
+
+use serde_json::{Value, json};
+
+use super::transfers::{BY_STAMP, Transfers, transfer};
+use crate::{
+    all_stores::shadow::{PAY, send_and_count},
+    support::{
+        client::Req,
+        metrics::Scrape,
+        proxy::{Proxy, log_field},
+        upstream::{Script, Upstream},
+    },
+};
+
+/// Returns the report on one route, after checking that `--check` agrees with it.
+fn route(proxy: &Proxy, name: &str) -> Value {
+    let output = proxy.report(&["--check", "--route", name, "--format", "json"]);
+    let route = serde_json::from_str::<Value>(&output.stdout).unwrap()["routes"][0].take();
+    assert_eq!(output.code, i32::from(route["problems"] != json!([])), "{output:?}");
+    route
+}
+
+fn kinds(findings: &Value) -> Vec<&str> {
+    findings.as_array().unwrap().iter().map(|finding| finding["kind"].as_str().unwrap()).collect()
+}
+
+#[test]
+fn every_route_is_listed_with_its_requests_and_guarantee() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'pay'\npath = '/pay'\nkey.required = true")
+        .route("name = 'mail'\npath = '/mail'\nunknown = 'retry'\nkey.sources = ['json:/id']")
+        .route("name = 'watched'\npath = '/watched'\nmode = 'shadow'")
+        .route("name = 'off'\npath = '/off'\nmode = 'off'")
+        .start();
+    let post = |path| Req::post(path).auth("a");
+    for request in [Req::pay("k"), Req::pay("k"), Req::pay(""), post("/pay"), Req::get("/pay"), post("/other")] {
+        proxy.send(&request);
+    }
+    proxy.send(&post("/mail"));
+    proxy.send(&post("/mail").body(r#"{"id": 1}"#));
+    assert_eq!(upstream.executions_total(), 5);
+    let counts = |with_key: u32, without_key: u32| json!({ "with_key": with_key, "without_key": without_key });
+    for (name, requests, lost_response) in [
+        ("pay", counts(3, 1), "operator"),
+        ("mail", counts(1, 1), "executes-again"),
+        ("watched", counts(0, 0), "unprotected"),
+        ("off", Value::Null, "unprotected"),
+        ("_defaults", counts(0, 1), "operator"),
+    ] {
+        let route = route(&proxy, name);
+        assert_eq!((&route["requests"], &route["lost_response"]["kind"]), (&requests, &json!(lost_response)), "{name}");
+    }
+    let text = proxy.report(&[]).stdout;
+    assert!(text.contains("pay (enforce): 3 requests with a key, 1 without\n  after a lost response: an operator"));
+    assert!(text.contains("cannot see") && !text.contains("no duplicate"), "{text}");
+    proxy.expect_no_problem();
+    assert_eq!(proxy.report(&["--check", "--route", "mistyped"]).code, 1);
+}
+
+#[test]
+fn shadow_duplicates_are_a_problem_until_the_route_enforces() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(PAY).start();
+    send_and_count(&proxy, &Req::pay("k"));
+    proxy.expect_no_problem();
+    send_and_count(&proxy, &Req::pay("k"));
+    assert_eq!(kinds(&route(&proxy, "pay")["problems"]), ["shadow-duplicates"]);
+    proxy.reload(&Proxy::builder(&upstream).route(&PAY.replace("shadow", "enforce"))).unwrap();
+    // The record ID is another one now, but the credential is not.
+    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.expect_no_problem();
+    assert_eq!(upstream.executions("k"), 3);
+}
+
+#[test]
+fn own_field_that_ten_requests_could_not_supply_is_a_problem() {
+    let upstream = Upstream::payments();
+    let builder = |reference: &str| {
+        Proxy::builder(&upstream)
+            .defaults("reference = ['json:/typo']\nstamp = 'form:stamp'")
+            .route("name = 'inherits'\npath = '/inherits'")
+            .route(&format!("name = 'own'\npath = '/own'\nreference = ['path', '{reference}']\nstamp = 'form:stamp'"))
+    };
+    let proxy = builder("json:/typo").start();
+    let send =
+        |path: &str, count: usize| (0..count).for_each(|_| drop(proxy.send(&Req::post(path).auth("a").key(path))));
+    send("/inherits", 10);
+    send("/other", 10);
+    send("/own", 9);
+    proxy.expect_no_problem();
+    send("/own", 1);
+    let problems = route(&proxy, "own")["problems"].take();
+    assert_eq!(kinds(&problems), ["reference-missing", "stamp-missing"]);
+    assert!(problems[0]["message"].as_str().unwrap().contains("json:/typo"), "{problems}");
+
+    proxy.reload(&builder("json:/amount")).unwrap();
+    assert_eq!(kinds(&route(&proxy, "own")["problems"]), ["stamp-missing"]);
+    send("/own", 1);
+    let form = Req::post("/own").without("Content-Type").header("Content-Type", "application/x-www-form-urlencoded");
+    for _ in 0..10 {
+        proxy.send(&form.clone().auth("a").key("form").body("a=1"));
+    }
+    proxy.expect_no_problem();
+    assert_eq!(upstream.executions_total(), 4);
+}
+
+#[test]
+fn unparsable_requests_are_counted_logged_and_noted() {
+    const WARNING: &str = "cannot be parsed;";
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).defaults("mode = 'shadow'").start();
+    let count = || Scrape::fetch(&proxy).get("oncegate_unparsable_requests_total");
+    // Neither a client that leaves nor a request that oncegate rejects itself is counted.
+    drop(proxy.send_raw("POST /pay HTTP/1.1\r\nHo"));
+    assert_eq!(proxy.send_raw("GET / HTTP/1.1\r\n\r\n").response().status, 400);
+    let many_headers = format!("GET / HTTP/1.1\r\n{}", "A: secret\r\n".repeat(101));
+    let cases = [
+        ("POST /pay?ids=[\"secret\"] HTTP/1.1\r\n", 400, "invalid URI"),
+        ("POST /<secret> HTTP/1.1\r\n", 400, "invalid URI"),
+        ("POST /pay HTTP/1.1\r\nA: 1\r\n secret\r\n", 400, "invalid HTTP header parsed"),
+        ("POST /pay HTTP/1.1\r\nContent-Length: secret\r\n", 400, "invalid content-length parsed"),
+        ("POST /pay HTTP/1.2\r\n", 400, "invalid HTTP version parsed"),
+        (&many_headers, 431, "message head is too large"),
+    ];
+    for _ in 0..5 {
+        for (head, status, cause) in cases {
+            assert_eq!(proxy.send_raw(format!("{head}Host: a\r\n\r\n")).response().status, status, "{head}");
+            let event = proxy.wait_log(cause, |event| log_field(event, "cause").is_some_and(|logged| logged == cause));
+            assert_eq!(log_field(&event, "client").unwrap(), "127.0.0.1");
+        }
+    }
+    proxy.wait_until("all are counted", || count() == 30.0);
+    assert!(proxy.log_count(WARNING) < 30 && proxy.log_count("secret") == 0, "{}", proxy.log_text());
+    let output = proxy.report(&["--check"]);
+    assert!(output.code == 0 && output.stdout.contains("note: 30 requests could not be parsed"), "{output:?}");
+    assert_eq!(upstream.requests().len(), 0);
+}
+
+/// Sends a first transfer, and returns the route's report once its check has ended.
+fn after_a_check(proxy: &Proxy, key: &str) -> Value {
+    let checks = || Scrape::fetch(proxy).sum("oncegate_probe_checks_total");
+    let before = checks();
+    proxy.send(&transfer(key)).expect(201, "", "executed");
+    proxy.wait_until("the probe is checked", || checks() > before);
+    route(proxy, "_defaults")
+}
+
+const SETTLE: &str = "probe.settle = '0s'";
+
+#[test]
+fn probe_is_unchecked_then_confirms_then_recovers() {
+    let api = Transfers::start();
+    let builder = Proxy::builder(&api.upstream).defaults(BY_STAMP);
+    let proxy = builder.start();
+    assert_eq!(route(&proxy, "_defaults")["lost_response"]["kind"], "unchecked");
+    let confirms = after_a_check(&proxy, "first")["lost_response"].take();
+    assert!(confirms["kind"] == "confirms-only" && confirms.to_string().contains("probe.settle"), "{confirms}");
+    proxy.reload(&builder.defaults(SETTLE)).unwrap();
+    assert_eq!(route(&proxy, "_defaults")["lost_response"]["kind"], "automatic");
+    proxy.expect_no_problem();
+    assert_eq!(api.upstream.executions_total(), 1);
+}
+
+#[test]
+fn list_without_a_total_only_confirms() {
+    let api = Transfers::start();
+    // The API ignores this filter, so the control gets a list that is not empty.
+    let probe = BY_STAMP.replace("?reference=", "?ignored=");
+    let proxy = Proxy::builder(&api.upstream).defaults(&probe).defaults(SETTLE).start();
+    let confirms = after_a_check(&proxy, "first")["lost_response"].take();
+    assert!(confirms["kind"] == "confirms-only" && confirms.to_string().contains("probe.total"), "{confirms}");
+    proxy.expect_no_problem();
+}
+
+#[test]
+fn replay_that_differs_is_only_a_note() {
+    let api = Transfers::start();
+    let proxy = Proxy::builder(&api.upstream).defaults(BY_STAMP).defaults("probe.status = 200").start();
+    let notes = after_a_check(&proxy, "first")["notes"].take();
+    assert!(kinds(&notes) == ["replay-differs"] && notes.to_string().contains("status 200"), "{notes}");
+    proxy.expect_no_problem();
+}
+
+#[test]
+fn missed_check_is_a_problem() {
+    let api = Transfers::start();
+    let proxy = Proxy::builder(&api.upstream).defaults(BY_STAMP).defaults(SETTLE).start();
+    api.hide_rows(true);
+    let route = after_a_check(&proxy, "first");
+    assert_eq!(
+        (kinds(&route["problems"]), &route["lost_response"]["kind"]),
+        (vec!["probe-missed"], &json!("confirms-only"))
+    );
+}
+
+/// Starts a proxy whose probe gets `status` and `body`, whatever it asks for.
+fn with_constant_lookup(status: u16, body: &'static str) -> (Upstream, Proxy) {
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        if exchange.request.method == "GET" { exchange.respond(status, &[], body.as_bytes()) } else { exchange.pay() }
+    }));
+    let builder = Proxy::builder(&upstream).defaults("unknown = 'probe'\nprobe.path = '/transfers/{key}'");
+    let proxy = builder.defaults(SETTLE).start();
+    (upstream, proxy)
+}
+
+#[test]
+fn control_that_says_executed_is_a_problem() {
+    let (_upstream, proxy) = with_constant_lookup(200, "<h1>Welcome</h1>");
+    let route = after_a_check(&proxy, "first");
+    assert_eq!(
+        (kinds(&route["problems"]), &route["lost_response"]["kind"]),
+        (vec!["probe-control"], &json!("operator"))
+    );
+}
+
+#[test]
+fn third_inconclusive_check_in_a_row_is_a_problem() {
+    let (_upstream, proxy) = with_constant_lookup(500, "");
+    let checks = || Scrape::fetch(&proxy).sum("oncegate_probe_checks_total");
+    assert_eq!(after_a_check(&proxy, "first")["problems"], json!([]));
+    // Checks are ten seconds apart.
+    let mut keys = 0..;
+    for (count, expected) in [(2.0, &[][..]), (3.0, &["probe-inconclusive"])] {
+        proxy.wait_until("the next check", || {
+            proxy.send(&transfer(&keys.next().unwrap().to_string()));
+            checks() == count
+        });
+        assert_eq!(kinds(&route(&proxy, "_defaults")["problems"]), expected);
+    }
+}

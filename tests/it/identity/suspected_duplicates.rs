@@ -1,0 +1,162 @@
+//! A retry that executes again under another credential is counted and reported, and no other request is.
+
+use super::{forward_auth, jwt};
+use crate::support::{
+    client::{Req, parallel},
+    jwt::{Signer, claims, jwks},
+    metrics::Scrape,
+    proxy::{Proxy, run_cli},
+    sync::Latch,
+    upstream::{Script, Upstream},
+};
+
+const WARNING: &str = "suspected duplicate:";
+
+fn pay(token: &str, key: &str) -> Req {
+    Req::post("/pay").auth(token).key(key)
+}
+
+fn suspected(proxy: &Proxy) -> f64 {
+    Scrape::fetch(proxy).get("oncegate_suspected_duplicates_total{route=\"_defaults\"}")
+}
+
+/// Responds with the status in a token such as `401`, loses the response for `lost`, and otherwise pays.
+fn api() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| {
+        let token = exchange.request.header("authorization").unwrap().trim_start_matches("Bearer ").to_owned();
+        match token.parse() {
+            Ok(status) => exchange.respond(status, &[], b""),
+            Err(_) if token == "lost" => {
+                exchange.execute();
+                exchange.close();
+            }
+            Err(_) => exchange.pay(),
+        }
+    }))
+}
+
+#[test]
+fn refreshed_tokens_are_reported_in_both_modes() {
+    for (mode, status) in [("enforce", "executed"), ("shadow", "")] {
+        let upstream = api();
+        let proxy = Proxy::builder(&upstream).defaults(&format!("mode = '{mode}'")).start();
+        for key in ["secret-1", "secret-2", "secret-3", "secret-4", "secret-5"] {
+            for token in ["secret-old", "secret-new"] {
+                proxy.send(&pay(token, key)).expect(201, "", status);
+            }
+        }
+        proxy.wait_until("all are counted", || suspected(&proxy) == 5.0);
+        assert_eq!(upstream.executions_total(), 10);
+
+        let output = proxy.report(&["--check"]);
+        assert_eq!(output.code, 1, "{output:?}");
+        for text in ["problem: at least 5 requests executed again", "forward-auth", "key.uniqueness"] {
+            assert!(output.stdout.contains(text), "{}", output.stdout);
+        }
+        assert_eq!(proxy.report(&[]).code, 0);
+
+        proxy.wait_log_text(WARNING);
+        assert!(proxy.log_count(WARNING) < 5 && proxy.log_count("secret") == 0, "{}", proxy.log_text());
+        let log = proxy.config.dir().join("copy.log");
+        std::fs::write(&log, proxy.log_lines().join("\n")).unwrap();
+        let output = run_cli(&["report", "--check", "--log", log.to_str().unwrap()]);
+        assert!(output.code == 1 && output.stdout.contains("under another credential"), "{output:?}");
+    }
+}
+
+#[test]
+fn only_a_success_after_a_success_or_an_unknown_outcome_counts() {
+    let upstream = api();
+    let proxy = Proxy::builder(&upstream).start();
+    let mut total = 0.0;
+    for (tokens, counted, executions) in [
+        (&["lost", "new"][..], 1.0, 2),
+        (&["303", "new"], 1.0, 1),
+        (&["502", "new"], 1.0, 1),
+        (&["old", "new", "new", "old", "third"], 2.0, 3),
+        (&["old", "old"], 0.0, 1),
+        (&["401", "new"], 0.0, 1),
+        (&["400", "new"], 0.0, 1),
+        (&["500", "new"], 0.0, 1),
+        (&["old", "409"], 0.0, 1),
+        (&["lost", "502"], 0.0, 1),
+    ] {
+        let key = tokens.join("-");
+        tokens.iter().for_each(|token| drop(proxy.send(&pay(token, &key))));
+        total += counted;
+        assert_eq!((suspected(&proxy), upstream.executions(&key)), (total, executions), "{key}");
+    }
+    for request in [pay("old", "k1"), pay("new", "k1").body("{}"), pay("new", "k2")] {
+        proxy.send(&request).expect(201, "", "executed");
+    }
+    assert_eq!(suspected(&proxy), total);
+}
+
+#[test]
+fn overlapping_executions_count_once_when_both_have_ended() {
+    for (is_lost, status) in [(false, 201), (true, 502)] {
+        let latch = Latch::new();
+        let script_latch = latch.clone();
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            if exchange.execute() == 1 {
+                script_latch.wait();
+                if is_lost {
+                    return exchange.close();
+                }
+            }
+            exchange.respond(201, &[], b"");
+        }));
+        let proxy = Proxy::builder(&upstream).start();
+        let mut first = pay("old", "k").begin(proxy.address());
+        latch.wait_for_waiters(1);
+        assert_eq!(suspected(&proxy), 0.0);
+        proxy.send(&pay("new", "k")).expect(201, "", "executed");
+        assert_eq!(suspected(&proxy), 0.0);
+        latch.open();
+        assert_eq!(first.response().status, status);
+        assert_eq!((suspected(&proxy), upstream.executions("k")), (1.0, 2));
+    }
+}
+
+#[test]
+fn verified_callers_and_request_hashes_never_count() {
+    let upstream = Upstream::start(forward_auth::api());
+    let signer = Signer::es256("k");
+    let (names, keys) = (["alice", "bob"], jwks(&[&signer]));
+    for (builder, requests) in [
+        (jwt::proxy_builder(&upstream, &keys), names.map(|name| pay(&signer.token(&claims(name)), "k"))),
+        (forward_auth::proxy_builder(&upstream, "identity = 'json:/id'"), names.map(|name| pay(name, "k"))),
+        (
+            Proxy::builder(&upstream).route("name = 'pay'\npath = '/pay'\nkey.sources = ['request-hash']"),
+            names.map(|name| Req::post("/pay").auth(name)),
+        ),
+    ] {
+        let proxy = builder.start();
+        for request in &requests {
+            proxy.send(request).expect(201, "", "executed");
+        }
+        proxy.expect_no_problem();
+    }
+    assert_eq!(upstream.executions_total(), 6);
+}
+
+#[test]
+fn steady_traffic_with_expiring_tokens_has_no_problem() {
+    const OPERATIONS: usize = 500;
+    let upstream = api();
+    let proxy = Proxy::builder(&upstream).start();
+    parallel(4, |client| {
+        let mut token = format!("client-{client}");
+        for (turn, number) in (client..OPERATIONS).step_by(4).enumerate() {
+            let key = format!("order-{number}");
+            if turn % 10 == 0 {
+                proxy.send(&pay("401", &key)).expect(401, "", "released");
+                token = format!("refreshed-{number}");
+            }
+            proxy.send(&pay(&token, &key)).expect(201, "", "executed");
+            proxy.send(&pay(&token, &key)).expect(201, "", "replayed");
+        }
+    });
+    assert_eq!(upstream.executions_total(), OPERATIONS);
+    proxy.expect_no_problem();
+}
