@@ -2,7 +2,7 @@
 #
 #   docker build -t oncegate .
 #   docker run --name oncegate -p 8080:8080 -p 127.0.0.1:9180:9180 -e ONCEGATE_UPSTREAM=http://api:9000 \
-#       -v oncegate:/var/lib/oncegate oncegate
+#       -v oncegate:/var/lib/oncegate -e ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db oncegate
 #
 # `oncegate --help` lists the environment variables. For routes and other settings, also mount a directory that contains
 # your oncegate.toml at /etc/oncegate.
@@ -53,7 +53,8 @@ VOLUME ["/var/lib/oncegate"]
 WORKDIR /var/lib/oncegate
 # Naming the file makes a mount without it an error, and ignores an oncegate.toml in the writable volume.
 ENV ONCEGATE_CONFIG=/etc/oncegate/oncegate.toml
-# Changes only defaults, such as the listen addresses and the store's path, so that your file can override them.
+# Changes only defaults, such as the listen addresses, so that your file can override them. It also makes
+# `store.url` required.
 ENV ONCEGATE_DEFAULTS=container
 # The proxy listener and the admin listener.
 EXPOSE 8080 9180

@@ -144,7 +144,7 @@ fn parse_tree<'i>(
     let text = text.strip_prefix('\u{FEFF}').unwrap_or(text); // Byte order mark.
     let mut report = Report::new(redact::source(name, text));
     let (mut root, syntax_errors) = DeTable::parse_recoverable(text);
-    layers.check_variable_names(text, &mut report);
+    layers.check_variable_names(root.get_ref(), &mut report);
     layers.merge(root.get_mut(), &mut report);
     (Spanned::new(root.span(), DeValue::Table(root.into_inner())), syntax_errors, report)
 }

@@ -53,7 +53,7 @@ pub mod idempotency {
         pub use crate::idempotency::response::{TRACE_LINK_HEADER, is_replayable};
     }
     pub mod stamp {
-        pub use crate::idempotency::stamp::{Insertion, Place, Stamp};
+        pub use crate::idempotency::stamp::{Insertion, Stamp};
     }
     pub mod swap {
         pub use crate::idempotency::swap::WriteKind;

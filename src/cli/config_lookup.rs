@@ -13,8 +13,9 @@ const SYSTEM_PATH: &str = "/etc/oncegate/oncegate.toml";
 
 /// Returns the source of the configuration, given the value of `--config` and the other flags.
 pub(super) fn locate(file: Option<&Path>, flags: Flags) -> ConfigSource {
-    // The quick start must work in any directory and on any machine.
-    let defaults = if flags.upstream.is_some() { &[][..] } else { &[LOCAL_PATH, SYSTEM_PATH].map(Path::new) };
+    // The system path belongs to the service, and the quick start must work beside it.
+    let paths = [LOCAL_PATH, SYSTEM_PATH].map(Path::new);
+    let defaults = if flags.upstream.is_some() { &paths[..1] } else { &paths };
     ConfigSource { flags, ..ConfigSource::new(find(file, std::env::var_os(FILE_VARIABLE), defaults)) }
 }
 

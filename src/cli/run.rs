@@ -22,7 +22,7 @@ use crate::{
 /// a file in the working directory.
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Configuration file [default: $ONCEGATE_CONFIG; without --upstream also ./oncegate.toml, then
+    /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then without --upstream
     /// /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,

@@ -5,7 +5,7 @@
 //! text, so each flag and variable is also appended to the file's text as one line.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     sync::{Arc, LazyLock},
 };
@@ -26,7 +26,7 @@ use super::{
     types::strings::ValidRouteName,
     value::{FromText, Located, NO_SPAN, ParseError, Span, parse_value},
 };
-use crate::routes::{Matcher, PathTemplate};
+use crate::routes::PathTemplate;
 
 /// The variable that names the configuration file.
 pub(crate) const FILE_VARIABLE: &str = "ONCEGATE_CONFIG";
@@ -111,6 +111,8 @@ pub struct Flags {
     pub trusted_proxies: Option<String>,
 
     /// Require a key for a method and path, such as 'POST /payments' (key.required; repeatable)
+    ///
+    /// Not allowed with a file that has routes.
     #[arg(long, value_name = "METHOD PATH")]
     pub require: Vec<String>,
 }
@@ -162,11 +164,19 @@ impl ConfigSource {
 
     /// Checks that an instance may run, given whether any layer sets `store.url`.
     pub(crate) fn check_store_is_set(&self, has_store_url: bool) -> Result<(), &'static str> {
-        const MESSAGE: &str = "`store.url` must be set in Kubernetes: with the default, each pod would keep its \
+        const CONTAINER: &str = "`store.url` must be set in a container: with the default, the records could be lost \
+            with the container or hidden from its replicas, and a retry would execute again\n  hint: set \
+            $ONCEGATE_STORE or `store.url` to a PostgreSQL or Redis URL. For a single container with a persistent \
+            volume, use `-v oncegate:/var/lib/oncegate -e ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db`";
+        const KUBERNETES: &str = "`store.url` must be set in Kubernetes: with the default, each pod would keep its \
             records in its own file, and a retry that reaches another pod would execute again\n  hint: set \
-            $ONCEGATE_STORE or `store.url` to a PostgreSQL or Redis URL, or to `file:PATH` on a persistent volume if \
-            there is only one replica";
-        if has_store_url || self.variable("KUBERNETES_SERVICE_HOST").is_none() { Ok(()) } else { Err(MESSAGE) }
+            $ONCEGATE_STORE or `store.url` to a PostgreSQL or Redis URL, or to `file:/var/lib/oncegate/oncegate.db` on \
+            a persistent volume if there is only one replica";
+        let platforms = [("KUBERNETES_SERVICE_HOST", KUBERNETES), (DEFAULTS_VARIABLE, CONTAINER)];
+        match platforms.into_iter().find(|(variable, _)| self.variable(variable).is_some()) {
+            Some((_, message)) if !has_store_url => Err(message),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the directory that the file's relative paths are resolved against.
@@ -246,13 +256,19 @@ impl ConfigSource {
         resolved.unwrap_or_else(|| value.to_owned())
     }
 
-    /// Warns about each `ONCEGATE_*` variable that has no effect. `text` is the file, which may refer to any variable.
-    pub(super) fn check_variable_names(&self, text: &str, report: &mut Report) {
+    /// Reports each `ONCEGATE_*` variable that has no effect. `root` is the file, which may refer to any variable.
+    pub(super) fn check_variable_names(&self, root: &DeTable<'_>, report: &mut Report) {
         let known = || VARIABLES.iter().map(|(name, _)| *name).chain([FILE_VARIABLE, DEFAULTS_VARIABLE]);
         for (name, value) in &self.variables {
             let Some(suffix) = name.strip_prefix("ONCEGATE_").filter(|_| !value.is_empty()) else { continue };
-            let is_used = known().any(|known| known == name) || refers_to(text, name);
+            let is_used = known().any(|known| known == name) || root.values().any(|value| refers_to(value, name));
             if is_used || SERVICE_VARIABLE.is_match(&format!("{name}={value}")) {
+                continue;
+            }
+            let span = Some(append_variable(name, report));
+            // Without one of these, oncegate could run with another store or API than the intended one.
+            if let Some((section @ ("STORE" | "UPSTREAM"), key)) = suffix.split_once('_') {
+                report.error(span, format!("unknown variable {name}")).hint(variable_hint(section, key));
                 continue;
             }
             // The common prefix would make all names look similar.
@@ -261,56 +277,51 @@ impl ConfigSource {
                 || "see \"Layers\" in docs/reference/configuration.md".to_owned(),
                 |suffix| format!("did you mean ONCEGATE_{suffix}?"),
             );
-            let span = append_variable(name, report);
-            report.warning(Some(span), format!("unknown variable {name} is ignored")).hint(hint);
+            report.warning(span, format!("unknown variable {name} is ignored")).hint(hint);
         }
     }
 
-    /// Applies each `--require`. If the file has a route for the method and path, its other rules are kept.
+    /// Adds a route for each `--require`, unless the file has routes.
     pub(super) fn require_keys(&self, file: &mut ConfigFile, report: &mut Report) {
+        let has_routes = !file.routes.is_empty();
+        let mut names = BTreeSet::new();
         for text in &self.flags.require {
             let span = append_flag("--require", text, report);
+            if has_routes {
+                let hint = "its route would lose the rules of a wider one; set `key.required = true` in the file";
+                report.error(Some(span), "--require cannot be used with a file that has routes").hint(hint);
+                continue;
+            }
             let parsed = parse_value(text, Some(span.clone())).map_err(|error| report.value_error(error));
             let Ok(RequiredRoute { method, path }) = parsed else { continue };
-            let required = |mut route: Route| {
-                route.rules.methods = Located::new(vec![Located::new(method.clone(), span.clone())], span.clone());
-                route.rules.key.required = Located::new(true, span.clone());
-                route
+            let name = format!("{method} {path}");
+            if !names.insert(name.clone()) {
+                continue;
+            }
+            let selector = RouteSelector {
+                name: Some(Located::new(ValidRouteName(name), span.clone())),
+                path: Some(Located::new(path, span.clone())),
+                host: Located::new(None, NO_SPAN),
+                ignore_case: Located::new(false, NO_SPAN),
             };
-            let name = |name: String| Some(Located::new(ValidRouteName(name), span.clone()));
-            let mut has_route_for_all_hosts = false;
-            for mut route in std::mem::take(&mut file.routes) {
-                let Route { selector, rules } = &mut route;
-                let has_path = |own: &Located<PathTemplate>| {
-                    let own = Matcher { path: own.value.clone(), host: None, ignore_case: selector.ignore_case.value };
-                    own.covers(&Matcher { path: path.clone(), ..Matcher::any() })
-                };
-                let methods = &rules.methods.value;
-                if selector.path.as_ref().is_some_and(has_path) && methods.iter().any(|own| own.value == method) {
-                    has_route_for_all_hosts |= selector.host.value.is_none();
-                    if let Located { value: false, span: span @ Some(_) } = &rules.key.required {
-                        report.warning(span.clone(), "`key.required` is overridden by --require");
-                    }
-                    if methods.len() == 1 {
-                        route = required(route);
-                    } else {
-                        // The route's other methods must not require a key, so this one gets a copy that matches first.
-                        let mut selector = selector.clone();
-                        selector.name = selector.name.and_then(|own| name(format!("{method} {}", own.value.0)));
-                        file.routes.push(required(Route { selector, rules: rules.clone() }));
-                    }
-                }
-                file.routes.push(route);
-            }
-            if !has_route_for_all_hosts {
-                let selector = RouteSelector {
-                    name: name(format!("{method} {path}")),
-                    path: Some(Located::new(path, span.clone())),
-                    host: Located::new(None, NO_SPAN),
-                    ignore_case: Located::new(false, NO_SPAN),
-                };
-                file.routes.push(required(Route { selector, rules: file.defaults.clone() }));
-            }
+            let mut rules = file.defaults.clone();
+            rules.methods = Located::new(vec![Located::new(method, span.clone())], span.clone());
+            rules.key.required = Located::new(true, span);
+            file.routes.push(Route { selector, rules });
+        }
+    }
+}
+
+/// Names the variable to use instead of `ONCEGATE_{section}_{key}`.
+fn variable_hint(section: &str, key: &str) -> String {
+    let prefix = format!("{}.", section.to_lowercase());
+    let by_key: BTreeMap<_, _> =
+        VARIABLES.iter().filter_map(|(name, key)| Some((key.strip_prefix(&prefix)?, *name))).collect();
+    match closest_match(key, by_key.keys().copied()) {
+        Some(key) => format!("did you mean {}?", by_key[key]),
+        None => {
+            let all: Vec<_> = by_key.iter().map(|(key, name)| format!("{name} for `{prefix}{key}`")).collect();
+            format!("use {}; set other keys in the file", all.join(", "))
         }
     }
 }
@@ -326,16 +337,22 @@ fn section_of<'r, 'i>(root: &'r mut DeTable<'i>, key: &'static str) -> Option<(&
 
 /// Warns that the flag or variable `name` replaces the file's value of `key`, unless that refers to it.
 fn warn_overridden(written: &Spanned<DeValue<'_>>, key: &str, name: &str, report: &mut Report) {
-    let is_reference = |text: &str| text.starts_with("${") && refers_to(text, name);
-    if !written.get_ref().as_str().is_some_and(is_reference) {
+    if !(written.get_ref().as_str().is_some_and(|text| text.starts_with("${")) && refers_to(written, name)) {
         let hint = format!("remove it from the file, or do not set {name}");
         report.warning(Some(written.span()), format!("`{key}` is overridden by {name}")).hint(hint);
     }
 }
 
-/// Returns whether `text` contains `${NAME}` or `${NAME:-…}`.
-fn refers_to(text: &str, name: &str) -> bool {
-    text.split(&format!("${{{name}")).skip(1).any(|rest| rest.starts_with(['}', ':']))
+/// Returns whether a string in `value` contains `${NAME}` or `${NAME:-…}`.
+fn refers_to(value: &Spanned<DeValue<'_>>, name: &str) -> bool {
+    match value.get_ref() {
+        DeValue::String(text) => {
+            text.replace("$${", "").split(&format!("${{{name}")).skip(1).any(|rest| rest.starts_with(['}', ':']))
+        }
+        DeValue::Array(list) => list.iter().any(|element| refers_to(element, name)),
+        DeValue::Table(table) => table.values().any(|member| refers_to(member, name)),
+        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => false,
+    }
 }
 
 /// Adds a variable's name to the text that diagnostics quote, and returns its span.
@@ -477,14 +494,11 @@ mod tests {
     }
 
     #[test]
-    fn token_file_and_require_override_the_file() {
-        let text = "admin.token = 'old'\n[[route]]\nname = 'a'\npath = '/a'\nkey.required = false";
-        let loaded =
-            load(Some(text), &[("ONCEGATE_ADMIN_TOKEN_FILE", "t")], upstream_flag("http://a", &["POST /a"])).unwrap();
+    fn token_file_variable_overrides_the_token_in_the_file() {
+        let variables = [UPSTREAM, ("ONCEGATE_ADMIN_TOKEN_FILE", "t")];
+        let loaded = load(Some("admin.token = 'old'"), &variables, Flags::default()).unwrap();
         assert_eq!(loaded.settings.admin.token, None);
-        let expected =
-            ["`admin.token` is overridden by ONCEGATE_ADMIN_TOKEN_FILE", "`key.required` is overridden by --require"];
-        assert_eq!(warnings(&loaded), expected);
+        assert_eq!(warnings(&loaded), ["`admin.token` is overridden by ONCEGATE_ADMIN_TOKEN_FILE"]);
     }
 
     #[test]
@@ -512,7 +526,11 @@ mod tests {
     fn unknown_variables_get_a_warning() {
         let variables = [
             UPSTREAM,
-            ("ONCEGATE_STORE_URL", "redis://a"),
+            ("ONCEGATE_STORES", "redis://a"),
+            ("ONCEGATE_STORE_URL", ""),
+            ("ONCEGATE_STORE_NAME", "used-by-the-file"),
+            ("ONCEGATE_STORE_PORT", "tcp://10.0.0.2:6379"),
+            ("ONCEGATE_UPSTREAM_SERVICE_HOST", "10.0.0.3"),
             ("ONCEGATE_PORT", "8080"),
             ("ONCEGATE_EMPTY", ""),
             ("ONCEGATE_NAME", "used-by-the-file"),
@@ -523,13 +541,33 @@ mod tests {
             ("ONCEGATE_REDIS_PORT_6379_TCP", "tcp://10.0.0.2:6379"),
             ("ONCEGATE_REDIS_PORT_6379_TCP_ADDR", "10.0.0.2"),
         ];
-        let loaded = load(Some("store.namespace = '${ONCEGATE_NAME}'"), &variables, Flags::default()).unwrap();
+        let loaded =
+            load(Some("store.namespace = '${ONCEGATE_NAME}${ONCEGATE_STORE_NAME:-a}'"), &variables, Flags::default())
+                .unwrap();
         assert_eq!(
             warnings(&loaded),
-            ["unknown variable ONCEGATE_PORT is ignored", "unknown variable ONCEGATE_STORE_URL is ignored"]
+            ["unknown variable ONCEGATE_PORT is ignored", "unknown variable ONCEGATE_STORES is ignored"]
         );
         let errors = load(Some(""), &[("ONCEGATE_UPSTRAEM", "http://a")], Flags::default()).unwrap_err().to_string();
         assert!(errors.ends_with("ONCEGATE_UPSTRAEM is ignored (did you mean ONCEGATE_UPSTREAM?)"), "{errors}");
+    }
+
+    #[test]
+    fn unknown_store_and_upstream_variables_are_errors() {
+        // Neither a comment nor an escaped reference uses a variable.
+        let text = "# url = '${ONCEGATE_STORE_URL}'\nadmin.token = '$${ONCEGATE_UPSTREAM_URL}'";
+        for (name, hint) in [
+            ("ONCEGATE_STORE_URL", "did you mean ONCEGATE_STORE?"),
+            ("ONCEGATE_UPSTREAM_URL", "did you mean ONCEGATE_UPSTREAM?"),
+            ("ONCEGATE_STORE_PASSWD", "did you mean ONCEGATE_STORE_PASSWORD?"),
+            ("ONCEGATE_STORE_HASH_KEY", "did you mean ONCEGATE_HASH_KEY?"),
+            ("ONCEGATE_STORE_PORT", "ONCEGATE_STORE for `store.url`"),
+            ("ONCEGATE_UPSTREAM_HOST", "ONCEGATE_UPSTREAM for `upstream.url`"),
+        ] {
+            let errors = load(Some(text), &[UPSTREAM, (name, "S3")], Flags::default()).unwrap_err().render(false);
+            assert!(errors.starts_with(&format!("error: unknown variable {name}\n")), "{errors}");
+            assert!(errors.contains(hint) && !errors.contains("S3"), "{errors}");
+        }
     }
 
     #[test]
@@ -560,15 +598,13 @@ mod tests {
     }
 
     #[test]
-    fn require_flag_keeps_the_other_rules_of_a_route_in_the_file() {
-        for methods in ["", "methods = ['POST']"] {
-            let loaded = load(Some(&format!("{ROUTE}{methods}")), &[], upstream_flag("http://a", &["POST /pay/{x}"]));
-            let loaded = loaded.unwrap();
-            let policy = |method| &loaded.settings.routes.find(method, "x", "/pay/1").policy;
-            assert!(policy(&Method::POST).key.required && !policy(&Method::PATCH).key.required);
-            assert_eq!(policy(&Method::POST).retention, Duration::from_secs(7 * 86_400));
-            assert_eq!(warnings(&loaded), [""; 0]);
-        }
+    fn require_flag_inherits_the_defaults_of_a_file_but_refuses_its_routes() {
+        let flags = || upstream_flag("http://a", &["POST /pay/1"]);
+        let loaded = load(Some("defaults.retention = '7d'"), &[], flags()).unwrap();
+        let policy = &loaded.settings.routes.find(&Method::POST, "x", "/pay/1").policy;
+        assert_eq!((policy.key.required, policy.retention), (true, Duration::from_secs(7 * 86_400)));
+        let errors = load(Some(ROUTE), &[], flags()).unwrap_err().to_string();
+        assert!(errors.contains("--require cannot be used with a file that has routes"), "{errors}");
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub(super) struct Route {
 }
 
 /// The keys that name a `[[route]]` and select its requests.
-#[derive(Clone, Deserialize, JsonSchema)]
+#[derive(Deserialize, JsonSchema)]
 pub(super) struct RouteSelector {
     /// Unique route name, used in logs, metrics and records. Up to 100 printable ASCII characters.
     #[schemars(required)]
@@ -108,7 +108,7 @@ pub(super) struct Rules {
     /// The upstream lookup used by `unknown = "probe"`.
     pub(super) probe: Probe,
     /// Field in which a random UUID is added to each forwarded request that has a key, so that a probe or an operator
-    /// can find its operation: `json:/POINTER`, `form:NAME` or `query:NAME`. Empty adds nothing.
+    /// can find its operation: `json:/POINTER` or `form:NAME`. Empty adds nothing.
     #[schemars(extend("default" = ""))]
     pub(super) stamp: Located<Option<StampField>>,
     /// Request values to store so that operators can identify a record: up to 8 of `json:/POINTER`, `header:NAME`,
@@ -317,13 +317,17 @@ pub(super) struct StampField(pub(super) FieldSource);
 
 impl FromText for StampField {
     const EXPECTED: &'static str = "a field like \"json:/reference\"";
-    const PATTERN: &'static str = "^(json:/.*|form:.+|query:.+)$";
+    const PATTERN: &'static str = "^(json:/.*|form:.+)$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         match text.parse() {
+            Ok(FieldSource::Query(_)) => {
+                let message = "a stamp cannot be in the query: a redirect would hand it to the client";
+                Err(ParseError::new(message).hint("use `json:/POINTER` or `form:NAME`"))
+            }
             Ok(FieldSource::Header(_)) | Err(ParseSourceError::UnknownKind | ParseSourceError::HeaderName) => {
                 let hint = "name a field that the upstream stores, for example `json:/reference`";
-                Err(ParseError::new("expected `json:/POINTER`, `form:NAME` or `query:NAME`").hint(hint))
+                Err(ParseError::new("expected `json:/POINTER` or `form:NAME`").hint(hint))
             }
             parsed => parsed.map(Self).map_err(|error| ParseError::new(error.to_string())),
         }

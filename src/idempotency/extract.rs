@@ -149,7 +149,7 @@ pub enum ExtractError {
     /// Neither the `Content-Type` nor the content matches the source, as with a form for a `json:` source.
     #[error("the body has a different format")]
     OtherFormat,
-    /// The value is too long, or the body cannot be searched or normalized in bounded memory.
+    /// The value is too long, or the body cannot be searched in bounded memory.
     #[error("it is too long, or the body is too large or too deeply nested")]
     TooLarge,
 }
@@ -207,11 +207,6 @@ impl<'a> Body<'a> {
             let is_json = self.media_type.ends_with(b"json") || self.resembles_json();
             if is_json { ExtractError::Malformed } else { ExtractError::OtherFormat }
         })
-    }
-
-    /// Returns the top-level JSON member `name`, even if it is `null`.
-    pub(super) fn member(&self, name: &str) -> Result<Option<&'a RawValue>, ExtractError> {
-        descend(self.json()?, &[name.to_owned()])
     }
 
     /// Returns whether a lenient parser could read the content as a JSON object or array. Such parsers accept comments,

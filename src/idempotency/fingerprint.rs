@@ -45,6 +45,18 @@ impl Fingerprint {
     /// than `identity`, a syntax error, a duplicate JSON member or, for `form`, a different content type, and if it is
     /// JSON or a form of over 1 MiB, or has over 10,000 form fields.
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
+        Self::hash(rules, head, body).0
+    }
+
+    /// Like [`compute`](Self::compute), but returns `None` if a non-empty body is not in the format that `rules.body`
+    /// names, or cannot be normalized. An equivalent request could then have another fingerprint.
+    pub fn compute_normalized(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Option<Self> {
+        let (fingerprint, is_normalized) = Self::hash(rules, head, body);
+        (is_normalized || body.is_empty() || !rules.body.names_a_format()).then_some(fingerprint)
+    }
+
+    /// Returns the fingerprint, and whether the body was normalized.
+    fn hash(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> (Self, bool) {
         let mut digest = Digest::new(DOMAIN);
         digest.part(head.method.as_str().as_bytes());
         hash_headers(&mut digest, head.headers, head.headers.keys().filter(|name| is_method_override(name.as_str())));
@@ -59,8 +71,8 @@ impl Fingerprint {
         content_type.hash_into(&mut digest);
         hash_values(&mut digest, head.headers, &header::CONTENT_ENCODING);
         hash_headers(&mut digest, head.headers, rules.headers.iter());
-        hash_body(&mut digest, rules, head.headers, &content_type, body);
-        Self(digest.finish())
+        let is_normalized = hash_body(&mut digest, rules, head.headers, &content_type, body);
+        (Self(digest.finish()), is_normalized)
     }
 
     /// Returns the HMAC of this fingerprint, or the fingerprint unchanged if there is no key.
@@ -120,19 +132,20 @@ fn hash_headers<'a>(digest: &mut Digest, headers: &HeaderMap, names: impl Iterat
     }
 }
 
-/// Hashes the body, tagged with its format so that raw bytes cannot collide with a normalized body.
+/// Hashes the body, tagged with its format so that raw bytes cannot collide with a normalized body. Returns
+/// `false` if it hashed the raw bytes.
 fn hash_body(
     digest: &mut Digest,
     rules: &FingerprintRules,
     headers: &HeaderMap,
     content_type: &ContentType<'_>,
     body: &[u8],
-) {
+) -> bool {
     // An arm that does not return falls back to the raw bytes.
     match rules.body {
         BodyFormat::None => {
             digest.part(b"none");
-            return;
+            return true;
         }
         BodyFormat::Raw => {}
         // Compressed bodies are not decoded, so they cannot be parsed.
@@ -142,7 +155,7 @@ fn hash_body(
         BodyFormat::Json => {
             if let Some(canonical) = json::canonical(body, &rules.ignore) {
                 digest.part(b"json").part(&canonical);
-                return;
+                return true;
             }
         }
         BodyFormat::Form if !content_type.may_be_form() => {}
@@ -152,19 +165,20 @@ fn hash_body(
                 for pair in &pairs {
                     digest.part(&pair.name).optional(pair.value.as_deref());
                 }
-                return;
+                return true;
             }
         }
         BodyFormat::Auto | BodyFormat::Multipart => {
             if let Some(with_parts) = content_type.boundary().and_then(|boundary| hash_parts(digest, body, boundary)) {
                 *digest = with_parts;
-                return;
+                return true;
             }
         }
     }
     // Hash the multipart boundary too if it occurs in the body, because it determines how the body is split.
     let boundary = content_type.boundary().filter(|boundary| multipart::contains_delimiter(body, boundary));
     digest.part(b"raw").optional(boundary).part(body);
+    false
 }
 
 /// Returns a copy of `digest` that also covers the multipart `body` without its boundary, or `None` if it is malformed.
@@ -181,7 +195,7 @@ fn hash_parts(digest: &Digest, body: &[u8], boundary: &[u8]) -> Option<Digest> {
 
 /// Returns whether `rules` select `json` or `form`, but `body` is compared raw because of its size. Sorting members or
 /// fields takes many times the memory of the body, outside `limits.body_memory`.
-pub(super) fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
+fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
     const MAX_BYTES: usize = 1 << 20;
     const MAX_FORM_FIELDS: usize = 10_000;
     match rules.body {

@@ -51,6 +51,8 @@ pub enum KeyError {
     ControlCharacter,
     /// The key cannot be read from the query or body.
     Unreadable(ExtractError),
+    /// The key would be a `request-hash`, but `fingerprint.body` cannot normalize the body.
+    NotNormalized,
 }
 
 impl IdempotencyKey {

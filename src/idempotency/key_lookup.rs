@@ -2,7 +2,7 @@
 
 use super::{
     extract::{ExtractError, FieldSource, Message},
-    fingerprint::{Fingerprint, RequestHead, is_too_large_to_normalize},
+    fingerprint::{Fingerprint, RequestHead},
     key::{IdempotencyKey, KeyError, KeyRules, KeySource},
     policy::FingerprintRules,
 };
@@ -22,7 +22,8 @@ pub(crate) enum KeyLookup<'r> {
 /// `request-hash`. `fingerprint` is used only for `request-hash`. `body` is `None` if it has not been read yet.
 ///
 /// # Errors
-/// Fails if that key is invalid or ambiguous, or if the body may contain a key but cannot be parsed.
+/// Fails if that key is invalid or ambiguous, if the body may contain a key but cannot be parsed, or if
+/// `request-hash` cannot normalize it.
 pub(crate) fn find_key<'r>(
     rules: &'r KeyRules,
     fingerprint: &FingerprintRules,
@@ -34,11 +35,9 @@ pub(crate) fn find_key<'r>(
     for source in &rules.sources {
         if matches!(source, KeySource::RequestHash) {
             let Some(body) = body else { return Ok(KeyLookup::NeedsBody) };
-            // The hash would cover the ignored fields, so a retry in which they differ would execute again.
-            if !fingerprint.ignore.is_empty() && is_too_large_to_normalize(fingerprint, body) {
-                return Err(KeyError::Unreadable(ExtractError::TooLarge));
-            }
-            let key = IdempotencyKey::request_hash(&Fingerprint::compute(fingerprint, head, body).0);
+            // With a hash of the raw bytes, a retry that is encoded differently would execute again.
+            let hash = Fingerprint::compute_normalized(fingerprint, head, body).ok_or(KeyError::NotNormalized)?;
+            let key = IdempotencyKey::request_hash(&hash.0);
             return Ok(KeyLookup::Found(key, source));
         }
         let is_combined = source.fields().len() > 1;

@@ -275,6 +275,13 @@ pub enum BodyFormat {
     None,
 }
 
+impl BodyFormat {
+    /// Returns whether bodies are expected to be in one format, which is normalized.
+    pub fn names_a_format(self) -> bool {
+        !matches!(self, Self::Auto | Self::Raw | Self::None)
+    }
+}
+
 /// How to handle a duplicate while the first request is executing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InFlight {

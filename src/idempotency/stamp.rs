@@ -67,20 +67,11 @@ pub enum NotStamped {
     Unreadable(#[from] ExtractError),
 }
 
-/// Where an [`Insertion`] goes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// At the end of the request target.
-    Target,
-    /// In the body, this many bytes before its end.
-    Body(usize),
-}
-
 /// The edit that adds a stamp to one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Insertion {
-    /// Where to insert the [text](Self::text).
-    pub place: Place,
+    /// Where to insert the [text](Self::text): this many bytes before the end of the body.
+    pub from_end: usize,
     before: String,
     after: &'static str,
 }
@@ -108,14 +99,8 @@ impl Insertion {
             }
             _ if field.extract(request)?.is_some() => Err(NotStamped::Present),
             FieldSource::Form(name) => Self::in_form(name, request)?.ok_or(NotStamped::NoParent),
-            FieldSource::Query(name) if may_be_present(request.read_body(|body| Ok(body.member(name)?.map(drop)))) => {
-                Err(NotStamped::Present)
-            }
-            FieldSource::Query(name) => {
-                Ok(Self::pair(Place::Target, if head.target.contains('?') { "&" } else { "?" }, name))
-            }
-            // The configuration does not allow a header.
-            FieldSource::Header(_) => Err(NotStamped::NoParent),
+            // The configuration allows only the body.
+            FieldSource::Header(_) | FieldSource::Query(_) => Err(NotStamped::NoParent),
         }
     }
 
@@ -135,8 +120,8 @@ impl Insertion {
         let members = members.ok_or(NotStamped::NoParent)?.as_bytes();
         let comma = if members.trim_ascii().is_empty() { "" } else { "," };
         // `members` is a slice of the body.
-        let place = Place::Body(body.content.as_ptr_range().end.addr() - members.as_ptr_range().end.addr());
-        Ok(Self { place, before: format!("{comma}{}:\"", serde_json::Value::from(name)), after: "\"" })
+        let from_end = body.content.as_ptr_range().end.addr() - members.as_ptr_range().end.addr();
+        Ok(Self { from_end, before: format!("{comma}{}:\"", serde_json::Value::from(name)), after: "\"" })
     }
 
     /// Adds a last field to a URL-encoded form, or a last part to a multipart form (RFC 7578).
@@ -144,26 +129,24 @@ impl Insertion {
         if request.body.is_empty() {
             // The headers must allow a form to be read once the body is no longer empty.
             let is_form = FieldSource::Form(name.to_owned()).extract(&Message { body: b"&", ..*request }).is_ok();
-            return Ok(is_form.then(|| Self::pair(Place::Body(0), "", name)));
+            return Ok(is_form.then(|| Self::pair("", name)));
         }
         request.read_body(|body| match (&body.media_type[..], parameter(body.parameters, "boundary")?) {
             // Clients such as curl label any body as a form.
-            (b"application/x-www-form-urlencoded", _) if !body.resembles_json() => {
-                Ok(Some(Self::pair(Place::Body(0), "&", name)))
-            }
+            (b"application/x-www-form-urlencoded", _) if !body.resembles_json() => Ok(Some(Self::pair("&", name))),
             // Parsers disagree about escapes in a name, and a part must not contain the delimiter.
             (b"multipart/form-data", Some(boundary)) if !name.contains(['"', '\\']) && !name.contains("--") => {
                 let closing = memchr::memmem::find(body.content, format!("\r\n--{boundary}--").as_bytes());
                 let before = format!("\r\n--{boundary}\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n");
-                Ok(closing.map(|start| Self { place: Place::Body(body.content.len() - start), before, after: "" }))
+                Ok(closing.map(|start| Self { from_end: body.content.len() - start, before, after: "" }))
             }
             _ => Ok(None),
         })
     }
 
-    fn pair(place: Place, separator: &str, name: &str) -> Self {
+    fn pair(separator: &str, name: &str) -> Self {
         let name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
-        Self { place, before: format!("{separator}{name}="), after: "" }
+        Self { from_end: 0, before: format!("{separator}{name}="), after: "" }
     }
 }
 
@@ -205,7 +188,7 @@ mod tests {
         assert_eq!(hashes, ["e49129fb", "d2e92a74", "559a955a"]);
     }
 
-    /// Returns the edited target or body, with `S` in place of the UUID.
+    /// Returns the edited body, with `S` in place of the UUID.
     fn stamped(field: &str, target: &str, lines: &[(&'static str, &str)], body: &str) -> Result<String, NotStamped> {
         let field: FieldSource = field.parse().unwrap();
         let headers: HeaderMap =
@@ -213,13 +196,9 @@ mod tests {
         let head = RequestHead { method: &http::Method::POST, authority: "", target, headers: &headers };
         let insertion = Insertion::find(&field, &head, body.as_bytes())?;
         let stamp = Stamp::new(&field, [0; 16]);
-        let (start, end) = match insertion.place {
-            Place::Target => (target, ""),
-            Place::Body(rest) => body.split_at(body.len() - rest),
-        };
+        let (start, end) = body.split_at(body.len() - insertion.from_end);
         let edited = format!("{start}{}{end}", insertion.text(stamp));
-        let query = edited.split_once('?').map_or("", |(_, query)| query);
-        let read_back = field.extract(&Message { headers: &headers, query, body: edited.as_bytes() });
+        let read_back = field.extract(&Message { headers: &headers, query: "", body: edited.as_bytes() });
         assert_eq!(read_back, Ok(Some(stamp.to_string())), "{edited}");
         Ok(edited.replace("00000000-0000-4000-8000-000000000000", "S"))
     }
@@ -275,28 +254,11 @@ mod tests {
     }
 
     #[test]
-    fn query_parameter_is_appended() {
-        assert_eq!(stamped("query:r", "/p", &[], "").unwrap(), "/p?r=S");
-        assert_eq!(stamped("query:r", "/p?a=%2f", &[], "").unwrap(), "/p?a=%2f&r=S");
-        assert_eq!(stamped("query:r", "/p?%72", &[], ""), Err(Present));
-    }
-
-    #[test]
     fn same_name_in_the_query_or_form_counts_as_present() {
         for fields in ["r=1", "r=1&r=2", "r=%FF", &format!("r={}", "1".repeat(1 << 20))] {
-            assert_eq!(stamped("query:r", "/p", &[FORM], fields), Err(Present));
+            assert_eq!(stamped("json:/r", "/p", &[FORM], fields), Err(Present));
             assert_eq!(stamped("form:r", &format!("/p?{fields}"), &[FORM], "a=1"), Err(Present));
             assert_eq!(stamped("json:/r", &format!("/p?{fields}"), &[], "{}"), Err(Present));
-        }
-    }
-
-    #[test]
-    fn same_name_in_a_json_body_counts_as_present() {
-        for body in [r#"{"r": "a"}"#, r#"{"r": null}"#, r#"{"\u0072": {}}"#, r#"{"r": 1, "r": 2}"#] {
-            assert_eq!(stamped("query:r", "/p", &[], body), Err(Present), "{body}");
-        }
-        for body in [r#"{"a": {"r": 1}}"#, r#"["r"]"#, "not JSON"] {
-            assert_eq!(stamped("query:r", "/p", &[], body).unwrap(), "/p?r=S", "{body}");
         }
     }
 
@@ -306,7 +268,7 @@ mod tests {
                      x-amz-checksum-crc32c x-hub-signature-256 x_shopify_hmac api-sign x-goog-hash x-jws-signature";
         let credential = ("authorization", "AWS4-HMAC-SHA256 Credential=a/b, Signature=c");
         for line in names.split(' ').map(|name| (name, "x")).chain([credential]) {
-            for field in ["json:/r", "query:r"] {
+            for field in ["json:/r", "form:r"] {
                 assert_eq!(stamped(field, "/", &[line], "{}"), Err(Signed), "{line:?}");
             }
         }

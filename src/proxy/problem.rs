@@ -235,7 +235,7 @@ impl Problem {
                 StatusCode::BAD_REQUEST,
                 "key-invalid",
                 "Idempotency key invalid",
-                format!("The {} is invalid: {}.", detail::key_location(policy), detail::key_error(*error)),
+                detail::key_invalid(policy, *error),
             ),
             Rejection::CallerUnknown => Self::new(
                 StatusCode::BAD_REQUEST,

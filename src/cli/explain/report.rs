@@ -259,6 +259,7 @@ fn rejection_reason(rejection: &Rejection) -> String {
             KeyError::ControlCharacter => "the key contains a control character",
             KeyError::Unreadable(error) => &format!("the key cannot be read: {error}"),
             KeyError::Pattern => "the key does not match key.pattern",
+            KeyError::NotNormalized => "request-hash needs a body that fingerprint.body can normalize",
         },
         Rejection::CallerUnknown => "the request has no credential listed in `scope`; add one with -H or --client-cert",
         Rejection::RequestInvalid(invalid) => match invalid {

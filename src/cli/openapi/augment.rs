@@ -269,8 +269,11 @@ fn error_responses(policy: &Policy) -> BTreeMap<u16, String> {
          different credential or tenant header (caller-changed)"
     );
     let unidentified = "the caller cannot be identified (caller-unknown)";
-    // Without key fields, the request's hash is the only key, so it cannot be missing or invalid.
-    let bad_request = if policy.key.fields().next().is_none() {
+    // Without key fields, the request's hash is the only key, so it cannot be missing.
+    let has_only_hash = policy.key.fields().next().is_none();
+    let bad_request = if has_only_hash && policy.fingerprint.body.names_a_format() {
+        format!("The body is compressed, malformed or too large (key-invalid), or {unidentified}.")
+    } else if has_only_hash {
         "The caller cannot be identified (caller-unknown).".to_owned()
     } else if policy.key.required && !policy.key.has_request_hash() {
         format!("{subject} is missing (key-missing) or invalid (key-invalid), or {unidentified}.")

@@ -213,12 +213,36 @@ impl FromText for PathTemplate {
     const PATTERN: &'static str = "^/";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        Self::parse(text).map_err(|error| {
+        let template = Self::parse(text).map_err(|error| {
             let parse_error = ParseError::new(error.to_string());
             let missing_slash = !text.starts_with('/') && Self::parse(&format!("/{text}")).is_ok();
             if missing_slash { parse_error.hint(format!("did you mean `/{text}`?")) } else { parse_error }
-        })
+        })?;
+        let respelled = respell_wildcards(text);
+        if respelled != text {
+            let error = ParseError::new("`*` and `:name` are not wildcards, so this route would miss its requests");
+            return Err(error.hint(format!("did you mean `{respelled}`?")));
+        }
+        Ok(template)
     }
+}
+
+/// Rewrites the segments of `path` that are wildcards in other routers: `:id`, `*`, `**` and `*rest`.
+fn respell_wildcards(path: &str) -> String {
+    let last = path.matches('/').count();
+    let segments = path.split('/').enumerate().map(|(index, segment)| {
+        let rest = segment.trim_start_matches([':', '*']);
+        let suffix = rest.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
+        let name = &rest[..rest.len() - suffix.len()];
+        match (segment.starts_with('*') && index == last && suffix.is_empty(), name) {
+            _ if rest == segment => segment.to_owned(),
+            (true, "") => "{*rest}".to_owned(),
+            (true, _) => format!("{{*{name}}}"),
+            (false, "") => format!("{{part{index}}}{suffix}"),
+            (false, _) => format!("{{{name}}}{suffix}"),
+        }
+    });
+    segments.collect::<Vec<_>>().join("/")
 }
 
 impl FromText for ScopeSource {

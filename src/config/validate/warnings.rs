@@ -1,6 +1,7 @@
 //! Warnings and notes about settings that are valid but risky or ineffective.
 
 use http::Method;
+use ipnet::IpNet;
 
 use super::key_sources;
 use crate::{
@@ -40,6 +41,8 @@ pub(super) fn report_warnings(file: &ConfigFile, settings: &Settings, env: Env<'
     check_store(file, settings, env, report);
     check_jwt(file, settings, report);
     check_forward_auth(file, report);
+    check_unused_probes(file, report);
+    check_trusted_proxies(file, settings, report);
     check_path_syntax(file, report);
     check_name_syntax(file, report);
     check_unreachable_routes(file, settings, report);
@@ -264,15 +267,12 @@ fn check_jwt(file: &ConfigFile, settings: &Settings, report: &mut Report) {
     }
 }
 
-/// Warns about wildcard syntax from other routers (`*`, `:id`). These segments match literally, so the intended
-/// requests would silently miss the route.
+/// Warns about a `*` inside a segment, as in `/api*`. It may be meant literally, unlike one that starts a segment.
 fn check_path_syntax(file: &ConfigFile, report: &mut Report) {
     for path in file.routes.iter().filter_map(|route| route.selector.path.as_ref()) {
-        let is_unsupported_wildcard = |segment: &&str| matches!(*segment, "*" | "**") || segment.starts_with(':');
-        if let Some(segment) = path.value.as_str().split('/').find(is_unsupported_wildcard) {
-            let message = format!("`{segment}` is not a wildcard and only matches literally");
+        if path.value.as_str().replace("{*", "").contains('*') {
             let hint = "use `{id}` to match one segment, or a final `{*rest}` to match the rest of the path";
-            report.warning(path.span.clone(), message).hint(hint);
+            report.warning(path.span.clone(), "`*` is not a wildcard and only matches literally").hint(hint);
         }
     }
 }
@@ -335,6 +335,26 @@ fn check_forward_auth(file: &ConfigFile, report: &mut Report) {
             let message = "`forward_auth` has no effect: `scope` does not list `forward-auth`";
             report.warning(request.span.clone(), message).hint("set `scope = [\"forward-auth\"]`");
         }
+    }
+}
+
+/// Warns about each `probe.path` that no `unknown` uses, directly or through inheritance.
+fn check_unused_probes(file: &ConfigFile, report: &mut Report) {
+    for path in file.all_rules().map(|rules| &rules.probe.path).filter(|path| path.value.is_some()) {
+        let mut sharing = file.all_rules().filter(|rules| rules.probe.path.span == path.span);
+        if !sharing.any(|rules| rules.unknown.value == WhenUnknown::Probe) {
+            let message = "`probe` has no effect: `unknown` is not \"probe\"";
+            report.warning(path.span.clone(), message).hint("set `unknown = \"probe\"`, or remove `probe`");
+        }
+    }
+}
+
+fn check_trusted_proxies(file: &ConfigFile, settings: &Settings, report: &mut Report) {
+    if IpNet::aggregate(&settings.proxy.trusted_proxies).iter().any(|network| network.prefix_len() == 0) {
+        let message = "`server.trusted_proxies` covers every address: any client can forge `X-Forwarded-*` and \
+             `trusted-header:` headers";
+        let hint = "list only the networks of your load balancers";
+        report.warning(file.server.trusted_proxies.span.clone(), message).hint(hint);
     }
 }
 
@@ -514,16 +534,47 @@ mod tests {
     }
 
     #[test]
-    fn warns_about_unsupported_wildcard_syntax() {
-        let route = |path: &str| warnings_for(&format!("[[route]]\nname = \"a\"\npath = \"{path}\""));
-        for (path, segment) in
-            [("/payments/*", "*"), ("/payments/**", "**"), ("/*/pay", "*"), ("/orders/:id/pay", ":id"), ("/:id", ":id")]
-        {
-            assert_eq!(route(path), [format!("7:8: `{segment}` is not a wildcard and only matches literally")]);
+    fn wildcards_of_other_routers_are_refused_with_the_right_spelling() {
+        let route = |path: &str| format!("[[route]]\nname = \"a\"\npath = \"{path}\"");
+        for (path, spelling) in [
+            ("/api/*", "/api/{*rest}"),
+            ("/api/**", "/api/{*rest}"),
+            ("/api/*path", "/api/{*path}"),
+            ("/*/pay/*.json", "/{part1}/pay/{part3}.json"),
+            ("/orders/:id", "/orders/{id}"),
+            ("/:shop/orders/:order_id.json", "/{shop}/orders/{order_id}.json"),
+        ] {
+            let errors = parse(&format!("{UPSTREAM}{}", route(path)), "a", Path::new(""), &|_| None).unwrap_err();
+            let hints: Vec<_> = errors.0.into_iter().map(|error| error.hint).collect();
+            assert_eq!(hints, [Some(format!("did you mean `{spelling}`?"))]);
+            assert_eq!(warnings_for(&route(spelling)), NO_WARNINGS, "{spelling}");
         }
-        for path in ["/payments/{id}", "/payments/{*rest}", "/documents:import", "/a*", "/payments/%2A"] {
-            assert_eq!(route(path), NO_WARNINGS, "{path}");
+        for path in ["/", "/v1/{name}:cancel", "/things:batch", "/payments/%2A"] {
+            assert_eq!(warnings_for(&route(path)), NO_WARNINGS, "{path}");
         }
+        assert_eq!(warnings_for(&route("/api*")), ["7:8: `*` is not a wildcard and only matches literally"]);
+    }
+
+    #[test]
+    fn warns_about_a_probe_that_no_route_uses() {
+        let (probe, route) = ("probe.path = '/p/{key}'\n", "[[route]]\nname = 'a'\npath = '/a'\n");
+        let expected = "`probe` has no effect: `unknown` is not \"probe\"";
+        assert_eq!(warnings_for(&format!("[defaults]\n{probe}{route}")), [format!("6:14: {expected}")]);
+        assert_eq!(warnings_for(&format!("{route}{probe}")), [format!("8:14: {expected}")]);
+        assert_eq!(warnings_for(&format!("[defaults]\n{probe}{route}unknown = 'probe'")), NO_WARNINGS);
+        assert_eq!(
+            warnings_for(&format!("[defaults]\n{probe}unknown = 'probe'\n{route}unknown = 'hold'")),
+            NO_WARNINGS
+        );
+    }
+
+    #[test]
+    fn warns_about_trusting_every_address() {
+        let warnings = |networks: &str| warnings_for(&format!("[server]\ntrusted_proxies = {networks}"));
+        for networks in ["['0.0.0.0/0']", "'10.0.0.1,::/0'", "['0.0.0.0/1', '128.0.0.0/1']", "['::/1', '8000::/1']"] {
+            assert!(matches!(&warnings(networks)[..], [only] if only.contains("covers every address")), "{networks}");
+        }
+        assert_eq!(warnings("['0.0.0.0/1', '192.0.0.0/2', 'fc00::/7']"), NO_WARNINGS);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::{
     idempotency::{
         HeaderList, NotStored, Policy, UnknownReason,
         release_rule::ReleaseRule,
-        stamp::{Insertion, Place, Stamp},
+        stamp::{Insertion, Stamp},
     },
     proxy::{
         ConfigSnapshot, Proxy,
@@ -40,8 +40,8 @@ pub(crate) struct BufferedRequest {
     /// The original head, used to rebuild the request for a second attempt.
     inbound: Arc<InboundHead>,
     body: Bytes,
-    /// The text that adds the stamp, and where to insert it.
-    stamp: Option<(String, Place)>,
+    /// The text that adds the stamp, and how many bytes of the body follow it.
+    stamp: Option<(String, usize)>,
 }
 
 impl BufferedRequest {
@@ -52,25 +52,21 @@ impl BufferedRequest {
         body: &Bytes,
         stamp: Option<(&Insertion, Stamp)>,
     ) -> Self {
-        let stamp = stamp.map(|(insertion, stamp)| (insertion.text(stamp), insertion.place));
+        let stamp = stamp.map(|(insertion, stamp)| (insertion.text(stamp), insertion.from_end));
         Self { head: Some(Box::new(head)), inbound: Arc::clone(inbound), body: body.clone(), stamp }
     }
 
-    /// Returns the request for one attempt, or `None` if the stamp makes its target too long.
-    fn build(&self, mut head: request::Parts) -> Option<Request<RequestBody>> {
+    /// Returns the request for one attempt.
+    fn build(&self, head: request::Parts) -> Request<RequestBody> {
         let mut content = self.body.clone();
         let body = match &self.stamp {
             None => body::full(content),
-            Some((text, Place::Target)) => {
-                head.uri = format!("{}{text}", head.uri).parse().ok()?;
-                body::full(content)
-            }
-            Some((text, Place::Body(rest))) => {
-                let start = content.split_to(content.len().checked_sub(*rest)?);
+            Some((text, from_end)) => {
+                let start = content.split_to(content.len().saturating_sub(*from_end));
                 body::concatenated([start, text.clone().into(), content])
             }
         };
-        Some(Request::from_parts(head, body))
+        Request::from_parts(head, body)
     }
 }
 
@@ -247,7 +243,7 @@ impl UpstreamCall<'_> {
                 self.outgoing.inbound.outbound_head(self.proxy, self.config, headers::RequestKind::Protected).ok()?
             }
         };
-        let mut request = Box::new(self.outgoing.build(head)?);
+        let mut request = Box::new(self.outgoing.build(head));
         headers::insert_record_id(request.headers_mut(), &self.guard.claim().id)?;
         self.span.inject_headers(request.headers_mut());
         Some(request)

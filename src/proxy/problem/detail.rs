@@ -1,7 +1,5 @@
 //! The parts of a problem's `detail` text that depend on the exact cause or on the route's settings.
 
-use std::borrow::Cow;
-
 use http::HeaderMap;
 
 use crate::idempotency::{
@@ -24,18 +22,24 @@ pub(super) fn key_location(policy: &Policy) -> String {
     policy.key.describe(describe)
 }
 
-pub(super) fn key_error(error: KeyError) -> Cow<'static, str> {
-    match error {
-        KeyError::DuplicateHeader => "it appears more than once".into(),
-        KeyError::Malformed => "it must be a single string, quoted or unquoted, without parameters".into(),
-        KeyError::Empty => "it is empty".into(),
-        KeyError::TooLong { limit } => format!("it is longer than {limit} bytes").into(),
-        KeyError::Charset => "it must contain only printable ASCII".into(),
-        KeyError::UnquotedSpace => "it contains a space; remove the space or put the key in double quotes".into(),
-        KeyError::ControlCharacter => "it contains a control character".into(),
-        KeyError::Unreadable(error) => error.to_string().into(),
-        KeyError::Pattern => "it does not match the key format that this API requires".into(),
-    }
+pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
+    let reason = match error {
+        KeyError::DuplicateHeader => "it appears more than once",
+        KeyError::Malformed => "it must be a single string, quoted or unquoted, without parameters",
+        KeyError::Empty => "it is empty",
+        KeyError::TooLong { limit } => &format!("it is longer than {limit} bytes"),
+        KeyError::Charset => "it must contain only printable ASCII",
+        KeyError::UnquotedSpace => "it contains a space; remove the space or put the key in double quotes",
+        KeyError::ControlCharacter => "it contains a control character",
+        KeyError::Unreadable(error) => &error.to_string(),
+        KeyError::Pattern => "it does not match the key format that this API requires",
+        KeyError::NotNormalized => {
+            return "This endpoint recognizes a retry by its content, but the body is compressed, malformed, too \
+                    large or in another format. Send an uncompressed, well-formed body."
+                .to_owned();
+        }
+    };
+    format!("The {} is invalid: {reason}.", key_location(policy))
 }
 
 /// Describes how the route handles a retry after an unknown outcome.

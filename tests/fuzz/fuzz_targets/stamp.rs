@@ -8,7 +8,7 @@ use libfuzzer_sys::fuzz_target;
 use oncegate::internal::idempotency::{
     RequestHead,
     extract::{FieldSource, Message},
-    stamp::{Insertion, Place, Stamp},
+    stamp::{Insertion, Stamp},
 };
 use serde_json::Value;
 
@@ -21,19 +21,11 @@ fuzz_target!(|data: &[u8]| {
     let Ok(insertion) = Insertion::find(&field, &head, body) else { return };
     let stamp = Stamp::new(&field, [0xA5; 16]);
     let (text, uuid) = (insertion.text(stamp), stamp.to_string());
-    let (new_target, new_body) = match insertion.place {
-        Place::Target => (format!("{target}{text}"), body.to_vec()),
-        Place::Body(rest) => {
-            let (start, end) = body.split_at(body.len() - rest);
-            (target.to_owned(), [start, text.as_bytes(), end].concat())
-        }
-    };
-    let new_uri: Uri = new_target.parse().expect("the target is still valid");
-    assert_eq!(new_uri.path(), uri.path());
+    let (start, end) = body.split_at(body.len() - insertion.from_end);
+    let new_body = [start, text.as_bytes(), end].concat();
 
-    let new_head = RequestHead { target: &new_target, ..head };
-    assert_eq!(field.extract(&Message::request(&new_head, &new_body)), Ok(Some(uuid.clone())));
-    assert!(Insertion::find(&field, &new_head, &new_body).is_err(), "a second stamp was added");
+    assert_eq!(field.extract(&Message::request(&head, &new_body)), Ok(Some(uuid.clone())));
+    assert!(Insertion::find(&field, &head, &new_body).is_err(), "a second stamp was added");
 
     // The remaining checks use other parsers than oncegate's, as the upstream does.
     let (body, new_body) = (without_bom(body), without_bom(&new_body));
@@ -48,23 +40,15 @@ fuzz_target!(|data: &[u8]| {
     assert!(!is_hidden, "the client's value hides the stamp");
 
     let added = vec![(name.to_owned(), uuid.clone())];
-    match (&field, insertion.place) {
-        (FieldSource::Query(_), Place::Target) => {
-            assert_eq!(pairs(new_uri.query().expect("a query").as_bytes()), [query, added].concat());
-            if headers.is_empty()
-                && let Ok(document) = serde_json::from_slice::<Value>(body)
-            {
-                assert_eq!(document.get(name), None, "the client's member hides the stamp");
-            }
-        }
-        (FieldSource::Form(_), Place::Body(0)) => assert_eq!(pairs(new_body), [pairs(body), added].concat()),
-        (FieldSource::Form(_), Place::Body(rest)) => {
+    match (&field, insertion.from_end) {
+        (FieldSource::Form(_), 0) => assert_eq!(pairs(new_body), [pairs(body), added].concat()),
+        (FieldSource::Form(_), rest) => {
             let delimiter = text.split("\r\n").nth(1).expect("a delimiter line");
             let closing = format!("\r\n{delimiter}--");
             assert!(body[body.len() - rest..].starts_with(closing.as_bytes()), "the stamp splits a part");
         }
-        (FieldSource::Json(_), Place::Body(_)) => check_json(name, &uuid, body, new_body),
-        (_, place) => panic!("{field} was added at {place:?}"),
+        (FieldSource::Json(_), _) => check_json(name, &uuid, body, new_body),
+        _ => panic!("{field} is not in the body"),
     }
 });
 

@@ -74,10 +74,12 @@ fn variables_and_flags_combine_with_a_file_of_routes() {
         .env("ONCEGATE_STORE", "memory:")
         .env("ONCEGATE_HASH_KEY", "");
     fs::write(config.file(), ROUTES).unwrap();
-    let proxy = Proxy::spawn_with(&config, &[&FREE_PORTS[..], &["--require", "POST /other"]].concat());
-    for path in ["/pay", "/other"] {
-        proxy.send(&Req::post(path).auth("a")).expect(400, "key-missing", "not-executed");
-    }
+    let url = upstream.url();
+    let args = [&FREE_PORTS[..], &["--upstream", &url, "--require", "POST /other"]].concat();
+    let refused = run_cli_in(config.dir(), &args);
+    assert!(refused.code == 78 && refused.stderr.contains("a file that has routes"), "{refused:?}");
+    let proxy = Proxy::spawn_with(&config, &FREE_PORTS);
+    proxy.send(&Req::post("/pay").auth("a")).expect(400, "key-missing", "not-executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
@@ -93,13 +95,25 @@ fn only_the_upstream_flag_without_a_file_shares_anonymous_keys() {
     };
     let with_variable = config.clone().env("ONCEGATE_UPSTREAM", &url);
     assert_eq!(status(&with_variable, &[]), 400);
-    fs::write(config.file(), "not TOML").unwrap();
     assert_eq!(status(&config, &["--upstream", &url]), 201);
     fs::write(config.file(), ROUTES).unwrap();
+    assert_eq!(status(&config, &["--upstream", &url]), 400);
     assert_eq!(status(&config, &["--upstream", &url, "--config", "oncegate.toml"]), 400);
     let with_named_file = config.clone().env("ONCEGATE_CONFIG", "oncegate.toml");
     assert_eq!(status(&with_named_file, &["--upstream", &url]), 400);
     assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn upstream_flag_keeps_the_store_and_scope_of_the_file_in_the_working_directory() {
+    let upstream = Upstream::payments();
+    let config = Proxy::builder(&upstream).store("file:records.db").defaults("scope = ['header:X-Merchant']");
+    let pay = |merchant| Req::pay("k1").header("X-Merchant", merchant);
+    config.start().send(&pay("a")).expect(201, "", "executed");
+    let proxy = Proxy::spawn_with(&config, &["run", "--upstream", &upstream.url()]);
+    proxy.send(&pay("a")).expect(201, "", "replayed");
+    proxy.send(&pay("b")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 2);
 }
 
 #[test]
@@ -128,7 +142,7 @@ fn run_needs_an_explicit_store_in_kubernetes() {
     fs::write(config.file(), ROUTES).unwrap();
     let pod = [("KUBERNETES_SERVICE_HOST", "10.0.0.1"), ("ONCEGATE_UPSTREAM", &url), ("ONCEGATE_STORE", "")];
     for (flags, variable) in [
-        (&[][..], ("ONCEGATE_STORE_URL", "redis://a")),
+        (&[][..], ("ONCEGATE_STORES", "redis://a")),
         (&[], ("ONCEGATE_DEFAULTS", "container")),
         (&["--upstream", &url], ("ONCEGATE_DEFAULTS", "")),
     ] {
@@ -138,6 +152,20 @@ fn run_needs_an_explicit_store_in_kubernetes() {
     }
     assert_eq!(run_cli_with_env(config.dir(), &["check"], &pod).code, 0);
     let config = pod.iter().fold(config, |config, (name, value)| config.env(name, value));
+    Proxy::spawn_with(&config.env("ONCEGATE_STORE", "file:oncegate.db"), &FREE_PORTS).wait_ready();
+}
+
+#[test]
+fn run_needs_an_explicit_store_in_the_image() {
+    let upstream = Upstream::payments();
+    let config = Proxy::builder(&upstream).env("ONCEGATE_DEFAULTS", "container").env("ONCEGATE_ADMIN_TOKEN", "t");
+    for (variable, advice) in [
+        (("ONCEGATE_STORE", ""), "-v oncegate:/var/lib/oncegate -e ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db"),
+        (("ONCEGATE_STORE_URL", "redis://a"), "did you mean ONCEGATE_STORE?"),
+    ] {
+        let output = run_cli_with_env(config.dir(), &FREE_PORTS, &[("ONCEGATE_DEFAULTS", "container"), variable]);
+        assert!(output.code == 78 && output.stderr.contains(advice), "{output:?}");
+    }
     Proxy::spawn_with(&config.env("ONCEGATE_STORE", "file:oncegate.db"), &FREE_PORTS).wait_ready();
 }
 

@@ -190,14 +190,31 @@ fn boundary_of_a_large_upload_is_ignored() {
 }
 
 #[test]
-fn request_hash_refuses_a_body_that_is_too_large_to_skip_its_ignored_fields() {
-    let upstream = Upstream::payments();
-    let route = "name = 'pay'\npath = '/pay'\nkey.sources = ['request-hash']\nfingerprint.body = 'json'";
-    let request = Req::pay("k").body(format!(r#"{{"sent_at":1,"file":"{}"}}"#, "x".repeat(1 << 20)));
-    let ignoring = Proxy::builder(&upstream).route(&format!("{route}\nfingerprint.ignore = ['/sent_at']")).start();
-    ignoring.send(&request).expect(400, "key-invalid", "not-executed");
-    let proxy = Proxy::builder(&upstream).route(route).start();
-    proxy.send(&request).expect(201, "", "executed");
-    proxy.send(&request).expect(201, "", "replayed");
-    assert_eq!(upstream.executions_total(), 1);
+fn request_hash_refuses_a_body_that_cannot_be_normalized() {
+    const FORM: &str = "application/x-www-form-urlencoded";
+    const MULTIPART: &str = "multipart/form-data; boundary=b";
+    let large = "x".repeat(1 << 20);
+    let part = "--b\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n";
+    for (format, content_type, valid, invalid) in [
+        ("json", "application/json", "{}", vec!["{".to_owned(), r#"{"a":1,"a":2}"#.into(), format!("\"{large}\"")]),
+        ("form", FORM, "a=1", vec![format!("a={large}"), "a=1&".repeat(10_000)]),
+        ("multipart", MULTIPART, &format!("{part}--b--"), vec![part.to_owned()]),
+    ] {
+        let upstream = Upstream::payments();
+        let sources = "key = { sources = ['header:Idempotency-Key', 'request-hash'], window = '1h' }";
+        let route = format!("name = 'pay'\npath = '/pay'\n{sources}\nfingerprint.body = '{format}'");
+        let proxy = Proxy::builder(&upstream).route(&route).start();
+        let request = |body: &str| Req::new("POST", "/pay").auth("a").header("Content-Type", content_type).body(body);
+        let compressed = request(valid).header("Content-Encoding", "gzip");
+        for refused in invalid.iter().map(|body| request(body)).chain([compressed]) {
+            proxy.send(&refused).expect(400, "key-invalid", "not-executed");
+        }
+        assert_eq!(upstream.executions_total(), 0, "{format}");
+        // A key from the client does not depend on the body.
+        for accepted in [request(valid), request(""), request(&invalid[0]).key("k")] {
+            proxy.send(&accepted).expect(201, "", "executed");
+            proxy.send(&accepted).expect(201, "", "replayed");
+        }
+        assert_eq!(upstream.executions_total(), 3, "{format}");
+    }
 }

@@ -218,7 +218,8 @@ fn check_refuses_probes_that_can_give_a_wrong_answer() {
         ("probe.path = '/p/{key}'\nprobe.timestamp = '/t'", "`probe.timestamp` requires `probe.match`"),
         ("probe.path = '/p/{key}'\nprobe.total = 'json:/n'", "`probe.total` requires `probe.results`"),
         ("probe.path = '/p/{stamp}'", "requires the route's `stamp`"),
-        ("probe.path = '/p/{stamp}'\nstamp = 'header:X-Ref'", "expected `json:/POINTER`, `form:NAME` or `query:NAME`"),
+        ("probe.path = '/p/{stamp}'\nstamp = 'header:X-Ref'", "expected `json:/POINTER` or `form:NAME`"),
+        ("probe.path = '/p/{stamp}'\nstamp = 'query:r'", "a stamp cannot be in the query"),
         ("probe.path = '/p/{record_id}'\nkey.sources = ['request-hash']", "requires a key that the client sends"),
         ("probe.path = '/p/{shop}'", AMBIGUOUS),
         ("probe.path = '/p/{json:/a}'\nkey.sources = ['request-hash']", AMBIGUOUS),
@@ -249,7 +250,7 @@ fn check_refuses_probes_that_can_give_a_wrong_answer() {
     for lines in [
         "probe.path = '/p/{record_id}'\nkey.forward = false",
         "probe.path = '/p/{key}'\nkey = { forward = false, sources = ['json:/id'] }",
-        "probe.path = '/p/{stamp}'\nstamp = 'query:r'\nkey.sources = ['request-hash']",
+        "probe.path = '/p/{stamp}'\nstamp = 'form:r'\nkey.sources = ['request-hash']",
         "probe.path = '/p/{json:/a}/{json:/b}'\nkey.sources = [['json:/a', 'json:/b']]",
         &search("probe.results", "#"),
         &search("key.sources", "probe.timestamp = '/t'\nfingerprint = { body = 'json', ignore = ['/order'] } #"),
