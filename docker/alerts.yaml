@@ -5,12 +5,18 @@
 groups:
   - name: oncegate
     rules:
-      # Instances that share a store count the same records, so use max. The counter covers an incomplete index.
+      # Instances that share a store count the same records, so use max. The counter covers an incomplete index,
+      # but only from when it was last complete, because earlier outcomes are in the gauge or were resolved.
       - alert: OncegateOutcomeUnknown
         expr: >-
           max by (job, route) (oncegate_unknown_records) > 0
           or ceil(sum by (job, route) (
-            increase(oncegate_unknown_outcomes_total[10m]) and on (job, instance) oncegate_unknown_index_complete == 0
+            (
+              clamp_min(oncegate_unknown_outcomes_total - last_over_time(
+                (oncegate_unknown_outcomes_total and on (job, instance) oncegate_unknown_index_complete == 1)[10m:5s]
+              ), 0)
+              or increase(oncegate_unknown_outcomes_total[10m])
+            ) and on (job, instance) oncegate_unknown_index_complete == 0
           )) > 0
         labels:
           severity: page
@@ -41,7 +47,7 @@ groups:
           severity: page
         annotations:
           summary: "Retries on route {{ $labels.route }} are blocked by an unknown outcome"
-          description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then run `oncegate keys resolve`."
+          description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then resolve it (docs/guides/unknown-outcomes.md)."
 
       # These three also cover events before the instance's first scrape.
       - alert: OncegateSuspectedDuplicates
@@ -94,7 +100,7 @@ groups:
           severity: page
         annotations:
           summary: "Retries on route {{ $labels.route }} get a stored server error"
-          description: "The API returned a 5xx, which retries get until the record expires. If the failed requests had no effect, run `oncegate keys purge --route {{ $labels.route }} --status 5xx` so that retries execute (docs/guides/server-errors.md)."
+          description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys purge --route '{{ $labels.route }}' --status 5xx --newer-than 1h --dry-run`, and purge only those that had no effect (docs/guides/server-errors.md)."
 
       - alert: OncegateMayHaveRunTwice
         expr: sum by (job, instance, route) (increase(oncegate_fence_rejections_total[10m])) > 0
@@ -128,7 +134,7 @@ groups:
           severity: ticket
         annotations:
           summary: "The store of {{ $labels.instance }} is more than half full"
-          description: "New keys will be rejected as it fills. Raise maxmemory or `store.max_size`, shorten `retention`, or run `oncegate keys purge` (docs/guides/redis.md#sizing)."
+          description: "New keys will be rejected as it fills. Raise maxmemory or `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/guides/redis.md#sizing)."
 
       - alert: OncegateStoreDown
         expr: oncegate_store_up == 0
@@ -233,7 +239,7 @@ groups:
           severity: ticket
         annotations:
           summary: "The last configuration reload on {{ $labels.instance }} failed"
-          description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate check FILE`."
+          description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate check`."
 
       # Lower the 7-day threshold if you use short-lived certificates.
       - alert: OncegateCertificateExpiresSoon

@@ -52,6 +52,30 @@ tests:
         alertname: OncegateOutcomeUnknown
         exp_alerts: []
 
+  # 32 outcomes were resolved before a store outage. One more becomes unknown during it.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_unknown_outcomes_total{job="oncegate",instance="proxy-1",route="pay",reason="response_lost"}'
+        values: '0 0 32 32 32 32 32 33+0x5'
+      - series: 'oncegate_unknown_records{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0+0x12'
+      - series: 'oncegate_unknown_index_complete{job="oncegate",instance="proxy-1"}'
+        values: '1+0x3 0+0x8'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: OncegateOutcomeUnknown
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: OncegateOutcomeUnknown
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              route: pay
+              severity: page
+            exp_annotations:
+              summary: "Requests with an unknown outcome on route pay: 1"
+              description: "The API may or may not have executed it. By default, retries get 409 until the record is resolved or expires. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
+
   - interval: 1m
     input_series:
       - series: 'oncegate_unknown_expiring_records{job="oncegate",instance="proxy-1",route="pay"}'
@@ -118,7 +142,7 @@ tests:
               severity: page
             exp_annotations:
               summary: "Retries on route pay are blocked by an unknown outcome"
-              description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then run `oncegate keys resolve`."
+              description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then resolve it (docs/guides/unknown-outcomes.md)."
       - eval_time: 20m
         alertname: OncegateRetriesBlocked
         exp_alerts: []
@@ -285,7 +309,7 @@ tests:
               severity: page
             exp_annotations:
               summary: "Retries on route pay get a stored server error"
-              description: "The API returned a 5xx, which retries get until the record expires. If the failed requests had no effect, run `oncegate keys purge --route pay --status 5xx` so that retries execute (docs/guides/server-errors.md)."
+              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys purge --route 'pay' --status 5xx --newer-than 1h --dry-run`, and purge only those that had no effect (docs/guides/server-errors.md)."
       - eval_time: 20m
         alertname: OncegateServerErrorReplayed
         exp_alerts: []
@@ -388,7 +412,7 @@ tests:
               severity: ticket
             exp_annotations:
               summary: "The store of proxy-1 is more than half full"
-              description: "New keys will be rejected as it fills. Raise maxmemory or `store.max_size`, shorten `retention`, or run `oncegate keys purge` (docs/guides/redis.md#sizing)."
+              description: "New keys will be rejected as it fills. Raise maxmemory or `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/guides/redis.md#sizing)."
 
   - interval: 1m
     input_series:
@@ -667,7 +691,7 @@ tests:
               severity: ticket
             exp_annotations:
               summary: "The last configuration reload on proxy-1 failed"
-              description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate check FILE`."
+              description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate check`."
       - eval_time: 9m
         alertname: OncegateConfigReloadFailed
         exp_alerts: []

@@ -142,5 +142,17 @@ pub(crate) struct PurgePage {
     pub(crate) scanned: usize,
     /// The number of records by route that were deleted, or that a dry run would delete.
     pub(crate) purged: BTreeMap<String, usize>,
+    /// For a dry run, the first [`MAX_PURGE_SAMPLE`] of those records.
+    pub(crate) records: Vec<PurgedRecord>,
     pub(crate) cursor: Option<String>,
+}
+
+pub(crate) const MAX_PURGE_SAMPLE: usize = 100;
+
+/// A record that a purge selects, and the status of its response if that is known.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PurgedRecord {
+    #[serde(flatten)]
+    pub(crate) info: RecordInfo,
+    pub(crate) status: Option<u16>,
 }

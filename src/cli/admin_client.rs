@@ -12,7 +12,11 @@ use serde_json::Value;
 
 use super::{Exit, config_lookup, error::CliError, output};
 use crate::{
-    admin::{Settings, auth},
+    admin::{
+        Settings,
+        api_types::{ListQuery, MAX_PAGE_SIZE, RecordInfo, RecordPage, RecordState},
+        auth,
+    },
     config::{Diagnostics, Flags, Severity},
     http_client::{HttpClient, Limits, RequestError},
     idempotency::RecordId,
@@ -164,6 +168,26 @@ impl AdminClient {
             (StatusCode::OK, Some(json)) => from_json(json).map(Some),
             (StatusCode::NOT_FOUND, Some(_)) => Ok(None),
             (status, json) => Err(status_error(&self.address, status, json.as_ref())),
+        }
+    }
+
+    /// Calls `visit` for each record that matches the filters of `GET /records`, possibly more than once.
+    pub(super) fn visit_records(
+        &self,
+        state: Option<RecordState>,
+        search: Option<&str>,
+        mut visit: impl FnMut(RecordInfo),
+    ) -> Result<(), CliError> {
+        let search = search.map(str::to_owned);
+        let mut query = ListQuery { state, route: None, search, cursor: None, limit: Some(MAX_PAGE_SIZE) };
+        loop {
+            let encoded = serde_urlencoded::to_string(&query).map_err(CliError::failed)?;
+            let RecordPage { records, cursor } = self.get(&format!("/records?{encoded}"))?;
+            records.into_iter().for_each(&mut visit);
+            if cursor.is_none() {
+                return Ok(());
+            }
+            query.cursor = cursor;
         }
     }
 

@@ -33,6 +33,8 @@ struct UnknownRecord {
     expires_at: WallMillis,
     /// Whether less than a quarter of the retention remains.
     is_expiring: bool,
+    /// Whether the cause is an expired lease, whose holder may still store an outcome.
+    has_expired_lease: bool,
 }
 
 impl UnknownRecord {
@@ -46,6 +48,7 @@ impl UnknownRecord {
             started_at: summary.started_at,
             expires_at: WallMillis(now.0.saturating_add(u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX))),
             is_expiring: remaining < summary.retention / 4,
+            has_expired_lease: summary.effective_state() == StateKind::Unknown(UnknownReason::LeaseExpired),
         })
     }
 }
@@ -79,31 +82,33 @@ struct Snapshot {
     records: BTreeMap<RecordId, UnknownRecord>,
     /// False if the index is incomplete, could not be read, or has too many entries.
     is_complete: bool,
+    /// Whether a read of the index failed.
+    has_failed: bool,
 }
 
 impl Snapshot {
-    /// Reads the index, and calls `visit` for each unknown record.
-    async fn read(store: &Store, mut visit: impl FnMut(&RecordId, &RecordSummary, &UnknownRecord)) -> Self {
+    async fn read(store: &Store) -> Self {
         let (mut records, mut is_complete, mut cursor) = (BTreeMap::new(), true, Cursor::Start);
         for _ in 0..MAX_PAGES {
             // An error or a rejected cursor (`None`) leaves the snapshot incomplete. The store logs its own outages.
-            let Ok(Some(page)) = store.list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE).await else { break };
+            let Ok(Some(page)) = store.list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE).await else {
+                return Self { records, is_complete: false, has_failed: true };
+            };
             let now = timestamp::now();
             for listed in &page.records {
                 if let Ok(summary) = &listed.summary
                     && let Some(record) = UnknownRecord::new(summary, now)
                 {
-                    visit(&listed.id, summary, &record);
                     records.insert(listed.id, record);
                 }
             }
             is_complete &= page.is_complete;
-            let Some(next) = page.next else { return Self { records, is_complete } };
+            let Some(next) = page.next else { return Self { records, is_complete, has_failed: false } };
             cursor = next;
             // The memory store never yields, and this thread may also serve requests.
             tokio::task::yield_now().await;
         }
-        Self { records, is_complete: false }
+        Self { records, is_complete: false, has_failed: false }
     }
 
     /// Adds the unexpired records of `previous` if this snapshot is incomplete, so that a store outage or a lost index
@@ -122,9 +127,9 @@ impl Snapshot {
 
 /// Returns the totals over all routes, and whether they include every unknown record.
 pub async fn count(store: &Store) -> (UnknownTotals, bool) {
-    let (mut totals, now) = (UnknownTotals::default(), timestamp::now());
-    let is_complete = Snapshot::read(store, |_, _, record| totals.add(record, now)).await.is_complete;
-    (totals, is_complete)
+    let (mut totals, snapshot, now) = (UnknownTotals::default(), Snapshot::read(store).await, timestamp::now());
+    snapshot.records.values().for_each(|record| totals.add(record, now));
+    (totals, snapshot.is_complete)
 }
 
 /// The pause between two counts.
@@ -132,6 +137,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// After a slow count, the pause is this many times as long as the count took, up to [`MAX_INTERVAL`].
 const PAUSE_FACTOR: u32 = 20;
 const MAX_INTERVAL: Duration = Duration::from_secs(15);
+/// How long instances need to write what they could not during an outage. They retry at least every 5 seconds.
+const RECOVERY_TIME: Duration = Duration::from_secs(7);
 /// Keeps the events of one count from overflowing the log queue.
 const MAX_EVENTS_PER_COUNT: usize = 1024;
 
@@ -218,12 +225,17 @@ impl Watcher {
     /// Reads the index, logs what has changed since the previous count, and updates the gauges.
     async fn count(&mut self) {
         let (previous, mut events) = (std::mem::take(&mut self.previous), 0);
-        let mut snapshot = Snapshot::read(&self.store, |id, summary, record| {
+        let mut snapshot = Snapshot::read(&self.store).await;
+        if previous.has_failed && snapshot.records.values().any(|record| record.has_expired_lease) {
+            tracing::info!("the store is back; waiting for delayed outcomes before counting expired claims");
+            sleep(RECOVERY_TIME).await;
+            snapshot = Snapshot::read(&self.store).await;
+        }
+        for (id, record) in &snapshot.records {
             // A different start time means that a newer request has replaced the record.
             let known = previous.records.get(id).filter(|known| known.started_at == record.started_at);
             // Only an expired lease needs logging here. Other unknown outcomes are logged when they are stored.
-            let is_new_expired_claim =
-                known.is_none() && summary.effective_state() == StateKind::Unknown(UnknownReason::LeaseExpired);
+            let is_new_expired_claim = known.is_none() && record.has_expired_lease;
             let starts_expiring = record.is_expiring && !known.is_some_and(|known| known.is_expiring);
             let messages = [is_new_expired_claim.then_some(EXPIRED_CLAIM), starts_expiring.then_some(EXPIRING)];
             for message in messages.into_iter().flatten() {
@@ -232,8 +244,7 @@ impl Watcher {
                     log_record(id, record, message);
                 }
             }
-        })
-        .await;
+        }
         if events > MAX_EVENTS_PER_COUNT {
             let omitted = events - MAX_EVENTS_PER_COUNT;
             tracing::warn!(omitted, "too many unknown records to log; run `oncegate keys list --state unknown`");

@@ -14,6 +14,7 @@ use crate::support::{
 each_store! {
     only_matching_completed_records_are_purged => purge_by_filter;
     invalid_purge_deletes_nothing => invalid_purge;
+    dry_run_lists_up_to_100_records => dry_run_listing;
 }
 
 /// Runs `oncegate keys purge` with space-separated `options` and returns its output.
@@ -41,10 +42,10 @@ fn purge_by_filter(backend: &Backend) {
     let mut running = request("/other/202").begin(proxy.address());
     latch.wait_for_waiters(1);
     for (filter, count) in [
-        ("--route pay", 2),
-        ("--status 400,201", 3),
-        ("--status 201-400", 3),
-        ("--older-than 1h", 0),
+        ("--all-ages --route pay", 2),
+        ("--all-ages --status 400,201", 3),
+        ("--all-ages --status 201-400", 3),
+        ("--all-ages --older-than 1h", 0),
         ("--newer-than 1h", 5),
         ("--newer-than 0s", 0),
     ] {
@@ -52,7 +53,7 @@ fn purge_by_filter(backend: &Backend) {
         assert!(output.starts_with(&format!("would purge {count} of 7 records")), "{filter}: {output}");
     }
 
-    let output = purge(&proxy, "--route _defaults --status 4xx,5xx --reason flood");
+    let output = purge(&proxy, "--route _defaults --status 4xx,5xx --newer-than 1h --reason flood");
     assert_eq!(
         output,
         "purged 2 of 7 records\n  _defaults: 2\nPurged keys can execute again if a client retries them.\n"
@@ -63,25 +64,50 @@ fn purge_by_filter(backend: &Backend) {
     send_all();
     assert_eq!(paths.map(|path| upstream.executions(path)), [1, 1, 1, 2, 2, 1]);
 
-    assert!(purge(&proxy, "--older-than 0s --reason all").starts_with("purged 5 of 7"));
-    assert!(purge(&proxy, "--older-than 0s --reason again").starts_with("purged 0 of 2"));
+    assert!(purge(&proxy, "--all-ages --older-than 0s --reason all").starts_with("purged 5 of 7"));
+    assert!(purge(&proxy, "--all-ages --older-than 0s --reason again").starts_with("purged 0 of 2"));
     proxy.send(&request("/other/502")).expect(409, "outcome-unknown", "unknown");
     latch.open();
     running.response().expect(202, "", "executed");
+}
+
+fn dry_run_listing(backend: &Backend) {
+    let upstream = Upstream::payments();
+    let proxy = backend.proxy(&upstream).defaults("reference = ['key']").start();
+    for number in 0..102 {
+        proxy.send(&Req::pay(&format!("order-{number}"))).expect(201, "", "executed");
+    }
+    let output = purge(&proxy, "--newer-than 1h --dry-run");
+    let rows = output.lines().filter(|line| line.contains("  201  ") && line.contains("key=\"order-"));
+    assert!(rows.count() == 100 && output.contains("\nand 2 more\n"), "{output}");
+    proxy.send(&Req::pay("order-0")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions_total(), 102);
 }
 
 fn invalid_purge(backend: &Backend) {
     let upstream = Upstream::payments();
     let proxy = backend.proxy(&upstream).start();
     proxy.send(&Req::pay("k")).expect(201, "", "executed");
-    expect_failure(&keys(&proxy, &["purge", "--status", "2", "--reason", "r"]), 1, "such as 4xx");
-    expect_failure(&keys(&proxy, &["purge", "--status", "300-200", "--reason", "r"]), 1, "such as 411-415");
+    expect_failure(&keys(&proxy, &["purge", "--all-ages", "--status", "2", "--reason", "r"]), 1, "such as 4xx");
+    expect_failure(
+        &keys(&proxy, &["purge", "--all-ages", "--status", "300-200", "--reason", "r"]),
+        1,
+        "such as 411-415",
+    );
     for (route, hint) in [("defaults", "did you mean `_defaults`?"), ("orders", "the routes are `_defaults`")] {
-        let output = keys(&proxy, &["purge", "--route", route, "--reason", "r"]);
+        let output = keys(&proxy, &["purge", "--all-ages", "--route", route, "--reason", "r"]);
         assert_eq!((output.code, output.stdout.as_str()), (0, "purged 0 of 1 record\n"));
         assert_eq!(output.stderr, format!("hint: no enforcing route is named `{route}`; {hint}\n"));
     }
-    assert_eq!(keys(&proxy, &["purge", "--route", "_defaults", "--status", "500", "--dry-run"]).stderr, "");
+    assert_eq!(
+        keys(&proxy, &["purge", "--all-ages", "--route", "_defaults", "--status", "500", "--dry-run"]).stderr,
+        ""
+    );
+    for options in ["--status 201 --reason r", "--older-than 0s --dry-run", "--all-ages --reason r"] {
+        let args: Vec<_> = ["purge"].into_iter().chain(options.split(' ')).collect();
+        expect_failure(&keys(&proxy, &args), 2, "--newer-than");
+    }
+    expect_failure(&keys(&proxy, &["purge", "--all-ages", "--newer-than", "1h", "--reason", "r"]), 2, "--all-ages");
     let post = |query: &str, body: &str| Req::post(&format!("/records/purge{query}")).body(body);
     let valid = r#"{"status":["201"],"reason":"r"}"#;
     assert_eq!(post("", valid).send(proxy.admin()).status, 401);

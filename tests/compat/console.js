@@ -75,7 +75,10 @@ const scenarios = {
     await page.getByLabel("Search").clear();
     await prepareVerdict(page, "not executed");
     await waitForText(page, "it will run twice");
-    await button(page, "Mark 25 records as not executed").click();
+    const confirm = button(page, "Mark 25 records as not executed");
+    const colors = await confirm.evaluate((node) => [getComputedStyle(node).color, getComputedStyle(node).backgroundColor]);
+    assert.notEqual(...colors, "the button's text is invisible");
+    await confirm.click();
     await waitForText(page, "There are no unknown outcomes.");
     await screenshot(page, "empty");
   },

@@ -1,5 +1,6 @@
 //! Checks on the repository itself: documentation, example files and module layering.
 
+mod alert_commands;
 mod config_reference;
 mod deployment_files;
 mod docs;

@@ -5,15 +5,16 @@ use std::{net::SocketAddr, time::Duration};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::{list::invalid_cursor, resolve_release::check_reason};
+use super::{list::invalid_cursor, resolve_release::check_reason, view};
 use crate::{
     admin::{
-        api_types::{PurgePage, PurgeRequest},
+        api_types::{MAX_PURGE_SAMPLE, PurgePage, PurgeRequest, PurgedRecord},
         audit,
         error::ApiError,
     },
-    idempotency::{RecordSummary, RouteName, State, StoredResponse, policy::StatusPattern, record::StateKind},
+    idempotency::{RecordSummary, State, StoredResponse, policy::StatusPattern, record::StateKind},
     store::{Cursor, ListedRecord, LoadError, Store, StoreError, backend::Selection},
+    telemetry::timestamp,
 };
 
 const PAGE_SIZE: usize = 128;
@@ -72,11 +73,20 @@ async fn scan(
         for entries in page.records.chunks(CONCURRENT_RECORDS) {
             let results = join_all(entries.iter().map(|entry| purge_if_selected(store, request, entry))).await;
             // Count every deletion in this chunk before returning an error.
-            for result in &results {
-                let Ok(Some(route)) = result else { continue };
-                *progress.purged.entry(route.0.to_string()).or_default() += 1;
+            let mut failure = None;
+            for result in results {
+                match result {
+                    Ok(Some(record)) => {
+                        *progress.purged.entry(record.info.route.clone().unwrap_or_default()).or_default() += 1;
+                        if request.dry_run && progress.records.len() < MAX_PURGE_SAMPLE {
+                            progress.records.push(record);
+                        }
+                    }
+                    Ok(None) => {}
+                    Err(error) => failure = failure.or(Some(error)),
+                }
             }
-            if let Some(error) = results.into_iter().find_map(Result::err) {
+            if let Some(error) = failure {
                 return Err(error.into());
             }
         }
@@ -86,12 +96,12 @@ async fn scan(
     Ok(Some(cursor))
 }
 
-/// Returns the record's route if it was deleted, or would be.
+/// Returns the record if it was deleted, or would be.
 async fn purge_if_selected(
     store: &Store,
     request: &PurgeRequest,
     entry: &ListedRecord,
-) -> Result<Option<RouteName>, StoreError> {
+) -> Result<Option<PurgedRecord>, StoreError> {
     if !entry.summary.as_ref().is_ok_and(|summary| matches_summary(request, summary)) {
         return Ok(None);
     }
@@ -103,11 +113,13 @@ async fn purge_if_selected(
     };
     // Check again, because the record may have been replaced since it was listed.
     let State::Completed(response) = &stored.record.state else { return Ok(None) };
-    if !matches_status(request, response) || !matches_summary(request, &RecordSummary::from(&stored)) {
+    let summary = RecordSummary::from(&stored);
+    if !matches_status(request, response) || !matches_summary(request, &summary) {
         return Ok(None);
     }
     let is_purged = request.dry_run || store.purge(&entry.id, stored.record.token).await?;
-    Ok(is_purged.then_some(stored.record.route))
+    let status = response.status.map(u16::from);
+    Ok(is_purged.then(|| PurgedRecord { info: view::info(&entry.id, &summary, timestamp::now()), status }))
 }
 
 fn matches_status(request: &PurgeRequest, response: &StoredResponse) -> bool {

@@ -124,7 +124,7 @@ fn table(records: &[RecordInfo], with_header: bool) -> String {
 
 /// Formats the method, path, references, stamp, request ID and trace ID. Values are quoted, so that one cannot
 /// imitate another.
-fn describe_request(record: &RecordInfo) -> String {
+pub(super) fn describe_request(record: &RecordInfo) -> String {
     let references = record.references.iter().map(|(source, value)| format!("{source}={value:?}"));
     let stamp = record.stamp.iter().map(|stamp| format!("stamp={stamp}"));
     let request_id = record.request_id.iter().map(|id| format!("request_id={id:?}"));

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use serde_json::json;
 
-use super::{AdminArgs, CliError, Exit};
+use super::{AdminArgs, CliError, Exit, list::describe_request};
 use crate::{
-    admin::api_types::{PurgePage, PurgeRequest},
+    admin::api_types::{MAX_PURGE_SAMPLE, PurgePage, PurgeRequest, PurgedRecord},
     cli::{
         admin_client::AdminClient,
         output::{self, pluralize},
@@ -21,6 +21,7 @@ use crate::{
 /// deleted.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("filter").required(true).multiple(true))]
+#[command(group = clap::ArgGroup::new("age").required(true))]
 pub(super) struct Args {
     /// Only records of this route; _defaults selects requests that matched no route
     #[arg(long, value_name = "NAME", group = "filter")]
@@ -34,11 +35,15 @@ pub(super) struct Args {
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds, group = "filter")]
     older_than: Option<u64>,
 
-    /// Only records completed less than this long ago
-    #[arg(long, value_name = "DURATION", value_parser = parse_seconds, group = "filter")]
+    /// Only records completed less than this long ago, such as since the start of an outage
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds, groups = ["filter", "age"])]
     newer_than: Option<u64>,
 
-    /// Count the matching records without deleting them
+    /// Use no --newer-than. An older record with the same status may belong to a request that had an effect
+    #[arg(long, group = "age")]
+    all_ages: bool,
+
+    /// Count the matching records and list up to 100 of them, without deleting any
     #[arg(long)]
     dry_run: bool,
 
@@ -67,10 +72,12 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         cursor: None,
     };
     let verb = if args.dry_run { "would purge" } else { "purged" };
-    let (mut scanned, mut by_route) = (0, BTreeMap::<String, usize>::new());
+    let (mut scanned, mut by_route, mut sample) = (0, BTreeMap::<String, usize>::new(), Vec::new());
     let mut report = loop {
         let page: PurgePage = client.post("/records/purge", Some(&json!(request)))?;
         scanned += page.scanned;
+        sample.extend(page.records);
+        sample.truncate(MAX_PURGE_SAMPLE);
         for (route, count) in page.purged {
             *by_route.entry(route).or_default() += count;
         }
@@ -84,12 +91,32 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     for (route, count) in &by_route {
         let _ = writeln!(report, "  {route}: {count}");
     }
+    if !sample.is_empty() {
+        report.push_str(&table(&sample, by_route.values().sum()));
+    }
     if !by_route.is_empty() {
         report.push_str("Purged keys can execute again if a client retries them.\n");
     } else if let Some(hint) = args.route.as_deref().and_then(|route| route_hint(&client, route)) {
         output::print_stderr(&hint);
     }
     Ok(output::print(&report))
+}
+
+/// Formats a `sample` of the `total` records that a dry run has selected.
+fn table(sample: &[PurgedRecord], total: usize) -> String {
+    let line = |[id, status, completed, route, references]: [&str; 5]| {
+        format!("{id:<64}  {status:<6}  {completed:<24}  {route:<20}  {references}").trim_end().to_owned() + "\n"
+    };
+    let mut text = line(["RECORD_ID", "STATUS", "COMPLETED", "ROUTE", "REFERENCES"]);
+    for PurgedRecord { info, status } in sample {
+        let status = status.map_or("-".to_owned(), |status| status.to_string());
+        let [completed, route] = [&info.changed_at, &info.route].map(|text| text.as_deref().unwrap_or("-"));
+        text += &line([&info.id, &status, completed, route, &describe_request(info)]);
+    }
+    if total > sample.len() {
+        let _ = writeln!(text, "and {} more", total - sample.len());
+    }
+    text
 }
 
 /// Returns a hint if the instance does not know `route`. That is no error, because records outlive a removed route.

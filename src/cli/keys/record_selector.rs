@@ -1,11 +1,12 @@
 //! Selects the record for a `keys` command, either by ID or by idempotency key and caller.
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::{collections::BTreeSet, ops::RangeInclusive, path::PathBuf};
 
 use http::HeaderMap;
 
 use super::{AdminArgs, CliError};
 use crate::{
+    admin::api_types::RecordState,
     cli::{admin_client::AdminClient, config_lookup, derive_id, output},
     config::{Flags, Settings},
     idempotency::{
@@ -17,11 +18,15 @@ use crate::{
     routes::Route,
 };
 
+/// The lengths of a record ID, from the console's short form to the full one.
+const ID_DIGITS: RangeInclusive<usize> = 12..=64;
+
 /// Arguments that identify a record.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("record").required(true))]
 pub(super) struct RecordSelector {
-    /// Record ID (64 hex digits), as shown by `keys list`, `explain` and the log
+    /// Record ID (64 hex digits), as shown by `keys list`, `explain` and the log. For an unknown or claimed record,
+    /// the first 12 or more are enough, as shown by the console
     #[arg(value_name = "RECORD_ID", group = "record")]
     record_id: Option<String>,
 
@@ -55,6 +60,24 @@ pub(super) struct RecordSelector {
     route: Option<String>,
 }
 
+/// Returns the ID of the only claimed or unknown record whose ID starts with `prefix`.
+fn find_unresolved(client: &AdminClient, prefix: &str) -> Result<RecordId, CliError> {
+    let mut ids = BTreeSet::new();
+    for state in [RecordState::Claimed, RecordState::Unknown] {
+        // A search also finds references, which clients choose.
+        client.visit_records(Some(state), Some(prefix), |record| {
+            ids.extend(Some(record.id).filter(|id| id.starts_with(prefix)));
+        })?;
+    }
+    match ids.first() {
+        Some(id) if ids.len() == 1 => id.parse().map_err(CliError::failed),
+        _ => Err(CliError::failed(format!(
+            "the IDs of {} start with {prefix}\n  hint: use the full ID from `oncegate keys list --search {prefix}`",
+            output::pluralize(ids.len(), "unresolved record")
+        ))),
+    }
+}
+
 impl RecordSelector {
     /// Returns an admin client and the ID of the selected record.
     pub(super) fn resolve(&self, connection: &AdminArgs) -> Result<(AdminClient, RecordId), CliError> {
@@ -69,8 +92,16 @@ impl RecordSelector {
                      used with RECORD_ID",
                 ));
             }
-            let record_id = record_id.parse::<RecordId>().map_err(CliError::usage)?;
-            return Ok((connection.client()?, record_id));
+            if !ID_DIGITS.contains(&record_id.len())
+                || !record_id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+            {
+                return Err(CliError::usage(
+                    "a record ID must be 64 lowercase hexadecimal digits, or the first 12 or more",
+                ));
+            }
+            let client = connection.client()?;
+            let record_id = record_id.parse().or_else(|_| find_unresolved(&client, record_id))?;
+            return Ok((client, record_id));
         }
         let source = config_lookup::locate(connection.config.as_deref(), Flags::default());
         if source.is_empty() {

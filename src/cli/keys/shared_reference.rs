@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 
 use crate::{
-    admin::api_types::{MAX_PAGE_SIZE, RecordInfo, RecordPage},
+    admin::api_types::RecordInfo,
     cli::{admin_client::AdminClient, error::CliError},
     idempotency::RecordId,
 };
@@ -33,16 +33,11 @@ pub(super) fn find(
         }
     }
     let mut shared = HashSet::new();
-    // An empty cursor requests the first page, and `None` means that there is nothing more to read.
-    let mut cursor = if holders.is_empty() { None } else { Some(String::new()) };
-    while let Some(position) = cursor {
-        let position: String = form_urlencoded::byte_serialize(position.as_bytes()).collect();
-        let page: RecordPage = client.get(&format!("/records?limit={MAX_PAGE_SIZE}&cursor={position}"))?;
-        for other in &page.records {
+    if !holders.is_empty() {
+        client.visit_records(None, None, |other| {
             let same_value = other.references.values().filter_map(|value| holders.get(&normalize(value))).flatten();
             shared.extend(same_value.filter(|(_, caller)| *caller != other.caller).map(|(id, _)| *id));
-        }
-        cursor = page.cursor;
+        })?;
     }
     Ok(shared)
 }

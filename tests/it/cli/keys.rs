@@ -190,3 +190,23 @@ fn help_lists_connection_options() {
         assert!(help.contains("--config") && help.contains("--admin"), "{help}");
     }
 }
+
+#[test]
+fn short_id_selects_only_an_unresolved_record() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let proxy = Proxy::builder(&upstream).defaults("reference = ['key']").start();
+    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    let id = records(&proxy, &[])[0]["id"].as_str().unwrap().to_owned();
+    let short = &id[..12];
+    // A client cannot redirect the command by sending the ID as a reference.
+    proxy.send(&Req::pay(short)).expect(502, "outcome-unknown", "unknown");
+
+    assert!(expect_success(keys(&proxy, &["show", short])).contains(&id));
+    expect_failure(&keys(&proxy, &["show", &id[..11]]), 2, "the first 12 or more");
+    expect_failure(&keys(&proxy, &["show", &id[1..13]]), 1, "0 unresolved records");
+    expect_success(keys(&proxy, &["resolve", short, "--executed", "--status", "201", "--reason", "r"]));
+    expect_failure(&keys(&proxy, &["release", short, "--reason", "r"]), 1, "0 unresolved records");
+    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay(short)).expect(409, "outcome-unknown", "unknown");
+    assert_eq!(upstream.executions_total(), 2);
+}

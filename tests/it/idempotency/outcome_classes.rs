@@ -154,7 +154,10 @@ fn replayed_500_is_counted_until_it_is_purged() {
     proxy.send(&Req::pay("k1")).expect(500, "", "executed");
     upstream.set_script(Script::pay());
     proxy.send(&Req::pay("k1")).expect(500, "", "replayed");
-    expect_success(keys(&proxy, &["purge", "--route", "_defaults", "--status", "5xx", "--reason", "outage"]));
+    expect_success(keys(
+        &proxy,
+        &["purge", "--route", "_defaults", "--status", "5xx", "--newer-than", "1h", "--reason", "outage"],
+    ));
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(Scrape::fetch(&proxy).get("oncegate_replayed_server_errors_total{route=\"_defaults\"}"), 1.0);

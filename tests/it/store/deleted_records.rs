@@ -49,7 +49,7 @@ fn stop_and_search(proxy: &mut Proxy) -> usize {
 #[test]
 fn purged_responses_are_overwritten() {
     let mut proxy = fill(|builder| builder.route("name = 'gone'\npath = '/gone'"));
-    assert!(purge(&proxy, "--route gone --reason test").contains(&RECORDS.to_string()));
+    assert!(purge(&proxy, "--route gone --all-ages --reason test").contains(&RECORDS.to_string()));
     assert_eq!(stop_and_search(&mut proxy), 0);
 }
 

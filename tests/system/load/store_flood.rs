@@ -97,7 +97,7 @@ fn flood_in_every_way(proxies: &[Proxy], upstream: &Upstream) {
     };
     let bystander = Bystander::start(&proxies.iter().map(Proxy::address).collect::<Vec<_>>());
     flood("/missing?404", &["released"]);
-    assert!(purge(proxy, "--route _defaults --dry-run").starts_with("would purge 0 of"));
+    assert!(purge(proxy, "--route _defaults --all-ages --dry-run").starts_with("would purge 0 of"));
     proxy.send(&flood_request("/early?400", 0)).expect(400, "", "executed");
     for target in ["/missing?400", "/missing?500", "/missing?200", "/pay?400", "/pay?502"] {
         flood(target, &["executed", "unknown"]);
@@ -117,7 +117,7 @@ fn flood_in_every_way(proxies: &[Proxy], upstream: &Upstream) {
     }
     assert_eq!(["/pay?500-0", "/pay?502-0", "/pay?201-0", "/early?400-0"].map(|key| upstream.executions(key)), [1; 4]);
 
-    purge(proxy, "--route _defaults --reason flood");
+    purge(proxy, "--route _defaults --all-ages --reason flood");
     proxy.wait_until("the space is free", || usage(proxy) < 0.6);
     proxy.send(&flood_request("/later?200", 0)).expect(200, "", "executed");
     bystander.finish(upstream);

@@ -48,7 +48,7 @@ fn limit_holds_through_a_crash_and_is_lifted_by_a_purge() {
     proxy.wait_until("the store is full", || is_full(&proxy) && usage(&proxy) >= 1.0);
     expect_unavailable(&proxy, &upstream, "new");
     proxy.send(&Req::pay("k0")).expect(201, "", "replayed");
-    purge(&proxy, "--route _defaults --reason test");
+    purge(&proxy, "--route _defaults --all-ages --reason test");
     proxy.wait_ready();
     proxy.send(&Req::pay("new")).expect(201, "", "executed");
 }

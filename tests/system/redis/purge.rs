@@ -30,7 +30,7 @@ fn purge_and_reconnect(url: &str, nodes: &[RedisServer]) {
     pay_all();
     on_all(&["CONFIG", "SET", "maxmemory", "1"]);
     operator.wait_not_ready();
-    let output = purge(&operator, "--status 201 --reason full");
+    let output = purge(&operator, "--status 201 --all-ages --reason full");
     assert!(output.starts_with("purged 150 of"), "{output}");
     assert!(nodes.iter().all(|node| node.record_keys().is_empty()));
     // After a reconnect, an instance checks that its latest claim still exists.

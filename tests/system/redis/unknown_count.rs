@@ -14,7 +14,8 @@ use crate::{
         metrics::Scrape,
         proxy::{ADMIN_TOKEN, Proxy, run_cli},
         redis::{RedisServer, key_beside, partition_keys},
-        upstream::Upstream,
+        sync::Latch,
+        upstream::{Script, Upstream},
     },
 };
 
@@ -75,6 +76,39 @@ fn claim_whose_reply_never_arrived_is_counted_until_resolved() {
     assert_eq!(["oldest_age_seconds", "earliest_expiry_seconds"].map(|name| gauge(&survivor, name)), [0.0; 2]);
     assert_eq!(survivor.log_count("found an expired claim"), 1);
     survivor.send(&Req::pay("k1")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn outcome_that_waited_for_the_store_is_not_counted_after_the_outage() {
+    let latch = Latch::new();
+    let held = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        held.wait();
+        exchange.pay();
+    }));
+    let redis = RedisServer::start();
+    let relays = [(); 2].map(|()| FaultRelay::start(redis.address()));
+    let [writer, observer] = relays.each_ref().map(|relay| {
+        Proxy::builder(&upstream).store(&format!("redis://{}/0", relay.address())).defaults("lease = \"4s\"").start()
+    });
+    wait_index_complete(&observer, 1.0);
+    let mut client = Req::pay("k1").begin(writer.address());
+    latch.wait_for_waiters(1);
+    relays.iter().for_each(FaultRelay::cut);
+    latch.open();
+    assert_eq!(client.response().status, 201);
+    let direct = Proxy::builder(&upstream).store(&redis.url()).start();
+    direct.wait_until("the lease has expired", || list_all(&direct, "state=unknown").len() == 1);
+    wait_index_complete(&observer, 0.0);
+
+    // The observer finds the expired claim before its holder can write.
+    relays[1].restore();
+    observer.wait_log_text("waiting for delayed outcomes");
+    relays[0].restore();
+    wait_index_complete(&observer, 1.0);
+    assert_eq!((gauge(&observer, "records"), observer.log_count("found an expired claim")), (0.0, 0));
+    observer.send_until_settled(&Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
