@@ -61,7 +61,8 @@ impl Settings {
             Err(error) => tracing::warn!(
                 ?path,
                 error = with_sources(&error),
-                "cannot use admin.token_file; fix the file or its directory, or set admin.token"
+                "cannot use admin.token_file, so the web console and `oncegate keys` are off; fix the file, set \
+                 admin.token_file to a writable path, or set admin.token or ONCEGATE_ADMIN_TOKEN"
             ),
         }
     }

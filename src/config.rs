@@ -131,7 +131,7 @@ impl ConfigSource {
 /// # Errors
 /// Returns all errors and warnings if the configuration is invalid.
 pub fn parse(text: &str, name: &str, base_dir: &Path, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
-    let only_file = ConfigSource { file: Some(name.into()), ..ConfigSource::default() };
+    let only_file = ConfigSource { file: Some(base_dir.join(name)), ..ConfigSource::default() };
     parse_with_layers(text, name, &Context { env, base_dir }, &only_file)
 }
 

@@ -104,15 +104,14 @@ pub(super) fn configured_token(settings: Settings) -> Result<String, CliError> {
         (None, Some(file)) => auth::read_token(&file).map_err(|error| {
             CliError::unavailable(format!(
                 "no admin token: cannot read {}: {error}\n  hint: `oncegate run` creates this file. Run this command \
-                 in the same directory and as the same user, or set $ONCEGATE_ADMIN_TOKEN or \
-                 $ONCEGATE_ADMIN_TOKEN_FILE",
+                 in the same directory and as the same user, or set admin.token, \
+                 $ONCEGATE_ADMIN_TOKEN or $ONCEGATE_ADMIN_TOKEN_FILE",
                 file.display()
             ))
         }),
         (None, None) => Err(CliError::unavailable(
-            "no admin token: set admin.token, $ONCEGATE_ADMIN_TOKEN or $ONCEGATE_ADMIN_TOKEN_FILE as for `oncegate \
-             run`. If that has no token either, add `token_file = \"oncegate.token\"` under [admin] to have one \
-             generated, and restart oncegate or send it SIGHUP",
+            "no admin token: admin.token and admin.token_file are empty\n  hint: set $ONCEGATE_ADMIN_TOKEN as for \
+             `oncegate run`, or remove `token_file = \"\"` and send oncegate SIGHUP to have one generated",
         )),
     }
 }

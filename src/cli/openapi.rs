@@ -1,7 +1,7 @@
 //! `oncegate openapi`: adds the idempotency header and error responses to an OpenAPI document.
 
 mod augment;
-pub(super) mod document;
+mod document;
 mod humanize;
 mod yaml;
 

@@ -24,7 +24,11 @@ use crate::{
 pub(super) struct Args {
     /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then without --upstream
     /// /etc/oncegate/oncegate.toml]
-    #[arg(long, short, value_name = "FILE")]
+    #[arg(value_name = "FILE")]
+    file: Option<PathBuf>,
+
+    /// Configuration file, the same as giving it as FILE
+    #[arg(long, short, value_name = "FILE", conflicts_with = "file")]
     config: Option<PathBuf>,
 
     #[command(flatten)]
@@ -49,8 +53,8 @@ pub(super) struct Args {
 /// How long to wait for tasks to stop and the store file to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(super) fn execute(Args { config, flags, accept_config_change }: Args) -> Result<Exit, CliError> {
-    let source = config_lookup::require(config.as_deref(), flags, "run with")?;
+pub(super) fn execute(Args { file, config, flags, accept_config_change }: Args) -> Result<Exit, CliError> {
+    let source = config_lookup::require(file.or(config).as_deref(), flags, "run with")?;
     let loaded = source.load()?;
     if let Err(message) = source.check_store_is_set(loaded.has_store_url) {
         // A warning may name a misspelled variable.

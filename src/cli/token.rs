@@ -11,8 +11,8 @@ use super::{
 
 /// Print the admin token, to sign in to the web console
 ///
-/// Prints $ONCEGATE_ADMIN_TOKEN, admin.token, or the token that `oncegate run` wrote to admin.token_file. Without a
-/// configuration file, that is ./oncegate.token.
+/// Prints $ONCEGATE_ADMIN_TOKEN, admin.token, or the token that `oncegate run` wrote to admin.token_file. By default,
+/// that is oncegate.token next to the configuration file, or in /var/lib/oncegate for a file in /etc/oncegate.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]

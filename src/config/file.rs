@@ -160,7 +160,7 @@ pub(super) struct Store {
     /// Store location: `file:PATH` (embedded, durable), `memory:` (lost on exit), or a `postgres://`, `redis://`,
     /// `redis+unix:`, `redis+sentinel://` or `redis+cluster://` URL. For Redis with TLS, use `rediss://`,
     /// `rediss+sentinel://` or `rediss+cluster://`. Credentials from `${file:PATH}` are read again for each new
-    /// connection.
+    /// connection. For a configuration in `/etc/oncegate`, the default is in `/var/lib/oncegate`.
     #[schemars(extend("default" = "file:oncegate.db"))]
     pub(super) url: Located<Location>,
     /// Password or token for PostgreSQL or Redis, instead of one in `url`. It is not percent-encoded. From
@@ -226,8 +226,9 @@ pub(super) struct Admin {
     /// checks and `/metrics` work.
     #[schemars(extend("default" = ""))]
     pub(super) token: Located<AdminToken>,
-    /// File that holds the token if `token` is empty. `oncegate run` creates a missing file with a random token.
-    #[schemars(extend("default" = ""))]
+    /// File that holds the token if `token` is empty. `oncegate run` creates a missing file with a random token. Empty
+    /// turns that off. For a configuration in `/etc/oncegate`, the default is in `/var/lib/oncegate`.
+    #[schemars(extend("default" = "oncegate.token"))]
     pub(super) token_file: Located<Option<PathBuf>>,
 }
 

@@ -49,17 +49,21 @@ const VARIABLES: [(&str, &str); 12] = [
     ("ONCEGATE_LOG", "log.level"),
 ];
 
-const CONTAINER_DEFAULTS: [(&str, &str); 7] = [
+const CONTAINER_DEFAULTS: [(&str, &str); 5] = [
     ("server.listen", "0.0.0.0:8080"),
     // Fits the 30 seconds that orchestrators usually allow for a stop.
     ("server.shutdown_grace", "25s"),
     ("upstream.url", "http://127.0.0.1:9000"),
-    ("store.url", "file:/var/lib/oncegate/oncegate.db"),
     // Health probes come from outside the container.
     ("admin.listen", "0.0.0.0:9180"),
-    ("admin.token_file", "/var/lib/oncegate/oncegate.token"),
     ("log.format", "json"),
 ];
+
+/// The directory of a system service's file, to which the service cannot write.
+const SYSTEM_DIR: &str = "/etc/oncegate";
+/// The defaults for a file in [`SYSTEM_DIR`], and in the image.
+const STATE_DEFAULTS: [(&str, &str); 2] =
+    [("store.url", "file:/var/lib/oncegate/oncegate.db"), ("admin.token_file", "/var/lib/oncegate/oncegate.token")];
 
 /// Matches the `NAME=VALUE` pairs that Kubernetes sets for each Service, whose name may start with `oncegate`.
 static SERVICE_VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
@@ -94,8 +98,7 @@ pub struct Flags {
     #[arg(long, value_name = "ADDR")]
     pub listen: Option<String>,
 
-    /// Admin API address: HOST:PORT or "off" (admin.listen). Without a file, its token is $ONCEGATE_ADMIN_TOKEN, or is
-    /// generated in ./oncegate.token [default: 127.0.0.1:9180]
+    /// Admin API address: HOST:PORT or "off" (admin.listen) [default: 127.0.0.1:9180]
     #[arg(long, value_name = "ADDR|off")]
     pub admin: Option<String>,
 
@@ -184,6 +187,13 @@ impl ConfigSource {
         self.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""))
     }
 
+    /// Returns whether the file is in [`SYSTEM_DIR`], however its path is written.
+    fn is_system_file(&self) -> bool {
+        // Only the directory is resolved: the file may be a link, as in a Kubernetes ConfigMap.
+        let resolve = |dir: &Path| Path::new(".").join(dir).canonicalize().unwrap_or_else(|_| dir.to_owned());
+        self.file.is_some() && resolve(self.base_dir()) == resolve(Path::new(SYSTEM_DIR))
+    }
+
     /// Merges the other layers into the file's tree, whose references must not have been expanded yet.
     pub(super) fn merge(&self, root: &mut DeTable<'_>, report: &mut Report) {
         for (name, key) in VARIABLES {
@@ -216,9 +226,9 @@ impl ConfigSource {
         for (name, key, value) in self.flags.given() {
             self.set(root, key, name, Spanned::new(append_flag(name, value, report), value), report);
         }
-        let token_file = self.file.is_none().then_some(("admin.token_file", "oncegate.token"));
+        let state = if !profile.is_empty() || self.is_system_file() { &STATE_DEFAULTS[..] } else { &[] };
         let anonymous = self.is_quick_start().then_some(("defaults.anonymous", "share"));
-        for (key, value) in profile.iter().copied().chain(token_file).chain(anonymous) {
+        for (key, value) in profile.iter().chain(state).copied().chain(anonymous) {
             if let Some((section, key)) = section_of(root, key) {
                 let value = Spanned::new(NO_SPAN, DeValue::String(value.into()));
                 section.entry(Spanned::new(NO_SPAN, key.into())).or_insert(value);
@@ -510,6 +520,24 @@ mod tests {
         let loaded = load(Some("store.url = 'file:a.db'"), &[CONTAINER], Flags::default()).unwrap();
         assert_eq!((loaded.settings.store.location, loaded.has_store_url), (Location::File("/etc/a.db".into()), true));
         assert!(load(Some(ROUTE), &[UPSTREAM, ("ONCEGATE_DEFAULTS", "docker")], Flags::default()).is_err());
+    }
+
+    #[test]
+    fn store_and_token_of_a_system_file_are_in_the_state_directory() {
+        for (file, dir) in [
+            ("/etc/oncegate/oncegate.toml", "/var/lib/oncegate"),
+            ("/etc//oncegate/./other.toml", "/var/lib/oncegate"),
+            ("/etc/oncegate-2/oncegate.toml", "/etc/oncegate-2"),
+            ("oncegate.toml", ""),
+        ] {
+            let source = ConfigSource { file: Some(file.into()), ..ConfigSource::default() };
+            let loaded = source.load_text("upstream.url = 'http://a'").unwrap();
+            assert_eq!(loaded.settings.store.location, Location::File(Path::new(dir).join("oncegate.db")));
+            assert_eq!(loaded.settings.admin.token_file, Some(Path::new(dir).join("oncegate.token")));
+            assert!(!loaded.has_store_url);
+            let loaded = source.load_text("upstream.url = 'http://a'\nadmin.token_file = ''").unwrap();
+            assert_eq!(loaded.settings.admin.token_file, None);
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::cli::output;
 
 /// An OpenAPI document with a supported version. Its errors and notes start with the document's name.
 #[derive(Clone, Debug)]
-pub(in crate::cli) struct Document {
+pub(super) struct Document {
     pub(super) name: String,
     pub(super) root: Value,
     pub(super) is_json: bool,
@@ -19,26 +19,11 @@ pub(in crate::cli) struct Document {
 
 /// A server URL from an OpenAPI document.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(in crate::cli) struct Server {
+pub(super) struct Server {
     /// The host and port, or empty for a relative URL.
-    pub(in crate::cli) authority: String,
+    pub(super) authority: String,
     /// The path prefix of all operations, without a trailing slash.
-    pub(in crate::cli) base: String,
-}
-
-/// A POST or PATCH operation, from which `oncegate init` generates a route.
-#[derive(Clone, Debug)]
-pub(in crate::cli) struct Operation {
-    pub(in crate::cli) method: http::Method,
-    /// The path template without the server's prefix, such as `/accounts/{id}/transfers`.
-    pub(in crate::cli) path: String,
-    /// The servers that provide the operation. Never empty.
-    pub(in crate::cli) servers: Vec<Server>,
-    /// The operation's `operationId`.
-    pub(in crate::cli) id: Option<String>,
-    pub(in crate::cli) summary: Option<String>,
-    /// The name of the declared idempotency key header, and whether it is required.
-    pub(in crate::cli) key: Option<(String, bool)>,
+    pub(super) base: String,
 }
 
 /// An operation of any method. `item` is its Path Item Object, and `pointer` the JSON Pointer of `value`.
@@ -59,7 +44,7 @@ const METHODS: [&str; 8] = ["get", "put", "post", "delete", "options", "head", "
 impl Server {
     /// Parses a server URL whose variables have been substituted.
     #[must_use]
-    pub(in crate::cli) fn parse(url: &str) -> Self {
+    pub(super) fn parse(url: &str) -> Self {
         let (authority, path) = match url.split_once("://") {
             Some((_, rest)) => rest.split_once('/').unwrap_or((rest, "")),
             None => ("", url.trim_start_matches("./").trim_start_matches('/')),
@@ -75,7 +60,7 @@ impl Document {
     ///
     /// # Errors
     /// Returns a message for the user if the file is unreadable or not a supported OpenAPI document.
-    pub(in crate::cli) fn read(file: &Path) -> Result<Self, String> {
+    pub(super) fn read(file: &Path) -> Result<Self, String> {
         let name = file.display().to_string();
         let bytes = output::read(file).map_err(|error| format!("cannot read {name}: {error}"))?;
         let source = str::from_utf8(&bytes).map_err(|_| format!("cannot read {name}: the content is not UTF-8"))?;
@@ -83,7 +68,7 @@ impl Document {
     }
 
     /// Parses `source`. `name` is the file name to show in messages.
-    pub(in crate::cli) fn parse(name: &str, source: &str) -> Result<Self, String> {
+    pub(super) fn parse(name: &str, source: &str) -> Result<Self, String> {
         let source = source.strip_prefix('\u{FEFF}').unwrap_or(source);
         let root = yaml::parse(source).map_err(|error| format!("{name}:{error}"))?;
         let is_json = serde_json::from_str::<serde::de::IgnoredAny>(source).is_ok();
@@ -179,41 +164,6 @@ impl Document {
             matches_name(name).then(|| (name.to_owned(), required))
         })
     }
-
-    /// Returns the POST and PATCH operations in document order, and notes about skipped callbacks and webhooks.
-    ///
-    /// # Errors
-    /// Fails if a path refers to another file.
-    pub(in crate::cli) fn operations(&self) -> Result<(Vec<Operation>, Vec<String>), String> {
-        let mut found = Vec::new();
-        // The JSON Pointers at which the document may describe requests that the API sends.
-        let mut outgoing = vec!["/webhooks".to_owned()];
-        for operation in self.operation_nodes()? {
-            outgoing.push(format!("{}/callbacks", operation.pointer));
-            if operation.method != http::Method::POST && operation.method != http::Method::PATCH {
-                continue;
-            }
-            let member = |key: &str| text(&operation.value[key]).filter(|text| !text.is_empty()).map(str::to_owned);
-            found.push(Operation {
-                method: operation.method.clone(),
-                path: operation.path.to_owned(),
-                servers: self.servers(&operation),
-                id: member("operationId"),
-                summary: member("summary"),
-                key: self
-                    .find_parameter("header", &operation, is_idempotency_header)
-                    .map(|(name, required)| (name, required == Some(true))),
-            });
-        }
-        outgoing.retain(|at| self.root.pointer(at).and_then(Value::as_object).is_some_and(|map| !map.is_empty()));
-        let note = |at: &String| self.message(at, "skipped", "outgoing requests do not pass through oncegate");
-        Ok((found, outgoing.iter().map(note).collect()))
-    }
-}
-
-/// Matches names such as `Idempotency-Key`, `X-Idempotency-Token` and `idempotencyKey`.
-fn is_idempotency_header(name: &str) -> bool {
-    name.to_ascii_lowercase().contains("idempoten")
 }
 
 /// Compares two names, ignoring case and punctuation.

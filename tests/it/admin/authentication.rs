@@ -49,7 +49,7 @@ fn other_endpoints_require_the_token() {
 #[test]
 fn other_endpoints_are_forbidden_if_no_token_is_configured() {
     let upstream = Upstream::payments();
-    let mut proxy = Proxy::builder(&upstream).set("admin", "token = \"\"").start();
+    let mut proxy = Proxy::builder(&upstream).set("admin", "token = \"\"").set("admin", "token_file = \"\"").start();
     assert_eq!(proxy.admin_get("/livez").status, 200);
     for request in
         [Req::new("POST", "/drain"), Req::new("POST", "/drain").auth(""), Req::new("POST", "/drain").auth("x")]

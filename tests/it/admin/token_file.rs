@@ -38,8 +38,8 @@ fn run_without_a_config_file_generates_a_token_and_keeps_it() {
 #[test]
 fn starter_config_generates_a_token_that_can_be_rotated() {
     let builder = Proxy::builder(&Upstream::payments());
-    fs::write(builder.file(), run_cli(&["init"]).stdout.replace(":8080", ":0").replace(":9180", ":0")).unwrap();
-    let proxy = Proxy::spawn_with(&builder, &["run"]);
+    fs::write(builder.file(), run_cli(&["init"]).stdout).unwrap();
+    let proxy = Proxy::spawn_with(&builder, &["run", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
     let first = generated_token(&proxy);
 
     fs::remove_file(builder.dir().join("oncegate.token")).unwrap();
@@ -47,6 +47,21 @@ fn starter_config_generates_a_token_that_can_be_rotated() {
     proxy.wait_log_text("reloaded");
     assert_ne!(generated_token(&proxy), first);
     assert_eq!(admin_status(&proxy, &first), 401);
+}
+
+#[test]
+fn store_and_token_are_next_to_the_file_that_run_is_given() {
+    let upstream = Upstream::payments();
+    let builder = Proxy::builder(&upstream);
+    let dir = builder.dir().join("config");
+    fs::create_dir(&dir).unwrap();
+    fs::write(dir.join("a.toml"), format!("upstream.url = {:?}", upstream.url())).unwrap();
+    let args = ["run", "config/a.toml", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
+    assert_eq!(run_cli_in(builder.dir(), &[&args[..], &["--config", "b.toml"]].concat()).code, 2);
+    let proxy = Proxy::spawn_with(&builder, &args);
+    assert_eq!(admin_status(&proxy, run_cli_in(&dir, &["token", "--config", "a.toml"]).stdout.trim()), 200);
+    assert!(dir.join("oncegate.db").exists() && dir.join("oncegate.token").exists());
+    assert_eq!(builder.dir().read_dir().unwrap().count(), 1);
 }
 
 #[test]

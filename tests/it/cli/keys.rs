@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::{
     all_stores::encryption::{KEY, OTHER, with_keys},
-    all_stores::keys_command::{execute_and_disconnect, expect_failure, expect_success, records},
+    all_stores::keys_command::{execute_and_disconnect, expect_failure, expect_success, keys, records},
     support::{
         client::Req,
         proxy::{ADMIN_TOKEN, Proxy, run_cli, run_cli_in},
@@ -109,7 +109,7 @@ fn admin_address_and_token_are_read_from_the_config() {
     let file = file.to_str().unwrap();
     assert_eq!(expect_success(run_cli(&["keys", "list", "--config", file])).lines().count(), 2);
     // An empty token, a disabled listener and an invalid file each produce an error.
-    proxy.config.clone().set("admin", "token = \"\"").write();
+    proxy.config.clone().set("admin", "token = \"\"").set("admin", "token_file = \"\"").write();
     expect_failure(&run_cli(&["keys", "list", "--config", file]), 69, "admin.token");
     proxy.config.clone().set("admin", "listen = \"off\"").write();
     expect_failure(&run_cli(&["keys", "list", "--config", file]), 69, "off");
@@ -132,7 +132,7 @@ fn authentication_and_connection_errors_are_reported() {
     // This address is an HTTP server, but not oncegate.
     let other = upstream.address().to_string();
     expect_failure(&run_cli(&["keys", "list", "--admin", &other, "--token", "t"]), 1, "is this the oncegate admin API");
-    let tokenless = Proxy::builder(&upstream).set("admin", "token = \"\"").start();
+    let tokenless = Proxy::builder(&upstream).set("admin", "token = \"\"").set("admin", "token_file = \"\"").start();
     expect_failure(&run_cli(&["keys", "list", "--admin", &tokenless.admin_address(), "--token", "t"]), 69, "403");
 }
 

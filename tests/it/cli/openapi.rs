@@ -230,6 +230,23 @@ fn unsupported_construct_is_reported_with_its_location() {
 }
 
 #[test]
+fn invalid_document_is_reported_with_its_location() {
+    for (name, text, location) in [
+        ("new.yaml", "openapi: 4.0.0\n", "new.yaml#/openapi"),
+        ("none.yaml", "info:\n  title: x\n", "none.yaml#/openapi"),
+        ("torn.yaml", "openapi: 3.0.0\npaths: [\n", "torn.yaml:"),
+        ("torn.json", "{\"openapi\": \"3.0.0\",\n  \"paths\": {", "torn.json:2:"),
+        ("empty.yaml", "", "empty.yaml:1:1"),
+    ] {
+        let workspace = Workspace::new(CONFIG, name, text);
+        for (name, location) in [(name, location), ("missing.yaml", "missing.yaml")] {
+            let output = run_cli_in(workspace.path(), &["openapi", "--config", "c.toml", name]);
+            assert!(output.code == 1 && output.stderr.contains(location), "{name}: {output:?}");
+        }
+    }
+}
+
+#[test]
 fn input_is_never_overwritten() {
     let document = fixture("petstore.yaml");
     let workspace = Workspace::new(CONFIG, "api.yaml", &document);

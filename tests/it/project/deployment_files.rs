@@ -122,7 +122,10 @@ fn unit_uses_documented_exit_codes() {
 
 #[test]
 fn unit_has_a_state_directory_for_the_default_store() {
-    let loaded = config::parse(&read_repo_file("config/sidecar.toml"), "sidecar", Path::new(""), &|_| None).unwrap();
+    assert_eq!(unit_values("Environment"), [""; 0], "a variable would override the file");
+    let starter = run_cli(&["init"]).stdout;
+    let loaded = config::parse(&starter, "oncegate.toml", Path::new("/etc/oncegate"), &|_| None).unwrap();
     let Location::File(store) = &loaded.settings.store.location else { panic!("{:?}", loaded.settings.store) };
     assert_eq!(store.parent().unwrap(), Path::new("/var/lib").join(&unit_values("StateDirectory")[0]));
+    assert_eq!(loaded.settings.admin.token_file, Some(store.with_file_name("oncegate.token")));
 }

@@ -62,7 +62,8 @@ fn healthy_redis_passes_and_is_not_modified() {
 fn unsafe_settings_are_reported_by_name() {
     let upstream = Upstream::payments();
     let redis = RedisServer::start_with(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]);
-    let config = Proxy::builder(&upstream).store(&redis.url()).set("admin", "token = \"\"");
+    let config =
+        Proxy::builder(&upstream).store(&redis.url()).set("admin", "token = \"\"").set("admin", "token_file = \"\"");
     config.write();
     let (code, rows) = doctor(&config.file());
     assert_eq!(code, 1, "{rows:?}");
