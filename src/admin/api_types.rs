@@ -19,7 +19,7 @@ pub(crate) struct Reloaded {
 }
 
 /// The query string of `GET /records`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ListQuery {
     pub(crate) state: Option<RecordState>,

@@ -14,7 +14,7 @@ use super::{Exit, config_lookup, error::CliError, output};
 use crate::{
     admin::{
         Settings,
-        api_types::{ListQuery, MAX_PAGE_SIZE, RecordInfo, RecordPage, RecordState},
+        api_types::{ListQuery, MAX_PAGE_SIZE, RecordPage},
         auth,
     },
     config::{Diagnostics, Flags, Severity},
@@ -170,24 +170,17 @@ impl AdminClient {
         }
     }
 
-    /// Calls `visit` for each record that matches the filters of `GET /records`, possibly more than once.
-    pub(super) fn visit_records(
-        &self,
-        state: Option<RecordState>,
-        search: Option<&str>,
-        mut visit: impl FnMut(RecordInfo),
-    ) -> Result<(), CliError> {
-        let search = search.map(str::to_owned);
-        let mut query = ListQuery { state, route: None, search, cursor: None, limit: Some(MAX_PAGE_SIZE) };
-        loop {
-            let encoded = serde_urlencoded::to_string(&query).map_err(CliError::failed)?;
-            let RecordPage { records, cursor } = self.get(&format!("/records?{encoded}"))?;
-            records.into_iter().for_each(&mut visit);
-            if cursor.is_none() {
-                return Ok(());
-            }
-            query.cursor = cursor;
-        }
+    /// Returns the pages of `GET /records` with these filters. A record may appear more than once.
+    pub(super) fn record_pages(&self, filters: ListQuery) -> impl Iterator<Item = Result<RecordPage, CliError>> {
+        let mut next = Some(ListQuery { limit: Some(MAX_PAGE_SIZE), ..filters });
+        std::iter::from_fn(move || {
+            let query = next.take()?;
+            let encoded = serde_urlencoded::to_string(&query).map_err(CliError::failed);
+            let page: Result<RecordPage, _> = encoded.and_then(|encoded| self.get(&format!("/records?{encoded}")));
+            let cursor = page.as_ref().ok().and_then(|page| page.cursor.clone());
+            next = cursor.is_some().then_some(ListQuery { cursor, ..query });
+            Some(page)
+        })
     }
 
     /// Sends a request with the token. Returns the status, and the body if it is JSON.

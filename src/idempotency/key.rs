@@ -26,32 +26,42 @@ pub struct IdempotencyKey {
     path: Option<String>,
 }
 
-/// The reason a key is invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// The reason a key is invalid. The messages are sent to clients, and contain no request data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum KeyError {
     /// The header appears more than once.
+    #[error("it appears more than once")]
     DuplicateHeader,
     /// The value is a list, an unquoted key containing one of `" , ; \`, or a string with parameters or invalid
     /// quoting.
+    #[error("it must be a single string, quoted or unquoted, without parameters")]
     Malformed,
     /// The key is empty or only whitespace.
+    #[error("it is empty")]
     Empty,
     /// Longer than the route's `key.max_length`.
+    #[error("it is longer than {limit} bytes")]
     TooLong {
         /// The limit, in bytes.
         limit: usize,
     },
     /// Bytes outside 0x20–0x7E.
+    #[error("it must contain only printable ASCII")]
     Charset,
     /// A space in a key that is not quoted.
+    #[error("it contains a space; remove the space or put the key in double quotes")]
     UnquotedSpace,
     /// Does not match the route's `key.pattern`.
+    #[error("it does not match the key format that this API requires")]
     Pattern,
     /// A key in the query or body contains a control character.
+    #[error("it contains a control character")]
     ControlCharacter,
     /// The key cannot be read from the query or body.
+    #[error("{0}")]
     Unreadable(ExtractError),
     /// The key would be a `request-hash`, but `fingerprint.body` cannot normalize the body.
+    #[error("the request is identified by its content, but the body is compressed, malformed or too large")]
     NotNormalized,
 }
 

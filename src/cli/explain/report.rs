@@ -249,18 +249,8 @@ fn caller_rejection(error: CallerError) -> Rejection {
 fn rejection_reason(rejection: &Rejection) -> String {
     let reason = match rejection {
         Rejection::KeyMissing => "the route has key.required = true, but the request has no key",
-        Rejection::KeyInvalid(error) => match error {
-            KeyError::DuplicateHeader => "the key header appears more than once",
-            KeyError::Malformed => "the key header contains a list, parameters or invalid quoting",
-            KeyError::Empty => "the key is empty",
-            KeyError::TooLong { limit } => &format!("the key is longer than {}", pluralize(*limit, "byte")),
-            KeyError::Charset => "the key has bytes that are not printable ASCII",
-            KeyError::UnquotedSpace => "the key contains a space, so it must be in double quotes",
-            KeyError::ControlCharacter => "the key contains a control character",
-            KeyError::Unreadable(error) => &format!("the key cannot be read: {error}"),
-            KeyError::Pattern => "the key does not match key.pattern",
-            KeyError::NotNormalized => "request-hash needs a body that fingerprint.body can normalize",
-        },
+        Rejection::KeyInvalid(KeyError::Pattern) => "the key does not match key.pattern",
+        Rejection::KeyInvalid(error) => &format!("the key is invalid: {error}"),
         Rejection::CallerUnknown => "the request has no credential listed in `scope`; add one with -H or --client-cert",
         Rejection::RequestInvalid(invalid) => match invalid {
             InvalidRequest::HopByHopAbuse => "the Connection header lists a header that must reach the upstream",

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{AdminArgs, CliError, Exit};
 use crate::{
-    admin::api_types::{ListQuery, MAX_PAGE_SIZE, RecordInfo, RecordPage, RecordState},
+    admin::api_types::{ListQuery, RecordInfo, RecordPage, RecordState},
     cli::output,
 };
 
@@ -61,16 +61,10 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let limit = args.limit.unwrap_or(usize::MAX);
     let mut seen_ids = HashSet::new();
     let mut records = Vec::new();
-    let mut query = ListQuery {
-        state: args.state,
-        route: args.route.clone(),
-        search: args.search.clone(),
-        cursor: None,
-        limit: Some(MAX_PAGE_SIZE),
-    };
-    let truncated = loop {
-        let encoded = serde_urlencoded::to_string(&query).map_err(CliError::failed)?;
-        let RecordPage { records: mut new_records, cursor } = client.get(&format!("/records?{encoded}"))?;
+    let (state, route, search) = (args.state, args.route.clone(), args.search.clone());
+    let mut truncated = false;
+    for page in client.record_pages(ListQuery { state, route, search, ..ListQuery::default() }) {
+        let RecordPage { records: mut new_records, cursor } = page?;
         // A Redis scan can return a record twice during rehashing or resharding.
         new_records.retain(|record| seen_ids.insert(record.id.clone()));
         let too_many = records.len().saturating_add(new_records.len()) > limit;
@@ -83,12 +77,11 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             }
         }
         records.extend(new_records);
-        match cursor {
-            None => break too_many,
-            Some(_) if records.len() >= limit => break true,
-            Some(_) => query.cursor = cursor,
+        truncated = too_many || (cursor.is_some() && records.len() >= limit);
+        if truncated {
+            break;
         }
-    };
+    }
     let printed = match args.format {
         Format::Json => output::print(&to_json(&records)),
         Format::Csv => output::print(&to_csv(&records).map_err(CliError::failed)?),

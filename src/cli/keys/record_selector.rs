@@ -6,7 +6,7 @@ use http::HeaderMap;
 
 use super::{AdminArgs, CliError};
 use crate::{
-    admin::api_types::RecordState,
+    admin::api_types::{ListQuery, RecordState},
     cli::{admin_client::AdminClient, config_lookup, derive_id, output},
     config::{Flags, Settings},
     idempotency::{
@@ -64,10 +64,11 @@ pub(super) struct RecordSelector {
 fn find_unresolved(client: &AdminClient, prefix: &str) -> Result<RecordId, CliError> {
     let mut ids = BTreeSet::new();
     for state in [RecordState::Claimed, RecordState::Unknown] {
-        // A search also finds references, which clients choose.
-        client.visit_records(Some(state), Some(prefix), |record| {
-            ids.extend(Some(record.id).filter(|id| id.starts_with(prefix)));
-        })?;
+        let filters = ListQuery { state: Some(state), search: Some(prefix.to_owned()), ..ListQuery::default() };
+        for page in client.record_pages(filters) {
+            // A search also finds references, which clients choose.
+            ids.extend(page?.records.into_iter().map(|record| record.id).filter(|id| id.starts_with(prefix)));
+        }
     }
     match ids.first() {
         Some(id) if ids.len() == 1 => id.parse().map_err(CliError::failed),

@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 
 use crate::{
-    admin::api_types::RecordInfo,
+    admin::api_types::{ListQuery, RecordInfo},
     cli::{admin_client::AdminClient, error::CliError},
     idempotency::RecordId,
 };
@@ -33,11 +33,14 @@ pub(super) fn find(
         }
     }
     let mut shared = HashSet::new();
-    if !holders.is_empty() {
-        client.visit_records(None, None, |other| {
+    if holders.is_empty() {
+        return Ok(shared);
+    }
+    for page in client.record_pages(ListQuery::default()) {
+        for other in page?.records {
             let same_value = other.references.values().filter_map(|value| holders.get(&normalize(value))).flatten();
             shared.extend(same_value.filter(|(_, caller)| *caller != other.caller).map(|(id, _)| *id));
-        })?;
+        }
     }
     Ok(shared)
 }

@@ -40,8 +40,7 @@ pub(super) fn report_warnings(file: &ConfigFile, settings: &Settings, env: Env<'
     check_upstream(file, report);
     check_store(file, settings, env, report);
     check_jwt(file, settings, report);
-    check_forward_auth(file, report);
-    check_unused_probes(file, report);
+    check_unused(file, report);
     check_trusted_proxies(file, settings, report);
     check_path_syntax(file, report);
     check_name_syntax(file, report);
@@ -326,27 +325,24 @@ fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut
     }
 }
 
-/// Warns about each `forward_auth.request` that no `scope` uses, directly or through inheritance.
-fn check_forward_auth(file: &ConfigFile, report: &mut Report) {
-    for request in file.all_rules().map(|rules| &rules.forward_auth.request).filter(|request| request.value.is_some()) {
-        // An inherited value has the same span as the original.
-        let sharing = file.all_rules().filter(|rules| rules.forward_auth.request.span == request.span);
-        if !sharing.flat_map(|rules| &rules.scope.value).any(|source| source.value == ScopeSource::ForwardAuth) {
-            let message = "`forward_auth` has no effect: `scope` does not list `forward-auth`";
-            report.warning(request.span.clone(), message).hint("set `scope = [\"forward-auth\"]`");
-        }
+/// Warns about each `forward_auth.request` and `probe.path` that no route uses.
+fn check_unused(file: &ConfigFile, report: &mut Report) {
+    let uses_auth = |rules: &Rules| rules.scope.value.iter().any(|source| source.value == ScopeSource::ForwardAuth);
+    for span in unused(file, |rules| &rules.forward_auth.request, uses_auth) {
+        let message = "`forward_auth` has no effect: `scope` does not list `forward-auth`";
+        report.warning(span, message).hint("set `scope = [\"forward-auth\"]`");
+    }
+    for span in unused(file, |rules| &rules.probe.path, |rules| rules.unknown.value == WhenUnknown::Probe) {
+        let message = "`probe` has no effect: `unknown` is not \"probe\"";
+        report.warning(span, message).hint("set `unknown = \"probe\"`, or remove `probe`");
     }
 }
 
-/// Warns about each `probe.path` that no `unknown` uses, directly or through inheritance.
-fn check_unused_probes(file: &ConfigFile, report: &mut Report) {
-    for path in file.all_rules().map(|rules| &rules.probe.path).filter(|path| path.value.is_some()) {
-        let mut sharing = file.all_rules().filter(|rules| rules.probe.path.span == path.span);
-        if !sharing.any(|rules| rules.unknown.value == WhenUnknown::Probe) {
-            let message = "`probe` has no effect: `unknown` is not \"probe\"";
-            report.warning(path.span.clone(), message).hint("set `unknown = \"probe\"`, or remove `probe`");
-        }
-    }
+/// Returns each place where `key` is set, but neither that section nor one that inherits the value `uses` it.
+fn unused<T>(file: &ConfigFile, key: fn(&Rules) -> &Located<Option<T>>, uses: fn(&Rules) -> bool) -> Vec<Option<Span>> {
+    let spans = file.all_rules().map(key).filter(|set| set.value.is_some()).map(|set| set.span.clone());
+    // An inherited value has the same span as the original.
+    spans.filter(|span| !file.all_rules().any(|rules| key(rules).span == *span && uses(rules))).collect()
 }
 
 fn check_trusted_proxies(file: &ConfigFile, settings: &Settings, report: &mut Report) {

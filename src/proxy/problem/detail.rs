@@ -23,23 +23,12 @@ pub(super) fn key_location(policy: &Policy) -> String {
 }
 
 pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
-    let reason = match error {
-        KeyError::DuplicateHeader => "it appears more than once",
-        KeyError::Malformed => "it must be a single string, quoted or unquoted, without parameters",
-        KeyError::Empty => "it is empty",
-        KeyError::TooLong { limit } => &format!("it is longer than {limit} bytes"),
-        KeyError::Charset => "it must contain only printable ASCII",
-        KeyError::UnquotedSpace => "it contains a space; remove the space or put the key in double quotes",
-        KeyError::ControlCharacter => "it contains a control character",
-        KeyError::Unreadable(error) => &error.to_string(),
-        KeyError::Pattern => "it does not match the key format that this API requires",
-        KeyError::NotNormalized => {
-            return "This endpoint recognizes a retry by its content, but the body is compressed, malformed, too \
-                    large or in another format. Send an uncompressed, well-formed body."
-                .to_owned();
-        }
-    };
-    format!("The {} is invalid: {reason}.", key_location(policy))
+    if error == KeyError::NotNormalized {
+        return format!(
+            "No idempotency key can be derived: {error}. Send an uncompressed body in the expected format."
+        );
+    }
+    format!("The {} is invalid: {error}.", key_location(policy))
 }
 
 /// Describes how the route handles a retry after an unknown outcome.
