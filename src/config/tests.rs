@@ -36,7 +36,7 @@ fn load(file: &Path) -> Result<LoadedConfig, Diagnostics> {
 }
 
 fn load_text(text: &str) -> Result<LoadedConfig, Diagnostics> {
-    parse(text, "test.toml", Path::new("/etc/oncegate"), &no_env)
+    parse(text, "test.toml", Path::new("/opt/app"), &no_env)
 }
 
 fn settings(text: &str) -> Settings {
@@ -107,7 +107,7 @@ fn minimal_config_has_documented_defaults() {
     assert_eq!(upstream.host, upstream::HostPolicy::Preserve);
     assert_eq!(upstream.forwarded, upstream::ForwardedStyle::XForwarded);
 
-    assert_eq!(settings.store.location, Location::File("/etc/oncegate/oncegate.db".into()));
+    assert_eq!(settings.store.location, Location::File("/opt/app/oncegate.db".into()));
     assert_eq!((settings.store.namespace.as_str(), settings.store.allow_eviction), ("oncegate", false));
     assert_eq!((settings.store.max_size, settings.store.quarantine), (8 << 30, Duration::from_secs(60)));
     assert_eq!(settings.store.timeout, Duration::from_millis(250));
@@ -269,10 +269,10 @@ url = "unix:../app.sock"
 url = "redis+unix:redis.sock"
 "#;
     let settings = settings(text);
-    assert_eq!(settings.proxy.listen, ListenAddress::Unix("/etc/oncegate/proxy.sock".into()));
-    assert_eq!(settings.upstream.targets, [upstream::Target::Unix("/etc/oncegate/../app.sock".into())]);
+    assert_eq!(settings.proxy.listen, ListenAddress::Unix("/opt/app/proxy.sock".into()));
+    assert_eq!(settings.upstream.targets, [upstream::Target::Unix("/opt/app/../app.sock".into())]);
     let Location::Redis(address) = settings.store.location else { panic!("Redis") };
-    assert_eq!(address.endpoint, RedisEndpoint::Unix("/etc/oncegate/redis.sock".into()));
+    assert_eq!(address.endpoint, RedisEndpoint::Unix("/opt/app/redis.sock".into()));
     let absolute = self::settings(&with_upstream("[store]\nurl = \"file:/var/lib/a.db\""));
     assert_eq!(absolute.store.location, Location::File("/var/lib/a.db".into()));
 }
