@@ -180,6 +180,9 @@ pub(crate) const BODY_HASH_HEADER: &str = "oncegate.body-hash";
 /// sends that coding regardless of `Accept-Encoding`, so a replay never decodes it.
 pub(crate) const UNREQUESTED_CODING_HEADER: &str = "oncegate.unrequested-coding";
 
+/// The header name under which a record stores the reason phrase, unless that is the standard one for the status.
+pub(crate) const REASON_HEADER: &str = "oncegate.reason";
+
 /// The response header that reports how a request with an idempotency key was handled.
 pub(crate) const STATUS_HEADER: &str = "idempotency-status";
 /// The response header that marks a replay.

@@ -279,8 +279,10 @@ impl Execution {
         {
             headers.push((header::CONTENT_LENGTH, length.clone()));
         }
-        // Add notes for `replay`, as headers that are removed before a client sees them: whether the request did not
-        // accept the response's content coding, the hash of an ignored request body, and the execution's trace.
+        // Add notes for `replay`, as headers that are removed before a client sees them: a custom reason phrase,
+        // whether the request did not accept the response's content coding, the hash of an ignored request body, and
+        // the execution's trace.
+        headers.extend(response::reason_header(head));
         content_coding::mark_unrequested(&mut headers, &self.inbound.parts.headers);
         headers.extend(self.body_hash.clone().map(|hash| (header::HeaderName::from_static(BODY_HASH_HEADER), hash)));
         if let Some(Ok(origin)) =
@@ -314,7 +316,6 @@ impl Execution {
                 response::buffered(head, bytes, &trailers, &self.inbound.parts.method)
             }
             UpstreamResult::Streaming { mut head, buffer, reason } => {
-                head.extensions.clear();
                 // Tells `server` how much memory the stream holds. The argument is the part already reserved.
                 head.extensions.insert(StreamingBody::memory(0));
                 Response::from_parts(head, StreamingBody::boxed(self, buffer, offset, reason, running))

@@ -1,7 +1,8 @@
 //! Builds responses to protected requests: first responses, replays, and their `Idempotency-Status` header.
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header, response};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, header, response};
+use hyper::ext::ReasonPhrase;
 
 use super::body::{self, Body};
 use crate::{
@@ -10,7 +11,7 @@ use crate::{
         policy::ReplayRules,
         request::remove_headers,
         response as stored_response,
-        response::{REPLAYED_HEADER, STATUS_HEADER, is_replayable},
+        response::{REASON_HEADER, REPLAYED_HEADER, STATUS_HEADER, is_replayable},
     },
     telemetry::{metrics::RequestOutcome, trace_context::TraceContext},
     upstream::headers,
@@ -103,23 +104,34 @@ pub(super) fn buffered(
         header::TRANSFER_ENCODING | header::TRAILER => true,
         _ => false,
     });
-    assemble(parts.status, parts.headers, bytes, trailers)
+    assemble(parts, bytes, trailers)
+}
+
+/// Returns the header that stores the reason phrase of `head` for [`replay`], unless the phrase is the standard one.
+pub(super) fn reason_header(head: &response::Parts) -> Option<(HeaderName, HeaderValue)> {
+    let reason = HeaderValue::from_bytes(head.extensions.get::<ReasonPhrase>()?.as_bytes()).ok()?;
+    Some((HeaderName::from_static(REASON_HEADER), reason))
 }
 
 /// Builds a replay. Returns `None` if the status or body was not stored, although such records are normally rejected
 /// before this point.
 pub(super) fn replay(stored: StoredResponse, rules: &ReplayRules, wants_trailers: bool) -> Option<Response<Body>> {
     let StoredBody::Full { bytes, trailers } = stored.body else { return None };
-    let mut headers = HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS);
+    let (mut parts, ()) = Response::new(()).into_parts();
+    (parts.status, parts.headers) = (stored.status?, HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS));
     for (name, value) in stored.headers {
         // Filter again, because the rules may have changed since the response was stored. `Content-Length` is stored
         // only for a response to HEAD, which has no body to derive it from.
         if is_replayable(&name, rules) || name == header::CONTENT_LENGTH {
-            let _ = headers.try_append(name, value);
+            let _ = parts.headers.try_append(name, value);
+        } else if name == REASON_HEADER
+            && let Ok(reason) = ReasonPhrase::try_from(value.as_bytes())
+        {
+            parts.extensions.insert(reason);
         }
     }
     let trailers = trailers.into_iter().filter(|(name, _)| wants_trailers && is_replayable(name, rules)).collect();
-    Some(assemble(stored.status?, headers, bytes, &trailers))
+    Some(assemble(parts, bytes, &trailers))
 }
 
 /// Returns the trace context of the request that produced the stored response.
@@ -127,18 +139,16 @@ pub(super) fn original_trace(stored: &StoredResponse) -> Option<TraceContext> {
     stored_response::trace_link(&stored.headers).and_then(|line| TraceContext::parse(line.as_bytes()))
 }
 
-fn assemble(status: StatusCode, mut headers: HeaderMap, bytes: Bytes, trailers: &HeaderList) -> Response<Body> {
+/// Keeps the extensions of `parts`, from which hyper takes the reason phrase and the spelling of the header names.
+fn assemble(mut parts: response::Parts, bytes: Bytes, trailers: &HeaderList) -> Response<Body> {
     let body = match body::trailer_names(trailers) {
         Some(names) => {
-            headers.insert(header::TRAILER, names);
+            parts.headers.insert(header::TRAILER, names);
             body::with_trailers(bytes, trailers)
         }
         None => body::full(bytes),
     };
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    *response.headers_mut() = headers;
-    response
+    Response::from_parts(parts, body)
 }
 
 /// Returns whether the client sent `TE: trailers` (RFC 9110 §10.1.4).
@@ -151,7 +161,7 @@ pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use http::HeaderName;
+    use http::{HeaderName, StatusCode};
     use http_body_util::BodyExt;
 
     use super::*;

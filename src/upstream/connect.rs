@@ -71,6 +71,8 @@ pub(super) async fn handshake_http1(
         // Use Title-Case for header names whose original case is unknown, such as those from HTTP/2 clients. Some old
         // APIs match `Content-Type` case-sensitively.
         .title_case_headers(true)
+        // A gateway may replace a line fold with a space (RFC 9112 §5.2). Refusing it would lose the response.
+        .allow_obsolete_multiline_headers_in_responses(true)
         .max_headers(MAX_HEADERS)
         .max_buf_size(MAX_BUFFER)
         .handshake(TokioIo::new(tracked_io))

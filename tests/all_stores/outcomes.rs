@@ -149,7 +149,7 @@ fn connection_lost(backend: &Backend) {
         ("only an interim response", b"HTTP/1.1 102 Processing\r\n\r\n"),
         ("an invalid length", b"HTTP/1.1 201 Created\r\nContent-Length: abc\r\n\r\nabc"),
         ("two lengths", b"HTTP/1.1 201 Created\r\nContent-Length: 3\r\nContent-Length: 4\r\n\r\nabcd"),
-        ("a folded line", b"HTTP/1.1 201 Created\r\nX-A: 1\r\n 2\r\nContent-Length: 0\r\n\r\n"),
+        ("a folded status line", b"HTTP/1.1 201 Created\r\n X-A: 1\r\nContent-Length: 0\r\n\r\n"),
         ("a space before the colon", b"HTTP/1.1 201 Created\r\nX-A : 1\r\nContent-Length: 0\r\n\r\n"),
         ("an unknown coding", b"HTTP/1.1 201 Created\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n"),
     ];

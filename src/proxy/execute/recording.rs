@@ -117,7 +117,6 @@ async fn relay(
 fn reply(mut head: Parts, mut chunks: mpsc::Receiver<Bytes>, tail: oneshot::Receiver<Body>, max_bytes: usize) -> Reply {
     let chunks = stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(|chunk| Ok(Frame::data(chunk)));
     let tail = tail.map_ok(BodyStream::new).map_err(|_| BoxError::from("the response was truncated or not stored"));
-    head.extensions.clear();
     // Tells the server how much memory the response holds if its client stops reading.
     head.extensions.insert(StreamingBody::memory(max_bytes));
     let response = Response::from_parts(head, StreamBody::new(chunks.chain(tail.try_flatten_stream())).boxed_unsync());

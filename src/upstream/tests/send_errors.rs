@@ -59,7 +59,7 @@ async fn malformed_response_is_response_lost() {
     for garbage in [
         "SSH-2.0-OpenSSH_9.2\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nab",
-        "HTTP/1.1 200 OK\r\nfolded: a\r\n b\r\n\r\n",
+        "HTTP/1.1 200 OK\r\n folded: a\r\n\r\n",
         "HTTP/1.1 200 OK\r\nspaced : a\r\n\r\n",
         "HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Le",

@@ -4,6 +4,7 @@ use crate::support::{
     client::Req,
     h2_client::H2Client,
     proxy::Proxy,
+    sync::Latch,
     upstream::{Script, Upstream, pairs},
 };
 
@@ -46,6 +47,64 @@ fn request_header_case_and_order_are_preserved() {
         assert_eq!(names, sent);
         assert_eq!(received.headers("x-repeated"), ["1", "2"]);
     }
+}
+
+#[test]
+fn first_response_is_spelled_as_sent_and_a_replay_keeps_the_reason_phrase() {
+    // Whether the body is slow, and the proxy's limit for it, select the way in which the response is forwarded.
+    for (is_slow, limit) in [(false, "1MiB"), (true, "1MiB"), (false, "1KiB")] {
+        let latch = Latch::new();
+        let script_latch = latch.clone();
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            exchange.execute();
+            let status = exchange.request.header("x-status").unwrap();
+            exchange.send(format!("HTTP/1.1 {status}\r\nsessionToken: q\r\ncontent-LENGTH: 2000\r\n\r\n").as_bytes());
+            if is_slow {
+                script_latch.wait();
+            }
+            exchange.send(&[b'x'; 2000]);
+        }));
+        let proxy = Proxy::builder(&upstream).defaults(&format!("max_response_body = {limit:?}")).start();
+        let cases = [
+            ("400 Insufficient funds", "executed"),
+            ("200 ", "executed"),
+            ("401 Who?", "released"),
+            ("502 Oops", "unknown"),
+        ];
+        for (status, outcome) in cases {
+            let request = Req::pay(&status[..3]).header("X-Status", status);
+            let mut client = request.begin(proxy.address());
+            let head = client.next_head().unwrap();
+            assert_eq!(head.start_line, format!("HTTP/1.1 {status}"));
+            for header in [("sessionToken", "q"), ("content-LENGTH", "2000"), ("Idempotency-Status", outcome)] {
+                assert!(pairs(&head.headers).contains(&header), "{head:?}");
+            }
+            latch.release_one();
+            client.read_exactly(2000);
+            if outcome == "executed" && limit == "1MiB" {
+                let replay = proxy.send(&request);
+                assert_eq!((replay.idempotency_status(), &replay.head.start_line), ("replayed", &head.start_line));
+                let names: Vec<_> = pairs(&replay.head.headers).into_iter().map(|(name, _)| name).collect();
+                assert!(names.contains(&"Sessiontoken") && !names.concat().contains('.'), "{names:?}");
+            }
+            assert_eq!(upstream.executions(&status[..3]), 1);
+        }
+    }
+}
+
+#[test]
+fn folded_response_header_is_unfolded() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(201, &[("X-A", "1\r\n  2\r\n\tContent-Length: 9"), ("X-B", "\r\n 3")], b"ok");
+    }));
+    let proxy = Proxy::builder(&upstream).start();
+    for (request, status) in [(Req::get("/"), ""), (Req::pay("k"), "executed"), (Req::pay("k"), "replayed")] {
+        let response = proxy.send(&request);
+        assert_eq!(response.expect(201, "", status).text(), "ok");
+        assert_eq!((response.header("x-a"), response.header("x-b")), (Some("1 2 Content-Length: 9"), Some("3")));
+    }
+    assert_eq!(upstream.executions("k"), 1);
 }
 
 /// Some legacy clients and servers match names such as `Content-Length` case-sensitively.
@@ -308,7 +367,7 @@ fn bad_upstream_framing_does_not_reach_the_client() {
     let broken: &[&[u8]] = &[
         b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 3\r\n\r\nabc",
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
-        b"HTTP/1.1 200 OK\r\nX-A: 1\r\n folded\r\nContent-Length: 0\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n 0\r\n\r\n0123456789",
         b"hello\r\n\r\n",
         b"",
     ];

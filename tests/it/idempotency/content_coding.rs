@@ -118,7 +118,8 @@ fn identical_retry_gets_identical_bytes_if_the_upstream_ignores_accept_encoding(
         let [first, replay] = ["executed", "replayed"].map(|status| {
             let response = proxy.send(&request);
             let mut headers = response.expect(201, "", status).headers_except_date();
-            headers.retain(|(name, _)| !name.to_ascii_lowercase().starts_with("idempoten"));
+            headers.iter_mut().for_each(|(name, _)| name.make_ascii_lowercase());
+            headers.retain(|(name, _)| !name.starts_with("idempoten"));
             (headers, response.body)
         });
         assert_eq!(first, replay);

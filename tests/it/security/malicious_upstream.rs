@@ -9,8 +9,8 @@ use crate::support::{
 #[test]
 fn malformed_response_header_never_reaches_the_client() {
     let broken: [&[u8]; 10] = [
-        b"X-A: 1\r\n folded",
-        b"X-A: 1\r\n\tfolded",
+        b" X-A: 1",
+        b"X-A: 1\r\n a\rX-Evil: 1",
         b"X-A: a\rX-Evil: 1",
         b"X-A: a\0b",
         b"X-A\0: 1",
