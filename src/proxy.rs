@@ -51,7 +51,7 @@ use tokio_util::task::TaskTracker;
 
 pub use self::response::IdempotencyStatus;
 use crate::{
-    idempotency::HashKey,
+    idempotency::{HashKey, RouteName},
     jwt::Verifier,
     routes::{Route, RouteTable},
     runtime::{memory_budget::MemoryBudget, shutdown::Shutdown},
@@ -179,6 +179,11 @@ impl ConfigSnapshot {
     fn probe_upstream(&self, route: &Route) -> &Upstream {
         let url = route.policy.probe().and_then(|plan| plan.upstream.as_ref());
         url.and_then(|url| self.lookup_services.get(url)).unwrap_or(&self.upstream)
+    }
+
+    /// Returns the argument for [`Upstream::acquire_permit`]. Without a `[[route]]`, no other route needs permits.
+    fn permit_share<'r>(&self, route: &'r RouteName) -> Option<&'r RouteName> {
+        (!self.routes.routes.is_empty()).then_some(route)
     }
 
     /// Returns the metrics for `route`, which must belong to this snapshot.

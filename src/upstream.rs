@@ -16,6 +16,7 @@ mod endpoints;
 pub(crate) mod headers;
 mod http1;
 mod http2;
+mod permits;
 mod socket;
 
 use std::{
@@ -28,23 +29,22 @@ use std::{
 use bytes::Bytes;
 use http::{Request, Response, header};
 use http_body_util::combinators::UnsyncBoxBody;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::{timeout, timeout_at},
-};
+use tokio::time::{timeout, timeout_at};
 
 pub(crate) use self::{
     body::{UpstreamBody, check_http2_end},
     endpoint::Endpoint,
     http1::tracked_io::WriteProgress,
+    permits::UpstreamPermit,
     socket::limit_unsent_bytes,
 };
 use self::{
     endpoints::Endpoints,
     http1::{Http1Checkout, Uploads},
     http2::Http2Stream,
+    permits::Permits,
 };
-use crate::{BoxError, tls};
+use crate::{BoxError, idempotency::RouteName, tls};
 
 /// The body of an upstream request. Its `size_hint` and `is_end_stream` determine the framing headers.
 pub(crate) type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
@@ -182,13 +182,7 @@ pub struct Upstream {
     settings: Settings,
     endpoints: Endpoints,
     uploads: Arc<Uploads>,
-    permits: Arc<Semaphore>,
-}
-
-/// A permit counted against `upstream.max_connections`. It is released when the last clone is dropped.
-#[derive(Clone, Debug)]
-pub struct UpstreamPermit {
-    _permit: Arc<OwnedSemaphorePermit>,
+    permits: Permits,
 }
 
 /// Which idle connections a checkout may reuse before it opens a new one.
@@ -293,13 +287,8 @@ impl SendState {
 impl Upstream {
     /// Creates a client. Connections are opened on demand. Host names are looked up in tasks on the current runtime.
     pub fn new(settings: Settings) -> Self {
-        let limit = settings.max_connections.min(Semaphore::MAX_PERMITS);
-        Self {
-            endpoints: Endpoints::new(&settings),
-            settings,
-            uploads: Arc::default(),
-            permits: Arc::new(Semaphore::new(limit)),
-        }
+        let (endpoints, permits) = (Endpoints::new(&settings), Permits::new(settings.max_connections));
+        Self { settings, endpoints, uploads: Arc::default(), permits }
     }
 
     /// Returns the settings.
@@ -307,11 +296,10 @@ impl Upstream {
         &self.settings
     }
 
-    /// Acquires a permit for a protected request. Returns `None` if none is available within `connect_timeout`.
-    pub async fn acquire_permit(&self) -> Option<UpstreamPermit> {
-        let permit = timeout(self.settings.connect_timeout, Arc::clone(&self.permits).acquire_owned()).await;
-        // The semaphore is never closed.
-        permit.ok()?.ok().map(|permit| UpstreamPermit { _permit: Arc::new(permit) })
+    /// Acquires a permit for a protected request on `route`, which must leave some for other routes. Without a route,
+    /// any free permit will do. Returns `None` if none is available within `connect_timeout`.
+    pub async fn acquire_permit(&self, route: Option<&RouteName>) -> Option<UpstreamPermit> {
+        timeout(self.settings.connect_timeout, self.permits.acquire(route)).await.ok()?
     }
 
     /// Waits for unfinished uploads, which occur when the upstream responds before it has read the whole request body.

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     BoxError,
-    idempotency::{NotStored, Policy, caller, policy::AuthorizeRequest, request::filter_headers},
+    idempotency::{NotStored, Policy, RouteName, caller, policy::AuthorizeRequest, request::filter_headers},
     runtime::shutdown::Phase,
     telemetry::metrics::RequestOutcome,
     upstream::{UpstreamBody, headers},
@@ -100,13 +100,14 @@ pub(super) fn with_credentials(
 /// Fails if there is no final response, or if a needed body is truncated or too large.
 pub(super) async fn send(
     context: &RequestContext,
+    route: &RouteName,
     head: request::Parts,
     limit: u64,
     needs_body: impl Fn(StatusCode) -> bool,
 ) -> Result<AuthResponse, AuthError> {
     let upstream = &context.config.upstream;
     let call = async {
-        let permit = upstream.acquire_permit().await.ok_or(AuthError::Overloaded)?;
+        let permit = upstream.acquire_permit(context.config.permit_share(route)).await.ok_or(AuthError::Overloaded)?;
         let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
         let response = passthrough::send(upstream, Some(&permit), request).await.map_err(AuthError::failed)?;
         let limit = needs_body(response.status()).then_some(limit);

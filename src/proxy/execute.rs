@@ -206,6 +206,7 @@ impl Execution {
             config: &self.config,
             guard,
             outgoing,
+            route: &self.route.name,
             policy: &self.route.policy,
             span: self.parent_span.start_upstream(method, || self.config.upstream.settings().address()),
             execution_deadline: None,

@@ -62,7 +62,8 @@ pub(super) async fn look_up(
     let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
     let sent_at = BootTime::now();
     let needs_body = move |status: StatusCode| is_denial(status) || (status.is_success() && reads_body);
-    let response = auth_request::send(context, head, MAX_BODY_BYTES, needs_body).await.map_err(unavailable)?;
+    let response =
+        auth_request::send(context, &route.name, head, MAX_BODY_BYTES, needs_body).await.map_err(unavailable)?;
     if is_denial(response.head.status) {
         return Ok(Lookup::Denied(Box::new(response)));
     }

@@ -138,7 +138,7 @@ async fn send_probe(operation: &Operation<'_>, plan: &ProbePlan, attempt: FirstA
     let (proxy, config, record_id) = (&context.proxy, &context.config, operation.claim_request.id);
     let run = async {
         let Some(subject) = read_subject(operation, attempt).await else { return Ok(ProbeOutcome::Inconclusive) };
-        let permit = config.probe_upstream(route).acquire_permit().await;
+        let permit = config.probe_upstream(route).acquire_permit(config.permit_share(&route.name)).await;
         let permit = permit.ok_or(Failure::Overloaded(Overload::UpstreamConnections))?;
         run_for_client(proxy, config, &context.inbound, route, subject, Some(&permit)).await
     };

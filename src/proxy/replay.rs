@@ -17,8 +17,9 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Policy, Rejection, StoredResponse, policy::AuthorizeRequest, rejection::Overload, response::BODY_HASH_HEADER,
+        Rejection, StoredResponse, policy::AuthorizeRequest, rejection::Overload, response::BODY_HASH_HEADER,
     },
+    routes::Route,
     telemetry::metrics::{RequestOutcome, RouteEvent},
 };
 
@@ -33,7 +34,7 @@ pub(super) async fn replay(
         // The check counts towards the route's `max_executions` while it runs.
         let _permit = operation.context.route_permit(operation.route)?;
         let started = Instant::now();
-        let authorization = Box::pin(authorize(operation.context, policy, endpoint)).await;
+        let authorization = Box::pin(authorize(operation.context, operation.route, endpoint)).await;
         access.timings.upstream += started.elapsed();
         if let Some(denial) = authorization? {
             return Ok(denial);
@@ -70,7 +71,7 @@ pub(super) async fn replay(
 /// Calls the authorization endpoint. Returns its response if that is not 2xx. Logs the cause of a failure.
 async fn authorize(
     context: &RequestContext,
-    policy: &Policy,
+    route: &Route,
     endpoint: &AuthorizeRequest,
 ) -> Result<Option<Reply>, ProxyError> {
     let report = |error: AuthError| {
@@ -83,8 +84,10 @@ async fn authorize(
         tracing::warn!(%endpoint, %error, "replay authorization request failed; the stored response was not replayed");
         reported
     };
+    let policy = &route.policy;
     let head = auth_request::build(context, policy, endpoint).map_err(report)?;
     let is_denial = |status: StatusCode| !status.is_success();
-    let response = auth_request::send(context, head, policy.max_response_body, is_denial).await.map_err(report)?;
+    let response =
+        auth_request::send(context, &route.name, head, policy.max_response_body, is_denial).await.map_err(report)?;
     Ok(is_denial(response.head.status).then(|| response.into_denial(context)))
 }

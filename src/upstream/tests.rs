@@ -292,8 +292,8 @@ async fn permits_are_limited_and_released_on_drop() {
     settings.max_connections = 1;
     settings.connect_timeout = Duration::from_millis(30);
     let upstream = Upstream::new(settings);
-    let permit = upstream.acquire_permit().await.unwrap();
-    assert!(upstream.acquire_permit().await.is_none(), "the only permit is in use");
+    let permit = upstream.acquire_permit(None).await.unwrap();
+    assert!(upstream.acquire_permit(None).await.is_none(), "the only permit is in use");
     drop(permit);
-    assert!(upstream.acquire_permit().await.is_some());
+    assert!(upstream.acquire_permit(None).await.is_some());
 }

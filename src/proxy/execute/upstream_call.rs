@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        HeaderList, NotStored, Policy, UnknownReason,
+        HeaderList, NotStored, Policy, RouteName, UnknownReason,
         release_rule::ReleaseRule,
         stamp::{Insertion, Stamp},
     },
@@ -142,6 +142,7 @@ pub(crate) struct UpstreamCall<'a> {
     pub(crate) config: &'a Arc<ConfigSnapshot>,
     pub(crate) guard: &'a ClaimGuard,
     pub(crate) outgoing: BufferedRequest,
+    pub(crate) route: &'a RouteName,
     pub(crate) policy: &'a Policy,
     pub(crate) span: UpstreamSpan,
     /// When to stop waiting for the upstream: the time of the first send attempt plus `max_execution`.
@@ -154,11 +155,10 @@ impl UpstreamCall<'_> {
     /// Sends the request and waits for the response. If no head arrives within `response_timeout`, calls
     /// `on_response_timeout` and keeps waiting.
     pub(crate) async fn run(&mut self, on_response_timeout: impl FnOnce()) -> UpstreamResult {
-        let upstream = &self.config.upstream;
         let permit = tokio::select! {
             // Biased, here and below, so that the shutdown future is polled only if the operation has to wait.
             biased;
-            permit = upstream.acquire_permit() => match permit {
+            permit = self.config.upstream.acquire_permit(self.config.permit_share(self.route)) => match permit {
                 Some(permit) => permit,
                 None => return UpstreamResult::NotSent(NotSent::Overloaded),
             },

@@ -59,7 +59,7 @@ async fn connection_is_pooled_before_permit_is_released() {
     let fixture = TcpFixture::with_settings(|settings| settings.max_connections = 1).await;
     let mut peer = fixture.add_pooled_connection().await;
     for response in ["Content-Length: 2\r\n\r\nok", "Content-Length: 0\r\n\r\n"].repeat(500) {
-        let permit = with_timeout(fixture.upstream.acquire_permit()).await.unwrap();
+        let permit = with_timeout(fixture.upstream.acquire_permit(None)).await.unwrap();
         let connection = fixture.upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
         assert!(connection.is_reused(), "opened a second connection");
         let (result, ()) = tokio::join!(connection.with_permit(&permit).send(get("/again")), async {

@@ -94,6 +94,38 @@ fn lookups_and_probes_count_towards_max_executions() {
 }
 
 #[test]
+fn two_routes_that_hang_leave_upstream_connections_for_a_third() {
+    let (upstream, latch) = api();
+    let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 16");
+    let proxy = builder.route("name = 'slow'\npath = '/slow'").route("name = 'pay'\npath = '/pay'").start();
+    let request = |path: &str, number: usize| Req::post(path).auth("a").key(&format!("{path}-{number}"));
+    let mut running = Vec::new();
+    for (path, share) in [("/slow", 12), ("/slow/unrouted", 1)] {
+        running.extend((0..share).map(|number| request(path, number).begin(proxy.address())));
+        latch.wait_for_waiters(running.len());
+        let mut excess = request(path, share).begin(proxy.address());
+        proxy.send(&Req::pay(path)).expect(201, "", "executed");
+        excess.response().expect(503, "overloaded", "not-executed");
+    }
+    latch.open();
+    for client in &mut running {
+        client.response().expect(201, "", "executed");
+    }
+    assert_eq!(upstream.executions_total(), 15);
+}
+
+#[test]
+fn without_routes_all_upstream_connections_are_usable() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream).set("upstream", "max_connections = 16").start();
+    let _running: Vec<_> = (0..16).map(|number| Req::pay(&format!("k{number}")).begin(proxy.address())).collect();
+    latch.wait_for_waiters(16);
+    proxy.send(&Req::pay("excess")).expect(503, "overloaded", "not-executed");
+    latch.open();
+    upstream.wait_executions(16);
+}
+
+#[test]
 fn abandoned_streams_are_counted_per_route() {
     let (upstream, latch) = Upstream::events(b"hello", b"");
     let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 1");

@@ -83,7 +83,8 @@ fn unrouted_requests_have_no_default_limit() {
 #[test]
 fn burst_of_500_requests_is_admitted() {
     let (upstream, latch) = Upstream::with_latch();
-    let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 500");
+    // One route can use three quarters of the limit.
+    let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 667");
     let proxy = builder.route("name = 'pay'\npath = '/pay'").start();
     let clients: Vec<_> = (0..500).map(|number| Req::pay(&format!("k{number}")).begin(proxy.address())).collect();
     latch.wait_for_waiters(500);
