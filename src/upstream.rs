@@ -65,7 +65,7 @@ pub struct Settings {
     /// Total time limit for a protected request. The request keeps running after `response_timeout`, up to this limit,
     /// so that a slow response can still be stored for retries.
     pub max_execution: Duration,
-    /// A protected request does not reuse a connection that has been idle for longer than this.
+    /// How long the upstream must keep an idle HTTP/1.1 connection open before any is reused. Zero disables that reuse.
     pub idle_reuse: Duration,
     /// Maximum number of concurrent protected requests.
     pub max_connections: usize,
@@ -188,9 +188,9 @@ pub struct Upstream {
 /// Which idle connections a checkout may reuse before it opens a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// Any idle connection.
+    /// Any that its pool offers.
     Any,
-    /// A connection idle for at most `idle_reuse`.
+    /// Like `Any`, but an HTTP/2 connection must have received data within `idle_reuse`.
     Recent,
     /// Always use a new connection.
     New,

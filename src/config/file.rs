@@ -137,13 +137,13 @@ pub(super) struct Upstream {
     /// Total time allowed for a protected upstream request. Must be shorter than every `retention`.
     #[schemars(extend("default" = "15m"))]
     pub(super) max_execution: Located<BoundedDuration<1>>,
-    /// A pooled connection that has been idle for longer than this is not reused for a protected request. Keep it below
-    /// the upstream's keep-alive timeout. A `Keep-Alive: timeout=N` response header shortens it to N - 1 seconds, or to
-    /// half a second if N is 1.
+    /// HTTP/1.1 connections are reused only after the upstream has kept one open and idle for this long, and then only
+    /// within half of this time. `0s` closes each one after its response.
     #[schemars(extend("default" = "1s"))]
     pub(super) idle_reuse: Located<BoundedDuration<0>>,
     /// Maximum concurrent protected upstream requests, including those whose outcome is being written to the store.
-    /// Further requests wait up to `connect_timeout`, then get 503.
+    /// Further requests wait up to `connect_timeout`, then get 503. With a `[[route]]` and a limit of 10 or more, one
+    /// route can use three quarters of it, and the rest is kept for other routes.
     #[schemars(extend("default" = 256))]
     pub(super) max_connections: Located<BoundedInt<1, 1_000_000>>,
     /// The `Host` header to send: `preserve` (the client's) or `upstream` (the host in `url`).

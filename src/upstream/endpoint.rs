@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::{
     ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Settings, Target, connect,
-    http1::{self, Http1Checkout, Pool, Uploads},
+    http1::{self, Http1Checkout, Uploads, pool::Pool},
     http2::{Http2Connection, Http2Pool},
 };
 use crate::tls;
@@ -75,7 +75,7 @@ impl Endpoint {
             address,
             host: HeaderValue::try_from(target.authority()).ok().filter(|_| has_own_host),
             http: settings.http,
-            pool: Arc::default(),
+            pool: Arc::new(Pool::new(target, address, settings.idle_reuse)),
             http2_protected: Http2Pool::default(),
             http2_streamed: Http2Pool::default(),
             prefers_http1: AtomicBool::new(false),
@@ -141,7 +141,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns a pooled connection that has been idle for at most `max_idle`.
+    /// Returns a pooled connection. `max_idle` applies to HTTP/2, because the HTTP/1.1 pool has a stricter rule.
     pub(super) fn take_idle(&self, purpose: Purpose, now: Instant, max_idle: Duration) -> Option<ConnectionKind> {
         if self.allows_http2(purpose)
             && let Some(stream) = self.http2_pool(purpose).take(now, max_idle, None)
@@ -151,8 +151,8 @@ impl Endpoint {
         if !self.allows_http1() {
             return None;
         }
-        let connection = self.pool.take(now, max_idle)?;
-        Some(ConnectionKind::Http1(Box::new(Http1Checkout::new(connection, &self.pool))))
+        let connection = self.pool.take(now)?;
+        Some(ConnectionKind::Http1(Box::new(Http1Checkout::new(connection, &self.pool, true))))
     }
 
     fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
@@ -203,7 +203,7 @@ impl Endpoint {
                 self.prefers_http1.store(true, Relaxed);
             }
             let connection = connect::handshake_http1(socket, uploads).await?;
-            Ok(ConnectionKind::Http1(Box::new(Http1Checkout::new(connection, &self.pool))))
+            Ok(ConnectionKind::Http1(Box::new(Http1Checkout::new(connection, &self.pool, false))))
         } else {
             Err(ConnectError::NotHttp2)
         }
@@ -233,9 +233,6 @@ impl Endpoint {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.address {
-            Some(address) => address.fmt(f),
-            None => self.target.fmt(f),
-        }
+        self.pool.address.fmt(f)
     }
 }

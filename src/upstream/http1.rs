@@ -1,4 +1,4 @@
-//! HTTP/1.1 upstream connections and their pool: sending one request, and deciding whether to reuse the connection.
+//! HTTP/1.1 upstream connections: sending one request, and deciding whether its response allows reuse.
 //!
 //! ```text
 //! Http1Connection --checkout--> Http1Checkout --send--> UpstreamBody --read to end--> back to the pool
@@ -7,37 +7,42 @@
 //! The connection is closed instead if sending fails, the body is dropped early, or the response forbids reuse.
 //! Dropping an [`Http1Connection`] closes its socket, even with a request in flight.
 
+pub(super) mod pool;
 pub(super) mod tracked_io;
 
 use std::{
-    collections::VecDeque,
-    mem,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
 use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode, Version, header, response};
+use http_body::Body as _;
 use hyper::{
     body::Incoming,
     client::conn::{TrySendError, http1::SendRequest},
 };
-use parking_lot::Mutex;
 use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
 };
 use tokio_util::task::{AbortOnDropHandle, TaskTracker, task_tracker::TaskTrackerToken};
 
-use self::tracked_io::{WriteProgress, WriteTracker};
+use self::{
+    pool::Pool,
+    tracked_io::{WriteProgress, WriteTracker},
+};
 use super::{
     ConnectionKind, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
     body::TrackedBody,
     headers::{self, NominatedHeaders, framing},
 };
 use crate::{BoxError, runtime::workers};
+
+/// Connections idle for longer are not reused.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// When the pool is full, adding a connection evicts the one idle the longest.
+const MAX_IDLE_CONNECTIONS: usize = 256;
 
 /// How long to wait for a failed connection's task to exit before aborting it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,7 +85,7 @@ pub(super) struct Http1Connection {
 /// The action to take on a connection when the response ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AfterResponse {
-    /// Return it to the pool.
+    /// Offer it to the pool.
     Reuse,
     /// The upstream responded before the whole request body was sent. Send the rest, then close.
     FinishUpload,
@@ -92,6 +97,7 @@ enum AfterResponse {
 pub(super) struct Http1Checkout {
     connection: Http1Connection,
     pool: Weak<Pool>,
+    is_reused: bool,
 }
 
 /// The parts of a request needed to process its response.
@@ -104,8 +110,8 @@ struct RequestInfo {
 }
 
 impl Http1Checkout {
-    pub(super) fn new(connection: Http1Connection, pool: &Arc<Pool>) -> Self {
-        Self { connection, pool: Arc::downgrade(pool) }
+    pub(super) fn new(connection: Http1Connection, pool: &Arc<Pool>, is_reused: bool) -> Self {
+        Self { connection, pool: Arc::downgrade(pool), is_reused }
     }
 
     /// See [`super::Connection::with_permit`].
@@ -137,8 +143,9 @@ impl Http1Checkout {
         mut request: Box<Request<RequestBody>>,
     ) -> Result<Response<UpstreamBody>, SendError> {
         // Do not send if the upstream has closed the connection, or has sent data that would be mistaken for the
-        // response. The event loop may not have processed either yet, so check the socket directly.
-        if self.connection.is_closed() || !self.connection.tracker.is_open_and_idle() {
+        // response.
+        if !self.connection.is_open_and_idle() {
+            self.record_close(SendState::NeverWritten);
             return Err(unsent_error(
                 request,
                 "the upstream closed the connection or sent unexpected data before the request was sent",
@@ -153,7 +160,7 @@ impl Http1Checkout {
             // The header names that the client listed in `Connection`. They are also removed from the trailers.
             let nominated = request.extensions().get::<NominatedHeaders>().cloned().unwrap_or_default();
             self.connection.tracker.start_request();
-            if http_body::Body::is_end_stream(request.body()) {
+            if request.body().is_end_stream() {
                 self.connection.tracker.mark_body_ended();
             }
             let request = request.map(|body| TrackedBody::http1(body, Arc::clone(&self.connection.tracker), nominated));
@@ -167,13 +174,27 @@ impl Http1Checkout {
 
     /// Determines the [`SendState`] of a failed send. hyper returns the request only if it never started writing it.
     async fn handle_send_error(self: Box<Self>, mut error: TrySendError<Request<TrackedBody>>) -> SendError {
-        match error.take_message() {
-            Some(request) => SendError {
-                state: SendState::NeverWritten,
-                request: Some(Box::new(request.map(TrackedBody::into_inner))),
-                source: error.into_error().into(),
-            },
-            None => self.close_with_error(error.into_error().into(), CLOSE_TIMEOUT).await,
+        let (request, error) = (error.take_message(), error.into_error());
+        // A failed upload or a malformed response is not a close by the upstream.
+        if !error.is_user() && !error.is_parse() {
+            self.record_close(self.connection.tracker.send_state());
+        }
+        match request {
+            Some(request) => unsent_error(Box::new(request.map(TrackedBody::into_inner)), error),
+            None => self.close_with_error(error.into(), CLOSE_TIMEOUT).await,
+        }
+    }
+
+    /// Pauses reuse if the upstream has closed a reused connection instead of responding.
+    fn record_close(&self, state: SendState) {
+        let Some(pool) = self.pool.upgrade().filter(|_| self.is_reused) else { return };
+        pool.record_early_close();
+        if state != SendState::NeverWritten {
+            tracing::warn!(
+                address = pool.address,
+                "a request was lost on a reused connection; if the upstream closes connections without notice, for \
+                 example to recycle its workers, set upstream.idle_reuse = \"0s\""
+            );
         }
     }
 
@@ -204,7 +225,9 @@ impl Http1Checkout {
         let is_error = head.status.is_client_error() || head.status.is_server_error();
         let is_sent = connection.tracker.is_sent();
         let stays_open = is_persistent(&head);
-        connection.after_response = if stays_open && is_sent && !connection_auth {
+        // Any other body ends with a close (RFC 9112 §6.3), which is then no surprise.
+        let is_framed = body.size_hint().exact().is_some() || head.headers.contains_key(header::TRANSFER_ENCODING);
+        connection.after_response = if stays_open && is_framed && is_sent && !connection_auth {
             AfterResponse::Reuse
         } else if stays_open && !is_sent && connection.tracker.has_permit() && !is_error {
             // An upstream may respond first and read the body afterwards. A protected request holds a permit, and its
@@ -258,7 +281,7 @@ impl RequestInfo {
     }
 }
 
-fn unsent_error(request: Box<Request<RequestBody>>, reason: &'static str) -> SendError {
+fn unsent_error(request: Box<Request<RequestBody>>, reason: impl Into<BoxError>) -> SendError {
     SendError { state: SendState::NeverWritten, request: Some(request), source: reason.into() }
 }
 
@@ -310,27 +333,26 @@ impl Http1Connection {
     }
 
     /// Returns whether the connection task has exited.
-    pub(super) fn is_closed(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
 
-    /// Returns whether hyper is ready for another request. This can lag behind the socket, so [`Http1Checkout::send`]
-    /// checks the socket itself just before writing.
-    fn is_usable(&self) -> bool {
-        self.sender.is_ready() && !self.sender.is_closed()
+    /// Returns whether the connection is open and has no unread data. The event loop may not have processed a close or
+    /// data yet, so this checks the socket directly.
+    fn is_open_and_idle(&self) -> bool {
+        !self.is_closed() && self.tracker.is_open_and_idle()
     }
 
-    /// Returns the connection to `pool` after a response. Closes it instead if it is not reusable, does not become
-    /// ready in time, or the pool no longer exists.
+    /// Offers the connection to `pool` after a response. Closes it instead if it is not reusable, does not become ready
+    /// in time, or the pool no longer exists.
     fn recycle(mut self, pool: Weak<Pool>) {
         match self.after_response {
-            _ if self.sender.is_closed() => {}
             AfterResponse::Close => {}
             AfterResponse::Reuse if self.sender.is_ready() => self.return_to_pool(&pool),
-            // The body can end slightly before the connection task becomes ready.
+            // The body can end slightly before the connection task becomes ready. The pool must learn of a close too.
             AfterResponse::Reuse => {
                 tokio::spawn(async move {
-                    if let Ok(Ok(())) = timeout(READY_TIMEOUT, self.sender.ready()).await {
+                    if timeout(READY_TIMEOUT, self.sender.ready()).await.is_ok() {
                         self.return_to_pool(&pool);
                     }
                 });
@@ -367,10 +389,7 @@ impl Http1Connection {
 
     fn return_to_pool(self, pool: &Weak<Pool>) {
         let Some(pool) = pool.upgrade() else { return };
-        // Release the permit last, so that the request waiting for it finds this connection in the pool.
-        let permit = self.tracker.take_permit();
         pool.put(self, Instant::now());
-        drop(permit);
     }
 
     /// Detaches the connection task, so that dropping `self` does not close an upgraded connection.
@@ -387,106 +406,5 @@ impl Http1Connection {
             // Joining the aborted task guarantees that it has dropped the socket.
             let _ = task.await;
         }
-    }
-}
-
-/// Connections idle for longer are not reused.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// When the pool is full, adding a connection evicts the one idle the longest.
-const MAX_IDLE_CONNECTIONS: usize = 256;
-
-/// A worker thread prefers its own connection only if it has been idle for at most this long. The window is short
-/// because the upstream may close an older connection just as a request is sent, leaving the outcome unknown.
-const WORKER_AFFINITY_WINDOW: Duration = Duration::from_millis(100);
-
-/// A bounded pool of idle connections, oldest first.
-///
-/// The most recently used connection is reused first. As an exception, a worker thread prefers a connection that it
-/// drives itself if that connection has only just become idle. This avoids waking another thread for each read and
-/// write. A background task closes expired connections.
-#[derive(Debug, Default)]
-pub(super) struct Pool {
-    idle: Mutex<VecDeque<IdleConnection>>,
-    /// Only modified while `idle` is locked.
-    sweeper_running: AtomicBool,
-}
-
-#[derive(Debug)]
-struct IdleConnection {
-    connection: Http1Connection,
-    since: Instant,
-}
-
-impl Pool {
-    /// Removes and returns a usable connection that has been idle for at most `max_idle`.
-    pub(super) fn take(&self, now: Instant, max_idle: Duration) -> Option<Http1Connection> {
-        loop {
-            let mut idle = self.idle.lock();
-            let candidate = select_connection(&idle, now, max_idle).and_then(|index| idle.remove(index));
-            // Unlock first, so that an unusable connection is dropped outside the lock.
-            drop(idle);
-            let candidate = candidate?;
-            if candidate.age(now) <= candidate.connection.keep_alive && candidate.connection.is_usable() {
-                return Some(candidate.connection);
-            }
-        }
-    }
-
-    /// Adds an idle connection, starting the sweeper task if necessary.
-    pub(super) fn put(self: &Arc<Self>, connection: Http1Connection, now: Instant) {
-        let mut idle = self.idle.lock();
-        if !self.sweeper_running.swap(true, Relaxed) {
-            tokio::spawn(sweep_periodically(Arc::downgrade(self)));
-        }
-        let oldest = if idle.len() == MAX_IDLE_CONNECTIONS { idle.pop_front() } else { None };
-        idle.push_back(IdleConnection { connection, since: now });
-        drop(idle);
-        drop(oldest);
-    }
-
-    #[cfg(test)]
-    pub(super) fn len(&self) -> usize {
-        self.idle.lock().len()
-    }
-}
-
-/// Periodically drops expired and closed connections. Exits when the pool is empty.
-async fn sweep_periodically(pool: Weak<Pool>) {
-    loop {
-        sleep(IDLE_TIMEOUT / 4).await;
-        let Some(pool) = pool.upgrade() else { return };
-        let mut idle = pool.idle.lock();
-        let now = tokio::time::Instant::now().into_std();
-        let is_stale = |entry: &IdleConnection| entry.age(now) > IDLE_TIMEOUT || entry.connection.is_closed();
-        let (stale, retained): (VecDeque<_>, _) = mem::take(&mut *idle).into_iter().partition(is_stale);
-        *idle = retained;
-        let is_empty = idle.is_empty();
-        pool.sweeper_running.store(!is_empty, Relaxed);
-        // Drop the stale connections outside the lock.
-        drop(idle);
-        drop(stale);
-        if is_empty {
-            return;
-        }
-    }
-}
-
-/// Returns the index of this worker's newest connection if it is within [`WORKER_AFFINITY_WINDOW`], and otherwise of
-/// the newest overall. Either must be within `max_idle`.
-fn select_connection(idle: &VecDeque<IdleConnection>, now: Instant, max_idle: Duration) -> Option<usize> {
-    let current_worker = workers::current_index();
-    if let Some(own) = idle.iter().rposition(|entry| entry.connection.worker == current_worker)
-        && idle[own].age(now) <= WORKER_AFFINITY_WINDOW.min(max_idle)
-    {
-        return Some(own);
-    }
-    let newest = idle.len().checked_sub(1)?;
-    (idle[newest].age(now) <= max_idle).then_some(newest)
-}
-
-impl IdleConnection {
-    fn age(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.since)
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn settings(target: Target) -> Settings {
         connect_timeout: TEST_TIMEOUT,
         response_timeout: Duration::from_secs(5),
         max_execution: Duration::from_secs(5),
-        idle_reuse: Duration::from_secs(2),
+        idle_reuse: http1::IDLE_TIMEOUT,
         max_connections: 4,
         host: HostPolicy::Preserve,
         forwarded: ForwardedStyle::None,
@@ -37,7 +37,7 @@ fn loopback(port: u16) -> Target {
     Target::Tcp { host: "127.0.0.1".to_owned(), port }
 }
 
-/// A client and the TCP listener it connects to. The test acts as the server.
+/// A client that is ready to reuse connections, and the TCP listener it connects to. The test acts as the server.
 struct TcpFixture {
     listener: TcpListener,
     upstream: Upstream,
@@ -52,7 +52,9 @@ impl TcpFixture {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut settings = settings(loopback(listener.local_addr().unwrap().port()));
         adjust(&mut settings);
-        Self { listener, upstream: Upstream::new(settings) }
+        let upstream = Upstream::new(settings);
+        pool(&upstream).assume_evidence();
+        Self { listener, upstream }
     }
 
     async fn accept(&self) -> Peer<TcpStream> {
@@ -99,7 +101,9 @@ impl UnixFixture {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("app.sock");
         let listener = UnixListener::bind(&path).unwrap();
-        Self { listener, upstream: Upstream::new(settings(Target::Unix(path))), _directory: directory }
+        let upstream = Upstream::new(settings(Target::Unix(path)));
+        pool(&upstream).assume_evidence();
+        Self { listener, upstream, _directory: directory }
     }
 
     async fn connect(&self) -> (Connection, Peer<UnixStream>) {
@@ -199,8 +203,12 @@ async fn body_text(response: Response<UpstreamBody>) -> String {
     latin1(&with_timeout(response.into_body().collect()).await.unwrap().to_bytes())
 }
 
+fn pool(upstream: &Upstream) -> Arc<http1::pool::Pool> {
+    Arc::clone(&upstream.endpoints.next(Instant::now()).unwrap().pool)
+}
+
 fn idle_count(upstream: &Upstream) -> usize {
-    upstream.endpoints.next(Instant::now()).unwrap().pool.len()
+    pool(upstream).len()
 }
 
 /// Waits until the pool holds at least `count` connections.

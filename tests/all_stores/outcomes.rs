@@ -62,6 +62,7 @@ fn never_sent(backend: &Backend) {
     assert_eq!(upstream.executions("refused"), 1);
 
     // A pooled connection that closed while idle is replaced transparently.
+    proxy.wait_for_reuse();
     upstream.close_idle();
     proxy.send(&Req::pay("stale")).expect(201, "", "executed");
     assert_eq!(upstream.executions("stale"), 1);
@@ -177,15 +178,14 @@ fn connection_lost(backend: &Backend) {
     upstream.set_script(Script::on_request(|exchange| exchange.close()));
     assert_attempt_and_retry(&proxy, &upstream, "EOF without execution", LOST, HELD, 0);
     // The same failure on a pooled connection.
-    upstream.set_script(Script::pay());
-    proxy.send(&Req::pay("warm")).expect(201, "", "executed");
-    let connections = upstream.connections();
-    upstream.set_script(Script::on_request(|exchange| {
+    upstream.set_script(Script::on_reused(|exchange| {
         exchange.execute();
         exchange.close();
     }));
-    assert_attempt_and_retry(&proxy, &upstream, "EOF on a pooled connection", LOST, HELD, 1);
-    assert_eq!(upstream.connections(), connections, "the request must not be resent on a new connection");
+    let (key, response) = proxy.send_until_reused(&upstream, Req::pay);
+    response.expect(LOST.0, LOST.1, LOST.2);
+    proxy.send(&Req::pay(&key)).expect(HELD.0, HELD.1, HELD.2);
+    assert_eq!(upstream.executions(&key), 1, "the request must not be resent on a new connection");
     // Only part of the request arrived.
     upstream.set_script(Script::on_head(|exchange| {
         exchange.read_exactly(1000);

@@ -3,4 +3,5 @@
 mod addresses;
 mod http2;
 mod outcomes;
+mod reuse;
 mod tls;

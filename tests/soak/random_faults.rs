@@ -108,7 +108,6 @@ fn idle_connection_closes_rarely_cause_unknown_outcomes() {
     let (unknown, operations) = (report.unknown().0, report.operations());
     let closed = report.behavior_counts.get(&Behavior::CloseIdle).copied().unwrap_or(0);
     assert!(closed * 5 > operations, "only {closed} connections were closed");
-    // A close coincides with about 1.4 in 10,000 operations. The limit is 1 in 1,000, but a short run would exceed that
-    // by chance about once in a hundred times.
+    // The first close that an instance notices pauses its reuse of connections, but that close can cross a request.
     assert!(unknown <= (operations / 1000).max(4), "{unknown} of {operations} are unknown");
 }

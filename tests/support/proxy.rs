@@ -19,7 +19,7 @@ use super::{
     client::{Client, Req, Response},
     http1::{Address, DEADLINE},
     sync::Watched,
-    upstream::Upstream,
+    upstream::{REUSE_TARGET, Upstream},
 };
 
 /// Returns the path of the binary under test: `$ONCEGATE_TEST_BINARY`, which must have the same features as the tests,
@@ -362,6 +362,28 @@ impl Proxy {
             assert!(Instant::now() < deadline, "timed out waiting until {description}");
             thread::sleep(Duration::from_millis(10));
         }
+    }
+
+    /// Waits until the proxy reuses its connections to one or two [`Upstream`]s, which takes `idle_reuse`. Leaves a
+    /// connection in the pool, and changes no count but that of the connections.
+    pub fn wait_for_reuse(&self) {
+        self.wait_until("connections are reused", || {
+            (0..2).all(|_| self.send(&Req::get(REUSE_TARGET)).text() == "reused")
+        });
+    }
+
+    /// Sends the `request` for a new key until `upstream` gets one on a reused connection. Returns that key and its
+    /// response.
+    pub fn send_until_reused(&self, upstream: &Upstream, request: impl Fn(&str) -> Req) -> (String, Response) {
+        let mut last = None;
+        self.wait_until("a request arrives on a reused connection", || {
+            let before = upstream.requests().len();
+            let key = format!("reuse-{before}");
+            let response = self.send(&request(&key));
+            last = Some((key, response));
+            upstream.requests()[before..].iter().any(|received| received.is_reused)
+        });
+        last.unwrap()
     }
 
     /// Retries `request` for as long as it fails with `problem_type`.

@@ -25,6 +25,9 @@ use super::{
     tls,
 };
 
+/// The upstream answers this target with `new` or `reused`, without running the script or recording the request.
+pub(crate) const REUSE_TARGET: &str = "/is-this-connection-reused";
+
 /// A request handler and the point at which it runs.
 #[derive(Clone)]
 pub struct Script {
@@ -59,6 +62,11 @@ impl Script {
     pub fn pay() -> Self {
         Self::on_request(|exchange| exchange.pay())
     }
+
+    /// Like `on_request` on a reused connection, and like `pay` on a new one.
+    pub fn on_reused(run: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
+        Self::on_request(move |exchange| if exchange.request.is_reused { run(exchange) } else { exchange.pay() })
+    }
 }
 
 /// A request as received by the upstream.
@@ -70,6 +78,8 @@ pub struct Request {
     pub body: ReadBody,
     /// Zero-based index of the connection that carried the request.
     pub connection: usize,
+    /// Whether that connection has carried an earlier request.
+    pub is_reused: bool,
 }
 
 impl Request {
@@ -408,6 +418,10 @@ impl Exchange<'_> {
             }
             let Some(head) = self.reader.head() else { return };
             self.begin_request(head);
+            if self.request.target == REUSE_TARGET {
+                self.respond(200, &[], if self.request.is_reused { b"reused" } else { b"new" });
+                continue;
+            }
             // The test may have replaced the script while this connection was idle.
             let script = self.shared.script.lock().unwrap().clone();
             let index = self.request.connection;
@@ -426,6 +440,7 @@ impl Exchange<'_> {
     }
 
     fn begin_request(&mut self, head: Head) {
+        self.request.is_reused = !self.request.target.is_empty();
         let mut parts = head.start_line.split(' ');
         self.request.method = parts.next().unwrap_or_default().to_owned();
         self.request.target = parts.next().unwrap_or_default().to_owned();

@@ -214,7 +214,7 @@ async fn closed_pooled_connection_is_replaced() {
     let (connection, mut peer) =
         tokio::join!(fixture.upstream.checkout(Freshness::Any, Purpose::Streamed), fixture.accept());
     let connection = connection.unwrap();
-    assert!(!connection.is_reused());
+    assert!(!connection.is_reused() && pool(&fixture.upstream).is_paused());
     let (response, ()) = tokio::join!(connection.send(post("/pay", "body")), async {
         peer.read_until("body").await;
         peer.write("HTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n").await;
@@ -235,38 +235,11 @@ async fn unexpected_data_closes_idle_connection() {
 }
 
 #[tokio::test]
-async fn recent_checkout_respects_idle_reuse() {
-    let fixture = TcpFixture::with_settings(|settings| settings.idle_reuse = Duration::from_millis(50)).await;
-    let _peer = fixture.add_pooled_connection().await;
-    // Let the connection's idle time exceed `idle_reuse`.
-    tokio::time::sleep(Duration::from_millis(80)).await;
-    assert!(!fixture.upstream.checkout(Freshness::Recent, Purpose::Streamed).await.unwrap().is_reused());
-    assert!(
-        fixture.upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap().is_reused(),
-        "the older connection should remain in the pool"
-    );
-}
-
-#[tokio::test]
 async fn keep_alive_timeout_is_respected() {
     let fixture = TcpFixture::new().await;
     let mut peer = fixture.add_pooled_connection().await;
     let response = "HTTP/1.1 200 OK\r\nKeep-Alive: max=10, timeout=0\r\nContent-Length: 2\r\n\r\nok";
     assert_eq!(send_on_pooled(&fixture, &mut peer, response).await, "ok");
-    wait_for_idle(&fixture.upstream, 1).await;
-    assert!(!fixture.upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap().is_reused());
-    peer.wait_closed().await;
-}
-
-#[tokio::test]
-async fn sweeper_closes_idle_connections() {
-    let fixture = TcpFixture::new().await;
-    let mut peer = fixture.add_pooled_connection().await;
-    // Let the sweeper task start its timer.
-    tokio::task::yield_now().await;
-    tokio::time::pause();
-    tokio::time::advance(http1::IDLE_TIMEOUT + Duration::from_secs(1)).await;
-    tokio::time::resume();
     peer.wait_closed().await;
     assert_eq!(idle_count(&fixture.upstream), 0);
 }
@@ -298,8 +271,7 @@ async fn most_recent_connection_is_reused_first() {
     wait_for_idle(&fixture.upstream, 2).await;
     assert_eq!(send_on_pooled(&fixture, &mut second, "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n2").await, "2");
     wait_for_idle(&fixture.upstream, 2).await;
-    drop(second);
-    poll_event_loop().await;
+    let _newest = fixture.upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
     assert_eq!(send_on_pooled(&fixture, &mut first, "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1").await, "1");
 }
 

@@ -133,6 +133,7 @@ async fn pooled_connection_closed_after_checkout_is_never_written() {
     assert_eq!(error.state, SendState::NeverWritten);
     let request = error.request.expect("the error should return the request");
     assert!(!request.headers().contains_key("content-length"), "the request should be unmodified");
+    assert!(pool(&fixture.upstream).is_paused());
 }
 
 #[tokio::test]

@@ -378,6 +378,8 @@ fn bad_upstream_framing_does_not_reach_the_client() {
     }
     // Extra bytes after a response must not be used as the next response. Send them in the same write: once the
     // connection is reused, they would be indistinguishable from a real response.
+    let (upstream, proxy) = start();
+    proxy.wait_for_reuse();
     upstream.set_script(Script::on_request(|exchange| {
         exchange.send(
             b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nmineHTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nforged",
@@ -392,6 +394,7 @@ fn bad_upstream_framing_does_not_reach_the_client() {
 #[test]
 fn bodyless_responses_keep_the_connection_usable() {
     let (upstream, proxy) = start();
+    proxy.wait_for_reuse();
     let mut client = proxy.connect();
     upstream.set_script(Script::on_request(|exchange| {
         exchange.send(b"HTTP/1.1 200 OK\r\nContent-Length: 123\r\nETag: \"x\"\r\n\r\n");

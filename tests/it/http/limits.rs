@@ -247,10 +247,13 @@ fn requests_sharing_a_small_pool_all_execute() {
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "max_connections = 4")
         .set("upstream", "connect_timeout = \"10s\"")
+        .set("upstream", "idle_reuse = \"5s\"")
         .start();
+    proxy.wait_for_reuse();
+    let before = upstream.connections();
     let summaries = parallel(100, |index| proxy.send(&Req::pay(&format!("k{index}"))).summary());
     assert!(summaries.iter().all(|summary| summary == &(201, String::new(), "executed".to_owned())), "{summaries:?}");
-    assert!(upstream.connections() <= 4, "{} connections", upstream.connections());
+    assert!(upstream.connections() <= before + 4, "{} connections", upstream.connections() - before);
 }
 
 #[test]

@@ -52,6 +52,7 @@ fn extra_response_is_not_delivered_to_the_next_caller() {
         exchange.send(&[message.as_bytes(), extra_response].concat());
     }));
     let proxy = Proxy::builder(&upstream).start();
+    proxy.wait_for_reuse();
     for number in 0..20 {
         let owner = format!("tenant-{number}");
         let response = proxy.send(&Req::pay(&format!("k{number}")).auth(&owner));

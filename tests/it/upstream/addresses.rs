@@ -13,7 +13,7 @@ use crate::support::{
 const SKIPPED: &str = "skipping an unreachable upstream address";
 
 fn builder(urls: &[String]) -> ProxyBuilder {
-    ProxyBuilder::new("").set("upstream", &format!("url = {urls:?}")).set("upstream", "idle_reuse = \"30s\"")
+    ProxyBuilder::new("").set("upstream", &format!("url = {urls:?}"))
 }
 
 fn pay(proxy: &Proxy, prefix: &str, count: usize) {
@@ -27,9 +27,10 @@ fn requests_are_spread_over_pooled_connections() {
     let dir = tempfile::tempdir().unwrap();
     let upstreams = [Upstream::payments(), Upstream::start_unix(dir.path().join("api.sock"), Script::pay())];
     let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
+    proxy.wait_for_reuse();
     pay(&proxy, "k", 26);
     assert_eq!(upstreams.each_ref().map(Upstream::executions_total), [13, 13]);
-    assert!(upstreams.iter().all(|upstream| upstream.connections() < 13));
+    assert!(upstreams.iter().all(|upstream| upstream.requests().iter().any(|request| request.is_reused)));
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     for _ in 0..4 {
         proxy.send(&Req::get("/"));
@@ -160,21 +161,24 @@ fn connect_timeout_and_failed_handshake_move_the_request() {
 
 #[test]
 fn sent_request_never_moves() {
-    let script = || {
-        Script::on_request(|exchange| match exchange.request.target.as_str() {
-            "/drop" => exchange.close(),
-            _ => exchange.pay(),
-        })
-    };
     // A safe request that fails on a reused connection is sent once more, but to the same address.
-    for (request, attempts) in
-        [(Req::post("/drop").auth("a").key("k"), 1), (Req::post("/drop"), 1), (Req::get("/drop"), 2)]
-    {
-        let upstreams = [Upstream::start(script()), Upstream::start(script())];
+    for (method, has_key, attempts) in [("POST", true, 1), ("POST", false, 1), ("GET", false, 2)] {
+        let upstreams = [(); 2].map(|()| Upstream::start(Script::on_request(|exchange| exchange.close())));
         let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
-        pay(&proxy, "warm", 2);
-        assert_eq!(proxy.send(&request).status, 502);
-        assert_eq!(upstreams.each_ref().map(|upstream| upstream.requests().len() - 1), [attempts, 0]);
+        let mut sent = 0;
+        proxy.wait_until("a request fails on a reused connection", || {
+            proxy.wait_for_reuse();
+            sent += 1;
+            let target = format!("/drop/{sent}");
+            let request = Req::new(method, &target).auth("a");
+            assert_eq!(proxy.send(&if has_key { request.key(&target) } else { request }).status, 502);
+            let mut received = upstreams.each_ref().map(Upstream::requests);
+            received.iter_mut().for_each(|requests| requests.retain(|request| request.target == target));
+            received.sort_by_key(Vec::len);
+            let is_reused = received[1][0].is_reused;
+            assert_eq!(received.each_ref().map(Vec::len), [0, if is_reused { attempts } else { 1 }]);
+            is_reused
+        });
     }
 }
 

@@ -135,41 +135,6 @@ fn trickling_response_is_aborted_at_max_execution() {
 }
 
 #[test]
-fn connection_older_than_idle_reuse_is_not_used() {
-    let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("upstream", "idle_reuse = \"200ms\"").start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    let mut client = proxy.connect();
-    assert!(client.is_silent_for(Duration::from_millis(400)));
-    client.expect_usable(&Req::pay("k2")).expect(201, "", "executed");
-    assert_eq!(upstream.requests()[1].connection, 1);
-}
-
-/// The upstream drops a request that arrives as its keep-alive timeout ends, as if the two had crossed on the network.
-#[test]
-fn connection_is_not_reused_near_the_upstreams_keep_alive_timeout() {
-    // gunicorn closes after 2 s without announcing it. The second upstream announces its timeout.
-    for (header, setting, idle) in [(None, None, 1100), (Some(("Keep-Alive", "timeout=1")), Some("30s"), 600)] {
-        let upstream = Upstream::start(Script::on_request(move |exchange| {
-            if exchange.request.connection == 0 && exchange.request.operation() == "k2" {
-                return exchange.close();
-            }
-            exchange.execute();
-            exchange.respond(201, header.as_slice(), b"{}");
-        }));
-        let mut builder = Proxy::builder(&upstream);
-        if let Some(setting) = setting {
-            builder = builder.set("upstream", &format!("idle_reuse = {setting:?}"));
-        }
-        let proxy = builder.start();
-        proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-        assert!(proxy.connect().is_silent_for(Duration::from_millis(idle)));
-        proxy.send(&Req::pay("k2")).expect(201, "", "executed");
-        assert_eq!(upstream.executions_total(), 2);
-    }
-}
-
-#[test]
 fn responses_over_memory_limit_are_streamed_unstored() {
     let latch = Latch::new();
     let script_latch = latch.clone();

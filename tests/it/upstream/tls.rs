@@ -48,7 +48,7 @@ fn upstream_certificate_must_be_trusted() {
         trusted.send(&request).expect(201, "", "replayed");
     }
     assert_eq!(upstream.executions_total(), 3);
-    assert_eq!(upstream.connections(), 1, "the connection should be reused");
+    trusted.send_until_reused(&upstream, Req::pay).1.expect(201, "", "executed");
     let large = Req::pay("large").body(vec![b'x'; 900_000]);
     trusted.send(&large).expect(201, "", "executed");
     assert_eq!(upstream.last_request().body.bytes.len(), 900_000);
@@ -157,7 +157,7 @@ fn close_delimited_response_requires_close_notify() {
     }
     // A pooled connection that closed while idle is replaced.
     upstream.set_script(Script::pay());
-    proxy.send(&Req::pay("warm")).expect(201, "", "executed");
+    proxy.wait_for_reuse();
     upstream.close_idle();
     proxy.send(&Req::pay("stale")).expect(201, "", "executed");
     assert_eq!(upstream.executions("stale"), 1);

@@ -44,7 +44,7 @@ fn abandoned_event_stream_is_closed_and_does_not_block_the_pool() {
         let mut client = proxy.send_raw([&Req::get("/events").bytes(), &b"G"[..]].concat());
         client.read_until(b"hello");
         drop(client);
-        upstream.wait_closed(2);
+        upstream.wait_closed(upstream.last_request().connection);
     });
 }
 

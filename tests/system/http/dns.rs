@@ -26,7 +26,7 @@ fn relay(listener: TcpListener, url: &str) {
     });
 }
 
-fn follows_dns(http: &str, urls: [String; 3], executions: impl Fn() -> [usize; 3]) {
+fn follows_dns(http: &str, urls: [String; 3], executions: impl Fn() -> [usize; 3], is_pooled: impl Fn() -> bool) {
     let reserved = ReservedPort::new();
     let port = reserved.address.port();
     for (host, url) in ["127.0.0.2", "127.0.0.3", "127.0.0.4"].into_iter().zip(&urls) {
@@ -39,7 +39,7 @@ fn follows_dns(http: &str, urls: [String; 3], executions: impl Fn() -> [usize; 3
     fs::write(&dns, "127.0.0.2 127.0.0.3").unwrap();
     let proxy = builder
         .set("upstream", &format!("http = {http:?}"))
-        .set("upstream", "idle_reuse = \"60s\"")
+        .set("upstream", if http == "2" { "idle_reuse = \"60s\"" } else { "idle_reuse = \"2s\"" })
         .env("LD_PRELOAD", library.to_str().unwrap())
         .env("FAKE_DNS", dns.to_str().unwrap())
         .start();
@@ -50,6 +50,10 @@ fn follows_dns(http: &str, urls: [String; 3], executions: impl Fn() -> [usize; 3
     };
     (0..26).for_each(|_| pay());
     assert_eq!(executions(), [13, 13, 0]);
+    proxy.wait_until("connections are reused", || {
+        pay();
+        is_pooled()
+    });
 
     fs::write(&dns, "127.0.0.4").unwrap();
     proxy.wait_until("the new address is used", || {
@@ -65,16 +69,15 @@ fn follows_dns(http: &str, urls: [String; 3], executions: impl Fn() -> [usize; 3
 #[test]
 fn http1_requests_follow_dns() {
     let upstreams = [(); 3].map(|()| Upstream::payments());
-    follows_dns("1.1", upstreams.each_ref().map(Upstream::url), || {
-        upstreams.each_ref().map(Upstream::executions_total)
-    });
+    let executions = || upstreams.each_ref().map(Upstream::executions_total);
+    let is_pooled = || upstreams[..2].iter().all(|upstream| upstream.last_request().is_reused);
+    follows_dns("1.1", upstreams.each_ref().map(Upstream::url), executions, is_pooled);
 }
 
 #[test]
 fn http2_requests_follow_dns() {
     let upstreams = [(); 3].map(|()| FrameUpstream::start(|writer, stream| writer.pay(stream)));
-    follows_dns("2", upstreams.each_ref().map(FrameUpstream::url), || {
-        upstreams.each_ref().map(FrameUpstream::executions)
-    });
+    let executions = || upstreams.each_ref().map(FrameUpstream::executions);
+    follows_dns("2", upstreams.each_ref().map(FrameUpstream::url), executions, || true);
     assert_eq!(upstreams.each_ref().map(FrameUpstream::connections), [1; 3]);
 }

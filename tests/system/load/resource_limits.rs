@@ -43,13 +43,10 @@ fn responses_hold_body_memory_until_delivered() {
 #[test]
 fn accept_backs_off_and_recovers_when_out_of_descriptors() {
     let upstream = Upstream::payments();
-    // Reuse the upstream connection, because descriptors can still be scarce when the next request is accepted.
-    let proxy = Proxy::builder(&upstream)
-        .set("server", "max_connections = 10000")
-        .set("upstream", "idle_reuse = \"30s\"")
-        .start();
+    let proxy = Proxy::builder(&upstream).set("server", "max_connections = 10000").start();
     proxy.limit_descriptors(64);
     proxy.send(&Req::pay("before")).expect(201, "", "executed");
+    let idle_descriptors = proxy.descriptors();
     let connections: Vec<_> = (0..200).map(|_| proxy.connect()).collect();
     proxy.wait_log_text("failed to accept a connection");
     let (started, cpu) = (Instant::now(), proxy.cpu_time());
@@ -60,8 +57,10 @@ fn accept_backs_off_and_recovers_when_out_of_descriptors() {
     let warnings = proxy.log_count("failed to accept a connection");
     assert!(warnings < 5, "the warning was logged {warnings} times");
     drop(connections);
-    proxy.send(&Req::pay("after")).expect(201, "", "executed");
     proxy.send(&Req::pay("before")).expect(201, "", "replayed");
+    // An execution also needs a descriptor for the upstream.
+    proxy.wait_until("the descriptors are closed", || proxy.descriptors() <= idle_descriptors);
+    proxy.send(&Req::pay("after")).expect(201, "", "executed");
     assert_eq!(upstream.executions_total(), 2);
 }
 

@@ -76,13 +76,15 @@ fn upload_continues_after_early_response() {
     let (upstream, latch) = late_reading_upstream(LARGE);
     let proxy = Proxy::builder(&upstream).defaults("max_request_body = \"32MiB\"").start();
     let request = Req::pay("k1").body(vec![b'x'; LARGE]);
+    proxy.wait_for_reuse();
     proxy.send(&request).expect(202, "", "executed");
+    let first = upstream.last_request().connection;
     proxy.send(&request).expect(202, "", "replayed");
     latch.open();
     upstream.wait_executions(1);
     // The upstream may still be processing, so the connection stays open but is not reused.
     proxy.send(&Req::pay("k2")).expect(202, "", "executed");
-    assert_eq!((upstream.connections(), upstream.is_closed(0)), (2, false));
+    assert!(upstream.last_request().connection != first && !upstream.is_closed(first));
 }
 
 #[test]

@@ -21,12 +21,14 @@ fn request_claimed_after_grace_is_not_sent() {
     let mut proxy = Proxy::builder(&upstream)
         .store(&redis.url())
         .set("server", "shutdown_grace = \"1ms\"")
+        .set("upstream", "idle_reuse = \"8s\"")
         .set("store", "timeout = \"5s\"")
         .start();
     let mut events = Req::pay("events").begin(proxy.address());
     events.read_until(b"hello\r\n");
     upstream.set_script(Script::pay());
-    proxy.send(&Req::pay("first")).expect(201, "", "executed");
+    proxy.wait_for_reuse();
+    proxy.send_until_reused(&upstream, Req::pay).1.expect(201, "", "executed");
     redis.pause();
     let mut client = Req::pay("late").begin(proxy.address());
     assert!(client.is_silent_for(Duration::from_millis(500)), "the claim should be waiting for Redis");
