@@ -18,6 +18,7 @@ pub(crate) struct Upstream {
 #[derive(Default)]
 struct State {
     idle_waiter: Option<IdleWaiter>,
+    connection_count: u32,
     request_count: u32,
     released: u32,
 }
@@ -29,6 +30,7 @@ impl Upstream {
         let server = upstream.clone();
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
+                server.update(|state| state.connection_count += 1);
                 let server = server.clone();
                 // The thread exits when the proxy closes the connection.
                 thread::spawn(move || server.serve(stream));
@@ -40,6 +42,10 @@ impl Upstream {
     /// Delays each later response until the proxy is idle.
     pub(crate) fn set_idle_waiter(&self, idle_waiter: IdleWaiter) {
         self.update(|state| state.idle_waiter = Some(idle_waiter));
+    }
+
+    pub(crate) fn connection_count(&self) -> u32 {
+        self.state.0.lock().unwrap_or_else(PoisonError::into_inner).connection_count
     }
 
     pub(crate) fn request_count(&self) -> u32 {

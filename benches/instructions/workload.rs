@@ -1,6 +1,6 @@
 //! The measured workloads: one kind of request, repeated against one store.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, thread, time::Duration};
 
 use crate::{Result, client::Client, idle::IdleWaiter, upstream::Upstream};
 
@@ -34,6 +34,9 @@ const BODY: &str =
 /// The upstream blocks on this path until [`Upstream::release`] is called.
 const HELD_PATH: &str = "/held";
 
+/// The proxy reuses upstream connections once one has stayed idle for `upstream.idle_reuse`, which is one second.
+const WARM_UP: Duration = Duration::from_secs(2);
+
 impl Workload {
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         let unprotected = Self { store: Store::Memory, kind: RequestKind::Unprotected };
@@ -59,7 +62,7 @@ impl Workload {
         format!("{kind}, {store}")
     }
 
-    /// Sends `requests` requests sequentially and checks how many reach the upstream.
+    /// Sends `requests` requests sequentially and checks how many reach the upstream, and that they share connections.
     pub(crate) fn run(self, address: &str, idle_waiter: IdleWaiter, upstream: &Upstream, requests: u32) -> Result<()> {
         let mut client = Client::connect(address, Some(idle_waiter))?;
         let mut other = Client::connect(address, Some(idle_waiter))?;
@@ -68,7 +71,11 @@ impl Workload {
         let caller = upstream.address.port();
         let request = |path, key| request(caller, path, key);
         match self.kind {
-            RequestKind::Unprotected | RequestKind::FirstExecution => {}
+            RequestKind::Unprotected | RequestKind::FirstExecution => {
+                client.expect(&request("/payments", None), 200, None)?;
+                idle_waiter.wait();
+                thread::sleep(WARM_UP);
+            }
             RequestKind::Replay => client.expect(&request("/payments", Some(0)), 200, None)?,
             RequestKind::Conflict => {
                 other.send(&request(HELD_PATH, Some(0)))?;
@@ -95,6 +102,10 @@ impl Workload {
             return Err(
                 format!("{}: the upstream received {received} requests, expected {expected}", self.name()).into()
             );
+        }
+        let connections = upstream.connection_count();
+        if connections * 100 > requests * 5 {
+            return Err(format!("{}: {connections} upstream connections for {requests} requests", self.name()).into());
         }
         if self.kind == RequestKind::Conflict {
             upstream.release();

@@ -30,6 +30,7 @@ class Measurement:
     cpu: float  # server CPU, microseconds per request
     redis: float  # Redis CPU, microseconds per request
     memory: int  # resident, in bytes
+    connections: float  # new connections to the nginx upstream per 100 requests
 
 
 class LoadRunner:
@@ -46,24 +47,24 @@ class LoadRunner:
 
     def run(self, server, workload, path, connections, seconds, h2=False):
         """Runs one workload: "unprotected", "first", "replay" or "conflict"."""
-        before, prefix, keys, held = self.upstream_requests(), self.prefix(), "none", None
+        before, prefix, keys, held = self.upstream_counts(), self.prefix(), "none", None
         if workload == "first":
             keys = "new"
         elif workload == "replay":
             prefix, keys = self.prime(server, path), str(REPLAY_KEYS)
-            before = self.upstream_requests()
+            before = self.upstream_counts()
         elif workload == "conflict":
             keys, path = "1", "/held"
             held = threading.Thread(target=self.hold, args=(server, prefix), daemon=True)
             held.start()
             self.testbed.upstream.wait_until(lambda: self.testbed.blocking_upstream.held, "receive the blocked request")
-            before = self.upstream_requests()
+            before = self.upstream_counts()
         counted = [server.process, self.testbed.redis] + getattr(server, "extra_processes", [])
         cpu = [process.cpu() for process in counted]
         result = (self.h2_load if h2 else self.wrk)(server, path, keys, prefix, connections, seconds)
         spent = [process.cpu() - start for process, start in zip(counted, cpu)]
         memory = server.process.memory()
-        executed = self.upstream_requests() - before
+        accepted, executed = (end - start for start, end in zip(before, self.upstream_counts()))
         if held:
             self.testbed.blocking_upstream.close_all()
             held.join(10)
@@ -77,6 +78,7 @@ class LoadRunner:
             (spent[0] + sum(spent[2:])) / requests / 1e3,
             spent[1] / requests / 1e3,
             memory,
+            accepted / requests * 100,
         )
 
     @contextlib.contextmanager
@@ -135,11 +137,12 @@ class LoadRunner:
     def hold(self, server, prefix):
         post(server.port, "/held", f"{prefix}0")
 
-    def upstream_requests(self):
-        """Returns the upstream's request count, excluding these status queries."""
+    def upstream_counts(self):
+        """Returns the upstream's connection and request counts, excluding these status queries."""
         self.status_queries += 1
         with urllib.request.urlopen(f"http://127.0.0.1:{self.testbed.upstream_port}/status") as status:
-            return int(re.search(r"(\d+) (\d+) (\d+)", status.read().decode()).group(3)) - self.status_queries
+            counts = re.search(r"(\d+) \d+ (\d+)", status.read().decode()).groups()
+        return [int(count) - self.status_queries for count in counts]
 
 
 def run_load_generator(command):

@@ -18,7 +18,7 @@ import urllib.request
 
 from .load import BODY, HEADERS, LoadRunner, post, run_load_generator
 from .processes import BenchmarkError, free_port, returns_200, version
-from .testbed import Server, Testbed
+from .testbed import Server, Testbed, enable_connection_reuse
 
 CONNECTIONS = 32
 FLOOD_CONNECTIONS = 1000
@@ -132,6 +132,7 @@ def start_oncegate(testbed, postgres, retention="24h", timeout="2s", binary=None
     command = [binary or testbed.binary, "run", "--config", testbed.write(f"oncegate-{port}.toml", text)]
     process = testbed.start(command, "oncegate", port, {"TOKIO_WORKER_THREADS": "1"})
     process.wait_until(lambda: returns_200(f"http://127.0.0.1:{admin}/readyz"), "become ready")
+    enable_connection_reuse(port)
     server = Server("oncegate", process, port)
     server.admin = admin
     return server

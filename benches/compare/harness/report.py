@@ -92,6 +92,9 @@ def table(scenario, title, base="nginx"):
             f"{median(results, 'rate'):,.0f} | {median(results, 'p50'):,.0f} | {median(results, 'p99'):,.0f} | "
             f"{median(results, 'memory') / 2**20:.0f} |"
         )
+    opened = [median(results, "connections") for name, results in scenario.items() if name.startswith("oncegate")]
+    if opened:
+        lines += ["", f"oncegate opened at most {max(opened):.1f} connections to the upstream per 100 requests."]
     return lines + [""]
 
 

@@ -4,6 +4,7 @@ import os
 import resource
 import socket
 import threading
+import time
 
 from .processes import Process, returns_200, free_port
 
@@ -121,6 +122,12 @@ MAX_CONNECTIONS = 12000
 MAX_OPEN_FILES = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 
 
+def enable_connection_reuse(port):
+    """oncegate reuses upstream connections once one has stayed idle for `upstream.idle_reuse`, which is one second."""
+    returns_200(f"http://127.0.0.1:{port}/200")
+    time.sleep(1.2)
+
+
 class Server:
     """A server that receives load."""
 
@@ -224,6 +231,7 @@ class Testbed:
         process = self.start(arguments, f"oncegate-{port}", port, {"TOKIO_WORKER_THREADS": workers})
         # The first instance on an empty Redis takes ten seconds to become ready.
         process.wait_until(lambda: returns_200(f"http://127.0.0.1:{admin}/readyz"), "become ready")
+        enable_connection_reuse(port)
         return Server(store, process, port)
 
     def minimal(self, store):
