@@ -4,6 +4,7 @@
 
 use test_support as support;
 
+mod application_servers;
 mod clients;
 mod console;
 mod cors;
