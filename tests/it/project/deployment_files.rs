@@ -35,7 +35,7 @@ fn sidecar(value: &Value) -> Option<&Value> {
         Value::Object(members) if members.contains_key("image") => Some(value),
         Value::Object(members) => members.values().find_map(sidecar),
         Value::Array(items) => items.iter().find_map(sidecar),
-        _ => None,
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => None,
     }
 }
 
