@@ -35,6 +35,7 @@ pub(crate) mod acquire;
 pub(crate) mod caller;
 pub(crate) mod claim;
 pub(crate) mod codec;
+pub(crate) mod condition;
 pub(crate) mod decide;
 pub(crate) mod details;
 pub(crate) mod digest;
@@ -50,15 +51,16 @@ pub(crate) mod probe;
 pub(crate) mod record;
 pub(crate) mod reference;
 pub(crate) mod rejection;
-pub(crate) mod release_rule;
 pub(crate) mod request;
 pub(crate) mod response;
 #[cfg(test)]
 pub(crate) mod samples;
 pub(crate) mod shadow;
+mod slash_redirect;
 pub(crate) mod stamp;
 pub(crate) mod status;
 pub(crate) mod swap;
+pub(crate) mod xml;
 
 pub use claim::{Claim, ClaimRequest, Settlement};
 pub(crate) use decide::{Admission, BypassReason};

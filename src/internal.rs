@@ -38,7 +38,7 @@ pub mod idempotency {
         pub use crate::idempotency::extract::{FieldSource, Message};
     }
     pub mod policy {
-        pub use crate::idempotency::policy::{InFlight, KeyRules, OnUnknown};
+        pub use crate::idempotency::policy::{BodyFormat, FingerprintRules, InFlight, KeyRules, OnUnknown};
     }
     pub mod probe {
         pub use crate::idempotency::probe::{

@@ -1,7 +1,7 @@
-//! Selects the route for a request by method, host and path.
+//! Selects the route for a request by method, host and path, and then by its [`when`] conditions.
 //!
-//! Among the routes that match all three, the most specific path template wins, and ties go to the first in the file.
-//! The host pattern does not affect precedence. If no route matches, `[defaults]` applies.
+//! Among the routes that match all three, the most specific path template wins, and ties go to those with `when`, and
+//! then to the first in the file. The host pattern does not affect precedence. If no route matches, `[defaults]` applies.
 //!
 //! Paths are [canonicalized](canonical) for matching, so that an alternative spelling cannot bypass a route. The
 //! upstream still receives the path exactly as the client sent it.
@@ -12,15 +12,17 @@ mod host;
 pub(crate) mod id_settings;
 mod path;
 pub(crate) mod report;
+mod when;
 
 use std::{cell::OnceCell, sync::Arc};
 
 pub(crate) use host::HostPattern;
 use http::Method;
 pub(crate) use path::{PathTemplate, canonical};
+use when::FailedCondition;
 
 use crate::idempotency::{
-    Admission, BypassReason, IdempotencyKey, Policy, Rejection, RequestHead, RouteName, decide,
+    Admission, BypassReason, IdempotencyKey, Policy, Rejection, RequestHead, RouteName, condition::Condition, decide,
     fingerprint::overriding_methods, policy::Mode, rejection::InvalidRequest,
 };
 
@@ -29,7 +31,7 @@ use crate::idempotency::{
 pub struct Route {
     /// The name used in logs, metrics and records.
     pub name: RouteName,
-    /// The path and host to match.
+    /// The path, host and conditions to match.
     pub matcher: Matcher,
     /// The idempotency settings, including the methods to match.
     pub policy: Policy,
@@ -49,7 +51,7 @@ pub struct OwnFields {
     pub stamp: Option<String>,
 }
 
-/// The path and host conditions of a route.
+/// What a route requires of a request, besides its method.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Matcher {
     /// The path template.
@@ -58,6 +60,8 @@ pub struct Matcher {
     pub host: Option<HostPattern>,
     /// Whether the path is matched case-insensitively.
     pub ignore_case: bool,
+    /// The conditions that must all hold.
+    pub when: Vec<Condition>,
 }
 
 impl Matcher {
@@ -67,7 +71,7 @@ impl Matcher {
 
     /// Returns a matcher for every path on every host.
     pub fn any() -> Self {
-        Self { path: PathTemplate::any(), host: None, ignore_case: false }
+        Self { path: PathTemplate::any(), host: None, ignore_case: false, when: Vec::new() }
     }
 
     /// Returns whether `self` matches every request that `other` does, with an equally specific template.
@@ -78,7 +82,9 @@ impl Matcher {
             (Some(ours), Some(theirs)) => ours.covers(theirs),
         };
         // If `other` ignores case, `self` must too, or it would miss some of the paths that `other` matches.
-        host && (self.ignore_case || !other.ignore_case) && self.path.is_equivalent(&other.path, self.case())
+        host && (self.ignore_case || !other.ignore_case)
+            && self.path.is_equivalent(&other.path, self.case())
+            && self.when.iter().all(|ours| other.when.iter().any(|theirs| theirs.implies(ours)))
     }
 }
 
@@ -123,19 +129,25 @@ impl Route {
         key.on_path(if self.matcher.ignore_case { path::fold_case(&path) } else { path.into_owned() })
     }
 
+    /// Returns whether this route is tried before `other`.
+    fn precedes(&self, other: &Self) -> bool {
+        let (ours, theirs) = (&self.matcher.path, &other.matcher.path);
+        let rank = |route: &Self| (route.matcher.when.is_empty(), route.index);
+        ours.is_more_specific_than(theirs) || (rank(self) < rank(other) && !theirs.is_more_specific_than(ours))
+    }
+
     /// Returns whether this route is selected for some requests that also match `other`.
-    fn takes_requests_from(&self, other: &Self) -> bool {
+    pub(crate) fn takes_requests_from(&self, other: &Self) -> bool {
         let hosts = match (&self.matcher.host, &other.matcher.host) {
             (Some(one), Some(other)) => one.covers(other) || other.covers(one),
             (None, _) | (_, None) => true,
         };
-        let (ours, theirs) = (&self.matcher.path, &other.matcher.path);
-        let has_precedence =
-            ours.is_more_specific_than(theirs) || (self.index < other.index && !theirs.is_more_specific_than(ours));
+        let (ours, theirs) = (&self.matcher, &other.matcher);
         hosts
-            && ours.overlaps(theirs)
+            && ours.path.overlaps(&theirs.path)
+            && !ours.when.iter().any(|ours| theirs.when.iter().any(|theirs| ours.contradicts(theirs)))
             && self.policy.methods.iter().any(|method| other.policy.methods.contains(method))
-            && has_precedence
+            && self.precedes(other)
     }
 }
 
@@ -151,12 +163,25 @@ pub struct RouteTable {
     pub authority: String,
 }
 
+/// The result of [`RouteTable::admit`].
+#[derive(Debug)]
+pub struct Routed<'t> {
+    /// The request's route. If its `when` is undecided, this is one of the routes that could match.
+    pub route: &'t Arc<Route>,
+    /// How to handle the request.
+    pub admission: Admission,
+    /// Set if `when` needs the body. Admit the request again with its body, unless that has more than this many bytes.
+    pub body_limit: Option<u64>,
+    /// Why each route with `when` that was tried has not been selected.
+    pub failed: Vec<FailedCondition<'t>>,
+}
+
 /// A route that can never be selected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnreachableRoute {
     /// The route's index in [`RouteTable::routes`].
     pub route: usize,
-    /// The indices of the earlier routes that match its requests. Empty if the route has no methods.
+    /// The indices of the preceding routes that match its requests. Empty if the route has no methods.
     pub hidden_by: Vec<usize>,
 }
 
@@ -171,48 +196,51 @@ impl RouteTable {
         self.all().filter(|route| route.is_enforcing())
     }
 
-    /// Returns the route for a request, or the defaults (for any method) if none matches.
+    /// Returns the routes that a request may get, in the order in which they are tried. All but the last have `when`.
+    /// The last is the defaults (for any method) if no other route matches.
     ///
     /// `authority` may include a port or be empty. `path` is the path as sent; a query is ignored.
     ///
     /// Some upstreams treat `%2F` as a separator and others as part of a segment. This function first treats it as a
-    /// separator. If the resulting route does not require an idempotency key but the route for the other interpretation
-    /// does, the latter is returned. A client therefore cannot use `%2F` to bypass `key.required`.
-    pub fn find(&self, method: &Method, authority: &str, path: &str) -> &Arc<Route> {
-        let route = self.find_canonical(method, authority, &canonical(path));
-        if requires_key(route, method) {
-            route
-        } else {
-            self.alternate_requiring_key(method, authority, path).unwrap_or(route)
-        }
+    /// separator. If no resulting route requires an idempotency key but one for the other interpretation does, those
+    /// are returned. A client therefore cannot use `%2F` to bypass `key.required`.
+    pub fn candidates(&self, method: &Method, authority: &str, path: &str) -> Vec<&Route> {
+        let find = |path: &str| -> Vec<&Route> {
+            let (conditional, fallback) = self.find_canonical(method, authority, path);
+            conditional.into_iter().chain([fallback]).map(AsRef::as_ref).collect()
+        };
+        let any_requires_key = |routes: &Vec<&Route>| routes.iter().any(|route| requires_key(route, method));
+        let routes = find(&canonical(path));
+        let alternates = path::canonical_with_encoded_slashes(path).map(|path| find(&path));
+        alternates.filter(|others| any_requires_key(others) && !any_requires_key(&routes)).unwrap_or(routes)
     }
 
     /// Returns the route for a request and the decision to protect, reject or only forward the request.
     ///
-    /// Unlike [`find`](Self::find), this treats `%2F` as part of a segment, instead of as a separator, only if the
+    /// Unlike [`candidates`](Self::candidates), this treats `%2F` as part of a segment, instead of as a separator, only if the
     /// request would otherwise be unprotected. The record ID of a protected request must not depend on another route's
     /// `key.required`.
     ///
-    /// `body` is `None` if the body has not been read yet. See [`Admission::NeedsBody`].
-    pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> (&Arc<Route>, Admission) {
-        let RequestHead { method, authority, target: path, .. } = *head;
-        let route = self.find_canonical(method, authority, &canonical(path));
-        let admission = route.admit(head, body);
-        let is_unprotected = route.policy.mode != Mode::Enforce || matches!(admission, Admission::Bypass(_));
-        if is_unprotected && let Some(other) = self.alternate_requiring_key(method, authority, path) {
-            return (other, other.admit(head, body));
+    /// `body` is `None` if the body has not been read yet. See [`Admission::NeedsBody`] and [`Routed::body_limit`].
+    pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Routed<'_> {
+        let admit_on = |path: &str| match self.find_canonical(head.method, head.authority, path) {
+            (conditional, route) if conditional.is_empty() => {
+                Routed { route, admission: route.admit(head, body), body_limit: None, failed: Vec::new() }
+            }
+            (conditional, fallback) => when::select(&conditional, fallback, head, body),
+        };
+        let routed = admit_on(&canonical(head.target));
+        if (routed.route.policy.mode != Mode::Enforce || matches!(routed.admission, Admission::Bypass(_)))
+            && let Some(other) = path::canonical_with_encoded_slashes(head.target).map(|path| admit_on(&path))
+            && requires_key(other.route, head.method)
+        {
+            return other;
         }
-        (route, admission)
+        routed
     }
 
-    /// Returns the route selected when `%2F` is part of a segment, if the path contains `%2F` and that route requires a
-    /// key.
-    fn alternate_requiring_key(&self, method: &Method, authority: &str, path: &str) -> Option<&Arc<Route>> {
-        let other = self.find_canonical(method, authority, &path::canonical_with_encoded_slashes(path)?);
-        requires_key(other, method).then_some(other)
-    }
-
-    fn find_canonical(&self, method: &Method, authority: &str, path: &str) -> &Arc<Route> {
+    /// Returns the matching routes with `when`, in the order in which they are tried, and the route that follows them.
+    fn find_canonical(&self, method: &Method, authority: &str, path: &str) -> (Vec<&Arc<Route>>, &Arc<Route>) {
         let authority = if authority.is_empty() { &self.authority } else { authority };
         // The path is case-folded only if a route needs that.
         let (host, folded) = (host::from_authority(authority), OnceCell::new());
@@ -220,14 +248,18 @@ impl RouteTable {
             let path = if matcher.ignore_case { folded.get_or_init(|| path::fold_case(path)).as_str() } else { path };
             matcher.path.matches(path, matcher.case()) && matcher.host.as_ref().is_none_or(|own| own.matches(host))
         };
-        let mut best: Option<&Arc<Route>> = None;
+        let (mut conditional, mut best) = (Vec::new(), None::<&Arc<Route>>);
         for route in &self.routes {
-            let better = || best.is_none_or(|best| route.matcher.path.is_more_specific_than(&best.matcher.path));
+            let better = || best.is_none_or(|best| route.precedes(best));
             if route.policy.has_method(method) && better() && matches(&route.matcher) {
-                best = Some(route);
+                if route.matcher.when.is_empty() { best = Some(route) } else { conditional.push(route) }
             }
         }
-        best.unwrap_or(&self.defaults)
+        if !conditional.is_empty() {
+            conditional.retain(|route| best.is_none_or(|best| route.precedes(best)));
+            conditional.sort_by(|one, other| other.precedes(one).cmp(&one.precedes(other)));
+        }
+        (conditional, best.unwrap_or(&self.defaults))
     }
 
     /// Rejects a request whose method override header would bypass `key.required`, whether or not the request is
@@ -246,21 +278,22 @@ impl RouteTable {
     ///
     /// The proxy selects a route by the actual method, whereas the upstream may act on the override.
     fn override_bypasses_key(&self, method: &Method, authority: &str, path: &str, overridden: &Method) -> bool {
-        let actual_route = self.find(method, authority, path);
-        let override_route = self.find(overridden, authority, path);
-        let is_still_required = override_route.index == actual_route.index && requires_key(actual_route, method);
-        requires_key(override_route, overridden) && !is_still_required
+        let [actual, routes] = [method, overridden].map(|method| self.candidates(method, authority, path));
+        let are_same = actual.iter().map(|route| route.index).eq(routes.iter().map(|route| route.index));
+        routes.iter().any(|route| requires_key(route, overridden) && !(are_same && requires_key(route, method)))
     }
 
-    /// Returns the routes that can never be selected, because earlier routes match all their requests.
+    /// Returns the routes that can never be selected, because preceding routes match all their requests.
     pub fn unreachable(&self) -> Vec<UnreachableRoute> {
         let check = |(index, route): (usize, &Arc<Route>)| {
             let methods = &route.policy.methods;
             let hides = |other: &Route| {
-                other.matcher.covers(&route.matcher) && other.policy.methods.iter().any(|one| methods.contains(one))
+                other.precedes(route)
+                    && other.matcher.covers(&route.matcher)
+                    && other.policy.methods.iter().any(|one| methods.contains(one))
             };
-            let earlier = self.routes.iter().take(index).enumerate();
-            let hidden_by: Vec<usize> = earlier.filter(|(_, other)| hides(other)).map(|(index, _)| index).collect();
+            let hidden_by: Vec<usize> =
+                self.routes.iter().filter(|other| hides(other)).map(|other| other.index).collect();
             let is_hidden = |method| hidden_by.iter().any(|&other| self.routes[other].policy.methods.contains(method));
             methods.iter().all(is_hidden).then_some(UnreachableRoute { route: index, hidden_by })
         };
@@ -303,6 +336,7 @@ mod tests {
             keep_path: false,
             stamp: None,
             release_if: Vec::new(),
+            unknown_if: Vec::new(),
             mismatch_status: StatusCode::UNPROCESSABLE_ENTITY,
             max_request_body: 1024,
             max_response_body: 1024,
@@ -315,7 +349,7 @@ mod tests {
     }
 
     fn route(name: &str, path: &str, methods: &[Method]) -> Route {
-        let matcher = Matcher { path: PathTemplate::parse(path).unwrap(), host: None, ignore_case: false };
+        let matcher = Matcher { path: PathTemplate::parse(path).unwrap(), ..Matcher::any() };
         Route { name: name.into(), matcher, policy: policy(methods, false), index: 0, own_fields: OwnFields::default() }
     }
 
@@ -333,6 +367,13 @@ mod tests {
         fn required(mut self) -> Self {
             self.policy.key.required = true;
             self
+        }
+    }
+
+    impl RouteTable {
+        /// Returns the first route that is tried for a request.
+        pub(crate) fn find(&self, method: &Method, authority: &str, path: &str) -> &Route {
+            self.candidates(method, authority, path)[0]
         }
     }
 
@@ -466,10 +507,10 @@ mod tests {
                     None,
                 )
             };
-            let (route, admission) = admitted(&key);
+            let Routed { route, admission, .. } = admitted(&key);
             assert!(matches!(admission, Admission::Protect(_)));
             assert_eq!(&*route.name.0, "_defaults");
-            let is_rejected = matches!(admitted(&HeaderMap::new()).1, Admission::Reject(_));
+            let is_rejected = matches!(admitted(&HeaderMap::new()).admission, Admission::Reject(_));
             assert_eq!(is_rejected, required, "without a key");
         }
     }

@@ -313,6 +313,7 @@ impl ConfigSource {
                 path: Some(Located::new(path, span.clone())),
                 host: Located::new(None, NO_SPAN),
                 ignore_case: Located::new(false, NO_SPAN),
+                when: Located::new(Vec::new(), NO_SPAN),
             };
             let mut rules = file.defaults.clone();
             rules.methods = Located::new(vec![Located::new(method, span.clone())], span.clone());

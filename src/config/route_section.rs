@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     idempotency::{
+        condition::Condition,
         extract::{FieldSource, JsonPointer, ParseSourceError},
         policy::{
             Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, KeySource, Mode, OnStoreDown, ScopeSource,
@@ -54,6 +55,10 @@ pub(super) struct RouteSelector {
     /// Match the path case-insensitively. Set this if the upstream does.
     #[schemars(extend("default" = false))]
     pub(super) ignore_case: Located<bool>,
+    /// Conditions on the request, which must all hold: `FIELD` if it is present, or `FIELD=VALUE`. A field is
+    /// `json:/POINTER`, `xml:/PATH`, `form:NAME`, `query:NAME` or `header:NAME`.
+    #[schemars(extend("default" = []))]
+    pub(super) when: List<Condition>,
 }
 
 /// The keys that are valid in both `[defaults]` and `[[route]]`.
@@ -111,8 +116,9 @@ pub(super) struct Rules {
     /// can find its operation: `json:/POINTER` or `form:NAME`. Empty adds nothing.
     #[schemars(extend("default" = ""))]
     pub(super) stamp: Located<Option<StampField>>,
-    /// Request values to store so that operators can identify a record: up to 8 of `json:/POINTER`, `header:NAME`,
-    /// `form:NAME`, `query:NAME`, `path` and `key`. Each value is limited to 255 bytes. Credentials are not allowed.
+    /// Request values to store so that operators can identify a record: up to 8 of `json:/POINTER`, `xml:/PATH`,
+    /// `header:NAME`, `form:NAME`, `query:NAME`, `path` and `key`. Each value is limited to 255 bytes. Credentials are
+    /// not allowed.
     #[schemars(extend("default" = []))]
     pub(super) reference: List<ReferenceSource>,
     /// Store the request path, without the query, until the record is completed. It is encrypted like a reference, and
@@ -149,9 +155,9 @@ pub(super) struct Key {
     /// Name of the request header that carries the key. Shorthand for `sources = ["header:NAME"]`.
     #[schemars(extend("default" = "Idempotency-Key"))]
     pub(super) header: Located<HeaderName>,
-    /// Places to look for the key: `header:NAME`, `json:/POINTER`, `form:NAME`, `query:NAME` or, as the last entry
-    /// on a `[[route]]`, `request-hash`. The first one present is used. A nested list combines several fields into one
-    /// key. Set either this or `header`.
+    /// Places to look for the key: `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME`, `query:NAME` or, as the
+    /// last entry on a `[[route]]`, `request-hash`. The first one present is used. A nested list combines several
+    /// fields into one key. Set either this or `header`.
     #[schemars(extend("default" = ["header:Idempotency-Key"]))]
     pub(super) sources: List<KeySource>,
     /// With `request-hash`, how long after a request ends an identical one is a duplicate, even if it is intentional.
@@ -183,10 +189,10 @@ pub(super) struct Key {
 /// A route's `fingerprint` table: the parts of a retry that must match the original request.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Fingerprint {
-    /// Body comparison mode: `auto`, `raw`, `json`, `form`, `multipart` or `none`.
+    /// Body comparison mode: `auto`, `raw`, `json`, `xml`, `form`, `multipart` or `none`.
     #[schemars(extend("default" = "auto"))]
     pub(super) body: Located<BodyFormat>,
-    /// Body parts to exclude from the comparison: JSON Pointers for `json`, field names for `form`.
+    /// Body parts to exclude from the comparison: JSON Pointers for `json`, paths for `xml`, field names for `form`.
     #[schemars(extend("default" = []))]
     pub(super) ignore: List<String>,
     /// Headers to compare in addition to `Content-Type` and `Content-Encoding`.
@@ -202,8 +208,8 @@ pub(super) struct Probe {
     #[schemars(extend("default" = ""))]
     pub(super) upstream: Located<Option<LookupService>>,
     /// Path and query to `GET` with the caller's credentials, such as `/payments?reference={stamp}`. The placeholders
-    /// are `{stamp}`, `{since}`, `{key}`, `{record_id}`, the route's parameters, `{json:/POINTER}`, `{form:NAME}`,
-    /// `{query:NAME}` and `{header:NAME}`.
+    /// are `{stamp}`, `{since}`, `{key}`, `{record_id}`, the route's parameters, `{json:/POINTER}`, `{xml:/PATH}`,
+    /// `{form:NAME}`, `{query:NAME}` and `{header:NAME}`.
     #[schemars(extend("default" = ""))]
     pub(super) path: Located<Option<ProbePath>>,
     /// If the response is a list, its array: `json:/POINTER`, or `json:` for the whole body.
@@ -267,7 +273,7 @@ pub(super) struct ForwardAuth {
     /// Request sent upstream with the caller's credentials, such as `GET /me`.
     #[schemars(extend("default" = ""))]
     pub(super) request: Located<Option<AuthorizeRequest>>,
-    /// Location of the caller's ID in a 2xx response: `json:/POINTER` or `header:NAME`.
+    /// Location of the caller's ID in a 2xx response: `json:/POINTER`, `xml:/PATH` or `header:NAME`.
     #[schemars(extend("default" = ""))]
     pub(super) identity: Located<Option<ResponseField>>,
     /// Credential headers that this request verifies, besides `Authorization` and `Cookie`. They are sent with it and
@@ -290,23 +296,30 @@ pub(super) struct CallerHeaders {
     pub(super) exclude: List<HeaderName>,
 }
 
+impl FromText for Condition {
+    const EXPECTED: &'static str = "a condition like \"json:/errors\" or \"json:/error/code=THROTTLED\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        text.parse().map_err(|hint: String| ParseError::new("invalid condition").hint(hint))
+    }
+}
+
 /// The location of a value in a response.
 #[derive(Clone)]
 pub(super) struct ResponseField(pub(super) FieldSource);
 
 impl FromText for ResponseField {
     const EXPECTED: &'static str = "a source like \"json:/id\" or \"header:X-User-Id\"";
-    const PATTERN: &'static str = "^(json:/.*|header:.+)?$";
+    const PATTERN: &'static str = "^((json|xml):/.*|header:.+)?$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         match text.parse::<FieldSource>() {
-            Ok(source @ (FieldSource::Header(_) | FieldSource::Json(_))) => Ok(Self(source)),
-            Err(error @ (ParseSourceError::HeaderName | ParseSourceError::Pointer)) => {
+            Ok(source @ (FieldSource::Header(_) | FieldSource::Json(_) | FieldSource::Xml(_))) => Ok(Self(source)),
+            Err(error @ (ParseSourceError::HeaderName | ParseSourceError::Pointer | ParseSourceError::XmlPath)) => {
                 Err(ParseError::new(error.to_string()))
             }
-            Ok(_) | Err(_) => {
-                Err(ParseError::new("expected `json:/POINTER` or `header:NAME`").hint("for example `json:/id`"))
-            }
+            Ok(_) | Err(_) => Err(ParseError::new("expected `json:/POINTER`, `xml:/PATH` or `header:NAME`")
+                .hint("for example `json:/id`")),
         }
     }
 }
@@ -325,7 +338,8 @@ impl FromText for StampField {
                 let message = "a stamp cannot be in the query: a redirect would hand it to the client";
                 Err(ParseError::new(message).hint("use `json:/POINTER` or `form:NAME`"))
             }
-            Ok(FieldSource::Header(_)) | Err(ParseSourceError::UnknownKind | ParseSourceError::HeaderName) => {
+            Ok(FieldSource::Header(_) | FieldSource::Xml(_))
+            | Err(ParseSourceError::UnknownKind | ParseSourceError::HeaderName) => {
                 let hint = "name a field that the upstream stores, for example `json:/reference`";
                 Err(ParseError::new("expected `json:/POINTER` or `form:NAME`").hint(hint))
             }

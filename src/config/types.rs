@@ -292,14 +292,14 @@ impl FromText for HeaderName {
 
 impl FromText for KeySource {
     const EXPECTED: &'static str = "a source like \"header:Idempotency-Key\" or \"json:/id\"";
-    const PATTERN: &'static str = "^(request-hash|(header|json|form|query):.+)$";
+    const PATTERN: &'static str = "^(request-hash|(header|json|xml|form|query):.+)$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         if let Some(list) = text.strip_prefix(super::value::LIST_MARK) {
             // A nested list is a combined key. It arrives as text, with `LIST_MARK` before each element.
             // The error omits that text, because an element may be a secret from `${…}`.
             let error = ParseError::new("a combined key must list two or more fields")
-                .hint("use `header:NAME`, `json:/POINTER`, `form:NAME` or `query:NAME` for each");
+                .hint("use `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or `query:NAME` for each");
             let field = |text| Self::parse(text).ok()?.fields().first().cloned();
             let fields: Option<Vec<_>> = list.split(super::value::LIST_MARK).map(field).collect();
             return fields.filter(|fields| fields.len() > 1).map(Self::Combined).ok_or(error);

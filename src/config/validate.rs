@@ -3,6 +3,7 @@
 //! Here and in the submodules, `check` functions only report problems, and `resolve` functions also build settings. A
 //! value that failed to parse has been replaced by its default, so `Report::is_invalid` guards against false errors.
 
+mod conditions;
 mod key_sources;
 mod probe;
 pub(super) mod reference;
@@ -238,7 +239,8 @@ fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> 
     let mut routes = Vec::with_capacity(file.routes.len());
     for route in &file.routes {
         let (name, path) = (route.selector.name.as_ref(), route.selector.path.as_ref());
-        let policy = resolve_policy(&route.rules, path.map(|path| &path.value), file, report);
+        let rules = conditions::apply_when(route, report);
+        let policy = resolve_policy(&rules, path.map(|path| &path.value), file, report);
         if let Some(Located { value, span }) = name
             && !names.insert(&value.0)
         {
@@ -249,6 +251,7 @@ fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> 
             path: path.value.clone(),
             host: route.selector.host.value.clone(),
             ignore_case: route.selector.ignore_case.value,
+            when: distinct_values(&route.selector.when),
         };
         let has_own_reference = route.rules.reference.span_if_overridden(&file.defaults.reference).is_some();
         let has_own_stamp = route.rules.stamp.span_if_overridden(&file.defaults.stamp).is_some();
@@ -269,6 +272,7 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
     route_rules::check(rules, file, report);
     let key_sources = distinct_values(&key_sources::effective(rules, file));
     let outcome = rules.outcome.classes(report);
+    let [release_if, unknown_if] = conditions::resolve_outcome(rules, report);
     // Requests that match no route are unrelated, so a limit would only let them block each other.
     let auto_max_executions = if path.is_some() { ROUTE_MAX_EXECUTIONS } else { 0 };
     Policy {
@@ -300,7 +304,8 @@ fn resolve_policy(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigFile,
         unknown: probe::resolve(rules, path, file, report),
         stamp: rules.stamp.value.clone().map(|field| field.0),
         outcome,
-        release_if: rules.outcome.release_rules(),
+        release_if,
+        unknown_if,
         mismatch_status: rules.mismatch_status.value.0,
         max_request_body: rules.max_request_body.value.0,
         max_response_body: rules.max_response_body.value.0,

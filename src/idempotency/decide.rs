@@ -12,15 +12,16 @@ use http::{HeaderMap, Method, StatusCode, header};
 use super::{
     caller::{CallerTag, is_caller_header},
     claim::Settlement,
-    extract::ExtractError,
+    condition::Condition,
+    extract::{ExtractError, Message},
     fingerprint::{Fingerprint, RequestHead, is_method_override},
     key::{IdempotencyKey, KeyError},
     key_lookup::{KeyLookup, find_key},
     policy::{InFlight, Mode, OnUnknown, Policy, ScopeSource, StatusClass},
     record::{State, StoredRecord, UnknownReason, WallMillis},
     rejection::{InvalidRequest, Overload, Rejection},
-    release_rule::is_slash_redirect,
     response::{StoredBody, StoredResponse},
+    slash_redirect::is_slash_redirect,
     swap::Expect,
 };
 
@@ -290,8 +291,8 @@ pub enum Outcome<'a> {
         status: StatusCode,
         /// All response headers, including those that are not stored.
         headers: &'a HeaderMap,
-        /// The complete body without content coding, for the `json:` rules of `outcome.release_if`. `None` if there is
-        /// no such rule or the body is unreadable.
+        /// The complete body without content coding, for `outcome.release_if` and `outcome.unknown_if`. `None` if they
+        /// do not read it, or if it is unreadable.
         content: Option<&'a [u8]>,
         /// The storable part of the response, with the same status.
         response: StoredResponse,
@@ -304,27 +305,43 @@ pub enum Outcome<'a> {
 
 /// Decides how to record the outcome of executing `request`.
 ///
-/// A response is classified by its status, even if its body is too large, streamed or incomplete. One whose status is
-/// stored releases the key instead if it matches `outcome.release_if` or only corrects a trailing slash.
+/// A response is classified by its status, even if its body is too large, streamed or incomplete. If that status is
+/// stored, `outcome.release_if`, `outcome.unknown_if` or a trailing slash redirect can override it.
 pub fn settle(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'_>) -> Settlement {
     let (status, headers, content, response) = match outcome {
         Outcome::NotSent => return Settlement::Release,
         Outcome::Lost(reason) => return Settlement::Unknown { reason, response: None },
         Outcome::Responded { status, headers, content, response } => (status, headers, content, response),
     };
-    let is_refusal = || {
-        let json = content.and_then(|content| serde_json::from_slice(content).ok());
-        policy.release_if.iter().any(|rule| rule.matches(headers, json))
-            || is_slash_redirect(policy, request, status, headers)
+    let class = match policy.outcome.class(status, headers) {
+        StatusClass::Store => class_by_conditions(policy, headers, content)
+            .or_else(|| is_slash_redirect(policy, request, status, headers).then_some(StatusClass::Release))
+            .unwrap_or(StatusClass::Store),
+        class @ (StatusClass::Release | StatusClass::Unknown) => class,
     };
-    match policy.outcome.class(status, headers) {
-        StatusClass::Store if is_refusal() => Settlement::Release,
+    match class {
         StatusClass::Store => Settlement::Complete(response),
         StatusClass::Release => Settlement::Release,
         StatusClass::Unknown => {
             Settlement::Unknown { reason: UnknownReason::UpstreamStatus(status), response: Some(response) }
         }
     }
+}
+
+/// Returns the class of a response that matches `outcome.release_if` or `outcome.unknown_if`. A condition with a value
+/// is more specific than one without. Among equals, the class that cannot cause a duplicate wins.
+fn class_by_conditions(policy: &Policy, headers: &HeaderMap, content: Option<&[u8]>) -> Option<StatusClass> {
+    let matches = |condition: &&Condition| {
+        // `content` is already decoded, so it is read without `Content-Encoding`.
+        let content_type = || headers.get(header::CONTENT_TYPE).map(|value| (header::CONTENT_TYPE, value.clone()));
+        let headers = if condition.field.reads_body() { &HeaderMap::from_iter(content_type()) } else { headers };
+        condition.holds(&Message { headers, query: "", body: content.unwrap_or_default() }) == Ok(true)
+    };
+    let unknown = policy.unknown_if.iter().filter(matches).map(|condition| condition.value.is_some()).max();
+    if unknown != Some(true) && policy.release_if.iter().any(|condition| matches(&condition)) {
+        return Some(StatusClass::Release);
+    }
+    unknown.map(|_| StatusClass::Unknown)
 }
 
 /// A store failure, classified by its effect on a claim attempt.

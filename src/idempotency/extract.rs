@@ -14,10 +14,11 @@ use serde_json::value::RawValue;
 use super::{
     multipart,
     request::{RequestHead, has_content_encoding, split_unquoted, trim_ows, unquote},
+    xml::{self, XmlPath},
 };
 
 /// The longest value, in bytes before decoding.
-const MAX_VALUE_BYTES: usize = 1 << 20;
+pub(super) const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The location of a value in a message. `FromStr` and `Display` use the configuration syntax.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -26,6 +27,8 @@ pub enum FieldSource {
     Header(HeaderName),
     /// `json:/POINTER`: a string, or the digits of an integer of any size, in a JSON body. `null` counts as absent.
     Json(JsonPointer),
+    /// `xml:/PATH`: the text of an element, or an attribute, in an XML body.
+    Xml(XmlPath),
     /// `form:NAME`: a field of a URL-encoded or multipart body.
     Form(String),
     /// `query:NAME`: a query parameter.
@@ -44,18 +47,47 @@ impl FieldSource {
                 .transpose(),
             Self::Query(name) => url_encoded(message.query.as_bytes(), name),
             Self::Json(pointer) => message.read_body(|body| pointer.text(body.json()?)),
+            Self::Xml(path) => {
+                message.read_body(|body| path.select(&xml::decode(body)?)?.map(|node| node.value).transpose())
+            }
             Self::Form(name) => message.read_body(|body| find_in_form(body, name)),
         }
     }
 
     /// Like [`extract`](Self::extract), but a JSON value can be any number or a boolean, and an error is `None`.
     pub fn scalar(&self, message: &Message<'_>) -> Option<String> {
-        let Self::Json(pointer) = self else { return self.extract(message).ok()? };
-        let read = |body: &Body<'_>| {
-            let Some(value) = pointer.select(body.json()?)? else { return Ok(None) };
-            bounded(value.get().as_bytes()).map(|_| scalar(value))
+        self.try_scalar(message).ok()?
+    }
+
+    /// Like [`scalar`](Self::scalar), but fails if the value cannot be read. A JSON object or array is `None`.
+    pub(crate) fn try_scalar(&self, message: &Message<'_>) -> Result<Option<String>, ExtractError> {
+        let Self::Json(pointer) = self else { return self.extract(message) };
+        message.read_body(|body| match pointer.select(body.json()?)? {
+            Some(value) if !value.get().starts_with(['{', '[']) => {
+                bounded(value.get().as_bytes()).map(|_| scalar(value))
+            }
+            Some(_) | None => Ok(None),
+        })
+    }
+
+    /// Returns whether `message` has the field, with any value except a JSON `null`, `false` or `[]`. A header or an
+    /// XML element may be repeated.
+    pub(super) fn is_present(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
+        let is_set = |value: &&RawValue| match value.get().strip_prefix('[') {
+            Some(elements) => elements.trim_ascii_start() != "]",
+            None => !matches!(value.get(), "null" | "false"),
         };
-        message.read_body(read).ok()?
+        let found = match self {
+            Self::Header(name) => return Ok(message.headers.contains_key(name)),
+            Self::Json(pointer) => message.read_body(|body| Ok(pointer.select(body.json()?)?.filter(is_set).map(drop))),
+            Self::Xml(path) => message.read_body(|body| Ok(path.select(&xml::decode(body)?)?.map(drop))),
+            Self::Form(_) | Self::Query(_) => match self.extract(message) {
+                // These errors concern only the value, such as an uploaded file.
+                Err(ExtractError::NotText | ExtractError::TooLarge) => return Ok(true),
+                found => found.map(|value| value.map(drop)),
+            },
+        };
+        Ok(found?.is_some())
     }
 
     /// Returns the part after the colon in the configuration.
@@ -63,13 +95,14 @@ impl FieldSource {
         match self {
             Self::Header(name) => name.as_str(),
             Self::Json(pointer) => pointer.as_str(),
+            Self::Xml(path) => path.as_str(),
             Self::Form(name) | Self::Query(name) => name,
         }
     }
 
     /// Returns whether the value is in the body.
     pub fn reads_body(&self) -> bool {
-        matches!(self, Self::Json(_) | Self::Form(_))
+        matches!(self, Self::Json(_) | Self::Xml(_) | Self::Form(_))
     }
 }
 
@@ -77,7 +110,7 @@ impl FieldSource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseSourceError {
     /// The prefix is missing or unknown.
-    #[error("expected `header:NAME`, `json:/POINTER`, `form:NAME` or `query:NAME`")]
+    #[error("expected `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or `query:NAME`")]
     UnknownKind,
     /// The text after `header:` is not a header name.
     #[error("expected a header name after `header:`")]
@@ -85,6 +118,9 @@ pub enum ParseSourceError {
     /// The text after `json:` is not a JSON Pointer.
     #[error("expected a JSON Pointer such as `json:/data/id`; in member names, write `~` as `~0` and `/` as `~1`")]
     Pointer,
+    /// The text after `xml:` is not a path of local names.
+    #[error("expected element names without prefixes, as in `/Envelope/Body/Order`; a last step `@id` is an attribute")]
+    XmlPath,
     /// The name after `form:` or `query:` is empty, is padded with whitespace or contains a control character.
     #[error("expected a field name after the colon, without surrounding spaces or control characters")]
     FieldName,
@@ -102,6 +138,7 @@ impl FromStr for FieldSource {
             Some(("header", name)) => name.parse().map(Self::Header).map_err(|_| ParseSourceError::HeaderName),
             Some(("json", "")) => Err(ParseSourceError::Pointer),
             Some(("json", pointer)) => JsonPointer::parse(pointer).map(Self::Json),
+            Some(("xml", path)) => XmlPath::parse(path).map(Self::Xml),
             Some(("form", name)) => field_name(name).map(Self::Form),
             Some(("query", name)) => field_name(name).map(Self::Query),
             Some(_) | None => Err(ParseSourceError::UnknownKind),
@@ -114,6 +151,7 @@ impl fmt::Display for FieldSource {
         match self {
             Self::Header(name) => write!(f, "header:{name}"),
             Self::Json(pointer) => write!(f, "json:{}", pointer.as_str()),
+            Self::Xml(path) => write!(f, "xml:{}", path.as_str()),
             Self::Form(name) => write!(f, "form:{name}"),
             Self::Query(name) => write!(f, "query:{name}"),
         }
@@ -134,15 +172,18 @@ pub struct Message<'a> {
 /// The reason a value cannot be read. The messages never include data from the HTTP message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ExtractError {
-    /// The value, or a JSON member that contains it, appears more than once.
+    /// The value, or a member or element that contains it, appears more than once.
     #[error("it appears more than once")]
     Ambiguous,
-    /// The value is not valid UTF-8, or is a JSON value other than a string, an integer or `null`.
+    /// The value is not valid UTF-8, is a JSON value other than a string, an integer or `null`, or has XML children.
     #[error("it is not a UTF-8 string or an integer")]
     NotText,
     /// The body or its `Content-Type` has a syntax error.
     #[error("the body or its Content-Type is malformed")]
     Malformed,
+    /// An XML body has a document type declaration.
+    #[error("the XML body has a DOCTYPE")]
+    Doctype,
     /// The body has a content coding or an unsupported charset.
     #[error("the body is compressed or uses an unsupported charset")]
     Encoded,
@@ -157,7 +198,7 @@ pub enum ExtractError {
 impl<'a> Message<'a> {
     /// Returns the view of a request.
     pub fn request(head: &RequestHead<'a>, body: &'a [u8]) -> Self {
-        Self { headers: head.headers, query: head.target.split_once('?').map_or("", |(_, query)| query), body }
+        Self { headers: head.headers, query: head.query(), body }
     }
 
     /// Calls `find` with the body, unless the body is empty or cannot be parsed in any format.
@@ -177,7 +218,8 @@ impl<'a> Message<'a> {
         let pieces = split_unquoted(content_type, b';').ok_or(ExtractError::Malformed)?;
         let (media_type, parameters) = pieces.split_first().ok_or(ExtractError::Malformed)?;
         let content = self.body.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(self.body);
-        let body = Body { content, media_type: media_type.to_ascii_lowercase(), parameters };
+        let has_byte_order_mark = content.len() < self.body.len();
+        let body = Body { content, has_byte_order_mark, media_type: media_type.to_ascii_lowercase(), parameters };
         let value = find(&body)?;
         // In a charset such as UTF-16 or EBCDIC, the name may be present with a different encoding.
         if value.is_none() && parameter(parameters, "charset")?.is_some_and(|charset| !extends_ascii(&charset)) {
@@ -191,6 +233,7 @@ impl<'a> Message<'a> {
 pub(super) struct Body<'a> {
     /// The body without a UTF-8 byte order mark.
     pub(super) content: &'a [u8],
+    pub(super) has_byte_order_mark: bool,
     /// In lowercase. Empty if the header is absent.
     pub(super) media_type: Vec<u8>,
     pub(super) parameters: &'a [&'a [u8]],
@@ -209,11 +252,15 @@ impl<'a> Body<'a> {
         })
     }
 
-    /// Returns whether a lenient parser could read the content as a JSON object or array. Such parsers accept comments,
-    /// and detect UTF-16 and UTF-32.
+    /// Returns whether a lenient parser could read the content as a JSON object or array. Such parsers accept comments.
     pub(super) fn resembles_json(&self) -> bool {
+        matches!(self.first_byte(), Some(b'{' | b'[' | b'/'))
+    }
+
+    /// Returns the first byte that is not whitespace, even in UTF-16 or UTF-32, which many parsers detect.
+    pub(super) fn first_byte(&self) -> Option<u8> {
         let is_padding = |byte: u8| byte.is_ascii_whitespace() || matches!(byte, 0x00 | 0xFE | 0xFF);
-        matches!(self.content.iter().find(|&&byte| !is_padding(byte)), Some(b'{' | b'[' | b'/'))
+        self.content.iter().copied().find(|&byte| !is_padding(byte))
     }
 }
 
@@ -490,7 +537,7 @@ mod tests {
 
     #[test]
     fn sources_round_trip_and_invalid_ones_are_refused() {
-        for text in ["header:x-id", "json:/a~1b/0", "json:/", "form:order[id]", "query:a:b"] {
+        for text in ["header:x-id", "json:/a~1b/0", "json:/", "xml:/a/@b", "form:order[id]", "query:a:b"] {
             assert_eq!(text.parse::<FieldSource>().unwrap().to_string(), text);
         }
         for text in ["", "id", "cookie:a", "header:", "header:a b", "json:", "json:id", "json:/~2", "form:", "query: a"]

@@ -16,10 +16,12 @@ use self::content_type::ContentType;
 pub use super::request::RequestHead;
 use super::{
     digest::Digest,
+    extract::Message,
     keyring::HashKey,
     multipart,
     policy::{BodyFormat, FingerprintRules},
     request::{has_content_encoding, is_same_name, normalize_authority, trim_ows},
+    xml,
 };
 
 /// A SHA-256 hash of the parts of a request that must be the same in every retry.
@@ -42,8 +44,8 @@ impl Fingerprint {
     /// one.
     ///
     /// The body is normalized according to `rules.body`. It is hashed raw instead if it has a content encoding other
-    /// than `identity`, a syntax error, a duplicate JSON member or, for `form`, a different content type, and if it is
-    /// JSON or a form of over 1 MiB, or has over 10,000 form fields.
+    /// than `identity`, a syntax error, a duplicate JSON member, a repeated ignored XML element or, for `form`, a different content type, and if it is
+    /// JSON, XML or a form of over 1 MiB, or has over 10,000 form fields.
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
         Self::hash(rules, head, body).0
     }
@@ -149,12 +151,19 @@ fn hash_body(
         }
         BodyFormat::Raw => {}
         // Compressed bodies are not decoded, so they cannot be parsed.
-        BodyFormat::Auto | BodyFormat::Json | BodyFormat::Form | BodyFormat::Multipart
+        BodyFormat::Auto | BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form | BodyFormat::Multipart
             if has_content_encoding(headers) => {}
-        BodyFormat::Json | BodyFormat::Form if is_too_large_to_normalize(rules, body) => {}
+        BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form if is_too_large_to_normalize(rules, body) => {}
         BodyFormat::Json => {
             if let Some(canonical) = json::canonical(body, &rules.ignore) {
                 digest.part(b"json").part(&canonical);
+                return true;
+            }
+        }
+        BodyFormat::Xml => {
+            let message = Message { headers, query: "", body };
+            if let Ok(Some(kept)) = message.read_body(|body| xml::without(body, &rules.ignore).map(Some)) {
+                digest.part(b"xml").part(kept.as_bytes());
                 return true;
             }
         }
@@ -193,13 +202,13 @@ fn hash_parts(digest: &Digest, body: &[u8], boundary: &[u8]) -> Option<Digest> {
     Some(digest)
 }
 
-/// Returns whether `rules` select `json` or `form`, but `body` is compared raw because of its size. Sorting members or
+/// Returns whether `rules` select `json`, `xml` or `form`, but `body` is compared raw because of its size. Sorting members or
 /// fields takes many times the memory of the body, outside `limits.body_memory`.
 fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
     const MAX_BYTES: usize = 1 << 20;
     const MAX_FORM_FIELDS: usize = 10_000;
     match rules.body {
-        BodyFormat::Json => body.len() > MAX_BYTES,
+        BodyFormat::Json | BodyFormat::Xml => body.len() > MAX_BYTES,
         BodyFormat::Form => body.len() > MAX_BYTES || memchr::memchr_iter(b'&', body).count() >= MAX_FORM_FIELDS,
         BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => false,
     }

@@ -45,8 +45,8 @@ pub(crate) fn find_key<'r>(
         for field in source.fields() {
             let part = match field {
                 FieldSource::Header(name) => IdempotencyKey::from_header(head.headers, name, rules)?,
-                FieldSource::Json(_) | FieldSource::Form(_) if body.is_none() => return Ok(KeyLookup::NeedsBody),
-                FieldSource::Json(_) | FieldSource::Form(_) | FieldSource::Query(_) => {
+                _ if field.reads_body() && body.is_none() => return Ok(KeyLookup::NeedsBody),
+                FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) | FieldSource::Query(_) => {
                     match field.extract(&Message::request(head, body.unwrap_or_default())) {
                         Ok(value) => {
                             parsed_body |= field.reads_body();

@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
 
 pub use super::key::KeyRules;
-use super::{extract::FieldSource, probe::ProbePlan, reference::ReferenceSource, release_rule::ReleaseRule};
+use super::{condition::Condition, extract::FieldSource, probe::ProbePlan, reference::ReferenceSource};
 pub(crate) use super::{
     key::{KeyPattern, KeySource},
     status::{StatusClass, StatusClasses, StatusPattern},
@@ -41,7 +41,9 @@ pub struct Policy {
     /// Which response statuses store the response, release the key or leave the outcome unknown.
     pub outcome: StatusClasses,
     /// Responses that release the key although their status is stored.
-    pub release_if: Vec<ReleaseRule>,
+    pub release_if: Vec<Condition>,
+    /// Responses that leave the outcome unknown although their status is stored.
+    pub unknown_if: Vec<Condition>,
     /// The status of a `key-reused` response: 422 or 409.
     pub mismatch_status: StatusCode,
     /// The largest protected request body, in bytes.
@@ -65,6 +67,11 @@ impl Policy {
     /// protection.
     pub fn has_method(&self, method: &Method) -> bool {
         self.methods.iter().any(|listed| listed.as_str().eq_ignore_ascii_case(method.as_str()))
+    }
+
+    /// Returns whether `release_if` or `unknown_if` needs the body of a response.
+    pub fn outcome_reads_body(&self) -> bool {
+        self.release_if.iter().chain(&self.unknown_if).any(|condition| condition.field.reads_body())
     }
 
     /// Returns the probe settings, if `unknown = "probe"`.
@@ -251,7 +258,7 @@ pub enum Anonymous {
 pub struct FingerprintRules {
     /// How the body is normalized before hashing.
     pub body: BodyFormat,
-    /// Parts of the body to exclude: JSON Pointers for `Json`, field names for `Form`.
+    /// Parts of the body to exclude: JSON Pointers for `Json`, paths for `Xml`, field names for `Form`.
     pub ignore: Vec<String>,
     /// Additional headers to include.
     pub headers: Vec<HeaderName>,
@@ -267,6 +274,8 @@ pub enum BodyFormat {
     Raw,
     /// Ignores member order and whitespace. Numbers must match byte for byte.
     Json,
+    /// Compares the bytes outside the ignored elements and attributes.
+    Xml,
     /// Compares decoded fields, stably sorted by name.
     Form,
     /// Compares the parts and ignores the boundary.

@@ -95,7 +95,7 @@ pub enum Placeholder {
     Since,
     /// `{NAME}`: a parameter of the route's path.
     Parameter(String),
-    /// `{json:/POINTER}`, `{form:NAME}`, `{query:NAME}` or `{header:NAME}`: a value in the request.
+    /// A field, such as `{json:/POINTER}` or `{header:NAME}`: a value in the request.
     Field(FieldSource),
     /// `{result:/POINTER}`: a value in the element that a search found.
     Result(JsonPointer),
@@ -279,7 +279,7 @@ mod tests {
             ("/payments/{key", "not balanced"),
             ("/payments/key}", "not balanced"),
             ("/payments/{{key}}", "not balanced"),
-            ("/payments/{xml:/id}", "invalid placeholder"),
+            ("/payments/{yaml:/id}", "invalid placeholder"),
             ("/payments/{result:id}", "JSON Pointer"),
             ("/pay ments/{key}", "` ` is not allowed"),
             ("/payments/{key}#x", "`#` is not allowed"),

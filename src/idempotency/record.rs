@@ -184,7 +184,7 @@ pub enum UnknownReason {
     ResponseLost,
     /// `max_execution` elapsed before the upstream responded.
     UpstreamTimeout,
-    /// The response status does not show whether the request was executed.
+    /// The response, which had this status, does not show whether the request was executed.
     UpstreamStatus(StatusCode),
     /// The claim holder stopped renewing its lease because it crashed, hung or could not reach the store.
     LeaseExpired,

@@ -37,6 +37,7 @@ pub(crate) fn policy() -> Policy {
         keep_path: false,
         stamp: None,
         release_if: Vec::new(),
+        unknown_if: Vec::new(),
         mismatch_status: StatusCode::UNPROCESSABLE_ENTITY,
         max_request_body: 1 << 20,
         max_response_body: 1 << 20,

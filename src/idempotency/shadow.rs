@@ -164,7 +164,7 @@ pub(crate) fn needs_whole_body(rules: &FingerprintRules, headers: &HeaderMap) ->
     match rules.body {
         BodyFormat::Auto => is_multipart(headers),
         BodyFormat::Raw | BodyFormat::None => false,
-        BodyFormat::Json | BodyFormat::Form | BodyFormat::Multipart => true,
+        BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form | BodyFormat::Multipart => true,
     }
 }
 
@@ -186,9 +186,12 @@ impl BodyHasher {
         digest.part(&Fingerprint::compute(&bodiless, head, b"").0);
         match rules.body {
             BodyFormat::None => digest.number(0),
-            BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Json | BodyFormat::Form | BodyFormat::Multipart => {
-                digest.part(&self.0.finalize())
-            }
+            BodyFormat::Auto
+            | BodyFormat::Raw
+            | BodyFormat::Json
+            | BodyFormat::Xml
+            | BodyFormat::Form
+            | BodyFormat::Multipart => digest.part(&self.0.finalize()),
         };
         Fingerprint(digest.finish())
     }

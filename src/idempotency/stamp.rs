@@ -99,8 +99,8 @@ impl Insertion {
             }
             _ if field.extract(request)?.is_some() => Err(NotStamped::Present),
             FieldSource::Form(name) => Self::in_form(name, request)?.ok_or(NotStamped::NoParent),
-            // The configuration allows only the body.
-            FieldSource::Header(_) | FieldSource::Query(_) => Err(NotStamped::NoParent),
+            // The configuration allows only JSON and forms.
+            FieldSource::Header(_) | FieldSource::Xml(_) | FieldSource::Query(_) => Err(NotStamped::NoParent),
         }
     }
 

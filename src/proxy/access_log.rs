@@ -120,11 +120,10 @@ impl AccessLog {
         InboundHead { parts, .. }: &InboundHead,
         admission: &Admission,
     ) {
-        if (parts.headers.contains_key(REQUEST_ID) || parts.headers.contains_key(TRACEPARENT))
-            && let Some(keys) = sent_keys(&route.policy.key, parts, admission)
-        {
-            self.request_id = request_id(&parts.headers, &keys);
-            self.trace = trace(&parts.headers, &keys);
+        if parts.headers.contains_key(REQUEST_ID) || parts.headers.contains_key(TRACEPARENT) {
+            let keys = sent_keys(&route.policy.key, parts, admission);
+            self.request_id = keys.as_ref().and_then(|keys| request_id(&parts.headers, keys));
+            self.trace = keys.as_ref().and_then(|keys| trace(&parts.headers, keys));
         }
         self.route = Some(Arc::clone(route));
         self.route_metrics = Arc::clone(config.route_metrics(route));
@@ -234,7 +233,7 @@ fn sent_keys(rules: &KeyRules, parts: &Parts, admission: &Admission) -> Option<V
                 let pairs = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
                 keys.extend(pairs.filter(|(found, _)| found == name).map(|(_, value)| value.as_bytes().to_vec()));
             }
-            FieldSource::Json(_) | FieldSource::Form(_) => match admission {
+            FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) => match admission {
                 Admission::Protect(key) | Admission::Shadow(Ok(key)) => {
                     keys.extend(key.parts().filter(|_| !key.is_request_hash()).map(|part| part.as_bytes().to_vec()));
                 }

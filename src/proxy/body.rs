@@ -4,6 +4,7 @@
 //! buffers, and their requests are rejected.
 
 mod buffer;
+mod peek;
 
 use std::{
     collections::VecDeque,
@@ -20,7 +21,10 @@ use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use tokio::time::{Instant, timeout_at};
 
 use self::buffer::RequestBuffer;
-pub(super) use self::buffer::ResponseBuffer;
+pub(super) use self::{
+    buffer::ResponseBuffer,
+    peek::{Resumed, peek},
+};
 pub(crate) use crate::runtime::memory_budget::LARGE_REQUEST_BYTES;
 pub(super) use crate::runtime::memory_budget::{MemoryBudget, Reservation};
 use crate::{

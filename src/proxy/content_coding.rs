@@ -59,7 +59,7 @@ pub(super) fn to_remove(stored: &HeaderList, request: &HeaderMap) -> Option<Codi
     (may_transform && !accepts(request, coding)).then_some(coding)
 }
 
-/// Returns the decoded content of a new response, for `outcome.release_if`, or `None` if it cannot be decoded. Decoding
+/// Returns the decoded content of a new response, for `outcome` conditions, or `None` if it cannot be decoded. Decoding
 /// runs on the calling thread, so it fails beyond 64 KiB.
 pub(super) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
     const LIMIT: u64 = 64 << 10;

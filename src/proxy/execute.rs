@@ -44,7 +44,6 @@ use crate::{
         NotStored, Outcome, RecordId, Rejection, Settlement, StoredBody, StoredResponse, UnknownReason, decide,
         probe::shape::Sample,
         rejection::Overload,
-        release_rule::ReleaseRule,
         response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
     },
     routes::Route,
@@ -240,7 +239,7 @@ impl Execution {
     fn settlement(&self, result: &UpstreamResult) -> Settlement {
         let policy = &self.route.policy;
         let content = if let UpstreamResult::Complete { head, bytes, .. } = result
-            && ReleaseRule::any_reads_body(&policy.release_if)
+            && policy.outcome_reads_body()
         {
             content_coding::decode_small(&head.headers, bytes)
         } else {

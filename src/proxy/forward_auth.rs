@@ -15,7 +15,7 @@ use crate::{
         Rejection,
         caller::{self, UpstreamIdentity},
         digest::Digest,
-        extract::Message,
+        extract::{FieldSource, Message},
         policy::ForwardAuth,
     },
     routes::Route,
@@ -47,7 +47,9 @@ pub(super) async fn look_up(
     let mut head = auth_request::build(context, policy, &settings.request).map_err(unavailable)?;
     let reads_body = settings.identity.reads_body();
     if reads_body {
-        for (name, value) in [(header::ACCEPT, "application/json, */*;q=0.1"), (header::ACCEPT_ENCODING, "identity")] {
+        let is_xml = matches!(settings.identity, FieldSource::Xml(_));
+        let accept = if is_xml { "application/xml, text/xml, */*;q=0.1" } else { "application/json, */*;q=0.1" };
+        for (name, value) in [(header::ACCEPT, accept), (header::ACCEPT_ENCODING, "identity")] {
             head.headers
                 .try_insert(name, HeaderValue::from_static(value))
                 .map_err(|error| unavailable(AuthError::failed(error)))?;

@@ -62,7 +62,7 @@ impl<'a> Operation<'a> {
 
         let body = match buffered {
             Some(body) => body,
-            None => read_body(context, route, upload, access).await?,
+            None => read_body(context, policy.max_request_body, upload, access).await?,
         };
 
         let stamp = if policy.stamp.is_some() { Box::pin(prepare_stamp(context, route, &body)).await } else { None };
@@ -93,16 +93,16 @@ impl<'a> Operation<'a> {
     }
 }
 
-/// Buffers the request body within the limits of `route`.
+/// Buffers the request body, of at most `limit` bytes.
 pub(super) async fn read_body(
     context: &RequestContext,
-    route: &Route,
+    limit: u64,
     upload: &mut impl Upload,
     access: &mut AccessLog,
 ) -> Result<Bytes, Rejection> {
-    let (policy, settings, proxy) = (&route.policy, &context.config.settings, &context.proxy);
+    let (settings, proxy) = (&context.config.settings, &context.proxy);
     let started = Instant::now();
-    let body = body::buffer_request(upload, policy.max_request_body, settings.body_timeout, &proxy.memory).await;
+    let body = body::buffer_request(upload, limit, settings.body_timeout, &proxy.memory).await;
     access.timings.upload = started.elapsed();
     body
 }

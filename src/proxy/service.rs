@@ -11,7 +11,7 @@ use hyper::upgrade::OnUpgrade;
 use super::{
     ConfigSnapshot, Proxy,
     access_log::AccessLog,
-    body::{self, Body, Upload},
+    body::{self, Body, Resumed, Upload},
     client::ClientConnection,
     context::{RequestContext, is_trusted, request_head},
     cors::CorsRequest,
@@ -25,8 +25,10 @@ use super::{
     validate::{self, ProtocolError},
 };
 use crate::{
-    idempotency::{Admission, BypassReason, Rejection, RequestHead, caller::strip_untrusted_headers, policy::Mode},
-    routes::Route,
+    idempotency::{
+        Admission, BypassReason, Rejection, RequestHead, caller::strip_untrusted_headers, decide::is_grpc, policy::Mode,
+    },
+    routes::{Route, Routed},
     runtime::{blocking, shutdown::Phase},
     telemetry::metrics::RequestOutcome,
 };
@@ -78,13 +80,15 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
 
     let config = Arc::clone(&context.config);
     let parts = &context.inbound.parts;
-    // Route by the head alone. If an enforcing route needs the body to find the key, buffer it and route again.
-    let (route, mut admission) = config.routes.admit(&request_head(&context.inbound), None);
+    // Route by the head alone. If `when` or the key of an enforcing route needs the body, read it and route again.
+    let Routed { route, mut admission, body_limit, .. } = config.routes.admit(&request_head(&context.inbound), None);
     let (mut route, mut buffered) = (Arc::clone(route), None);
     access.set_route(&route, &config, &context.inbound, &admission);
     let is_draining = context.proxy.shutdown.phase() >= Phase::Draining;
-    if matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce && !is_draining {
-        (route, admission, buffered) = Box::pin(admit_with_body(&context, route, &mut upload, access)).await;
+    let key_needs_body = matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce;
+    if body_limit.is_some() || (key_needs_body && !is_draining) {
+        let reading = admit_with_body(&context, route, admission, body_limit, &mut upload, access);
+        (route, admission, buffered) = Box::pin(reading).await;
     }
 
     // The shadow report lists the paths that match no route. Paths may contain secrets, so this requires `log.path`.
@@ -110,6 +114,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
         _ if is_draining => Err(Rejection::Draining.into()),
         Admission::Protect(key) => Box::pin(protect(&context, &route, &key, &mut upload, buffered, access)).await,
         Admission::Shadow(key) => {
+            let upload = Resumed::new(buffered, upload);
             return Box::pin(shadow::forward(&mut context, route, Some(key), upload, upgrade, access)).await;
         }
         // This is a shadow route, because an enforcing route has read the body by now.
@@ -118,7 +123,7 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
         }
         Admission::Bypass(reason) => {
             count_ignored_key(&context, &route, reason);
-            let upload = buffered.map_or_else(|| upload.boxed_unsync(), body::full);
+            let upload = Resumed::new(buffered, upload).boxed_unsync();
             let (response, _) = passthrough::forward(&mut context, upload, upgrade, access).await;
             return response;
         }
@@ -172,7 +177,7 @@ fn seems_enforced(config: &ConfigSnapshot, parts: &Parts) -> bool {
     let authority = parts.uri.authority().map(|authority| authority.as_str()).or(host_header).unwrap_or_default();
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
     let head = RequestHead { method: &parts.method, authority, target, headers: &parts.headers };
-    let (route, admission) = config.routes.admit(&head, None);
+    let Routed { route, admission, .. } = config.routes.admit(&head, None);
     is_enforced(route, &admission)
 }
 
@@ -188,21 +193,37 @@ fn final_recipient_reply() -> Reply {
     Reply { response, status: IdempotencyStatus::NotExecuted, outcome: RequestOutcome::Passthrough }
 }
 
-/// Buffers the body within the limits of `route`, and admits the request again. Returns the final route, the admission
-/// and the body, which is `None` if reading it failed.
+/// Reads the body, and admits the request again. `route`, `admission` and `body_limit` were derived from the head.
+/// Returns the final route and admission, and what has been read. For a protected request, that is the whole body.
 async fn admit_with_body(
     context: &RequestContext,
     route: Arc<Route>,
+    admission: Admission,
+    body_limit: Option<u64>,
     upload: &mut impl Upload,
     access: &mut AccessLog,
 ) -> (Arc<Route>, Admission, Option<Bytes>) {
-    let body = match operation::read_body(context, &route, upload, access).await {
-        Ok(body) => body,
-        Err(rejection) => return (route, Admission::Reject(rejection), None),
+    let limit = body_limit.unwrap_or(route.policy.max_request_body);
+    let body = if is_enforced(&route, &admission) {
+        match operation::read_body(context, limit, upload, access).await {
+            Ok(body) => body,
+            Err(Rejection::RequestTooLarge { .. }) if body_limit.is_some() => return (route, admission, None),
+            Err(rejection) => return (route, Admission::Reject(rejection), None),
+        }
+    } else if is_grpc(&context.inbound.parts.headers) {
+        // A gRPC client may wait for a response before it ends its request.
+        return (route, admission, None);
+    } else {
+        // No route would protect this request, so no limit may reject it.
+        match body::peek(upload, limit, context.config.settings.body_timeout, &context.proxy.shadow.memory).await {
+            Ok(body) if upload.is_fully_read() => body,
+            Ok(start) => return (route, admission, Some(start)),
+            Err(rejection) => return (route, Admission::Reject(rejection), None),
+        }
     };
     let (config, inbound, content) = (Arc::clone(&context.config), Arc::clone(&context.inbound), body.clone());
     let decide = move || {
-        let (route, admission) = config.routes.admit(&request_head(&inbound), Some(&content[..]));
+        let Routed { route, admission, .. } = config.routes.admit(&request_head(&inbound), Some(&content[..]));
         (Arc::clone(route), admission)
     };
     // The blocking pool is unavailable during shutdown.

@@ -55,9 +55,9 @@ const STORE_ATTEMPTS: u32 = 3;
 pub(super) struct ShadowState {
     pub(super) report: ShadowRegistry,
     permits: Arc<Semaphore>,
-    /// The memory budget for bodies that must be buffered to compute their fingerprint. It is separate from the main
-    /// budget so that enforcing routes are unaffected.
-    memory: MemoryBudget,
+    /// The memory budget for bodies that must be buffered to compute their fingerprint, or to route an unprotected
+    /// request. It is separate from the main budget so that enforcing routes are unaffected.
+    pub(super) memory: MemoryBudget,
 }
 
 impl ShadowState {
@@ -90,7 +90,7 @@ pub(super) async fn forward(
     let (response, outcome) = passthrough::forward(context, upload, upgrade, access).await;
     let (status, headers) = (response.status(), response.headers());
     let (status, outcome) = match outcome {
-        // The body is not observed, so no `json:` rule in `outcome.release_if` matches.
+        // The body is not observed, so no condition on it in `outcome` matches.
         ForwardOutcome::Responded => {
             (Some(status), Outcome::Responded { status, headers, content: None, response: shadow::status_only(status) })
         }

@@ -172,17 +172,25 @@ fn matcher(route: &Route, table: &RouteTable) -> Values {
     let describe = |other: &Route| {
         let (methods, host) = (sorted(&other.policy.methods).join(","), texts(&other.matcher.host).concat());
         let case = if other.matcher.ignore_case { " (any case)" } else { "" };
-        format!("{methods} {host}{}{case}", other.matcher.path.as_str())
+        let when = if other.matcher.when.is_empty() {
+            ""
+        } else {
+            &format!(" when {}", sorted(&other.matcher.when).join(" and "))
+        };
+        format!("{methods} {host}{}{case}{when}", other.matcher.path.as_str())
     };
     let others = table.routes.iter().filter(|other| other.takes_requests_from(route));
     let others: Vec<_> = others.filter(|other| rules(other) != rules(route)).map(|other| describe(other)).collect();
-    values([
+    let settings = [
         ("path", texts([matcher.path.as_str()])),
         ("host", texts(&matcher.host)),
         ("methods", sorted(&policy.methods)),
         ("ignore_case", texts([matcher.ignore_case])),
         (OVERLAPPING_ROUTES, sorted(&others)),
-    ])
+    ];
+    // Omitted if it is empty, so that the stored form of other routes stays the same.
+    let when = (!matcher.when.is_empty()).then(|| ("when", sorted(&matcher.when)));
+    values(settings.into_iter().chain(when))
 }
 
 fn compare(place: &str, old: &Values, new: &Values) -> Vec<String> {

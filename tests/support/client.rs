@@ -18,7 +18,8 @@ pub struct Req {
     method: String,
     target: String,
     headers: Headers,
-    body: Vec<u8>,
+    /// The content, without framing.
+    pub body: Vec<u8>,
     chunked: bool,
 }
 

@@ -30,3 +30,4 @@ mod redis;
 mod security;
 mod store;
 mod topologies;
+mod xml_comparison;

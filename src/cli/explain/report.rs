@@ -18,7 +18,7 @@ use crate::{
         stamp::Insertion,
     },
     jwt::{self, JwksSource, KeySet},
-    routes::{HostPattern, Route},
+    routes::{HostPattern, Route, Routed},
 };
 
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";
@@ -32,16 +32,26 @@ pub(super) struct Protected<'s> {
 
 /// Returns the report for `request` as text. Also returns [`Protected`] if a record ID could be derived.
 pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> (String, Option<Protected<'s>>) {
-    // Like the proxy, try without the body first, and again with it only if the key may be in the body.
-    let (mut route, mut admission) = settings.routes.admit(&request.head(), None);
-    if admission == Admission::NeedsBody && request.body.len() as u64 <= route.policy.max_request_body {
-        (route, admission) = settings.routes.admit(&request.head(), Some(&request.body[..]));
+    // Like the proxy, try without the body first, and again with it only if `when` or the key needs it.
+    let mut routed = settings.routes.admit(&request.head(), None);
+    let key_limit = (routed.admission == Admission::NeedsBody).then_some(routed.route.policy.max_request_body);
+    if routed.body_limit.or(key_limit).is_some_and(|limit| request.body.len() as u64 <= limit) {
+        routed = settings.routes.admit(&request.head(), Some(&request.body[..]));
     }
+    let Routed { route, admission, failed, .. } = routed;
     let policy = &route.policy;
     let mut report = Report::default();
     report.line("request", format!("{} {}", request.method, printable_target(request, policy)));
     report.line("host", if request.authority.is_empty() { "not set (use -H 'Host: …')" } else { &request.authority });
-    report.line("route", describe_route(route));
+    let is_undecided = failed.iter().any(|failure| failure.error.is_some());
+    report.line(
+        "route",
+        if is_undecided { format!("undecided; counted as {}", route.name) } else { describe_route(route) },
+    );
+    for failure in &failed {
+        let result = failure.error.map_or("is false".to_owned(), |error| format!("cannot be read: {error}"));
+        report.line("when", format!("{}: {} {result}", failure.route.name, failure.condition));
+    }
     report.policy(policy);
 
     match settings.routes.check_method_override(&request.head(), admission) {
@@ -102,7 +112,8 @@ fn describe_route(route: &Route) -> String {
         return "no [[route]] matches, using [defaults]".to_owned();
     }
     let host = route.matcher.host.as_ref().map(HostPattern::to_string).unwrap_or_default();
-    format!("{} ({host}{})", route.name.0, route.matcher.path)
+    let when = if route.matcher.when.is_empty() { "" } else { &format!(" when {}", list(&route.matcher.when)) };
+    format!("{} ({host}{}{when})", route.name.0, route.matcher.path)
 }
 
 /// The text so far. Each method appends lines, and an empty label continues the previous section.
@@ -365,6 +376,7 @@ fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
         BodyFormat::Auto => format!("body ({bytes}, raw unless multipart)"),
         BodyFormat::Raw => format!("body ({bytes}, raw)"),
         BodyFormat::Json => format!("body ({bytes}, as json{ignored}; raw if parsing fails)"),
+        BodyFormat::Xml => format!("body ({bytes}, as xml{ignored}; raw if parsing fails)"),
         BodyFormat::Form => format!("body ({bytes}, as form{ignored}; raw if parsing fails)"),
         BodyFormat::Multipart => format!("body ({bytes}, as multipart; raw if parsing fails)"),
         BodyFormat::None => "not the body".to_owned(),

@@ -46,7 +46,7 @@ pub(super) fn augment(document: &Document, routes: &RouteTable, servers: &[Serve
         let declared_servers = document.servers(&operation);
         let servers = if servers.is_empty() { &declared_servers } else { servers };
         let route = find_protected_route(routes, &operation, servers, document, &mut notes);
-        let name = route.map(|route| route.name.to_string());
+        let name = route.as_ref().map(|route| route.name.to_string());
         let pointer = &operation.pointer;
         // Through `$ref`, several paths can share one operation. Extend it only once.
         if let Some(previous) = route_by_operation.insert(pointer.clone(), name.clone()) {
@@ -57,7 +57,7 @@ pub(super) fn augment(document: &Document, routes: &RouteTable, servers: &[Serve
             continue;
         }
         let (Some(route), Some(value)) = (route, root.pointer_mut(pointer)) else { continue };
-        extend(value, document, &operation, route, &mut notes).ok_or_else(|| {
+        extend(value, document, &operation, &route, &mut notes).ok_or_else(|| {
             let message = "`parameters` or `responses` has the wrong structure";
             document.message(pointer, message, "check the document with an OpenAPI validator")
         })?;
@@ -125,21 +125,32 @@ fn extend(
 }
 
 /// Returns the first route that protects the operation on any of its servers. Adds a note if the route differs between
-/// servers.
-fn find_protected_route<'s>(
-    routes: &'s RouteTable,
+/// servers, or depends on `when`. In the latter case, the result requires a key only if all of those routes do.
+fn find_protected_route(
+    routes: &RouteTable,
     operation: &OperationNode<'_>,
     servers: &[Server],
     document: &Document,
     notes: &mut Vec<String>,
-) -> Option<&'s Route> {
+) -> Option<Route> {
     // The path template can be matched as a request path, because `{id}` never equals a literal route segment.
     let route = |server: &Server| {
-        let route = routes.find(&operation.method, &server.authority, &format!("{}{}", server.base, operation.path));
-        (route.is_enforcing() && route.policy.methods.contains(&operation.method)).then_some(route.as_ref())
+        let all =
+            routes.candidates(&operation.method, &server.authority, &format!("{}{}", server.base, operation.path));
+        let protects = |route: &Route| route.is_enforcing() && route.policy.methods.contains(&operation.method);
+        let mut route = all.iter().copied().find(|route| protects(route))?.clone();
+        let sources = &route.policy.key.sources;
+        route.policy.key.required =
+            all.iter().all(|one| protects(one) && one.policy.key.required && one.policy.key.sources == *sources);
+        Some((route, all.len() > 1))
     };
-    let matched: Vec<&Route> = servers.iter().filter_map(route).collect();
-    let first = *matched.first()?;
+    let (matched, has_when): (Vec<Route>, Vec<bool>) = servers.iter().filter_map(route).unzip();
+    let first = matched.first()?.clone();
+    if has_when.contains(&true) {
+        let message =
+            format!("{} {} is routed by `when`; using route `{}`", operation.method, operation.path, first.name);
+        notes.push(document.message(&operation.pointer, &message, "describe the keys of its other routes by hand"));
+    }
     if matched.len() < servers.len() || matched.iter().any(|other| other.name != first.name) {
         let message = format!(
             "{} {} matches different routes depending on the server; using route `{}`",
@@ -162,7 +173,7 @@ fn missing_parameter(
     let (location, name) = match field {
         FieldSource::Header(name) => ("header", humanize::header(name)),
         FieldSource::Query(name) => ("query", name.clone()),
-        FieldSource::Json(_) | FieldSource::Form(_) => return None,
+        FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) => return None,
     };
     let is_required = is_parameter_required(&route.policy);
     let is_key = |found: &str| found == name || (location == "header" && found.eq_ignore_ascii_case(&name));

@@ -33,6 +33,7 @@ pub(super) fn key_fields(policy: &Policy) -> String {
     let describe = |field: &FieldSource| match field {
         FieldSource::Header(name) => format!("`{}`", header(name)),
         FieldSource::Json(pointer) => format!("the JSON member `{}`", pointer.as_str()),
+        FieldSource::Xml(path) => format!("the XML field `{}`", path.as_str()),
         FieldSource::Form(name) => format!("the form field `{name}`"),
         FieldSource::Query(name) => format!("the query parameter `{name}`"),
     };

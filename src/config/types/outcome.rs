@@ -13,12 +13,11 @@ use crate::{
     config::{
         report::Report,
         suggest::quoted_list,
-        value::{FromText, List, Located, ParseError, Span, ValueError, parse_value},
+        value::{FromText, List, Located, Span, ValueError, parse_value},
     },
     idempotency::{
-        extract::FieldSource,
+        condition::Condition,
         policy::{StatusClass, StatusClasses, StatusPattern},
-        release_rule::ReleaseRule,
     },
 };
 
@@ -34,18 +33,14 @@ pub(in crate::config) struct StatusLists {
     /// Statuses that leave it unknown whether the request was executed.
     #[schemars(extend("default" = []))]
     unknown: List<StatusPattern>,
-    /// Values that mean the request was not executed although its status is stored: `json:/POINTER=VALUE` or
-    /// `header:NAME=VALUE`. Any match releases the key.
+    /// Conditions that mean the request was not executed although its status is stored: `json:/POINTER=VALUE`,
+    /// `xml:/PATH=VALUE` or `header:NAME=VALUE`. Any match releases the key.
     #[schemars(extend("default" = []))]
-    release_if: List<ReleaseRule>,
-}
-
-impl FromText for ReleaseRule {
-    const EXPECTED: &'static str = "a rule like \"json:/error/code=THROTTLED\"";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        text.parse().map_err(|hint: String| ParseError::new("invalid rule in `release_if`").hint(hint))
-    }
+    release_if: List<Condition>,
+    /// Conditions that leave the outcome unknown although the status is stored, such as `json:/errors`. One with a value
+    /// takes precedence over `release_if`, and one without does not.
+    #[schemars(extend("default" = []))]
+    unknown_if: List<Condition>,
 }
 
 /// The value of the `outcome` key.
@@ -55,7 +50,7 @@ pub(in crate::config) enum OutcomeSetting {
     /// A named preset, such as `outcome = "stripe"`.
     Preset(#[schemars(with = "Located<Preset>")] Preset),
     /// Explicit status lists, such as `outcome = { store = […], … }`.
-    Lists(StatusLists),
+    Lists(Box<StatusLists>),
 }
 
 // `#[serde(untagged)]` would lose spans and error messages.
@@ -79,23 +74,15 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<OutcomeSetting, A::Error> {
-        StatusLists::deserialize(MapAccessDeserializer::new(map)).map(OutcomeSetting::Lists)
+        StatusLists::deserialize(MapAccessDeserializer::new(map)).map(Box::new).map(OutcomeSetting::Lists)
     }
 }
 
 impl OutcomeSetting {
-    /// Returns the `release_if` rules. A preset has none.
-    pub(in crate::config) fn release_rules(&self) -> Vec<ReleaseRule> {
-        let Self::Lists(lists) = self else { return Vec::new() };
-        lists.release_if.value.iter().map(|rule| rule.value.clone()).collect()
-    }
-
-    /// Returns the source of each `release_if` rule, with the rule's location.
-    pub(in crate::config) fn release_sources(&self) -> Vec<Located<FieldSource>> {
-        let Self::Lists(lists) = self else { return Vec::new() };
-        let source =
-            |rule: &Located<ReleaseRule>| Located { value: rule.value.source.clone(), span: rule.span.clone() };
-        lists.release_if.value.iter().map(source).collect()
+    /// Returns `release_if` and `unknown_if`. A preset has neither.
+    pub(in crate::config) fn conditions(&self) -> [&[Located<Condition>]; 2] {
+        let Self::Lists(lists) = self else { return [&[], &[]] };
+        [&lists.release_if.value, &lists.unknown_if.value]
     }
 
     /// Builds the status classification, reporting every status that appears in two lists.

@@ -115,7 +115,7 @@ fn is_in_ignored_array(field: &FieldSource, rules: &Rules) -> bool {
             pointer.as_str().match_indices('/').find(is_index).map(|(at, _)| &pointer.as_str()[..at])
         }
         FieldSource::Form(name) => name.split_once("[0]").map(|(array, _)| array),
-        FieldSource::Header(_) | FieldSource::Query(_) => None,
+        FieldSource::Header(_) | FieldSource::Xml(_) | FieldSource::Query(_) => None,
     };
     let Some(array) = array else { return false };
     let contains_array = |ignored: &Located<String>| format!("{array}/").starts_with(&format!("{}/", ignored.value));

@@ -132,6 +132,9 @@ fn resolve_search(probe: &Probe, target: &ProbePath, report: &mut Report) -> Opt
         let hint = "set `results` to the array in the response, such as \"json:/items\"";
         report.error(total.span.clone(), "`probe.total` requires `probe.results`").hint(hint);
     }
+    if total.value.as_ref().is_some_and(|total| matches!(total.0, FieldSource::Xml(_))) {
+        report.error(total.span.clone(), "a probe cannot read XML").hint("use `json:/POINTER` or `header:NAME`");
+    }
     if fetch.value.as_ref().is_some_and(|fetch| fetch.0.placeholders().next().is_none()) {
         let hint = "select the operation's result, as in \"/payments/{result:/id}\"";
         report.error(fetch.span.clone(), "`probe.fetch` needs a placeholder").hint(hint);
@@ -267,17 +270,18 @@ fn check_placeholders(rules: &Rules, path: Option<&PathTemplate>, file: &ConfigF
 }
 
 /// Returns whether a retry in which `field` differs is rejected with `key-reused`.
-fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
+pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
     let mut ignored = rules.fingerprint.ignore.value.iter().map(|entry| entry.value.as_str());
     match (field, rules.fingerprint.body.value) {
         (FieldSource::Query(_), _) => true,
         (FieldSource::Header(name), _) => rules.fingerprint.headers.value.iter().any(|header| header.value == name),
         (_, BodyFormat::None) => false,
-        (FieldSource::Json(pointer), BodyFormat::Json) => {
-            !ignored.any(|parent| format!("{}/", pointer.as_str()).starts_with(&format!("{parent}/")))
+        (FieldSource::Json(_), BodyFormat::Json) | (FieldSource::Xml(_), BodyFormat::Xml) => {
+            !ignored.any(|parent| format!("{}/", field.name()).starts_with(&format!("{parent}/")))
         }
         (FieldSource::Form(name), BodyFormat::Form) => !ignored.any(|other| other == name),
+        (FieldSource::Json(_), BodyFormat::Xml) | (FieldSource::Xml(_), BodyFormat::Json) => true,
         // A body can be valid in both formats, so any ignored part might contain the field.
-        (FieldSource::Json(_) | FieldSource::Form(_), _) => ignored.next().is_none(),
+        (FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_), _) => ignored.next().is_none(),
     }
 }

@@ -36,7 +36,7 @@ impl FromText for ReferenceSource {
         }
         text.parse().map_err(|error: ParseSourceError| {
             let hint = if error == ParseSourceError::UnknownKind {
-                "use `json:/POINTER`, `header:NAME`, `form:NAME`, `query:NAME`, `path` or `key`".to_owned()
+                "use `json:/POINTER`, `xml:/PATH`, `header:NAME`, `form:NAME`, `query:NAME`, `path` or `key`".to_owned()
             } else {
                 error.to_string()
             };

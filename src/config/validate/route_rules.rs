@@ -5,15 +5,20 @@ use std::time::Duration;
 
 use http::{Method, header};
 
+use super::distinct_values;
 use crate::{
     config::{
         file::{ConfigFile, Upstream},
         report::Report,
         route_section::{Fingerprint, Replay, Rules},
         types::units::format_duration,
-        value::{List, Located, Span, later_span},
+        value::{Located, Span, later_span},
     },
-    idempotency::policy::{BodyFormat, CallerHeaders, ForwardAuth, KeyRules, KeySource, Mode, ScopeRules, ScopeSource},
+    idempotency::{
+        extract::JsonPointer,
+        policy::{BodyFormat, CallerHeaders, ForwardAuth, KeyRules, KeySource, Mode, ScopeRules, ScopeSource},
+        xml::XmlPath,
+    },
     proxy::ListenAddress,
     tls::server::ClientAuth,
 };
@@ -107,32 +112,35 @@ fn check_ignore(rules: &Rules, report: &mut Report) {
         BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => {
             let span = later_span(ignore.span.as_ref(), body.span.as_ref()).or_else(|| first.span.clone());
             let hint = "change `body`, or set `ignore = []` to clear an inherited list";
-            report.error(span, "`ignore` requires `body = \"json\"` or `body = \"form\"`").hint(hint);
+            report.error(span, "`ignore` requires `body = \"json\"`, `\"xml\"` or `\"form\"`").hint(hint);
         }
-        BodyFormat::Json => {
-            for pointer in &ignore.value {
-                let Some((message, hint)) = pointer_error(&pointer.value) else { continue };
-                report.error(pointer.span.clone(), message).hint(hint);
-            }
-        }
-        BodyFormat::Form => {
-            for name in ignore.value.iter().filter(|name| name.value.is_empty()) {
-                report.error(name.span.clone(), "empty field name in `ignore`").hint("use the name of a form field");
+        BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form => {
+            for entry in &ignore.value {
+                let Some((message, hint)) = ignore_error(body.value, &entry.value) else { continue };
+                report.error(entry.span.clone(), message).hint(hint);
             }
         }
     }
 }
 
-/// Returns a message and a hint unless `text` is a non-empty JSON Pointer (RFC 6901 §3).
-fn pointer_error(text: &str) -> Option<(&'static str, &'static str)> {
-    if text.is_empty() {
-        Some(("an empty JSON Pointer would ignore the whole body", "use `body = \"none\"` to disable body comparison"))
-    } else if !text.starts_with('/') {
-        Some(("invalid JSON Pointer", "start with `/`, for example `/metadata/sent_at`"))
-    } else {
-        let has_invalid_escape = text.split('~').skip(1).any(|rest| !rest.starts_with(['0', '1']));
-        has_invalid_escape.then_some(("invalid JSON Pointer", "in member names, escape `~` as `~0` and `/` as `~1`"))
-    }
+/// Returns a message and a hint unless `text` names a part, and not the whole, of a body in `format`.
+fn ignore_error(format: BodyFormat, text: &str) -> Option<(&'static str, &'static str)> {
+    const USE_NONE: &str = "use `body = \"none\"` to disable body comparison";
+    Some(match (format, text) {
+        (BodyFormat::Form, "") => ("empty field name in `ignore`", "use the name of a form field"),
+        (BodyFormat::Json, "") => ("an empty JSON Pointer would ignore the whole body", USE_NONE),
+        (BodyFormat::Json, _) if !text.starts_with('/') => {
+            ("invalid JSON Pointer", "start with `/`, for example `/metadata/sent_at`")
+        }
+        (BodyFormat::Json, _) if JsonPointer::parse(text).is_err() => {
+            ("invalid JSON Pointer", "in member names, escape `~` as `~0` and `/` as `~1`")
+        }
+        (BodyFormat::Xml, _) if XmlPath::parse(text).is_err() => {
+            ("invalid XML path", "use names without prefixes, for example `/Envelope/Header/Timestamp`")
+        }
+        (BodyFormat::Xml, _) if !text[1..].contains('/') => ("this path would ignore the whole document", USE_NONE),
+        _ => return None,
+    })
 }
 
 fn check_replay(rules: &Rules, report: &mut Report) {
@@ -152,7 +160,7 @@ fn check_replay(rules: &Rules, report: &mut Report) {
 
 pub(super) fn resolve_scope(rules: &Rules, key_sources: &[KeySource], report: &mut Report) -> ScopeRules {
     ScopeRules {
-        sources: super::distinct_values(&rules.scope),
+        sources: distinct_values(&rules.scope),
         anonymous: rules.anonymous.value,
         uniqueness: rules.key.uniqueness.value,
         forward_auth: resolve_forward_auth(rules, report),
@@ -185,7 +193,7 @@ fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAut
     Some(ForwardAuth {
         request: request.clone(),
         identity: identity.0.clone(),
-        headers: values(&table.headers),
+        headers: distinct_values(&table.headers),
         cache_ttl: table.cache_ttl.value.0,
     })
 }
@@ -194,7 +202,7 @@ fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAut
 /// refused. Tenant and credential headers are recognized by name; `include` and `exclude` adjust that.
 fn resolve_caller_headers(rules: &Rules, key_sources: &[KeySource], report: &mut Report) -> CallerHeaders {
     let table = &rules.caller_headers;
-    let mut exclude = values(&table.exclude);
+    let mut exclude = distinct_values(&table.exclude);
     for name in table.include.value.iter().chain(&table.exclude.value).chain(&rules.forward_auth.headers.value) {
         if name.value.as_str().contains('*') {
             report.error(name.span.clone(), "wildcards are not supported here").hint("list each header by name");
@@ -205,7 +213,7 @@ fn resolve_caller_headers(rules: &Rules, key_sources: &[KeySource], report: &mut
         report.error(name.span.clone(), message).hint("remove it from one list");
     }
     // Fingerprint headers and key headers are already compared as part of the request.
-    exclude.extend(values(&rules.fingerprint.headers));
+    exclude.extend(distinct_values(&rules.fingerprint.headers));
     exclude.extend(KeyRules { sources: key_sources.to_vec(), ..KeyRules::default() }.headers().cloned());
     // Two users of one API key can send identical requests, which have the same `request-hash`. Unless `scope` tells
     // users apart, their cookies may be the only difference.
@@ -214,9 +222,5 @@ fn resolve_caller_headers(rules: &Rules, key_sources: &[KeySource], report: &mut
     let compares_cookies = key_sources.contains(&KeySource::RequestHash)
         && !rules.scope.value.iter().any(identifies_user)
         && !exclude.contains(&header::COOKIE);
-    CallerHeaders { include: values(&table.include), exclude, compares_cookies }
-}
-
-fn values<T: Clone>(list: &List<T>) -> Vec<T> {
-    list.value.iter().map(|item| item.value.clone()).collect()
+    CallerHeaders { include: distinct_values(&table.include), exclude, compares_cookies }
 }

@@ -45,6 +45,7 @@ pub(super) fn report_warnings(file: &ConfigFile, settings: &Settings, env: Env<'
     check_path_syntax(file, report);
     check_name_syntax(file, report);
     check_unreachable_routes(file, settings, report);
+    check_when(file, settings, report);
     note_opaque_credentials(file, settings, report);
 }
 
@@ -284,6 +285,10 @@ fn check_name_syntax(file: &ConfigFile, report: &mut Report) {
             report.warning(name.span.clone(), "`*` is not a wildcard and only matches literally").hint(hint);
         }
     }
+    let when = file.routes.iter().map(|route| &route.selector.when.value[..]);
+    for Located { value, span } in file.all_rules().flat_map(|rules| rules.outcome.conditions()).chain(when).flatten() {
+        check(&[Located { value: &value.field, span: span.clone() }], report);
+    }
     for rules in file.all_rules() {
         check(&key_sources::effective(rules, file).value, report);
         check(&rules.scope.value, report);
@@ -292,7 +297,6 @@ fn check_name_syntax(file: &ConfigFile, report: &mut Report) {
         check(&rules.reference.value, report);
         check(&rules.replay.drop_headers.value, report);
         check(&rules.replay.keep_headers.value, report);
-        check(&rules.outcome.release_sources(), report);
         let Rules { stamp, probe, .. } = rules;
         let pointers = [
             (stamp.value.as_ref().map(|field| field.0.name()), &stamp.span),
@@ -322,6 +326,23 @@ fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut
             format!("all its requests are matched first by {}", names.join(" and "))
         };
         report.warning(span, "this route can never match").hint(hint);
+    }
+}
+
+/// Warns about a field in `when` that may differ in the retries of another route, which it could then take over.
+fn check_when(file: &ConfigFile, settings: &Settings, report: &mut Report) {
+    for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
+        for Located { value, span } in section.selector.when.value.iter().filter(|one| one.value.field.reads_body()) {
+            let covers = |ignored: &String| format!("{}/", value.field.name()).starts_with(&format!("{ignored}/"));
+            let mut others = settings.routes.enforcing().filter(|other| route.takes_requests_from(other));
+            if let Some(other) = others.find(|other| other.policy.fingerprint.ignore.iter().any(covers))
+                && !report.has_error_at(span)
+            {
+                let message = format!("the fingerprint of route `{}` ignores `{}`", other.name, value.field);
+                let hint = "a retry that changes it gets another route and may execute again; use another field";
+                report.warning(span.clone(), message).hint(hint);
+            }
+        }
     }
 }
 

@@ -13,7 +13,6 @@ use crate::{
     failpoint::{self, Point},
     idempotency::{
         HeaderList, NotStored, Policy, RouteName, UnknownReason,
-        release_rule::ReleaseRule,
         stamp::{Insertion, Stamp},
     },
     proxy::{
@@ -312,8 +311,8 @@ impl UpstreamCall<'_> {
         // On HTTP/1.0, a body of unknown length ends with the connection (RFC 9112 §6.3), so an aborted one looks
         // complete. A TCP reset is not enough: Unix sockets have none, and TLS libraries and port forwarders hide it.
         let is_abort_detectable = request.version > Version::HTTP_10 || head.headers.contains_key(CONTENT_LENGTH);
-        // A release rule that reads the body needs all of it before the client gets the head.
-        has_content && is_abort_detectable && !ReleaseRule::any_reads_body(&self.policy.release_if)
+        // A condition on the body needs all of it before the client gets the head.
+        has_content && is_abort_detectable && !self.policy.outcome_reads_body()
     }
 }
 

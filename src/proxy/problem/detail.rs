@@ -16,6 +16,7 @@ pub(super) fn key_location(policy: &Policy) -> String {
     let describe = |field: &FieldSource| match field {
         FieldSource::Header(name) => format!("{name} header"),
         FieldSource::Json(pointer) => format!("JSON member {}", pointer.as_str()),
+        FieldSource::Xml(path) => format!("XML field {}", path.as_str()),
         FieldSource::Form(name) => format!("form field {name}"),
         FieldSource::Query(name) => format!("query parameter {name}"),
     };

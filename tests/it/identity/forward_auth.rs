@@ -165,7 +165,7 @@ fn conflicting_settings_are_reported() {
     for (lines, message) in [
         ("forward_auth = { request = \"\" }", "requires `forward_auth.request`"),
         ("forward_auth = { request = \"HEAD /me\" }", "has no body"),
-        ("forward_auth = { identity = \"query:id\" }", "expected `json:/POINTER` or `header:NAME`"),
+        ("forward_auth = { identity = \"query:id\" }", "expected `json:/POINTER`, `xml:/PATH` or `header:NAME`"),
         ("forward_auth = { headers = [\"Content-Length\"] }", "headers = [\"Content-Length\"]"),
         ("scope = []\nforward_auth = { request = \"GET /a\" }", "`forward_auth` has no effect"),
         ("scope = [\"forward-auth\", \"header:Authorization\"]", "cannot be combined with `forward-auth`"),
