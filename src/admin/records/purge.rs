@@ -131,9 +131,11 @@ fn matches_status(request: &PurgeRequest, response: &StoredResponse) -> bool {
 /// Checks every filter except `status`, which a summary does not contain. `idle` is the time since completion.
 /// The separate records that shadow mode keeps for its predictions never match.
 fn matches_summary(request: &PurgeRequest, summary: &RecordSummary) -> bool {
+    // A migration restarts `idle`, which must not make an old record look new.
+    let since_arrival = timestamp::now().since(summary.started_at);
     summary.state == StateKind::Completed
         && !summary.route.is_shadow()
         && request.route.as_deref().is_none_or(|route| route == &*summary.route.0)
         && request.older_than_seconds.is_none_or(|age| summary.idle.as_secs() >= age)
-        && request.newer_than_seconds.is_none_or(|age| summary.idle.as_secs() < age)
+        && request.newer_than_seconds.is_none_or(|age| summary.idle.max(since_arrival).as_secs() < age)
 }
