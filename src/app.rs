@@ -48,7 +48,10 @@ use crate::{
     tls,
     upstream::Upstream,
 };
-pub(crate) use crate::{runtime::workers, store::id_settings::ConfigChange};
+pub(crate) use crate::{
+    runtime::workers,
+    store::{id_settings::ConfigChange, migrate},
+};
 pub use crate::{runtime::workers::Workers, telemetry::log};
 
 /// Extra time after `server.shutdown_grace` for writing the outcomes of the last requests to the store. The rest of

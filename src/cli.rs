@@ -16,6 +16,7 @@ mod healthcheck;
 mod init;
 mod keys;
 mod man;
+mod migrate;
 mod openapi;
 mod output;
 mod report;
@@ -105,6 +106,7 @@ enum Command {
     /// configuration file do not stop it, so it suits a Kubernetes preStop hook.
     Drain(AdminArgs),
     Doctor(doctor::Args),
+    Migrate(migrate::Args),
     Report(report::Args),
     Openapi(openapi::Args),
     /// Print the JSON Schema of the configuration file
@@ -153,6 +155,7 @@ impl Cli {
             Command::Reload(args) => control::reload(&args),
             Command::Drain(args) => control::drain(&args),
             Command::Doctor(args) => doctor::execute(&args),
+            Command::Migrate(args) => migrate::execute(&args),
             Command::Report(args) => report::execute(&args),
             Command::Openapi(args) => openapi::execute(&args),
             Command::Schema => Ok(output::print(&format!("{:#}\n", config::schema()))),

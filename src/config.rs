@@ -135,6 +135,24 @@ pub fn parse(text: &str, name: &str, base_dir: &Path, env: Env<'_>) -> Result<Lo
     parse_with_layers(text, name, &Context { env, base_dir }, &only_file)
 }
 
+/// Returns the settings of a store that has only a `store.url`, so that no other credentials can reach it. The error
+/// does not quote the URL.
+pub(crate) fn parse_store_url(url: &str) -> Result<store::Settings, String> {
+    // A JSON string is also a TOML string.
+    let text =
+        format!("upstream.url = 'http://unused'\nstore.wait_replicas = 0\nstore.url = {}", serde_json::json!(url));
+    let loaded = parse(&text, "", Path::new(""), &|name| std::env::var(name).ok()).map_err(|Diagnostics(all)| {
+        let errors = all.into_iter().filter(|diagnostic| diagnostic.severity == Severity::Error);
+        let applies = |hint: &String| !hint.contains("`store.");
+        errors
+            .flat_map(|error| [Some(error.message), error.hint.filter(applies)])
+            .flatten()
+            .collect::<Vec<_>>()
+            .join("; ")
+    })?;
+    Ok(loaded.settings.store)
+}
+
 /// Parses `text` and merges the other `layers` into it. Also returns the syntax errors, which are not yet reported.
 fn parse_tree<'i>(
     text: &'i str,

@@ -21,6 +21,7 @@ pub(crate) mod health;
 pub(crate) mod id_settings;
 pub(crate) mod listing;
 pub(crate) mod memory;
+pub(crate) mod migrate;
 pub mod open;
 mod postgres;
 pub(crate) mod redis;

@@ -65,6 +65,9 @@ pub(crate) const ID_PREFIX_LEN: usize = 16;
 /// A Lua number represents this value exactly, and adding it to a timestamp cannot overflow.
 pub(crate) const MAX_MILLIS: u64 = 1 << 48;
 
+/// The retention of a copied record whose header is invalid. Its expiry is not known, so it stays until it is released.
+pub(crate) const UNREADABLE_RETENTION: Duration = Duration::from_millis(MAX_MILLIS);
+
 /// The maximum number of headers, or of trailers, in a record. No upstream response exceeds it: HTTP/1.1 is limited to
 /// 500 headers, and HTTP/2 to 256 KiB at a minimum of 32 bytes each.
 const MAX_HEADERS: usize = 8192;

@@ -60,20 +60,29 @@ pub(crate) struct EmbeddedBackend {
 /// Opens or creates the store at `path`. Blocks on disk I/O and crash recovery.
 pub(super) fn open(path: &Path, timeout: Duration, max_size: u64) -> Result<EmbeddedBackend, OpenError> {
     Database::open(path, StartupTime::current())
-        .and_then(|database| Ok(EmbeddedBackend::start(database, timeout, max_size)?))
-        .map_err(|error| {
-            if matches!(error, FileError::InUse) {
-                OpenError::InUse(path.to_owned())
-            } else {
-                OpenError::File { path: path.to_owned(), source: error.into() }
-            }
-        })
+        .and_then(|database| Ok(EmbeddedBackend::start(Writer::new(database, max_size), timeout)?))
+        .map_err(|error| open_error(path, error))
+}
+
+/// Opens and locks the store at `path` for reading, or returns an empty backend if there is none.
+pub(super) fn open_read_only(path: &Path, timeout: Duration) -> Result<Box<dyn Backend>, OpenError> {
+    let found = Database::open_existing(path).map_err(|error| open_error(path, error))?;
+    let Some(database) = found else { return Ok(Box::new(super::memory::MemoryBackend::new())) };
+    let started = EmbeddedBackend::start(Writer::read_only(database), timeout);
+    Ok(Box::new(started.map_err(|error| open_error(path, error.into()))?))
+}
+
+fn open_error(path: &Path, error: FileError) -> OpenError {
+    if matches!(error, FileError::InUse) {
+        OpenError::InUse(path.to_owned())
+    } else {
+        OpenError::File { path: path.to_owned(), source: error.into() }
+    }
 }
 
 impl EmbeddedBackend {
     /// Starts the writer thread.
-    fn start(database: Database, timeout: Duration, max_size: u64) -> io::Result<Self> {
-        let writer = Writer::new(database, max_size);
+    fn start(writer: Writer, timeout: Duration) -> io::Result<Self> {
         let (queue, commands) = mpsc::sync_channel(QUEUE_CAPACITY);
         let (running, closed) = mpsc::channel();
         thread::Builder::new().name("oncegate-store".to_owned()).spawn(move || {

@@ -23,6 +23,9 @@ const MAX_ATTEMPTS: usize = 8;
 const FORMAT_VERSION: u32 = 1;
 
 const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes can execute again";
+const NEW_STORE: &str = "new namespace: the store is new, so retries of requests that used another one execute again";
+const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` and `store.namespace`, or copy the \
+    old store's records with `oncegate migrate --from URL`";
 
 /// How to handle settings that differ from those in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,7 +126,7 @@ pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>
     let check = "store configuration";
     match stored.map(|stored| compare(own, stored.as_deref()).0) {
         _ if !own.is_enforcing() => Finding::ok(check, "not compared, because no route enforces idempotency"),
-        Ok(Verdict::New) => Finding::ok(check, "new namespace: no records of earlier requests will be found"),
+        Ok(Verdict::New) => Finding::warning(check, NEW_STORE, NEW_STORE_REMEDY),
         Ok(Verdict::Same) => Finding::ok(check, "this file derives the same record IDs"),
         Ok(Verdict::Rollback(mismatch)) => {
             let remedy = "none is needed for a rollback: the previous settings start without a flag";
@@ -135,6 +138,25 @@ pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>
             Finding::warning(check, format!("cannot be read: {error}"), remedy)
         }
     }
+}
+
+/// Checks that `own`, and the values in the `source` and the `destination` of a migration, derive the same record IDs.
+pub(super) fn check_migration(
+    own: &IdSettings,
+    source: Option<&[u8]>,
+    destination: Option<&[u8]>,
+) -> Result<(), String> {
+    let check = |settings, stored, names: &str| match compare(settings, stored).0 {
+        Verdict::New | Verdict::Same => Ok(()),
+        Verdict::Rollback(mismatch) | Verdict::Changed(mismatch) => Err(format!(
+            "the ID settings of {names} differ: {mismatch}. Move with the source's settings into an unused namespace \
+             or one that has them, and change them afterwards"
+        )),
+    };
+    check(own, source, "the source and the configuration")?;
+    // `own` may not enforce every route that the source remembers.
+    let copied = source.and_then(|value| serde_json::from_slice::<Stored>(value).ok());
+    check(copied.as_ref().map_or(own, |copied| &copied.accepted), destination, "the destination and the source")
 }
 
 /// Which differences from the accepted settings pass a check.
@@ -275,10 +297,7 @@ impl IdCheck {
 
 fn log(verdict: &Verdict, tolerance: Tolerance) {
     match verdict {
-        Verdict::New => tracing::info!(
-            "initialising a new namespace; if `store.namespace` or `store.url` was changed, retries of earlier \
-             requests can execute again"
-        ),
+        Verdict::New => tracing::warn!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}"),
         Verdict::Same if tolerance != Tolerance::Anything => {}
         Verdict::Same => {
             tracing::warn!("the store already has these settings; omit --accept-config-change on the next deploy");

@@ -42,6 +42,20 @@ pub async fn open_backend(settings: &Settings, workers: &Arc<[Handle]>) -> Resul
     Ok(backend)
 }
 
+/// Opens a backend only to read it. A missing store is not created, and appears empty. May block on disk I/O.
+pub(super) async fn open_read_only(settings: &Settings) -> Result<Box<dyn Backend>, OpenError> {
+    if let Location::File(path) = &settings.location {
+        return embedded::open_read_only(path, settings.timeout);
+    }
+    if let Location::Postgres(address) = &settings.location
+        && !postgres::has_tables(settings, address).await?
+    {
+        return Ok(Box::new(MemoryBackend::new()));
+    }
+    // A wait for replicas would write a dummy key to Redis.
+    open_backend(&Settings { wait_replicas: 0, ..settings.clone() }, &Arc::default()).await
+}
+
 /// Opens the configured store with no memory limit on the responses read from it.
 ///
 /// # Errors
@@ -122,15 +136,13 @@ pub async fn check_credentials(settings: Settings) -> Result<(), String> {
     }
 }
 
-/// Returns the encoded [ID settings](super::id_settings) that the store holds, without opening it.
+/// Returns the encoded [ID settings](super::id_settings) that the store holds, without writing to it or locking it.
 ///
 /// # Errors
 /// Fails if the store cannot be read.
 pub async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxError> {
-    match &settings.location {
-        Location::Memory => Ok(None),
-        Location::File(path) => embedded::read_settings(path),
-        Location::Postgres(address) => postgres::read_settings(settings, address).await,
-        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => redis::read_settings(settings).await,
+    if let Location::File(path) = &settings.location {
+        return embedded::read_settings(path);
     }
+    Ok(open_read_only(settings).await?.swap_settings(None, None).await?)
 }

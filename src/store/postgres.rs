@@ -20,7 +20,7 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio_postgres::types::{FromSql, Type};
 
-pub(super) use self::inspect::{check_credentials, inspect, read_settings};
+pub(super) use self::inspect::{check_credentials, has_tables, inspect};
 use self::{
     batch::Batcher,
     capacity::Capacity,
@@ -36,8 +36,6 @@ use crate::idempotency::{
     RecordId,
     codec::{MAX_MILLIS, SUMMARY_LEN},
 };
-
-const SWAP_SETTINGS: &str = "SELECT oncegate.swap_settings($1, $2, $3) AS value";
 
 /// The number of expired rows that one statement deletes.
 const DELETE_BATCH: i32 = 500;
@@ -165,7 +163,10 @@ impl Backend for PostgresBackend {
 
     async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
         let params: &Params<'_> = &[(&self.namespace, Type::TEXT), (&expected, Type::BYTEA), (&new, Type::BYTEA)];
-        decode_settings(&self.pool.query(SWAP_SETTINGS, params, SMALL_TRANSFER).await?)
+        let rows =
+            self.pool.query("SELECT oncegate.swap_settings($1, $2, $3) AS value", params, SMALL_TRANSFER).await?;
+        let value: Option<&[u8]> = column(rows.first().ok_or_else(unexpected_reply)?, "value")?;
+        Ok(value.map(Bytes::copy_from_slice))
     }
 
     /// Also starts the deletion of expired rows, because a running proxy calls this about once per second.
@@ -179,12 +180,6 @@ impl Backend for PostgresBackend {
         self.check_server().await?;
         self.capacity.check_disk()
     }
-}
-
-/// Decodes the result of [`SWAP_SETTINGS`].
-fn decode_settings(rows: &[tokio_postgres::Row]) -> Result<Option<Bytes>, StoreError> {
-    let value: Option<&[u8]> = column(rows.first().ok_or_else(unexpected_reply)?, "value")?;
-    Ok(value.map(Bytes::copy_from_slice))
 }
 
 /// Decodes the columns of `oncegate.read`. Returns `None` for an expired or absent record.

@@ -46,7 +46,6 @@ use super::{
     suspension::SuspendReason,
 };
 use crate::{
-    BoxError,
     idempotency::{
         ClaimToken, Record, RecordId, State, codec,
         swap::{Condition, WriteKind},
@@ -123,7 +122,11 @@ impl RedisBackend {
     ) -> Result<WrittenOn, StoreError> {
         let (partition, member) = (key.partition, Member::new(&key.id, row.record.token));
         let mut commands = key.claim_commands(row);
-        self.index.add_commands(partition, &member, &mut commands);
+        // A migration writes completed records in the same way.
+        let is_indexed = !matches!(row.record.state, State::Completed(_));
+        if is_indexed {
+            self.index.add_commands(partition, &member, &mut commands);
+        }
         if admission.is_some() {
             commands.get(&partition.epoch_key);
         }
@@ -133,11 +136,13 @@ impl RedisBackend {
             }
             replies => replies?,
         };
-        let [set, head, ttl, indexed, rest @ ..] = &mut values[..] else { return Err(errors::unexpected_reply()) };
+        let [set, head, ttl, rest @ ..] = &mut values[..] else { return Err(errors::unexpected_reply()) };
         let written = key.claim_result([set, head, ttl]).await?;
         // A conflict with our own token means that an earlier attempt succeeded and its reply was lost.
         if is_held_by(&key.id, &written, row.record.token) {
-            self.index.confirm_addition(key, indexed).await;
+            if let Some(indexed) = rest.first().filter(|_| is_indexed) {
+                self.index.confirm_addition(key, indexed).await;
+            }
             admission.map_or(Ok(()), |admission| self.monitor.confirm_claim(partition, admission, rest.last()))?;
         } else {
             // The pipeline indexed this attempt although it lost to an existing record.
@@ -290,12 +295,4 @@ async fn swap_settings(
         Some(new) => scripts::swap(router.route(&key), &key, expected, new, None).await?.take_last()?,
     };
     Ok(stored.map(Bytes::from))
-}
-
-/// Connects to Redis and returns the stored ID settings, without writing anything.
-pub(super) async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxError> {
-    // Waiting for replicas writes a key, and reads do not need it.
-    let (settings, no_workers) = (Settings { wait_replicas: 0, ..settings.clone() }, Arc::default());
-    let (expected, new) = (None, None);
-    Ok(swap_settings(&Router::connect(&settings, &no_workers).await?, expected, new).await?)
 }

@@ -18,7 +18,7 @@ pub(crate) mod limits;
 pub(crate) mod outcomes;
 pub(crate) mod probe;
 pub(crate) mod purge;
-mod raw_store;
+pub(crate) mod raw_store;
 mod references;
 pub(crate) mod replay;
 pub(crate) mod request_hash;

@@ -21,6 +21,7 @@ mod conformance;
 mod http;
 mod load;
 mod log_overflow;
+mod migrate;
 mod monitoring;
 mod openapi_validation;
 mod postgres;

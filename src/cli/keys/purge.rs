@@ -35,7 +35,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds, group = "filter")]
     older_than: Option<u64>,
 
-    /// Only records completed less than this long ago, such as since the start of an outage
+    /// Only requests that arrived less than this long ago, such as since the start of an outage
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds, groups = ["filter", "age"])]
     newer_than: Option<u64>,
 

@@ -58,25 +58,16 @@ impl Database {
             tracing::info!(file = %path.display(), "creating a new, empty store");
             create(&files)?;
         }
-        let header = check_header(&files.database, &files.wal_path)?;
-        let connection = connect(&files)?;
-        let generation = header.check_contents(&connection, &files.wal_path)?;
-        let has_tables = connection.prepare("SELECT 1 FROM sqlite_schema")?.exists([])?;
-        let last_commit = has_tables.then(|| tables::clock(&connection)).transpose()?;
-        let clock = Clock::new(startup, last_commit);
-        let now = clock.now();
-        let (settings, claims) = if has_tables {
-            (tables::settings(&connection)?, tables::open_claims(&connection, now)?)
-        } else {
-            (None, Vec::new())
-        };
+        let mut database = Self::load(files, startup)?;
+        let (connection, generation, now) = (&database.connection, database.generation, database.clock.now());
+        let has_tables = tables::exist(connection)?;
+        let claims = if has_tables { tables::open_claims(connection, now)? } else { Vec::new() };
 
         // All checks have passed, so writing may begin.
         connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         connection.pragma_update(None, "journal_mode", "WAL")?;
         // After a change of mode, as for a copy made by `VACUUM INTO`, checkpoints fail until a read opens the WAL.
         connection.pragma_query_one::<i32>(None, "user_version")?;
-        let mut database = Self { connection, files, clock, settings, used_bytes: 0, generation };
         // The database file must say that it needs the WAL before any record is written there. The first call writes
         // that flag to the WAL, and the checkpoint copies it into the file.
         database.restart_wal(generation.with_needs_wal(true))?;
@@ -104,6 +95,26 @@ impl Database {
             );
         }
         Ok(database)
+    }
+
+    /// Opens the database without writing to it. Returns `None` if there is none, or its creation was interrupted.
+    pub(super) fn open_existing(path: &Path) -> Result<Option<Self>, FileError> {
+        if is_missing_or_empty(path)? {
+            return Ok(None);
+        }
+        let database = Self::load(Files::lock(path)?, StartupTime::current())?;
+        Ok(tables::exist(&database.connection)?.then_some(database))
+    }
+
+    /// Checks the files, and reads the clock and the settings.
+    fn load(files: Files, startup: StartupTime) -> Result<Self, FileError> {
+        let header = check_header(&files.database, &files.wal_path)?;
+        let connection = connect(&files)?;
+        let generation = header.check_contents(&connection, &files.wal_path)?;
+        let has_tables = tables::exist(&connection)?;
+        let last_commit = has_tables.then(|| tables::clock(&connection)).transpose()?;
+        let settings = if has_tables { tables::settings(&connection)? } else { None };
+        Ok(Self { connection, files, clock: Clock::new(startup, last_commit), settings, used_bytes: 0, generation })
     }
 
     /// Runs `write` in a transaction that also saves the clock. On success the changes are durable.

@@ -7,10 +7,7 @@ use rusqlite::{Connection, OptionalExtension, Result, ffi, params};
 
 use super::clock::ClockSample;
 use crate::{
-    idempotency::{
-        RecordId, StoreTime, codec,
-        swap::{Header, Phase},
-    },
+    idempotency::{RecordId, StoreTime, codec, swap::Phase},
     store::backend::{HEAD_LEN, Row, Selection},
 };
 
@@ -53,6 +50,11 @@ pub(super) enum Load {
 
 /// A record ID and its row, or `None` if that has expired.
 type Entry = (RecordId, Option<Row>);
+
+/// Returns whether the [`SCHEMA`] has been created.
+pub(super) fn exist(connection: &Connection) -> Result<bool> {
+    connection.prepare("SELECT 1 FROM sqlite_schema")?.exists([])
+}
 
 /// Returns the row for `id`, unless it has expired by `now`.
 pub(super) fn get(connection: &Connection, id: &RecordId, load: Load, now: StoreTime) -> Result<Option<Row>> {
@@ -131,8 +133,8 @@ pub(super) fn put(connection: &Connection, id: &RecordId, row: Option<&[u8]>, no
     // Unlike REPLACE, an upsert keeps the rowid and so does not write to the ID index.
     let sql = "INSERT INTO records (id, state, updated_at, expires_at, head, tail) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
                ON CONFLICT (id) DO UPDATE SET state = ?2, updated_at = ?3, expires_at = ?4, head = ?5, tail = ?6";
-    let Header { phase, retention, .. } =
-        codec::decode_header(id, row).map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
+    let (phase, retention) = codec::decode_header(id, row)
+        .map_or((Phase::Unknown, codec::UNREADABLE_RETENTION), |header| (header.phase, header.retention));
     let state = if phase == Phase::Running { "claimed" } else { phase.into() };
     // Split only a large record. Its head keeps just the prefix that a listing needs to decode.
     let (head, tail) = row.split_at(if row.len() > HEAD_LEN { codec::SUMMARY_LEN } else { row.len() });

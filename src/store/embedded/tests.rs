@@ -58,7 +58,7 @@ fn open_database(dir: &TempDir) -> Database {
 }
 
 fn start(database: Database) -> Arc<Store> {
-    store_over(EmbeddedBackend::start(database, TIMEOUT, u64::MAX).unwrap())
+    store_over(EmbeddedBackend::start(Writer::new(database, u64::MAX), TIMEOUT).unwrap())
 }
 
 fn open_store(dir: &TempDir, wall: Duration) -> Arc<Store> {
@@ -212,7 +212,7 @@ fn backlog_rejects_only_new_claims() {
 #[tokio::test]
 async fn full_queue_is_busy_until_it_drains() {
     let dir = tempdir().unwrap();
-    let mut backend = EmbeddedBackend::start(open_database(&dir), TIMEOUT, u64::MAX).unwrap();
+    let mut backend = EmbeddedBackend::start(Writer::new(open_database(&dir), u64::MAX), TIMEOUT).unwrap();
     // A channel without capacity is full until something receives from it.
     let (full, commands) = mpsc::sync_channel(0);
     let writer = backend.queue.replace(full).unwrap();

@@ -108,6 +108,11 @@ impl Writer {
         Self { database, tombstones: Tombstones::default(), space, is_sweeping: true, failure: None }
     }
 
+    /// Returns a writer that only reads. It neither deletes expired records nor writes when it closes.
+    pub(super) fn read_only(database: Database) -> Self {
+        Self { is_sweeping: false, failure: Some("it is open for reading".to_owned()), ..Self::new(database, u64::MAX) }
+    }
+
     /// Processes commands until the store handle is dropped, then closes the database.
     pub(super) fn run(mut self, queue: &Receiver<Command>) {
         // Commands that were taken from `queue` but have not been evaluated.

@@ -2,21 +2,13 @@
 
 use std::{net::IpAddr, time::Instant};
 
-use bytes::Bytes;
-use tokio::time::timeout;
-use tokio_postgres::types::Type;
-
 use super::{
-    SWAP_SETTINGS,
     connect::{ConnectError, Connection, Connector, Schema},
-    decode_settings,
-    pool::Params,
     server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE},
 };
 use crate::{
-    BoxError,
     store::{
-        PostgresAddress, Settings, SslMode,
+        OpenError, PostgresAddress, Settings, SslMode,
         finding::{CheckStatus, Finding},
     },
     tls::{self, Verification},
@@ -87,19 +79,7 @@ pub(in crate::store) async fn check_credentials(settings: &Settings, address: &P
     connect(settings, address).await.map(drop).map_err(|error| error.to_string())
 }
 
-/// Returns the encoded ID settings of the namespace, or `None` if there are none or the schema does not exist yet.
-pub(in crate::store) async fn read_settings(
-    settings: &Settings,
-    address: &PostgresAddress,
-) -> Result<Option<Bytes>, BoxError> {
-    let connection = connect(settings, address).await?;
-    if !connection.server.has_tables() {
-        return Ok(None);
-    }
-    if let Some(refusal) = connection.server.schema_refusal() {
-        return Err(refusal.into());
-    }
-    let params: &Params<'_> =
-        &[(&settings.namespace, Type::TEXT), (&None::<&[u8]>, Type::BYTEA), (&None::<&[u8]>, Type::BYTEA)];
-    Ok(decode_settings(&timeout(settings.timeout, connection.client.query_typed(SWAP_SETTINGS, params)).await??)?)
+/// Returns whether the schema has been created.
+pub(in crate::store) async fn has_tables(settings: &Settings, address: &PostgresAddress) -> Result<bool, OpenError> {
+    Ok(connect(settings, address).await.map_err(|error| OpenError::Unusable(error.to_string()))?.server.has_tables())
 }

@@ -147,9 +147,10 @@ fn doctor_compares(backend: &Backend) {
     let upstream = Upstream::payments();
     let builder = backend.proxy(&upstream);
     builder.write();
-    assert!(row(&doctor(&builder.file()).1, CHECK).contains("new namespace"));
+    let finding = row(&doctor(&builder.file()).1, CHECK);
+    assert!(["warn", "new namespace", "oncegate migrate"].iter().all(|part| finding.contains(part)), "{finding}");
     let proxy = builder.start();
-    proxy.wait_log_text(NEW_NAMESPACE);
+    proxy.wait_log("a warning", |event| event["level"] == "WARN" && event.to_string().contains(NEW_NAMESPACE));
     assert!(row(&doctor(&builder.file()).1, CHECK).contains("same record IDs"));
     expect_diagnosis(&builder.route(PARTNERS), "fail");
     proxy.send(&order("k")).expect(201, "", "executed");
