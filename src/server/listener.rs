@@ -5,7 +5,7 @@
 use std::{
     io,
     net::IpAddr,
-    os::unix::fs::FileTypeExt,
+    os::unix::fs::{FileTypeExt, PermissionsExt},
     path::PathBuf,
     sync::{
         Arc,
@@ -18,7 +18,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, UnixListener},
+    net::{TcpListener, UnixListener, UnixSocket},
     runtime::Handle,
     sync::Notify,
 };
@@ -83,7 +83,11 @@ impl Listener {
                 if is_socket && tokio::net::UnixStream::connect(path).await.is_err() {
                     std::fs::remove_file(path)?;
                 }
-                let listener = UnixListener::bind(path)?;
+                let socket = UnixSocket::new_stream()?;
+                socket.bind(path)?;
+                // Peers are trusted, so the umask must not decide who can connect. Nobody can before `listen`.
+                std::fs::set_permissions(path, PermissionsExt::from_mode(0o660))?;
+                let listener = socket.listen(ACCEPT_QUEUE_LENGTH.unsigned_abs())?;
                 let local_address = format!("unix:{}", path.display());
                 Ok(Self { acceptor: Acceptor::Unix(listener), local_address, _file: Some(SocketFile(path.clone())) })
             }

@@ -101,3 +101,13 @@ fn check_rejects_unsafe_trusted_header_config() {
         assert_eq!(output.code, 78, "{name}: {output:?}");
     }
 }
+
+#[test]
+fn unix_socket_is_open_only_to_its_owner_and_group() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).set("server", "listen = 'unix:proxy.sock'").start();
+    let socket = std::fs::metadata(proxy.config.dir().join("proxy.sock")).unwrap();
+    assert_eq!(socket.permissions().mode() & 0o777, 0o660);
+}
