@@ -10,6 +10,11 @@ configMapGenerator:
 patches:
   - target: { group: apps, kind: Deployment, labelSelector: oncegate=enabled }
     path: deployment.yaml
+  # That patch puts oncegate first. Start it after the other init containers, one of which may be the store's proxy.
+  - target: { group: apps, kind: Deployment, labelSelector: oncegate=enabled }
+    patch: |
+      - { op: test, path: /spec/template/spec/initContainers/0/name, value: oncegate }
+      - { op: move, from: /spec/template/spec/initContainers/0, path: /spec/template/spec/initContainers/- }
   # Keep the API running while oncegate drains: shutdown_delay (10s) + shutdown_grace (25s) + margin. This replaces the
   # hooks of the first container.
   - target: { group: apps, kind: Deployment, labelSelector: oncegate=enabled }
