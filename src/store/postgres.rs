@@ -37,6 +37,8 @@ use crate::idempotency::{
     codec::{MAX_MILLIS, SUMMARY_LEN},
 };
 
+const READ: &str = "SELECT * FROM oncegate.read($1, $2, $3)";
+
 /// The number of expired rows that one statement deletes.
 const DELETE_BATCH: i32 = 500;
 /// Enough for a batch of large records. No request waits for it.
@@ -128,11 +130,12 @@ impl Backend for PostgresBackend {
         };
         let params: &Params<'_> =
             &[(&self.namespace, Type::TEXT), (&&id.0[..], Type::BYTEA), (&int4(size), Type::INT4)];
-        self.pool
-            .query("SELECT * FROM oncegate.read($1, $2, $3)", params, size)
-            .await?
-            .first()
-            .map_or(Ok(None), decode_row)
+        let rows = match part {
+            Part::Head => self.pool.read(READ, params).await?,
+            // `Store` limits these reads.
+            Part::Full(_) => self.pool.query(READ, params, size).await?,
+        };
+        rows.first().map_or(Ok(None), decode_row)
     }
 
     async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {

@@ -13,7 +13,7 @@ use deadpool::{
 };
 use futures_util::FutureExt;
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, time::timeout};
+use tokio::{runtime::Handle, sync::Semaphore, time::timeout};
 use tokio_postgres::{
     Client, Error, Row,
     error::{Severity, SqlState},
@@ -47,7 +47,8 @@ pub(super) struct Pool(managed::Pool<Manager>);
 impl Pool {
     pub(super) fn new(connector: Connector) -> Self {
         let (size, wait) = (connector.address.max_connections, connector.timeout);
-        let manager = Manager { connector, generation: AtomicU64::new(0), latest: Mutex::default() };
+        let readers = Semaphore::new(size.div_ceil(2));
+        let manager = Manager { connector, readers, generation: AtomicU64::new(0), latest: Mutex::default() };
         let builder = managed::Pool::builder(manager).max_size(size).queue_mode(QueueMode::Lifo);
         Self(builder.runtime(Runtime::Tokio1).wait_timeout(Some(wait)).build().expect("invariant: a runtime is set"))
     }
@@ -60,6 +61,14 @@ impl Pool {
     /// Waits up to `store.timeout` for a connection, and then runs a statement that transfers about `size` bytes.
     pub(super) async fn query(&self, sql: &str, params: &Params<'_>, size: usize) -> Result<Vec<Row>, StoreError> {
         self.get().await?.query(sql, params, size).await
+    }
+
+    /// Like [`query`](Self::query), but on at most half of the connections. Any number of duplicates can read at once,
+    /// and a batch of writes must not queue behind them.
+    pub(super) async fn read(&self, sql: &str, params: &Params<'_>) -> Result<Vec<Row>, StoreError> {
+        let turn = timeout(self.timeout(), async { (self.0.manager().readers.acquire().await, self.get().await) });
+        let (_permit, session) = turn.await.map_err(|_| self.unavailable())?;
+        session?.query(sql, params, SMALL_TRANSFER).await
     }
 
     /// Waits up to `store.timeout` for a connection.
@@ -229,6 +238,8 @@ impl Drop for Session {
 
 struct Manager {
     connector: Connector,
+    /// See [`Pool::read`].
+    readers: Semaphore,
     /// Connections that were opened under an earlier value are not used again.
     generation: AtomicU64,
     latest: Mutex<Latest>,

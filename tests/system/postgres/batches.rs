@@ -4,7 +4,7 @@ use super::{expect_service, expect_unavailable, proxy};
 use crate::support::{
     client::{Req, parallel},
     postgres::PostgresServer,
-    upstream::Upstream,
+    upstream::{Script, Upstream},
 };
 
 #[test]
@@ -74,4 +74,38 @@ fn replays_work_among_the_claims_that_a_read_only_database_refuses() {
         expect_unavailable(&proxy, &upstream, &format!("k{client}"));
         proxy.send(&Req::pay("old")).expect(201, "", "replayed");
     });
+}
+
+#[test]
+fn reads_of_duplicates_leave_connections_for_writes() {
+    let postgres = PostgresServer::start();
+    let (upstream, latch) = Upstream::with_latch();
+    let builder = proxy(&upstream, &postgres.url()).set("store", "timeout = \"60s\"").defaults("lease = \"10m\"");
+    let proxy = builder.route("name = \"slow\"\npath = \"/slow\"").start();
+    let slow = Req::post("/slow").auth("a").key("slow");
+    let mut first = slow.begin(proxy.address());
+    upstream.wait_requests(1);
+    // Makes every read wait until the gate is opened.
+    postgres.sql(
+        "CREATE TABLE gate (); GRANT ALL ON gate TO app;
+         ALTER FUNCTION oncegate.read RENAME TO read_now;
+         CREATE FUNCTION oncegate.read(text, bytea, integer) RETURNS TABLE (head bytea, length integer, idle_us bigint)
+         LANGUAGE plpgsql AS $$ BEGIN
+             WHILE NOT EXISTS (TABLE public.gate) LOOP PERFORM pg_sleep(0.01); END LOOP;
+             RETURN QUERY SELECT * FROM oncegate.read_now($1, $2, $3);
+         END $$",
+    );
+    let duplicates: Vec<_> = (0..50).map(|_| slow.begin(proxy.address())).collect();
+    postgres.wait_for("SELECT count(*) >= 2 FROM pg_stat_activity WHERE wait_event = 'PgSleep'", "t");
+    upstream.set_script(Script::pay());
+    for key in 0..20 {
+        proxy.send(&Req::pay(&format!("k{key}"))).expect(201, "", "executed");
+    }
+    postgres.sql("INSERT INTO gate DEFAULT VALUES");
+    for mut duplicate in duplicates {
+        duplicate.response().expect(409, "in-progress", "in-progress");
+    }
+    latch.open();
+    first.response().expect(201, "", "executed");
+    assert_eq!(upstream.executions_total(), 21);
 }
