@@ -11,7 +11,7 @@
 
 mod headers;
 mod jwt;
-pub(super) mod signed;
+pub(crate) mod signed;
 mod verified;
 
 use std::{borrow::Cow, fmt, str::FromStr};
@@ -356,7 +356,7 @@ fn credential<'a>(
         }
     };
     let is_blank = |value: &[u8]| value.is_empty() || (source.is_authorization() && is_lone_scheme(value));
-    Ok(value.filter(|value| !is_blank(value)).map(|value| match signed::signer(&value) {
+    Ok(value.filter(|value| !is_blank(value)).map(|value| match signed::signer_or_kerberos(&value) {
         Some(signer) => Credential::Signed(signer, value),
         None => Credential::Raw(value),
     }))

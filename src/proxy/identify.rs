@@ -16,7 +16,7 @@ use super::{
 use crate::{
     idempotency::{
         Caller, Policy, Rejection,
-        caller::{CallerError, VerifiedIdentity, bearer_token},
+        caller::{CallerError, VerifiedIdentity, bearer_token, signed::is_ntlm},
         rejection::{InvalidRequest, TokenRejection},
     },
     jwt::{Verifier, VerifyError},
@@ -131,6 +131,18 @@ fn to_rejection(error: CallerError) -> Rejection {
         CallerError::Unknown => Rejection::CallerUnknown,
         CallerError::DuplicateCredential => Rejection::RequestInvalid(InvalidRequest::DuplicateCredential),
         CallerError::Unverified => Rejection::CallerUnverified(TokenRejection::MissingClaim),
+    }
+}
+
+/// Warns once per process if a request uses NTLM, with or without a key.
+pub(super) fn warn_if_ntlm(headers: &http::HeaderMap) {
+    static WARNED: AtomicBool = AtomicBool::new(false);
+    let credential = headers.get(http::header::AUTHORIZATION);
+    if credential.is_some_and(|value| is_ntlm(value.as_bytes())) && !WARNED.swap(true, Relaxed) {
+        tracing::warn!(
+            "a client is using NTLM, which cannot work through oncegate because it authenticates a connection and \
+             not a request; use Kerberos or another scheme"
+        );
     }
 }
 

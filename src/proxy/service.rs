@@ -16,7 +16,7 @@ use super::{
     context::{RequestContext, is_trusted, request_head},
     cors::CorsRequest,
     error::problem_reply,
-    operation, passthrough,
+    identify, operation, passthrough,
     problem::Problem,
     protect::protect,
     report,
@@ -52,6 +52,7 @@ pub(crate) fn prepare<U: Upload>(
     let (mut parts, upload) = request.into_parts();
     // Remove spoofed `trusted-header:` values first, on every route, because the upstream may trust them too.
     strip_untrusted_headers(&mut parts.headers, &config.settings.trusted_headers, is_trusted(&config, client.peer()));
+    identify::warn_if_ntlm(&parts.headers);
     let prepared = match validate::validate_head(&parts, &proxy.pseudonym) {
         Ok(validated) => {
             Prepared::Valid(Box::new((RequestContext::new(proxy, config, client, parts, validated), upload, upgrade)))

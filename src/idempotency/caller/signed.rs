@@ -31,7 +31,7 @@ const COLON_SCHEMES: &[&str] = &["aws", "goog1", "sharedkey", "sharedkeylite", "
 const SIGNATURE: HeaderName = HeaderName::from_static("signature");
 const SIGNATURE_INPUT: HeaderName = HeaderName::from_static("signature-input");
 
-/// The values that identify a signer. At least one is not empty.
+/// The values that identify a signer. At least one is not empty, or there are none.
 pub(crate) type Signer = Vec<Vec<u8>>;
 
 /// Returns the signer of a credential in `Authorization` syntax, or `None` if it is not a known signing scheme.
@@ -60,6 +60,21 @@ pub(crate) fn signer(credential: &[u8]) -> Option<Signer> {
         return None;
     };
     if signer.iter().all(Vec::is_empty) { None } else { Some(signer) }
+}
+
+/// Like [`signer`], but also accepts a Kerberos token (RFC 4559), which changes with each request without signing it.
+/// The name in it is encrypted, so all such tokens have the same signer.
+pub(super) fn signer_or_kerberos(credential: &[u8]) -> Option<Signer> {
+    let scheme = credential.split(u8::is_ascii_whitespace).next()?;
+    let is_kerberos = eq_ignore_case(scheme, "negotiate") || eq_ignore_case(scheme, "kerberos");
+    if is_kerberos { Some(Signer::new()) } else { signer(credential) }
+}
+
+/// Returns whether a credential is an NTLM message, which `Negotiate` can carry too.
+pub(crate) fn is_ntlm(credential: &[u8]) -> bool {
+    let starts_with = |text: &str| credential.get(..text.len()).is_some_and(|start| eq_ignore_case(start, text));
+    // Each message starts with `NTLMSSP`, in Base64.
+    starts_with("NTLM ") || starts_with("Negotiate TlRMTVNT")
 }
 
 /// Returns whether `name` is one of the headers that [`message_signature`] reads.

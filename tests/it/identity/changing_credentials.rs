@@ -4,6 +4,7 @@ use crate::{
     all_stores::caller_scope::jwt,
     support::{
         client::Req,
+        http1::DEADLINE,
         proxy::{ADMIN_TOKEN, CliOutput, Proxy, run_cli},
         upstream::Upstream,
     },
@@ -135,5 +136,34 @@ fn global_keys_keep_limits_per_caller() {
     let proxy = Proxy::builder(&upstream).defaults(GLOBAL).set("limits", "new_keys_per_caller = 1").start();
     for name in ["a", "b", "c", "d", "e", "f"] {
         proxy.send(&Req::pay(name).auth(name)).expect(201, "", "executed");
+    }
+}
+
+#[test]
+fn negotiate_callers_share_their_keys() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let send =
+        |key: &str, credential: &str| proxy.send(&Req::post("/pay").key(key).header("Authorization", credential));
+    send("k1", "Negotiate YIIA").expect(201, "", "executed");
+    for credential in ["Negotiate YIIB", "negotiate  YIIC==", "Kerberos YIID"] {
+        send("k1", credential).expect(409, "caller-changed", "not-executed");
+    }
+    send("k1", "Negotiate YIIA").expect(201, "", "replayed");
+    send("k2", "Negotiate YIIB").expect(201, "", "executed");
+    assert_eq!((upstream.executions("k1"), upstream.executions("k2"), proxy.log_count("NTLM")), (1, 1, 0));
+}
+
+#[test]
+fn first_ntlm_request_is_logged() {
+    let upstream = Upstream::payments();
+    for (request, scheme) in [(Req::new("GET", "/"), "ntlm"), (Req::post("/pay").key("k1"), "Negotiate")] {
+        let mut proxy = Proxy::builder(&upstream).start();
+        let request = request.header("Authorization", &format!("{scheme} TlRMTVNTUAABAAAA"));
+        assert_eq!([proxy.send(&request).status, proxy.send(&request).status], [201; 2]);
+        proxy.wait_log_text("NTLM, which cannot work through oncegate");
+        proxy.sigterm();
+        proxy.wait_exit(DEADLINE);
+        assert_eq!((proxy.log_count("NTLM"), proxy.log_count("TlRM")), (1, 0));
     }
 }
