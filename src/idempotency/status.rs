@@ -222,6 +222,8 @@ impl Default for StatusClasses {
             307 | 308 | 401 | 403..=405 | 407..=409 | 411..=415 | 417 | 421 | 423 | 425 | 426 | 428 | 429 | 431 => {
                 StatusClass::Release
             }
+            // Laravel refused an expired CSRF token.
+            419 => StatusClass::Release,
             // Cloudflare could not connect to the origin.
             521 | 523 | 525 | 526 => StatusClass::Release,
             502 | 503 | 504 | 520 | 522 | 524 | 530 | 600.. => StatusClass::Unknown,
@@ -268,9 +270,9 @@ mod tests {
     }
 
     /// Statuses that release the key by default (503 only with `Retry-After`).
-    const RELEASED: [u16; 27] = [
-        307, 308, 401, 403, 404, 405, 407, 408, 409, 411, 412, 413, 414, 415, 417, 421, 423, 425, 426, 428, 429, 431,
-        521, 523, 525, 526, 503,
+    const RELEASED: [u16; 28] = [
+        307, 308, 401, 403, 404, 405, 407, 408, 409, 411, 412, 413, 414, 415, 417, 419, 421, 423, 425, 426, 428, 429,
+        431, 521, 523, 525, 526, 503,
     ];
 
     /// Statuses that leave the outcome unknown by default.

@@ -559,7 +559,7 @@ fn default_status_classes() {
             307 | 308 | 401 | 403..=405 | 407..=409 | 411..=415 | 417 | 421 | 423 | 425 | 426 | 428 | 429 | 431 => {
                 StatusClass::Release
             }
-            521 | 523 | 525 | 526 => StatusClass::Release,
+            419 | 521 | 523 | 525 | 526 => StatusClass::Release,
             502 | 503 | 504 | 520 | 522 | 524 | 530 | 600.. => StatusClass::Unknown,
             // Not final responses. Only an unsolicited 101 gets this far.
             100..=199 => StatusClass::Unknown,
