@@ -159,8 +159,9 @@ pub(super) struct Upstream {
 pub(super) struct Store {
     /// Store location: `file:PATH` (embedded, durable), `memory:` (lost on exit), or a `postgres://`, `redis://`,
     /// `redis+unix:`, `redis+sentinel://` or `redis+cluster://` URL. For Redis with TLS, use `rediss://`,
-    /// `rediss+sentinel://` or `rediss+cluster://`. Credentials from `${file:PATH}` are read again for each new
-    /// connection. For a configuration in `/etc/oncegate`, the default is in `/var/lib/oncegate`.
+    /// `rediss+sentinel://` or `rediss+cluster://`. `valkey` can replace `redis` in each scheme. Credentials from
+    /// `${file:PATH}` are read again for each new connection. For a configuration in `/etc/oncegate`, the default is in
+    /// `/var/lib/oncegate`.
     #[schemars(extend("default" = "file:oncegate.db"))]
     pub(super) url: Located<Location>,
     /// Password or token for PostgreSQL or Redis, instead of one in `url`. It is not percent-encoded. From

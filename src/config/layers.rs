@@ -258,7 +258,7 @@ impl ConfigSource {
         let resolved = match key {
             _ if self.base_dir().as_os_str().is_empty() => None,
             "admin.token_file" => resolve("", value),
-            "store.url" => resolve("file:", value).or_else(|| resolve("redis+unix:", value)),
+            "store.url" => ["file:", "redis+unix:", "valkey+unix:"].iter().find_map(|scheme| resolve(scheme, value)),
             "server.listen" => resolve("unix:", value),
             "upstream.url" => Some(value.split(',').map(resolve_socket).collect::<Vec<_>>().join(",")),
             _ => None,

@@ -40,6 +40,8 @@ impl FromText for Location {
             let hint = "use `file:PATH`, `memory:`, `postgres://USER:PASSWORD@HOST/DB` or `redis://HOST:PORT/DB`";
             return Err(ParseError::new("the URL has no scheme").hint(hint));
         };
+        let alias = scheme.strip_prefix("valkey").map(|variant| format!("redis{variant}"));
+        let scheme = alias.as_deref().unwrap_or(scheme);
         match scheme {
             "memory" if rest.is_empty() => Ok(Self::Memory),
             "memory" => Err(ParseError::new("`memory:` takes no path or options")),
@@ -499,6 +501,15 @@ mod tests {
     }
 
     #[test]
+    fn valkey_schemes_equal_those_of_redis() {
+        for rest in
+            ["://:p@a/1", "s://a", "+unix:/a", "+sentinel://a/m", "s+sentinel://a/m", "+cluster://a", "s+cluster://a"]
+        {
+            assert_eq!(parse(&format!("valkey{rest}")).unwrap(), parse(&format!("redis{rest}")).unwrap());
+        }
+    }
+
+    #[test]
     fn hints_never_drop_tls() {
         for (text, expected) in [
             ("rediss+clustr://a", "`rediss+cluster:`"),
@@ -508,7 +519,7 @@ mod tests {
             ("redis+sentinels://a/m", "`rediss+sentinel:`"),
             ("rediss-sentinel://a/m", "`rediss+sentinel:`"),
             ("rediss+unix:/a", "`rediss:`"),
-            ("valkeys://a", "`rediss:`"),
+            ("valkeys+clustr://a", "`rediss+cluster:`"),
             ("rediss://a,b", "`rediss+cluster://"),
             ("rediss+cluster://a/1", "`rediss+cluster://"),
             ("rediss+sentinel://a", "`rediss+sentinel://"),
