@@ -57,7 +57,6 @@ use crate::{
 const MAX_VERIFICATIONS: usize = 4;
 
 /// A backend on standalone Redis, Sentinel or Cluster.
-#[derive(Debug)]
 pub(super) struct RedisBackend {
     router: Arc<Router>,
     monitor: Monitor,
@@ -144,6 +143,9 @@ impl RedisBackend {
                 self.index.confirm_addition(key, indexed).await;
             }
             admission.map_or(Ok(()), |admission| self.monitor.confirm_claim(partition, admission, rest.last()))?;
+            if admission.is_some_and(|admission| admission.is_migrating) {
+                Box::pin(self.monitor.confirm_migration(partition)).await?;
+            }
         } else {
             // The pipeline indexed this attempt although it lost to an existing record.
             self.index.queue_removal(partition, member);

@@ -6,6 +6,7 @@ mod data_loss;
 mod deleted_records;
 mod doctor;
 mod eviction_policy;
+mod idle;
 mod large_records;
 mod outages;
 

@@ -1,6 +1,7 @@
 //! End-to-end tests on production Redis setups: TLS, replicas, Sentinel and Cluster.
 
 mod cluster;
+mod cluster_interrupted_migration;
 mod cluster_monitoring;
 mod cluster_slot_reassignment;
 mod replicas;

@@ -15,7 +15,10 @@ use std::{
     future::poll_fn,
     io,
     pin::{Pin, pin},
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     task::Poll,
     time::Duration,
 };
@@ -44,6 +47,8 @@ use crate::{
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A node's connections are replaced after this many consecutive timeouts on one of them.
 pub(super) const MAX_MISSED_HEARTBEATS: u32 = 3;
+/// An unused worker connection is pinged only this often, because some providers charge for each command.
+const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 
@@ -75,6 +80,8 @@ pub(super) struct NodeConnections {
 struct SharedConnection {
     connection: MultiplexedConnection,
     batcher: WriteBatcher,
+    /// Whether a command was sent since the last heartbeat.
+    is_used: Arc<AtomicBool>,
 }
 
 impl SharedConnection {
@@ -85,7 +92,7 @@ impl SharedConnection {
     ) -> Result<Self, RedisError> {
         let batcher = WriteBatcher::default();
         let connection = open_batched(&batcher, endpoint, options, drivers).await?;
-        Ok(Self { connection, batcher })
+        Ok(Self { connection, batcher, is_used: Arc::default() })
     }
 
     /// Opens a connection on `worker`'s runtime, which avoids cross-thread wake-ups.
@@ -109,7 +116,7 @@ impl SharedConnection {
                 let mut drivers = Drivers::new();
                 let shared = Self::open(&endpoint, &options, &mut drivers).await?;
                 let process = server_identity(&shared.connection, options.timeout).await?;
-                drivers.spawn(wait_until_unresponsive(shared.connection.clone(), options.timeout));
+                drivers.spawn(wait_until_unresponsive(shared.clone(), options.timeout));
                 Ok::<_, RedisError>((shared, drivers, process.run_id))
             },
             worker,
@@ -194,6 +201,7 @@ impl NodeConnections {
     pub(super) async fn send(&self, size: Size, commands: &Pipeline) -> Result<Vec<Value>, RedisError> {
         let own = || self.per_worker.get(workers::current_index().checked_sub(1)?)?.as_ref();
         let shared = if size == Size::Large { &self.large } else { own().unwrap_or(&self.small) };
+        shared.is_used.store(true, Ordering::Relaxed);
         let _in_flight = shared.batcher.enter();
         shared.connection.clone().send_packed_commands(commands, 0, commands.len()).await
     }
@@ -246,10 +254,14 @@ impl NodeConnections {
 
 /// Returns after several consecutive pings time out. A reply that arrived in time is not a timeout, even if a busy
 /// thread reads it late.
-async fn wait_until_unresponsive(mut connection: MultiplexedConnection, store_timeout: Duration) {
-    let mut missed = 0;
+async fn wait_until_unresponsive(shared: SharedConnection, store_timeout: Duration) {
+    let (SharedConnection { mut connection, is_used, .. }, mut missed, mut pinged_at) = (shared, 0, Instant::now());
     while missed < MAX_MISSED_HEARTBEATS {
         sleep(HEARTBEAT_INTERVAL).await;
+        if !is_used.swap(false, Ordering::Relaxed) && missed == 0 && pinged_at.elapsed() < IDLE_HEARTBEAT_INTERVAL {
+            continue;
+        }
+        pinged_at = Instant::now();
         let ping = cmd("PING");
         let reply = with_deadline(Instant::now() + store_timeout, pin!(ping.query_async::<()>(&mut connection))).await;
         missed = if reply.is_some() { 0 } else { missed + 1 };

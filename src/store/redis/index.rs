@@ -92,11 +92,14 @@ pub(super) struct Index {
     /// Whether the index may lack one of this instance's claims, even though it is marked complete. That causes a
     /// rebuild. Retrying the addition instead would cost every request a round trip while the failure lasts.
     missed_write: AtomicBool,
+    /// Whether the last listing fit on one page. `ZUNION` has no limit, so it is used only then.
+    is_small: AtomicBool,
 }
 
 impl Index {
     pub(super) fn new(router: Arc<Router>) -> Self {
-        Self { router, removals: std::array::from_fn(|_| Mutex::default()), missed_write: AtomicBool::new(false) }
+        let removals = std::array::from_fn(|_| Mutex::default());
+        Self { router, removals, missed_write: AtomicBool::new(false), is_small: AtomicBool::new(false) }
     }
 
     /// Appends the `ZADD` that follows a claim's `SET`, and a `ZREM` if enough removals are queued.
@@ -141,8 +144,10 @@ impl Index {
     /// Returns up to `limit` unresolved records that follow `after`, in ID order. A partition that fails only makes the
     /// page incomplete, so that the records in the others are still counted.
     pub(super) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
-        let (mut members, mut is_complete) = (Members::new(), !self.missed_write.load(Relaxed));
-        let first = after.as_ref().map_or(0, Partition::number_of);
+        let mut is_complete = !self.missed_write.load(Relaxed);
+        let all = if after.is_none() && self.is_small.load(Relaxed) { self.read_all_members().await } else { None };
+        let first = if all.is_some() { PARTITIONS } else { after.as_ref().map_or(0, Partition::number_of) };
+        let mut members = all.unwrap_or_default();
         for partitions in self.router.partitions[first..].chunks(PARTITIONS_PER_READ) {
             // One more member than needed shows whether there is a next page.
             let reads = join_all(partitions.iter().map(|partition| self.read_members(partition, after, limit + 1)));
@@ -157,6 +162,7 @@ impl Index {
         }
         // The page ends at the `limit`th member. A record can have several, so the page may hold fewer records.
         let last = (members.len() > limit).then(|| members[limit - 1].0);
+        self.is_small.store(is_complete && after.is_none() && last.is_none(), Relaxed);
         members.retain(|(id, _)| last.is_none_or(|last| *id <= last));
         let groups = members.chunk_by(|(one, _), (other, _)| Partition::number_of(one) == Partition::number_of(other));
         let reads = join_all(groups.map(|members| self.read_and_prune(members)));
@@ -166,6 +172,28 @@ impl Index {
             records.extend(read.unwrap_or_default());
         }
         Page { records, next: last.map(Cursor::After), is_complete }
+    }
+
+    /// Returns the members of all partitions, or `None` unless [all are complete](Self::are_all_complete) and valid.
+    async fn read_all_members(&self) -> Option<Members> {
+        self.are_all_complete().await.then_some(())?;
+        let mut found = self.combine_sets("ZUNION").await?;
+        found.retain(|member| member != COMPLETE.as_bytes());
+        found.sort_unstable();
+        // A set may have been deleted in between.
+        self.are_all_complete().await.then(|| found.iter().map(|member| parse_member(member)).collect())?
+    }
+
+    /// Returns whether one command shows that every set is complete. Some providers charge for each command.
+    async fn are_all_complete(&self) -> bool {
+        self.combine_sets("ZINTER").await.is_some_and(|common| common == [COMPLETE.as_bytes()])
+    }
+
+    /// Runs the command `name` on all sets. Returns `None` if it fails, or in a cluster, which does not allow that.
+    async fn combine_sets(&self, name: &str) -> Option<Vec<Vec<u8>>> {
+        let (mut command, partitions) = (cmd(name), &self.router.partitions);
+        command.arg(PARTITIONS).arg(Vec::from_iter(partitions.iter().map(|partition| &partition.index_key)));
+        if self.router.is_sharded() { None } else { self.route(&partitions[0]).command(command).await.ok() }
     }
 
     /// Returns up to `limit` members that follow the record `after`, and whether the partition's set is complete.
@@ -191,12 +219,8 @@ impl Index {
         let (marker_before, found, marker_after, below_zero, above_zero): (Range, Range, Range, Range, Range) =
             self.route(partition).query(&commands).await?;
 
-        let parse = |member: &Vec<u8>| {
-            let member = str::from_utf8(member).ok()?;
-            let id = member.get(..ID_LEN)?.parse().ok().filter(|id| Partition::number_of(id) == partition.number)?;
-            Some((id, member.to_owned()))
-        };
-        let members: Members = found.iter().filter_map(parse).collect();
+        let members = found.iter().filter_map(|member| parse_member(member));
+        let members: Members = members.filter(|(id, _)| Partition::number_of(id) == partition.number).collect();
         if members.len() != found.len() || !below_zero.is_empty() || !above_zero.is_empty() {
             // A rebuild visits only records, so it would not remove an invalid member.
             self.route(partition).command::<()>(Cmd::del(&partition.index_key)).await?;
@@ -271,6 +295,9 @@ impl Index {
 
     /// Marks each set that is not complete as being built, and returns whether there is one.
     async fn mark_incomplete_sets(&self) -> Result<bool, StoreError> {
+        if self.are_all_complete().await {
+            return Ok(false);
+        }
         let partitions = &self.router.partitions;
         let read = |partition| self.route(partition).command::<Vec<Vec<u8>>>(read_marker(partition));
         let markers = join_all(partitions.iter().map(read));
@@ -326,6 +353,11 @@ impl Index {
 
 async fn add_member(route: Route<'_>, partition: &Partition, id: &RecordId) -> Result<(), StoreError> {
     scripts::allow_oom(route, "ZADD", &partition.index_key, (0, Member::random(id))).await
+}
+
+fn parse_member(member: &[u8]) -> Option<(RecordId, String)> {
+    let member = str::from_utf8(member).ok()?;
+    Some((member.get(..ID_LEN)?.parse().ok()?, member.to_owned()))
 }
 
 /// Returns the stored phase, or `None` if the record is unreadable.

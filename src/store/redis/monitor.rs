@@ -12,10 +12,13 @@
 //!
 //! Each primary is [polled](poll) once per second, and before the first claim on a new connection. A quarantine is
 //! stored in its partition, so it follows the partition to another node.
+//!
+//! An interrupted slot [`migration`] hides records without losing them, so it suspends claims until it is repaired.
 
 pub(super) mod capacity;
 mod epoch;
 mod loss;
+mod migration;
 mod poll;
 mod recent_claims;
 
@@ -26,25 +29,29 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use parking_lot::{Mutex, MutexGuard};
 use redis::{Cmd, Value};
 
 use self::{
     epoch::{Counter, Epoch},
     loss::{LossCause, LossCounter, Quarantine},
+    migration::Migrations,
     poll::Server,
     recent_claims::RecentClaims,
 };
 use super::{
     conn::{errors, with_deadline},
     partition::{PARTITIONS, Partition},
-    router::{Primary, Router},
+    router::{Primary, Router, slots::slot},
 };
-use crate::store::{Health, StoreError, health::DataLoss, suspension::SuspendReason};
+use crate::store::{
+    Health, StoreError,
+    health::DataLoss,
+    suspension::{SuspendReason, Suspensions},
+};
 
 /// Polls the primaries, and admits claims based on the results.
-#[derive(Debug)]
 pub(super) struct Monitor {
     router: Arc<Router>,
     opened_at: Instant,
@@ -57,6 +64,10 @@ pub(super) struct Monitor {
     servers: Mutex<HashMap<String, Arc<Server>>>,
     claims: Mutex<RecentClaims>,
     losses: Mutex<LossCounter>,
+    /// With the start of the last check that was completed.
+    migrations: tokio::sync::Mutex<(Migrations, Instant)>,
+    /// Logs the partitions that are split. Claims do not read it.
+    migration_log: Suspensions,
 }
 
 /// What this instance knows about one partition.
@@ -72,6 +83,9 @@ struct PartitionState {
     unreported_loss: Option<LossCause>,
     counter: Option<Counter>,
     is_full: bool,
+    is_migrating: bool,
+    /// Whether some of its keys are on a node that requests do not reach.
+    is_split: bool,
 }
 
 /// The conditions under which the absence of a record proves that its key is new.
@@ -81,15 +95,18 @@ pub(super) struct Admission {
     pub(super) connection: u64,
     /// It reads this epoch.
     epoch: Epoch,
+    /// If set, it also passes [`Monitor::confirm_migration`].
+    pub(super) is_migrating: bool,
 }
 
 impl PartitionState {
     fn admit(&self) -> Result<Admission, SuspendReason> {
         match (self.active_quarantine(), self.verified_on.zip(self.epoch)) {
             (Some(_), _) => Err(SuspendReason::DataLoss),
+            (None, _) if self.is_split => Err(SuspendReason::DataLoss),
             (None, None) => Err(SuspendReason::DataUnverified),
             (None, Some(_)) if self.is_full => Err(SuspendReason::Full),
-            (None, Some((connection, epoch))) => Ok(Admission { connection, epoch }),
+            (None, Some((connection, epoch))) => Ok(Admission { connection, epoch, is_migrating: self.is_migrating }),
         }
     }
 
@@ -109,6 +126,8 @@ impl Monitor {
     /// fails.
     pub(super) fn new(router: Arc<Router>, opened_at: Instant) -> Result<Self, getrandom::Error> {
         Ok(Self {
+            migrations: (Migrations::new(&router), opened_at).into(),
+            migration_log: Suspensions::default(),
             router,
             opened_at,
             instance_id: getrandom::u64()?,
@@ -171,6 +190,12 @@ impl Monitor {
         Err(StoreError::UnsafeClaim(SuspendReason::DataLoss))
     }
 
+    /// Fails with `UnsafeClaim` if the partition's migration was interrupted before a claim was written.
+    pub(super) async fn confirm_migration(&self, partition: &Partition) -> Result<(), StoreError> {
+        self.check_migrations().await;
+        if self.state(partition).is_split { Err(StoreError::UnsafeClaim(SuspendReason::DataLoss)) } else { Ok(()) }
+    }
+
     /// Starts a quarantine after a claim was lost during its execution.
     pub(super) async fn report_missing_record(&self, partition: &Partition) {
         // The claim may have been evicted, which this setting accepts. The epoch still reveals a flush.
@@ -225,7 +250,7 @@ impl Monitor {
         primaries.retain(|primary| !primary.partitions.is_empty());
         self.servers.lock().retain(|name, _| primaries.iter().any(|primary| primary.node.description() == name));
         let polls = join_all(primaries.iter().map(|primary| self.check_primary(primary)));
-        let results = polls.await;
+        let (results, ()) = join(polls, self.check_migrations()).await;
         if results.iter().all(Result::is_err) {
             let error = results.into_iter().find_map(Result::err);
             return Err(error.unwrap_or_else(|| StoreError::Unreachable("no node is known".into())));
@@ -251,6 +276,29 @@ impl Monitor {
         Ok(health)
     }
 
+    /// Updates which partitions of a cluster are split. Callers that wait at the same time share one check.
+    async fn check_migrations(&self) {
+        let called_at = Instant::now();
+        let (migrations, checked_at) = &mut *self.migrations.lock().await;
+        if !self.router.is_sharded() || *checked_at > called_at {
+            return;
+        }
+        let (started_at, slots) = (Instant::now(), migrations.split_slots(&self.router).await);
+        *checked_at = started_at;
+        for partition in &self.router.partitions {
+            let (mut state, slot) = (self.state(partition), slot(&partition.prefix));
+            (state.is_migrating, state.is_split) = (migrations.watched.contains(&slot), slots.contains(&slot));
+        }
+        if slots.is_empty() {
+            return self.migration_log.resume(SuspendReason::DataLoss);
+        }
+        let message = format!(
+            "the migration of slots {slots:?} was interrupted, so records may be on a node that requests do not reach: \
+             once all primaries are up, run `redis-cli --cluster fix HOST:PORT --cluster-replace`; see the Redis guide"
+        );
+        self.migration_log.suspend(SuspendReason::DataLoss, &message);
+    }
+
     fn state(&self, partition: &Partition) -> MutexGuard<'_, PartitionState> {
         self.partitions[partition.number].lock()
     }
@@ -270,7 +318,7 @@ mod tests {
         assert_eq!(state.admit(), Err(SuspendReason::DataUnverified));
         state.verified_on = Some(7);
         state.extend_quarantine(LossCause::Evicted, Duration::ZERO);
-        assert_eq!(state.admit(), Ok(Admission { connection: 7, epoch: [1; 16] }));
+        assert_eq!(state.admit(), Ok(Admission { connection: 7, epoch: [1; 16], is_migrating: false }));
         state.is_full = true;
         assert_eq!(state.admit(), Err(SuspendReason::Full));
         // The second call must not shorten the quarantine.

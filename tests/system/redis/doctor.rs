@@ -96,7 +96,7 @@ fn unsafe_settings_are_reported_by_name() {
     let (code, rows) = doctor(&config.file());
     assert_eq!(code, 1, "{rows:?}");
     let acl_row = row(&rows, "store permissions");
-    let missing = "missing permissions: getrange, strlen, set, del, pttl, evalsha, scan, zadd, zrem, zrange";
+    let missing = "missing permissions: mget, getrange, strlen, set, del, pttl, evalsha, scan, zadd, zrem, zrange, zinter, zunion";
     assert!(acl_row.contains(missing), "{missing} in {acl_row}");
     // The suggested ACL matches the documented one.
     let documented = read_repo_file("docs/guides/redis.md")
@@ -146,6 +146,7 @@ fn documented_acl_matches_the_commands_sent() {
     let list = ["keys", "list", "--admin", &admin, "--token", "t"];
     assert_eq!(run_cli(&list).code, 0);
     proxy.wait_log_text("built the index");
+    proxy.wait_until("the index is counted again", || received_commands(&redis).contains("zunion"));
     // The startup check uses `del`, reading an existing record uses `strlen` and `pttl`, and listing uses `scan`.
     assert_eq!(received_commands(&redis), documented);
     let (code, rows) = write_config_and_run_doctor(&Proxy::builder(&upstream).store(&url));
@@ -217,8 +218,8 @@ fn checks_sentinels_primary_and_replicas() {
     // So would a missing permission, because ACLs are not replicated.
     let user = |server: &RedisServer, strlen: &str| {
         let rule = format!(
-            "ACL SETUSER proxy reset on >pw ~oncegate:* resetchannels -@all +ping +info +get +getrange {strlen} +set +del \
-             +pttl +eval +evalsha +scan +zadd +zrem +zrange +wait"
+            "ACL SETUSER proxy reset on >pw ~oncegate:* resetchannels -@all +ping +info +get +mget +getrange {strlen} +set +del \
+             +pttl +eval +evalsha +scan +zadd +zrem +zrange +zinter +zunion +wait"
         );
         assert_eq!(server.command(&rule.split(' ').collect::<Vec<_>>()), "+OK\r\n");
     };

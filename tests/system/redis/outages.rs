@@ -52,7 +52,7 @@ fn revoked_permission_stops_executions_until_restored() {
             "ACL SETUSER proxy on >secret ~oncegate:*".split(' ').chain(permissions.split(' ')).collect();
         assert_eq!(redis.command(&args), "+OK\r\n");
     };
-    acl("resetchannels -@all +ping +info +select +get +getrange +strlen +set +del +pttl +eval +evalsha +scan");
+    acl("resetchannels -@all +ping +info +select +get +mget +getrange +strlen +set +del +pttl +eval +evalsha +scan");
     let proxy = Proxy::builder(&upstream).store(&redis.url().replace("://", "://proxy:secret@")).start();
     latch.release_one();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
@@ -96,7 +96,7 @@ fn existing_key_is_not_bypassed_when_its_read_is_denied() {
             "ACL SETUSER proxy on >secret ~oncegate:*".split(' ').chain(permissions.split(' ')).collect();
         assert_eq!(redis.command(&args), "+OK\r\n");
     };
-    acl("resetchannels -@all +ping +info +select +get +getrange +strlen +set +del +pttl +eval +evalsha +scan");
+    acl("resetchannels -@all +ping +info +select +get +mget +getrange +strlen +set +del +pttl +eval +evalsha +scan");
     let other = Proxy::builder(&upstream).store(&redis.url()).start();
     let proxy = Proxy::builder(&upstream)
         .store(&format!("redis://proxy:secret@{}/0", relay.address()))

@@ -296,7 +296,8 @@ async fn replica_is_rejected() {
 }
 
 /// The documented ACL permissions.
-pub(super) const REQUIRED_ACL: &str = "+ping +info +select +get +getrange +strlen +set +del +pttl +eval +evalsha +scan";
+pub(super) const REQUIRED_ACL: &str =
+    "+ping +info +select +get +mget +getrange +strlen +set +del +pttl +eval +evalsha +scan";
 
 pub(super) fn set_user(server: &RedisServer, name: &str, permissions: &str) {
     let rule = format!("ACL SETUSER {name} reset on >secret ~test:* resetchannels -@all {permissions}");

@@ -8,7 +8,7 @@ use crate::{
     support::redis_topology::{RedisCluster, Replicated},
 };
 
-const BASE_ACL: &str = "+ping +info +select +get +getrange +strlen +set +del +pttl +eval +evalsha";
+const BASE_ACL: &str = "+ping +info +select +get +mget +getrange +strlen +set +del +pttl +eval +evalsha";
 
 fn wait_for_replica_settings(location: Location, timeout: Duration) -> Settings {
     Settings { wait_replicas: 1, timeout, ..settings(location) }
@@ -176,7 +176,7 @@ async fn primary_with_only_the_slot_of_one_partition_waits_for_its_replica() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_needs_exactly_the_documented_permissions() {
     let cluster = RedisCluster::start(3, 1);
-    let all = format!("{BASE_ACL} +wait +asking +cluster|slots +cluster|info");
+    let all = format!("{BASE_ACL} +wait +asking +cluster|slots +cluster|info +cluster|nodes +cluster|countkeysinslot");
     let set_all = |permissions: &str| cluster.nodes.iter().for_each(|node| set_user(node, permissions));
     set_all(&all);
     let settings = wait_for_replica_settings(cluster_location(&cluster, test_credentials()), STORE_TIMEOUT);

@@ -14,7 +14,7 @@ use futures_util::future::{join_all, try_join_all};
 use redis::{Cmd, Value, cmd, pipe};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Monitor, loss::LossCause};
+use super::{Monitor, PartitionState, loss::LossCause};
 use crate::{
     idempotency::codec,
     runtime::boot_time::BootTime,
@@ -83,6 +83,15 @@ fn unreported_loss(stored: Option<&[u8]>, known: Option<Epoch>, has_quarantine: 
         (Some([_, ..]), Some(_)) if has_quarantine => None,
         // An instance that could not detect the loss has set up the store again.
         (Some(_), Some(_)) => Some(LossCause::EpochReplaced),
+    }
+}
+
+impl PartitionState {
+    /// Returns the reading of a partition whose epoch is unchanged, if its stored `count` is unchanged too.
+    pub(super) fn unchanged_reading(&self, count: Option<u64>) -> Option<Reading> {
+        let counter =
+            self.counter.filter(|counter| (Some(counter.epoch), Some(counter.count)) == (self.epoch, count))?;
+        Some(Reading { epoch: counter.epoch, count, is_rolled_back: false })
     }
 }
 
@@ -203,7 +212,7 @@ impl Monitor {
         Ok(())
     }
 
-    fn counter_key(&self, partition: &Partition) -> String {
+    pub(super) fn counter_key(&self, partition: &Partition) -> String {
         partition.key(&format!("counter:{:016x}", self.instance_id))
     }
 

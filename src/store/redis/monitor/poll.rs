@@ -70,14 +70,25 @@ impl Monitor {
         let (first, settings) = (*partitions.first().ok_or_else(errors::unexpected_reply)?, &self.router.settings);
         let (mut commands, sent_at) = (pipe(), since_boot());
         commands.add_command(cmd("INFO"));
-        for partition in partitions {
-            commands.get(&partition.epoch_key);
+        let counter_key = self.counter_key(first);
+        let keys = [&counter_key].into_iter().chain(partitions.iter().map(|partition| &partition.epoch_key));
+        // Some providers charge for each command, but a cluster allows only one slot in each.
+        if self.router.is_sharded() {
+            keys.for_each(|key| _ = commands.get(key));
+        } else {
+            commands.cmd("MGET").arg(Vec::from_iter(keys));
         }
         let Replies { mut values, conns, .. } = self.router.server(node).send(&commands).await?;
         let (info, connection): (String, _) = (errors::convert(values.remove(0))?, conns.id());
         if let Some(cause) = history.info.detect_loss(&info, sent_at, settings.allow_eviction) {
             self.report_loss(partitions, cause);
         }
+        if let [Value::Array(each)] = &mut values[..] {
+            values = std::mem::take(each);
+        }
+        // After a failed `MGET`, each partition counts as changed, and reading it again reports the error.
+        values.resize(1 + partitions.len(), Value::Nil);
+        let count = errors::convert::<u64>(values.remove(0)).ok();
         // A migrating partition may have its epoch on the importing node already, and records that were lost here.
         let stored = || partitions.iter().zip(&values);
         if stored().any(|(partition, epoch)| *epoch == Value::Nil && self.state(partition).epoch.is_some()) {
@@ -88,20 +99,28 @@ impl Monitor {
         history.capacity = capacity::check(&self.router, first, &info, &history.capacity).await?;
 
         // Every quarantine starts with a new epoch, so an unchanged one needs no further reads.
-        let mut changed = vec![first];
+        let (mut changed, mut unchanged) = (Vec::new(), None);
         for (partition, stored) in stored() {
             let mut state = self.state(partition);
             state.is_full = history.capacity.low.is_some();
             let is_unchanged = state.verified_on == Some(connection)
                 && state.unreported_loss.is_none()
                 && state.epoch.is_some_and(|known| epoch::is_current(stored, known));
-            changed.extend((!is_unchanged && *partition != first).then_some(*partition));
+            if is_unchanged && *partition == first {
+                unchanged = state.unchanged_reading(count);
+            }
+            changed.extend((!is_unchanged || (*partition == first && unchanged.is_none())).then_some(*partition));
         }
-        let mut readings = self.check_epochs(&changed, connection).await?;
+        let mut readings = Vec::from_iter(unchanged);
+        readings.extend(self.check_epochs(&changed, connection).await?);
         // This follows the epochs, which explain a claim that was lost with only its own partition.
         if readings.iter().any(|reading| reading.is_rolled_back) || self.has_lost_claim(partitions, connection).await? {
             self.report_loss(partitions, LossCause::RolledBack);
             readings = self.check_epochs(partitions, connection).await?;
+        }
+        // A promoted replica may not know that its primary was exporting a slot.
+        if partitions.iter().any(|partition| self.state(partition).verified_on != Some(connection)) {
+            self.check_migrations().await;
         }
         for partition in partitions {
             self.state(partition).verified_on = Some(connection);

@@ -34,11 +34,12 @@ pub(crate) enum Need {
 const KEY: &str = "KEY";
 
 /// In the order of `docs/guides/redis.md`.
-static PERMISSIONS: [Permission; 19] = [
+static PERMISSIONS: [Permission; 24] = [
     Permission { name: "ping", need: Need::Always, test: &["PING"] },
     Permission { name: "info", need: Need::Always, test: &[] },
     Permission { name: "select", need: Need::Always, test: &[] },
     Permission { name: "get", need: Need::Always, test: &["GET", KEY] },
+    Permission { name: "mget", need: Need::Always, test: &["MGET", KEY] },
     Permission { name: "getrange", need: Need::Always, test: &["GETRANGE", KEY, "0", "0"] },
     Permission { name: "strlen", need: Need::Always, test: &["STRLEN", KEY] },
     Permission { name: "set", need: Need::Always, test: &["SET", KEY, "", "XX", "PX", "1"] },
@@ -50,10 +51,14 @@ static PERMISSIONS: [Permission; 19] = [
     Permission { name: "zadd", need: Need::Listing, test: &["ZADD", KEY, "XX", "0", ""] },
     Permission { name: "zrem", need: Need::Listing, test: &["ZREM", KEY, ""] },
     Permission { name: "zrange", need: Need::Listing, test: &["ZRANGE", KEY, "0", "0"] },
+    Permission { name: "zinter", need: Need::Listing, test: &["ZINTER", "1", KEY] },
+    Permission { name: "zunion", need: Need::Listing, test: &["ZUNION", "1", KEY] },
     Permission { name: "wait", need: Need::Replicas, test: &["WAIT", "0", "1"] },
     Permission { name: "asking", need: Need::Cluster, test: &["ASKING"] },
     Permission { name: "cluster|slots", need: Need::Cluster, test: &["CLUSTER", "SLOTS"] },
     Permission { name: "cluster|info", need: Need::Cluster, test: &["CLUSTER", "INFO"] },
+    Permission { name: "cluster|nodes", need: Need::Cluster, test: &["CLUSTER", "NODES"] },
+    Permission { name: "cluster|countkeysinslot", need: Need::Cluster, test: &["CLUSTER", "COUNTKEYSINSLOT", "0"] },
 ];
 
 /// The result of [`test()`].
